@@ -45,6 +45,7 @@ from raytx.orchestrator.core.load.deferrals import Deferrals
 from raytx.orchestrator.core.load.outlets import Outlets
 from raytx.orchestrator.core.load.service_limits import BreakerReport, Overload, ServiceLimits
 from raytx.orchestrator.core.locks.locking_steps import Executions, LockWaitReport, lock_waits
+from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.recovery.operator_actions import OperatorActions
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptCheck, ReceiptChecks
 from raytx.orchestrator.core.recovery.recovery import INTERVAL_MS, Recovery
@@ -53,7 +54,6 @@ from raytx.orchestrator.core.state.driver import Drivers
 from raytx.orchestrator.core.state.failing_steps import FailingStep, failing_steps
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.states import RunState, Trust
-from raytx.orchestrator.core.state.step_progress import NEVER_MS
 from raytx.orchestrator.core.state.timers import Timers
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.limit_policies import SERVICE_LIMITS, ServiceLimitsPolicy
@@ -107,6 +107,8 @@ _PERFORM, _ACK = Kind.PERFORM, Status.ACK
 # After a key was submitted again, Begun goes first for this long, so that a storm of retries runs
 # no handlers.
 REUSED_KEY_MS = 1_000
+# Waiting parents reserve up to one in this many parts of the slots, so that their children can run.
+PARENTS_PARTS = 4
 _PAUSED = "the deployment was started with --paused, for inspection only"
 
 
@@ -154,7 +156,7 @@ class Coordinator:
         # The callers waiting for a CancelledKey record to be appended, by the record's id.
         self._cancelling: dict[str, Subscriber] = {}
         self._timers = Timers()
-        self._open = OpenTransactions(reserved_max=open_max // 4)
+        self._open = OpenTransactions(reserved_max=open_max // PARENTS_PARTS)
         self._call = CoreCall(limit)
         self._delivery = Delivery(
             self._call, self._timers, service_limits, Outlets(open_max), external
@@ -670,7 +672,7 @@ class Coordinator:
             request.start_ms,
         )
         txn = driver.open(begun, saga, self._open.epochs[partition])
-        txn.renew_deadline(self._call.now_ms)
+        txn.set_first_deadline(self._call.now_ms)
         self._open.add(txn)
         return txn
 

@@ -12,12 +12,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
 from raytx.orchestrator.app_code.time_limit import NO_LIMIT, TimeLimit
 from raytx.orchestrator.app_code.user_code import context_maker
+from raytx.orchestrator.core.policy.verdicts import AnyVerdict
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.log_messages import DueRequest
 from raytx.orchestrator.wire.messages import (
@@ -89,6 +90,12 @@ class Effects(msgspec.Struct):
             self.commands[service] += commands
 
 
+class Enforce(Protocol):
+    """The signature of `Enforcement.enforce`, whose module imports most others."""
+
+    def __call__(self, txn: Any, verdict: AnyVerdict | None, progress: Any = None, /) -> None: ...
+
+
 class CoreCall:
     """The time of the current call into the core, and the effects collected so far.
 
@@ -100,9 +107,11 @@ class CoreCall:
         wall_ms: for ids and records; it follows adjustments of the wall clock.
         limit: runs the app's code, and interrupts it if it takes too long.
         new_context: makes the context for one call of a request builder.
+        enforce: carries out a rule's verdict on a transaction, or on one of its steps.
     """
 
-    __slots__ = ("effects", "limit", "new_context", "now_ms", "wall_ms")
+    __slots__ = ("effects", "enforce", "limit", "new_context", "now_ms", "wall_ms")
+    enforce: Enforce
 
     def __init__(self, limit: TimeLimit = NO_LIMIT) -> None:
         self.limit = limit

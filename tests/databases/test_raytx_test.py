@@ -12,8 +12,8 @@ from sqlalchemy.orm import Session
 from databases.banks import SCHEMA, Bank, Cards, Points, Script, new_database, sql, transfer
 from databases.stacks import DRIVERS, new_engine
 from raytx import App, DatabaseService, DefiniteError, Flow, Refused, StepError
-from raytx.orchestrator.core.flows.replacements import CURES
 from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.orchestrator.wire.reasons import CURES
 from raytx.testing.contract import flows
 from raytx.testing.contract.check import check_app
 from raytx.testing.contract.database_harness import database_harnesses

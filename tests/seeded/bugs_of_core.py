@@ -11,7 +11,6 @@ _SAGA_DRIVER = "raytx.orchestrator.core.sagas.driver:SagaDriver"
 _FLOW_DRIVER = "raytx.orchestrator.core.flows.driver:FlowDriver"
 _RECOVERY = "raytx.orchestrator.core.recovery.recovery:Recovery"
 _FINISHING = "raytx.orchestrator.core.commit.finishing:Finishing"
-_DECISIONS = "raytx.orchestrator.core.commit.decisions:Decisions"
 
 CORE: Final = (
     Bug(
@@ -136,7 +135,13 @@ CORE: Final = (
     Bug(
         "a bad release aborts a flow that has slept",
         "the flow is aborted instead of parked",
-        (Edit(f"{_DECISIONS}.on_fault", "txn.parks_on_fault", "False"),),
+        (
+            Edit(
+                "raytx.orchestrator.core.policy.failures:on_fault",
+                "parks(RuleName.FAULT, order.standing)",
+                "False",
+            ),
+        ),
         "generated",
     ),
 )

@@ -5,8 +5,8 @@ from unittest.mock import patch
 
 import pytest
 
-from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.locks.held_keys import HeldKeys
+from raytx.orchestrator.core.policy import holds
 from raytx.orchestrator.wire.records import Begun, Decided, Decision
 from raytx.testing import Options
 from raytx.testing.simulation.bystanders import lost_work
@@ -15,7 +15,7 @@ from simulation.generated import BLOCK
 from simulation.transfers import simulator
 
 _NEVER_WAITS = HeldKeys, "screen", lambda _self, _txn, _progress, reply: reply
-_NEVER_REWINDS = FlowDriver, "_outlasts_hold", lambda *_: False
+_NEVER_REWINDS = holds, "on_uncaught_refusal", lambda *_, **__: None
 
 
 @pytest.mark.slow

@@ -7,9 +7,8 @@ import pytest
 
 from raytx.actors.runtime.databases.sweeper import Sweeper
 from raytx.actors.runtime.web_services import outcomes
-from raytx.orchestrator.core.commit import votes
 from raytx.orchestrator.core.flows import driver
-from raytx.orchestrator.core.locks import locking_steps
+from raytx.orchestrator.core.policy import calls, failures, locks
 from raytx.orchestrator.core.state.execution import Execution
 from raytx.testing import Options
 from raytx.testing.simulation.fault_options import OVERTIME_MS
@@ -35,10 +34,10 @@ def test_an_order_outlasts_an_outage(plan):
         ((outcomes, "settled", lambda found, _: found), ("site", "charge"), 10, "charges"),
         ((Sweeper, "_note_programs", lambda *_: None), ("shop", "no charge"), 10, "waited"),
         ((Execution, "note_call_after", lambda *_: None), ("shop", "charge"), 10, "charges"),
-        ((driver, "retry_pause_ms", lambda _: 0), ("yielding_site", "charge"), 20, "sixth time"),
-        ((locking_steps, "LAST_TRY_PARTS", 10**9), ("yielding_site", "charge"), 30, "ended"),
-        ((locking_steps, "STALL_MS_MAX", 10**9), ("site", "charge"), 70, "waited"),
-        ((votes, "STALL_MS_MAX", 10**9), ("site", "no caller"), 70, "waited"),
+        ((calls.CallBudget, "pause_ms", 0), ("yielding_site", "charge"), 20, "sixth time"),
+        ((locks, "LAST_TRY_PARTS", 10**9), ("yielding_site", "charge"), 30, "ended"),
+        ((locks, "STALL_MS_MAX", 10**9), ("site", "charge"), 70, "waited"),
+        ((failures, "OUTAGE_MS_MAX", 10**9), ("site", "no caller"), 70, "waited"),
         ((driver, "ANY_REQUEST", b"?"), ("site", "fallback"), 10, "E_FINGERPRINT"),
     ],
 )

@@ -3,19 +3,31 @@
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
-from raytx.orchestrator.core.commit import parking
+from raytx.orchestrator.core.commit import delivery
 from raytx.orchestrator.core.flows import driver
-from raytx.orchestrator.core.sagas.replacements import SagaReplacements
+from raytx.orchestrator.core.policy import calls, locks, parking
+from raytx.orchestrator.core.policy.verdicts import Rerun, RuleName, StopReplacing
 from simulation import invoices, popular_rows, purchases
 
 SEEDS_MAX = 400
-_NEVER_ALONE = patch.object(driver.FlowDriver, "lost_calls", lambda *_: 0)
+_complete = delivery._completed
+_NEVER_ALONE = patch.object(
+    delivery, "_completed", lambda *given: replace(_complete(*given), lost_calls=0)
+)
+
+
+def never_replace(call, step):
+    message = f"its steps have been replaced too often: {call.message}"
+    return StopReplacing(RuleName.TOO_MANY_CALLS, call.code, message, blamed=step)
+
+
 # Each bug's first seed only shortens the search.
 BUGS = {
     "serialization failures alone": (
         popular_rows,
-        patch.object(driver, "stale_databases", lambda _: []),
+        patch.object(calls, "_stale_at", lambda _: ""),
         7,
     ),
     "keep changing while it calls": (popular_rows, _NEVER_ALONE, 7),
@@ -26,10 +38,10 @@ BUGS = {
     ),
     "a sixth time": (
         popular_rows,
-        patch.object(driver.FlowDriver, "victim_pause_ms", lambda *_: 0),
+        patch.object(locks, "on_wound", lambda *_, **__: Rerun(RuleName.WOUND)),
         3_101_941,
     ),
-    "not at rest": (invoices, patch.object(SagaReplacements, "propose", lambda *_: False), 0),
+    "not at rest": (invoices, patch.object(calls, "on_stale_saga_step", never_replace), 0),
     "booked with another request": (
         purchases,
         patch.object(driver, "is_certain", lambda *_: True),

@@ -5,6 +5,7 @@ from unittest.mock import patch
 import pytest
 
 from raytx.orchestrator.core.commit import decisions
+from raytx.orchestrator.core.policy import loss_rules
 from raytx.orchestrator.core.policy.loss_rules import PERMITTED, Evidence
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.receipt_names import OrderName
@@ -17,7 +18,7 @@ SEEDS_MAX = 1_000
 _CANCELS = {Evidence.UNCHECKED: PERMITTED[Evidence.NOT_DUE]}
 # Each bug's first seed only shortens the search.
 BUGS = {
-    "is charged twice": (patch.object(decisions, "left_out", lambda *_: []), 434),
+    "is charged twice": (patch.object(loss_rules, "on_commit", lambda *_: None), 434),
     "ends without its captured payment": (patch.dict(PERMITTED, _CANCELS), 366),
     "commits twice": (
         patch.object(OrderName, "of", lambda begun: OrderName(begun.receipt_identity)),

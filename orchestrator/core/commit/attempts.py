@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.policy import deadlines
 from raytx.orchestrator.core.state.not_yet import note_turn, note_wait, polls_since_ms, review_waits
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
+from raytx.orchestrator.core.state.snapshots import order_facts
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, BuilderError
+from raytx.orchestrator.definitions.saga import BuilderError
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.retry import REMIND_MS
@@ -96,10 +98,8 @@ class Attempts:
             self._open.note_lagging(txn)
 
     def _extend_deadline(self, txn: Transaction, progress: StepProgress, wait_ms: int) -> None:
-        """Let a transaction without a caller wait up to a day for a rate limit."""
-        now_ms = self._call.now_ms
-        if txn.outlasts_trouble and now_ms - progress.first_sent_ms < DEADLINE_MS_MAX:
-            txn.renew_deadline(max(txn.deadline_ms - txn.duration_ms, now_ms + wait_ms))
+        order = order_facts(txn, self._call)
+        self._call.enforce(txn, deadlines.on_rate_limit(order, progress.first_sent_ms, wait_ms))
 
 
 def _is_limited_prepare(reply: Reply) -> bool:

@@ -10,16 +10,17 @@ from msgspec.structs import replace
 from raytx.orchestrator.core.commit.attempts import Attempts
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.commit.finishing import Finishing
-from raytx.orchestrator.core.commit.parking import Parking, is_parked_by
+from raytx.orchestrator.core.commit.parking import Parking
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.locks.locking_steps import Executions
-from raytx.orchestrator.core.policy.loss_rules import Permission, left_out, permits
+from raytx.orchestrator.core.policy import failures, loss_rules
+from raytx.orchestrator.core.policy.loss_rules import Permission, permits
+from raytx.orchestrator.core.policy.verdicts import AbortOrder
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptCheck, ReceiptChecks
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
-from raytx.orchestrator.core.state.step_progress import StepProgress
+from raytx.orchestrator.core.state.snapshots import order_facts
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode, InvariantViolation
-from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
@@ -43,13 +44,14 @@ class Decisions:
         """Propose a decision. From now on no prepare is sent, and no execution restarts."""
         txn.propose(decided)
         if decided.decision is _ABORT and (
-            txn.decision_may_be_lost
+            txn.lost_run.is_in_doubt
             or self._receipts.is_needed(txn.begun, is_in_doubt=decided.is_resolved)
         ):
             self._question_abort(txn, decided)
-        elif txn.served and (missing := left_out(txn.served, decided)):
-            detail = f"; the retry would have committed without the served step {missing[0]!r}"
-            self._parking.park_lost_decision(txn, detail)
+        elif txn.lost_run.served and (
+            parking := loss_rules.on_commit(txn.lost_run.served, decided)
+        ):
+            self._call.enforce(txn, parking)
         elif txn.databases and (
             self._may_bypass_receipt(txn, decided) or self._may_repeat_call(txn, decided)
         ):
@@ -58,41 +60,24 @@ class Decisions:
             self._append(txn, decided)
 
     def decide_cancelled(self, txn: Transaction) -> None:
-        self.decide_abort(txn, ErrorCode.CANCELLED, "cancelled on request")
+        self._call.enforce(txn, failures.CANCELLED)
 
     def decide_resolved(self, txn: Transaction) -> None:
         """Propose an ABORT that leaves the transaction's effects at providers in place."""
         why = "resolved by an operator: a provider had served it before a failover or restore"
         self.decide(txn, replace(self._abort(txn, ErrorCode.CANCELLED, why), is_resolved=True))
 
-    def decide_abort(
-        self,
-        txn: Transaction,
-        code: str,
-        message: str,
-        progress: StepProgress | None = None,
-        *,
-        where: tuple[str, str] = ("", ""),
-    ) -> None:
-        """Propose ABORT, unless a decision is already stored or on its way to the log.
-
-        `progress` is the step that caused the abort, if one did. If that step got no vote, the
-        transaction may be parked instead. `where` has the service and the name of such a step if
-        the transaction no longer has it.
-        """
-        if txn.deciding is not None or txn.decided is not None:
+    def propose_abort(self, txn: Transaction, verdict: AbortOrder) -> None:
+        """Propose ABORT, unless a decision is already stored or on its way to the log."""
+        if not txn.is_undecided:
             return
-        if progress and is_parked_by(txn, progress, code):
-            self._parking.park_for_outage(txn, progress, message)
-            return
-        if code == ErrorCode.FINGERPRINT and txn.outlasts_trouble:
-            # Nobody has refused the work: its data changed while it had to give up its locks.
-            self._parking.park(txn, code, message, progress)
-            return
-        service, step = (progress.step.service, progress.step.name) if progress else where
-        attempts = progress.tries if progress else 0
-        abort = self._abort(txn, code, message)
-        self.decide(txn, replace(abort, service=service, step=step, attempts=attempts))
+        abort = replace(
+            self._abort(txn, verdict.code, verdict.message),
+            service=verdict.service,
+            step=verdict.step,
+            attempts=verdict.attempts,
+        )
+        self.decide(txn, abort)
 
     def on_decided(self, txn: Transaction, decided: Decided) -> None:
         """Apply the stored decision: finish every step, and report the outcome."""
@@ -124,19 +109,6 @@ class Decisions:
             self._attempts.review_waits(txn)
         self._finishing.finish(txn)
 
-    def on_fault(
-        self, txn: Transaction, code: str, message: str, progress: StepProgress | None = None
-    ) -> None:
-        """Handle a fault in the app's code: abort the transaction, or park it with its holds.
-
-        Parking keeps a bad release from aborting flows that have been running for weeks, or work
-        that nobody would submit again.
-        """
-        if txn.parks_on_fault:
-            self._parking.park(txn, code, message, progress)
-        else:
-            self.decide_abort(txn, code, message, progress)
-
     def _append(self, txn: Transaction, decided: Decided) -> None:
         execution, chains = txn.execution, self._executions.chains
         if execution is None or not execution.is_concluding:
@@ -150,22 +122,21 @@ class Decisions:
         if txn.driver.awaits_stage(txn):
             # The other branches release locks, which the stage may be about to turn into holds.
             txn.postpone_abort()
-        elif not permits(txn.evidence, Permission.ABORT):
-            detail = f"; the retry did not commit ({abort.code}: {abort.message})"
-            self._parking.park_lost_decision(txn, detail)
+        elif parking := loss_rules.on_abort(txn.evidence, abort):
+            self._call.enforce(txn, parking)
         else:
             # The check lasts as long as a database is down, so nothing may stay locked meanwhile.
             self._executions.release_abandoned(txn)
             self._receipts.check(txn.begun, partial(self._on_checked, txn, abort), is_patient=True)
 
     def _may_bypass_receipt(self, txn: Transaction, commit: Decided) -> bool:
-        is_needed = self._receipts.is_needed(txn.begun, is_in_doubt=txn.decision_may_be_lost)
+        is_needed = self._receipts.is_needed(txn.begun, is_in_doubt=txn.lost_run.is_in_doubt)
         return is_needed and not txn.databases.issubset(commit.sealed)
 
     def _may_repeat_call(self, txn: Transaction, commit: Decided) -> bool:
         """Whether a provider would serve the order twice, if it has committed under another id."""
         # Work that the log itself begins again sends the keys of its lost run.
-        if not txn.decision_may_be_lost or txn.may_call_again or txn.begun.due_ms:
+        if not txn.lost_run.is_in_doubt or txn.lost_run.may_call_again or txn.begun.due_ms:
             return False
         steps = [txn.steps[name].step for name in commit.commits or () if name in txn.steps]
         calls = {(step.service, step.operation) for step in steps}
@@ -186,34 +157,33 @@ class Decisions:
                 f"{check.proof} as transaction {check.lost_as}, and a provider could serve it "
                 "twice: resolve it if that transaction was served, or else retry with --not-served"
             )
-        if problem and not (check.committed or txn.decision_may_be_lost):
+        if problem and not (check.committed or txn.lost_run.is_in_doubt):
             self._await_databases(txn, commit, problem)
         elif problem:
             txn.forbid_abort()
-            self._parking.park_lost_decision(txn, f"; it did not commit, because {problem}")
+            self._call.enforce(txn, loss_rules.on_doubted_commit(problem))
         else:
             self._append(txn, commit)
 
     def _await_databases(self, txn: Transaction, commit: Decided, problem: str) -> None:
         """Park an ordinary order without its locks, until all its databases answer.
 
-        If its deadline has passed by then, it aborts, unless it has a receipt, has slept or has no
-        caller. An order that a provider may have served does not come here, but stays parked until
-        an operator retries it.
+        An order that a provider may have served does not come here, but stays parked until an
+        operator retries it.
         """
 
         def resume(_: ReceiptCheck) -> None:
             if not self._open.has(txn) or txn.deciding is not commit:
                 return
-            if txn.cancelled or txn.parks_on_fault or self._call.now_ms < txn.deadline_ms:
-                self._parking.retry_now(txn)
-            else:
+            order = order_facts(txn, self._call)
+            if abort := loss_rules.on_databases_back(order, problem, is_cancelled=txn.cancelled):
                 self._parking.unpark(txn)
-                self.decide_abort(txn, ErrorCode.TIMEOUT, clipped(f"its deadline passed: {why}"))
+                self._call.enforce(txn, abort)
+            else:
+                self._parking.retry_now(txn)
 
-        why = f"until the loss is closed, every database must be asked for a receipt, but {problem}"
         self._executions.release_abandoned(txn)
-        self._parking.park(txn, ErrorCode.SERVICE_UNAVAILABLE, why)
+        self._call.enforce(txn, loss_rules.on_silent_database(problem))
         self._receipts.check(txn.begun, resume, is_patient=True)
 
     def _on_checked(self, txn: Transaction, abort: Decided, check: ReceiptCheck) -> None:
@@ -230,8 +200,7 @@ class Decisions:
             self._call.append(commit)
         else:
             txn.forbid_abort()
-            detail = f"; {check.proof}, so it cannot abort ({abort.code}: {abort.message})"
-            self._parking.park_lost_decision(txn, detail)
+            self._call.enforce(txn, loss_rules.on_abort_with_receipt(check.proof, abort))
 
     def _abort(self, txn: Transaction, code: str, message: str) -> Decided:
         end = txn.driver.end_of_abort(txn)

@@ -11,6 +11,9 @@ from raytx.orchestrator.core.effects import CoreCall, LogEvent
 from raytx.orchestrator.core.flows.wake_cause import has_waited, is_woken_by_timer
 from raytx.orchestrator.core.load.outlets import Outlets
 from raytx.orchestrator.core.load.service_limits import ServiceLimits
+from raytx.orchestrator.core.policy import deadlines
+from raytx.orchestrator.core.state.execution import Execution
+from raytx.orchestrator.core.state.snapshots import order_facts
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.timers import Timers
@@ -73,39 +76,22 @@ class Delivery:
         if progress.due_ms < txn.armed_ms:
             self.arm(txn, progress.due_ms)
         effects = self._call.effects
-        caution, restarts = _NO_CAUTION, 0
-        may_skip_sync = is_speculative = False
         if progress.execution:
             # Send without delay, because other transactions may be waiting for this step's locks.
             effects.urgent.add(step.service)
-            may_skip_sync = txn.may_skip_sync and not (progress.is_applied or step.is_performed)
-            if kind is _PREPARE and (execution := txn.execution) is not None:
-                caution, restarts = execution.caution, execution.restarts
-                # A service may have lost the locks of the carried votes behind this request.
-                if execution.carried_bytes or execution.unsettled or execution.has_changed:
-                    is_speculative = True
-                if caution is _STRICT and restarts < DOUBTED_RESTARTS_MAX:
-                    # While this step waits, another service may void the votes behind its request.
-                    is_speculative |= len(execution.entries) > 1
-        command = Command(
-            txn.id,
-            step.name,
-            kind,
-            progress.attempt,
-            txn.epoch,
-            step.operation,
-            progress.request,
-            "",
-            progress.resolved or (kind is _ROLLBACK and txn.is_resolved),
-            False,
-            progress.execution,
-            caution,
-            txn.woken_ms > 0,
-            progress.vote.position,
-            is_speculative,
-            restarts,
-            may_skip_sync,
-        )
+            command = _locking_command(txn, progress)
+        else:
+            command = Command(
+                txn.id,
+                step.name,
+                kind,
+                progress.attempt,
+                txn.epoch,
+                step.operation,
+                progress.request,
+                resolved=progress.resolved or (kind is _ROLLBACK and txn.is_resolved),
+                may_park=txn.woken_ms > 0,
+            )
         begun = txn.begun
         if txn.held.execution or txn.databases or begun.origin or begun.start_ms or txn.woken_ms:
             command = _completed(command, txn, step.service)
@@ -161,10 +147,9 @@ class Delivery:
             # The other databases may have prepared already.
             return False
         progress.note_error(ErrorCode.PAUSED, f"{progress.step.service} is paused by an operator")
-        if kind is _PREPARE and txn.outlasts_trouble:
-            # The step gets its full time once the pause is over.
-            resumed_ms = self._call.now_ms + PAUSED_CHECK_MS
-            txn.renew_deadline(max(txn.deadline_ms - txn.duration_ms, resumed_ms))
+        if kind is _PREPARE:
+            order = order_facts(txn, self._call)
+            self._call.enforce(txn, deadlines.on_paused_service(order, PAUSED_CHECK_MS))
         self.retry_at(txn, progress, PAUSED_CHECK_MS)
         return True
 
@@ -211,6 +196,41 @@ class Delivery:
         return True
 
 
+def _locking_command(txn: Transaction, progress: StepProgress) -> Command:
+    kind, step = progress.kind, progress.step
+    caution, restarts, is_speculative = _NO_CAUTION, 0, False
+    if kind is _PREPARE and (execution := txn.execution) is not None:
+        caution, restarts = execution.caution, execution.restarts
+        is_speculative = _is_speculative(execution)
+    return Command(
+        txn.id,
+        step.name,
+        kind,
+        progress.attempt,
+        txn.epoch,
+        step.operation,
+        progress.request,
+        resolved=progress.resolved or (kind is _ROLLBACK and txn.is_resolved),
+        execution=progress.execution,
+        caution=caution,
+        may_park=txn.woken_ms > 0,
+        position=progress.vote.position,
+        is_speculative=is_speculative,
+        restarts=restarts,
+        may_skip_sync=txn.may_skip_sync and not (progress.is_applied or step.is_performed),
+    )
+
+
+def _is_speculative(execution: Execution) -> bool:
+    """Whether a request may rest on votes that turn out to be void."""
+    # A service may have lost the locks of the carried votes behind this request.
+    if execution.carried_bytes or execution.unsettled or execution.has_changed:
+        return True
+    # While a STRICT step waits, another service may void the votes behind its request.
+    is_doubted = execution.caution is _STRICT and execution.restarts < DOUBTED_RESTARTS_MAX
+    return is_doubted and len(execution.entries) > 1
+
+
 def _for_provider(
     command: Command, txn: Transaction, progress: StepProgress, now_ms: int
 ) -> Command:
@@ -238,7 +258,7 @@ def _completed(command: Command, txn: Transaction, service: str) -> Command:
         command = replace(command, held=txn.held.execution, unsettled=txn.held.unsettled)
     if (origin := txn.begun.origin) is not None:
         command = replace(command, may_park=True, identity=origin.identity)
-    if txn.has_no_caller:
+    if not txn.standing.has_caller:
         command = replace(command, has_no_caller=True)
     elif is_woken_by_timer(txn):
         is_brief = txn.woken_ms < txn.begun.deadline_ms
@@ -251,8 +271,8 @@ def _completed(command: Command, txn: Transaction, service: str) -> Command:
     return replace(
         command,
         identity=OrderName.of(txn.begun).encode(),
-        retried=txn.decision_may_be_lost,
+        retried=txn.lost_run.is_in_doubt,
         ticket=txn.execution.tickets.get(service, 0),
         has_called=txn.execution.has_called,
-        lost_calls=txn.driver.lost_calls(txn, service),
+        lost_calls=txn.call_budget.stale_at.count(service),
     )

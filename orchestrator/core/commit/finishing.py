@@ -14,18 +14,21 @@ from collections.abc import Collection, Iterable
 
 from raytx.orchestrator.core.commit.attempts import Attempts
 from raytx.orchestrator.core.commit.delivery import Delivery
-from raytx.orchestrator.core.commit.parking import MANUAL_CODES, Parking
+from raytx.orchestrator.core.commit.parking import Parking
 from raytx.orchestrator.core.commit.requests import build_request, logged_request
 from raytx.orchestrator.core.counters import Counts
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.locks.locking_steps import finishing_execution
+from raytx.orchestrator.core.policy import after_decision
+from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.recovery.quarantine import Trials
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
+from raytx.orchestrator.core.state.snapshots import step_facts
 from raytx.orchestrator.core.state.states import Phase, RunState, StateEvent, StepEvent, Trust
-from raytx.orchestrator.core.state.step_progress import NEVER_MS, AnyStep, StepProgress
+from raytx.orchestrator.core.state.step_progress import AnyStep, StepProgress
 from raytx.orchestrator.core.state.timers import BUCKET_MS
 from raytx.orchestrator.core.state.transaction import Transaction, unknown_results
-from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, BuilderError
+from raytx.orchestrator.definitions.saga import BuilderError
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import SEAL, Kind, Reply, Status
 from raytx.orchestrator.wire.records import Acknowledged, Ended, Sent, TransactionState
@@ -112,13 +115,13 @@ class Finishing:
             txn.set_result(progress, reply.result)
         if progress.execution or progress.step.service == OWN_SERVICE:
             self._tell_log(txn, progress, reply)
-        if progress.parked and (progress.resolved or not txn.ended):
+        if progress.parked:
             self._parking.unpark_step(txn, progress)
         # After recovery, the outcome may also have been waiting for this step's result.
         if txn.callers and (not txn.counts.unapplied or txn.run_state is not _RUNNING):
             self.report_outcome(txn)
-        if progress.kind is _ROLLBACK and txn.plan and txn.plan.order:
-            self._rollback_freed(txn, txn.plan.order.freed_by(txn, progress.step))
+        if progress.kind is _ROLLBACK:
+            self._rollback_freed(txn, progress.step)
         if txn.counts.performs_waiting:
             self.perform_ready(txn, progress.step)
         if not txn.counts.unfinished or txn.may_be_parked:
@@ -158,13 +161,13 @@ class Finishing:
                 # A step that an earlier incarnation parked has no due time, so this condition does
                 # not skip such a step.
                 continue
-            if progress.error_code in MANUAL_CODES:
+            if progress.error_code in after_decision.MANUAL_CODES:
                 continue
             unknown = unknown_results(txn, step)
             if not unknown:
                 self.perform(txn, progress)
             elif all(txn.steps[name].resolved for name in unknown):
-                self._park(
+                self._meet_obstacle(
                     txn,
                     progress,
                     ErrorCode.SERVICE_UNAVAILABLE,
@@ -178,15 +181,19 @@ class Finishing:
         if request is not None:
             self._send_finish(txn, progress, _PERFORM, request)
 
-    def park_if_exhausted(self, txn: Transaction, progress: StepProgress) -> None:
-        """Park a commit, rollback or perform that is about to exceed its attempts."""
-        if progress.step.finish_retry.exhausted(progress.failures):
-            self._park(
-                txn,
-                progress,
-                progress.error_code or ErrorCode.SERVICE_UNAVAILABLE,
-                progress.error_message or f"no answer after {progress.attempt} attempts",
-            )
+    def park_finish(
+        self, txn: Transaction, progress: StepProgress, code: str, message: str
+    ) -> None:
+        """Mark a step as one that needs an operator; its message is retried slowly."""
+        # An operator can resolve a step only after the decision.
+        if progress.parked or txn.ended or txn.decided is None:
+            return
+        self._parking.park_step(txn, progress, code, message)
+        self.report_outcome(txn)
+        if progress.kind is _ROLLBACK:
+            # Continue, because neither the rollbacks of earlier steps nor the `after_abort` steps
+            # wait for a parked rollback.
+            self.finish(txn)
 
     def end_if_done(self, txn: Transaction) -> None:
         """End the transaction if every step has been acknowledged or resolved."""
@@ -250,7 +257,7 @@ class Finishing:
             # A ledger would give the same answer to a retry.
             progress.stop_timer()
             self._service_limits.on_transient(progress, self._call.now_ms)
-            self._park(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
+            self._meet_obstacle(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
             if progress.step.operation == SEAL:
                 # A database may get its data back, and its service must confirm a resolution.
                 self._retry_finish(txn, progress, reply)
@@ -261,56 +268,34 @@ class Finishing:
             self._retry_finish(txn, progress, reply)
 
     def _retry_finish(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
-        policy = progress.step.finish_retry
-        # Only a perform, or a commit at an external provider, can be refused. Such a refusal needs
-        # an operator.
-        refused = reply.status is Status.NO
-        has_new_reason = (
-            progress.parked
-            and progress.step.service == OWN_SERVICE
-            and reply.code != progress.error_code
-            and (refused or reply.code == ErrorCode.UNKNOWN)
-        )
-        if has_new_reason:
+        is_refused = reply.status is Status.NO
+        is_new_code = progress.parked and reply.code != progress.error_code
+        is_own = progress.step.service == OWN_SERVICE
+        if is_new_code and is_own and (is_refused or reply.code == ErrorCode.UNKNOWN):
             # Park the step afresh, so that the operator sees why its target refuses it now.
             progress.set_parked(parked=False)
+            is_refused = True
         progress.note_error(reply.code, reply.message)
         self._delivery.log_step(txn, "retry", progress, reply)
-        if refused or has_new_reason or policy.exhausted(progress.failures):
-            self._park(txn, progress, reply.code, reply.message)
-        elif (
-            progress.waits
-            and self._call.wall_ms - txn.waits[reply.step].since_ms >= DEADLINE_MS_MAX
-        ):
-            # This step has no deadline, so waiting forever would block the log's retention.
-            self._park(
-                txn, progress, ErrorCode.TIMEOUT, f"the step has waited for a day: {reply.message}"
-            )
-        if reply.code == ErrorCode.KEY_ABORTED:
-            # Only an operator may retry this start. Once the key has expired, a retry would revive
-            # a transaction that was cancelled on purpose.
+        step = step_facts(txn, progress)
+        if parking := after_decision.on_error(step, self._call.wall_ms, is_refused=is_refused):
+            self._call.enforce(txn, parking, progress)
+            step = step_facts(txn, progress)
+        if retry := after_decision.next_try(txn.id, step, reply.retry_after_ms):
+            self._call.enforce(txn, retry, progress)
+        else:
             progress.stop_timer()
-            return
-        delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}/finish")
-        if progress.parked:
-            delay_ms = policy.backoff_ms_max
-        self._delivery.retry_at(txn, progress, max(delay_ms, reply.retry_after_ms))
 
-    def _park(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
-        """Mark a step as one that needs an operator; its message is retried slowly."""
-        # An operator can resolve a step only after the decision.
-        if progress.parked or txn.ended or txn.decided is None:
-            return
-        self._parking.park_step(txn, progress, code, message)
-        self.report_outcome(txn)
-        if progress.kind is _ROLLBACK:
-            # Continue, because neither the rollbacks of earlier steps nor the `after_abort` steps
-            # wait for a parked rollback.
-            self.finish(txn)
+    def _meet_obstacle(
+        self, txn: Transaction, progress: StepProgress, code: str, message: str
+    ) -> None:
+        self._call.enforce(txn, after_decision.on_obstacle(code, message), progress)
 
-    def _rollback_freed(self, txn: Transaction, names: Iterable[str]) -> None:
+    def _rollback_freed(self, txn: Transaction, rolled_back: AnyStep) -> None:
         """After a step is rolled back, roll back the steps that were prepared before it."""
-        for name in names:
+        if txn.plan is None or txn.plan.order is None:
+            return
+        for name in txn.plan.order.freed_by(txn, rolled_back):
             progress = txn.steps[name]
             if progress.phase < _FINISHING and not progress.step.is_performed:
                 self._rollback_in_order(txn, progress)
@@ -328,18 +313,18 @@ class Finishing:
         """Build a perform's request; return None if its builder fails or may not run yet."""
         if txn.saga is None:
             why = f"flow {txn.begun.saga!r} version {txn.begun.version} is not in the deployed app"
-            self._park(txn, progress, ErrorCode.UNKNOWN_SAGA, why)
+            self._meet_obstacle(txn, progress, ErrorCode.UNKNOWN_SAGA, why)
         elif txn.trust is _SUSPECT:
             self._trials.request(txn)
         elif txn.trust is _QUARANTINED:
             why = "quarantined: no user code runs for this transaction"
-            self._park(txn, progress, ErrorCode.QUARANTINED, why)
+            self._meet_obstacle(txn, progress, ErrorCode.QUARANTINED, why)
         else:
             try:
                 return build_request(txn, progress.step, self._call)
             except BuilderError as error:
                 message = self._attempts.log_builder_error(txn, progress, error)
-                self._park(txn, progress, ErrorCode.BUILDER_FAILED, message)
+                self._meet_obstacle(txn, progress, ErrorCode.BUILDER_FAILED, message)
                 self._delivery.retry_at(txn, progress, progress.step.finish_retry.backoff_ms_max)
         return None
 

@@ -137,7 +137,7 @@ def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
     """
     if not inquiry.execution or inquiry.execution >= execution_of(txn).number:
         return False
-    if inquiry.is_sealed and txn.decision_may_be_lost:
+    if inquiry.is_sealed and txn.lost_run.is_in_doubt:
         return False
     if inquiry.execution <= txn.held.execution:
         return True

@@ -10,23 +10,22 @@ from dataclasses import dataclass
 from functools import partial
 
 from raytx.orchestrator.core.commit.attempts import Attempts
-from raytx.orchestrator.core.commit.decisions import Decisions
 from raytx.orchestrator.core.commit.delivery import Delivery
-from raytx.orchestrator.core.commit.parking import OUTAGES, Parking
 from raytx.orchestrator.core.commit.requests import MisledError, build_request, logged_request
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.locks.chains import conclude
 from raytx.orchestrator.core.locks.locking_steps import Executions
+from raytx.orchestrator.core.policy import failures, isolation
+from raytx.orchestrator.core.policy.verdicts import FailStep
+from raytx.orchestrator.core.state.execution import Execution
+from raytx.orchestrator.core.state.snapshots import order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase, RunState, StepEvent
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.saga import BuilderError
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import SEAL, Caution
+from raytx.orchestrator.wire.messages import SEAL
 
-# These refusals mean that the app's code cannot handle the request, not that a business rule
-# rejected it.
-_MISFITS = (ErrorCode.INVALID_INPUT, ErrorCode.SERVICE_DEFINITION, ErrorCode.QUARANTINED)
 # How often a delayed seal checks whether it may be sent.
 SEAL_CHECK_MS = 100
 # Enum members are bound to globals for speed; see `two_phase_commit`.
@@ -41,24 +40,13 @@ class Prepares:
     _delivery: Delivery
     _attempts: Attempts
     _executions: Executions
-    _parking: Parking
-    _decisions: Decisions
     # Before a stop or a reload, flows wait for this time instead of preparing their databases.
     seals_from_ms: int = 0
 
     def send(self, txn: Transaction, progress: StepProgress) -> None:
         """Send a step's first prepare, unless the service's circuit breaker is open."""
         step = progress.step
-        is_locking = step.service in self._executions.serializable
-        if is_locking and txn.execution is not None and txn.execution.stalled is progress:
-            self._executions.resume(txn)
-            return
-        if txn.run_state is _NEW and txn.execution is not None and txn.execution.caution:
-            # A service may store a vote only after Begun is durable, so `TwoPhaseCommit.start`
-            # sends this step later. Its timers stop, because a slow log must not make it time out.
-            for other in (progress, txn.execution.failed.get(step.name, progress)):
-                other.stop_timers()
-            self._call.effects.needs_append = True
+        if txn.execution is not None and self._awaits_execution(txn, txn.execution, progress):
             return
         if step.operation == SEAL and self._call.now_ms < self.seals_from_ms and not is_sealed(txn):
             self._delivery.retry_at(txn, progress, SEAL_CHECK_MS)
@@ -76,34 +64,49 @@ class Prepares:
                 build_request(txn, step, self._call) if request is None else request
             )
         except MisledError:
-            self._executions.restart(txn, Caution.STRICT)
+            self._call.enforce(txn, isolation.MISLED_CODE)
             return
         except BuilderError as error:
             conclude(txn, partial(self._fail_builder, txn, progress, error))
             return
         txn.move_step(progress, _SEND_PREPARE)
-        if is_locking:
+        if step.service in self._executions.serializable:
             self._executions.add_step(txn, progress)
         self._delivery.send(txn, progress)
 
     def conclude_refusal(self, txn: Transaction, progress: StepProgress) -> None:
         assert progress.vote.refusal is not None
-        conclude(txn, partial(self.fail, txn, progress, *progress.vote.refusal))
+        verdict = failures.on_refusal(*progress.vote.refusal)
+        conclude(txn, partial(self._call.enforce, txn, verdict, progress))
 
-    def fail(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
+    def fail_step(self, txn: Transaction, progress: StepProgress, failure: FailStep) -> None:
         """Give up on a step's vote."""
         txn.move_step(progress, StepEvent.FAIL)
-        if code in _MISFITS and txn.parks_on_fault:
-            self._parking.park_for_service(txn, progress, f"{code}: {message}")
-        elif code in OUTAGES and txn.outlasts_trouble and not progress.has_own_limit:
-            # A flow would mistake the outage for a refusal.
-            self._parking.park_for_outage(txn, progress, message)
+        if parking := failures.on_failed_step(txn.standing, step_facts(txn, progress), failure):
+            self._call.enforce(txn, parking)
         else:
-            txn.driver.on_failure(txn, progress, code, message)
+            txn.driver.on_failure(txn, progress, failure.code, failure.message)
+
+    def _awaits_execution(
+        self, txn: Transaction, execution: Execution, progress: StepProgress
+    ) -> bool:
+        """Return True if the step is sent by a resumed execution, or once Begun is durable."""
+        if execution.stalled is progress and progress.step.service in self._executions.serializable:
+            self._executions.resume(txn)
+            return True
+        if txn.run_state is _NEW and execution.caution:
+            # A service may store a vote only after Begun is durable, so `TwoPhaseCommit.start`
+            # sends this step later. Its timers stop, because a slow log must not make it time out.
+            for other in (progress, execution.failed.get(progress.step.name, progress)):
+                other.stop_timers()
+            self._call.effects.needs_append = True
+            return True
+        return False
 
     def _fail_builder(self, txn: Transaction, progress: StepProgress, error: BuilderError) -> None:
         message = self._attempts.log_builder_error(txn, progress, error)
-        self._decisions.on_fault(txn, ErrorCode.BUILDER_FAILED, message, progress)
+        order, step = order_facts(txn, self._call), step_facts(txn, progress)
+        self._call.enforce(txn, failures.on_fault(order, ErrorCode.BUILDER_FAILED, message, step))
 
 
 def is_sealed(txn: Transaction) -> bool:

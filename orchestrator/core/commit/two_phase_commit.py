@@ -3,6 +3,9 @@
 This module builds the parts of the protocol, and dispatches each reply and timer to them. A vote
 travels in one direction: from `votes`, or `locking_votes`, to the transaction's `driver`, and from
 there to `prepares` for the next step, or to `decisions`. A stored decision goes to `finishing`.
+
+If anything goes wrong on that way, the part asks a rule in `policy`, and `enforcement` carries out
+the rule's verdict.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from operator import attrgetter
 from raytx.orchestrator.core.commit.attempts import Attempts
 from raytx.orchestrator.core.commit.decisions import Decisions
 from raytx.orchestrator.core.commit.delivery import Delivery
+from raytx.orchestrator.core.commit.enforcement import Enforcement
 from raytx.orchestrator.core.commit.finishing import Finishing
 from raytx.orchestrator.core.commit.parking import Parking
 from raytx.orchestrator.core.commit.prepares import Prepares
@@ -22,11 +26,14 @@ from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.locks.held_keys import HeldKeys
 from raytx.orchestrator.core.locks.locking_steps import Executions
 from raytx.orchestrator.core.locks.locking_votes import LockingVotes
+from raytx.orchestrator.core.policy import after_decision
+from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.recovery.quarantine import Trials
 from raytx.orchestrator.core.recovery.receipt_checks import CHECK_STEP, ReceiptChecks
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
+from raytx.orchestrator.core.state.snapshots import step_facts
 from raytx.orchestrator.core.state.states import Phase, RunEvent, RunState
-from raytx.orchestrator.core.state.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.wire.messages import Kind, Reply, Status
 from raytx.orchestrator.wire.records import TransactionState
@@ -68,15 +75,26 @@ class TwoPhaseCommit:
             serializable=executions.serializable,
             apply_wait_ms=apply_wait_ms,
         )
-        parts = call, delivery, attempts, executions, parking
         self.receipts = receipts
-        self.decisions = decisions = Decisions(*parts, self.finishing, open_transactions, receipts)
-        self.prepares = prepares = Prepares(*parts, decisions)
-        self.votes = votes = Votes(*parts, decisions, prepares)
-        self.held_keys = HeldKeys(*shared, executions, self.on_reply)
-        self.locking_votes = LockingVotes(
-            call, delivery, executions, decisions, prepares, votes, self.held_keys
+        self.decisions = decisions = Decisions(
+            call,
+            delivery,
+            attempts,
+            executions,
+            parking,
+            self.finishing,
+            open_transactions,
+            receipts,
         )
+        self.prepares = prepares = Prepares(call, delivery, attempts, executions)
+        self.votes = votes = Votes(call, delivery, attempts, executions)
+        self.held_keys = held_keys = HeldKeys(*shared, executions, self.on_reply)
+        self.locking_votes = LockingVotes(
+            call, delivery, executions, decisions, prepares, votes, held_keys
+        )
+        call.enforce = Enforcement(
+            call, delivery, executions, parking, decisions, prepares, self.finishing, held_keys
+        ).enforce
 
     def start(self, txn: Transaction) -> None:
         """Send the first prepares once Begun is durable, or abort if a caller has cancelled."""
@@ -165,8 +183,9 @@ class TwoPhaseCommit:
             send = self.finishing.perform if progress.step.is_performed else self.prepares.send
             send(txn, progress)
         else:
-            if progress.phase is Phase.FINISHING and not by_operator:
-                self.finishing.park_if_exhausted(txn, progress)
+            if progress.failures and progress.phase is _FINISHING and not by_operator:
+                verdict = after_decision.on_retry_due(step_facts(txn, progress))
+                self.call.enforce(txn, verdict, progress)
             delivery.resend(txn, progress, unanswered=unanswered)
 
     def _rearm(self, txn: Transaction) -> None:

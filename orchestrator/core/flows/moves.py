@@ -67,6 +67,8 @@ class Fail(msgspec.Struct, frozen=True):
     is_interrupted: bool = False
     # If this is set, the flow can go on by replacing its stages from this one on.
     first_stale: int | None = None
+    # Whether the flow ends because it may not replace its calls once more.
+    is_limit: bool = False
 
 
 Next = Send | Sleep | Commit | Fail

@@ -8,6 +8,8 @@ names.
 A rerun cannot replace a wait or a logged part, which so *pins* the stages before it. The running
 part must therefore never cause the rollback of a pinned call, which a rerun might want to keep.
 Only the victim of a deadlock replaces logged parts; see `rewinds`.
+
+`policy/calls.py` limits how often calls are replaced.
 """
 
 from __future__ import annotations
@@ -18,16 +20,9 @@ from hashlib import blake2b
 import msgspec
 
 from raytx.orchestrator.core.flows.parts import StepIdentity, identity_of
+from raytx.orchestrator.core.policy.calls import pinned_count
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.wire.records import Staged, StepAnswer
-
-# How often one part may replace calls that may have been accepted, and any calls at all.
-REPLACEMENTS_MAX = 10
-UNANSWERED_REPLACEMENTS_MAX = 100
-# How many of those replacements may follow serialization failures or deadlocks between holds.
-LOST_CALLS_MAX = 4
-SIXTH_CALL = "another try would call its provider a sixth time"
-CURES = "lock those rows before the call, or leave generated ids out of its request"
 
 
 class AbandonedCalls:
@@ -99,10 +94,6 @@ def digest_of_answers(answers: Iterable[StepAnswer]) -> bytes:
     return blake2b(msgspec.msgpack.encode(seen), digest_size=8).digest() if seen else b""
 
 
-def pinned_count(stages: Sequence[Staged]) -> int:
-    return next((stage.number + 1 for stage in reversed(stages) if stage.wait or stage.part), 0)
-
-
 def binding_failures(stages: Sequence[Staged]) -> dict[StepIdentity, StepAnswer]:
     """Return the failures after which a release before 0.4.0 has rolled back a pinned call.
 
@@ -116,41 +107,7 @@ def binding_failures(stages: Sequence[Staged]) -> dict[StepIdentity, StepAnswer]
     return found
 
 
-def is_within_limits(stages: Sequence[Staged]) -> bool:
-    answered, total = _counts(stages)
-    return answered <= REPLACEMENTS_MAX and total <= UNANSWERED_REPLACEMENTS_MAX
-
-
-def is_sixth_call(stages: Sequence[Staged], *, frees_rows: bool) -> bool:
-    """Apply the lower limit for a flow that has rewound, or that frees its rows in outages."""
-    # Only a rewind can repeat the calls of an earlier part.
-    if any(stage.is_rewind for stage in stages):
-        return sum(stage.replaces is not None for stage in stages) > LOST_CALLS_MAX
-    return frees_rows and _counts(stages)[1] > LOST_CALLS_MAX
-
-
-def stale_databases(stages: Sequence[Staged]) -> list[str]:
-    """Name the service of each serialization failure that has led to a replacement."""
-    return [
-        stage.replaces.stale_at for stage in stages if stage.replaces and stage.replaces.stale_at
-    ]
-
-
 def has_open_call(stages: Sequence[Staged], replaced: Container[int]) -> bool:
     """Whether one of these stages is a call that rests on the running part."""
     calls = stages[pinned_count(stages) :]
     return any(stage.basis and stage.steps and stage.number not in replaced for stage in calls)
-
-
-def retry_pause_ms(stages: Sequence[Staged]) -> int:
-    """Return how long a stalled flow must pause, so that an outage rarely reaches a limit.
-
-    The pauses add up to 108 minutes for accepted calls, and to two days for unanswered ones.
-    """
-    answered, total = _counts(stages)
-    return max(1_000 << min(2 * answered, REPLACEMENTS_MAX), 500 * total * total) if total else 0
-
-
-def _counts(stages: Sequence[Staged]) -> tuple[int, int]:
-    found = [stage.replaces for stage in stages[pinned_count(stages) :] if stage.replaces]
-    return sum(not replacement.was_unanswered for replacement in found), len(found)

@@ -12,12 +12,8 @@ from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.core.flows.inbox import Inbox
 from raytx.orchestrator.core.flows.moves import Fail, failure_of, steps_text, wait_text
 from raytx.orchestrator.core.flows.parts import Parts, identity_of
-from raytx.orchestrator.core.flows.replacements import (
-    AbandonedCalls,
-    basis_of,
-    has_open_call,
-    pinned_count,
-)
+from raytx.orchestrator.core.flows.replacements import AbandonedCalls, basis_of, has_open_call
+from raytx.orchestrator.core.policy.calls import pinned_count
 from raytx.orchestrator.definitions.asked import Ask, Asked, FlowStep, WaitFor
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.errors import ErrorCode

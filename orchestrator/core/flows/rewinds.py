@@ -8,35 +8,33 @@ A wait cannot be repeated, so a flow rewinds at most to its latest wait.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import NamedTuple
 
+from raytx.orchestrator.core.policy.calls import count_to_wait
 from raytx.orchestrator.wire.records import FlowRecords, LoggedStep, Staged
 
 
-class Rewind(NamedTuple):
+class RewindPlan(NamedTuple):
     first_stage: int
     undone: list[LoggedStep]
 
 
-def plan_rewind(records: FlowRecords) -> Rewind | None:
+def plan_rewind(records: FlowRecords) -> RewindPlan | None:
     """Return the rewind that frees all that a flow has held since its latest wait, if any does."""
-    replaced, start = records.replaced(), _since_wait(records.stages)
-    stages = [stage for stage in records.stages[start:] if stage.number not in replaced]
-    earlier = FlowRecords([s for s in records.stages[:start] if s.number not in replaced])
+    replaced, start = records.replaced(), count_to_wait(records.stages)
+    stages = _not_replaced(records.stages[start:], replaced)
     held = _held_steps(FlowRecords(stages))
-    # A later step may have shrunk an earlier hold at its service, and others may have relied on it.
-    is_separate = {step.service for step in _held_steps(earlier)}.isdisjoint(
-        step.service for step in held
-    )
-    if not (held and is_separate) or (earlier.parts and earlier.held_part.unsettled != ()):
+    earlier = FlowRecords(_not_replaced(records.stages[:start], replaced))
+    if not held or not _is_separate(held, earlier):
         return None
     # The calls before the first locking step stay, unless a later stage has rolled them back.
-    for first in (next(stage.number for stage in stages if stage.basis or stage.part), start):
-        before = (stage for stage in records.stages[:first] if stage.number not in replaced)
+    first_locking = next(stage.number for stage in stages if stage.basis or stage.part)
+    for first in (first_locking, start):
+        before = _not_replaced(records.stages[:first], replaced)
         kept = {step.name for stage in before for step in stage.steps}
         if all(kept.isdisjoint(stage.abandoned) for stage in records.stages[first:]):
-            return Rewind(first, held)
+            return RewindPlan(first, held)
     return None
 
 
@@ -46,18 +44,17 @@ def freed_services(records: FlowRecords) -> tuple[str, ...]:
     return tuple(dict.fromkeys(step.service for step in rewind.undone)) if rewind else ()
 
 
-def rerun_count(stages: Sequence[Staged]) -> int:
-    """Count the replacements since the latest wait that may have cost a further charge."""
-    found = (stage.replaces for stage in stages[_since_wait(stages) :] if stage.replaces)
-    return sum(not replacement.was_unanswered for replacement in found)
+def _not_replaced(stages: Sequence[Staged], replaced: Container[int]) -> list[Staged]:
+    return [stage for stage in stages if stage.number not in replaced]
 
 
-def rewind_count(stages: Sequence[Staged]) -> int:
-    return sum(stage.is_rewind for stage in stages[_since_wait(stages) :])
-
-
-def _since_wait(stages: Sequence[Staged]) -> int:
-    return next((stage.number + 1 for stage in reversed(stages) if stage.wait), 0)
+def _is_separate(held: list[LoggedStep], earlier: FlowRecords) -> bool:
+    """Whether these holds can be undone without touching those from before the wait."""
+    if earlier.parts and earlier.held_part.unsettled != ():
+        return False
+    # A later step may have shrunk an earlier hold at its service, and others may have relied on it.
+    services = {step.service for step in _held_steps(earlier)}
+    return services.isdisjoint(step.service for step in held)
 
 
 def _held_steps(records: FlowRecords) -> list[LoggedStep]:

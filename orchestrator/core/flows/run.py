@@ -52,7 +52,7 @@ from raytx.orchestrator.core.flows.moves import (
 from raytx.orchestrator.core.flows.parts import Parts, final_step_of, logged_step_of
 from raytx.orchestrator.core.flows.replacements import AbandonedCalls, basis_of, binding_failures
 from raytx.orchestrator.core.flows.replay import ReplayCursor, not_deterministic, wait_identity
-from raytx.orchestrator.core.flows.rewinds import Rewind
+from raytx.orchestrator.core.flows.rewinds import RewindPlan
 from raytx.orchestrator.definitions.asked import Ask, Asked, FlowError, FlowStep, WaitFor
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.no_result import Refused
@@ -136,7 +136,7 @@ class FlowRun(ReplayCursor):
         self._function: Coroutine[Any, Any, Any] | None = None
         self.left_out = binding_failures(self.stages) if self.stages else {}
         self._parts = _NO_PARTS
-        self.rewind: Rewind | None = None
+        self.rewind: RewindPlan | None = None
         # The names of the left-out steps that a replay is about to send after all.
         self._needed: Collection[str] = ()
         self.stays_open = self.has_log = self._is_asleep = False
@@ -259,7 +259,7 @@ class FlowRun(ReplayCursor):
 
     def replacement(
         self, stale: Fail, wall_ms: int, unanswered: Collection[str], stale_at: str
-    ) -> Send | Fail:
+    ) -> Staged | Fail:
         """Return the stage that replaces stale calls, unless the function is not deterministic.
 
         Once that stage is durable, call `note_replacement` and run the function again.
@@ -268,9 +268,9 @@ class FlowRun(ReplayCursor):
         assert first is not None
         if self._replay(wall_ms) != stale or self._requests() != requests:
             return not_deterministic(stale.message)
-        return Send([], self._replacing(first, wall_ms, unanswered, stale_at))
+        return self._replacing(first, wall_ms, unanswered, stale_at)
 
-    def _end_rewind(self, rewind: Rewind, wall_ms: int) -> Send:
+    def _end_rewind(self, rewind: RewindPlan, wall_ms: int) -> Send:
         part = Part(0, [], [step.name for step in rewind.undone], ())
         record = self._replacing(rewind.first_stage, wall_ms, (), "")
         return Send([], replace(record, part=part, replaces=Replacement(rewind.first_stage)))
@@ -338,22 +338,17 @@ class FlowRun(ReplayCursor):
         steps = [step for step in self._parts.steps if step.answer is not None]
         places = {step.name: place for place, step in enumerate(steps)}
         # A step that was left out appears in a `Send` only if it must be sent after all.
-        locking = {step.name: step for step in steps if step.answer and not step.answer.is_left_out}
+        locking = _sent_by_name(steps)
         following = self.restart(wall_ms)
         while isinstance(following, Send) and any(step.name in locking for step in following.steps):
             # A step that is sent after all follows its siblings at its service, and so in the part.
             self._parts.steps.sort(key=lambda step: places.get(step.name, len(places)))
             needed = [step for step in following.steps if step.name in self._needed]
-            answered, known = [step for step in following.steps if step not in needed], []
-            for step in answered:
-                before = locking.get(step.name)
-                if (
-                    before is None
-                    or before.answer is None
-                    or logged_step_of(before) != logged_step_of(step)
-                ):
-                    return self._advance(wall_ms, fault_at(_NOT_DETERMINISTIC, step.site))
-                known.append(before.answer)
+            answered = [step for step in following.steps if step not in needed]
+            known = _earlier_answers(answered, locking)
+            if len(known) < len(answered):
+                site = answered[len(known)].site
+                return self._advance(wall_ms, fault_at(_NOT_DETERMINISTIC, site))
             if needed:
                 self._sent = needed
                 return self._advance(wall_ms, self._take(answered, known) or Send(needed, None))
@@ -501,23 +496,23 @@ class FlowRun(ReplayCursor):
 
     def _lock(self, steps: list[FlowStep], wall_ms: int) -> Next | None:
         parts, record = self._parts, None
-        if later := self.stages[self._position :]:
-            # A locking step that reused a logged step's name would displace that step's rollback.
-            taken = {step.name for stage in later for step in stage.steps}
-            if any(stage.wait for stage in later) or any(step.name in taken for step in steps):
-                return self._mismatch(f"asked for {steps_text(steps)}", steps[0].site)
-        unsent = steps
-        if self.left_out:
-            for step in steps:
-                if step.name not in self._needed:
-                    step.answer = self.left_out.get(parts.left_out_key(step))
-            unsent = [step for step in steps if step.answer is None]
+        later = self.stages[self._position :]
+        if later and _contradict(later, steps):
+            return self._mismatch(f"asked for {steps_text(steps)}", steps[0].site)
+        unsent = self._answer_left_out(steps) if self.left_out else steps
         # Within a part, the answers that abandon a step may still change, so they are not logged.
         if self._abandoned.unlogged and unsent and not (parts.steps or later):
             record = self._new_stage([], None, wall_ms)
         parts.steps += steps
         self._sent = unsent
         return Send(unsent, record) if unsent else self._after_locking(wall_ms)
+
+    def _answer_left_out(self, steps: list[FlowStep]) -> list[FlowStep]:
+        """Fail the steps that are left out, and return the others."""
+        for step in steps:
+            if step.name not in self._needed:
+                step.answer = self.left_out.get(self._parts.left_out_key(step))
+        return [step for step in steps if step.answer is None]
 
     def _after_locking(self, wall_ms: int) -> Next | None:
         """Continue with the compensating steps of a mixed `gather`, unless a step has failed."""
@@ -709,7 +704,6 @@ class FlowRun(ReplayCursor):
         return fault_at(_LEFT_OPEN, site) if site else None
 
     def _commit(self, value: Any) -> Commit | Fail:
-        asked, parts = self._asked, self._parts
         try:
             payload = self._loop.run(self._context, self._flow.encode_value, value)
             if self.size + len(payload) > FLOW_BYTES_MAX:
@@ -720,13 +714,6 @@ class FlowRun(ReplayCursor):
             message = f"the flow's return value is unusable: {describe_failure(error)}"
             message += f"; {RAISE_ABORT}" if isinstance(value, Refused) else ""
             return Fail(ErrorCode.FLOW_FAILED, message + location_of(self._flow.run), is_fault=True)
-        commits = [
-            step.name
-            for step in asked.steps
-            if step.answer and not step.answer.code and not step.abandoned
-        ]
-        if parts.last_stage >= 0 or asked.undone or self._flow.databases or self.replaced:
-            commits += [step.name for step in parts.steps if step.operation in BUILT_IN]
         performs = [_performed(step) for step in self.performs]
         # These requests all go into the decision record, and a huge record would delay other
         # appends.
@@ -738,7 +725,42 @@ class FlowRun(ReplayCursor):
             return Fail(ErrorCode.TOO_LARGE, message)
         end = self.end_of_abort()
         end = FlowEnd(end.answers, end.locking, performs, payload, end.taken)
-        return Commit(commits, end, isinstance(value, Refused))
+        return Commit(self._steps_to_commit(), end, isinstance(value, Refused))
+
+    def _steps_to_commit(self) -> list[str]:
+        asked, parts = self._asked, self._parts
+        commits = [
+            step.name
+            for step in asked.steps
+            if step.answer and not step.answer.code and not step.abandoned
+        ]
+        if parts.last_stage >= 0 or asked.undone or self._flow.databases or self.replaced:
+            commits += [step.name for step in parts.steps if step.operation in BUILT_IN]
+        return commits
+
+
+def _sent_by_name(steps: list[FlowStep]) -> dict[str, FlowStep]:
+    return {step.name: step for step in steps if step.answer and not step.answer.is_left_out}
+
+
+def _earlier_answers(steps: list[FlowStep], earlier: Mapping[str, FlowStep]) -> list[StepAnswer]:
+    """Return the answers of the previous run, up to the first step that it did not ask for."""
+    answers = []
+    for step in steps:
+        before = earlier.get(step.name)
+        if before is None or before.answer is None:
+            break
+        if logged_step_of(before) != logged_step_of(step):
+            break
+        answers.append(before.answer)
+    return answers
+
+
+def _contradict(later: list[Staged], locking: list[FlowStep]) -> bool:
+    """Whether logged stages that are still to be replayed rule these locking steps out."""
+    # A locking step that reused a logged step's name would displace that step's rollback.
+    taken = {step.name for stage in later for step in stage.steps}
+    return any(stage.wait for stage in later) or any(step.name in taken for step in locking)
 
 
 def _names_in(stage: Staged) -> list[str]:

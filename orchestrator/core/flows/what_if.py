@@ -36,10 +36,12 @@ def is_certain(txn: Transaction, step: FlowStep, call: CoreCall, sagas: Mapping[
     assert txn.flow is not None
     assert txn.flow.run is not None
     answers = txn.flow.run.answers
-    stages = [stage for stage in txn.flow.records.stages if stage.at_ms < txn.loss_ms]
+    stages = [stage for stage in txn.flow.records.stages if stage.at_ms < txn.lost_run.loss_ms]
     kept = {answer.step for answer in logged_answers(FlowRecords(stages))}
-    kept.update(name for name, other in txn.steps.items() if other.step.service in txn.replaying)
-    lost = answers.keys() - kept - set(txn.served)
+    kept.update(
+        name for name, other in txn.steps.items() if other.step.service in txn.lost_run.replaying
+    )
+    lost = answers.keys() - kept - set(txn.lost_run.served)
     what_if = _WhatIf(txn, call, sagas, lost)
     run = partial(what_if.request_of, step.name, answers)
     # Only None in place of the results can reveal a test such as `is None`.
@@ -121,7 +123,7 @@ class _WatchedTx(Tx):
 
     @property
     def now(self) -> datetime:
-        if self._asked.now_ms >= self._run.txn.loss_ms:
+        if self._asked.now_ms >= self._run.txn.lost_run.loss_ms:
             self._run.note_use()
         return super().now
 
@@ -152,7 +154,7 @@ class _WatchedTx(Tx):
         try:
             return await waiting
         except WaitTimeout:
-            if self._asked.now_ms >= run.txn.loss_ms:
+            if self._asked.now_ms >= run.txn.lost_run.loss_ms:
                 run.timeouts.append(f"timeout {len(run.timeouts)}")
                 if run.timeouts[-1] == run.flipped:
                     return Withheld(run.note_use)

@@ -19,9 +19,10 @@ from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.commit.finishing import Finishing
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.load.outlets import outlet_of
+from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.states import Phase, Trust
-from raytx.orchestrator.core.state.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_BYTES_MAX
@@ -36,7 +37,9 @@ from raytx.orchestrator.wire.records import (
 )
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
-# A step that has failed sleeps for half the time since its commit, within these limits.
+# A step that has failed sleeps for one in this many parts of the time since its commit, so that its
+# retries thin out during a long outage, but always within the limits below.
+BACKOFF_PARTS = 2
 BACKOFF_MS_MIN, BACKOFF_MS_MAX = 1_000, 60_000
 
 
@@ -117,14 +120,7 @@ class Deferrals:
         steps = txn.steps.values()
         if txn.callers or txn.trust is not Trust.TRUSTED or any(other.parked for other in steps):
             return False
-        assert txn.decided is not None
-        # Only a saga, which has an outline, builds its requests from the results in the ledgers.
-        needs_results = bool(txn.decided.outline)
-        done = [
-            StepAnswer(other.step.name, (other.result or b"") if needs_results else b"")
-            for other in steps
-            if other.phase is Phase.DONE and (other.step.is_performed or needs_results)
-        ]
+        done = _done_steps(txn)
         if sum(len(answer.result) for answer in done) > FLOW_BYTES_MAX:
             return False
         first, wall_ms = left[0], self._call.wall_ms
@@ -143,7 +139,7 @@ class Deferrals:
             return 0
         assert txn.decided is not None
         age_ms = self._call.wall_ms - txn.decided.at_ms
-        backoff_ms = min(max(age_ms // 2, BACKOFF_MS_MIN), BACKOFF_MS_MAX)
+        backoff_ms = min(max(age_ms // BACKOFF_PARTS, BACKOFF_MS_MIN), BACKOFF_MS_MAX)
         # A service may ask for a longer delay. During a call, the timer is only a timeout.
         has_delay = not progress.outside_calls and progress.due_ms != NEVER_MS
         return max(backoff_ms, progress.due_ms - self._call.now_ms if has_delay else 0)
@@ -157,6 +153,15 @@ def with_results(decided: Decided, deferral: Deferral) -> Decided:
     return replace(
         decided, flow=FlowEnd([answer for answer in deferral.done if answer.step in prepared])
     )
+
+
+def _done_steps(txn: Transaction) -> list[StepAnswer]:
+    assert txn.decided is not None
+    done = [progress for progress in txn.steps.values() if progress.phase is Phase.DONE]
+    # Only a saga, which has an outline, builds its requests from the results in the ledgers.
+    if txn.decided.outline:
+        return [StepAnswer(progress.step.name, progress.result or b"") for progress in done]
+    return [StepAnswer(progress.step.name) for progress in done if progress.step.is_performed]
 
 
 def _performs_under_way(txn: Transaction) -> list[StepProgress]:

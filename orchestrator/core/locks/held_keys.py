@@ -1,4 +1,4 @@
-"""Decides whether a step that has met another flow's hold is refused, or waits.
+"""Queues the steps that have met other flows' holds, and watches the holders for `policy/holds`.
 
 A service refuses every such step with E_HELD, because it cannot know what the holder is doing. The
 shard *keeps* that vote back until it has a `Ruling`, or knows that the step must wait. A waiting
@@ -22,36 +22,24 @@ from raytx.orchestrator.core.commit.inquiries import is_asleep
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.locks.holders import Holders
 from raytx.orchestrator.core.locks.locking_steps import Executions, execution_of
-from raytx.orchestrator.core.state.hold_waits import (
-    HoldWait,
-    Ruling,
-    WaitLimits,
-    lock_of,
-    victim_of,
-)
+from raytx.orchestrator.core.policy import holds
+from raytx.orchestrator.core.policy.facts import NEVER_MS
+from raytx.orchestrator.core.policy.verdicts import AskAgain, Ruling
+from raytx.orchestrator.core.state.hold_waits import HoldWait
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
-from raytx.orchestrator.core.state.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.state.snapshots import lock_facts, order_facts
+from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.ids import PARTITIONS, begin_order
+from raytx.orchestrator.wire.ids import PARTITIONS
 from raytx.orchestrator.wire.messages import Holder, HolderWait, LockWait, Reply
+from raytx.orchestrator.wire.reasons import held_key_of
 from raytx.orchestrator.wire.records import StoredTransaction
 
 # The holders are looked at this often: frequently after a refusal, and then less and less.
 WATCH_MS_MIN, WATCH_MS_MAX = 10, 100
-# A waiter runs again after this time, and then at doubling intervals, in case it needs other keys.
-RETRY_MS = 10_000
-# The same, if the rerun might replace a call.
-COSTLY_RETRY_MS = 6 * 3_600_000
-# The longest pause before a step asks again a service that still has a hold that has ended.
-MISS_MS_MAX = 1_000
-# A waiter keeps its locks for this long if a rerun of its SQL steps might replace a call.
-# Its fallback, and that of any order with a caller, begins after this time at the latest.
-KEEP_MS = 5_000
-# Once a key is free, its waiters run in doubling groups at this interval, until it is held again.
-TURN_MS = 100
-# Waiters with holds on other shards get this lead, which avoids further deadlocks.
-LEAD_MS = 50
+# The interval grows by one in this many parts of the time since the latest refusal.
+WATCH_GROWTH_PARTS = 10
 
 
 @dataclass(eq=False, slots=True)
@@ -97,7 +85,7 @@ class HeldKeys:
     def screen(self, txn: Transaction, progress: StepProgress, reply: Reply) -> Reply | None:
         """Return the vote with which a step continues after a refusal, or None if it must wait."""
         is_held = reply.code == ErrorCode.HELD and reply.has_locks
-        if not (is_held and self.is_watched and (lock := lock_of(reply))):
+        if not (is_held and self.is_watched and (lock := held_key_of(reply))):
             return reply
         if progress.vote.refusal and reply.ticket == progress.vote.ticket:
             return replace(reply, message=progress.vote.refusal[1])
@@ -114,7 +102,7 @@ class HeldKeys:
             self._keep(txn, progress, reply, lock)
         return None
 
-    def go_on_waiting(self, txn: Transaction, wait: HoldWait) -> None:
+    def wait_again(self, txn: Transaction, wait: HoldWait) -> None:
         """Take back a refusal, after the flow's function has failed on it."""
         if wait.is_victim:
             wait.terms = replace(wait.terms, is_stuck=True)
@@ -125,12 +113,12 @@ class HeldKeys:
             execution.note_failure(replace(progress or wait.progress, timeout_ms=timeout_ms))
             self._delivery.arm(txn, timeout_ms)
         if not (progress and progress.has_voted):
-            self._executions.restart(txn)
+            self._call.enforce(txn, holds.MEET_HOLD_AGAIN)
             return
         execution.take_back_refusal(progress)
         if timeout_ms < NEVER_MS:
             progress.set_timeout(timeout_ms)
-        keeps_locks = execution.has_called and not txn.outlasts_trouble
+        keeps_locks = holds.keeps_locks_after_offer(txn.standing, lock_facts(txn))
         if keeps_locks or timeout_ms < NEVER_MS:
             # The function must await the step again, so that it can be given another answer.
             txn.driver.replay(txn)
@@ -140,8 +128,46 @@ class HeldKeys:
             self._executions.on_wait(txn, progress, wait.lock)
             wait.execution, self._kept[wait] = execution, txn
         else:
-            self._enqueue(txn, wait)
+            verdict = holds.enqueue(order_facts(txn, self._call), lock_facts(txn), wait.facts)
+            self._call.enforce(txn, verdict, progress)
         self._review_at(self._call.now_ms)
+
+    def refuse_waiter(self, txn: Transaction, wait: HoldWait, ruling: Ruling) -> None:
+        """Deliver a kept refusal."""
+        wait.ruling, wait.execution = ruling, None
+        self._deliver(txn, wait.refusal)
+
+    def ask_again(self, txn: Transaction, wait: HoldWait, verdict: AskAgain) -> None:
+        """Run a step again soon, because the hold that has refused it has ended or changed."""
+        wait.misses += 1
+        if verdict.keeps_locks:
+            progress = txn.steps[wait.refusal.step]
+            # The next prepare asks for a vote under a newer ticket; see `Command.ticket`.
+            self._executions.chains.note_ticket(txn, progress, wait.refusal.ticket + 1)
+            self._delivery.retry_at(txn, progress, verdict.after_ms)
+        else:
+            self._suspend(txn, wait, verdict.after_ms)
+        wait.execution = None
+
+    def enqueue_waiter(self, txn: Transaction, wait: HoldWait, pause_ms: int) -> None:
+        self._kept.pop(wait, None)
+        self._suspend(txn, wait, pause_ms)
+        queue = self._queues.setdefault(wait.place, _Queue(wait.terms))
+        queue.latest, queue.group, queue.turn_ms = wait.terms, 1, 0
+        if wait.terms.has_caller or wait.limits.offer:
+            queue.trouble = False, False
+        place = holds.place_in_queue(txn.standing, txn.id, has_holds=bool(txn.held.execution))
+        heappush(queue.heap, ((*place, next(self._arrivals)), txn, wait))
+
+    def dequeue_waiter(self, txn: Transaction, wait: HoldWait, ruling: Ruling | None) -> None:
+        """Run a suspended waiter again. The ruling applies if it meets the queue's hold."""
+        latest, progress = self._queues[wait.place].latest, txn.steps[wait.refusal.step]
+        wait.terms = replace(wait.terms, holder=latest.holder, held=latest.held)
+        wait.lock = replace(wait.lock, holder=latest.holder)
+        wait.ruling, wait.execution = ruling, None
+        order = order_facts(txn, self._call)
+        pause_ms = holds.dequeue_pause_ms(order, wait.facts, txn.call_budget, progress.due_ms)
+        self._delivery.retry_at(txn, progress, pause_ms)
 
     def on_lock_wait(self, txn: Transaction, progress: StepProgress) -> None:
         """Keep the time limit of a waiter that now finds its key locked; see `Votes.resend`."""
@@ -187,9 +213,11 @@ class HeldKeys:
         waits, self._loading = self._loading, []
         for wait in filter(self._kept.__contains__, waits):
             wait.is_looked_up, holder = True, wait.lock.holder
-            # Only an operator can end a hold that the log has lost.
-            if holder in asleep or (holder not in awake and wait.terms.has_caller):
-                wait.ruling = Ruling.FINAL
+            standing = self._kept[wait].standing
+            ruling = holds.ruling_from_log(
+                standing, is_asleep=holder in asleep, is_awake=holder in awake
+            )
+            wait.ruling = ruling or wait.ruling
         self._review_at(self._call.now_ms)
 
     def on_answers(self, holders: Iterable[Holder]) -> None:
@@ -200,7 +228,8 @@ class HeldKeys:
 
     @property
     def _watch_ms(self) -> int:
-        return min(WATCH_MS_MIN + (self._call.now_ms - self._refused_ms) // 10, WATCH_MS_MAX)
+        calm_ms = self._call.now_ms - self._refused_ms
+        return min(WATCH_MS_MIN + calm_ms // WATCH_GROWTH_PARTS, WATCH_MS_MAX)
 
     def _review_at(self, due_ms: int) -> None:
         if due_ms < self._due_ms:
@@ -221,13 +250,23 @@ class HeldKeys:
 
     def _keep(self, txn: Transaction, progress: StepProgress, reply: Reply, lock: LockWait) -> None:
         before, now_ms = txn.hold_wait_of(reply.step), self._call.now_ms
-        cost = not txn.has_no_caller, *txn.driver.rewind_terms(txn)
-        is_stuck = before is not None and before.lock == lock and before.terms.is_stuck
-        terms = HolderWait(lock.holder, reply.held, progress.step.service, *cost, is_stuck)
-        limits = before.limits if before else _limits(txn, progress, now_ms)
-        wait = HoldWait(progress, reply, lock, terms, limits, now_ms, txn.execution)
-        if before is not None:
-            before.execution, wait.misses = None, before.misses * (before.lock == lock)
+        frees, reruns = txn.driver.rewind_terms(txn)
+        terms = HolderWait(
+            holder=lock.holder,
+            held=reply.held,
+            service=progress.step.service,
+            has_caller=txn.standing.has_caller,
+            frees=frees,
+            reruns=reruns,
+            is_stuck=before is not None and before.lock == lock and before.terms.is_stuck,
+        )
+        if before is None:
+            order = order_facts(txn, self._call)
+            limits, misses = holds.limits_of(order, lock_facts(txn), progress.timeout_ms), 0
+        else:
+            limits, misses = before.limits, before.misses if before.lock == lock else 0
+            before.execution = None
+        wait = HoldWait(progress, reply, lock, terms, limits, now_ms, txn.execution, misses=misses)
         txn.note_hold_wait(wait)
         self._kept[wait], self._refused_ms = txn, now_ms
         self._review_at(now_ms)
@@ -241,7 +280,7 @@ class HeldKeys:
         return bool(is_latest) and refusal.step in execution.waiters and txn.is_undecided
 
     def _wait_of(self, txn: Transaction) -> HolderWait | None:
-        for wait in txn.hold_waits.values() if txn.hold_waits else ():
+        for wait in (txn.hold_waits or {}).values():
             if self._is_open(txn, wait):
                 latest = wait.terms if wait in self._kept else self._queues[wait.place].latest
                 return replace(wait.terms, holder=latest.holder, held=latest.held)
@@ -250,69 +289,21 @@ class HeldKeys:
     def _judge(self, txn: Transaction, wait: HoldWait) -> bool:
         """Act on a kept refusal; return False if its holder must first be looked up."""
         path, progress = self.holders.path(wait.terms), txn.steps[wait.refusal.step]
-        wait.ruling = wait.ruling or self._ruling(txn, wait, path)
-        if wait.ruling:
-            wait.execution = None
-            self._deliver(txn, wait.refusal)
+        order, locks = order_facts(txn, self._call), lock_facts(txn)
+        if refusal := holds.on_held_key(order, locks, wait.facts, path):
+            self._call.enforce(txn, refusal, progress)
         elif not (path or wait.is_looked_up or wait.lock.holder in self._open.by_id):
             return False
         elif progress.has_voted:
-            self._executions.restart(txn)
-        elif not path:
-            self._ask_again(txn, progress, wait)
-        elif not self._may_keep_locks(txn, wait, path):
-            self._enqueue(txn, wait)
-        return True
-
-    def _may_keep_locks(self, txn: Transaction, wait: HoldWait, path: list[Holder]) -> bool:
-        """Spare a waiter a costly rerun for a while, unless a holder may be waiting for it."""
-        execution = execution_of(txn)
-        if any(one.is_parked or (one.is_blocked and execution.is_contested) for one in path):
-            return False
-        return execution.has_called and self._call.now_ms < wait.received_ms + KEEP_MS
-
-    def _ruling(self, txn: Transaction, wait: HoldWait, path: list[Holder]) -> Ruling | None:
-        members = [holder.transaction for holder in path]
-        if txn.id in members:
-            place = members.index(txn.id)
-            victim, ruling = victim_of([*path[:place], replace(path[place], wait=wait.terms)])
-            if victim == txn.id:
-                return ruling
-        if at_once := wait.ruling_behind(path, is_patient=txn.outlasts_trouble):
-            return at_once
-        is_costly = path and txn.has_no_caller and execution_of(txn).has_called
-        if is_costly and not self._may_keep_locks(txn, wait, path):
-            # A later offer would need a rerun of its own, which might replace a call.
-            return wait.offer
-        return wait.limits.ruling(self._call.now_ms)
-
-    def _ask_again(self, txn: Transaction, progress: StepProgress, wait: HoldWait) -> None:
-        """Run a step again soon, because the hold that has refused it has ended or changed."""
-        pause_ms, wait.misses = WATCH_MS_MIN * wait.misses**2, wait.misses + 1
-        if execution_of(txn).has_called and pause_ms < MISS_MS_MAX:
-            # The next prepare asks for a vote under a newer ticket; see `Command.ticket`.
-            self._executions.chains.note_ticket(txn, progress, wait.refusal.ticket + 1)
-            self._delivery.retry_at(txn, progress, pause_ms)
+            self._call.enforce(txn, holds.MEET_HOLD_AGAIN)
         else:
-            pause_ms = max(min(pause_ms, MISS_MS_MAX), _rerun_pause_ms(txn))
-            self._suspend(txn, wait, pause_ms)
-        wait.execution = None
-
-    def _enqueue(self, txn: Transaction, wait: HoldWait) -> None:
-        self._kept.pop(wait, None)
-        waited_ms = self._call.now_ms - wait.limits.since_ms
-        retry_ms = COSTLY_RETRY_MS if execution_of(txn).has_called else RETRY_MS
-        self._suspend(txn, wait, max(retry_ms, waited_ms))
-        queue = self._queues.setdefault(wait.place, _Queue(wait.terms))
-        queue.latest, queue.group, queue.turn_ms = wait.terms, 1, 0
-        if wait.terms.has_caller or wait.offer:
-            queue.trouble = False, False
-        rank = not txn.held.execution, txn.has_no_caller, begin_order(txn.id), next(self._arrivals)
-        heappush(queue.heap, (rank, txn, wait))
+            verdict = holds.how_to_wait(order, locks, wait.facts, path, txn.call_budget)
+            self._call.enforce(txn, verdict, progress)
+        return True
 
     def _suspend(self, txn: Transaction, wait: HoldWait, pause_ms: int) -> None:
         progress, now_ms = txn.steps[wait.refusal.step], self._call.now_ms
-        self._delivery.retry_at(txn, progress, min(pause_ms, wait.limits.left_ms(now_ms)))
+        self._delivery.retry_at(txn, progress, pause_ms)
         self._executions.await_hold(txn, progress, wait.lock, now_ms - wait.limits.since_ms)
         wait.execution = txn.execution
 
@@ -327,60 +318,37 @@ class HeldKeys:
         last, first = path[-1].wait, path[0]
         if last is not None and (last.holder, last.held) == (first.transaction, first.held):
             self._break_cycle(path)
+        self._review_trouble(queue, path)
+
+    def _review_trouble(self, queue: _Queue, path: list[Holder]) -> None:
+        """Rule on all waiters again if a holder has been parked, or has begun to take long."""
         trouble = any(one.is_parked for one in path), any(one.may_take_long for one in path)
         has_changed, queue.trouble = trouble != queue.trouble, trouble
-        for _, txn, wait in queue.heap if has_changed and any(trouble) else ():
-            ruling = wait.ruling_behind(path, is_patient=txn.outlasts_trouble)
-            if ruling and self._is_open(txn, wait):
-                self._wake(txn, wait, ruling)
+        if not (has_changed and any(trouble)):
+            return
+        for _, txn, wait in queue.heap:
+            if self._is_open(txn, wait):
+                verdict = holds.in_queue(txn.standing, wait.limits, path)
+                self._call.enforce(txn, verdict, txn.steps[wait.refusal.step])
 
     def _break_cycle(self, cycle: list[Holder]) -> None:
-        victim, ruling = victim_of(cycle)
-        txn = self._open.by_id.get(victim)
-        for wait in txn.hold_waits.values() if txn and txn.hold_waits else ():
-            if txn and wait not in self._kept and self._is_open(txn, wait):
-                # One of a quantity's several holders may find itself at the head of its queue.
-                self._wake(txn, wait, ruling if len(cycle) > 1 else None)
+        victim, verdict = holds.on_deadlock(cycle)
+        if (txn := self._open.by_id.get(victim)) is None:
+            return
+        for wait in (txn.hold_waits or {}).values():
+            if wait not in self._kept and self._is_open(txn, wait):
+                self._call.enforce(txn, verdict, txn.steps[wait.refusal.step])
 
     def _next_turn(self, queue: _Queue) -> None:
         now_ms, left = self._call.now_ms, queue.group
         if not queue.turn_ms:
             is_first = queue.heap[0][1].held.execution or len(self._open.epochs) == PARTITIONS
-            queue.turn_ms = now_ms if is_first else now_ms + LEAD_MS
+            queue.turn_ms = now_ms if is_first else now_ms + holds.LEAD_MS
         if now_ms < queue.turn_ms:
             return
-        queue.group, queue.turn_ms = 2 * queue.group, now_ms + TURN_MS
+        queue.group, queue.turn_ms = holds.GROUP_GROWTH * queue.group, now_ms + holds.TURN_MS
         while queue.heap and left:
             _, txn, wait = heappop(queue.heap)
             if self._is_open(txn, wait):
                 left -= 1
-                self._wake(txn, wait, None)
-
-    def _wake(self, txn: Transaction, wait: HoldWait, ruling: Ruling | None) -> None:
-        """Run a suspended waiter again. The ruling applies if it meets the queue's hold."""
-        latest, progress = self._queues[wait.place].latest, txn.steps[wait.refusal.step]
-        wait.terms = replace(wait.terms, holder=latest.holder, held=latest.held)
-        wait.lock = replace(wait.lock, holder=latest.holder)
-        wait.ruling, wait.execution, now_ms = ruling, None, self._call.now_ms
-        due_ms = now_ms if ruling else min(wait.received_ms + _rerun_pause_ms(txn), progress.due_ms)
-        self._delivery.retry_at(txn, progress, max(due_ms - now_ms, 0))
-
-
-def _rerun_pause_ms(txn: Transaction) -> int:
-    return txn.driver.retry_pause_ms(txn) if txn.databases else 0
-
-
-def _limits(txn: Transaction, progress: StepProgress, now_ms: int) -> WaitLimits:
-    """Leave a fallback half of the flow's time, and let E_HELD come before any timeout."""
-    left_ms = txn.duration_ms if txn.has_no_caller else txn.deadline_ms - now_ms
-    fallback_ms, final_ms = min(left_ms, txn.begun.duration_ms) // 2, left_ms * 9 // 10
-    if progress.timeout_ms < NEVER_MS:
-        fallback_ms = final_ms = min(left_ms // 2, (progress.timeout_ms - now_ms) * 3 // 4)
-    elif execution_of(txn).has_called or not txn.has_no_caller:
-        fallback_ms = min(fallback_ms, KEEP_MS)
-    return WaitLimits(
-        now_ms,
-        now_ms + fallback_ms if txn.driver.may_fall_back else NEVER_MS,
-        NEVER_MS if txn.has_no_caller else now_ms + final_ms,
-        progress.timeout_ms,
-    )
+                self._call.enforce(txn, holds.TAKE_FREE_KEY, txn.steps[wait.refusal.step])

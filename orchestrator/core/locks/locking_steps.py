@@ -5,16 +5,8 @@ when a step of a later execution arrives, so a new execution begins without any 
 not logged. The transaction keeps its id, so it eventually becomes the oldest.
 
 A new execution begins if a step's request has changed with an earlier result, or if the transaction
-*gives way* for one of two reasons:
-
-- It is wounded, and it waits for a lock or its conditions lead to a transaction that does. Every
-  deadlock contains such a transaction.
-- It is *stalled* while others need its locks. The new execution is then suspended
-  until the stalled step is retried or, for a compensating step, until that step has voted.
-
-A transaction never gives way once it is *frozen*, which means that it has sent a compensating step
-whose request may rest on its locks, or that it is ending a part. A part with SQL steps is frozen
-only until its next locking step.
+gives way to others; see `policy/isolation.py` and `policy/locks.py`. After a stall, it is
+*suspended* until the stalled step is retried or, if that is a compensating step, has voted.
 """
 
 from __future__ import annotations
@@ -26,19 +18,19 @@ from typing import NamedTuple
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.locks.chains import Chains
+from raytx.orchestrator.core.policy import deadlines, isolation, locks
+from raytx.orchestrator.core.policy.explanations import describe_key
+from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.state.execution import Execution
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
+from raytx.orchestrator.core.state.snapshots import lock_facts, order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase, RunState, StepEvent
-from raytx.orchestrator.core.state.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import InvariantViolation
-from raytx.orchestrator.limits import ECHO_CHARS_MAX, LOCK_MS_MAX, clipped
-from raytx.orchestrator.wire.ids import is_id
+from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.wire.messages import (
-    A_CONNECTION,
-    A_ROW,
-    A_WORKER,
     ALL_EXECUTIONS,
     Caution,
     Command,
@@ -50,20 +42,9 @@ from raytx.orchestrator.wire.messages import (
 )
 from raytx.orchestrator.wire.records import Decided, Part
 
-# After this many restarts, a transaction becomes STRICT, so that its results no longer change.
-RESTARTS_BEFORE_STRICT = 8
-# A step leaves its chain if the first transaction of the chain is still busy after this time.
-CHAIN_WAIT_MS = 1_000
-# In a burst, the first transaction is only queued like all others, and restarts would add to the
-# queue. The wait therefore grows to this many of the service's response times, up to the maximum.
-CHAIN_WAIT_ANSWERS, CHAIN_WAIT_MS_MAX = 8, 15_000
 # A sleeping flow loses its execution counter, so each wake raises the first execution number by
 # this amount.
 EXECUTIONS_PER_WAKE = 1 << 15
-# A stalled flow with SQL steps frees its rows after this time, before the limit would abort it.
-STALL_MS_MAX = LOCK_MS_MAX * 3 // 4
-# A pause ends early for a last try when one in this many parts of the step's time is left.
-LAST_TRY_PARTS = 6
 _NEW = RunState.NEW
 
 
@@ -132,7 +113,9 @@ class Executions:
         ):
             # The service could not run the following step before this one.
             self._delivery.repeat(txn, following)
-        for other in self.chains.ahead_of(progress) if progress.vote.after else ():
+        if not progress.vote.after:
+            return
+        for other in self.chains.ahead_of(progress):
             if other.waits or (other.execution and other.execution.has_stalled):
                 self.give_way_if_stalled(other)
 
@@ -161,19 +144,17 @@ class Executions:
         """Resend a prepare whose vote or new vote may have been lost, without counting an attempt.
 
         The void steps before it are resent too, because a service does not store its waiters. A
-        step behind a frozen or slow transaction leaves the chain instead. Its other keys would
-        otherwise stay locked for as long, and so would the keys of all steps behind it.
+        step behind a frozen or slow transaction leaves the chain instead.
         """
         execution = execution_of(txn)
-        ahead = (other.execution for other in self.chains.ahead_of(progress))
-        queued_ms = CHAIN_WAIT_ANSWERS * progress.load.answer_ms if progress.load else 0
-        wait_ms = min(max(CHAIN_WAIT_MS, queued_ms), CHAIN_WAIT_MS_MAX)
-        is_late = self._call.now_ms - progress.first_sent_ms >= wait_ms
-        if any(
-            execution and (execution.is_frozen or (is_late and _is_first(execution)))
-            for execution in ahead
+        ahead = [other.execution for other in self.chains.ahead_of(progress) if other.execution]
+        if verdict := locks.on_chain_wait(
+            self._call.now_ms - progress.first_sent_ms,
+            progress.load.answer_ms if progress.load else 0,
+            is_behind_frozen=any(other.is_frozen for other in ahead),
+            is_behind_first=any(map(_is_first, ahead)),
         ):
-            self.restart(txn, Caution.ALONE)
+            self._call.enforce(txn, verdict)
             return
         for earlier in _before(execution, progress):
             if earlier in execution.unsettled or earlier.step.name in execution.waiters:
@@ -214,23 +195,12 @@ class Executions:
         if not (execution and (stalled := next(filter(_is_stalled, txn.steps.values()), None))):
             return False
         execution.note_stall()
-        locked_ms = self._call.now_ms + LOCK_MS_MAX - execution.expires_ms
-        is_overdue = txn.databases and not txn.outlasts_trouble and locked_ms >= STALL_MS_MAX
-        if not ((execution.is_needed or is_overdue) and execution.sent and self._may_give_way(txn)):
+        if not self._may_give_way(txn):
             return False
-        self.pause(txn, stalled)
-        return True
-
-    def pause(self, txn: Transaction, stalled: StepProgress) -> None:
-        """Suspend, and for longer if reruns have replaced calls, as the next one may do too."""
-        if txn.databases and (pause_ms := txn.driver.retry_pause_ms(txn)):
-            now_ms = self._call.now_ms
-            end_ms = min(stalled.timeout_ms, NEVER_MS if txn.outlasts_trouble else txn.deadline_ms)
-            last_ms = end_ms - (end_ms - (stalled.first_sent_ms or now_ms)) // LAST_TRY_PARTS
-            if now_ms < last_ms:
-                pause_ms = min(pause_ms, last_ms - now_ms)
-            self._delivery.retry_at(txn, stalled, max(pause_ms, stalled.due_ms - now_ms))
-        self.suspend(txn, stalled)
+        order, step = order_facts(txn, self._call), step_facts(txn, stalled)
+        verdict = locks.on_stall(order, lock_facts(txn), step, txn.call_budget)
+        self._call.enforce(txn, verdict, stalled)
+        return verdict is not None
 
     def suspend(self, txn: Transaction, stalled: StepProgress) -> None:
         """Give up the transaction's locks until a step's timer is due."""
@@ -249,8 +219,9 @@ class Executions:
 
     def resume(self, txn: Transaction) -> None:
         """Begin a suspended execution."""
-        if txn.waits_for_hold and txn.outlasts_trouble and not txn.waits:
-            txn.renew_deadline(self._call.now_ms)
+        if txn.waits_for_hold:
+            order = order_facts(txn, self._call)
+            self._call.enforce(txn, deadlines.after_hold(order, has_waiting_step=bool(txn.waits)))
         stalled = execution_of(txn).resume()
         if txn.hold_waits:
             self._open.update_slot(txn)
@@ -258,15 +229,12 @@ class Executions:
             self._reset_step(txn, stalled)
         txn.driver.proceed(txn)
 
-    def restart(self, txn: Transaction, caution: Caution = Caution.NONE) -> None:
+    def rerun(self, txn: Transaction, caution: Caution) -> None:
         """Give up the transaction's locks, and run its locking steps again."""
         ended = execution_of(txn)
-        # A transaction that returns to a service usually writes a key that it has read there. With
-        # shared locks, all such transactions would keep changing each other's results.
-        is_upgrading = ended.restarts and len(ended.sent) > len(ended.entries)
-        if is_upgrading or ended.restarts + 1 >= RESTARTS_BEFORE_STRICT:
-            caution = Caution.STRICT
-        self._end_execution(txn, max(caution, ended.caution), None)
+        revisits = len(ended.sent) > len(ended.entries)
+        caution = isolation.caution_after(caution, ended.caution, ended.restarts, revisits=revisits)
+        self._end_execution(txn, caution, None)
         txn.driver.proceed(txn)
 
     def hold(self, txn: Transaction, part: Part) -> None:
@@ -297,12 +265,13 @@ class Executions:
     def _yield_to_older(self, txn: Transaction) -> None:
         execution = execution_of(txn)
         waiter = txn.steps.get(next(iter(execution.waiters), "")) if execution.has_called else None
-        if waiter and not waiter.has_voted and (pause_ms := txn.driver.victim_pause_ms(txn)):
-            left_ms = max(waiter.timeout_ms - self._call.now_ms, 0)
-            self._delivery.retry_at(txn, waiter, min(pause_ms, left_ms // 4))
-            self.suspend(txn, waiter)
-        else:
-            self.restart(txn)
+        verdict = locks.on_wound(
+            order_facts(txn, self._call),
+            None if waiter is None else step_facts(txn, waiter),
+            txn.call_budget,
+            frees_rows=txn.driver.frees_rows(txn),
+        )
+        self._call.enforce(txn, verdict, waiter)
 
     def _may_give_way(self, txn: Transaction) -> bool:
         is_open = self._open.has(txn) and txn.run_state is not RunState.PARKED
@@ -382,7 +351,7 @@ def _is_stalled(progress: StepProgress) -> bool:
         return False
     if progress.execution:
         return bool(progress.error_code) and progress.answered_attempt == progress.attempt
-    return progress.waits or bool(progress.error_code) or progress.tries > 2  # noqa: PLR2004 - two timeouts
+    return progress.waits or bool(progress.error_code) or progress.tries > locks.TIMEOUTS_TO_STALL
 
 
 def execution_of(txn: Transaction) -> Execution:
@@ -406,7 +375,9 @@ def lock_waits(transactions: Iterable[Transaction], clock_step_ms: int) -> list[
     """The steps that wait for a lock or for a transaction ahead, the longest wait first."""
     found = []
     for txn in transactions:
-        for progress in txn.steps.values() if txn.execution and txn.is_undecided else ():
+        if txn.execution is None or not txn.is_undecided:
+            continue
+        for progress in txn.steps.values():
             if (lock := txn.lock_wait_of(progress)) is None:
                 continue
             step, waiter = progress.step, execution_of(txn).waiters.get(progress.step.name)
@@ -416,30 +387,11 @@ def lock_waits(transactions: Iterable[Transaction], clock_step_ms: int) -> list[
     return sorted(found, key=lambda report: report.since_ms)
 
 
-def describe_wait(lock: LockWait) -> str:
-    if lock.key is None:
-        return f"its vote rests on transaction {lock.holder}, which is not decided yet"
-    if lock.key == A_CONNECTION:
-        return f"all of the service's connections are in use, one by transaction {lock.holder}"
-    if lock.key == A_WORKER:
-        return (
-            f"the web app has no free worker, and transaction {lock.holder} occupies one: add "
-            "workers or threads, or lower connections_max"
-        )
-    if lock.key == A_ROW:
-        return f"a row or table is locked by {'transaction ' * is_id(lock.holder)}{lock.holder}"
-    return f"{_key_text(lock.key)} is locked by transaction {lock.holder}"
-
-
 def describe_locks(txn: Transaction) -> str:
     """Say which locks a transaction has held for too long."""
     services = {p.step.service for p in txn.steps.values() if p.execution and p.phase is Phase.YES}
     what = f"locks at {', '.join(sorted(services))}" if services else "locks"
     if (locked := execution_of(txn).locked) is not None:
         step, key = locked
-        what += f", such as {_key_text(key)} of step {step!r},"
+        what += f", such as {describe_key(key)} of step {step!r},"
     return f"transaction {txn.id} held {what} for {LOCK_MS_MAX} ms"
-
-
-def _key_text(key: str) -> str:
-    return f"key {clipped(key, ECHO_CHARS_MAX)!r}"

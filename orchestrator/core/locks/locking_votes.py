@@ -17,14 +17,15 @@ from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.locks.chains import advance
 from raytx.orchestrator.core.locks.held_keys import HeldKeys
 from raytx.orchestrator.core.locks.locking_steps import Executions
+from raytx.orchestrator.core.policy import isolation, locks
 from raytx.orchestrator.core.state.execution import Execution
+from raytx.orchestrator.core.state.snapshots import order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase, StepEvent
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import CARRIED_BYTES_MAX
-from raytx.orchestrator.wire.ids import is_id
-from raytx.orchestrator.wire.messages import Caution, Reply, Status
+from raytx.orchestrator.wire.messages import Reply, Status
 from raytx.orchestrator.wire.records import Decided
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
@@ -47,34 +48,18 @@ class LockingVotes:
     def on_reply(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         """Handle a reply to the prepare of a locking step, which may have voted before."""
         execution, status = txn.execution, reply.status
-        if (
-            execution is None
-            or execution.number != reply.execution
-            or execution.is_frozen
-            or not txn.is_undecided
-            or (
-                progress.step.service in txn.databases
-                and self._reruns(txn, execution, progress, reply)
-            )
-        ):
+        if execution is None or execution.number != reply.execution:
+            return
+        if execution.is_frozen or not txn.is_undecided:
+            return
+        if progress.step.service in txn.databases and self._reruns(txn, execution, progress, reply):
             return
         if reply.ticket and not self._executions.chains.note_ticket(txn, progress, reply.ticket):
             return
-        if status is not _YES and reply.code == ErrorCode.EXPIRED and not execution.caution:
-            # If the shard's clock is behind, only its Begun exempts a transaction from retention.
-            self._executions.restart(txn, Caution.ALONE)
-        elif status is _YES or status in REFUSALS:
-            vote = reply if status is _YES else self._held_keys.screen(txn, progress, reply)
-            if vote is not None:
-                self._on_vote(txn, execution, progress, vote)
-        elif status is Status.DOUBTED or (reply.ticket and status is _ERROR and progress.has_voted):
-            self._executions.restart(txn, Caution.STRICT)
-        elif status is Status.WORKING and reply.ticket:
-            if reply.ticket > progress.vote.ticket:
-                self._executions.on_wait(txn, progress, reply.lock)
-                self._held_keys.on_lock_wait(txn, progress)
-        elif not progress.has_voted:
-            self._on_transient(txn, execution, progress, reply)
+        if status is _YES:
+            self._on_vote(txn, execution, progress, reply)
+        else:
+            self._on_other_reply(txn, execution, progress, reply)
 
     def on_refused_decision(self, txn: Transaction, refused: Decided) -> None:
         """Run a transaction again, because the log has found that its votes no longer hold."""
@@ -88,7 +73,26 @@ class LockingVotes:
             if progress.phase is Phase.SENT or (progress.error_code and not progress.phase):
                 self._delivery.retry_at(txn, progress, 0)
         self._delivery.arm(txn, txn.deadline_ms)
-        self._executions.restart(txn, Caution.ALONE)
+        self._call.enforce(txn, isolation.NEEDS_STORED_VOTES)
+
+    def _on_other_reply(
+        self, txn: Transaction, execution: Execution, progress: StepProgress, reply: Reply
+    ) -> None:
+        status = reply.status
+        if reply.code == ErrorCode.EXPIRED and not execution.caution:
+            # If the shard's clock is behind, only its Begun exempts a transaction from retention.
+            self._call.enforce(txn, isolation.NEEDS_STORED_VOTES)
+        elif status in REFUSALS:
+            if (vote := self._held_keys.screen(txn, progress, reply)) is not None:
+                self._on_vote(txn, execution, progress, vote)
+        elif status is Status.DOUBTED or (reply.ticket and status is _ERROR and progress.has_voted):
+            self._call.enforce(txn, isolation.MISLED_CODE)
+        elif status is Status.WORKING and reply.ticket:
+            if reply.ticket > progress.vote.ticket:
+                self._executions.on_wait(txn, progress, reply.lock)
+                self._held_keys.on_lock_wait(txn, progress)
+        elif not progress.has_voted:
+            self._on_transient(txn, execution, progress, reply)
 
     def _reruns(
         self, txn: Transaction, execution: Execution, progress: StepProgress, reply: Reply
@@ -107,18 +111,19 @@ class LockingVotes:
             txn.note_rerun(reply.message)
         if reply.is_stale and execution.has_called:
             txn.note_stale(progress.step.service)
-        lock = txn.lock_wait_of(progress)
         # A conflict has a message but no code, and the step may still have an older error.
-        code = reply.code if reply.message else progress.error_code
-        may_last = code == ErrorCode.UNAVAILABLE or (lock and not is_id(lock.holder))
-        if may_last and not progress.has_voted and txn.driver.retry_pause_ms(txn):
-            # An outage or another program's lock may last, and each rerun would replace a call.
-            progress.note_answer()
-            self._delivery.retry_at(txn, progress, 0)
-            self._executions.pause(txn, progress)
-        else:
-            self._executions.restart(txn)
+        self._rerun_or_pause(txn, progress, reply.code if reply.message else progress.error_code)
         return True
+
+    def _rerun_or_pause(self, txn: Transaction, progress: StepProgress, code: str) -> None:
+        budget = txn.call_budget
+        if not locks.must_pause_for_database(step_facts(txn, progress), code, budget):
+            self._call.enforce(txn, isolation.LOST_DATABASE_TRANSACTION)
+            return
+        progress.note_answer()
+        self._delivery.retry_at(txn, progress, 0)
+        order, step = order_facts(txn, self._call), step_facts(txn, progress)
+        self._call.enforce(txn, locks.pause_for_database(order, step, budget), progress)
 
     def _on_transient(
         self, txn: Transaction, execution: Execution, progress: StepProgress, reply: Reply
@@ -130,34 +135,41 @@ class LockingVotes:
     def _on_vote(
         self, txn: Transaction, execution: Execution, progress: StepProgress, reply: Reply
     ) -> None:
-        refusal = (
-            None if reply.status is _YES else (reply.code or ErrorCode.VIOLATION, reply.message)
-        )
+        refusal = None if reply.status is _YES else _refusal_in(reply)
         is_first = not progress.has_voted
         if is_first:
             self._delivery.service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
         else:
             progress.stop_awaiting()
         execution.note_vote(progress, reply, refusal, is_first=is_first)
-        if refusal is None and progress.phase is not _VOTED:
-            txn.move_step(progress, _VOTE_YES)
-        elif refusal is not None and progress.phase is _VOTED:
-            txn.move_step(progress, StepEvent.CHANGE_VOTE)
-        txn.set_result(progress, None if refusal else reply.result)
+        if refusal is None:
+            if progress.phase is not _VOTED:
+                txn.move_step(progress, _VOTE_YES)
+            txn.set_result(progress, reply.result)
+        else:
+            if progress.phase is _VOTED:
+                txn.move_step(progress, StepEvent.CHANGE_VOTE)
+            txn.set_result(progress, None)
         if (refusal or execution.has_changed) and self._must_restart(txn, execution, progress):
-            self._executions.restart(txn)
+            self._call.enforce(txn, isolation.CHANGED_VOTE)
             return
         if reply.after or execution.unsettled:
             self._executions.chains.note_conditions(txn, progress, reply)
         else:
             progress.stop_timer()
         if execution.carried_bytes > CARRIED_BYTES_MAX:
-            self._executions.restart(txn, Caution.ALONE)
+            self._call.enforce(txn, isolation.NEEDS_STORED_VOTES)
             return
         self._executions.on_vote(txn, execution, progress)
         if not is_first or execution.has_changed:
             advance(txn)
-        elif refusal is not None and not txn.driver.takes_refusal(txn, progress):
+        else:
+            self._on_first_vote(txn, execution, progress)
+
+    def _on_first_vote(
+        self, txn: Transaction, execution: Execution, progress: StepProgress
+    ) -> None:
+        if progress.vote.refusal is not None and not txn.driver.takes_refusal(txn, progress):
             self._prepares.conclude_refusal(txn, progress)
         elif execution.conclusion is None:
             txn.driver.on_vote(txn, progress)
@@ -182,3 +194,7 @@ class LockingVotes:
             for progress in txn.steps.values()
             if progress.step.service in self._executions.serializable
         )
+
+
+def _refusal_in(reply: Reply) -> tuple[str, str]:
+    return reply.code or ErrorCode.VIOLATION, reply.message

@@ -15,6 +15,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from raytx.orchestrator.core.policy.facts import OrderFacts, StepFacts
+from raytx.orchestrator.core.policy.standing import LONG_LIVED
+from raytx.orchestrator.core.policy.verdicts import AbortOrder, ParkOrder, RuleName
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.wire.messages import ActKind
 from raytx.orchestrator.wire.records import Act, Decided, StoredTransaction
 
@@ -99,9 +104,84 @@ def served_step(found: str) -> str:
     return found.partition("@")[0]
 
 
-def left_out(served: Collection[str], commit: Decided) -> list[str]:
-    """Return the served steps that a commit lacks. A declared saga commits all its steps."""
+def on_restore(evidence: Evidence) -> ParkOrder | None:
+    """A shard has loaded an undecided order from the log."""
+    return None if permits(evidence, Permission.RUN) else _park()
+
+
+def on_abort(evidence: Evidence, abort: Decided) -> ParkOrder | None:
+    """An order is about to abort. With None, its databases are still asked for receipts first."""
+    if permits(evidence, Permission.ABORT):
+        return None
+    return _park(f"; the retry did not commit ({abort.code}: {abort.message})")
+
+
+def on_abort_with_receipt(proof: str, abort: Decided) -> ParkOrder:
+    return _park(f"; {proof}, so it cannot abort ({abort.code}: {abort.message})")
+
+
+def on_commit(served: Collection[str], commit: Decided) -> ParkOrder | None:
+    """A commit must have all served steps. A declared saga commits all its steps."""
     if commit.commits is None:
-        return []
+        return None
     performs = (step.name for step in (commit.flow.performs if commit.flow else ()))
-    return sorted(set(served).difference(commit.commits, performs))
+    if missing := set(served).difference(commit.commits, performs):
+        step = min(missing)
+        return _park(f"; the retry would have committed without the served step {step!r}")
+    return None
+
+
+def on_doubted_commit(problem: str) -> ParkOrder:
+    """The receipts show that a commit would bypass a database, or repeat a provider's call."""
+    return _park(f"; it did not commit, because {problem}")
+
+
+def on_silent_database(problem: str) -> ParkOrder:
+    """Park an ordinary order, without its locks, until all its databases answer."""
+    return ParkOrder(RuleName.SILENT_DATABASE, ErrorCode.SERVICE_UNAVAILABLE, _why_silent(problem))
+
+
+def on_databases_back(order: OrderFacts, problem: str, *, is_cancelled: bool) -> AbortOrder | None:
+    """With None, the order runs again. That is always so while parking removes its deadline."""
+    if is_cancelled or order.standing.is_among(LONG_LIVED) or order.now_ms < order.deadline_ms:
+        return None
+    message = clipped(f"its deadline passed: {_why_silent(problem)}")
+    return AbortOrder(RuleName.SILENT_DATABASE, ErrorCode.TIMEOUT, message)
+
+
+def on_changed_saga(served: Collection[str], steps: Collection[str]) -> ParkOrder | None:
+    """A declared saga is about to run. It must still have every served step."""
+    if gone := set(served).difference(steps):
+        return _park(f"; the retry would have sent another step in place of {min(gone)!r}")
+    return None
+
+
+def on_dropped_call(step: str, unreached: Collection[str]) -> ParkOrder:
+    """A flow would roll back a call without permission. `unreached` has later served steps."""
+    hint = f" before it reached the served step {min(unreached)!r}" if unreached else ""
+    return _park(f"; the retry would have rolled back step {step!r}{hint}")
+
+
+def on_doubted_request(step: str, confirmation: str, request: str) -> ParkOrder:
+    """A served step may have had another request in the lost run."""
+    return _park(
+        f"; the served step {step!r} was not sent, because its request rests on lost values and "
+        "may have changed. If the provider got the same request, retry with --served "
+        f"{confirmation}; otherwise resolve the transaction",
+        private=f". The request is now {request}",
+    )
+
+
+def on_raising_handler(step: StepFacts) -> ParkOrder:
+    failure = f"step {step.name!r} keeps failing: {step.error_message}"
+    return _park(f"; the retry did not commit, because {failure}")
+
+
+def _why_silent(problem: str) -> str:
+    return f"until the loss is closed, every database must be asked for a receipt, but {problem}"
+
+
+def _park(detail: str = "", private: str = "") -> ParkOrder:
+    lost = "a failover or restore of the database may have lost its decision"
+    message = f"{lost}, and other systems may have acted on it{detail}"
+    return ParkOrder(RuleName.LOST_DECISION, ErrorCode.FAILOVER, message, private=private)

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.effects import CoreCall, Lookup, ReplyTo, Subscriber
+from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.policy.loss_rules import (
     Evidence,
     Permission,
@@ -27,7 +28,7 @@ from raytx.orchestrator.core.policy.loss_rules import (
 )
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptCheck
 from raytx.orchestrator.core.state.states import Phase, RunState
-from raytx.orchestrator.core.state.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import fate_of
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_STEPS_MAX, has_control_characters, is_encodable
@@ -130,14 +131,27 @@ class OperatorActions:
                 self._refuse(caller, f"step {record.step!r} is not parked any more")
         elif result.status is AppendStatus.STORED and txn is None and is_retry:
             self._report(callers, record.transaction, 0, _ASLEEP)
-        elif result.status is not AppendStatus.STORED or txn is None:
+        elif result.status is AppendStatus.STORED and txn is not None:
+            self._perform(txn, record, callers)
+        else:
             is_cancel = isinstance(record, Act) and record.kind is ActKind.CANCEL
             # A sleeping flow is cancelled once it has been loaded.
             cancel = is_cancel and result.status is AppendStatus.STORED
             for caller in callers:
                 subscriber = Subscriber(caller, None, cancel, is_operator=True)
                 self._call.look_up(Lookup(subscriber, "", record.transaction))
-        elif isinstance(record, Resolved):
+
+    def hand_over(self, partitions: Collection[int]) -> None:
+        """Ask callers to resend their actions, because another shard owns these partitions."""
+        for record in [
+            record for record in self._callers if partition_of(record.transaction) in partitions
+        ]:
+            self._for_sleepers.discard(record)
+            for caller in self._callers.pop(record):
+                self._call.ask_to_retry(caller)
+
+    def _perform(self, txn: Transaction, record: Act | Resolved, callers: list[ReplyTo]) -> None:
+        if isinstance(record, Resolved):
             self._resolve(txn, txn.steps[record.step])
             fate = _fate_in_words(txn, txn.steps[record.step])
             self._report(callers, txn.id, 0, f"step {record.step!r} counts as {fate}")
@@ -154,18 +168,9 @@ class OperatorActions:
             sent = "1 message was" if count == 1 else f"{count} messages were"
             self._report(callers, txn.id, count, f"{sent} sent again")
 
-    def hand_over(self, partitions: Collection[int]) -> None:
-        """Ask callers to resend their actions, because another shard owns these partitions."""
-        for record in [
-            record for record in self._callers if partition_of(record.transaction) in partitions
-        ]:
-            self._for_sleepers.discard(record)
-            for caller in self._callers.pop(record):
-                self._call.ask_to_retry(caller)
-
     def _needs_receipts(self, txn: Transaction, request: ActRequest) -> bool:
         """Whether the action may roll back what a decision that the log has lost has committed."""
-        is_in_doubt = txn.decision_may_be_lost
+        is_in_doubt = txn.lost_run.is_in_doubt
         is_risky = txn.decided is None and (is_in_doubt or request.kind is ActKind.CANCEL)
         return is_risky and self._protocol.receipts.is_needed(txn.begun, is_in_doubt=is_in_doubt)
 
@@ -230,7 +235,7 @@ class OperatorActions:
                 self._call.reject(caller, ErrorCode.INVALID_INPUT, problem)
             else:
                 self._append(caller, _record_of(request))
-        elif request.served in (None, txn.finding):
+        elif request.served in (None, txn.lost_run.finding):
             # The finding is in force already, perhaps because the client has sent it twice.
             self._append(caller, replace(_record_of(request), served=None))
         else:

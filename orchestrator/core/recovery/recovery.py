@@ -32,6 +32,7 @@ from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.effects import CoreCall, Subscriber
 from raytx.orchestrator.core.load import admission
 from raytx.orchestrator.core.load.deferrals import with_results
+from raytx.orchestrator.core.policy import deadlines, failures, loss_rules
 from raytx.orchestrator.core.policy.loss_rules import (
     Evidence,
     Permission,
@@ -39,9 +40,11 @@ from raytx.orchestrator.core.policy.loss_rules import (
     permits,
     served_step,
 )
+from raytx.orchestrator.core.policy.standing import LONG_LIVED
 from raytx.orchestrator.core.state.driver import Drivers
 from raytx.orchestrator.core.state.not_yet import restore_waits
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
+from raytx.orchestrator.core.state.snapshots import order_facts
 from raytx.orchestrator.core.state.states import Phase, RunEvent, RunState, Trust
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.saga import Saga
@@ -147,10 +150,10 @@ class Recovery:
         """Resume an undecided transaction that is parked."""
         if not self._parking.unpark(txn):
             return
-        txn.renew_deadline(self._call.now_ms)
+        self._call.enforce(txn, deadlines.after_parking(self._call.now_ms))
         stored = StoredTransaction(txn.begun, TransactionState.PREPARING)
         txn.move_run(RunEvent.QUEUE)
-        if txn.trust is Trust.QUARANTINED and (txn.woken_ms or txn.has_no_caller):
+        if txn.trust is Trust.QUARANTINED and txn.standing.kind in LONG_LIVED:
             txn.set_trust(Trust.SUSPECT)
             self._trials.request(txn, stored)
         else:
@@ -230,8 +233,8 @@ class Recovery:
             self._open.update_slot(txn)
         if stored.may_be_performed:
             self._parking.park_performs_of_backup(txn)
-        if not permits(evidence, Permission.RUN):
-            self._parking.park_lost_decision(txn)
+        if parking := loss_rules.on_restore(evidence):
+            self._call.enforce(txn, parking)
             return pending
         self._trials.judge(txn, stored)
         if not pending.may_resume:
@@ -340,25 +343,22 @@ class Recovery:
         is_defined_again = parked_code(stored) == ErrorCode.UNKNOWN_SAGA and txn.fault is None
         if is_defined_again and not self._trials.is_on_trial(txn):
             self._parking.clear_record(txn)
-        if txn.has_no_caller and self._call.now_ms >= txn.deadline_ms:
-            # The deadline has passed while no shard was running the transaction.
-            txn.renew_deadline(self._call.now_ms)
         if stored.decided is not None:
             self._protocol.decisions.on_decided(txn, stored.decided)
-        elif txn.trust is Trust.QUARANTINED and not (txn.cancelled and txn.parks_on_fault):
-            self._protocol.decisions.on_fault(
-                txn, ErrorCode.QUARANTINED, "its shard crashed whenever it was resumed"
-            )
+        else:
+            self._resume_undecided(txn)
+
+    def _resume_undecided(self, txn: Transaction) -> None:
+        order, enforce = order_facts(txn, self._call), self._call.enforce
+        enforce(txn, deadlines.after_restart(order))
+        if txn.trust is Trust.QUARANTINED:
+            enforce(txn, failures.on_quarantine(order, is_cancelled=txn.cancelled))
         elif txn.cancelled:
             self._protocol.decisions.decide_cancelled(txn)
-        elif self._call.now_ms >= txn.deadline_ms:
-            self._protocol.decisions.decide_abort(
-                txn,
-                ErrorCode.TIMEOUT,
-                f"not decided within {txn.duration_ms} ms; found after a restart",
-            )
+        elif abort := deadlines.on_resume(order):
+            enforce(txn, abort)
         elif (problem := self._load_input(txn)) is not None:
-            self._protocol.decisions.on_fault(txn, problem.code, problem.message)
+            enforce(txn, failures.on_fault(order, problem.code, problem.message))
         else:
             self._protocol.start(txn)
 

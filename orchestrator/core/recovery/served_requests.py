@@ -12,7 +12,6 @@ To find out what a request rests on, the app's code runs again with `Withheld` r
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from enum import Enum
@@ -20,17 +19,17 @@ from hashlib import blake2b
 from typing import Any, Final, NoReturn
 
 from raytx.orchestrator.app_code.time_limit import CALL_S_MAX, TookTooLongError
-from raytx.orchestrator.core.commit.parking import Parking
 from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.policy import loss_rules
 from raytx.orchestrator.core.policy.loss_rules import served_step
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.saga import BuilderError, Context, Step, decode_plain
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import Parent
+from raytx.orchestrator.wire.reasons import confirmation_in
 
 REQUEST_CHARS_MAX: Final = 400
-_CONFIRMATION: Final = re.compile(r"--served ([\w.]+@[0-9a-f]+)")
 
 
 class Withheld:
@@ -73,24 +72,18 @@ def is_compared_by_identity(value: Any) -> bool:
 
 
 def may_send(
-    parking: Parking, txn: Transaction, step: str, request: bytes, is_certain: Callable[[], bool]
+    call: CoreCall, txn: Transaction, step: str, request: bytes, is_certain: Callable[[], bool]
 ) -> bool:
     """Park the transaction and return False if this step is served, and its request in doubt."""
-    if step not in txn.served:
+    if step not in txn.lost_run.served:
         return True
     confirmed = confirmation(step, request)
     # A child that has begun again has its input from a parent that may have run again too.
     has_new_input = txn.begun.due_ms and isinstance(txn.begun.origin, Parent)
-    if confirmed in txn.finding or (not has_new_input and is_certain()):
+    if confirmed in txn.lost_run.finding or (not has_new_input and is_certain()):
         return True
     shown = clipped(str(redact(decode_plain(request))), REQUEST_CHARS_MAX) if request else "unknown"
-    parking.park_lost_decision(
-        txn,
-        f"; the served step {step!r} was not sent, because its request rests on lost values and "
-        f"may have changed. If the provider got the same request, retry with --served {confirmed}; "
-        "otherwise resolve the transaction",
-        private=f". The request is now {shown}",
-    )
+    call.enforce(txn, loss_rules.on_doubted_request(step, confirmed, shown))
     return False
 
 
@@ -100,14 +93,14 @@ def confirmation(step: str, request: bytes) -> str:
 
 def with_confirmation(finding: Iterable[str], parked_message: str) -> list[str]:
     """Return the served steps that would confirm the request in a message, if there is one."""
-    if not (found := _CONFIRMATION.search(parked_message)):
+    if not (found := confirmation_in(parked_message)):
         return []
-    return [*(other for other in finding if served_step(other) != served_step(found[1])), found[1]]
+    return [*(other for other in finding if served_step(other) != served_step(found)), found]
 
 
-def may_send_declared(parking: Parking, call: CoreCall, txn: Transaction, step: Step) -> bool:
+def may_send_declared(call: CoreCall, txn: Transaction, step: Step) -> bool:
     """Like `may_send`, for a step of a `Saga`, of which no result is in the log."""
-    if (saga := txn.saga) is None or step.name not in txn.served:
+    if (saga := txn.saga) is None or step.name not in txn.lost_run.served:
         return True
     results = {name: txn.steps[name].result for name in saga.reads[step.name]}
     uses: list[bool] = []
@@ -118,7 +111,7 @@ def may_send_declared(parking: Parking, call: CoreCall, txn: Transaction, step: 
             name: decode_plain(result) if result else None for name, result in results.items()
         }
         for name, result in results.items():
-            if name not in txn.served or not result:
+            if name not in txn.lost_run.served or not result:
                 values[name] = instead(values[name])
         transaction = instead(txn.id) if txn.begun.due_ms else txn.id
         context = Context(transaction, saga.decode_input(txn.begun.input), values)
@@ -134,4 +127,4 @@ def may_send_declared(parking: Parking, call: CoreCall, txn: Transaction, step: 
         return b"" != request == build(withhold) == build(lambda _: None) and not any(uses)
 
     request = build(lambda value: value)
-    return may_send(parking, txn, step.name, request, is_certain)
+    return may_send(call, txn, step.name, request, is_certain)

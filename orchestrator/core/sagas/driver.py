@@ -23,19 +23,22 @@ from pydantic import BaseModel
 
 from raytx.orchestrator.core.commit.requests import MisledError, build_request
 from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
-from raytx.orchestrator.core.flows.replacements import retry_pause_ms
 from raytx.orchestrator.core.locks.chains import conclude
 from raytx.orchestrator.core.locks.locking_steps import LockPlan, execution_of, lock_plan
+from raytx.orchestrator.core.policy import calls, failures, isolation, loss_rules
+from raytx.orchestrator.core.policy.facts import NEVER_MS
+from raytx.orchestrator.core.policy.verdicts import StopReplacing
 from raytx.orchestrator.core.recovery.served_requests import may_send_declared
 from raytx.orchestrator.core.sagas.replacements import SagaReplacements
 from raytx.orchestrator.core.state.driver import Driver, FinishPlan
+from raytx.orchestrator.core.state.snapshots import order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase
-from raytx.orchestrator.core.state.step_progress import NEVER_MS, AnyStep, StepProgress
+from raytx.orchestrator.core.state.step_progress import AnyStep, StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.saga import BuilderError, RollbackOrder, Saga, Step, steps_of
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_BYTES_MAX
-from raytx.orchestrator.wire.messages import Caution, OutcomeMessage, OutcomeStatus, StepResult
+from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus, StepResult
 from raytx.orchestrator.wire.records import (
     Begun,
     Decided,
@@ -61,7 +64,7 @@ class SagaDriver(Driver[Transaction]):
         self._call, self._delivery = protocol.call, protocol.delivery
         self._prepares, self._decisions = protocol.prepares, protocol.decisions
         self._executions, self._services = protocol.executions, services
-        self._parking, self._replacements = protocol.parking, SagaReplacements(protocol)
+        self._replacements = SagaReplacements(protocol)
         self._plans: dict[Saga, LockPlan] = {}
 
     def open(
@@ -93,9 +96,9 @@ class SagaDriver(Driver[Transaction]):
         return Saga(name=stored.begun.saga, input=_NoInput, steps=steps) if steps else None
 
     def start(self, txn: Transaction) -> None:
-        if txn.served and (gone := set(txn.served).difference(_saga_of(txn).by_name)):
-            detail = f"; the retry would have sent another step in place of {min(gone)!r}"
-            self._parking.park_lost_decision(txn, detail)
+        served = txn.lost_run.served
+        if served and (parking := loss_rules.on_changed_saga(served, _saga_of(txn).by_name)):
+            self._call.enforce(txn, parking)
             return
         self._prepare_ready(txn, _saga_of(txn).roots)
         # Arm the deadline after sending the prepares. Their timers are usually due earlier, in
@@ -121,7 +124,7 @@ class SagaDriver(Driver[Transaction]):
             except BuilderError:
                 break
             except MisledError:
-                self._executions.restart(txn, Caution.STRICT)
+                self._call.enforce(txn, isolation.MISLED_CODE)
                 return
             if progress.vote.refusal is not None:
                 self._prepares.conclude_refusal(txn, progress)
@@ -129,7 +132,7 @@ class SagaDriver(Driver[Transaction]):
         else:
             self.proceed(txn)
             return
-        self._executions.restart(txn)
+        self._call.enforce(txn, isolation.CHANGED_VOTE)
 
     def on_vote(self, txn: Transaction, progress: StepProgress) -> None:
         saga, execution = txn.saga, txn.execution
@@ -146,12 +149,29 @@ class SagaDriver(Driver[Transaction]):
             self.proceed(txn)
 
     def on_failure(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
-        is_stale = code == ErrorCode.FINGERPRINT and txn.outlasts_trouble
-        if is_stale and progress.step.name in (gated := self._plan_of(_saga_of(txn)).gated):
-            if self._replacements.propose(txn, progress, gated):
-                return
-            message = f"its steps have been replaced too often: {message}"
-        self._decisions.decide_abort(txn, code, message, progress)
+        step, gated = step_facts(txn, progress), self._plan_of(_saga_of(txn)).gated
+        is_stale = code == ErrorCode.FINGERPRINT and step.name in gated
+        if is_stale and calls.may_replace_saga_step(txn.standing):
+            replaced = txn.replacements()
+            stale = calls.StaleCall(
+                stages=replaced.stages,
+                record=self._replacements.plan(txn, progress, gated),
+                code=code,
+                message=message,
+                has_reached_limit=replaced.has_reached_limit,
+            )
+            self._call.enforce(txn, calls.on_stale_saga_step(stale, step))
+        else:
+            order = order_facts(txn, self._call)
+            self._call.enforce(txn, failures.on_failure(order, code, message, step))
+
+    def replace_calls(self, txn: Transaction, record: Staged) -> None:
+        self._replacements.propose(txn, record)
+
+    def stop_replacing(self, txn: Transaction, limit: StopReplacing) -> None:
+        txn.replacements().has_reached_limit = True
+        order = order_facts(txn, self._call)
+        self._call.enforce(txn, failures.on_failure(order, limit.code, limit.message, limit.blamed))
 
     def on_staged(self, txn: Transaction, record: Staged) -> None:
         self._replacements.on_staged(txn, record)
@@ -164,9 +184,6 @@ class SagaDriver(Driver[Transaction]):
 
     def stages_of(self, txn: Transaction) -> list[Staged]:
         return txn.replaced.stages if txn.replaced else []
-
-    def retry_pause_ms(self, txn: Transaction) -> int:
-        return retry_pause_ms(self.stages_of(txn))
 
     def will_freeze(self, txn: Transaction) -> bool:
         return bool(self._plan_of(_saga_of(txn)).gated)
@@ -225,7 +242,7 @@ class SagaDriver(Driver[Transaction]):
                 if by_name[name].phase is not _YES:
                     break
             else:
-                if not txn.served or may_send_declared(self._parking, self._call, txn, step):
+                if not txn.lost_run.served or may_send_declared(self._call, txn, step):
                     self._prepares.send(txn, progress)
 
     def _unblocked(self, txn: Transaction) -> Iterator[Step]:
@@ -260,9 +277,10 @@ class SagaDriver(Driver[Transaction]):
 
     def _commit(self, txn: Transaction) -> None:
         assert txn.saga is not None
-        for step in txn.saga.performs if txn.served else ():
-            if not may_send_declared(self._parking, self._call, txn, step):
-                return
+        if txn.lost_run.served and not all(
+            may_send_declared(self._call, txn, step) for step in txn.saga.performs
+        ):
+            return
         decided = Decided(
             txn.id,
             _COMMIT,

@@ -3,7 +3,7 @@
 The log has no requests of sagas, so only the step's service notices the change, and refuses the
 step with E_FINGERPRINT. A saga with a caller then aborts. Nobody would submit any other saga again,
 so that saga releases its locks, logs a stage that abandons the step and its successors, rolls them
-back, and starts over with new names; see `replaced_steps`. The limits are those of flows.
+back, and starts over with new names; see `replaced_steps`. `policy/calls.py` has the limits.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
-from raytx.orchestrator.core.flows.replacements import is_within_limits
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
@@ -26,8 +25,8 @@ from raytx.orchestrator.wire.replacements import Replacement, plain_name
 class SagaReplacements:
     _protocol: TwoPhaseCommit
 
-    def propose(self, txn: Transaction, stale: StepProgress, gated: Collection[str]) -> bool:
-        """Stop the transaction and log a replacement; return False if a limit forbids that.
+    def plan(self, txn: Transaction, stale: StepProgress, gated: Collection[str]) -> Staged:
+        """Return the stage that would replace a step and its successors.
 
         `gated` names the steps whose requests a rerun may change.
         """
@@ -38,7 +37,7 @@ class SagaReplacements:
         if not earlier.issubset(map(plain_name, names)):
             # The rerun that replaces one of two parallel steps would make the other stale again.
             names = [n for layer in saga.layers for n in layer if n in gated]
-        record = Staged(
+        return Staged(
             txn.id,
             (txn.begun.start_ms > 0) + len(replaced.stages),
             self._protocol.call.wall_ms,
@@ -47,10 +46,10 @@ class SagaReplacements:
             abandoned=[n for n in reversed(names) if not saga.by_name[n].is_performed],
             replaces=Replacement(0, bool(txn.fault and name in txn.fault.attempts)),
         )
-        # After a limit, the saga runs again only if an operator retries it.
-        if not (replaced.has_reached_limit or is_within_limits([*replaced.stages, record])):
-            replaced.has_reached_limit = True
-            return False
+
+    def propose(self, txn: Transaction, record: Staged) -> None:
+        """Stop the transaction, and log a replacement."""
+        replaced = txn.replacements()
         replaced.awaits_stage, replaced.has_reached_limit = True, False
         for progress in txn.steps.values():
             self._protocol.delivery.withdraw(txn, progress)
@@ -58,7 +57,6 @@ class SagaReplacements:
         txn.forget_steps()
         self._protocol.attempts.review_waits(txn)
         self._protocol.call.append(record)
-        return True
 
     def on_staged(self, txn: Transaction, record: Staged) -> None:
         replaced = txn.replacements()

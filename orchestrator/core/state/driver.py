@@ -11,7 +11,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 
-from raytx.orchestrator.core.state.step_progress import NEVER_MS, AnyStep, StepProgress
+from raytx.orchestrator.core.policy.facts import NEVER_MS
+from raytx.orchestrator.core.policy.verdicts import StopReplacing
+from raytx.orchestrator.core.state.step_progress import AnyStep, StepProgress
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.wire.messages import OutcomeMessage
 from raytx.orchestrator.wire.records import Begun, Decided, FlowEnd, Staged, StoredTransaction
@@ -106,20 +108,29 @@ class Driver(ABC, Generic[Txn]):
         """Return the logged stages. A declared saga logs one only to replace steps."""
 
     @abstractmethod
-    def retry_pause_ms(self, txn: Txn) -> int:
-        """Return the shortest pause before the shard retries a parked or blocked transaction."""
+    def replace_calls(self, txn: Txn, record: Staged) -> None:
+        """Log a stage that replaces calls, and then send them under new names."""
 
-    def victim_pause_ms(self, _txn: Txn) -> int:
-        """Return how long a wounded transaction pauses, so that it does not use up its calls."""
-        return 0
+    @abstractmethod
+    def stop_replacing(self, txn: Txn, limit: StopReplacing) -> None:
+        """End the run, because replacing its calls once more would exceed a limit."""
 
-    def lost_calls(self, _txn: Txn, _service: str) -> int:
-        """Return how often a serialization failure at a service has made a rerun replace calls."""
-        return 0
+    def frees_rows(self, _txn: Txn) -> bool:
+        """Whether one of the transaction's services has the option `frees_rows_in_outages`."""
+        return False
 
     def rewind_terms(self, _txn: Txn) -> tuple[tuple[str, ...], int]:
         """Return `HolderWait.frees` and `HolderWait.reruns`."""
         return (), 0
+
+    def begin_rewind(self, txn: Txn) -> None:
+        """Make the next execution undo the transaction's holds. Only flows have any."""
+
+    def stand_back(self, txn: Txn, pause_ms: int) -> None:
+        """Run a flow that has given up its holds again after a pause."""
+
+    def forget_failure(self, txn: Txn, step: str) -> None:
+        """Let the next execution send a step that was left out because it had failed."""
 
     def on_due(self, txn: Txn) -> None:
         """Handle the driver's own timer."""

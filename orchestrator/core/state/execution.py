@@ -8,13 +8,14 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.state.states import (
     EXECUTION_TRANSITIONS,
     ExecutionEvent,
     ExecutionState,
     Phase,
 )
-from raytx.orchestrator.core.state.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.limits import CARRIED_BYTES_MAX, LOCK_MS_MAX
 from raytx.orchestrator.wire.messages import Caution, Inquiry, LockWait, Reply
@@ -247,14 +248,7 @@ class Execution(msgspec.Struct, eq=False):
         """
         if self.unsettled or self.has_changed:
             return False
-        for steps in self.entries.values() if self.unvoted else ():
-            for progress in steps if steps[0].has_voted else ():
-                if progress.phase is not Phase.SENT or progress.vote.has_locks:
-                    continue
-                if progress.vote.refusal is None and not progress.error_code:
-                    return False
-                break
-        return True
+        return not self.unvoted or not any(map(_may_be_voided, self.entries.values()))
 
     def _read_only_tickets(self) -> Iterator[tuple[str, int]]:
         for service, ticket in self.tickets.items():
@@ -265,3 +259,13 @@ class Execution(msgspec.Struct, eq=False):
         if (following := EXECUTION_TRANSITIONS.get((self.state, event))) is None:
             raise InvariantViolation(f"{self.transaction} cannot {event} while {self.state.name}")
         self.state, self.is_frozen = following, following is _FROZEN
+
+
+def _may_be_voided(entry: list[StepProgress]) -> bool:
+    """Whether an entry has votes, and a step that its service has yet to answer."""
+    if not entry[0].has_voted:
+        return False
+    for progress in entry:
+        if progress.phase is Phase.SENT and not progress.vote.has_locks:
+            return progress.vote.refusal is None and not progress.error_code
+    return False

@@ -43,8 +43,10 @@ def failing_steps(transactions: Iterable[Transaction]) -> Iterator[FailingStep]:
 
 def failing_prepares(txn: Transaction) -> Iterator[StepProgress]:
     """Include the steps that a rerun has not reached yet."""
+    if txn.is_parked:
+        return
     steps = (txn.execution.failed if txn.execution else {}) | txn.steps
-    for one in () if txn.is_parked else steps.values():
+    for one in steps.values():
         if one.error_code and one.phase <= Phase.SENT and not (one.has_voted or one.waits):
             yield one
 

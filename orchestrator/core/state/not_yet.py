@@ -29,24 +29,25 @@ def note_wait(txn: Transaction, progress: StepProgress, reply: Reply, wall_ms: i
     """Record that the step's latest attempt was answered with `NotYet`."""
     progress.note_poll()
     wait = txn.waits.setdefault(progress.step.name, Wait(wall_ms))
-    wait.reason, wait.is_outage = reply.message or NO_REASON, bool(reply.code)
+    wait.set_reason(reply.message or NO_REASON)
+    wait.is_outage = bool(reply.code)
 
 
 def note_turn(txn: Transaction, progress: StepProgress, wall_ms: int) -> None:
     """Record that a rate limit holds back a prepare's call. The wait lasts until the call ends."""
     progress.set_waiting(waits=True)
-    txn.waits.setdefault(progress.step.name, Wait(wall_ms)).reason = AWAITS_TURN
+    txn.waits.setdefault(progress.step.name, Wait(wall_ms)).set_reason(AWAITS_TURN)
 
 
 def awaits_turn(txn: Transaction, progress: StepProgress) -> bool:
     wait = txn.waits.get(progress.step.name) if progress.waits else None
-    return wait is not None and wait.reason == AWAITS_TURN
+    return wait is not None and wait.awaits_turn
 
 
 def polls_since_ms(txn: Transaction, progress: StepProgress) -> int | None:
     """Return since when (Unix ms) the app's handler has answered `NotYet`; None if it has not."""
     wait = txn.waits.get(progress.step.name) if progress.waits else None
-    return None if wait is None or wait.is_outage or wait.reason == AWAITS_TURN else wait.since_ms
+    return None if wait is None or wait.is_outage or wait.awaits_turn else wait.since_ms
 
 
 def restore_waits(txn: Transaction, stored: StoredTransaction, wall_ms: int) -> None:
@@ -55,7 +56,9 @@ def restore_waits(txn: Transaction, stored: StoredTransaction, wall_ms: int) -> 
         if record.step in txn.steps:
             txn.steps[record.step].set_waiting(waits=True)
             recorded_ms = None if stored.recoveries else wall_ms
-            txn.waits[record.step] = Wait(record.at_ms, record.message, record.message, recorded_ms)
+            wait = Wait(record.at_ms, recorded_reason=record.message, recorded_ms=recorded_ms)
+            wait.set_reason(record.message)
+            txn.waits[record.step] = wait
 
 
 def review_waits(txn: Transaction, now_ms: int, wall_ms: int) -> list[Parked]:

@@ -91,7 +91,7 @@ class OpenTransactions:
             self.unattended.discard(txn.id)
         else:
             self._idle.discard(txn.id)
-            if is_open and txn.has_no_caller:
+            if is_open and not txn.standing.has_caller:
                 self.unattended.add(txn.id)
         _set_member(self.waiting, saga, txn.id, is_member=is_waiting)
         if is_parent or self.parents:
@@ -138,7 +138,7 @@ def _waits_to_send(txn: Transaction) -> bool:
 
 def _waits_for_retry(txn: Transaction) -> bool:
     """Whether the transaction is of the kind that piles up as long as an outage lasts."""
-    return txn.run_state is RunState.PARKED and txn.has_no_caller
+    return txn.run_state is RunState.PARKED and not txn.standing.has_caller
 
 
 def _set_member(

@@ -15,12 +15,12 @@ import msgspec
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.core.flows.progress import StagedStep
 from raytx.orchestrator.core.load.circuit_breaker import Breaker
+from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.definitions.saga import Step
 from raytx.orchestrator.retry import RetryBudget
 from raytx.orchestrator.wire.messages import Kind
 
-NEVER_MS = 1 << 62
 AnyStep = Step | StagedStep
 
 

@@ -11,13 +11,18 @@ from collections.abc import Collection, Iterator
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from raytx.orchestrator.core.effects import ReplyTo, Subscriber
 from raytx.orchestrator.core.flows.progress import FlowProgress
+from raytx.orchestrator.core.policy.calls import CallBudget, budget_of
+from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.policy.loss_rules import Evidence, Permission, permits, served_step
+from raytx.orchestrator.core.policy.standing import Standing, kind_of
 from raytx.orchestrator.core.state.driver import Driver, FinishPlan
 from raytx.orchestrator.core.state.execution import Execution
 from raytx.orchestrator.core.state.hold_waits import HoldWait
+from raytx.orchestrator.core.state.lost_run import NOTHING_LOST, LostRun
 from raytx.orchestrator.core.state.states import (
     RUN_TRANSITIONS,
     STEP_TRANSITIONS,
@@ -29,11 +34,12 @@ from raytx.orchestrator.core.state.states import (
     StepEvent,
     Trust,
 )
-from raytx.orchestrator.core.state.step_progress import NEVER_MS, AnyStep, StepProgress
+from raytx.orchestrator.core.state.step_progress import AnyStep, StepProgress
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import Kind, LockWait, OutcomeMessage, OutcomeStatus
+from raytx.orchestrator.wire.reasons import Reason, reasons_in
 from raytx.orchestrator.wire.records import (
     NO_PART,
     Begun,
@@ -113,21 +119,7 @@ class Transaction(msgspec.Struct, eq=False):
     state: TransactionState = TransactionState.PREPARING
     run_state: RunState = RunState.NEW
     trust: Trust = Trust.TRUSTED
-    # If true, external systems may have acted on a decision that the log has lost, so only an
-    # operator may abort the transaction. An abort from any other source stays in `deciding` without
-    # being sent to the log, and the transaction is parked.
-    decision_may_be_lost: bool = False
-    # While that is so: the operator's list of served steps, the names in it, and the steps that
-    # were logged before the current retry.
-    finding: tuple[str, ...] = ()
-    served: tuple[str, ...] = ()
-    earlier_steps: frozenset[str] = frozenset()
-    # See `StoredTransaction.loss_ms`.
-    loss_ms: int = 0
-    # The services whose databases answer its steps from the receipt of a lost run.
-    replaying: frozenset[str] = frozenset()
-    # Whether the operator's latest action said that no provider has served the order.
-    may_call_again: bool = False
+    lost_run: LostRun = NOTHING_LOST
     decided: Decided | None = None
     deciding: Decided | None = None
     # Whether that decision is an abort that has not been sent, because it waits for a stage.
@@ -260,9 +252,9 @@ class Transaction(msgspec.Struct, eq=False):
     def restore(self, stored: StoredTransaction, deadline_ms: int, *, may_be_lost: bool) -> None:
         """Queue a transaction from the log, with the steps that are finished or resolved."""
         self.move_run(RunEvent.QUEUE)
+        self.deadline_ms = deadline_ms
         self.note_served(stored.served or ())
-        self.deadline_ms, self.decision_may_be_lost = deadline_ms, may_be_lost
-        self.loss_ms = stored.loss_ms
+        self.lost_run = replace(self.lost_run, is_in_doubt=may_be_lost, loss_ms=stored.loss_ms)
         if stored.decided is not None:
             self._plan_finish(stored.decided)
             self._skip_done_steps(stored)
@@ -298,6 +290,9 @@ class Transaction(msgspec.Struct, eq=False):
     def set_timer(self, due_ms: int) -> None:
         self.armed_ms = due_ms
 
+    def set_first_deadline(self, now_ms: int) -> None:
+        self.deadline_ms = now_ms + self.duration_ms
+
     def renew_deadline(self, from_ms: int) -> None:
         self.deadline_ms = from_ms + self.duration_ms
 
@@ -309,26 +304,28 @@ class Transaction(msgspec.Struct, eq=False):
         self.cancelled = True
 
     def forbid_abort(self) -> None:
-        self.decision_may_be_lost, self.cancelled = True, False
+        self.lost_run, self.cancelled = replace(self.lost_run, is_in_doubt=True), False
 
     def allow_abort(self) -> None:
         self.note_served(())
 
     def note_served(self, finding: tuple[str, ...]) -> None:
         """Take an operator's word on what providers served in the lost run."""
-        self.finding, self.decision_may_be_lost = finding, bool(finding)
-        self.served = tuple(map(served_step, finding))
+        served = tuple(map(served_step, finding))
+        self.lost_run = replace(
+            self.lost_run, is_in_doubt=bool(finding), finding=finding, served=served
+        )
 
     def note_receipt(self, service: str) -> None:
-        self.replaying |= {service}
+        self.lost_run = replace(self.lost_run, replaying=self.lost_run.replaying | {service})
         self.forbid_abort()
 
     def set_may_call_again(self, *, is_allowed: bool) -> None:
-        self.may_call_again = is_allowed
+        self.lost_run = replace(self.lost_run, may_call_again=is_allowed)
 
     def note_earlier_steps(self) -> None:
-        if self.decision_may_be_lost:
-            self.earlier_steps = frozenset(self.steps)
+        if self.lost_run.is_in_doubt:
+            self.lost_run = replace(self.lost_run, earlier_steps=frozenset(self.steps))
 
     def must_keep(self, step: str, *, is_refused: bool, may_be_misnamed: bool) -> bool:
         """Whether a provider's call must be neither rolled back nor replaced.
@@ -336,9 +333,9 @@ class Transaction(msgspec.Struct, eq=False):
         Until the flow has reached every served step, the operator may have misspelt this one.
         """
         evidence = Evidence.RETRIED if may_be_misnamed else self.evidence
-        is_new_refusal = is_refused and step not in self.earlier_steps
+        is_new_refusal = is_refused and step not in self.lost_run.earlier_steps
         action = Permission.DROP_NEW_REFUSAL if is_new_refusal else Permission.DROP_CALL
-        return step in self.served or not permits(evidence, action)
+        return step in self.lost_run.served or not permits(evidence, action)
 
     def begin_execution(self, number: int) -> Execution:
         self.execution = Execution(self.id, number)
@@ -412,7 +409,7 @@ class Transaction(msgspec.Struct, eq=False):
     def end(self) -> None:
         self.ended = True
 
-    def park(self) -> None:
+    def stop_for_parking(self) -> None:
         """Stop an undecided transaction, which then awaits no vote and has no deadline."""
         self.move_run(RunEvent.PARK)
         self._stop_preparing()
@@ -464,30 +461,38 @@ class Transaction(msgspec.Struct, eq=False):
                 raise self._violation(f"this invariant is broken: {invariant}")
 
     def _invariants(self) -> Iterator[tuple[bool, str]]:
+        yield from self._invariants_of_states()
+        yield from self._invariants_of_steps()
+        if self.deciding is not None:
+            yield self.driver.due_ms(self) == NEVER_MS, "a proposal leaves the driver no timer"
+        if self.decided is not None or self.plan is not None:
+            return
+        if (execution := self.execution) is not None and self.deciding is None:
+            unvoted = sum(not progress.has_voted for progress in execution.sent)
+            yield execution.unvoted == unvoted, "unvoted is counted"
+            yield not (execution.is_frozen and execution.unsettled), "frozen votes are final"
+        yield from self.driver.invariants(self)
+
+    def _invariants_of_states(self) -> Iterator[tuple[bool, str]]:
         phases = [progress.phase for progress in self.steps.values()]
-        decided = self.decided
-        yield decided is None or self.deciding is None, "no proposal remains after the decision"
-        yield decided is not None or self.state is _PREPARING, "only a decision changes the state"
-        is_carried = self.is_early and not (
-            self.execution and self.execution.caution and self.execution.sent
-        )
-        yield (
-            self.run_state is not RunState.NEW or not any(phases) or is_carried,
-            "nothing is stored before Begun",
-        )
-        yield (
-            self.run_state is not RunState.PARKED or decided is None,
-            "a decided transaction is not parked",
-        )
-        yield (
-            self.run_state is not RunState.PARKED or Phase.SENT not in phases,
-            "a parked transaction awaits no vote",
-        )
+        if self.decided is None:
+            yield self.state is _PREPARING, "only a decision changes the state"
+        else:
+            yield self.deciding is None, "no proposal remains after the decision"
+        if self.run_state is RunState.NEW and any(phases):
+            execution = self.execution
+            stores_votes = execution and execution.caution and execution.sent
+            yield self.is_early and not stores_votes, "nothing is stored before Begun"
+        if self.run_state is RunState.PARKED:
+            yield self.decided is None, "a decided transaction is not parked"
+            yield Phase.SENT not in phases, "a parked transaction awaits no vote"
+
+    def _invariants_of_steps(self) -> Iterator[tuple[bool, str]]:
         yield self.waits.keys() <= self.steps.keys(), "only its own steps wait"
         has_parked_step = any(progress.parked for progress in self.steps.values())
         yield self.may_be_parked or not has_parked_step, "may_be_parked covers every parked step"
         has_proposed = self.deciding is not None or (
-            decided is None and self.driver.awaits_stage(self)
+            self.decided is None and self.driver.awaits_stage(self)
         )
         for progress in self.steps.values():
             may_rest = progress.due_ms < NEVER_MS or self._may_rest(progress)
@@ -495,15 +500,6 @@ class Transaction(msgspec.Struct, eq=False):
             if has_proposed and progress.phase < _FINISHING:
                 is_idle = progress.due_ms == progress.timeout_ms == NEVER_MS
                 yield is_idle, "no prepare has a timer while a decision or stage is on its way"
-        if self.deciding is not None:
-            yield self.driver.due_ms(self) == NEVER_MS, "a proposal leaves the driver no timer"
-        if decided is not None or self.plan is not None:
-            return
-        if (execution := self.execution) is not None and self.deciding is None:
-            unvoted = sum(not progress.has_voted for progress in execution.sent)
-            yield execution.unvoted == unvoted, "unvoted is counted"
-            yield not (execution.is_frozen and execution.unsettled), "frozen votes are final"
-        yield from self.driver.invariants(self)
 
     def _may_rest(self, progress: StepProgress) -> bool:
         """Whether a step has a reason to be without a timer."""
@@ -599,15 +595,15 @@ class Transaction(msgspec.Struct, eq=False):
 
     @property
     def evidence(self) -> Evidence:
-        if not self.decision_may_be_lost:
+        if not self.lost_run.is_in_doubt:
             return Evidence.CLEAR
-        if self.served:
+        if self.lost_run.served:
             return Evidence.SERVED
         return Evidence.UNCHECKED if self.run_state is _PARKED else Evidence.RETRIED
 
     @property
     def is_parked_by_loss(self) -> bool:
-        return self.decision_may_be_lost and self.run_state is _PARKED
+        return self.lost_run.is_in_doubt and self.run_state is _PARKED
 
     @property
     def may_prepare(self) -> bool:
@@ -615,18 +611,13 @@ class Transaction(msgspec.Struct, eq=False):
         return self.deciding is None and self.run_state is not _PARKED
 
     @property
-    def has_no_caller(self) -> bool:
-        return self.begun.has_no_caller
+    def standing(self) -> Standing:
+        kind = kind_of(self.begun, has_woken=self.woken_ms > 0)
+        return Standing(kind, self.lost_run.is_in_doubt)
 
     @property
-    def parks_on_fault(self) -> bool:
-        """Whether a fault in the app's code parks the transaction instead of aborting it."""
-        return bool(self.woken_ms or self.begun.origin) and not self.decision_may_be_lost
-
-    @property
-    def outlasts_trouble(self) -> bool:
-        """Whether an outage or a deadline parks the transaction too."""
-        return self.begun.has_no_caller and not self.decision_may_be_lost
+    def call_budget(self) -> CallBudget:
+        return budget_of(self.driver.stages_of(self))
 
     @property
     def is_finished(self) -> bool:
@@ -729,7 +720,7 @@ class Transaction(msgspec.Struct, eq=False):
 
 
 class Replaced(msgspec.Struct, eq=False):
-    """The replacements of a saga's steps; only `saga_replacements` changes them."""
+    """The replacements of a saga's steps; only the modules in `sagas` change them."""
 
     stages: list[Staged] = []
     # Whether a further stage is on its way to the log.
@@ -760,6 +751,12 @@ class Wait(msgspec.Struct, eq=False):
     recorded_ms: int | None = None
     # Whether the latest `NotYet` came from a provider's circuit breaker, and not from the app.
     is_outage: bool = False
+    # Whether the reason is a provider's rate limit.
+    awaits_turn: bool = False
+
+    def set_reason(self, reason: str) -> None:
+        if reason != self.reason:
+            self.reason, self.awaits_turn = reason, Reason.RATE_LIMIT in reasons_in(reason)
 
 
 def fate_of(decided: Decided, step: str, *, is_locking: bool) -> Kind:

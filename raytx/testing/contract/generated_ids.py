@@ -7,9 +7,10 @@ from raytx.actors.runtime.databases.attributes import isolation_of
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.flows.moves import Send
-from raytx.orchestrator.core.flows.replacements import CURES, LOST_CALLS_MAX
 from raytx.orchestrator.core.flows.run import FlowRun
+from raytx.orchestrator.core.policy.calls import LOST_CALLS_MAX
 from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.wire.reasons import CURES
 from raytx.orchestrator.wire.records import Begun, FlowRecords, Signalled, Staged, StepAnswer, Woken
 
 

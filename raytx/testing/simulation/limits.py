@@ -13,10 +13,11 @@ from raytx.actors.runtime.migrations import migrator
 from raytx.actors.runtime.queries import query_server, views
 from raytx.actors.runtime.stored_state import store
 from raytx.orchestrator.core import coordinator
-from raytx.orchestrator.core.commit import finishing, parking
+from raytx.orchestrator.core.commit import finishing
 from raytx.orchestrator.core.flows import driver, resident_flows, signals, sleepers, wake_quota
 from raytx.orchestrator.core.load import deferrals, outlets
-from raytx.orchestrator.core.locks import locking_steps
+from raytx.orchestrator.core.policy import failures, isolation
+from raytx.orchestrator.core.policy import locks as lock_rules
 from raytx.orchestrator.core.recovery import recovery
 from raytx.orchestrator.core.state import not_yet
 from raytx.orchestrator.rpc import batching
@@ -63,12 +64,12 @@ _OTHER_LIMITS = (
     ("actor.BEGUN_FIRST_MS", shard_actor, "BEGUN_FIRST_MS", 100),
     ("coordinator.REUSED_KEY_MS", coordinator, "REUSED_KEY_MS", 10),
     ("deferrals.BACKOFF_MS_MAX", deferrals, "BACKOFF_MS_MAX", 1_000),
-    ("executions.RESTARTS_BEFORE_STRICT", locking_steps, "RESTARTS_BEFORE_STRICT", 1),
-    ("executions.CHAIN_WAIT_MS", locking_steps, "CHAIN_WAIT_MS", 50),
+    ("executions.RESTARTS_BEFORE_STRICT", isolation, "RESTARTS_BEFORE_STRICT", 1),
+    ("executions.CHAIN_WAIT_MS", lock_rules, "CHAIN_WAIT_MS", 50),
     ("finishing.SYNC_EVERY_MS", finishing, "SYNC_EVERY_MS", 20),
     ("lanes.SIZE_MIN", outlets, "SIZE_MIN", 1),
     ("not_yet.RECORD_AFTER_MS", not_yet, "RECORD_AFTER_MS", 20),
-    ("parking.FAULT_ATTEMPTS", parking, "FAULT_ATTEMPTS", 2),
+    ("parking.FAULT_ATTEMPTS", failures, "FAULT_ATTEMPTS", 2),
     ("recovery.ACTIVE_MAX", recovery, "ACTIVE_MAX", 1),
     ("driver.SIBLINGS_WAIT_MS", driver, "SIBLINGS_WAIT_MS", 20),
     ("driver.ROLLBACK_WAIT_MS", driver, "ROLLBACK_WAIT_MS", 20),

@@ -10,13 +10,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, islice
 
-from raytx.orchestrator.core.flows.replacements import CURES
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.rpc.batching import LONG_POLL_S
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.transaction_log import erasures
 from raytx.orchestrator.wire.log_messages import AppendResult
 from raytx.orchestrator.wire.messages import ActKind, OutcomeStatus
+from raytx.orchestrator.wire.reasons import Reason, reasons_in
 from raytx.orchestrator.wire.records import Decided, Decision, Record, StoredTransaction
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 from raytx.testing.contract.side_effects import collector_paused
@@ -268,7 +268,7 @@ def _run_until_rest(cluster: SimulatedCluster) -> None:
 def _longest_pause_ms(cluster: SimulatedCluster) -> int:
     shards = (role for role in cluster.roles.values() if isinstance(role, SimulatedShard))
     undecided = (txn for shard in shards for txn in shard.open if txn.is_undecided)
-    return max((txn.driver.retry_pause_ms(txn) for txn in undecided), default=0)
+    return max((txn.call_budget.pause_ms for txn in undecided), default=0)
 
 
 def at_rest(cluster: SimulatedCluster) -> bool:
@@ -314,7 +314,9 @@ def _attend_parked(cluster: SimulatedCluster) -> None:
                     parked.code,
                 )
                 cluster.run_as(cluster.client, *act)
-            elif cluster.options.database_faults and CURES in parked.message:
+            elif cluster.options.database_faults and Reason.CHANGING_ROWS in reasons_in(
+                parked.message
+            ):
                 act = cluster.client.act, ActKind.RETRY, txn, "", "simulator", parked.code
                 cluster.run_as(cluster.client, *act)
 

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from raytx import Abort, RetryPolicy, Saga, Step, StepFailed
-from raytx.orchestrator.core.commit.parking import FAULT_RETRY
+from raytx.orchestrator.core.policy.parking import FAULT_RETRY
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.wire.log_messages import Pause, Pauses

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.effects import Effects
-from raytx.orchestrator.core.locks.locking_steps import RESTARTS_BEFORE_STRICT
+from raytx.orchestrator.core.policy.isolation import RESTARTS_BEFORE_STRICT
 from raytx.orchestrator.definitions.saga import RollbackOrder, Saga, decode_plain, encode_plain
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.retry import RetryPolicy

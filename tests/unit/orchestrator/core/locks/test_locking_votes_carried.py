@@ -10,7 +10,7 @@ from raytx.actors.runtime.batches.batch import run_batch
 from raytx.actors.runtime.stored_state.store import Retention
 from raytx.orchestrator.core.commit.inquiries import answer_unknown
 from raytx.orchestrator.core.effects import ReplyTo
-from raytx.orchestrator.core.locks.locking_steps import RESTARTS_BEFORE_STRICT
+from raytx.orchestrator.core.policy.isolation import RESTARTS_BEFORE_STRICT
 from raytx.orchestrator.limits import CARRIED_BYTES_MAX
 from raytx.orchestrator.wire.log_messages import AppendStatus, RedoRequest
 from raytx.orchestrator.wire.messages import Caution, Inquiry, Kind, OutcomeStatus, Until

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.orchestrator.core.commit.parking import FAULT_ATTEMPTS
 from raytx.orchestrator.core.effects import Effects, ReplyTo
+from raytx.orchestrator.core.policy.failures import FAULT_ATTEMPTS
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.messages import ActKind, ActRequest, Status
 from raytx.orchestrator.wire.records import Decision, Parked

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from raytx import InvariantViolation
+from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.state.driver import FinishPlan
 from raytx.orchestrator.core.state.execution import Execution
 from raytx.orchestrator.core.state.states import (
@@ -21,7 +22,7 @@ from raytx.orchestrator.core.state.states import (
     RunState,
     StepEvent,
 )
-from raytx.orchestrator.core.state.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction, Wait
 from raytx.orchestrator.wire.records import Decided, Decision, TransactionState
 from unit.orchestrator.core.coordinator_bench import opened, saga, step, stored_transaction

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from raytx.orchestrator.core.state.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.policy.facts import NEVER_MS
+from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.wire.messages import Kind, Status
 from unit.orchestrator.core.coordinator_bench import CoreBench, commands, step
 

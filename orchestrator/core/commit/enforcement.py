@@ -1,0 +1,148 @@
+"""Carries out the verdicts of `policy`.
+
+The other parts of the core ask a rule, and pass its verdict to `CoreCall.enforce`, which leads
+here. Only this module calls the methods that park, abort, rerun or suspend a transaction, or that
+move its deadline. `tests/cpu/test_architecture.py` checks that.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from raytx.orchestrator.core.commit.decisions import Decisions
+from raytx.orchestrator.core.commit.delivery import Delivery
+from raytx.orchestrator.core.commit.finishing import Finishing
+from raytx.orchestrator.core.commit.parking import Parking
+from raytx.orchestrator.core.commit.prepares import Prepares
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.locks.held_keys import HeldKeys
+from raytx.orchestrator.core.locks.locking_steps import Executions, execution_of
+from raytx.orchestrator.core.policy.verdicts import (
+    AbortOrder,
+    AnyVerdict,
+    AskAgain,
+    Dequeue,
+    Enqueue,
+    Extend,
+    FailStep,
+    GiveWay,
+    KeepLocks,
+    ParkOrder,
+    ParkStep,
+    Refuse,
+    Replace,
+    Rerun,
+    Retry,
+    Rewind,
+    StandBack,
+    StopReplacing,
+    WaitAgain,
+)
+from raytx.orchestrator.core.state.hold_waits import HoldWait
+from raytx.orchestrator.core.state.step_progress import StepProgress
+from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.orchestrator.errors import ErrorCode, InvariantViolation
+from raytx.orchestrator.wire.messages import Caution
+
+
+@dataclass(eq=False)
+class Enforcement:
+    _call: CoreCall
+    _delivery: Delivery
+    _executions: Executions
+    _parking: Parking
+    _decisions: Decisions
+    _prepares: Prepares
+    _finishing: Finishing
+    _held_keys: HeldKeys
+
+    def enforce(
+        self, txn: Transaction, verdict: AnyVerdict | None, progress: StepProgress | None = None
+    ) -> None:
+        """Carry out a verdict, if there is one. `progress` is the step that it may concern."""
+        match verdict:
+            case None:
+                return
+            case Retry() | FailStep() | GiveWay() | ParkStep():
+                assert progress is not None
+                self._on_step(txn, verdict, progress)
+            case Refuse() | AskAgain() | Enqueue() | Dequeue():
+                assert progress is not None
+                self._on_hold(txn, verdict, _wait_of(txn, progress.step.name))
+            case Replace() | StopReplacing() | WaitAgain() | Rewind() | StandBack():
+                self._through_driver(txn, verdict)
+            case _:
+                self._on_order(txn, verdict)
+
+    def _on_step(
+        self,
+        txn: Transaction,
+        verdict: Retry | FailStep | GiveWay | ParkStep,
+        progress: StepProgress,
+    ) -> None:
+        match verdict:
+            case Retry():
+                self._delivery.retry_at(txn, progress, verdict.after_ms)
+            case FailStep():
+                self._prepares.fail_step(txn, progress, verdict)
+            case GiveWay():
+                if verdict.after_ms is not None:
+                    self._delivery.retry_at(txn, progress, verdict.after_ms)
+                self._executions.suspend(txn, progress)
+            case ParkStep():
+                self._finishing.park_finish(txn, progress, verdict.code, verdict.message)
+
+    def _on_hold(
+        self, txn: Transaction, verdict: Refuse | AskAgain | Enqueue | Dequeue, wait: HoldWait
+    ) -> None:
+        match verdict:
+            case Refuse():
+                self._held_keys.refuse_waiter(txn, wait, verdict.ruling)
+            case AskAgain():
+                self._held_keys.ask_again(txn, wait, verdict)
+            case Enqueue():
+                self._held_keys.enqueue_waiter(txn, wait, verdict.after_ms)
+            case Dequeue():
+                self._held_keys.dequeue_waiter(txn, wait, verdict.ruling)
+
+    def _on_order(self, txn: Transaction, verdict: AnyVerdict) -> None:
+        match verdict:
+            case Rerun():
+                self._executions.rerun(txn, verdict.caution)
+            case AbortOrder():
+                self._decisions.propose_abort(txn, verdict)
+            case ParkOrder():
+                self._parking.park_order(txn, verdict)
+            case Extend():
+                txn.renew_deadline(verdict.from_ms)
+                if verdict.renews_locks:
+                    execution_of(txn).limit_locks(self._call.now_ms)
+            case KeepLocks():
+                execution_of(txn).limit_locks(self._call.now_ms)
+            case _:
+                raise InvariantViolation(f"{txn!r}: nothing carries out {verdict!r}")
+
+    def _through_driver(
+        self, txn: Transaction, verdict: Replace | StopReplacing | WaitAgain | Rewind | StandBack
+    ) -> None:
+        match verdict:
+            case Replace():
+                txn.driver.replace_calls(txn, verdict.record)
+            case StopReplacing():
+                txn.driver.stop_replacing(txn, verdict)
+            case WaitAgain():
+                txn.driver.forget_failure(txn, verdict.step)
+                self._held_keys.wait_again(txn, _wait_of(txn, verdict.step))
+            case Rewind():
+                txn.driver.begin_rewind(txn)
+                why = {"code": str(ErrorCode.HELD), "message": verdict.message}
+                self._delivery.log(txn, "restarted", "INFO", **why)
+                self._executions.rerun(txn, Caution.ALONE)
+            case StandBack():
+                txn.driver.stand_back(txn, verdict.after_ms)
+
+
+def _wait_of(txn: Transaction, step: str) -> HoldWait:
+    wait = txn.hold_wait_of(step)
+    assert wait is not None
+    return wait

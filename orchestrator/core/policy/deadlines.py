@@ -1,0 +1,173 @@
+"""What happens when an undecided order runs out of time, and when it gets more.
+
+An order has two time limits: its deadline, and 60 s for keeping locks. An order with a caller
+aborts at either. A patient order (see `standing`) gets more time while it is merely waiting, and is
+parked if it is stuck. It aborts only if it polls on `NotYet` until a deadline that its saga sets.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from raytx.orchestrator.core.policy import failures
+from raytx.orchestrator.core.policy.explanations import describe_step_wait, describe_unavailable
+from raytx.orchestrator.core.policy.facts import NEVER_MS, LockFacts, OrderFacts, StepFacts
+from raytx.orchestrator.core.policy.verdicts import (
+    AbortOrder,
+    Extend,
+    KeepLocks,
+    ParkOrder,
+    RuleName,
+)
+from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX
+from raytx.orchestrator.errors import ErrorCode
+
+# One day. A longer wait for `NotYet` or for a rate limit needs an operator's attention.
+WAIT_MS_MAX: Final = DEADLINE_MS_MAX
+
+
+class Lateness(msgspec.Struct, frozen=True, kw_only=True):
+    """The facts about an order that has reached one of its two time limits."""
+
+    order: OrderFacts
+    locks: LockFacts
+    steps: Sequence[StepFacts]
+    # Whether the order is queued for a key that another flow holds.
+    waits_for_hold: bool
+    # Whether the flow has locked nothing but the keys that it was holding anyway.
+    has_only_resumed: bool
+    # Only for messages: what is locked, why a database last caused a rerun, and a failing step.
+    locks_text: str
+    rerun_cause: str
+    failing: StepFacts | None
+
+    @property
+    def is_past_deadline(self) -> bool:
+        return self.order.now_ms >= self.order.deadline_ms
+
+
+def on_time_limit(late: Lateness) -> KeepLocks | Extend | ParkOrder | AbortOrder:
+    if not late.is_past_deadline and (spared := _spare_locks(late)):
+        return spared
+    order, pending = late.order, _pending(late.steps)
+    rule = RuleName.DEADLINE if late.is_past_deadline else RuleName.LOCK_LIMIT
+    code, message, blamed = _blame(late, pending)
+    if not order.standing.is_patient or _has_polled_to_own_deadline(order, pending):
+        return failures.on_failure(order, code, message, blamed, rule=rule)
+    if blamed is not None and _is_stuck(late, pending):
+        return failures.park_for_outage(rule, blamed, message)
+    return Extend(rule, order.now_ms, renews_locks=late.locks.expires_ms <= order.now_ms)
+
+
+def on_paused_service(order: OrderFacts, next_try_in_ms: int) -> Extend | None:
+    """An operator has paused a step's service. A patient order gets its full time afterwards."""
+    if not order.standing.is_patient:
+        return None
+    return _extend_past(RuleName.PAUSED_SERVICE, order, next_try_in_ms)
+
+
+def on_rate_limit(order: OrderFacts, first_sent_ms: int, next_try_in_ms: int) -> Extend | None:
+    """A provider's rate limit holds back a step. A patient order may wait for a day."""
+    if not order.standing.is_patient or order.now_ms - first_sent_ms >= WAIT_MS_MAX:
+        return None
+    return _extend_past(RuleName.RATE_LIMIT, order, next_try_in_ms)
+
+
+def after_hold(order: OrderFacts, *, has_waiting_step: bool) -> Extend | None:
+    """An order runs again after waiting for a hold. That wait costs a patient order no time."""
+    if not order.standing.is_patient or has_waiting_step:
+        return None
+    return Extend(RuleName.HOLD_ENDED, order.now_ms)
+
+
+def after_parking(now_ms: int) -> Extend:
+    return Extend(RuleName.UNPARKED, now_ms)
+
+
+def after_restart(order: OrderFacts) -> Extend | None:
+    """The deadline of work without a caller may have passed while no shard was running it."""
+    if order.standing.has_caller or order.now_ms < order.deadline_ms:
+        return None
+    return Extend(RuleName.SHARD_RESTART, order.now_ms)
+
+
+def on_resume(order: OrderFacts) -> AbortOrder | None:
+    """An order with a caller gets no time back after a restart."""
+    if not order.standing.has_caller or order.now_ms < order.deadline_ms:
+        return None
+    message = f"not decided within {order.duration_ms} ms; found after a restart"
+    return AbortOrder(RuleName.DEADLINE, ErrorCode.TIMEOUT, message)
+
+
+def _extend_past(rule: RuleName, order: OrderFacts, wait_ms: int) -> Extend:
+    """Let the order's time begin after a wait, but never shorten it."""
+    return Extend(rule, max(order.deadline_ms - order.duration_ms, order.now_ms + wait_ms))
+
+
+def _spare_locks(late: Lateness) -> KeepLocks | ParkOrder | None:
+    """The exceptions to the time limit on locks."""
+    if late.has_only_resumed:
+        # The flow still gives way if others wait for these keys.
+        return KeepLocks(RuleName.LOCK_LIMIT)
+    limited = [step for step in late.steps if step.awaits_turn]
+    if not limited:
+        return None
+    # raytx cannot see who waits for the rows of a service's own database.
+    if not (late.locks.is_contested or late.order.has_databases):
+        return KeepLocks(RuleName.RATE_LIMIT)
+    if limited[0].is_awaited and failures.parks(RuleName.LOCK_LIMIT, late.order.standing):
+        _, message, _ = _blame(late, limited[:1])
+        return failures.park_for_outage(RuleName.LOCK_LIMIT, limited[0], message)
+    return None
+
+
+def _pending(steps: Sequence[StepFacts]) -> list[StepFacts]:
+    """Return the steps that are under way. Rollbacks count only if there is no other."""
+    pending = [step for step in steps if step.due_ms < NEVER_MS]
+    return [step for step in pending if not step.is_finishing] or pending
+
+
+def _has_polled_to_own_deadline(order: OrderFacts, pending: list[StepFacts]) -> bool:
+    return order.has_own_deadline and any(step.is_polling for step in pending)
+
+
+def _is_stuck(late: Lateness, pending: list[StepFacts]) -> bool:
+    """Whether a patient order should give up its locks and its place in memory by being parked."""
+    if late.waits_for_hold or not pending[0].is_awaited:
+        return False
+    if late.locks.expires_ms <= late.order.now_ms:
+        return True
+    return not all(_is_merely_waiting(late.order, step) for step in pending)
+
+
+def _is_merely_waiting(order: OrderFacts, step: StepFacts) -> bool:
+    if step.is_polling and step.waits_since_ms:
+        return order.wall_ms - step.waits_since_ms < WAIT_MS_MAX
+    if step.is_paused:
+        return True
+    is_queued = step.awaits_turn and step.is_working
+    return is_queued and order.now_ms - step.first_sent_ms < WAIT_MS_MAX
+
+
+def _blame(late: Lateness, pending: list[StepFacts]) -> tuple[str, str, StepFacts | None]:
+    """Return the code and the message for a late order, and the step that has delayed it."""
+    failing = [step for step in pending if step.error_code]
+    if failing and late.is_past_deadline:
+        return ErrorCode.SERVICE_UNAVAILABLE, describe_unavailable(failing[0]), failing[0]
+    # No step is pending if the saga is not deployed.
+    blamed = next((step for step in pending if step.lock_wait), pending[0] if pending else None)
+    return ErrorCode.TIMEOUT, _describe_timeout(late, blamed), blamed
+
+
+def _describe_timeout(late: Lateness, blamed: StepFacts | None) -> str:
+    message = late.locks_text
+    if late.is_past_deadline:
+        message = f"not decided within {late.order.duration_ms} ms"
+    if blamed is not None:
+        message += f" while {describe_step_wait(blamed)}"
+    if late.order.has_databases and late.failing is not None:
+        return f"{message}; {describe_unavailable(late.failing)}"
+    if late.rerun_cause:
+        return f"{message}; it last had to run again because of: {late.rerun_cause}"
+    return message

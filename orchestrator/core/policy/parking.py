@@ -1,0 +1,69 @@
+"""What lets a parked order continue, and when the shard retries it by itself.
+
+No deadline ends a parking. An order that continues forgets its votes, and gets a new deadline.
+"""
+
+from collections.abc import Mapping
+from enum import Flag, auto
+from typing import Final
+
+from raytx.orchestrator.core.policy.calls import CallBudget
+from raytx.orchestrator.core.policy.verdicts import ParkOrder
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.retry import RetryPolicy
+
+
+class End(Flag):
+    """What lets a parked order continue. An operator's cancel does too, within `loss_rules`."""
+
+    # An operator's retry.
+    RETRY = auto()
+    # A caller's cancel.
+    CANCEL = auto()
+    # A restart of the shard, as in a reload, which may have brought a fix.
+    RELOAD = auto()
+    # The shard's own retries; see `retry_pause_ms`.
+    TIMER = auto()
+
+
+_BUG: Final = End.RETRY | End.CANCEL | End.RELOAD
+ENDS: Final[Mapping[str, End]] = {
+    ErrorCode.FAILOVER: End.RETRY,
+    ErrorCode.QUARANTINED: End.RETRY | End.CANCEL,
+    ErrorCode.FLOW_FAILED: _BUG,
+    ErrorCode.REPLAY: _BUG,
+    ErrorCode.BUILDER_FAILED: _BUG,
+    ErrorCode.INVALID_INPUT: _BUG,
+    ErrorCode.FINGERPRINT: _BUG,
+    ErrorCode.SERVICE_ERROR: _BUG | End.TIMER,
+    ErrorCode.SERVICE_UNAVAILABLE: _BUG | End.TIMER,
+    ErrorCode.HELD: _BUG | End.TIMER,
+    # The order's version of its saga is not deployed.
+    ErrorCode.UNKNOWN_SAGA: End.CANCEL | End.RELOAD,
+    # The order may be crashing its shard, and is tried alone. The end of that trial clears this.
+    ErrorCode.SUSPECT: End.CANCEL,
+}
+
+# The shard pauses for 2 s plus a random backoff, whose limit doubles from 2 s up to a minute.
+FAULT_RETRY: Final = RetryPolicy(backoff_ms=2_000, backoff_ms_max=60_000)
+
+
+def ends_of(code: str) -> End:
+    """Any code that the table lacks stands for a bug."""
+    return ENDS.get(code, _BUG)
+
+
+def is_retried_by_timer(parking: ParkOrder) -> bool:
+    """The shard retries only an order that is parked by a step, or by its deadlocks."""
+    has_cause = parking.blamed is not None or parking.code == ErrorCode.HELD
+    return has_cause and End.TIMER in ends_of(parking.code)
+
+
+def retry_pause_ms(order: str, retries: int, budget: CallBudget, wall_ms: int) -> int:
+    backoff_ms = FAULT_RETRY.backoff_ms + FAULT_RETRY.delay_ms(retries, order)
+    # Each replacement needs one long pause. A retry that has replaced nothing adds none.
+    return max(backoff_ms, budget.pause_ms - _since_replacement_ms(budget, wall_ms))
+
+
+def _since_replacement_ms(budget: CallBudget, wall_ms: int) -> int:
+    return 0 if budget.latest_ms is None else max(wall_ms - budget.latest_ms, 0)

@@ -1,0 +1,211 @@
+"""What a rule can decide, and the names of the rules."""
+
+from enum import Enum, StrEnum, auto
+
+import msgspec
+
+from raytx.orchestrator.core.policy.facts import StepFacts
+from raytx.orchestrator.wire.messages import Caution
+from raytx.orchestrator.wire.records import Staged
+
+
+class RuleName(StrEnum):
+    """The rules, grouped by the module that has them."""
+
+    # failures
+    BACKOFF = auto()
+    REFUSAL = auto()
+    STEP_TIMEOUT = auto()
+    ATTEMPTS_USED_UP = auto()
+    FAULT = auto()
+    UNFIT_REQUEST = auto()
+    FAILING_HANDLER = auto()
+    OUTAGE = auto()
+    CHANGED_DATA = auto()
+    UNCAUGHT_FAILURE = auto()
+    CANCEL = auto()
+    # deadlines
+    DEADLINE = auto()
+    LOCK_LIMIT = auto()
+    PAUSED_SERVICE = auto()
+    RATE_LIMIT = auto()
+    HOLD_ENDED = auto()
+    SHARD_RESTART = auto()
+    UNPARKED = auto()
+    # locks
+    STALL = auto()
+    WOUND = auto()
+    SLOW_CHAIN = auto()
+    DATABASE_OUTAGE = auto()
+    # holds
+    SLEEPING_HOLDER = auto()
+    PARKED_HOLDER = auto()
+    SLOW_HOLDER = auto()
+    RUNNING_HOLDER = auto()
+    FREED_KEY = auto()
+    COSTLY_WAIT = auto()
+    HOLD_TIME_LIMIT = auto()
+    NO_FALLBACK = auto()
+    DEADLOCK = auto()
+    # calls
+    CHANGED_CALL = auto()
+    OPERATOR_RETRY = auto()
+    CHANGING_ROWS = auto()
+    SIXTH_CALL = auto()
+    TOO_MANY_CALLS = auto()
+    # isolation
+    CHANGED_VOTE = auto()
+    FAILED_LOCKING_STEP = auto()
+    LOST_DATABASE_TRANSACTION = auto()
+    MISLED_CODE = auto()
+    NEEDS_STORED_VOTES = auto()
+    # after_decision
+    FINISH_BACKOFF = auto()
+    FINISH_FAILED = auto()
+    FINISH_IMPOSSIBLE = auto()
+    # loss_rules
+    LOST_DECISION = auto()
+    SILENT_DATABASE = auto()
+
+
+class Ruling(Enum):
+    """Why a step that has met a hold gets E_HELD, instead of waiting."""
+
+    # A flow may catch the error. Otherwise the order aborts with it.
+    FINAL = auto()
+    # The error only offers a fallback. A flow that does not catch it goes on waiting.
+    FALLBACK = auto()
+    # The order is a deadlock's victim, and a rewind would free the key that is needed, or not.
+    REWIND = auto()
+    DEADLOCK = auto()
+
+
+class AnyVerdict(msgspec.Struct, frozen=True, gc=False):
+    rule: RuleName
+
+
+class Retry(AnyVerdict, frozen=True):
+    """Send the step again after a pause, under the same idempotency key."""
+
+    after_ms: int
+
+
+class FailStep(AnyVerdict, frozen=True):
+    """Stop trying the step. `failures.on_failed_step` says what follows."""
+
+    code: str
+    message: str
+
+
+class Extend(AnyVerdict, frozen=True):
+    """Give the order its whole duration again, counted from `from_ms`."""
+
+    from_ms: int
+    renews_locks: bool = False
+
+
+class KeepLocks(AnyVerdict, frozen=True):
+    """Let the order keep its locks for another 60 s."""
+
+
+class Rerun(AnyVerdict, frozen=True):
+    """Free the order's locks, and run its locking steps again at once. Its holds stay."""
+
+    caution: Caution = Caution.NONE
+
+
+class GiveWay(AnyVerdict, frozen=True):
+    """Free the order's locks, and rerun after a pause; None means at the step's next retry."""
+
+    after_ms: int | None
+
+
+class Replace(AnyVerdict, frozen=True):
+    """Log this stage, roll back the calls that it names, and send them under new keys."""
+
+    record: Staged
+
+
+class StopReplacing(AnyVerdict, frozen=True):
+    """End the run instead of replacing calls.
+
+    A fault then goes to `failures.on_fault`, and anything else to `failures.on_failure`.
+    """
+
+    code: str
+    message: str
+    is_fault: bool = False
+    blamed: StepFacts | None = None
+
+
+class Refuse(AnyVerdict, frozen=True):
+    """Give E_HELD to a step that has met a hold."""
+
+    ruling: Ruling
+
+
+class AskAgain(AnyVerdict, frozen=True):
+    """Send a step again after a pause, because the hold that it has met is gone."""
+
+    after_ms: int
+    keeps_locks: bool
+
+
+class Enqueue(AnyVerdict, frozen=True):
+    """Free the order's locks, and queue it for the held key. It reruns by `after_ms` at the latest.
+
+    The order is not parked, and keeps its own holds.
+    """
+
+    after_ms: int
+
+
+class Dequeue(AnyVerdict, frozen=True):
+    """Rerun a queued order. It gets the ruling, if there is one, when it meets the same hold."""
+
+    ruling: Ruling | None
+
+
+class WaitAgain(AnyVerdict, frozen=True):
+    """Take back a step's E_HELD, so that the order goes on waiting for the key."""
+
+    step: str
+
+
+class Rewind(AnyVerdict, frozen=True):
+    """Undo a flow's holds and calls since its latest wait, so that it can run again from there."""
+
+    message: str
+
+
+class StandBack(AnyVerdict, frozen=True):
+    """Pause a flow that has just freed its holds, and then run it again."""
+
+    after_ms: int
+
+
+class ParkOrder(AnyVerdict, frozen=True):
+    """Stop an undecided order, until one of the `parking.ENDS` of the code."""
+
+    code: str
+    message: str
+    blamed: StepFacts | None = None
+    # Ends the stored message, but is left out of the event log.
+    private: str = ""
+
+
+class ParkStep(AnyVerdict, frozen=True):
+    """Report a step of a decided order to the operators. The decision stands."""
+
+    code: str
+    message: str
+
+
+class AbortOrder(AnyVerdict, frozen=True):
+    """Propose to abort, unless a decision is stored or on its way to the log."""
+
+    code: str
+    message: str
+    service: str = ""
+    step: str = ""
+    attempts: int = 0
