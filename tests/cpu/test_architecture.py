@@ -1,4 +1,4 @@
-"""Rules for imports, purity and function length; each rule is also tested on a bad sample."""
+"""Rules for imports, purity, verdicts and sizes; each rule is also tested on a bad sample."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 import raytx.testing
+from raytx.orchestrator.core.policy.verdicts import AnyVerdict
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -22,6 +23,8 @@ PACKAGES = ("orchestrator", "actors", "loadgen", "raytx", "benchmarks")
 FUNCTION_LINES_MAX = 70
 FUNCTION_LINES_USUAL = 35
 USUAL_SHARE = 0.9
+CORE, POLICY = PurePosixPath("orchestrator/core"), PurePosixPath("orchestrator/core/policy")
+CORE_COMPLEXITY_MAX, POLICY_COMPLEXITY_MAX = 15, 10
 
 FORBIDDEN_NAMES = frozenset(
     {"util", "utils", "helper", "helpers", "common", "manager", "misc", "base2"}
@@ -152,6 +155,32 @@ ENGINE = frozenset({"orchestrator", "actors.runtime", "lending", "deploy", "clie
 RAY_EDGE = PurePosixPath("raytx/deploy/supervisor/launcher.py")
 # The benchmarks compare raytx with plain Ray actors.
 RIVALS = "benchmarks"
+ENFORCEMENT = CORE / "commit/enforcement.py"
+# The methods that carry out a verdict. Only `ENFORCEMENT` may use them.
+ENFORCING = frozenset(
+    {
+        *("fail_step", "propose_abort", "park_order", "park_finish", "renew_deadline", "rerun"),
+        *("replace_calls", "stop_replacing", "begin_rewind", "stand_back", "forget_failure"),
+        *("refuse_waiter", "enqueue_waiter", "dequeue_waiter", "ask_again", "wait_again"),
+    }
+)
+# These are steps of those methods, so the modules that are named here may use them too.
+ENFORCING_STEPS = {
+    "stop_for_parking": {"parking"},
+    "park_step": {"parking", "finishing"},
+    "suspend": {"locking_steps"},
+    "await_hold": {"held_keys"},
+    "restart_execution": {"locking_steps"},
+}
+VERDICTS = frozenset(verdict.__name__ for verdict in AnyVerdict.__subclasses__())
+MESSAGE_DECODER = PurePosixPath("orchestrator/wire/reasons.py")
+MESSAGE_USERS = frozenset({"orchestrator", "admin", "console"})
+# This module explains exceptions, whose messages have not been stored yet.
+EXCEPTION_READER = CORE / "flows/moves.py"
+TEXT_METHODS = frozenset(
+    {"startswith", "endswith", "partition", "rpartition", "split", "replace", "find", "index"}
+)
+PATTERN_METHODS = frozenset({"match", "fullmatch", "search", "findall"})
 
 Source = tuple[PurePosixPath, ast.Module, str]
 
@@ -311,6 +340,88 @@ def function_sizes(source: Source) -> list[tuple[str, int]]:
     return found
 
 
+def stray_verdicts(source: Source) -> list[str]:
+    """Return where the core makes a verdict outside of `policy`, or carries one out itself."""
+    path, tree, _ = source
+    if not path.is_relative_to(CORE) or path == ENFORCEMENT:
+        return []
+    found = []
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute):
+            users = ENFORCING_STEPS.get(node.attr, {path.stem})
+            if node.attr in ENFORCING or path.stem not in users:
+                found.append(f"{path}:{node.lineno} uses {node.attr}")
+        elif isinstance(node, ast.Call) and not path.is_relative_to(POLICY):
+            called = ast.unparse(node.func).rpartition(".")[2]
+            if called in VERDICTS:
+                found.append(f"{path}:{node.lineno} makes a {called}")
+    return found
+
+
+def state_in_policy(source: Source) -> list[str]:
+    """Return the imports by which a rule could reach a transaction's mutable state."""
+    path, tree, _ = source
+    if not path.is_relative_to(POLICY):
+        return []
+    core, policy = frozenset({module_of(CORE)}), frozenset({module_of(POLICY)})
+    names = (name for name in imported(tree) if is_part_of(name, core))
+    return [f"{path} imports {name}" for name in names if not is_part_of(name, policy)]
+
+
+def complexity(function: ast.AST) -> int:
+    """Count a function's paths, including those of `and`, `or` and conditional expressions."""
+    paths = 1
+    for node in ast.walk(function):
+        if isinstance(node, ast.BoolOp):
+            paths += len(node.values) - 1
+        elif isinstance(node, ast.comprehension):
+            paths += 1 + len(node.ifs)
+        elif isinstance(
+            node, ast.If | ast.IfExp | ast.For | ast.While | ast.ExceptHandler | ast.match_case
+        ):
+            paths += 1
+    return paths
+
+
+def dense_functions(source: Source) -> list[str]:
+    path, tree, _ = source
+    if not path.is_relative_to(CORE):
+        return []
+    limit = POLICY_COMPLEXITY_MAX if path.is_relative_to(POLICY) else CORE_COMPLEXITY_MAX
+    return [
+        f"{path}:{node.lineno} {node.name} has {complexity(node)} paths"
+        for node in ast.walk(tree)
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and complexity(node) > limit
+    ]
+
+
+def message_readers(source: Source) -> list[str]:
+    """Return where a message's text is searched or taken apart, outside of its one decoder."""
+    path, tree, _ = source
+    is_exempt = path in (MESSAGE_DECODER, EXCEPTION_READER)
+    if is_exempt or not is_part_of(module_of(path), MESSAGE_USERS):
+        return []
+    return [
+        f"{path}:{node.lineno} reads a message"
+        for node in ast.walk(tree)
+        for text in texts_read_by(node)
+        if isinstance(text, ast.Name | ast.Attribute) and ast.unparse(text).endswith("message")
+    ]
+
+
+def texts_read_by(node: ast.AST) -> list[ast.expr]:
+    match node:
+        case ast.Call(func=ast.Attribute(value=text, attr=method)) if method in TEXT_METHODS:
+            return [text]
+        case ast.Call(func=ast.Attribute(attr=method)) if method in PATTERN_METHODS:
+            return node.args
+        case ast.Compare(ops=[ast.In() | ast.NotIn()]):
+            return node.comparators
+        case ast.Compare(ops=[ast.Eq() | ast.NotEq()], comparators=[ast.Name() | ast.Constant()]):
+            return [node.left]
+    return []
+
+
 def nameless_modules(source: Source) -> list[str]:
     """Return the modules whose names describe no concept."""
     path, _, _ = source
@@ -344,6 +455,10 @@ class Findings:
     ray_edges: list[str] = field(default_factory=list)
     function_sizes: list[tuple[str, int]] = field(default_factory=list)
     nameless_modules: list[str] = field(default_factory=list)
+    stray_verdicts: list[str] = field(default_factory=list)
+    state_in_policy: list[str] = field(default_factory=list)
+    dense_functions: list[str] = field(default_factory=list)
+    message_readers: list[str] = field(default_factory=list)
 
 
 @pytest.fixture(scope="module")
@@ -355,6 +470,10 @@ def found(sources: list[Source]) -> Findings:
         found.stray_sqlite += stray_sqlite(source)
         found.function_sizes += function_sizes(source)
         found.nameless_modules += nameless_modules(source)
+        found.stray_verdicts += stray_verdicts(source)
+        found.state_in_policy += state_in_policy(source)
+        found.dense_functions += dense_functions(source)
+        found.message_readers += message_readers(source)
         if is_pure(path):
             found.impurities += impurities(source)
         if path != RAY_EDGE and path.parts[0] != RIVALS:
@@ -550,3 +669,72 @@ def test_the_core_and_the_ledger_must_be_pure() -> None:
     assert is_pure(PurePosixPath("orchestrator/core/coordinator.py"))
     assert is_pure(PurePosixPath("actors/runtime/batches/ledger.py"))
     assert not is_pure(PurePosixPath("raytx/client/client.py"))
+
+
+def test_only_rules_make_verdicts_and_one_module_carries_them_out(found: Findings) -> None:
+    assert found.stray_verdicts == []
+
+
+def test_the_list_of_enforcing_methods_is_up_to_date(sources: list[Source]) -> None:
+    trees = {path: tree for path, tree, _ in sources if path.is_relative_to(CORE)}
+    defined = {getattr(node, "name", "") for tree in trees.values() for node in ast.walk(tree)}
+    used = {getattr(node, "attr", "") for node in ast.walk(trees[ENFORCEMENT])}
+    assert ENFORCING - used == ENFORCING_STEPS.keys() - defined == set()
+    cases = (node for node in ast.walk(trees[ENFORCEMENT]) if isinstance(node, ast.MatchClass))
+    assert {ast.unparse(case.cls) for case in cases} == VERDICTS
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "self._parking.park_order(txn, verdict)",
+        "conclude(txn, partial(self._executions.rerun, txn))",
+        "txn.stop_for_parking()",
+        "self._call.enforce(txn, Rerun(RuleName.WOUND))",
+        "verdict = verdicts.AbortOrder(rule, code, message)",
+    ],
+)
+def test_a_stray_verdict_is_caught(text: str) -> None:
+    assert stray_verdicts(sample("orchestrator/core/commit/votes.py", text))
+
+
+def test_a_rule_may_make_a_verdict_but_not_carry_it_out() -> None:
+    assert not stray_verdicts(sample(f"{POLICY}/locks.py", "Rerun(RuleName.WOUND)"))
+    assert stray_verdicts(sample(f"{POLICY}/locks.py", "txn.renew_deadline(0)"))
+
+
+def test_rules_see_no_mutable_state(found: Findings) -> None:
+    assert found.state_in_policy == []
+    text = "from raytx.orchestrator.core.state.transaction import Transaction"
+    assert state_in_policy(sample(f"{POLICY}/locks.py", text))
+
+
+def test_the_cores_functions_have_few_paths(found: Findings) -> None:
+    assert found.dense_functions == []
+
+
+@pytest.mark.parametrize(
+    ("folder", "limit"), [(POLICY, POLICY_COMPLEXITY_MAX), (CORE, CORE_COMPLEXITY_MAX)]
+)
+def test_a_dense_function_is_caught(folder: PurePosixPath, limit: int) -> None:
+    text = "def f(x):\n    return " + " or ".join(["x"] * limit)
+    assert not dense_functions(sample(f"{folder}/a.py", text))
+    assert dense_functions(sample(f"{folder}/a.py", f"{text} if x else None"))
+
+
+def test_stored_messages_are_decoded_in_one_place(found: Findings) -> None:
+    assert found.message_readers == []
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "fail.message.endswith(DEADLOCK)",
+        "_REFUSAL.match(refusal.message)",
+        "CURES in message",
+        "record.message == AWAITS_TURN",
+    ],
+)
+def test_a_reader_of_messages_is_caught(text: str) -> None:
+    assert message_readers(sample("orchestrator/core/flows/driver.py", text))
+    assert not message_readers(sample(str(MESSAGE_DECODER), text))
