@@ -138,3 +138,36 @@ def test_a_check_waits_for_a_database_that_is_slow(answers, problem):
     bench.holds = lambda _: not answers
     bench.wait(ANSWER_MS_MAX + RESEND_MS)
     assert [one.problem for one in checks] == [problem]
+
+
+@pytest.mark.parametrize("is_overdue", [False, True])
+def test_a_commit_waits_for_a_database_that_it_has_not_used(is_overdue):
+    async def run(tx, order):
+        await tx.step("stock.take", order, name="stock")
+
+    bench = DatabaseBench(run, {name: OneRow(name) for name in ("stock", "wallet", "credit")})
+    bench.core.receipts.loss_ms = bench.now_ms - 1
+    bench.databases["credit"].core.outage = "it is down"
+    bench.submit("it", it=[])
+    bench.wait(70_000)
+    assert (bench.events, bench.outcomes) == (["parked"], {})
+    if is_overdue:
+        # Parking removes the deadline, so nothing but a test can make it pass.
+        bench.core._open.by_key["it"].deadline_ms = 0
+    bench.databases["credit"].core.outage = ""
+    bench.wait(3_000)
+    assert bench.outcomes["it"].code == ("E_TIMEOUT" if is_overdue else "")
+
+
+def test_an_order_with_a_receipt_is_parked_instead_of_aborted():
+    async def give_up(tx, _):
+        raise Abort("DECLINED")
+
+    databases = {name: OneRow(name) for name in ("stock", "wallet", "credit")}
+    DatabaseBench(buy, databases).submit("it", it=[])
+    bench = DatabaseBench(give_up, databases)
+    bench.core.receipts.loss_ms = bench.now_ms + 500
+    bench.wait(1_000)
+    bench.submit("it", it=[])
+    bench.wait(1_000)
+    assert (bench.events, bench.outcomes) == (["parked"], {})

@@ -1,0 +1,23 @@
+"""At its deadline, work without a caller is parked only if it is stuck."""
+
+import pytest
+
+from raytx import RetryPolicy
+from raytx.orchestrator.wire.log_messages import Pause, Pauses
+from raytx.orchestrator.wire.messages import Tick
+from unit.orchestrator.core.flows.flow_bench import FlowBench, take
+
+
+@pytest.mark.parametrize(
+    ("paused", "marks"), [("stock", []), ("post", [("", "E_SERVICE_UNAVAILABLE")])]
+)
+def test_a_pause_during_an_attempt_is_no_sign_of_trouble(paused, marks):
+    async def function(tx, _):
+        await take(tx, prepare_retry=RetryPolicy(attempt_timeout_ms=60_000))
+
+    bench = FlowBench(function)
+    bench.silent = {"take"}
+    bench.submit(origin=Tick("nightly", bench.now_ms + 1))
+    bench.run(bench.core.pause(Pauses(1, [Pause("", paused, "operator", "", 0)]), bench.now_ms))
+    bench.tick(31_000)
+    assert (bench.stored().decided, bench.marks()) == (None, marks)
