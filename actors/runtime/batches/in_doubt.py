@@ -73,13 +73,13 @@ class InDoubtTracker:
 
     def refresh(self, key: Key, now_ms: int) -> None:
         """Add a prepared step, or postpone its inquiry because its prepare was retried."""
-        self._asked.pop(key, None)
+        self._forget_inquiries(key)
         self._waiting.pop(key, None)
         self._waiting[key] = now_ms + self.after_ms
 
     def remove(self, key: Key) -> None:
         if self._waiting.pop(key, None) is None:
-            self._asked.pop(key, None)
+            self._forget_inquiries(key)
 
     def remove_unless_refreshed(self, key: Key) -> None:
         """Stop tracking a step that had no row when its inquiry was due.
@@ -87,7 +87,7 @@ class InDoubtTracker:
         A step that has been refreshed since then is kept, because a later execution may have
         written a row for it.
         """
-        self._asked.pop(key, None)
+        self._forget_inquiries(key)
 
     def due(self, now_ms: int, keys_max: int) -> list[Key]:
         """Return the `keys_max` steps that have been due longest, and reschedule each one."""
@@ -108,3 +108,7 @@ class InDoubtTracker:
                 now_ms + floor_ms + self._backoff.delay_ms(times, key[0]) // 2,
             )
         return due
+
+    def _forget_inquiries(self, key: Key) -> None:
+        if self._asked.pop(key, None) is not None:
+            self._explained.discard(key)

@@ -2,6 +2,8 @@
 
 from itertools import pairwise
 
+import pytest
+
 from raytx.actors.runtime.batches.in_doubt import InDoubtTracker
 
 KEY = ("t1", "reserve")
@@ -77,3 +79,16 @@ def test_repeated_inquiries_do_not_crowd_out_a_first_one() -> None:
     tracker.refresh(old, 0)
     tracker.refresh(new, 1)
     assert [tracker.due(now_ms, 1) for now_ms in (200, 2_000)] == [[old], [new]]
+
+
+@pytest.mark.parametrize("is_refreshed", [False, True])
+@pytest.mark.parametrize("remove", [InDoubtTracker.remove, InDoubtTracker.remove_unless_refreshed])
+def test_nothing_remains_of_a_step_that_ends_before_an_inquiry_is_answered(remove, is_refreshed):
+    doubts = InDoubtTracker(5_000)
+    doubts.refresh(KEY, 0)
+    doubts.asking(doubts.due(5_000, 10))
+    if is_refreshed:
+        doubts.refresh(KEY, 5_001)
+        doubts.remove(KEY)
+    remove(doubts, KEY)
+    assert vars(doubts) == vars(InDoubtTracker(5_000))
