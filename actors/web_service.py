@@ -65,7 +65,8 @@ class WebService(DatabaseService):
         tls_certificate_files: the paths of a client certificate and its key, or of one file with
             both. The default is the variable RAYTX_NAME_TLS_CERTIFICATE_FILES, as CERTIFICATE:KEY.
         refusals: maps statuses from 400 to 499, or exception classes, to refusal codes.
-        connections_max: how many flows may use the web app at once; 16 by default.
+        connections_max: how many flows may use the web app at once; 16 by default. A flow that has
+            only read does not count while it is busy elsewhere.
         workers: how many of raytx's processes run the handlers, as for a `DatabaseService`.
         frees_rows_in_outages: as for a `DatabaseService`.
         lock_timeout_ms: how long the web app may wait for a lock before raytx runs the flow's steps

@@ -1,5 +1,7 @@
 """The simulator finds a violation without any one of the rules for web services."""
 
+from itertools import islice
+
 import pytest
 
 from raytx.actors.runtime.databases.core import DatabaseCore
@@ -7,6 +9,7 @@ from raytx.actors.runtime.databases.sweeper import Sweeper
 from raytx.actors.runtime.web_services.early_vote import EarlyVote
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.testing import Options
+from raytx.testing.simulation.situations import Situation
 from simulation import generated_open
 from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.open_web import SimulatedOpenDatabase
@@ -19,6 +22,7 @@ from simulation.planted import instead
 SEEDS_MAX = 300
 SMALL = {"transactions": 3, "delay_ms": 10, "phase_ms": 500, "ticks": False}
 FAULTY = {"database_errors": 0.1}
+CROWDED = {"transactions": 6, "connections_max": 1}
 
 
 def _by_tickets(real):
@@ -35,6 +39,7 @@ BUGS = {
         FAULTY,
         "neither the prepared",
     ),
+    "resume": (instead(SimulatedDatabase, "_resumed_reads", lambda *_: []), CROWDED, "differs"),
     "sweep": (instead(Sweeper, "_note_votes"), FAULTY, "in its database"),
     "begun": (instead(FlowDriver, "will_freeze"), {"slow_disk_ms": 400}, "Begun is not durable"),
     "proof": (
@@ -57,6 +62,17 @@ def test_a_planted_bug_is_found(rule: str) -> None:
     with bug:
         run = next(one for one in runs(**options) if one.violation and words in one.violation[1])
     assert simulator().run(run.seed, run.options).violation is None
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+@pytest.mark.parametrize("simulator", [simulator, generated_open.simulator], ids=["call", "open"])
+def test_flows_that_give_up_their_lanes_keep_every_guarantee(simulator, workers: int) -> None:
+    def has_resumed(run) -> bool:
+        assert run.violation is None, (run.seed, run.violation)
+        return Situation.READER_RESUMED in run.reached.situations
+
+    found = filter(has_resumed, runs(simulator, **CROWDED | FAULTY, workers=workers))
+    assert len(list(islice(found, 2))) == 2
 
 
 def test_a_deadlock_over_workers_is_found_if_the_service_cannot_see_it(monkeypatch) -> None:

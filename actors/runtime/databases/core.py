@@ -43,6 +43,8 @@ from raytx.orchestrator.wire.receipt_names import CommittedVote, LostPeriod, Ord
 CONSTRAINT_ATTEMPTS: Final = 3
 # How many flows are remembered whose open transaction a web app has ended.
 EXPIRED_MAX: Final = 1_000
+# A flow keeps its lane at a web service between two steps that follow each other this closely.
+IDLE_MS: Final = 50
 _PERMANENT: Final = (FailureCause.CONSTRAINT, FailureCause.INVALID)
 _CONFLICTS: Final = (FailureCause.LOCKED, FailureCause.STALE, FailureCause.CONFLICT)
 _MAY_HAVE_PREPARED: Final = (FailureCause.LOST, FailureCause.WORKER_LOST)
@@ -92,7 +94,7 @@ class DatabaseCore:
         self.mark, self.has_lost, self.lost = mark, False, LostPeriod()
         self.outage, self.knows_votes = "it has not answered yet", False
         self.reruns: list[Handled] = []
-        # The entry on each lane that is in use. It may have been dropped.
+        # The entry on each lane that is in use. It may have been dropped or suspended.
         self.by_lane: dict[int, SqlEntry] = {}
         self.next_ticket = self._number = first_ticket
         self.queue = LaneQueue(lanes, self.by_lane.values(), self.is_live)
@@ -135,7 +137,10 @@ class DatabaseCore:
         self.has_lost, self.mark = top < mark_before, max(self.mark, top)
 
     def free_lanes(self) -> None:
-        """Make room for queued flows, if too many others are waiting for the same holder."""
+        """Make room for queued flows, if others are idle or too many wait for the same holder."""
+        if self.prepares_early and any(entry.is_queued for entry in self.entries.values()):
+            for entry in filter(self._may_suspend, self.by_lane.values()):
+                self._suspend(entry)
         for entry in self.queue.crowds.surplus(self.entries.values(), self.now_ms):
             assert entry.lock is not None
             # A request that cannot be cancelled would still get the row, only to be rolled back.
@@ -260,7 +265,7 @@ class DatabaseCore:
                 entry.busy_ms = self.now_ms
                 suspects = self._suspects
                 crashes = 0 if suspects.is_empty else suspects.crashes_of(entry.transaction)
-                entry.note_first(command, crashes)
+                entry.note_queued(command, crashes)
                 self.queue.add(entry)
                 self._grant_lanes()
             elif command.operation == SEAL:
@@ -276,18 +281,57 @@ class DatabaseCore:
             else:
                 self._refuse_second_commit(entry, f"a different request for {command.step!r}")
 
+    def _may_suspend(self, entry: SqlEntry) -> bool:
+        if entry.lane is None or entry.busy_ms is not None or entry.idle_ms is None:
+            return False
+        return (
+            self.now_ms - entry.idle_ms >= IDLE_MS
+            and self.is_live(entry)
+            and not (entry.is_sealed or entry.past is not None)
+            and not self.queue.keeps_others_out(entry, self.now_ms)
+        )
+
+    def _suspend(self, entry: SqlEntry) -> None:
+        assert entry.lane is not None
+        entry.idle_ms, entry.busy_ms = None, self.now_ms
+        self.effects.jobs.append((entry.lane, jobs.Suspend(), partial(self._on_suspended, entry)))
+
+    def _on_suspended(self, entry: SqlEntry, suspended: bytes | Failure | None) -> None:
+        """Free the lane of a flow that has only read. Its next step queues for another one."""
+        entry.busy_ms, entry.is_reported = None, False
+        if suspended is None or entry.next_work or not self.is_live(entry):
+            self._advance(entry)
+        elif isinstance(suspended, Failure):
+            self.drop(entry)
+        else:
+            assert entry.lane is not None
+            lane, entry.lane, entry.suspended = entry.lane, None, suspended
+            end = jobs.Finish(entry.transaction)
+            self.effects.jobs.append((lane, end, lambda _: self._free_lane(lane)))
+
+    def _free_lane(self, lane: int) -> None:
+        if self.by_lane.pop(lane, None):
+            self._free.append(lane)
+            self._grant_lanes()
+
     def _grant_lanes(self) -> None:
         while entry := self.queue.take(self.now_ms):
             self.end_wait(entry)
             entry.lane, entry.lane_ms = self._free.pop(), self.now_ms
             self.by_lane[entry.lane] = entry
-            command, is_suspect = entry.works[0].command, entry.crashes > 0
+            command, is_suspect = entry.works[len(entry.answers)].command, entry.crashes > 0
             # A suspect first finds out whether its worker is alive, or it might be blamed again.
             first = (
                 None if is_suspect or self.problem() or command.operation in BUILT_IN else command
             )
             begin = jobs.Begin(
-                entry.ticket, command.identity, first, self.mark, is_suspect, self._early_number()
+                entry.ticket,
+                command.identity,
+                first,
+                self.mark,
+                is_suspect,
+                self._early_number(),
+                entry.suspended,
             )
             self._start(entry, begin, partial(self._on_began, self.mark))
 
@@ -315,13 +359,20 @@ class DatabaseCore:
         elif receipt and self.lost.proves(
             receipt.transaction, entry.transaction, self.retention.watermark_ms, receipt.sealed_ms
         ):
-            entry.replay(receipt)
-            command = entry.works[0].command
-            if not receipt.steps:
-                self._refuse_second_commit(entry, "answers that it no longer has")
-            # An operator's retry accepts another input, if it leads to the same requests.
-            elif not (command.retried or entry.repeats_input(OrderName.decode(command.identity))):
-                self._refuse_second_commit(entry, "a different input")
+            self._replay(entry, receipt)
+
+    def _replay(self, entry: SqlEntry, receipt: Receipt) -> None:
+        if entry.answers:
+            # The receipt has appeared since the entry was suspended, and must answer every step.
+            self._fail(entry, Failure(FailureCause.CONFLICT, "", "the order has a receipt"))
+            return
+        entry.replay(receipt)
+        command = entry.works[0].command
+        if not receipt.steps:
+            self._refuse_second_commit(entry, "answers that it no longer has")
+        # An operator's retry accepts another input, if it leads to the same requests.
+        elif not (command.retried or entry.repeats_input(OrderName.decode(command.identity))):
+            self._refuse_second_commit(entry, "a different input")
 
     def _undo(self, entry: SqlEntry, names: list[str]) -> None:
         if stays := entry.tangled_with(set(names)):
@@ -366,6 +417,7 @@ class DatabaseCore:
         self, entry: SqlEntry, job: jobs.Job, then: Callable[[SqlEntry, Any], None], result: Any
     ) -> None:
         entry.busy_ms, entry.lock, entry.is_reported = None, None, False
+        entry.idle_ms = self.now_ms
         is_crash = isinstance(result, Failure) and result.cause is FailureCause.WORKER_LOST
         if is_crash and (step := jobs.step_of(job)):
             self._suspects.note_crash([mark_of(step)])
@@ -481,9 +533,7 @@ class DatabaseCore:
     def _on_ended(
         self, lane: int, end: jobs.Finish, work: Work | None, result: jobs.Finished | Failure
     ) -> None:
-        if self.by_lane.pop(lane, None):
-            self._free.append(lane)
-            self._grant_lanes()
+        self._free_lane(lane)
         waiting = self._ending.pop(end.transaction, [])
         if isinstance(result, Failure):
             status = (

@@ -52,7 +52,7 @@ class Crowds:
             for holder, crowd in self._by_holder.items()
             if crowd.last_ms - crowd.first_ms >= STUCK_MS
         }
-        if all(entry.lane is not None for entry in entries):
+        if not any(entry.is_queued for entry in entries):
             return []
         groups = ([e for e in waiters if _holder_of(e) == holder] for holder in self._limited)
         surplus = [entry for group in groups for entry in group[self._lanes_max :]]

@@ -42,7 +42,7 @@ class SqlEntry:
     # service might have no waiter that is older than its holder.
     age: tuple[int, str, str]
     # These fields decide when the entry gets a lane. The kind is the first step's operation, and
-    # the others are that step's `Command` fields.
+    # the others are the `Command` fields of the step that needs the lane.
     kind: str = ""
     has_no_caller: bool = False
     has_called: bool = False
@@ -56,6 +56,10 @@ class SqlEntry:
     kept: dict[str, int] = field(default_factory=dict)
     lane: int | None = None
     lane_ms: int = 0
+    # What the steps had left in their session when the entry gave up its lane; see `Suspend`.
+    suspended: bytes = b""
+    # When the latest job ended; None once the lane has been asked to suspend the entry since then.
+    idle_ms: int | None = None
     # Since when the entry has been waiting for a lane or a job; None while it is idle.
     busy_ms: int | None = None
     lock: LockWait | None = None
@@ -78,12 +82,16 @@ class SqlEntry:
         return last is not None and last.command.operation == SEAL and not self.answers[-1].code
 
     @property
+    def is_queued(self) -> bool:
+        return self.lane is None and self.busy_ms is not None
+
+    @property
     def next_work(self) -> Work | None:
         return self.works.get(len(self.answers))
 
-    def note_first(self, command: Command, crashes: int) -> None:
+    def note_queued(self, command: Command, crashes: int) -> None:
         self.crashes = crashes
-        self.kind, self.has_no_caller = command.operation, command.has_no_caller
+        self.kind, self.has_no_caller = self.kind or command.operation, command.has_no_caller
         self.has_called, self.lost_calls = command.has_called, command.lost_calls
 
     def note_answer(self, answer: Answer) -> Work:

@@ -114,6 +114,7 @@ class Begin(Wire, frozen=True, tag=True):
         mark: the receipt that the database must not have lost for `first` to run.
         is_suspect: whether one of the flow's steps may have killed a process.
         number: the `Run.number` of `first`.
+        suspended: the result of `Suspend`, if the earlier steps ran on another lane.
     """
 
     ticket: int
@@ -122,6 +123,7 @@ class Begin(Wire, frozen=True, tag=True):
     mark: int = 0
     is_suspect: bool = False
     number: int = 0
+    suspended: bytes = b""
 
     def then(self, result: object) -> "Run | None":
         """Return the job of the first step, unless the core must see this result first."""
@@ -154,6 +156,13 @@ class Undo(Wire, frozen=True, tag=True):
     """Roll back the step at this position and all later ones."""
 
     position: int
+
+
+class Suspend(Wire, frozen=True, tag=True):
+    """Return what `Begin` needs to continue a web service's steps on any lane, or None.
+
+    The result is None if the steps have a write, which only this lane can seal.
+    """
 
 
 class Seal(Wire, frozen=True, tag=True):
@@ -242,7 +251,7 @@ class CallBack(NamedTuple):
 
 
 # These jobs can be sent to a worker.
-TransactionJob = Begin | Run | Undo | Seal | Finish
+TransactionJob = Begin | Run | Undo | Suspend | Seal | Finish
 Job = TransactionJob | FindReceipt | Survey | FindWaits | Interrupt | Purge | CallBack
 
 

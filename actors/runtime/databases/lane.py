@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar, cast
 
 import psycopg
 from psycopg.errors import InvalidSavepointSpecification
@@ -114,6 +114,15 @@ class LaneSession(Protocol):
         """Whether a server has yet to answer. Any thread may ask."""
 
     def close(self) -> None: ...
+
+
+class MovableSession(Protocol):
+    """The session of a web service, whose reads leave nothing in a transaction."""
+
+    def suspend(self) -> bytes | None:
+        """See `jobs.Suspend`. The session stays usable."""
+
+    def resume(self, suspended: bytes) -> None: ...
 
 
 class DatabaseSettings(Protocol):
@@ -248,11 +257,13 @@ class PostgresLane:
         if session is not None:
             session.close()
 
-    def _do(self, job: jobs.Job) -> Any:
+    def _do(self, job: jobs.Job) -> Any:  # noqa: PLR0911 - one for each job
         if isinstance(job, jobs.Run):
             return fresh_context().run(self._run, job)
         if isinstance(job, jobs.Undo):
             return self._current().undo(job.position)
+        if isinstance(job, jobs.Suspend):
+            return cast("MovableSession", self._current()).suspend()
         if isinstance(job, jobs.Seal):
             return self._seal(job)
         if isinstance(job, jobs.Finish):
@@ -277,18 +288,8 @@ class PostgresLane:
         """Run a job that needs no open transaction, and so can be repeated on a new connection."""
         connection, service = session.connection, self._service
         match job:
-            case jobs.Begin(ticket, identity):
-                self._is_open, session.deferrables = True, self._shared.deferrables
-                timeouts = app.Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
-                isolation = isolation_of(service) or service.isolation_level()
-                began, self._identity = (
-                    session.begin(ticket, identity, timeouts, isolation),
-                    identity,
-                )
-                if isinstance(session, LentSession):
-                    with self._shared.lock:
-                        session.triggers.fires_early = identity in self._shared.firing_early
-                return began
+            case jobs.Begin():
+                return self._begin(session, job)
             case jobs.Survey():
                 if not (votes_max := connection.votes_max()):
                     raise _UnreachableError(without_votes(service.name, service.connections_max))
@@ -309,6 +310,19 @@ class PostgresLane:
             case jobs.Purge(retention, losses):
                 connection.purge(retention, losses)
         return None
+
+    def _begin(self, session: LaneSession, begin: jobs.Begin) -> jobs.Began:
+        service, identity = self._service, begin.identity
+        self._is_open, session.deferrables = True, self._shared.deferrables
+        timeouts = app.Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
+        isolation = isolation_of(service) or service.isolation_level()
+        began, self._identity = session.begin(begin.ticket, identity, timeouts, isolation), identity
+        if begin.suspended:
+            cast("MovableSession", session).resume(begin.suspended)
+        if isinstance(session, LentSession):
+            with self._shared.lock:
+                session.triggers.fires_early = identity in self._shared.firing_early
+        return began
 
     def _run(self, run: jobs.Run) -> Answer | Failure:
         session, attempt = self._current(), partial(self._attempt, run)

@@ -78,6 +78,9 @@ class LaneQueue:
                 break
         return found
 
+    def keeps_others_out(self, entry: SqlEntry, now_ms: int) -> bool:
+        return _level(entry) >= ALONE_IN_KIND and entry in self._recent(now_ms)
+
     def _next(self, heap: _Heap, rivals: _Rivals) -> SqlEntry | None:
         """Remove the oldest entry that may begin. One that waits to be alone becomes a rival."""
         found, passed_over = None, []

@@ -88,8 +88,7 @@ class Sweeper:
     def sweep(self) -> None:
         core = self._core
         for entry in core.entries.values():
-            is_queued = entry.lane is None and entry.busy_ms is not None
-            if core.now_ms - entry.began_ms >= SWEEP_MS and not is_queued:
+            if core.now_ms - entry.began_ms >= SWEEP_MS and not entry.is_queued:
                 self._ask_about(entry)
         if not self.is_surveying:
             self.is_surveying = True
@@ -103,7 +102,7 @@ class Sweeper:
         oldest = sorted(core.votes, key=core.votes.__getitem__)[:VOTES_SHOWN_MAX]
         return {
             "open": sum(entry.lane is not None for entry in unsealed),
-            "waiting": sum(entry.lane is None or entry.lock is not None for entry in unsealed),
+            "waiting": sum(entry.is_queued or entry.lock is not None for entry in unsealed),
             "prepared": len(core.votes),
             "votes": [
                 vote._asdict() | {"age_ms": core.now_ms - core.votes[vote]} for vote in oldest

@@ -72,6 +72,7 @@ _NO_RESULT: Final = msgspec.msgpack.Decoder(tuple[Failure | None, None])
 _RESULTS: Final[dict[type, msgspec.msgpack.Decoder[Any]]] = {
     jobs.Begin: msgspec.msgpack.Decoder(tuple[Failure | None, jobs.Began | None]),
     jobs.Run: msgspec.msgpack.Decoder(tuple[Failure | None, jobs.Answer | None]),
+    jobs.Suspend: msgspec.msgpack.Decoder(tuple[Failure | None, bytes | None]),
     jobs.Finish: msgspec.msgpack.Decoder(tuple[Failure | None, jobs.Finished | None]),
 }
 

@@ -36,6 +36,10 @@ class EarlyVote:
         self._service, self._advice = service, advice or _ADVICE
         self._write: EarlyWrite | None = None
 
+    @property
+    def exists(self) -> bool:
+        return self._write is not None
+
     def check_may_send(self, request: str) -> None:
         """Refuse a request after a write. It would wait for the locks of its own flow."""
         if self._write is not None:

@@ -26,6 +26,7 @@ from raytx.actors.runtime.databases.jobs import (
 )
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.actors.runtime.web_services.client import MissingFieldError, StatusError, Web
+from raytx.actors.runtime.web_services.cookies import decode_cookies, encode_cookies
 from raytx.actors.runtime.web_services.early_vote import EarlyVote, EarlyWrite
 from raytx.actors.runtime.web_services.envelope import (
     EndpointError,
@@ -178,6 +179,13 @@ class WebSession:
         if write := self._vote.take(position):
             self.connection.finish(write.vote, commits=False)
 
+    def suspend(self) -> bytes | None:
+        self._end_read()
+        return None if self._open or self._vote.exists else encode_cookies(self._cookies)
+
+    def resume(self, suspended: bytes) -> None:
+        self._cookies = decode_cookies(suspended)
+
     def seal(self, seal: Seal) -> list[Callable[[], object]]:
         """Store the answers of a write or, without one, occupy its name against stray copies."""
         connection, receipt = self.connection, seal.receipt
@@ -228,8 +236,7 @@ class WebSession:
         with self._sending:
             if self._error is None:
                 try:
-                    if read := self._vote.take_read():
-                        self.connection.finish(read.vote, commits=False)
+                    self._end_read()
                     self._vote.check_may_send(requests[0].describe())
                     return self._send(requests)
                 except StepFailedError as error:
@@ -237,6 +244,11 @@ class WebSession:
                 except psycopg.Error:
                     self._error = TransactionLostError("lost its connection")
             raise self._error
+
+    def _end_read(self) -> None:
+        """Roll back a `POST` that was prepared although it has only read."""
+        if read := self._vote.take_read():
+            self.connection.finish(read.vote, commits=False)
 
     def _has_left_trace(self) -> bool:
         """A running request may prepare at any moment, so look for its session first."""

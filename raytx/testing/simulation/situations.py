@@ -75,6 +75,7 @@ class Situation(StrEnum):
     CONNECTIONS_BUSY = "an SQL step that waits for a connection"
     PREPARE_LATE = "a PREPARE that runs after its connection was given up"
     PREPARED_EARLY = "a step that a web service has prepared"
+    READER_RESUMED = "a flow that continues at a web service after giving up its connection"
     ENVELOPE_UNCLAIMED = "a late copy of a request to a web service"
     SESSION_EVICTED = "a session that is ended because nobody owns it"
     VOTE_LOST = "a commit whose vote a restored database has lost"

@@ -236,6 +236,18 @@ class SimulatedDatabase:
                 self._purge(*job)
         return None
 
+    def _suspend(self, reads: list[Savepoint]) -> bytes:
+        """The reads stand in for cookies: the final checks notice if they miss the seal."""
+        suspended = b"%d" % len(self._server.suspended)
+        self._server.suspended[suspended] = reads.copy()
+        return suspended
+
+    def _resumed_reads(self, begin: jobs.Begin) -> list[Savepoint]:
+        if not begin.suspended:
+            return []
+        self._cluster.reach(Situation.READER_RESUMED)
+        return self._server.suspended[begin.suspended].copy()
+
     def _find(self, identity: str) -> jobs.Receipt | None:
         order, receipts = OrderName.decode(identity), self._server.contents.receipts.values()
         found = (receipt for receipt in receipts if order.matches(receipt.identity))

@@ -26,7 +26,14 @@ class SimulatedOpenDatabase(SimulatedDatabase):
         return queued | {A_WORKER: [db.name for db in self._served]} if self._served else {}
 
     def _do(self, lane, job):
+        if isinstance(job, jobs.Suspend):
+            if (db := self._open.get(lane)) not in self._server.open:
+                return LOST
+            has_write = any(step.locked or step.writes for step in db.savepoints)
+            return None if has_write else self._suspend(db.savepoints)
         result = super()._do(lane, job)
+        if isinstance(result, jobs.Began):
+            self._open[lane].savepoints = self._resumed_reads(job)
         if isinstance(job, jobs.FindWaits):
             # As in PostgreSQL, a worker shows only while it waits for its flow's next envelope.
             idle = [name for name in self.worker_waits().get(A_WORKER, ()) if name not in result]

@@ -161,6 +161,8 @@ class Server:
         # With `stays_open`: the transactions that have a web worker, and those that wait for one.
         self.served: list[OpenTransaction] = []
         self.queued_ms: dict[OpenTransaction, int] = {}
+        # The reads of the web flows that have given up their lanes, by the result of `Suspend`.
+        self.suspended: dict[bytes, list[Savepoint]] = {}
         self.versions: dict[str, int] = {}
         self.lost: set[Vote] = set()
         self.settled: set[Vote] = set()

@@ -77,9 +77,14 @@ class SimulatedWebDatabase(SimulatedDatabase):
     def _do(self, lane: int, job: jobs.Job) -> object:
         if isinstance(job, jobs.Finish) and (db := self._open.get(lane)) in self._server.open:
             self._undo(self._executions[db], 0)
+        if isinstance(job, jobs.Suspend):
+            if (execution := self._executions.get(self._open.get(lane))) is None:
+                return LOST
+            return None if execution.vote.exists else self._suspend(execution.reads)
         result = super()._do(lane, job)
         if isinstance(result, jobs.Began):
-            self._executions[self._open[lane]] = _Execution(EarlyVote(self._service.name), result)
+            vote, reads = EarlyVote(self._service.name), self._resumed_reads(job)
+            self._executions[self._open[lane]] = _Execution(vote, result, reads)
         return result
 
     def _continue(self, db: OpenTransaction | None, job: Any, done: Done) -> None:

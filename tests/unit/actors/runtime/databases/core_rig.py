@@ -61,6 +61,10 @@ class DatabaseCoreRig:
         self.core.now_ms += after_ms
         self._call(self.sweeper.tick)
 
+    def free_lanes(self, after_ms: int) -> None:
+        self.core.now_ms += after_ms
+        self._call(self.core.free_lanes)
+
     def sweep(self, votes=(), tickets=(), top=0) -> None:
         self.core.now_ms += 1_000
         self._call(self.sweeper.sweep)
