@@ -78,6 +78,17 @@ def test_a_busy_customer_stops_nobody_else(kind, retry_after_s, gap_s) -> None:
     assert max(waits_s[11 if gap_s else 1 :]) < 1
 
 
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("gap_s", [0.05, 0.2, 0.4])
+def test_a_step_without_a_deadline_waits_for_five_seconds_at_most(kind, gap_s) -> None:
+    desk = Desk(taking(0.01, HttpStatusError(retry_after_s=60)))
+    for number in range(int(20 / gap_s)):
+        desk.send(f"busy {number}", number * gap_s, **KINDS[kind])
+    desk.send("quiet", 4.01, **KINDS[kind])
+    desk.run(70)
+    assert desk.began_s["quiet"][0] <= 4.01 + 5.1
+
+
 def test_a_short_delay_is_not_stretched_to_another_customers_long_one() -> None:
     async def behave(step: str, number: int) -> None:
         if step != "other" or number == 1:
