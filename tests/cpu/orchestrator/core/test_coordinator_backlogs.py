@@ -52,20 +52,28 @@ class Backlog(FlowBench):
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_starts_stay_in_the_log_until_the_queue_moves(restarts) -> None:
+def test_starts_beyond_the_quota_stay_in_the_log_until_the_queue_moves(restarts) -> None:
     bench = Backlog(QUEUED)
-    bench.start(200)
-    assert bench.core.open_count <= 32
+    bench.start(300)
+    # A quarter of the 128 slots, at eight waiting orders per slot.
+    assert bench.core.open_count <= 256
     bench.trouble = None
     if restarts:
         bench.restart()
         bench.wait(1_000)
     bench.tick(15_000)
-    assert len(bench.steps(Kind.COMMIT)) == 200
+    assert len(bench.steps(Kind.COMMIT)) == 300
 
 
 def test_one_customers_rejected_orders_do_not_keep_later_ones_in_the_log() -> None:
     bench = Backlog(REJECTED)
+    bench.start(200)
+    assert bench.core.open_count == 200
+
+
+@pytest.mark.parametrize("trouble", [QUEUED, POLLING, DOWN])
+def test_orders_that_wait_for_a_provider_do_not_keep_later_ones_in_the_log(trouble) -> None:
+    bench = Backlog(trouble)
     bench.start(200)
     assert bench.core.open_count == 200
 
