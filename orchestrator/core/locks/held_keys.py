@@ -91,10 +91,11 @@ class HeldKeys:
             return replace(reply, message=progress.vote.refusal[1])
         wait = txn.hold_wait_of(reply.step)
         is_same_hold = wait and (wait.lock, wait.terms.held) == (lock, reply.held)
-        if wait and wait.ruling and is_same_hold:
+        if wait and wait.ruling and is_same_hold and self._call.now_ms < wait.limits.timeout_ms:
             wait.refusal, wait.execution = reply, None
             return wait.ruled()
         self._executions.on_wait(txn, progress, lock)
+        self._restore_timeout(txn, progress)
         if wait and wait in self._kept and self._is_open(txn, wait):
             # This vote answers a reminder, and may have fewer conditions.
             wait.refusal = replace(wait.refusal, after=reply.after)
@@ -106,7 +107,7 @@ class HeldKeys:
         """Take back a refusal, after the flow's function has failed on it."""
         if wait.is_victim:
             wait.terms = replace(wait.terms, is_stuck=True)
-        wait.ruling, wait.limits = None, wait.limits._replace(fallback_ms=NEVER_MS)
+        wait.take_back_ruling()
         execution, progress = execution_of(txn), txn.steps.get(wait.refusal.step)
         if (timeout_ms := wait.limits.timeout_ms) < NEVER_MS:
             # The step inherits its timeout if it runs again.
@@ -128,6 +129,7 @@ class HeldKeys:
             self._executions.on_wait(txn, progress, wait.lock)
             wait.execution, self._kept[wait] = execution, txn
         else:
+            _take_back_offers(txn)
             verdict = holds.enqueue(order_facts(txn, self._call), lock_facts(txn), wait.facts)
             self._call.enforce(txn, verdict, progress)
         self._review_at(self._call.now_ms)
@@ -178,6 +180,7 @@ class HeldKeys:
             and not (progress.has_voted or self._is_open(txn, wait))
         ):
             wait.execution = None
+            self._restore_timeout(txn, progress)
             left_ms = min(wait.limits.left_ms(now_ms), progress.due_ms - now_ms)
             self._delivery.retry_at(txn, progress, left_ms)
 
@@ -268,8 +271,18 @@ class HeldKeys:
             before.execution = None
         wait = HoldWait(progress, reply, lock, terms, limits, now_ms, txn.execution, misses=misses)
         txn.note_hold_wait(wait)
+        for other in txn.awaited_holds if before is None else ():
+            wait.limits = holds.limits_in_gather(wait.limits, other.limits)
+            other.limits = holds.limits_in_gather(other.limits, wait.limits)
         self._kept[wait], self._refused_ms = txn, now_ms
         self._review_at(now_ms)
+
+    def _restore_timeout(self, txn: Transaction, progress: StepProgress) -> None:
+        """Let a step's timeout count from its first E_HELD, because a rerun has begun it again."""
+        wait = txn.hold_wait_of(progress.step.name)
+        if wait and wait.limits.timeout_ms < progress.timeout_ms < NEVER_MS:
+            progress.set_timeout(wait.limits.timeout_ms)
+            self._delivery.arm(txn, progress.timeout_ms)
 
     def _is_open(self, txn: Transaction, wait: HoldWait) -> bool:
         """Whether the step still waits because of this refusal."""
@@ -296,13 +309,22 @@ class HeldKeys:
             return False
         elif progress.has_voted:
             self._call.enforce(txn, holds.MEET_HOLD_AGAIN)
-        else:
+        elif not self._awaits_timed_step(txn):
             verdict = holds.how_to_wait(order, locks, wait.facts, path, txn.call_budget)
             self._call.enforce(txn, verdict, progress)
         return True
 
+    def _awaits_timed_step(self, txn: Transaction) -> bool:
+        """Whether a suspension would lose the timeout of a step that has met no hold."""
+        held = {wait.refusal.step for wait in txn.awaited_holds if self._is_open(txn, wait)}
+        timed = (progress for progress in execution_of(txn).sent if progress.timeout_ms < NEVER_MS)
+        return any(not (progress.has_voted or progress.step.name in held) for progress in timed)
+
     def _suspend(self, txn: Transaction, wait: HoldWait, pause_ms: int) -> None:
         progress, now_ms = txn.steps[wait.refusal.step], self._call.now_ms
+        # A suspended execution has no timers but this step's.
+        timeouts = (other.limits.timeout_ms for other in txn.awaited_holds if other is not wait)
+        pause_ms = min([pause_ms, *(due_ms - now_ms for due_ms in timeouts if due_ms > now_ms)])
         self._delivery.retry_at(txn, progress, pause_ms)
         self._executions.await_hold(txn, progress, wait.lock, now_ms - wait.limits.since_ms)
         wait.execution = txn.execution
@@ -352,3 +374,12 @@ class HeldKeys:
             if self._is_open(txn, wait):
                 left -= 1
                 self._call.enforce(txn, holds.TAKE_FREE_KEY, txn.steps[wait.refusal.step])
+
+
+def _take_back_offers(txn: Transaction) -> None:
+    """Keep the offers to the other steps of a gather from hiding one step's timeout."""
+    waits = txn.awaited_holds
+    untimed = [wait for wait in waits if wait.limits.timeout_ms == NEVER_MS]
+    for wait in untimed if len(untimed) < len(waits) else ():
+        if wait.ruling is Ruling.FALLBACK:
+            wait.take_back_ruling()

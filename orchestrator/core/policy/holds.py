@@ -112,6 +112,13 @@ class WaitFacts(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     misses: int
 
 
+class CaughtRefusal(NamedTuple):
+    """An E_HELD that a flow has caught, and whether one of its calls has failed since."""
+
+    wait: WaitFacts
+    has_failed_call: bool
+
+
 def limits_of(order: OrderFacts, locks: LockFacts, timeout_ms: int) -> WaitLimits:
     """Set the time limits of a step that meets a hold for the first time."""
     now_ms, has_caller = order.now_ms, order.standing.has_caller
@@ -129,6 +136,13 @@ def limits_of(order: OrderFacts, locks: LockFacts, timeout_ms: int) -> WaitLimit
         final_ms=now_ms + final_ms if has_caller else NEVER_MS,
         timeout_ms=timeout_ms,
     )
+
+
+def limits_in_gather(limits: WaitLimits, sibling: WaitLimits) -> WaitLimits:
+    """The held steps of a gather get the offer together, because the flow awaits them all."""
+    if not limits.offer:
+        return limits
+    return limits._replace(fallback_ms=min(limits.fallback_ms, sibling.fallback_ms))
 
 
 def ruling_from_log(standing: Standing, *, is_asleep: bool, is_awake: bool) -> Ruling | None:
@@ -243,13 +257,17 @@ def on_uncaught_refusal(
     return _wait_again(standing, wait)
 
 
-def on_aborted_fallback(order: OrderFacts, refused: Sequence[WaitFacts]) -> WaitAgain | None:
-    """A flow has caught E_HELD, and has then aborted. A patient one goes back to waiting."""
+def on_aborted_fallback(order: OrderFacts, caught: Sequence[CaughtRefusal]) -> WaitAgain | None:
+    """A flow has caught E_HELD, and has then aborted. A patient one goes back to waiting.
+
+    The abort stands after a provider's refusal, such as a declined card. That has nothing to do
+    with the key, and the provider must not be asked again.
+    """
     if not order.standing.is_patient:
         return None
-    for wait in refused:
-        has_time = order.now_ms < wait.limits.timeout_ms
-        if has_time and (verdict := _wait_again(order.standing, wait)):
+    for wait, has_failed_call in caught:
+        may_wait = order.now_ms < wait.limits.timeout_ms and not has_failed_call
+        if may_wait and (verdict := _wait_again(order.standing, wait)):
             return verdict
     return None
 

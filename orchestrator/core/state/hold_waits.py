@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.policy.holds import WaitFacts, WaitLimits
 from raytx.orchestrator.core.policy.verdicts import Ruling
 from raytx.orchestrator.core.state.execution import Execution
@@ -48,6 +49,10 @@ class HoldWait(msgspec.Struct, eq=False):
     @property
     def is_victim(self) -> bool:
         return self.ruling in (Ruling.REWIND, Ruling.DEADLOCK)
+
+    def take_back_ruling(self) -> None:
+        """Let the step wait on, without another offer of a fallback."""
+        self.ruling, self.limits = None, self.limits._replace(fallback_ms=NEVER_MS)
 
     def runs_out(self, execution: Execution | None, now_ms: int) -> bool:
         """Rule on a step that has run again and waits for a lock; return False if it has time."""

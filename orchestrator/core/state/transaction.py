@@ -664,6 +664,13 @@ class Transaction(msgspec.Struct, eq=False):
         return execution is not None and bool(execution.waiters or execution.unsettled)
 
     @property
+    def awaited_holds(self) -> list[HoldWait]:
+        """The latest E_HELD of each step that a flow is awaiting, unless it has succeeded since."""
+        answers = self.flow.answers if self.flow else {}
+        steps = (step for step, answer in answers.items() if answer is None or answer.code)
+        return list(filter(None, map(self.hold_wait_of, steps)))
+
+    @property
     def waits_for_hold(self) -> bool:
         """Whether the transaction is suspended until another flow's hold ends."""
         execution = self.execution
