@@ -39,6 +39,8 @@ class LockWaiter(NamedTuple):
     key: str | None
     holder: str
     since_ms: int
+    # Whether the flow has given up its own holds and calls until the key is free.
+    stands_aside: bool = False
 
     @property
     def lock(self) -> str:
@@ -50,9 +52,10 @@ class LockWaiter(NamedTuple):
 
     def describe(self, now_ms: int) -> str:
         waited = format_duration(max(now_ms - self.since_ms, 0))
+        aside = ", and stands aside" if self.stands_aside else ""
         return (
             f"{self.transaction} step {self.step} has waited {waited} for {self.lock} at "
-            f"{self.service}, held by {self.holder}"
+            f"{self.service}, held by {self.holder}{aside}"
         )
 
 
@@ -72,6 +75,7 @@ def lock_waiters(statuses: Iterable[Mapping[str, Any]]) -> list[LockWaiter]:
                 redact(wait["key"]),
                 wait["holder"],
                 wait["since_ms"],
+                wait.get("stands_aside", False),
             )
     return sorted(found.values(), key=lambda wait: wait.since_ms)
 

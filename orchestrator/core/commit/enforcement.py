@@ -21,6 +21,7 @@ from raytx.orchestrator.core.policy.verdicts import (
     AbortOrder,
     AnyVerdict,
     AskAgain,
+    ComeBack,
     Dequeue,
     Enqueue,
     Extend,
@@ -35,6 +36,7 @@ from raytx.orchestrator.core.policy.verdicts import (
     Retry,
     Rewind,
     StandBack,
+    StepAside,
     StopReplacing,
     WaitAgain,
 )
@@ -66,10 +68,10 @@ class Enforcement:
             case Retry() | FailStep() | GiveWay() | ParkStep():
                 assert progress is not None
                 self._on_step(txn, verdict, progress)
-            case Refuse() | AskAgain() | Enqueue() | Dequeue():
+            case Refuse() | AskAgain() | Enqueue() | Dequeue() | StepAside():
                 assert progress is not None
                 self._on_hold(txn, verdict, _wait_of(txn, progress.step.name))
-            case Replace() | StopReplacing() | WaitAgain() | Rewind() | StandBack():
+            case Replace() | StopReplacing() | WaitAgain() | Rewind() | StandBack() | ComeBack():
                 self._through_driver(txn, verdict)
             case _:
                 self._on_order(txn, verdict)
@@ -93,17 +95,23 @@ class Enforcement:
                 self._finishing.park_finish(txn, progress, verdict.code, verdict.message)
 
     def _on_hold(
-        self, txn: Transaction, verdict: Refuse | AskAgain | Enqueue | Dequeue, wait: HoldWait
+        self,
+        txn: Transaction,
+        verdict: Refuse | AskAgain | Enqueue | Dequeue | StepAside,
+        wait: HoldWait,
     ) -> None:
         match verdict:
             case Refuse():
-                self._held_keys.refuse_waiter(txn, wait, verdict.ruling)
+                self._held_keys.refuse_waiter(txn, wait, verdict)
             case AskAgain():
                 self._held_keys.ask_again(txn, wait, verdict)
             case Enqueue():
                 self._held_keys.enqueue_waiter(txn, wait, verdict.after_ms)
             case Dequeue():
-                self._held_keys.dequeue_waiter(txn, wait, verdict.ruling)
+                self._held_keys.dequeue_waiter(txn, wait, verdict)
+            case StepAside():
+                self._held_keys.step_aside(txn, wait)
+                self._rewind(txn, wait.refusal.message)
 
     def _on_order(self, txn: Transaction, verdict: AnyVerdict) -> None:
         match verdict:
@@ -123,7 +131,9 @@ class Enforcement:
                 raise InvariantViolation(f"{txn!r}: nothing carries out {verdict!r}")
 
     def _through_driver(
-        self, txn: Transaction, verdict: Replace | StopReplacing | WaitAgain | Rewind | StandBack
+        self,
+        txn: Transaction,
+        verdict: Replace | StopReplacing | WaitAgain | Rewind | StandBack | ComeBack,
     ) -> None:
         match verdict:
             case Replace():
@@ -134,12 +144,16 @@ class Enforcement:
                 txn.driver.forget_failure(txn, verdict.step)
                 self._held_keys.wait_again(txn, _wait_of(txn, verdict.step))
             case Rewind():
-                txn.driver.begin_rewind(txn)
-                why = {"code": str(ErrorCode.HELD), "message": verdict.message}
-                self._delivery.log(txn, "restarted", "INFO", **why)
-                self._executions.rerun(txn, Caution.ALONE)
+                self._rewind(txn, verdict.message)
             case StandBack():
                 txn.driver.stand_back(txn, verdict.after_ms)
+            case ComeBack():
+                txn.driver.come_back(txn, verdict.expired_step)
+
+    def _rewind(self, txn: Transaction, message: str) -> None:
+        txn.driver.begin_rewind(txn)
+        self._delivery.log(txn, "restarted", "INFO", code=str(ErrorCode.HELD), message=message)
+        self._executions.rerun(txn, Caution.ALONE)
 
 
 def _wait_of(txn: Transaction, step: str) -> HoldWait:

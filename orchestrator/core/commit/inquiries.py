@@ -140,7 +140,7 @@ def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
     if inquiry.is_sealed and txn.lost_run.is_in_doubt:
         return False
     if inquiry.execution <= txn.held.execution:
-        return True
+        return txn.heir_wait is None
     if txn.run_state is RunState.QUEUED:
         # A suspect may have a stored decision that has not been applied yet.
         return txn.trust is Trust.SUSPECT and txn.plan is None

@@ -1,4 +1,4 @@
-"""Plans how the victim of a deadlock between holds gives them up and runs again.
+"""Plans how a flow gives up its holds and runs again; see `policy/yielding`.
 
 A *rewind* is a part that undoes the flow's held steps. Its stage also replaces the stages of those
 steps and all later ones, so every replay skips them and sends their steps under new names.

@@ -4,13 +4,14 @@ A service refuses every such step with E_HELD, because it cannot know what the h
 shard *keeps* that vote back until it has a `Ruling`, or knows that the step must wait. A waiting
 transaction is suspended, and joins the queue of its key. It then has nothing but its own holds, so
 a deadlock that includes it consists only of waits for holds, which every shard can follow.
+A flow that steps aside keeps its place in the queue, and runs again when its turn comes.
 
 Nothing here is logged. After a crash, the steps run again and meet the same holds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import count
@@ -20,12 +21,13 @@ from msgspec.structs import replace
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.commit.inquiries import is_asleep
 from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.locks.heirs import Heirs
 from raytx.orchestrator.core.locks.holders import Holders
 from raytx.orchestrator.core.locks.locking_steps import Executions, execution_of
-from raytx.orchestrator.core.policy import holds
+from raytx.orchestrator.core.policy import holds, yielding
 from raytx.orchestrator.core.policy.facts import NEVER_MS
-from raytx.orchestrator.core.policy.verdicts import AskAgain, Ruling
-from raytx.orchestrator.core.state.hold_waits import HoldWait
+from raytx.orchestrator.core.policy.verdicts import AskAgain, Dequeue, Refuse, Ruling
+from raytx.orchestrator.core.state.hold_waits import Aside, HeirWait, HoldWait
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.snapshots import lock_facts, order_facts
 from raytx.orchestrator.core.state.step_progress import StepProgress
@@ -78,6 +80,9 @@ class HeldKeys:
         self._executions, self._deliver = executions, deliver
         self._kept: dict[HoldWait, Transaction] = {}
         self._queues: dict[tuple[str, str], _Queue] = {}
+        # The waiters that could step aside, and whose holds others have needed.
+        self._wanted: dict[HoldWait, Transaction] = {}
+        self._heirs = Heirs(call, transactions, executions, self.holders)
         self._loading: list[HoldWait] = []
         self._is_asking, self._arrivals = False, count()
         self._due_ms, self._refused_ms, self._asked_ms = NEVER_MS, 0, 0
@@ -94,7 +99,7 @@ class HeldKeys:
         if wait and wait.ruling and is_same_hold and self._call.now_ms < wait.limits.timeout_ms:
             wait.refusal, wait.execution = reply, None
             return wait.ruled()
-        self._executions.on_wait(txn, progress, lock)
+        self._executions.on_wait(txn, progress, lock, is_hold=True)
         self._restore_timeout(txn, progress)
         if wait and wait in self._kept and self._is_open(txn, wait):
             # This vote answers a reminder, and may have fewer conditions.
@@ -126,7 +131,7 @@ class HeldKeys:
         if txn.execution is not execution or not txn.is_undecided:
             return
         if keeps_locks:
-            self._executions.on_wait(txn, progress, wait.lock)
+            self._executions.on_wait(txn, progress, wait.lock, is_hold=True)
             wait.execution, self._kept[wait] = execution, txn
         else:
             _take_back_offers(txn)
@@ -134,9 +139,9 @@ class HeldKeys:
             self._call.enforce(txn, verdict, progress)
         self._review_at(self._call.now_ms)
 
-    def refuse_waiter(self, txn: Transaction, wait: HoldWait, ruling: Ruling) -> None:
+    def refuse_waiter(self, txn: Transaction, wait: HoldWait, verdict: Refuse) -> None:
         """Deliver a kept refusal."""
-        wait.ruling, wait.execution = ruling, None
+        wait.ruling, wait.heir, wait.execution = verdict.ruling, verdict.heir, None
         self._deliver(txn, wait.refusal)
 
     def ask_again(self, txn: Transaction, wait: HoldWait, verdict: AskAgain) -> None:
@@ -158,18 +163,32 @@ class HeldKeys:
         queue.latest, queue.group, queue.turn_ms = wait.terms, 1, 0
         if wait.terms.has_caller or wait.limits.offer:
             queue.trouble = False, False
-        place = holds.place_in_queue(txn.standing, txn.id, has_holds=bool(txn.held.execution))
+        place = holds.place_in_queue(txn.standing, txn.id, has_holds=bool(txn.held.steps))
         heappush(queue.heap, ((*place, next(self._arrivals)), txn, wait))
 
-    def dequeue_waiter(self, txn: Transaction, wait: HoldWait, ruling: Ruling | None) -> None:
+    def dequeue_waiter(self, txn: Transaction, wait: HoldWait, verdict: Dequeue) -> None:
         """Run a suspended waiter again. The ruling applies if it meets the queue's hold."""
         latest, progress = self._queues[wait.place].latest, txn.steps[wait.refusal.step]
         wait.terms = replace(wait.terms, holder=latest.holder, held=latest.held)
         wait.lock = replace(wait.lock, holder=latest.holder)
-        wait.ruling, wait.execution = ruling, None
+        wait.ruling, wait.heir, wait.execution = verdict.ruling, verdict.heir, None
         order = order_facts(txn, self._call)
         pause_ms = holds.dequeue_pause_ms(order, wait.facts, txn.call_budget, progress.due_ms)
         self._delivery.retry_at(txn, progress, pause_ms)
+
+    def step_aside(self, txn: Transaction, wait: HoldWait) -> None:
+        """Keep a queued flow's wait open, although its rewind is about to end the execution."""
+        now_ms = self._call.now_ms
+        others = [other for other in txn.awaited_holds if other.limits.timeout_ms > now_ms]
+        timed = min([wait, *others], key=lambda other: other.limits.timeout_ms)
+        step, timeout_ms = timed.refusal.step, timed.limits.timeout_ms
+        end = txn.driver.end_of_timeout(txn, step) if timeout_ms < NEVER_MS else None
+        facts = yielding.AsideFacts(wait.facts, wait.refusal.message, timeout_ms, step, end)
+        txn.set_aside(Aside(wait, facts, txn.held.execution))
+
+    def await_heir(self, txn: Transaction, heir_wait: HeirWait) -> None:
+        self._heirs.begin(txn, heir_wait)
+        self._review_at(self._call.now_ms)
 
     def on_lock_wait(self, txn: Transaction, progress: StepProgress) -> None:
         """Keep the time limit of a waiter that now finds its key locked; see `Votes.resend`."""
@@ -199,9 +218,11 @@ class HeldKeys:
             self._review(queue)
             if not queue.heap:
                 del self._queues[place]
+        self._review_wanted()
+        self._heirs.review()
         self._executions.break_deadlocks()
         self._ask(unknown)
-        if self._kept or self._queues:
+        if self._kept or self._queues or self._heirs:
             self._review_at(now_ms + self._watch_ms)
 
     def on_loaded(self, found: Iterable[StoredTransaction | str]) -> None:
@@ -245,7 +266,7 @@ class HeldKeys:
         if unknown and not self._loading:
             self._loading = unknown
             effects.holders_to_load = tuple(dict.fromkeys(wait.lock.holder for wait in unknown))
-        is_waiting = self._queues or len(unknown) < len(self._kept)
+        is_waiting = self._queues or self._heirs or len(unknown) < len(self._kept)
         is_due = not self._is_asking and now_ms >= self._asked_ms
         if foreign and is_waiting and is_due:
             self._is_asking, self._asked_ms = True, now_ms + self._watch_ms
@@ -271,6 +292,8 @@ class HeldKeys:
             before.execution = None
         wait = HoldWait(progress, reply, lock, terms, limits, now_ms, txn.execution, misses=misses)
         txn.note_hold_wait(wait)
+        if before is not None and before.lock == lock:
+            self._note_wanted(txn, wait, before.wanted_ms)
         for other in txn.awaited_holds if before is None else ():
             wait.limits = holds.limits_in_gather(wait.limits, other.limits)
             other.limits = holds.limits_in_gather(other.limits, wait.limits)
@@ -286,6 +309,8 @@ class HeldKeys:
 
     def _is_open(self, txn: Transaction, wait: HoldWait) -> bool:
         """Whether the step still waits because of this refusal."""
+        if txn.aside is not None:
+            return txn.aside.wait is wait and self._open.has(txn)
         execution, refusal = wait.execution, wait.refusal
         if execution is None or execution is not txn.execution or not self._open.has(txn):
             return False
@@ -293,11 +318,41 @@ class HeldKeys:
         return bool(is_latest) and refusal.step in execution.waiters and txn.is_undecided
 
     def _wait_of(self, txn: Transaction) -> HolderWait | None:
-        for wait in (txn.hold_waits or {}).values():
-            if self._is_open(txn, wait):
-                latest = wait.terms if wait in self._kept else self._queues[wait.place].latest
-                return replace(wait.terms, holder=latest.holder, held=latest.held)
-        return None
+        """Describe a holder's own wait. Only those who need one of its holds ask for that."""
+        if (wait := next(self._open_waits(txn), None)) is None:
+            return None
+        self._note_wanted(txn, wait, self._call.now_ms)
+        latest = wait.terms if wait in self._kept else self._queues[wait.place].latest
+        frees = () if txn.aside and txn.waits_for_hold else wait.terms.frees
+        return replace(wait.terms, holder=latest.holder, held=latest.held, frees=frees)
+
+    def _open_waits(self, txn: Transaction) -> Iterator[HoldWait]:
+        waits = [txn.aside.wait] if txn.aside else (txn.hold_waits or {}).values()
+        return (wait for wait in waits if self._is_open(txn, wait))
+
+    def _note_wanted(self, txn: Transaction, wait: HoldWait, wanted_ms: int) -> None:
+        terms = wait.terms
+        if wanted_ms < wait.wanted_ms and any(holds.can_step_aside(terms, s) for s in terms.frees):
+            wait.wanted_ms, self._wanted[wait] = wanted_ms, txn
+
+    def _review_wanted(self) -> None:
+        for wait, txn in list(self._wanted.items()):
+            is_current = txn.hold_wait_of(wait.refusal.step) is wait and txn.aside is None
+            if not (is_current and txn.is_undecided and self._open.has(txn)):
+                del self._wanted[wait]
+            elif wait not in self._kept and self._is_open(txn, wait):
+                path = self.holders.path(self._queues[wait.place].latest)
+                wanted_ms = self._call.now_ms - wait.wanted_ms
+                verdict = yielding.on_wanted_hold(wait.facts, path, wanted_ms)
+                self._call.enforce(txn, verdict, txn.steps[wait.refusal.step])
+
+    def _dequeue(self, txn: Transaction, wait: HoldWait, verdict: Dequeue | None) -> None:
+        if verdict is None:
+            return
+        if txn.aside is None:
+            self._call.enforce(txn, verdict, txn.steps[wait.refusal.step])
+        else:
+            self._call.enforce(txn, yielding.on_turn_aside(txn.aside.facts, verdict))
 
     def _judge(self, txn: Transaction, wait: HoldWait) -> bool:
         """Act on a kept refusal; return False if its holder must first be looked up."""
@@ -340,9 +395,9 @@ class HeldKeys:
         last, first = path[-1].wait, path[0]
         if last is not None and (last.holder, last.held) == (first.transaction, first.held):
             self._break_cycle(path)
-        self._review_trouble(queue, path)
+        self._review_trouble(queue, holds.blockers(queue.latest.service, path))
 
-    def _review_trouble(self, queue: _Queue, path: list[Holder]) -> None:
+    def _review_trouble(self, queue: _Queue, path: Sequence[Holder]) -> None:
         """Rule on all waiters again if a holder has been parked, or has begun to take long."""
         trouble = any(one.is_parked for one in path), any(one.may_take_long for one in path)
         has_changed, queue.trouble = trouble != queue.trouble, trouble
@@ -350,21 +405,20 @@ class HeldKeys:
             return
         for _, txn, wait in queue.heap:
             if self._is_open(txn, wait):
-                verdict = holds.in_queue(txn.standing, wait.limits, path)
-                self._call.enforce(txn, verdict, txn.steps[wait.refusal.step])
+                self._dequeue(txn, wait, holds.in_queue(txn.standing, wait.limits, path))
 
     def _break_cycle(self, cycle: list[Holder]) -> None:
         victim, verdict = holds.on_deadlock(cycle)
         if (txn := self._open.by_id.get(victim)) is None:
             return
-        for wait in (txn.hold_waits or {}).values():
-            if wait not in self._kept and self._is_open(txn, wait):
-                self._call.enforce(txn, verdict, txn.steps[wait.refusal.step])
+        for wait in self._open_waits(txn):
+            if wait not in self._kept:
+                self._dequeue(txn, wait, verdict)
 
     def _next_turn(self, queue: _Queue) -> None:
         now_ms, left = self._call.now_ms, queue.group
         if not queue.turn_ms:
-            is_first = queue.heap[0][1].held.execution or len(self._open.epochs) == PARTITIONS
+            is_first = queue.heap[0][1].held.steps or len(self._open.epochs) == PARTITIONS
             queue.turn_ms = now_ms if is_first else now_ms + holds.LEAD_MS
         if now_ms < queue.turn_ms:
             return
@@ -373,7 +427,7 @@ class HeldKeys:
             _, txn, wait = heappop(queue.heap)
             if self._is_open(txn, wait):
                 left -= 1
-                self._call.enforce(txn, holds.TAKE_FREE_KEY, txn.steps[wait.refusal.step])
+                self._dequeue(txn, wait, holds.TAKE_FREE_KEY)
 
 
 def _take_back_offers(txn: Transaction) -> None:

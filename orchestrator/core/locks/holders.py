@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from raytx.orchestrator.core.commit.parking import parked_code
+from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.state.failing_steps import failing_prepares
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.transaction import Transaction
@@ -31,10 +32,15 @@ class Holders:
         if txn is None or txn.decided is not None:
             return Holder(transaction)
         is_parked = txn.fault is not None or txn.is_parked
-        wait, waiters = self._wait_of(txn), txn.execution.waiters if txn.execution else ()
-        is_blocked = len(waiters) > bool(wait)
-        may_take_long = txn.wakes > 0 or any(failing_prepares(txn))
+        wait, waiters = self._wait_of(txn), txn.execution.waiters if txn.execution else {}
+        is_blocked = not all(waiter.is_hold for waiter in waiters.values())
+        may_take_long = (txn.wakes > 0 and not _is_leaving(txn)) or any(failing_prepares(txn))
         return Holder(transaction, txn.held.execution, is_parked, wait, is_blocked, may_take_long)
+
+    def latest(self, transaction: str) -> Holder | None:
+        """Like `find`, but return None until another shard has answered for its flow."""
+        holder = self.find(transaction)
+        return holder if self._open.owns(transaction) or transaction in self._foreign else None
 
     def path(self, wait: HolderWait | None) -> list[Holder]:
         """Return the awaited holder, the one that it waits for, and so on, while the holds last."""
@@ -71,3 +77,8 @@ class Holders:
         needed, self._needed = self._needed, {}
         self._foreign = {name: self._foreign[name] for name in needed if name in self._foreign}
         return list(needed)
+
+
+def _is_leaving(txn: Transaction) -> bool:
+    """Whether a flow is about to step aside. It has no open wait while it gets its offer."""
+    return any(wait.wanted_ms < NEVER_MS for wait in txn.awaited_holds)

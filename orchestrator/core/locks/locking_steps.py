@@ -15,6 +15,8 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.locks.chains import Chains
@@ -22,6 +24,7 @@ from raytx.orchestrator.core.policy import deadlines, isolation, locks
 from raytx.orchestrator.core.policy.explanations import describe_key
 from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.state.execution import Execution
+from raytx.orchestrator.core.state.hold_waits import HoldWait
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.snapshots import lock_facts, order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase, RunState, StepEvent
@@ -69,6 +72,7 @@ class LockWaitReport(NamedTuple):
     key: str | None
     holder: str
     since_ms: int
+    stands_aside: bool = False
 
 
 class Executions:
@@ -119,7 +123,14 @@ class Executions:
             if other.waits or (other.execution and other.execution.has_stalled):
                 self.give_way_if_stalled(other)
 
-    def on_wait(self, txn: Transaction, progress: StepProgress, lock: LockWait | None) -> None:
+    def on_wait(
+        self,
+        txn: Transaction,
+        progress: StepProgress,
+        lock: LockWait | None,
+        *,
+        is_hold: bool = False,
+    ) -> None:
         """Record that a step waits for a lock or, without `lock`, for an earlier step of its entry.
 
         The service votes once the lock is granted.
@@ -131,7 +142,7 @@ class Executions:
         self._delivery.retry_at(txn, progress, step.prepare_retry.attempt_timeout_ms)
         if lock is not None:
             self.waits[step.service] += step.name not in execution.waiters
-            execution.await_lock(step.name, lock, self._call.wall_ms)
+            execution.await_lock(step.name, lock, self._call.wall_ms, is_hold=is_hold)
             progress.note_error("", progress.error_message)
         elif all(
             other.phase is Phase.YES or other.vote.has_locks
@@ -169,7 +180,7 @@ class Executions:
         execution = execution_of(txn)
         execution.note_inquiry(inquiry)
         # The lock row may be left over from before a crash.
-        if execution.expires_ms == NEVER_MS and not execution.stalled:
+        if execution.expires_ms == NEVER_MS and not (execution.stalled or txn.aside):
             self._delivery.arm(txn, execution.limit_locks(self._call.now_ms))
         if inquiry.execution != execution.number:
             return
@@ -214,7 +225,8 @@ class Executions:
         progress.excuse_attempt()
         execution_of(txn).note_failure(progress)
         self.suspend(txn, progress)
-        execution_of(txn).await_lock(progress.step.name, lock, self._call.wall_ms - waited_ms)
+        since_ms = self._call.wall_ms - waited_ms
+        execution_of(txn).await_lock(progress.step.name, lock, since_ms, is_hold=True)
         self._open.update_slot(txn)
 
     def resume(self, txn: Transaction) -> None:
@@ -237,26 +249,35 @@ class Executions:
         self._end_execution(txn, caution, None)
         txn.driver.proceed(txn)
 
-    def hold(self, txn: Transaction, part: Part) -> None:
-        """End the execution of a part that the log has stored, so that its entries become holds."""
+    def hold(self, txn: Transaction, part: Part) -> Execution:
+        """End and return the execution of a stored part. `release` turns its entries into holds."""
         ended = execution_of(txn)
         txn.note_held(part)
         assert ended.number == part.execution, "a part keeps its locks until it is logged"
-        self._release(txn, ended)
         txn.begin_execution(part.execution + 1)
         for progress in ended.sent:
             txn.remove_step(progress.step.name)
+        return ended
+
+    def release(self, txn: Transaction, ended: Execution, heir: str = "") -> None:
+        """Roll back an execution. A lost rollback is resent in reply to the next inquiry."""
+        effects = self._call.effects
+        for progress in ended.sent:
+            step = progress.step
+            command = release_command(txn.id, step.name, txn.epoch, ended.number, txn.held)
+            effects.urgent.add(step.service)
+            effects.commands[step.service].append(replace(command, heir=heir) if heir else command)
 
     def release_idle(self, txn: Transaction) -> None:
         """Release a parked transaction's locks."""
         if txn.execution is not None:
-            self._release(txn, txn.execution)
+            self.release(txn, txn.execution)
             txn.begin_execution(txn.execution.number + 1)
 
     def release_abandoned(self, txn: Transaction) -> None:
         """Release the locks and votes of a transaction whose executions so far will not commit."""
         ended = execution_of(txn)
-        self._release(txn, ended)
+        self.release(txn, ended)
         for service in sorted(txn.databases):
             self._call.effects.commands[service].append(
                 release_command(txn.id, seal_name(service), txn.epoch, ended.number, txn.held)
@@ -286,7 +307,7 @@ class Executions:
         ended = execution_of(txn)
         self.restarts[txn.begun.saga] += 1
         self._delivery.log(txn, "restarted", "DEBUG", step=next(iter(ended.waiters), ""))
-        self._release(txn, ended)
+        self.release(txn, ended)
         txn.restart_execution(ended.successor(caution, stalled))
         if txn.hold_waits:
             self._open.update_slot(txn)
@@ -306,16 +327,6 @@ class Executions:
             execution_of(txn).note_failure(progress)
         progress.stop_timers()
         txn.driver.reset_locking_step(txn, progress)
-
-    def _release(self, txn: Transaction, ended: Execution) -> None:
-        """Roll back an execution. A lost rollback is resent in reply to the next inquiry."""
-        effects = self._call.effects
-        for progress in ended.sent:
-            step = progress.step
-            effects.urgent.add(step.service)
-            effects.commands[step.service].append(
-                release_command(txn.id, step.name, txn.epoch, ended.number, txn.held)
-            )
 
 
 def release_command(transaction: str, step: str, epoch: int, execution: int, held: Part) -> Command:
@@ -377,6 +388,8 @@ def lock_waits(transactions: Iterable[Transaction], clock_step_ms: int) -> list[
     for txn in transactions:
         if txn.execution is None or not txn.is_undecided:
             continue
+        if txn.aside is not None:
+            found.append(_report_aside(txn, txn.aside.wait, clock_step_ms))
         for progress in txn.steps.values():
             if (lock := txn.lock_wait_of(progress)) is None:
                 continue
@@ -385,6 +398,12 @@ def lock_waits(transactions: Iterable[Transaction], clock_step_ms: int) -> list[
             where = txn.id, txn.begun.saga, step.name, step.service
             found.append(LockWaitReport(*where, lock.key, lock.holder, since_ms))
     return sorted(found, key=lambda report: report.since_ms)
+
+
+def _report_aside(txn: Transaction, wait: HoldWait, clock_step_ms: int) -> LockWaitReport:
+    where = txn.id, txn.begun.saga, wait.refusal.step, wait.terms.service
+    since_ms = wait.limits.since_ms + clock_step_ms
+    return LockWaitReport(*where, wait.lock.key, wait.lock.holder, since_ms, stands_aside=True)
 
 
 def describe_locks(txn: Transaction) -> str:

@@ -12,6 +12,7 @@ Read `standing` first, because most rules depend on who is waiting for the order
 | `deadlines` | What happens when time runs out, and when does an order get more time? |
 | `locks` | When does an order give up its locks for others, and for how long? |
 | `holds` | What happens to a step whose key another flow holds? Who loses a deadlock? |
+| `yielding` | When does a flow give up its holds for others, and when does it run again? |
 | `calls` | How often may a provider be called under a new key? |
 | `isolation` | Which reruns keep transactions serializable? |
 | `parking` | What ends a parking, and when does the shard retry by itself? |

@@ -3,7 +3,7 @@
 A rerun may give a locking step another result, such as a new price or id, and so change the request
 of a call that was already sent. That call is then *replaced*: it is rolled back, and sent again
 under a new key. The customer may see each replacement as a further charge. A *rewind*, by which a
-flow gives way in a deadlock, replaces its calls too. Retries under the same key are not counted.
+flow gives up its holds, replaces its calls too. Retries under the same key are not counted.
 """
 
 from collections.abc import Sequence
@@ -114,6 +114,11 @@ def budget_of(stages: Sequence[Staged]) -> CallBudget:
         stale_at=tuple(filter(None, map(_stale_at, replacements))),
         latest_ms=replacements[-1].at_ms,
     )
+
+
+def allows_stepping_aside(answered_since_wait: int, *, has_caller: bool) -> bool:
+    """A waiter that has had its last charge blocks others, because it has done nothing wrong."""
+    return answered_since_wait < (LOST_CALLS_MAX if has_caller else REPLACEMENTS_MAX)
 
 
 def on_stale_flow_call(standing: Standing, call: StaleCall) -> Replace | StopReplacing:

@@ -12,6 +12,8 @@ holder that this one waits for, and so on. `on_held_key` decides when the step m
 | only running holders | waits | waits |
 | the waiter itself | the victim is refused | the victim is refused |
 
+The path ends before a holder that can step aside (see `yielding`), unless it leads to the waiter.
+
 A wait also has the time limits of `limits_of`. Without a caller, it has no final limit but the
 step's own `timeout`: such an order is neither aborted nor parked, however long it waits.
 """
@@ -22,7 +24,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.policy.calls import CallBudget
+from raytx.orchestrator.core.policy.calls import CallBudget, allows_stepping_aside
 from raytx.orchestrator.core.policy.facts import NEVER_MS, LockFacts, OrderFacts
 from raytx.orchestrator.core.policy.standing import Standing
 from raytx.orchestrator.core.policy.verdicts import (
@@ -30,13 +32,11 @@ from raytx.orchestrator.core.policy.verdicts import (
     Dequeue,
     Enqueue,
     FailStep,
-    ParkOrder,
     Refuse,
     Rerun,
     Rewind,
     RuleName,
     Ruling,
-    StandBack,
     WaitAgain,
 )
 from raytx.orchestrator.errors import ErrorCode
@@ -59,17 +59,11 @@ COSTLY_RETRY_MS: Final = 6 * 3_600_000
 # A service may still have a hold that has ended. The pause grows with the square of such misses.
 MISS_MS: Final = 10
 MISS_MS_MAX: Final = 1_000
-# A deadlock's victim pauses after it has freed its keys, or it could take them again first.
-VICTIM_PAUSE_MS = 200
 # Once a key is free, its waiters run in growing groups at this interval, until it is held again.
 TURN_MS: Final = 100
 GROUP_GROWTH: Final = 2
 # Waiters with holds on other shards get this lead, which avoids further deadlocks.
 LEAD_MS: Final = 50
-_KEEPS_LOSING: Final = (
-    "it keeps losing deadlocks with other flows, and has given up its holds and calls until its "
-    "next retry: use quantities, or write all keys before the first call"
-)
 
 # The rerun of a step that has met a hold after an earlier vote, or that was left out of its run.
 MEET_HOLD_AGAIN: Final = Rerun(RuleName.RUNNING_HOLDER)
@@ -161,9 +155,9 @@ def on_held_key(
     """Refuse a step that has met a hold, or return None to let it wait as `how_to_wait` says."""
     if wait.ruling:
         return Refuse(RuleName.SLEEPING_HOLDER, wait.ruling)
-    if ruling := _ruling_as_victim(order, wait, path):
-        return Refuse(RuleName.DEADLOCK, ruling)
-    if refusal := _behind_trouble(order.standing, wait.limits, path):
+    if refusal := _refusal_as_victim(order, wait, path) or _behind_trouble(
+        order.standing, wait.limits, blockers(wait.terms.service, path)
+    ):
         return refusal
     if path and _must_choose_now(order, locks, wait, path):
         return _offer(RuleName.COSTLY_WAIT, wait.limits)
@@ -194,8 +188,24 @@ def place_in_queue(standing: Standing, order: str, *, has_holds: bool) -> tuple[
     return not has_holds, not standing.has_caller, begin_order(order)
 
 
+def can_step_aside(wait: HolderWait | None, service: str) -> bool:
+    """Whether a holder with this wait of its own would give up its holds at a service."""
+    if wait is None or service not in wait.frees:
+        return False
+    return allows_stepping_aside(wait.reruns, has_caller=wait.has_caller)
+
+
+def blockers(service: str, path: Sequence[Holder]) -> Sequence[Holder]:
+    """Return the holders on a path whose trouble concerns a step that waits at a service."""
+    for place, holder in enumerate(path):
+        if can_step_aside(holder.wait, service):
+            return path[:place]
+        service = holder.wait.service if holder.wait else ""
+    return path
+
+
 def in_queue(standing: Standing, limits: WaitLimits, path: Sequence[Holder]) -> Dequeue | None:
-    """A holder has been parked or has begun to take long, while this order was queued."""
+    """One of the `blockers` has been parked or has begun to take long."""
     refusal = _behind_trouble(standing, limits, path)
     return Dequeue(refusal.rule, refusal.ruling) if refusal else None
 
@@ -217,12 +227,12 @@ def on_time_limit(message: str) -> FailStep:
 
 def on_deadlock(cycle: Sequence[Holder]) -> tuple[str, Dequeue]:
     """Return the victim of a deadlock between queued orders, and its verdict."""
-    victim, ruling = victim_of(cycle)
+    victim, refusal = victim_of(cycle)
     # One of a quantity's several holders may find itself at the head of its own queue.
-    return victim, Dequeue(RuleName.DEADLOCK, ruling if len(cycle) > 1 else None)
+    return victim, Dequeue(refusal.rule, refusal.ruling if len(cycle) > 1 else None, refusal.heir)
 
 
-def victim_of(cycle: Sequence[Holder]) -> tuple[str, Ruling]:
+def victim_of(cycle: Sequence[Holder]) -> tuple[str, Refuse]:
     """Choose the member that loses the least. Each waits for the next, and the last for the first.
 
     Every shard makes the same choice.
@@ -245,7 +255,8 @@ def victim_of(cycle: Sequence[Holder]) -> tuple[str, Ruling]:
         )
 
     place = max(range(len(cycle)), key=rank)
-    return cycle[place].transaction, Ruling.REWIND if can_rewind[place] else Ruling.DEADLOCK
+    ruling = Ruling.REWIND if can_rewind[place] else Ruling.DEADLOCK
+    return cycle[place].transaction, Refuse(RuleName.DEADLOCK, ruling, heir=cycle[place - 1])
 
 
 def on_uncaught_refusal(
@@ -277,20 +288,13 @@ def keeps_locks_after_offer(standing: Standing, locks: LockFacts) -> bool:
     return locks.has_called and not standing.is_patient
 
 
-def after_giving_up_holds(budget: CallBudget, *, has_rewound: bool) -> StandBack | ParkOrder:
-    """A deadlock's victim has freed its keys, by a rewind or by its own fallback."""
-    if has_rewound and budget.exceeds_rewinds:
-        return ParkOrder(RuleName.DEADLOCK, ErrorCode.HELD, _KEEPS_LOSING)
-    return StandBack(RuleName.DEADLOCK, VICTIM_PAUSE_MS)
-
-
-def _ruling_as_victim(order: OrderFacts, wait: WaitFacts, path: Sequence[Holder]) -> Ruling | None:
+def _refusal_as_victim(order: OrderFacts, wait: WaitFacts, path: Sequence[Holder]) -> Refuse | None:
     members = [holder.transaction for holder in path]
     if order.id not in members:
         return None
     place = members.index(order.id)
-    victim, ruling = victim_of([*path[:place], replace(path[place], wait=wait.terms)])
-    return ruling if victim == order.id else None
+    victim, refusal = victim_of([*path[:place], replace(path[place], wait=wait.terms)])
+    return refusal if victim == order.id else None
 
 
 def _behind_trouble(
@@ -322,7 +326,7 @@ def _may_keep_locks(
     order: OrderFacts, locks: LockFacts, wait: WaitFacts, path: Sequence[Holder]
 ) -> bool:
     """Spare a waiter a costly rerun for a while, unless a holder may be waiting for its locks."""
-    if any(holder.is_parked for holder in path):
+    if any(holder.is_parked for holder in blockers(wait.terms.service, path)):
         return False
     if locks.is_contested and any(holder.is_blocked for holder in path):
         return False

@@ -5,7 +5,7 @@ from enum import Enum, StrEnum, auto
 import msgspec
 
 from raytx.orchestrator.core.policy.facts import StepFacts
-from raytx.orchestrator.wire.messages import Caution
+from raytx.orchestrator.wire.messages import Caution, Holder
 from raytx.orchestrator.wire.records import Staged
 
 
@@ -47,6 +47,8 @@ class RuleName(StrEnum):
     HOLD_TIME_LIMIT = auto()
     NO_FALLBACK = auto()
     DEADLOCK = auto()
+    # yielding
+    STEP_ASIDE = auto()
     # calls
     CHANGED_CALL = auto()
     OPERATOR_RETRY = auto()
@@ -142,6 +144,8 @@ class Refuse(AnyVerdict, frozen=True):
     """Give E_HELD to a step that has met a hold."""
 
     ruling: Ruling
+    # For a deadlock's victim, the member that is waiting for it.
+    heir: Holder | None = None
 
 
 class AskAgain(AnyVerdict, frozen=True):
@@ -164,6 +168,8 @@ class Dequeue(AnyVerdict, frozen=True):
     """Rerun a queued order. It gets the ruling, if there is one, when it meets the same hold."""
 
     ruling: Ruling | None
+    # See `Refuse.heir`.
+    heir: Holder | None = None
 
 
 class WaitAgain(AnyVerdict, frozen=True):
@@ -176,6 +182,16 @@ class Rewind(AnyVerdict, frozen=True):
     """Undo a flow's holds and calls since its latest wait, so that it can run again from there."""
 
     message: str
+
+
+class StepAside(AnyVerdict, frozen=True):
+    """Rewind a queued flow. It keeps its place in the queue, and its time limits."""
+
+
+class ComeBack(AnyVerdict, frozen=True):
+    """Run a flow that has stepped aside again. `expired_step`, if any, then times out at once."""
+
+    expired_step: str = ""
 
 
 class StandBack(AnyVerdict, frozen=True):

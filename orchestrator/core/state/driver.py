@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 
 from raytx.orchestrator.core.policy.facts import NEVER_MS
-from raytx.orchestrator.core.policy.verdicts import StopReplacing
+from raytx.orchestrator.core.policy.verdicts import AbortOrder, ParkOrder, StopReplacing
 from raytx.orchestrator.core.state.step_progress import AnyStep, StepProgress
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.wire.messages import OutcomeMessage
@@ -128,6 +128,13 @@ class Driver(ABC, Generic[Txn]):
 
     def stand_back(self, txn: Txn, pause_ms: int) -> None:
         """Run a flow that has given up its holds again after a pause."""
+
+    def end_of_timeout(self, _txn: Txn, _step: str) -> AbortOrder | ParkOrder | None:
+        """Return how a step's timeout would end a flow that is about to rewind, if it would."""
+        return None
+
+    def come_back(self, txn: Txn, expired_step: str) -> None:
+        """Run a flow that has stepped aside again."""
 
     def forget_failure(self, txn: Txn, step: str) -> None:
         """Let the next execution send a step that was left out because it had failed."""

@@ -28,6 +28,8 @@ class AwaitedLock(NamedTuple):
 
     lock: LockWait
     since_ms: int
+    # Whether the service has refused the step because of a hold, instead of queuing it.
+    is_hold: bool
 
 
 class Execution(msgspec.Struct, eq=False):
@@ -147,9 +149,9 @@ class Execution(msgspec.Struct, eq=False):
         self.expires_ms = now_ms + LOCK_MS_MAX
         return self.expires_ms
 
-    def await_lock(self, step: str, lock: LockWait, wall_ms: int) -> None:
+    def await_lock(self, step: str, lock: LockWait, wall_ms: int, *, is_hold: bool) -> None:
         before = self.waiters.get(step)
-        self.waiters[step] = AwaitedLock(lock, before.since_ms if before else wall_ms)
+        self.waiters[step] = AwaitedLock(lock, before.since_ms if before else wall_ms, is_hold)
 
     def end_waits(self, *steps: str) -> None:
         for step in steps:

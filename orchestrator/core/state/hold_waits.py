@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import msgspec
 
 from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.policy.holds import WaitFacts, WaitLimits
 from raytx.orchestrator.core.policy.verdicts import Ruling
+from raytx.orchestrator.core.policy.yielding import AsideFacts
 from raytx.orchestrator.core.state.execution import Execution
 from raytx.orchestrator.core.state.step_progress import StepProgress
-from raytx.orchestrator.wire.messages import HolderWait, LockWait, Reply
+from raytx.orchestrator.wire.messages import Holder, HolderWait, LockWait, Reply
 from raytx.orchestrator.wire.reasons import DEADLOCK, conflict_of
 
 
@@ -29,6 +32,10 @@ class HoldWait(msgspec.Struct, eq=False):
     is_looked_up: bool = False
     # See `WaitFacts.misses`.
     misses: int = 0
+    # When another order first needed one of the waiter's own holds.
+    wanted_ms: int = NEVER_MS
+    # For a deadlock's victim, the member that is waiting for it.
+    heir: Holder | None = None
 
     @property
     def facts(self) -> WaitFacts:
@@ -66,3 +73,21 @@ class HoldWait(msgspec.Struct, eq=False):
         if not self.is_victim:
             return self.refusal
         return msgspec.structs.replace(self.refusal, message=self.refusal.message + DEADLOCK)
+
+
+class Aside(NamedTuple):
+    """The wait for which a flow has given up its own holds."""
+
+    wait: HoldWait
+    facts: AsideFacts
+    # The execution of those holds. The flow has it until its rewind is logged.
+    held: int
+
+
+class HeirWait(NamedTuple):
+    """The execution whose locks a deadlock's victim keeps for its heir; see `heirs`."""
+
+    ended: Execution
+    heir: Holder
+    since_ms: int
+    has_rewound: bool

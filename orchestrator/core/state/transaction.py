@@ -21,7 +21,7 @@ from raytx.orchestrator.core.policy.loss_rules import Evidence, Permission, perm
 from raytx.orchestrator.core.policy.standing import Standing, kind_of
 from raytx.orchestrator.core.state.driver import Driver, FinishPlan
 from raytx.orchestrator.core.state.execution import Execution
-from raytx.orchestrator.core.state.hold_waits import HoldWait
+from raytx.orchestrator.core.state.hold_waits import Aside, HeirWait, HoldWait
 from raytx.orchestrator.core.state.lost_run import NOTHING_LOST, LostRun
 from raytx.orchestrator.core.state.states import (
     RUN_TRANSITIONS,
@@ -109,6 +109,9 @@ class Transaction(msgspec.Struct, eq=False):
     held: Part = NO_PART
     # The steps of the running part that have met holds, by name. This outlasts their executions.
     hold_waits: dict[str, HoldWait] | None = None
+    # Set while a flow that gives up its holds waits for its turn, or for its heir.
+    aside: Aside | None = None
+    heir_wait: HeirWait | None = None
     # The flow's services that have databases of their own.
     databases: frozenset[str] = frozenset()
     id: str = ""
@@ -356,6 +359,12 @@ class Transaction(msgspec.Struct, eq=False):
     def note_hold_wait(self, wait: HoldWait) -> None:
         self.hold_waits = (self.hold_waits or {}) | {wait.refusal.step: wait}
 
+    def set_aside(self, aside: Aside | None) -> None:
+        self.aside = aside
+
+    def set_heir_wait(self, heir_wait: HeirWait | None) -> None:
+        self.heir_wait = heir_wait
+
     def hold_wait_of(self, step: str) -> HoldWait | None:
         return self.hold_waits.get(step) if self.hold_waits else None
 
@@ -519,6 +528,7 @@ class Transaction(msgspec.Struct, eq=False):
                 progress.stop_timers()
         if self.execution is not None and self.execution.waiters:
             self.execution.end_waits(*self.execution.waiters)
+        self.aside = self.heir_wait = None
         self.driver.stop(self)
 
     def _plan_finish(self, decided: Decided) -> FinishPlan:
@@ -672,7 +682,9 @@ class Transaction(msgspec.Struct, eq=False):
 
     @property
     def waits_for_hold(self) -> bool:
-        """Whether the transaction is suspended until another flow's hold ends."""
+        """Whether the transaction is suspended, or stands aside, until another hold ends."""
+        if (aside := self.aside) is not None:
+            return aside.held != self.held.execution
         execution = self.execution
         return execution is not None and bool(execution.stalled and execution.waiters)
 
@@ -691,7 +703,9 @@ class Transaction(msgspec.Struct, eq=False):
     @property
     def is_waiting(self) -> bool:
         """Whether a step waits on `NotYet` or a hold, and no other has a message under way."""
-        return bool(self.waits or (self.hold_waits and self.waits_for_hold)) and all(
+        return bool(
+            self.waits or ((self.hold_waits or self.aside) and self.waits_for_hold)
+        ) and all(
             p.waits
             or p.parked
             or (p.phase is not _FINISHING and (p.phase is not Phase.SENT or p.has_voted))

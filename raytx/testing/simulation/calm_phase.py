@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from raytx.orchestrator.core.commit.finishing import SYNC_EVERY_MS
-from raytx.orchestrator.core.policy.holds import VICTIM_PAUSE_MS
+from raytx.orchestrator.core.policy.yielding import VICTIM_PAUSE_MS
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.log_messages import AppendReply, AppendRequest
 from raytx.orchestrator.wire.messages import (

@@ -1,0 +1,60 @@
+"""Passes the keys of a deadlock's victim to its heir; see `policy/yielding`.
+
+The victim's last execution keeps its locks although its part is logged. The heir sees that the hold
+has ended, runs again, and waits for those locks. The release then names the heir, which the service
+serves first. Nothing here is logged: after a crash, an inquiry releases the locks.
+"""
+
+from __future__ import annotations
+
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.locks.holders import Holders
+from raytx.orchestrator.core.locks.locking_steps import Executions
+from raytx.orchestrator.core.policy import yielding
+from raytx.orchestrator.core.state.hold_waits import HeirWait
+from raytx.orchestrator.core.state.open_transactions import OpenTransactions
+from raytx.orchestrator.core.state.transaction import Transaction
+
+
+class Heirs:
+    """The victims of one shard that are waiting for their heirs."""
+
+    def __init__(
+        self,
+        call: CoreCall,
+        transactions: OpenTransactions,
+        executions: Executions,
+        holders: Holders,
+    ) -> None:
+        self._call, self._open = call, transactions
+        self._executions, self._holders = executions, holders
+        self._victims: dict[Transaction, None] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._victims)
+
+    def begin(self, txn: Transaction, heir_wait: HeirWait) -> None:
+        txn.set_heir_wait(heir_wait)
+        self._victims[txn] = None
+
+    def review(self) -> None:
+        for txn in list(self._victims):
+            heir_wait = txn.heir_wait if self._open.has(txn) else None
+            if heir_wait is not None and self._awaits_heir(txn, heir_wait):
+                continue
+            del self._victims[txn]
+            if heir_wait is not None:
+                self._finish(txn, heir_wait)
+
+    def _awaits_heir(self, txn: Transaction, heir_wait: HeirWait) -> bool:
+        latest = self._holders.latest(heir_wait.heir.transaction)
+        waited_ms = self._call.now_ms - heir_wait.since_ms
+        return yielding.awaits_heir(txn.id, heir_wait.heir, latest, waited_ms)
+
+    def _finish(self, txn: Transaction, heir_wait: HeirWait) -> None:
+        txn.set_heir_wait(None)
+        self._executions.release(txn, heir_wait.ended, heir=heir_wait.heir.transaction)
+        budget, has_rewound = txn.call_budget, heir_wait.has_rewound
+        self._call.enforce(
+            txn, yielding.after_deadlock(txn.standing, budget, has_rewound=has_rewound)
+        )
