@@ -15,6 +15,10 @@ from raytx.testing.simulation import schedule
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.service import SimulatedService
 from seeded.catch import simulator
+from tests.comparison.orders import Goal, Order, pay
+from tests.comparison.orders import Workload as ComparedWorkload
+from tests.comparison.shop import simulate
+from tests.comparison.workloads import DECLINE, INSERT
 
 SEEDS_MAX = 3_000
 
@@ -105,3 +109,9 @@ def test_a_provider_may_answer_a_prepare_after_the_rollback_has_begun() -> None:
     options = Options(transactions=6, cancel=0.8, decline=0.2, slow_disk_ms=200, delay_ms=30)
     with patch.object(SimulatedService, "_replied", observed):
         pass_until(lambda _: any(late_votes), "purchase", options)
+
+
+def test_scripted_crashes_may_use_up_the_five_calls() -> None:
+    order = Order(0, (INSERT, pay(), DECLINE), 120, Goal.ABORT)
+    figures = simulate(ComparedWorkload((order,), crashes=tuple(range(2, 15, 3))))
+    assert (figures.failure, figures.order_charges_max) == ("", 5)

@@ -82,6 +82,9 @@ class SimulatedCluster(Network):
             if self.rng.planned(kind):
                 self.after(at_ms, None, partial(self.while_faulty, fault))
 
+    def has_injected_fault(self) -> bool:
+        return any(kind != "transaction" for kind, _ in self.rng.fired)
+
     def while_faulty(self, fault: Callable[[], None]) -> None:
         if self.faulty:
             fault()

@@ -240,9 +240,7 @@ def _needless_aborts(cluster: SimulatedCluster) -> Iterator[Finding]:
         reasons = reasons_in(decided.message)
         is_outrun = cluster.options.database_faults and Reason.CHANGING_ROWS in reasons
         # Faults may use up the five calls of a flow that has that lower limit.
-        is_spent = Reason.SIXTH_CALL in reasons and any(
-            kind != "transaction" for kind, _ in cluster.rng.fired
-        )
+        is_spent = Reason.SIXTH_CALL in reasons and cluster.has_injected_fault()
         if decided.code in (ErrorCode.EXPIRED, ErrorCode.LATE_PREPARE) or (
             has_diverged and not (cluster.options.bad_release or is_outrun or is_spent)
         ):

@@ -122,6 +122,9 @@ class ScriptedCluster(SimulatedCluster):
                 if left == 1:
                     yield fault
 
+    def has_injected_fault(self) -> bool:
+        return 0 in self.pending.values() or super().has_injected_fault()
+
     def provider_fault(self, service: str, _call_ms_max: int) -> tuple[str, int]:
         found = next(self.due(ProviderFault, lambda fault: fault.service == service), None)
         return (found.fault, found.after_ms) if found else ("", 0)
