@@ -25,6 +25,11 @@ class Driven(ScriptedCluster):
         self.run_as(self.client, self.client.cancel, key)
         self.run_for(500)
 
+    def retry(self, key: str) -> None:
+        transaction = self.stored(key).begun.transaction
+        self.run_as(self.client, self.client.act, ActKind.RETRY, transaction, "", "operator", "")
+        self.run_for(500)
+
     def pause(self, saga: str, kind: ActKind = ActKind.PAUSE) -> None:
         act = Act("", kind, "operator", "", self.wall_ms, saga=saga)
         self.run_as(self.client, self.client.pause, act)

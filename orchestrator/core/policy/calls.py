@@ -13,7 +13,7 @@ import msgspec
 
 from raytx.orchestrator.core.policy.explanations import describe_last_error
 from raytx.orchestrator.core.policy.facts import StepFacts
-from raytx.orchestrator.core.policy.standing import LONG_LIVED, Standing
+from raytx.orchestrator.core.policy.standing import LONG_LIVED, OrderKind, Standing
 from raytx.orchestrator.core.policy.verdicts import Replace, RuleName, StopReplacing
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
@@ -41,12 +41,10 @@ class CallBudget(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     # Since the latest part, wait or rewind.
     in_part: int = 0
     answered_in_part: int = 0
-    # Since the latest wait. Rewinds count as answered.
+    # Since the latest wait, or since the order began. Rewinds count as answered.
+    since_wait: int = 0
     answered_since_wait: int = 0
     rewinds_since_wait: int = 0
-    # Since the order began.
-    total: int = 0
-    has_rewound: bool = False
     # The service of each serialization failure that has caused a replacement.
     stale_at: tuple[str, ...] = ()
     # The Unix time of the latest replacement.
@@ -71,10 +69,10 @@ class CallBudget(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return self.answered_since_wait > LOST_CALLS_MAX
 
     def allows_rewind(self, standing: Standing) -> bool:
-        """Whether a flow may still rewind. Without a caller it may, but is parked afterwards."""
+        """Whether a flow may still rewind. A long-lived one may, but is parked afterwards."""
         if standing.is_in_doubt:
             return False
-        return self.answered_since_wait < LOST_CALLS_MAX or not standing.has_caller
+        return self.answered_since_wait < LOST_CALLS_MAX or standing.is_among(LONG_LIVED)
 
 
 class StaleCall(msgspec.Struct, frozen=True, kw_only=True):
@@ -97,6 +95,7 @@ class StaleCall(msgspec.Struct, frozen=True, kw_only=True):
 
 
 _UNUSED: Final = CallBudget()
+_WOKEN: Final = frozenset({OrderKind.WOKEN})
 
 
 def budget_of(stages: Sequence[Staged]) -> CallBudget:
@@ -107,11 +106,10 @@ def budget_of(stages: Sequence[Staged]) -> CallBudget:
     return CallBudget(
         in_part=sum(stage.replaces is not None for stage in in_part),
         answered_in_part=sum(map(_replaces_answered_call, in_part)),
+        since_wait=sum(stage.replaces is not None for stage in since_wait),
         answered_since_wait=sum(map(_replaces_answered_call, since_wait)),
         rewinds_since_wait=sum(stage.is_rewind for stage in since_wait),
-        total=len(replacements),
-        has_rewound=any(stage.is_rewind for stage in replacements),
-        stale_at=tuple(filter(None, map(_stale_at, replacements))),
+        stale_at=tuple(filter(None, map(_stale_at, since_wait))),
         latest_ms=replacements[-1].at_ms,
     )
 
@@ -133,12 +131,23 @@ def on_stale_flow_call(standing: Standing, call: StaleCall) -> Replace | StopRep
         rows = f"its rows in the database of {call.stale_at!r}"
         message = f"{rows} keep changing while it calls a provider: {CURES}; {call.message}"
         return _limit(RuleName.CHANGING_ROWS, message)
-    if not standing.is_among(LONG_LIVED) and _is_sixth_call(budget, call):
-        return _sixth_call(call)
+    if not standing.is_patient and _is_sixth_call(budget, call):
+        return _sixth_call(standing, call)
     if budget.exceeds_usual_limit:
         message = f"its calls have been replaced too often: {call.message}"
         return _limit(RuleName.TOO_MANY_CALLS, message)
     return Replace(RuleName.CHANGED_CALL, call.record)
+
+
+def after_rewind(standing: Standing, budget: CallBudget) -> StopReplacing | None:
+    """A flow is about to repeat the calls that it has rewound, and no operator has asked for that.
+
+    Only a WOKEN flow stops here. A SUBMITTED one has not rewound so often, and `yielding` parks any
+    other until the shard's next retry.
+    """
+    if standing.is_among(_WOKEN) and budget.exceeds_rewinds:
+        return _limit(RuleName.SIXTH_CALL, f"{SIXTH_CALL}: it keeps losing deadlocks")
+    return None
 
 
 def may_replace_saga_step(standing: Standing) -> bool:
@@ -167,16 +176,18 @@ def count_to_wait(stages: Sequence[Staged]) -> int:
 
 def _is_sixth_call(budget: CallBudget, call: StaleCall) -> bool:
     # Only a rewind can repeat the calls of an earlier part.
-    if budget.has_rewound:
-        return budget.total > LOST_CALLS_MAX
+    if budget.rewinds_since_wait:
+        return budget.since_wait > LOST_CALLS_MAX
     return call.frees_rows and budget.in_part > LOST_CALLS_MAX
 
 
-def _sixth_call(call: StaleCall) -> StopReplacing:
+def _sixth_call(standing: Standing, call: StaleCall) -> StopReplacing:
     if (step := call.failing) is None:
         return _limit(RuleName.SIXTH_CALL, f"{SIXTH_CALL}: {call.message}")
     failure = f"step {step.name!r} failed at {step.service}; {describe_last_error(step)}"
     message = clipped(f"{SIXTH_CALL}: {failure}")
+    if standing.is_among(_WOKEN):
+        return _limit(RuleName.SIXTH_CALL, message)
     return StopReplacing(RuleName.SIXTH_CALL, ErrorCode.SERVICE_UNAVAILABLE, message, blamed=step)
 
 

@@ -237,3 +237,22 @@ def test_only_a_flow_that_frees_its_rows_makes_no_sixth_call(monkeypatch, frees_
     bench.crash()
     charges = {name for name in bench.calls(PREPARE) if name.startswith("charge")}
     assert (bench.outcome.code, len(charges)) == end
+
+
+@pytest.mark.parametrize("failing", [(), ("charge",)], ids=["crashes", "a failing step"])
+def test_a_flow_that_has_waited_is_parked_instead_of_making_a_sixth_call(monkeypatch, failing):
+    monkeypatch.setattr(SerializableService, "frees_rows_in_outages", True, raising=False)
+    names = ["charge", *(f"charge.r{number}" for number in range(1, 5))]
+    bench = RerunBench(renewal, count(1), silent=() if failing else ["charge"], failing=failing)
+    bench.signal()
+    if failing:
+        bench.tick(3_600_000)
+    for name in (*names[1:], "", ""):
+        bench.crash(name)
+    assert ([*dict.fromkeys(bench.calls(PREPARE))], bench.marks()) == (
+        names,
+        [("", "E_FINGERPRINT")],
+    )
+    bench.failing_prepares = ()
+    bench.act(ActKind.RETRY)
+    assert bench.calls(COMMIT) == ["charge.r5"]
