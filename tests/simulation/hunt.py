@@ -27,6 +27,7 @@ from simulation import (
     popular_rows,
     purchases,
     transfers,
+    waiters,
 )
 
 # Only SQLite can erase data, but it is about half as fast as the stores in memory.
@@ -43,6 +44,7 @@ AIMED = {
     9: invoices,
     11: purchases,
     13: generated_web,
+    15: waiters,
 }
 
 

@@ -11,6 +11,7 @@ from raytx.orchestrator.wire.records import Begun, Decided, Decision
 from raytx.testing import Options
 from raytx.testing.simulation.bystanders import lost_work
 from raytx.testing.simulation.guarantees import Guarantee
+from simulation import waiters
 from simulation.generated import BLOCK
 from simulation.transfers import simulator
 
@@ -34,6 +35,16 @@ def test_a_planted_bug_is_found(bug: tuple, text: str) -> None:
         run = next(run for run in runs if run.violation and text in run.violation[1])
     assert run.violation[0] == Guarantee.SPARED
     assert simulator().run(0, run.options).violation is None
+
+
+@pytest.mark.slow
+def test_a_waiter_that_never_steps_aside_is_found() -> None:
+    loads = (Options(transactions=4, first_example=BLOCK * n, delay_ms=10) for n in range(200))
+    with patch.object(holds, "allows_stepping_aside", return_value=False):
+        runs = (waiters.simulator().run(0, options) for options in loads)
+        run = next(run for run in runs if run.violation)
+    assert "without any fault, the good order" in run.violation[1]
+    assert waiters.simulator().run(0, run.options).violation is None
 
 
 @pytest.mark.parametrize(

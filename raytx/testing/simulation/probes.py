@@ -59,6 +59,7 @@ class Probes:
         self._counted: set[Hashable] = set()
         # The steps that each shard was last seen to leave out of each transaction.
         self._left_out: dict[tuple[str, str], set[StepIdentity]] = {}
+        self._with_sql: set[str] = set()
         cluster.on_stored.append(self._stored)
 
     def arriving(self, receiver: SimulatedProcess, message: NetworkMessage) -> None:
@@ -121,6 +122,7 @@ class Probes:
         if kind is Kind.PREPARE and command.operation == RESUME:
             yield Situation.RESUME_IN_FAILOVER, shard.is_superseded or not shard.alive
             yield Situation.RESUME_OLD, began_ms_of(txn) < self._watermark_ms
+        yield Situation.HEIR_WAITS, command.heir and _entry(service, command.heir)
         if entry := _entry(service, txn):
             yield from _command_for(entry, command)
         if kind is Kind.PREPARE and command.execution:
@@ -128,6 +130,12 @@ class Probes:
 
     def _execution(self, shard: SimulatedProcess, transaction: str) -> _Tests:
         txn = shard.actor._core._open.by_id.get(transaction)
+        if txn and txn.aside and (aside := (transaction, txn.aside.held)) not in self._counted:
+            self._counted.add(aside)
+            yield Situation.ASIDE, True
+            yield Situation.ASIDE_WITH_SQL, transaction in self._with_sql
+        if txn and txn.execution and not txn.databases.isdisjoint(txn.execution.entries):
+            self._with_sql.add(transaction)
         if txn and txn.flow and txn.flow.run:
             now, key = txn.flow.run.left_out, (shard.name, transaction)
             before, self._left_out[key] = self._left_out.get(key, set()), set(now)

@@ -43,7 +43,10 @@ class Situation(StrEnum):
     VOTE_ORPHANED = "a vote of an ended transaction"
 
     HELD = "a step that is refused because of a hold"
-    REWIND = "a rewind of a deadlock's victim"
+    REWIND = "a rewind of a flow's holds"
+    HEIR_WAITS = "a deadlock's survivor that is queued for the victim's key"
+    ASIDE = "a waiter that steps aside"
+    ASIDE_WITH_SQL = "such a waiter that has run SQL steps"
     TOO_LITTLE = "a take of more than is left"
     UNDECIDED = "a take or add that waits for the amounts of others"
     OVERDUE = "such a step that is overdue"
