@@ -129,6 +129,10 @@ class Driver(ABC, Generic[Txn]):
     def stand_back(self, txn: Txn, pause_ms: int) -> None:
         """Run a flow that has given up its holds again after a pause."""
 
+    def awaited_steps(self, _txn: Txn) -> Iterable[str]:
+        """Name the steps that a flow awaits together, except those that have succeeded."""
+        return ()
+
     def end_of_timeout(self, _txn: Txn, _step: str) -> AbortOrder | ParkOrder | None:
         """Return how a step's timeout would end a flow that is about to rewind, if it would."""
         return None

@@ -676,9 +676,7 @@ class Transaction(msgspec.Struct, eq=False):
     @property
     def awaited_holds(self) -> list[HoldWait]:
         """The latest E_HELD of each step that a flow is awaiting, unless it has succeeded since."""
-        answers = self.flow.answers if self.flow else {}
-        steps = (step for step, answer in answers.items() if answer is None or answer.code)
-        return list(filter(None, map(self.hold_wait_of, steps)))
+        return list(filter(None, map(self.hold_wait_of, self.driver.awaited_steps(self))))
 
     @property
     def waits_for_hold(self) -> bool:

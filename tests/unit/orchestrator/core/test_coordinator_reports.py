@@ -230,7 +230,7 @@ def test_lock_waits_are_listed_longest_first_and_counted_once() -> None:
         bench.now_ms += 10
         bench.reply(prepare, Status.WORKING, lock=lock, ticket=1)
     assert bench.core.lock_waits == [
-        (prepare.transaction, "sample", "a", "A", "key", "holder", since_ms)
+        (prepare.transaction, "sample", "a", "A", "key", "holder", since_ms, False)
         for prepare, since_ms in ((second, 1_010), (first, 1_020))
     ]
     assert bench.core.executions.waits == {"A": 2}

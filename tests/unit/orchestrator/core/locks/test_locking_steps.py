@@ -126,7 +126,7 @@ def test_waiting_steps_are_reported_and_count_towards_their_operations_limit() -
     for prepare in prepares:
         wait(bench, prepare)
     assert bench.core.lock_waits == [
-        (one.transaction, "sample", "a", "A", "account/7", HOLDER, 1_000) for one in prepares
+        (one.transaction, "sample", "a", "A", "account/7", HOLDER, 1_000, False) for one in prepares
     ]
     assert bench.core.overloaded == {"sample": "2 transactions are waiting for locks in 'a' of A"}
     bench.reply(prepares[0], Status.YES)
