@@ -161,20 +161,14 @@ def test_a_lost_key_cannot_commit_on_a_path_without_its_databases(rig, ops):
     assert "left out the database" in ops.await_parking().message
 
 
-@pytest.mark.parametrize("code", ["", "E_CANCELLED", "E_TIMEOUT"])
+@pytest.mark.parametrize("code", ["", "E_CANCELLED"])
 def test_a_new_order_waits_for_an_unused_database_without_its_locks(rig, ops, monkeypatch, code):
     async def only_east(tx):
         await tx.step("cards.charge", "card")
         await tx.step("east.add", (0, 5))
 
-    def miss_deadline(txn):
-        txn.deadline_ms = 0
-        note_fault(txn)
-
-    note_fault, cancel, cancels = Transaction.note_fault, Transaction.cancel, []
+    cancel, cancels = Transaction.cancel, []
     monkeypatch.setattr(Transaction, "cancel", lambda txn: cancels.append(cancel(txn)))
-    if code == "E_TIMEOUT":
-        monkeypatch.setattr(Transaction, "note_fault", miss_deadline)
     assert rig.client
     ops.back_up()
     ops.restore()

@@ -18,7 +18,6 @@ from raytx.orchestrator.core.policy.loss_rules import Permission, permits
 from raytx.orchestrator.core.policy.verdicts import AbortOrder
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptCheck, ReceiptChecks
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
-from raytx.orchestrator.core.state.snapshots import order_facts
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode, InvariantViolation
 from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd
@@ -173,13 +172,7 @@ class Decisions:
         """
 
         def resume(_: ReceiptCheck) -> None:
-            if not self._open.has(txn) or txn.deciding is not commit:
-                return
-            order = order_facts(txn, self._call)
-            if abort := loss_rules.on_databases_back(order, problem, is_cancelled=txn.cancelled):
-                self._parking.unpark(txn)
-                self._call.enforce(txn, abort)
-            else:
+            if self._open.has(txn) and txn.deciding is commit:
                 self._parking.retry_now(txn)
 
         self._executions.release_abandoned(txn)

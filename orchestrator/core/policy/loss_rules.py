@@ -15,11 +15,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.policy.facts import OrderFacts, StepFacts
-from raytx.orchestrator.core.policy.standing import LONG_LIVED
-from raytx.orchestrator.core.policy.verdicts import AbortOrder, ParkOrder, RuleName
+from raytx.orchestrator.core.policy.facts import StepFacts
+from raytx.orchestrator.core.policy.verdicts import ParkOrder, RuleName
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.wire.messages import ActKind
 from raytx.orchestrator.wire.records import Act, Decided, StoredTransaction
 
@@ -138,15 +136,8 @@ def on_doubted_commit(problem: str) -> ParkOrder:
 
 def on_silent_database(problem: str) -> ParkOrder:
     """Park an ordinary order, without its locks, until all its databases answer."""
-    return ParkOrder(RuleName.SILENT_DATABASE, ErrorCode.SERVICE_UNAVAILABLE, _why_silent(problem))
-
-
-def on_databases_back(order: OrderFacts, problem: str, *, is_cancelled: bool) -> AbortOrder | None:
-    """With None, the order runs again. That is always so while parking removes its deadline."""
-    if is_cancelled or order.standing.is_among(LONG_LIVED) or order.now_ms < order.deadline_ms:
-        return None
-    message = clipped(f"its deadline passed: {_why_silent(problem)}")
-    return AbortOrder(RuleName.SILENT_DATABASE, ErrorCode.TIMEOUT, message)
+    why = f"until the loss is closed, every database must be asked for a receipt, but {problem}"
+    return ParkOrder(RuleName.SILENT_DATABASE, ErrorCode.SERVICE_UNAVAILABLE, why)
 
 
 def on_changed_saga(served: Collection[str], steps: Collection[str]) -> ParkOrder | None:
@@ -175,10 +166,6 @@ def on_doubted_request(step: str, confirmation: str, request: str) -> ParkOrder:
 def on_raising_handler(step: StepFacts) -> ParkOrder:
     failure = f"step {step.name!r} keeps failing: {step.error_message}"
     return _park(f"; the retry did not commit, because {failure}")
-
-
-def _why_silent(problem: str) -> str:
-    return f"until the loss is closed, every database must be asked for a receipt, but {problem}"
 
 
 def _park(detail: str = "", private: str = "") -> ParkOrder:

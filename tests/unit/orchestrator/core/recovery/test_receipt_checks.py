@@ -140,8 +140,7 @@ def test_a_check_waits_for_a_database_that_is_slow(answers, problem):
     assert [one.problem for one in checks] == [problem]
 
 
-@pytest.mark.parametrize("is_overdue", [False, True])
-def test_a_commit_waits_for_a_database_that_it_has_not_used(is_overdue):
+def test_a_commit_waits_for_a_database_that_it_has_not_used():
     async def run(tx, order):
         await tx.step("stock.take", order, name="stock")
 
@@ -151,12 +150,9 @@ def test_a_commit_waits_for_a_database_that_it_has_not_used(is_overdue):
     bench.submit("it", it=[])
     bench.wait(70_000)
     assert (bench.events, bench.outcomes) == (["parked"], {})
-    if is_overdue:
-        # Parking removes the deadline, so nothing but a test can make it pass.
-        bench.core._open.by_key["it"].deadline_ms = 0
     bench.databases["credit"].core.outage = ""
     bench.wait(3_000)
-    assert bench.outcomes["it"].code == ("E_TIMEOUT" if is_overdue else "")
+    assert bench.outcomes["it"].code == ""
 
 
 def test_an_order_with_a_receipt_is_parked_instead_of_aborted():
