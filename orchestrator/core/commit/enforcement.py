@@ -152,7 +152,7 @@ class Enforcement:
 
     def _rewind(self, txn: Transaction, message: str) -> None:
         txn.driver.begin_rewind(txn)
-        self._delivery.log(txn, "restarted", "INFO", code=str(ErrorCode.HELD), message=message)
+        self._delivery.log(txn, "restarted", "DEBUG", code=str(ErrorCode.HELD), message=message)
         self._executions.rerun(txn, Caution.ALONE)
 
 
