@@ -34,7 +34,7 @@ PROBES = 3
 # A new transaction may act as a probe once there has been no message to send for this many
 # intervals of `probe_ms`.
 QUIET_PROBES = 2
-NEVER_MS = -(1 << 62)
+LONG_AGO_MS = -(1 << 62)
 
 
 class BreakerState(StrEnum):
@@ -77,7 +77,7 @@ class Breaker:
         # When the breaker last held back any message, and when it last held back a commit or
         # rollback.
         self._blocked_ms = 0
-        self._finish_blocked_ms = NEVER_MS
+        self._finish_blocked_ms = LONG_AGO_MS
         # The start of the current probe interval, and the number of probes left in it.
         self._probes_since_ms = self._probes_left = 0
         # The interval and remaining allowance for new transactions that act as probes.
@@ -198,7 +198,7 @@ class Breaker:
         # The first probe is sent after `probe_ms`.
         self._probes_since_ms = self._blocked_ms = now_ms
         self._probes_left = self._good_in_row = 0
-        self._finish_blocked_ms = NEVER_MS
+        self._finish_blocked_ms = LONG_AGO_MS
         self._on_change(self, why)
 
     def _close(self, now_ms: int) -> None:

@@ -51,7 +51,8 @@ FALLBACK_MS_MAX: Final = 5_000
 FINAL_PERCENT: Final = 90
 STEP_TIMEOUT_PERCENT: Final = 75
 # A waiter keeps its locks for this long if a rerun of its SQL steps may replace a call.
-KEEP_MS: Final = 5_000
+# With any less, the offer of a fallback would need a rerun of its own.
+KEEP_MS: Final = FALLBACK_MS_MAX
 # A queued order reruns after this time, and then at doubling intervals, as it may need other keys.
 RETRY_MS: Final = 10_000
 # The same, if the rerun may replace a call.

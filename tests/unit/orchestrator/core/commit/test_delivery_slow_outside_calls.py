@@ -250,7 +250,7 @@ def test_every_slow_call_counts_for_its_operation_at_its_service(
     for command in slow:
         shard.say(command, Status.WORKING, 1)
     assert set(shard.core.overloaded) == kept_out
-    for name in kept_out:
+    for name in sorted(kept_out):
         assert "waiting for external calls" in shard.told[shard.submit(name)].message
     shard.say(slow[0], Status.YES if kind is Kind.PREPARE else Status.ACK)
     assert shard.core.overloaded == {}
