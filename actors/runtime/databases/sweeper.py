@@ -22,8 +22,11 @@ from raytx.orchestrator.wire.messages import (
     A_CONNECTION,
     A_ROW,
     A_WORKER,
+    Command,
     Inquiry,
+    Kind,
     LockWait,
+    Reply,
     Status,
     seal_name,
 )
@@ -119,7 +122,15 @@ class Sweeper:
         self.note_sent(replies)
         for work, since_ms in self._silent.values():
             if self._core.now_ms - since_ms >= REPORT_AFTER_MS:
-                replies.append(Handled(work, ledger.answer(work.command, Status.WORKING)))
+                replies.append(Handled(work, self._working(work.command)))
+
+    def _working(self, command: Command) -> Reply:
+        """A report on a waiting step must name the lock, or the shard takes the wait for over."""
+        entry = self._core.entries.get(command.transaction)
+        waiting = entry.next_work if entry and entry.lock else None
+        if entry and waiting and _place_of(waiting.command) == _place_of(command):
+            return entry.reply_to(command)
+        return ledger.answer(command, Status.WORKING)
 
     def _wait_for_lanes(self, queued: list[SqlEntry]) -> None:
         holders = list(self._core.by_lane.values())
@@ -283,3 +294,7 @@ def _name_of(holder: SqlEntry | Blocker) -> str:
     if isinstance(holder, SqlEntry | Vote):
         return holder.transaction
     return holder if isinstance(holder, str) else "a session that is being closed"
+
+
+def _place_of(command: Command) -> tuple[Kind, int, int]:
+    return command.kind, command.execution, command.position
