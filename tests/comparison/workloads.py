@@ -34,6 +34,12 @@ def opposed(deadline_s: int, one: str = "a", other: str = "b") -> Orders:
     return tuple(Order(n / 20, ways[n % 2], deadline_s) for n in range(30))
 
 
+def opposed_and_caught(verb: Verb, otherwise: str = "") -> Orders:
+    """The flows catch the refusal of their second key, so no victim rewinds."""
+    ways = [(write(one), pay(500), Action(verb, other, otherwise)) for one, other in ("ab", "ba")]
+    return tuple(Order(n / 20, ways[n % 2]) for n in range(30))
+
+
 def random_transfers(deadline_s: int) -> Orders:
     pairs = (random.Random(n).sample("abcdefgh", 2) for n in range(40))
     return tuple(Order(n / 20, transfer(*pair, 200), deadline_s) for n, pair in enumerate(pairs))
@@ -63,6 +69,8 @@ CONTENTION = {
     "opposed": Workload(opposed(30)),
     "opposed, 2 shards, 2 services": Workload(opposed(30, "a", "B"), shards=2),
     "opposed, started": Workload(opposed(NO_CALLER)),
+    "opposed, victims abort": Workload(opposed_and_caught(Verb.WRITE_OR_ABORT)),
+    "opposed, victims fall back": Workload(opposed_and_caught(Verb.WRITE, "spare")),
     "one refund": Workload(
         (Order(0, transfer("b", "a", 2_000)), *[Order(0.3, transfer("a", "b", 200))] * 12)
     ),

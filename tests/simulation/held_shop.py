@@ -79,6 +79,9 @@ async def follow(tx: Tx, script: Script) -> None:
     first, _, fallback = script.words.partition(joint)
     if not fallback:
         return await _run(tx, first)
+    # The words before a ";" are outside of the attempt.
+    before, _, first = first.rpartition(";")
+    await _run(tx, before)
     try:
         async with tx.attempt():
             return await _run(tx, first)

@@ -183,19 +183,20 @@ def test_status_lists_a_flow_that_stands_aside(shop):
 
 
 @pytest.mark.parametrize("late_ms", [0, 150, 1_200])
+@pytest.mark.parametrize("fallback", ["", " or abort", " or c", " or c charge"])
 @pytest.mark.parametrize("ring", ["ab", "aB"])
-def test_the_survivor_gets_the_freed_key_however_late_it_asks(shop, ring, late_ms):
+def test_the_survivor_gets_the_freed_key_however_late_it_asks(shop, ring, fallback, late_ms):
     """The rivals are older than the survivor, and each would repeat the deadlock."""
     first, second = ring
-    rivals = [shop.order(f"slow {second} charge {first}", then_ms=0) for _ in range(2)]
+    rivals = [shop.order(f"500 {second} charge {first}", then_ms=0) for _ in range(2)]
     survivor = shop.order(f"{first} gate1 {second}")
-    victim = shop.order(f"{second} gate1 {first}")
+    victim = shop.order(f"{second} gate1 {'; ' * bool(fallback)}{first}{fallback}", then_ms=2_000)
     describe, rewound_ms = Holders.path, []
 
     def late_path(known, wait):
         """Hide from the survivor for a while that the victim's hold has ended."""
         path = describe(known, wait)
-        if not path and wait.holder == shop.stored(victim).begun.transaction:
+        if not path and wait.frees and wait.holder == shop.stored(victim).begun.transaction:
             rewound_ms.append(shop.now_ms)
             if shop.now_ms < rewound_ms[0] + late_ms:
                 return [Holder(wait.holder, wait.held)]
@@ -204,10 +205,10 @@ def test_the_survivor_gets_the_freed_key_however_late_it_asks(shop, ring, late_m
     with patch.object(Holders, "path", late_path):
         Callee.is_slow = False
         shop.run_for(5_000)
-    assert shop.finish() == dict.fromkeys(ring, 4)
+    state = shop.finish()
+    assert (state[first], state[second]) == (3 if fallback else 4, 3 if "abort" in fallback else 4)
     assert shop.calls(survivor) == ["gate1"]
-    ends = {key: shop.stored(key).decided.at_ms for key in (survivor, victim, *rivals)}
-    assert min(ends, key=ends.get) == survivor
+    assert [*map(shop.calls, rivals)] == [["charge"], ["charge"]]
 
 
 def test_a_victim_does_not_wait_for_a_survivor_whose_shard_is_silent(shop):

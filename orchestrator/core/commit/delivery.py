@@ -265,6 +265,8 @@ def _completed(command: Command, txn: Transaction, service: str) -> Command:
         command = replace(command, has_no_caller=not is_brief, has_slept_briefly=is_brief)
     if txn.hold_waits and txn.execution is not None and command.kind is _PREPARE:
         command = replace(command, ticket=txn.execution.tickets.get(service, 0))
+    elif txn.hold_waits and command.execution and (wait := txn.lost_deadlock) and wait.heir:
+        command = replace(command, heir=wait.heir.transaction)
     is_sql = command.execution and command.kind is _PREPARE and service in txn.databases
     if not is_sql or txn.execution is None:
         return command

@@ -1,8 +1,10 @@
 """Passes the keys of a deadlock's victim to its heir; see `policy/yielding`.
 
-The victim's last execution keeps its locks although its part is logged. The heir sees that the hold
-has ended, runs again, and waits for those locks. The release then names the heir, which the service
-serves first. Nothing here is logged: after a crash, an inquiry releases the locks.
+A victim that has undone its holds delays the release of its locks, and one that is about to end
+delays its decision. Others are told that its holds are gone, so the heir runs again, and waits for
+those locks. The command that frees them names the heir, which the service serves first.
+
+Nothing here is logged. After a crash, an inquiry releases the locks, or the victim runs again.
 """
 
 from __future__ import annotations
@@ -53,8 +55,11 @@ class Heirs:
 
     def _finish(self, txn: Transaction, heir_wait: HeirWait) -> None:
         txn.set_heir_wait(None)
-        self._executions.release(txn, heir_wait.ended, heir=heir_wait.heir.transaction)
-        budget, has_rewound = txn.call_budget, heir_wait.has_rewound
-        self._call.enforce(
-            txn, yielding.after_deadlock(txn.standing, budget, has_rewound=has_rewound)
-        )
+        if (record := heir_wait.record) is not None:
+            self._executions.release(txn, heir_wait.execution, heir=heir_wait.heir.transaction)
+            budget, has_rewound = txn.call_budget, record.is_rewind
+            verdict = yielding.after_deadlock(txn.standing, budget, has_rewound=has_rewound)
+            self._call.enforce(txn, verdict)
+        elif txn.execution is heir_wait.execution:
+            # A vote may have changed meanwhile, so the flow must reach its end again.
+            txn.driver.replay(txn)

@@ -24,12 +24,12 @@ class Holders:
         self._needed: dict[str, None] = {}
 
     def find(self, transaction: str) -> Holder:
-        """Describe a flow. Its `held` is 0 unless it is known to be awake and undecided."""
+        """Describe a flow. Its `held` is 0 unless it is known to be awake with its holds."""
         if not self._open.owns(transaction):
             self._needed[transaction] = None
             return self._foreign.get(transaction) or Holder(transaction)
         txn = self._open.by_id.get(transaction)
-        if txn is None or txn.decided is not None:
+        if txn is None or txn.decided is not None or txn.heir_wait is not None:
             return Holder(transaction)
         is_parked = txn.fault is not None or txn.is_parked
         wait, waiters = self._wait_of(txn), txn.execution.waiters if txn.execution else {}

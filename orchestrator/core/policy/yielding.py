@@ -2,17 +2,19 @@
 
 A flow *rewinds* in two cases. Either costs it a charge, because its calls are rolled back too.
 
-- It is the victim of a deadlock; see `holds`. It then keeps the keys locked until its *heir*, the
-  member that was waiting for it, has asked for them. A newcomer would repeat the deadlock.
+- It is the victim of a deadlock, and has no fallback; see `holds`.
 - It waits for a held key while others need its own holds. It then *steps aside*, and stays in the
   key's queue until its turn comes or its time is up.
+
+However a victim frees its keys, it first lets its *heir*, the member that was waiting for it, queue
+for them. A newcomer would repeat the deadlock.
 """
 
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from raytx.orchestrator.core.policy.calls import CallBudget
-from raytx.orchestrator.core.policy.facts import NEVER_MS
+from raytx.orchestrator.core.policy.facts import NEVER_MS, OrderFacts
 from raytx.orchestrator.core.policy.holds import FALLBACK_MS_MAX, WaitFacts, can_step_aside
 from raytx.orchestrator.core.policy.standing import Standing
 from raytx.orchestrator.core.policy.verdicts import (
@@ -92,6 +94,11 @@ def on_time_aside(aside: AsideFacts) -> AbortOrder | ParkOrder | ComeBack:
     if aside.wait.limits.final_ms <= aside.timeout_ms:
         return _refuse(RuleName.HOLD_TIME_LIMIT, aside)
     return aside.end_of_timeout or ComeBack(RuleName.STEP_TIMEOUT, aside.timed_step)
+
+
+def has_time_for_heir(order: OrderFacts) -> bool:
+    """Whether a victim can delay its decision without any risk of missing its deadline."""
+    return order.deadline_ms - order.now_ms > 2 * HEIR_MS_MAX
 
 
 def awaits_heir(victim: str, heir: Holder, latest: Holder | None, waited_ms: int) -> bool:

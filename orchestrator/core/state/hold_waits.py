@@ -14,6 +14,7 @@ from raytx.orchestrator.core.state.execution import Execution
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.wire.messages import Holder, HolderWait, LockWait, Reply
 from raytx.orchestrator.wire.reasons import DEADLOCK, conflict_of
+from raytx.orchestrator.wire.records import Staged
 
 
 class HoldWait(msgspec.Struct, eq=False):
@@ -36,6 +37,8 @@ class HoldWait(msgspec.Struct, eq=False):
     wanted_ms: int = NEVER_MS
     # For a deadlock's victim, the member that is waiting for it.
     heir: Holder | None = None
+    # Whether the victim has delayed its decision for that member.
+    has_awaited_heir: bool = False
 
     @property
     def facts(self) -> WaitFacts:
@@ -87,7 +90,8 @@ class Aside(NamedTuple):
 class HeirWait(NamedTuple):
     """The execution whose locks a deadlock's victim keeps for its heir; see `heirs`."""
 
-    ended: Execution
+    execution: Execution
     heir: Holder
     since_ms: int
-    has_rewound: bool
+    # The stage that has freed the keys, or None if the victim's decision is going to free them.
+    record: Staged | None

@@ -674,6 +674,11 @@ class Transaction(msgspec.Struct, eq=False):
         return execution is not None and bool(execution.waiters or execution.unsettled)
 
     @property
+    def lost_deadlock(self) -> HoldWait | None:
+        """The wait for which the running part is the victim of a deadlock."""
+        return next((wait for wait in (self.hold_waits or {}).values() if wait.is_victim), None)
+
+    @property
     def awaited_holds(self) -> list[HoldWait]:
         """The latest E_HELD of each step that a flow is awaiting, unless it has succeeded since."""
         return list(filter(None, map(self.hold_wait_of, self.driver.awaited_steps(self))))
