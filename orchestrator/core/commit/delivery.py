@@ -263,10 +263,8 @@ def _completed(command: Command, txn: Transaction, service: str) -> Command:
     elif is_woken_by_timer(txn):
         is_brief = txn.woken_ms < txn.begun.deadline_ms
         command = replace(command, has_no_caller=not is_brief, has_slept_briefly=is_brief)
-    if txn.hold_waits and txn.execution is not None and command.kind is _PREPARE:
-        command = replace(command, ticket=txn.execution.tickets.get(service, 0))
-    elif txn.hold_waits and command.execution and (wait := txn.lost_deadlock) and wait.heir:
-        command = replace(command, heir=wait.heir.transaction)
+    if txn.hold_waits:
+        command = _after_hold(command, txn, service)
     is_sql = command.execution and command.kind is _PREPARE and service in txn.databases
     if not is_sql or txn.execution is None:
         return command
@@ -278,3 +276,12 @@ def _completed(command: Command, txn: Transaction, service: str) -> Command:
         has_called=txn.execution.has_called,
         lost_calls=txn.call_budget.stale_at.count(service),
     )
+
+
+def _after_hold(command: Command, txn: Transaction, service: str) -> Command:
+    """Add the fields of a transaction that has met another flow's hold."""
+    if txn.execution is not None and command.kind is _PREPARE:
+        return replace(command, ticket=txn.execution.tickets.get(service, 0))
+    if command.execution and (wait := txn.lost_deadlock) and wait.heir:
+        return replace(command, heir=wait.heir.transaction)
+    return command
