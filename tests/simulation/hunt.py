@@ -43,8 +43,8 @@ AIMED = {
     7: outages,
     9: invoices,
     11: purchases,
+    12: waiters,
     13: generated_web,
-    15: waiters,
 }
 
 
