@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from raytx.orchestrator.storage.owner_lock import is_locked
 from raytx.orchestrator.storage.place import (
     DIRECTORY_SCHEMA,
     Manifest,
@@ -15,7 +16,7 @@ from raytx.orchestrator.storage.place import (
     directory_errors,
     write_durably,
 )
-from raytx.orchestrator.storage.sqlite.database import refused
+from raytx.orchestrator.storage.sqlite.database import lock_path, refused
 from raytx.orchestrator.storage.sqlite.file_system import check_directory
 from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
@@ -131,6 +132,9 @@ class DataDirectory(Place):
 
     def write_note(self, name: str, value: object) -> None:
         write_durably(self.path / name, value)
+
+    def has_open_log(self) -> bool:
+        return is_locked(lock_path(self.log_path))
 
     def check_location(self) -> list[str]:
         return check_directory(self.path, is_new=not self._manifest_path.exists())

@@ -91,6 +91,12 @@ def locked_elsewhere(path: Path) -> ProcessId | None:
     return None
 
 
+def is_locked(path: Path) -> bool:
+    with contextlib.suppress(FileNotFoundError), path.open("r+b") as file:
+        return not try_lock(file.fileno(), fcntl.LOCK_SH)
+    return False
+
+
 def try_lock(fd: int, mode: int = fcntl.LOCK_EX) -> bool:
     """Take an flock; return False if another process holds it."""
     try:

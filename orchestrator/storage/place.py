@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import shlex
 import tempfile
@@ -19,7 +18,7 @@ import msgspec
 
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.owner_lock import read_holder, try_lock
+from raytx.orchestrator.storage.owner_lock import is_locked, read_holder, try_lock
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, is_local, this_process
 from raytx.orchestrator.storage.restores import (
     CLOSED_LOSSES,
@@ -43,6 +42,8 @@ LOOK_S_MAX = 0.1
 WEBHOOKS = "webhooks.json"
 # The file that stores the number of the next sample for `raytx load`.
 NEXT_SAMPLE = "next_sample"
+# The state of a record that may be a copy's; see `unconfirmed`.
+UNCONFIRMED = "unconfirmed"
 _T = TypeVar("_T")
 
 
@@ -88,7 +89,7 @@ def lost_period(losses: Sequence[Loss]) -> LostPeriod:
 class ReplicaRole(StrEnum):
     STARTING = "starting"
     STANDBY = "standby"
-    # A standby whose code fails the deploy check.
+    # A standby whose code fails the deploy check, or that does not reach what it would need.
     UNFIT = "unfit"
     ACTIVE = "active"
     STOPPING = "stopping"
@@ -142,6 +143,17 @@ class Definitions(msgspec.Struct, frozen=True):
     databases: dict[str, str] = {}
 
 
+class Surroundings(msgspec.Struct, frozen=True):
+    """What decides, besides the URL, which database a process reaches.
+
+    `variables` is a digest of the libpq variables that complete the URL. `namespaces` identifies
+    the process's view of the network and the file system.
+    """
+
+    variables: str
+    namespaces: str
+
+
 class DeploymentRecord(msgspec.Struct, frozen=True):
     """`deployment.json`, which describes the directory's current or most recent deployment.
 
@@ -152,7 +164,7 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     schema: int
     # Version of the messages that the deployment understands.
     protocol: int
-    # One of "starting", "serving" or "stopped".
+    # One of "starting", "serving", "stopping", "stopped" or `UNCONFIRMED`.
     state: str
     namespace: str
     # The id of the run, which changes at every start and reload; see `wire.runs`.
@@ -214,6 +226,8 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     workers: dict[str, int] = {}
     # Whether the shards answer `check_input`, which those of release 0.5.0 do not.
     checks_inputs: bool = False
+    # Those of the owner, if the data is in PostgreSQL.
+    surroundings: Surroundings | None = None
 
     @property
     def has_replicas(self) -> bool:
@@ -260,6 +274,15 @@ def stopped(record: DeploymentRecord) -> DeploymentRecord:
 def of_copy(record: DeploymentRecord) -> DeploymentRecord:
     """Return a record for a copy of the data, with no references to the original's actors."""
     return msgspec.structs.replace(stopped(record), namespace="")
+
+
+def unconfirmed(record: DeploymentRecord) -> DeploymentRecord:
+    """Return the record of a deployment that has yet to prove that this database is its own.
+
+    A server that has restarted or failed over looks exactly like a snapshot. So the deployment
+    still counts as running, but nothing in the record leads to it.
+    """
+    return msgspec.structs.replace(of_copy(record), state=UNCONFIRMED, on_cluster=True)
 
 
 def starting_again(record: DeploymentRecord, crash: str = "") -> DeploymentRecord:
@@ -435,6 +458,10 @@ class Place(ABC):
             closed = decode_closed_losses(log.meta.get(CLOSED_LOSSES), log.damaged)
         return [loss for loss in losses if loss.at_ms not in closed]
 
+    def has_open_log(self) -> bool:
+        """Whether an actor is using this log. A database server cannot tell, and says yes."""
+        return True
+
     def record_failover(self) -> None:  # noqa: B027 - for engines with a server
         """Record a failover or restore of the database that no owner has noticed yet."""
 
@@ -479,9 +506,7 @@ class Place(ABC):
 
     def is_taken(self) -> bool:
         """Whether a process holds the lock in order to run, start or clean up a deployment."""
-        with contextlib.suppress(FileNotFoundError), (self.path / "lock").open("r+b") as file:
-            return not try_lock(file.fileno(), fcntl.LOCK_SH)
-        return False
+        return is_locked(self.path / "lock")
 
     def record(self) -> DeploymentRecord | None:
         """The record of the deployment that runs here, or ran here last."""
@@ -495,6 +520,10 @@ class Place(ABC):
         with contextlib.suppress(OSError):
             name = os.fsencode(self.path.resolve()).decode(errors="replace")
             return name, self.path.stat().st_ino
+        return None
+
+    def surroundings(self) -> Surroundings | None:
+        """Return the value for `DeploymentRecord.surroundings`."""
         return None
 
     def _is_copy_of(self, original: str, inode: int) -> bool:

@@ -122,6 +122,7 @@ def new_record(
         owner=this_process(),
         host=os.uname().nodename,
         directory=place.identity(),
+        surroundings=place.surroundings(),
         keeper=supervision.stays,
         guardian=supervision.guardian,
         crash=supervision.crash,

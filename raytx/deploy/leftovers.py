@@ -12,7 +12,13 @@ from raytx.deploy.ray_logs import keep_logs
 from raytx.deploy.supervisor.ray_worker import HEAD_PREFIX
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.place import DeploymentRecord, Place, stopped
-from raytx.orchestrator.storage.processes import ProcessId, end_all, identify, this_process
+from raytx.orchestrator.storage.processes import (
+    ProcessId,
+    end_all,
+    identify,
+    is_local,
+    this_process,
+)
 
 # The prefix of a driver's log file. A driver is connected to the head, but the head did not start
 # the driver.
@@ -55,6 +61,11 @@ def clean_up(directory: Place) -> DeploymentRecord | None:
 def may_have_left_actors(record: DeploymentRecord) -> bool:
     """Whether a deployment that no longer runs was killed on a cluster, which keeps its actors."""
     return record.state != "stopped" and bool(record.address) and not record.own_head
+
+
+def may_be_of_original(place: Place, record: DeploymentRecord) -> bool:
+    """Whether the data may be a copy from another machine, and the record's actors not its own."""
+    return not (is_local(record.owner) or place.has_open_log())
 
 
 def refuse_surviving_actors(place: Place) -> None:

@@ -1,7 +1,7 @@
 """Opens the databases of a deployment's `DatabaseService`s, whether or not it is running.
 
-The check that a backup's original is no longer connected can miss a deployment that is frozen, or
-that runs release 0.3.0.
+The check that a copy's original is no longer connected can miss a deployment that is stopped or
+frozen, or that runs release 0.3.0.
 """
 
 # ruff: noqa: PLC0415 - psycopg is an extra
@@ -112,24 +112,36 @@ class ServiceDatabases(ExitStack):
                     )
 
 
-def refuse_connected_original(place: Place, app: App) -> None:
-    """Keep restored data from finishing the votes of the deployment that it was copied from.
+def refuse_connected_original(place: Place, app: App, *, is_takeover: bool = False) -> None:
+    """Keep a copy of the data from finishing the votes of the deployment that it was copied from.
+
+    A snapshot cannot be recognised as a copy, so all data that could be one is checked.
+    `is_takeover` means that the last run is known to have used this very data. Its services may
+    then still be connected, which matters only after a restore.
 
     Raises:
         DefiniteError: E_DATA_DIR_IN_USE if that deployment is connected to one of the databases.
     """
-    if not (app.databases and _is_unused_restore(place)):
+    if not app.databases:
+        return
+    is_restore = _is_unused_restore(place)
+    if not is_restore and (is_takeover or not _may_be_snapshot(place)):
         return
     is_backup = is_unstarted_backup(place)
+
+    def sessions_in(database: DatabaseAccess) -> set[int]:
+        # An ordinary start takes a single look.
+        if is_restore or database.is_watched(_FAILOVER_SILENCE_S):
+            return _lasting_sessions(database, is_backup=is_backup)
+        return set()
+
     with ServiceDatabases(place, app) as databases:
-        found = databases.ask(
-            lambda database: (database.name, _lasting_sessions(database, is_backup=is_backup))
-        )
+        found = databases.ask(lambda database: (database.name, sessions_in(database)))
     for service, (address, pids) in found.items():
         if pids:
             raise DefiniteError(
                 ErrorCode.DATA_DIR_IN_USE,
-                f"this data was restored from a deployment whose service {service!r} is still "
+                f"this data is a copy of a deployment whose service {service!r} is still "
                 f"connected to {address}: stop that deployment, or give this one a copy of the "
                 "database. If it is gone, end its sessions with pg_terminate_backend (PostgreSQL "
                 f"processes {', '.join(map(str, sorted(pids)))})",
@@ -137,10 +149,17 @@ def refuse_connected_original(place: Place, app: App) -> None:
 
 
 def _is_unused_restore(place: Place) -> bool:
+    return is_unstarted_backup(place) or (not _has_run(place) and bool(place.open_losses()))
+
+
+def _may_be_snapshot(place: Place) -> bool:
+    return not (place.is_shared and _has_run(place))
+
+
+def _has_run(place: Place) -> bool:
+    """A loss, and any start of a database server, takes every partition from its shard."""
     with closing(place.read_log_of_any_release()) as log:
-        # A loss takes every partition from its shard.
-        has_run = log.value("SELECT COUNT(*) FROM partitions WHERE shard >= 0") > 0
-    return is_unstarted_backup(place) or (not has_run and bool(place.open_losses()))
+        return bool(log.value("SELECT COUNT(*) FROM partitions WHERE shard >= 0"))
 
 
 def _lasting_sessions(database: DatabaseAccess, *, is_backup: bool) -> set[int]:

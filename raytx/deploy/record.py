@@ -3,7 +3,6 @@
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -11,7 +10,7 @@ from msgspec.structs import replace
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error, unreachable_error
 from raytx.orchestrator.patience import Patience
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor, worker_actors
-from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, Place
+from raytx.orchestrator.storage.place import UNCONFIRMED, Definitions, DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_local
 from raytx.orchestrator.telemetry.event_log import log_event
 
@@ -20,6 +19,8 @@ RELOAD_S_MAX = 180.0
 STOP_S_MAX = 30.0
 KILL_S_MAX = 5.0
 STATUS_S = 5.0
+# A deployment confirms its record a second after a failover, or a standby takes over after 5 s.
+UNCONFIRMED_S_MAX = 10.0
 # The interval between reads of `deployment.json`. The file must be polled, because nothing signals
 # when another process changes it.
 POLL_S = 0.05
@@ -32,12 +33,16 @@ class RecordWatch:
 
     A read waits at most `wait_s` for the server. An answer that arrives later is used by the next
     read.
+
+    Attributes:
+        problem: why the latest read has failed, such as a refused login, or "".
     """
 
     def __init__(self, place: Place, record: DeploymentRecord, wait_s: float) -> None:
         self._place, self._wait_s = place, wait_s
         self._known: DeploymentRecord | None = record
         self._reader: threading.Thread | None = None
+        self.problem = ""
 
     def running(self, wait_s: float | None = None) -> DeploymentRecord | None:
         """Return the latest known record; raises E_DATA_DIR if a directory is unreadable."""
@@ -52,8 +57,10 @@ class RecordWatch:
         return self._known
 
     def _read(self) -> None:
-        with suppress(RaytxError):
-            self._known = self._place.running()
+        try:
+            self._known, self.problem = self._place.running(), ""
+        except RaytxError as error:
+            self.problem = error.message
 
 
 def poll(
@@ -72,6 +79,8 @@ def wait_for_deployment(place: Place) -> DeploymentRecord:
     Raises E_UNREACHABLE, or E_CONFIG if the deployment runs in another container.
     """
     refuse_other_container(place, place.running())
+    if (record := await_confirmation(place)) is not None and record.state == UNCONFIRMED:
+        raise unreachable_error(describe_unconfirmed(place, record))
     record = poll(place.running, lambda now: now is None or now.state == "serving", START_S_MAX)
     if record is None:
         advice = (
@@ -90,6 +99,11 @@ def wait_for_deployment(place: Place) -> DeploymentRecord:
     return record
 
 
+def await_confirmation(place: Place) -> DeploymentRecord | None:
+    """Like `Place.running`, but give a deployment time to confirm its record after a failover."""
+    return poll(place.running, lambda now: not now or now.state != UNCONFIRMED, UNCONFIRMED_S_MAX)
+
+
 def refuse_other_container(place: Place, record: DeploymentRecord | None) -> None:
     """Raise E_CONFIG for a data directory whose deployment has processes and sockets elsewhere."""
     if record is not None and not place.is_shared and not is_local(record.owner):
@@ -102,6 +116,15 @@ def describe_other_container(place: Place, record: DeploymentRecord) -> str:
         f"{record.host}). To reach it, run this program in that container, or in one that "
         "shares its process and network namespaces. Other programs can use the HTTP API, if "
         "that container runs `raytx serve`"
+    )
+
+
+def describe_unconfirmed(place: Place, record: DeploymentRecord) -> str:
+    starter = "replica" if record.has_replicas else "supervisor"
+    return (
+        f"no deployment runs on {place.data}: the one on {record.host} has not written to this "
+        "server since the server started. Either it is down, or this database is a copy: start a "
+        f"{starter}, or run `raytx down`"
     )
 
 

@@ -26,6 +26,7 @@ from raytx.deploy.own_databases import (
     open_database,
     refuse_connected_original,
 )
+from raytx.deploy.record import await_confirmation
 from raytx.deploy.successor import check_successor
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.commit.inquiries import answer_stored
@@ -37,7 +38,7 @@ from raytx.orchestrator.errors import (
     invalid_input,
     unreachable_error,
 )
-from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.place import UNCONFIRMED, Place
 from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.transaction_log.lost_work import is_unstarted_backup
@@ -114,6 +115,8 @@ def settle(
     is_attended = place.is_attended()
     is_running = place.running() is not None
     takes_over = not (is_running or dry_run)
+    if is_running and not dry_run:
+        _refuse_copy(place, app)
     with (
         _taken_over(place, app) if takes_over else nullcontext(),
         ServiceDatabases(place, app) as databases,
@@ -136,18 +139,19 @@ def settle(
     return Settlement(votes, databases.problems | losses | ({"": _UNATTENDED} if is_stuck else {}))
 
 
-def free_rows(place: Place, app: App) -> bool:
+def free_rows(place: Place, app: App, *, is_takeover: bool = False) -> bool:
     """Settle for a replica whose code is unfit; return whether every database has answered.
 
     The caller holds the lease, and has fenced the stores. No operator has asked for this, so an
-    undecided flow is not aborted: it loses its votes, and runs again under code that fits.
+    undecided flow is not aborted: it loses its votes, and runs again under code that fits. For
+    `is_takeover`, see `refuse_connected_original`.
     """
     deployed = [
         app.databases.get(name) or _BareDatabase(name) for name in deployed_databases(place)
     ]
     if not deployed:
         return True
-    refuse_connected_original(place, app := App(deployed, []))
+    refuse_connected_original(place, app := App(deployed, []), is_takeover=is_takeover)
     with ServiceDatabases(place, app) as databases:
         databases.ask(lambda database: database.end_sessions())
         votes, records = _plan(place, databases, {}, is_running=False)
@@ -168,9 +172,7 @@ def accept_loss(place: Place, app: App, service: str) -> None:
         raise invalid_input(
             f"--accept-loss: {service!r} is not a deployed DatabaseService; the app has {known}"
         )
-    if place.running() is None:
-        place.record_failover()
-        refuse_connected_original(place, app)
+    _refuse_copy(place, app)
     with closing(open_database(place, app.databases[service])) as database:
         database.accept_loss(_now_ms())
 
@@ -183,6 +185,13 @@ def databases_without_code(place: Place) -> App:
 class _BareDatabase(DatabaseService):
     def __init__(self, name: str) -> None:
         self.name, self._bound = name, {}
+
+
+def _refuse_copy(place: Place, app: App) -> None:
+    """A deployment that is sure to be running has made this check at its start."""
+    if (running := await_confirmation(place)) is None or running.state == UNCONFIRMED:
+        place.record_failover()
+        refuse_connected_original(place, app)
 
 
 @contextmanager

@@ -108,6 +108,10 @@ class DatabaseAccess:
         with self._errors():
             return self._connection.watchers(silent_s_max)
 
+    def is_watched(self, silent_s_max: int) -> bool:
+        with self._errors():
+            return self._connection.is_watched(silent_s_max)
+
     def end_sessions(self) -> None:
         """End the service's open transactions, and wait until none of them can become a vote."""
         with self._errors():

@@ -5,6 +5,10 @@ exists. Each renewal writes the deployment record and the run id again, so a fai
 them. The lease only keeps supervisors from competing. Correctness depends on the stores' own
 claims, not on the lease.
 
+A dump or a snapshot contains the original's record, with its addresses and its token. So a record
+is *confirmed* only in the database, and under the server process, to which its deployment has
+written it. After a restart or a failover, the next renewal confirms it again.
+
 All functions in this module raise the same errors as `borrowed`.
 """
 
@@ -19,12 +23,13 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.storage.place import DeploymentRecord, of_copy
+from raytx.orchestrator.storage.place import DeploymentRecord, of_copy, unconfirmed
 from raytx.orchestrator.storage.postgres.schema import ORIGIN, read_catalog
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.storage.postgres.synchronous import SETTING, note_replication
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, is_local, this_process
+from raytx.orchestrator.storage.tables import Sql
 
 RENEW_S = 1.0
 # A lease may be taken over if it is not renewed for this long while the database is reachable.
@@ -36,13 +41,10 @@ POLL_S = 0.25
 STOP: Final = "stop"
 # The term also follows the clock, because a failover may have lost the newest term.
 _NEXT_TERM: Final = "term = greatest(term + 1, (extract(epoch FROM now()) * 1000)::bigint)"
-# A deployment record is valid in the database that it was written to. It is also valid under the
-# URL that its writer used, because the URL stays the same after a failover. A record found anywhere
-# else belongs to a clone of the database, and names the actors of the original deployment.
 _HERE: Final = f"{ORIGIN} || '/' || current_database()"
 _READ: Final = f"""
-SELECT url = ? OR origin = {_HERE}, record, holder, term, renewals,
-    extract(epoch FROM now() - renewed)::float8, request
+SELECT url = ?, record, holder, term, renewals, extract(epoch FROM now() - renewed)::float8,
+    request, origin = {_HERE}
 FROM deployment"""
 # An unchanged record keeps its stored value, so that PostgreSQL does not write it again.
 _RENEW: Final = f"""
@@ -53,6 +55,9 @@ UPDATE deployment SET term = $1, holder = $2, renewals = renewals + 1, renewed =
     run = CASE WHEN $4 = '' THEN run ELSE $4 END,
     request = CASE WHEN request = $5 THEN '' ELSE request END
 WHERE term <= $1 RETURNING request"""
+_CONFIRM: Final = f"""
+UPDATE deployment SET origin = {_HERE}
+WHERE origin <> {_HERE} AND $1 <> '' AND strpos(record, '"run":"' || $1) > 0"""
 
 
 class LeaseState(NamedTuple):
@@ -60,7 +65,7 @@ class LeaseState(NamedTuple):
 
     `record` is None before the first start, and `holder` is None after the lease is released.
     `term` or `renewals` changes whenever the lease is taken or renewed. `request` is a request that
-    a CLI command has left for the holder.
+    a CLI command has left for the holder. Unless `is_confirmed`, the state may be a copy's.
     """
 
     record: DeploymentRecord | None = None
@@ -69,12 +74,15 @@ class LeaseState(NamedTuple):
     renewals: int = 0
     age_s: float = 0.0
     request: str = ""
+    is_confirmed: bool = True
 
     def is_taken(self, age_s_max: float = float("inf")) -> bool:
         """Whether the holder may be alive; only a holder on this machine can be checked."""
         if self.holder is None:
             return False
-        if is_local(self.holder) and (self.holder.is_exact or not is_alive(self.holder)):
+        # A process that is alive may hold the lease of the original instead.
+        is_proof = self.holder.is_exact and self.is_confirmed
+        if is_local(self.holder) and (is_proof or not is_alive(self.holder)):
             return is_alive(self.holder)
         return self.age_s < age_s_max
 
@@ -83,13 +91,20 @@ def read_lease(url: DatabaseUrl) -> LeaseState:
     with borrowed(url) as connection:
         if not read_catalog(connection, url):
             return LeaseState()
-        ((is_here, text, holder, *rest),) = connection.rows(_READ, [url.text])
-    record = msgspec.json.decode(text, type=DeploymentRecord) if text else None
-    return LeaseState(
-        record if record is None or is_here else of_copy(record),
+        ((is_same_url, text, holder, *rest),) = connection.rows(_READ, [url.text])
+    state = LeaseState(
+        msgspec.json.decode(text, type=DeploymentRecord) if text else None,
         msgspec.json.decode(holder, type=ProcessId) if holder else None,
         *rest,
     )
+    if state.record is None or state.is_confirmed:
+        return state
+    return state._replace(record=_without_addresses(state.record, is_same_url=is_same_url))
+
+
+def confirm_record(sql: Sql, run: str) -> None:
+    """Confirm the record if it names this run, whose log may have outlived its supervisor."""
+    sql.rows(_CONFIRM, [run])
 
 
 def send_request(url: DatabaseUrl, request: str) -> bool:
@@ -255,6 +270,13 @@ class Lease:
                 self.request, self._written, self._renewed_s = rows[0][0], changes, began_s
             self.is_lost = not rows
             self._changed.notify_all()
+
+
+def _without_addresses(record: DeploymentRecord, *, is_same_url: bool) -> DeploymentRecord:
+    """A restart or a failover keeps the URL, so only under that URL can the original come back."""
+    if is_same_url and record.state == "stopped":
+        return record
+    return unconfirmed(record) if is_same_url and record.on_cluster else of_copy(record)
 
 
 def _json(value: msgspec.Struct) -> str:

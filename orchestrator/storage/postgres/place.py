@@ -13,10 +13,12 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError,
 from raytx.orchestrator.storage.place import (
     DIRECTORY_SCHEMA,
     DeploymentRecord,
+    DirectoryLock,
     Loss,
     Manifest,
     Place,
     ReplicaReport,
+    Surroundings,
     awaiting_restart,
 )
 from raytx.orchestrator.storage.postgres.histories import enter_history, read_losses
@@ -45,8 +47,9 @@ from raytx.orchestrator.storage.postgres.snapshot import (
     snapshots_of_all,
 )
 from raytx.orchestrator.storage.postgres.statistics import renew_statistics
+from raytx.orchestrator.storage.postgres.surroundings import surroundings_of
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.orchestrator.storage.processes import this_process
+from raytx.orchestrator.storage.processes import is_local, this_process
 from raytx.orchestrator.storage.tables import (
     LOG_KIND,
     StoreError,
@@ -67,6 +70,9 @@ class PostgresPlace(Place):
 
     In a supervisor, `lease` is the lease under which the deployment record and the run id are
     written.
+
+    The directory is named after the URL's text, so a copy whose URL is spelt alike may share it
+    with the original. `_local_record` keeps the two apart.
     """
 
     is_shared = True
@@ -199,13 +205,37 @@ class PostgresPlace(Place):
             "(`raytx down`, or end the program that started it), or choose another schema",
         )
 
-    def record(self) -> DeploymentRecord | None:
+    def lock(self, passed_on: int | None = None) -> DirectoryLock:
         try:
-            return self._running_here() or read_lease(self.url).record
+            return super().lock(passed_on)
+        except DefiniteError as error:
+            if error.code == ErrorCode.DATA_DIR_IN_USE and self._is_lent():
+                raise DefiniteError(
+                    error.code,
+                    f"{self.path} is in use by a deployment whose URL is also {self.data}, but "
+                    "leads to another database: set XDG_STATE_HOME to another directory",
+                ) from None
+            raise
+
+    def surroundings(self) -> Surroundings:
+        return surroundings_of(self.url)
+
+    def record(self) -> DeploymentRecord | None:
+        local = self._local_record()
+        if self._is_running_here(local):
+            return local
+        try:
+            state = read_lease(self.url)
         except IndefiniteError:
-            if (last := super().record()) is None:
+            if local is None:
                 raise
-            return last
+            return local
+        # If the server has restarted since an owner was killed, only this machine can vouch for
+        # the processes that it has left.
+        is_left_here = local is not None and not local.on_cluster and is_local(local.owner)
+        if is_left_here and not state.is_confirmed and _run_of(state.record) == _run_of(local):
+            return local
+        return state.record
 
     def running(self) -> DeploymentRecord | None:
         """Find the running deployment, on this machine or else through its lease in the database.
@@ -213,14 +243,13 @@ class PostgresPlace(Place):
         Clients on other machines depend on that lease, so they get E_UNREACHABLE if they connect
         while the server is down.
         """
-        here = self._running_here() or awaiting_restart(super().record())
-        return here or self.running_in(read_lease(self.url))
+        return self._running_here() or self.running_in(read_lease(self.url))
 
     def replicas(self) -> list[ReplicaReport]:
         return read_replicas(self.url)
 
     def is_attended(self) -> bool:
-        if self._running_here() or awaiting_restart(super().record()):
+        if self._running_here():
             return True
         watch, until_s = RenewalWatch(), time.monotonic() + SILENT_S_MAX
         while record := self.running_in(state := read_lease(self.url)):
@@ -265,11 +294,35 @@ class PostgresPlace(Place):
         return rows[0][0] if rows else None
 
     def _running_here(self) -> DeploymentRecord | None:
-        """Find a deployment that a local process owns, without contacting the server."""
-        record = super().record()
+        """Find a deployment that a local process owns or restarts, even if the server is down."""
+        record = self._local_record()
+        return record if self._is_running_here(record) else awaiting_restart(record)
+
+    def _is_running_here(self, record: DeploymentRecord | None) -> bool:
         if record is None or record.state == "stopped" or record.on_cluster:
-            return None
-        return record if self._has_owner(record) else None
+            return False
+        return self._has_owner(record)
+
+    def _local_record(self) -> DeploymentRecord | None:
+        """Return the directory's record, unless its owner may have reached another database.
+
+        The server is asked only if the owner's surroundings differ from those of this process.
+        """
+        record, own = super().record(), self.surroundings()
+        if record is None or record.surroundings == own:
+            return record
+        try:
+            state = read_lease(self.url)
+        except IndefiniteError:
+            # A service manager often gives a process namespaces of its own.
+            is_likely = (record.surroundings or own).variables == own.variables
+            return record if is_likely else None
+        is_same = state.is_confirmed and state.record and state.record.owner == record.owner
+        return record if is_same else None
+
+    def _is_lent(self) -> bool:
+        """Whether another database's deployment is running in this directory."""
+        return self._is_running_here(super().record()) and self._local_record() is None
 
     def losses(self) -> list[Loss]:
         with borrowed(self.url) as connection:
@@ -285,6 +338,10 @@ class PostgresPlace(Place):
     def renew_statistics(self) -> None:
         with borrowed(self.url) as connection:
             renew_statistics(connection)
+
+
+def _run_of(record: DeploymentRecord | None) -> str:
+    return record.run if record else ""
 
 
 def _manifest_of(catalog: Mapping[str, StoreEntry]) -> Manifest:

@@ -3,7 +3,7 @@
 The session holds an advisory lock, which ends when its replica is killed. This is only a hint,
 which saves a standby the wait for the lease: a lock that lingers leaves the lease to expire, and
 one that ends too early causes a needless takeover. The session's `application_name` has the
-replica's role and address.
+replica's role and address. Because the session is always open, it also logs the database's outages.
 """
 
 import threading
@@ -15,12 +15,13 @@ import msgspec
 import psycopg
 
 from raytx.orchestrator.storage.place import ReplicaReport, ReplicaRole
-from raytx.orchestrator.storage.postgres.connection import PostgresConnection
+from raytx.orchestrator.storage.postgres.connection import PostgresConnection, describe
 from raytx.orchestrator.storage.postgres.lease import LEASE_S, RenewalWatch
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.storage.postgres.synchronous import withdraw_assurance
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.processes import ProcessId
+from raytx.orchestrator.telemetry.event_log import log_event
 
 LOOK_S: Final = 0.1
 # A replica whose session has been idle for this long is frozen or cut off.
@@ -58,6 +59,8 @@ class Presence:
         self.abandoned: tuple[int, int] | None = None
         self._connection: PostgresConnection | None = None
         self._answered_s = float("-inf")
+        # When the server started, and why it last failed to answer, if it has not answered since.
+        self._started, self._problem = "", ""
 
     @property
     def has_database(self) -> bool:
@@ -70,10 +73,12 @@ class Presence:
                 connection = self._connection or self._connect()
                 self._announce(connection)
                 self._watch(connection)
-            except psycopg.Error:
+            except psycopg.Error as error:
                 self.close()
+                problem = describe(error)
             else:
                 return
+        self._report_outage(problem)
 
     def close(self) -> None:
         connection, self._connection, self.abandoned = self._connection, None, None
@@ -85,7 +90,25 @@ class Presence:
         self._has_lock, self._name = False, ""
         # A restart of the server ends every lock, and says nothing about their holders.
         self._renewals, self._locked_term, self._missed = RenewalWatch(), -1, 0
+        self._report_return(self._connection.value("SELECT pg_postmaster_start_time()::text"))
         return self._connection
+
+    def _report_outage(self, problem: str) -> None:
+        if problem != self._problem:
+            message = f"{self._url.text}: {problem}"
+            log_event("store_unavailable", level="ERROR", message=message)
+        self._problem = problem
+
+    def _report_return(self, started: str) -> None:
+        if self._started not in ("", started):
+            message = (
+                f"the server of {self._url.text} has restarted or failed over, so the active "
+                "replica restarts its actors"
+            )
+            log_event("store_restarted", level="WARNING", message=message)
+        elif self._problem:
+            log_event("store_available", message=f"{self._url.text} answers again")
+        self._started, self._problem = started, ""
 
     def _announce(self, connection: PostgresConnection) -> None:
         if not self._has_lock:

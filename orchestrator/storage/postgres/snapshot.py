@@ -134,6 +134,15 @@ def borrowed(url: DatabaseUrl) -> Iterator[PostgresConnection]:
         raise user_error(url, error) from error
 
 
+def login_problem(url: DatabaseUrl) -> str:
+    """Open a new session, and return why that has failed, or ""."""
+    try:
+        PostgresConnection(url, "reader").close()
+    except psycopg.Error as error:
+        return user_error(url, error).message
+    return ""
+
+
 def _borrow(url: DatabaseUrl) -> PostgresConnection:
     for of, connection in _take_idle():
         # The server may have gone away while the connection was idle.

@@ -49,6 +49,7 @@ from raytx.orchestrator.storage.postgres.histories import (
     replaced_tables,
     report_loss,
 )
+from raytx.orchestrator.storage.postgres.lease import confirm_record
 from raytx.orchestrator.storage.postgres.migrations import migrate
 from raytx.orchestrator.storage.postgres.schema import (
     NOT_OWNER,
@@ -290,6 +291,8 @@ class PostgresTables(Tables, PostgresSql):
                 last = connection.rows(_LAST_TURN, [store.number])
             self._turn, _, self._decisions, _ = last[0]
             connection.script(self._function.definition)
+        if self._kind == LOG_KIND:
+            confirm_record(connection, run)
         self._synced_turn = self._turn
         self._read_meta(connection)
 

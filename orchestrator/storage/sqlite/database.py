@@ -479,7 +479,7 @@ class OwnedDatabase:
             note_failure(self.files, self.path, error)
 
 
-def _lock_path(path: Path) -> Path:
+def lock_path(path: Path) -> Path:
     return path.with_name(path.name + ".lock")
 
 
@@ -487,7 +487,7 @@ def _acquire_lock(path: Path, files: Files) -> Lock:
     try:
         if not files.identity(path):
             raise refused(path, "it is missing")
-        return files.lock(_lock_path(path))
+        return files.lock(lock_path(path))
     except LockedError as error:
         raise refused(path, f"another process owns it: {error}") from error
     except OSError as error:
@@ -601,7 +601,7 @@ def _refuse_other_machine(path: Path, files: Files) -> None:
     Even a reader writes into the index of the write-ahead log, which machines do not share.
     """
     kind = files.network(path)
-    holder = files.locked_elsewhere(_lock_path(path)) if kind else ""
+    holder = files.locked_elsewhere(lock_path(path)) if kind else ""
     if holder:
         raise DefiniteError(
             ErrorCode.STORE_REFUSED,
