@@ -8,7 +8,8 @@ directly, and tracks which programs use an embedded deployment.
 import asyncio
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -55,6 +56,7 @@ class Gateway:
     A replica's gateway listens on `port`, and carries all calls of its clients. `leads` tells them
     whether the replica is sure that it still has the lease. Their requests wait while it
     `may_be_replaced`, so that they reach the successor instead of being refused for lack of a log.
+    `questions` adds methods that may block, and therefore run in a thread.
     """
 
     def __init__(
@@ -69,6 +71,7 @@ class Gateway:
         port: OpenPort | None = None,
         leads: Callable[[], bool] = lambda: True,
         may_be_replaced: Callable[[], bool] = lambda: False,
+        questions: Mapping[str, Callable[[bytes], object]] = {},
     ) -> None:
         self._port, self._is_leading, self._may_be_replaced = port, leads, may_be_replaced
         self._clients_host = "" if for_any_host else this_host()
@@ -87,6 +90,7 @@ class Gateway:
                 "leave": self._leave,
                 "users": self._pids,
                 "leads": self._leads,
+                **{name: partial(_answer, question) for name, question in questions.items()},
             },
             frame_bytes_max=FRAME_BYTES_MAX,
         )
@@ -196,6 +200,10 @@ class Gateway:
         if self._unused is not None and not self._over:
             self._over = True
             self._unused()
+
+
+async def _answer(question: Callable[[bytes], object], payload: bytes) -> bytes:
+    return encode(await asyncio.to_thread(question, payload))
 
 
 _CALLS = msgspec.msgpack.Decoder(ForwardedCall)

@@ -22,6 +22,8 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import NamedTuple, cast
 
+from msgspec.structs import replace
+
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.rpc.framing import SCHEMA_VERSION, Handshake, frame
 from raytx.orchestrator.rpc.server import HANDSHAKE_S_MAX, Endpoint
@@ -32,6 +34,8 @@ REQUEST_BYTES_MAX = 8_192
 _BACKLOG = 1_024
 _PORT_MAX = 65_535
 _ACCEPT_RETRY_S = 0.05
+_LOOPBACK_OF = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - nothing is bound here
+_HOST_NAME = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?", re.ASCII)
 # The first byte of a TLS handshake; see RFC 8446, section 5.1.
 _TLS = b"\x16"
 _METHODS = (b"GET ", b"HEAD")
@@ -48,7 +52,10 @@ class PortPage(NamedTuple):
 
 
 class OpenPort:
-    """Listens at `listen`, which is HOST:PORT. Raises E_CONFIG for a bad address or certificate."""
+    """Listens at `listen`, which is HOST:PORT. Raises E_CONFIG for a bad address or certificate.
+
+    `advertise` is the HOST:PORT for clients, if they cannot connect to `listen` itself.
+    """
 
     def __init__(
         self,
@@ -56,10 +63,12 @@ class OpenPort:
         pages: Mapping[str, PortPage],
         certificate: str = "",
         private_key: str = "",
+        advertise: str = "",
     ) -> None:
         self._pages = pages
         self._tls, self._fingerprint = _load_tls(certificate, private_key)
-        self._listener = _listen(listen)
+        self._listener = _listen(listen, is_advertised=bool(advertise))
+        self._advertised = parse_advertised(advertise) if advertise else None
         # The host of each visitor, the oldest first.
         self._visitors: dict[asyncio.Task[None], str] = {}
 
@@ -68,8 +77,13 @@ class OpenPort:
         self._endpoint, self._loop = endpoint, asyncio.get_running_loop()
         self._handshake = frame(Handshake(SCHEMA_VERSION, endpoint.incarnation, endpoint.token))
         self._accepting = self._loop.create_task(self._accept())
-        host, port = self._listener.getsockname()[:2]
+        host, port = self._advertised or self._listener.getsockname()[:2]
         return ActorAddress(endpoint.incarnation, endpoint.token, "", host, port, self._fingerprint)
+
+    def from_inside(self, address: ActorAddress) -> ActorAddress:
+        """Adapt the result of `serve` to this machine, which may not reach what it advertises."""
+        host, port = self._listener.getsockname()[:2]
+        return replace(address, host=_LOOPBACK_OF.get(host, host), port=port)
 
     async def close(self) -> None:
         for task in (tasks := [self._accepting, *self._visitors]):
@@ -212,8 +226,10 @@ class _Visitor(asyncio.Protocol):
         self.request.set_result(b"")
 
 
-def resolve_listen(listen: str) -> tuple[socket.AddressFamily, tuple[str, int]]:
-    """Resolve HOST:PORT to an address that clients can be sent to, or raise E_CONFIG."""
+def resolve_listen(
+    listen: str, *, is_advertised: bool = False
+) -> tuple[socket.AddressFamily, tuple[str, int]]:
+    """Resolve HOST:PORT, or raise E_CONFIG. Clients are sent there, unless `is_advertised`."""
     host, _, port = listen.rpartition(":")
     advice = "give the HOST:PORT at which clients reach this machine, such as 10.0.0.5:7400"
     if not (host and port.isdecimal() and int(port) <= _PORT_MAX):
@@ -222,13 +238,30 @@ def resolve_listen(listen: str) -> tuple[socket.AddressFamily, tuple[str, int]]:
         family, *_, found = socket.getaddrinfo(host.strip("[]"), 0, type=socket.SOCK_STREAM)[0]
     except (OSError, UnicodeError) as error:
         raise config_error(f"--listen: {host!r} cannot be resolved ({error}): {advice}") from None
-    if ipaddress.ip_address(found[0]).is_unspecified:
-        raise config_error(f"--listen: clients cannot connect to {host}: {advice}")
+    if ipaddress.ip_address(found[0]).is_unspecified and not is_advertised:
+        raise config_error(
+            f"--listen: clients cannot connect to {host}: {advice}, or add --advertise"
+        )
     return family, (str(found[0]), int(port))
 
 
-def _listen(listen: str) -> socket.socket:
-    family, address = resolve_listen(listen)
+def parse_advertised(advertise: str) -> tuple[str, int]:
+    """Split HOST:PORT, or raise E_CONFIG. Only the clients need be able to resolve the host."""
+    host, _, port = advertise.rpartition(":")
+    try:
+        is_host = not ipaddress.ip_address(host := host.strip("[]")).is_unspecified
+    except ValueError:
+        is_host = bool(_HOST_NAME.fullmatch(host))
+    if not (is_host and port.isdecimal() and 0 < int(port) <= _PORT_MAX):
+        raise config_error(
+            f"--advertise: clients cannot connect to {advertise!r}: give the HOST:PORT that leads "
+            "them to this replica, such as host-a.example.org:7400"
+        )
+    return host, int(port)
+
+
+def _listen(listen: str, *, is_advertised: bool) -> socket.socket:
+    family, address = resolve_listen(listen, is_advertised=is_advertised)
     try:
         listener = socket.create_server(address, family=family, backlog=_BACKLOG)
     except OSError as error:

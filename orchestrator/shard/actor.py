@@ -722,7 +722,8 @@ class Shard(Actor):
                 "superseded",
                 level="WARNING",
                 code=ErrorCode.FENCED,
-                message="this shard's partitions have a newer epoch, so this process is exiting",
+                message="this shard's partitions have a newer epoch, so this process is exiting: "
+                "another has taken over, or the database has restarted",
             )
             self._process.end(SupersededError("another process has taken over this shard"))
         elif ownership is Ownership.MOVED:

@@ -4,6 +4,8 @@ Each raytx process configures the event log at startup, never at import. An even
 configured level costs one comparison. All text passes through `redact`, so that secrets are not
 written.
 
+Under `raytx up --foreground`, the processes also send events to that command (`output_link`).
+
 An in-process deployment must leave its program's logging alone, so it writes to an `EventSink`.
 """
 
@@ -14,7 +16,7 @@ import logging
 import os
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import partial
@@ -28,13 +30,16 @@ import psutil
 from loguru import logger
 
 from raytx.orchestrator.app_code.flow_log import FLOW_LINES
+from raytx.orchestrator.telemetry.output_link import PACKET_BYTES_MAX, OutputLink
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:
-    from loguru import Record
+    from loguru import Message, Record
 
     from raytx.orchestrator.definitions.settings import LogLevel
 
+# The role of a supervisor in the event log.
+SUPERVISOR: Final = "keeper"
 FILE_BYTES_MAX = 50 * 1024 * 1024
 FILES_KEPT = 5
 # A search for tracebacks reads at most this many bytes from the end of each file. The next constant
@@ -45,7 +50,12 @@ _LEVELS = {"DEBUG": 10, "INFO": 20, "WARNING": 30, "ERROR": 40, "CRITICAL": 50}
 _OFF = 100
 # The fields of every line. Another field with one of these names gets a trailing underscore.
 _DEFAULTS = {"transaction": "", "service": "", "step": "", "status": "", "attempt": 0, "code": ""}
-_FIXED = frozenset({"time", "level", "role", "pid", "event", *_DEFAULTS})
+_HEAD = ("time", "level", "role", "pid")
+_FIXED = frozenset({*_HEAD, "event", *_DEFAULTS})
+# The events that a process logs just before it exits.
+_EXITS = re.compile(rb'"event":"(crashed|fatal|stuck|superseded)"')
+# The text that remains of each field of an event that is too large for a packet.
+_CLIPPED_CHARS = 4_000
 # `diagnose` would write the values of variables, which may be secrets.
 _add_sink = partial(logger.add, backtrace=False, diagnose=False)
 
@@ -85,13 +95,20 @@ EVENTS: Final = {
         "actor_replaced": "raytx replaced an actor that Ray did not restart",
         "head_lost": "Ray's own processes or sockets are gone, so the deployment restarts",
         "replica_lost": "a replica exits because it has lost its lease, its Ray or an actor",
-        "replica_unfit": "a standby's code fails the deploy check",
+        "replica_unfit": "a replica cannot take over: its code fails the deploy check, it cannot "
+        "log in, or it does not reach a service that the active replica reaches",
         "start_failed": "a deployment did not start",
         "fatal": "a process exits because of a disk or database error",
     },
     "WARNING": {
         "worker_lost": "one of a service's `workers` processes does not answer, so its open "
         "transactions run again",
+        "store_restarted": "a replica has noticed that PostgreSQL has restarted or failed over",
+        "unreached": "a service does not reach its database, or a standby does not reach a "
+        "service's database or web app",
+        "reached": "a service reaches its database again",
+        "actor_lost": "an actor's process has ended without saying why, and Ray restarts it",
+        "lines_dropped": "the output of `raytx up --foreground` was not read in time",
         "restarting": "the deployment starts again after a crash",
         "returned_refused": "a flow returned `Refused`, which commits; logged once for each flow",
         "change_lost": "in the in-process mode, a handler changed a value without storing it",
@@ -127,6 +144,11 @@ EVENTS: Final = {
     "INFO": {
         "standing_by": "a replica waits for the lease",
         "taking_over": "a replica has taken the lease",
+        "stepping_down": "the active replica is stopping",
+        "inherited": "a replica has a setting from an earlier run, and not from its command line",
+        "not_inherited": "with `--no-inherit`, a setting of an earlier run is back at its default",
+        "store_available": "a replica reaches PostgreSQL again",
+        "printed": "text that a process of `raytx up --foreground` has written to stderr",
         "votes_left": "the deployment is stopping, and rows in a service's own database may stay "
         "locked until the next start or `raytx settle`",
         "draining": "a shard rejects new transactions, because it is about to stop",
@@ -160,6 +182,8 @@ class _Sinks:
     threshold = _OFF
     role = ""
     handlers: tuple[int, ...] = ()
+    logs: Path | None = None
+    link: OutputLink | None = None
 
 
 class EventSink:
@@ -196,8 +220,7 @@ class EventSink:
         self._file.close()
 
     def _write_line(self, role: str, level: str, fields: dict[str, Any]) -> None:
-        head = {"time": _iso(datetime.now(UTC)), "level": level, "role": role, "pid": os.getpid()}
-        line = msgspec.json.encode({**head, **fields}).decode()
+        line = msgspec.json.encode(_head(role, level, datetime.now(UTC)) | fields).decode()
         # Make the record directly, because the program may have replaced the record factory.
         self._file.handle(logging.LogRecord("", 0, "", 0, line, None, None))
 
@@ -229,12 +252,19 @@ def configure_logging(
 ) -> None:
     """Send this process's events to stderr and, if given, to a file (mode 0600) in `data_dir`.
 
+    Under `raytx up --foreground`, that command gets the supervisor's events instead of stderr, and
+    an actor's warnings and errors in addition to it.
+
     A second call replaces the first. Raises OSError if the file cannot be created.
     """
     _remove_handlers()
     handlers = []
     on = level.value in _LEVELS
-    if on and stderr:
+    _Sinks.logs, _Sinks.link = data_dir and data_dir / "logs", OutputLink.open()
+    if on and _Sinks.link:
+        lowest = _LEVELS[level.value if role == SUPERVISOR else "WARNING"]
+        handlers.append(_add_sink(_to_link, level=max(lowest, _LEVELS[level.value]), format=""))
+    if on and stderr and not (_Sinks.link and role == SUPERVISOR):
         handlers.append(_add_sink(sys.stderr, level=level.value, format=_as_text))
     if on and data_dir is not None:
         handlers.append(_add_file(role, data_dir / "logs", level))
@@ -296,7 +326,40 @@ def log_event(
         logger.opt(depth=1).bind(raytx={**known, **extra}).log(level, event)
 
 
+def make_event(role: str, level: str, event: str, message: str) -> dict[str, Any]:
+    """Return all fields of a line that has only a message."""
+    fields = {"event": event, **_DEFAULTS, "message": redact(message)}
+    return _head(role, level, datetime.now(UTC)) | fields
+
+
+def text_of_event(event: Mapping[str, Any]) -> str:
+    """Format the fields of a line for people. Its later lines are indented, so none looks new."""
+    fields = {name: value for name, value in event.items() if name not in _HEAD}
+    words = [event["time"], f"{event['level']:<7}", event["role"], *_words_of(fields)]
+    return " ".join(words).rstrip().replace("\n", "\n    ")
+
+
+def relay_printed(text: str) -> None:
+    """Send text from this process's stderr to `raytx up --foreground`, if it runs under one."""
+    if _Sinks.link is not None:
+        _send(_Sinks.link, make_event(_Sinks.role, "INFO", "printed", text))
+
+
+def has_explained_exit(pid: int) -> bool:
+    """Whether a process that shares this one's log folder has logged why it exits."""
+    paths = _Sinks.logs.glob(f"*-{pid}.jsonl") if _Sinks.logs else ()
+    for path in paths:
+        with contextlib.suppress(OSError), path.open("rb") as file:
+            file.seek(max(path.stat().st_size - PACKET_BYTES_MAX, 0))
+            if _EXITS.search(file.read()):
+                return True
+    return False
+
+
 def _remove_handlers() -> None:
+    link, _Sinks.link = _Sinks.link, None
+    if link is not None:
+        link.close()
     # Handler 0 is loguru's default, which writes to stderr.
     for handler in (*_Sinks.handlers, 0):
         with contextlib.suppress(ValueError):
@@ -317,21 +380,21 @@ def _fields_of(record: Record) -> dict[str, Any]:
     return fields
 
 
+def _head(role: str, level: str, time: datetime) -> dict[str, Any]:
+    return {"time": _iso(time), "level": level, "role": role, "pid": os.getpid()}
+
+
+def _event_of(record: Record) -> dict[str, Any]:
+    return _head(_Sinks.role, record["level"].name, record["time"]) | _fields_of(record)
+
+
 def _as_json(record: Record) -> str:
-    head = {
-        "time": _iso(record["time"]),
-        "level": record["level"].name,
-        "role": _Sinks.role,
-        "pid": os.getpid(),
-    }
-    record["extra"]["raytx_json"] = msgspec.json.encode({**head, **_fields_of(record)}).decode()
+    record["extra"]["raytx_json"] = msgspec.json.encode(_event_of(record)).decode()
     return "{extra[raytx_json]}\n"
 
 
 def _as_text(record: Record) -> str:
-    fields = _fields_of(record)
-    words = [_iso(record["time"]), f"{record['level'].name:<7}", _Sinks.role, *_words_of(fields)]
-    record["extra"]["raytx_text"] = " ".join(words)
+    record["extra"]["raytx_text"] = text_of_event(_event_of(record))
     return "{extra[raytx_text]}\n"
 
 
@@ -345,6 +408,24 @@ def _words_of(fields: dict[str, Any]) -> Iterator[str]:
 def _to_stderr(line: str) -> None:
     # `sys.stderr` is looked up for every line, since a progress bar may replace it.
     sys.stderr.write(line)
+
+
+def _to_link(message: Message) -> None:
+    if _Sinks.link is not None:
+        _send(_Sinks.link, _event_of(message.record))
+
+
+def _send(link: OutputLink, event: dict[str, Any]) -> None:
+    packet = msgspec.json.encode(event)
+    if len(packet) > PACKET_BYTES_MAX:
+        packet = msgspec.json.encode({name: _ends_of(value) for name, value in event.items()})
+    link.send(packet)
+
+
+def _ends_of(value: object) -> object:
+    """Shorten a value in the middle, since a traceback ends with its exception."""
+    text, half = str(value), _CLIPPED_CHARS // 2
+    return f"{text[:half]} ... {text[-half:]}" if len(text) > _CLIPPED_CHARS else value
 
 
 def _add_file(role: str, directory: Path, level: LogLevel) -> int:

@@ -1,4 +1,8 @@
-"""Copies what an actor prints to `logs/ROLE-PID.out`, because Ray's logs vanish with its head."""
+"""Copies what an actor prints to `logs/ROLE-PID.out`, because Ray's logs vanish with its head.
+
+Under `raytx up --foreground`, its stderr also goes to that command. The app's own warnings and
+tracebacks are written there, for example by the `logging` module.
+"""
 
 import os
 import sys
@@ -7,10 +11,11 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from raytx.orchestrator.telemetry.event_log import FILE_BYTES_MAX, drop_old_files
+from raytx.orchestrator.telemetry.event_log import FILE_BYTES_MAX, drop_old_files, relay_printed
 
 # Ray prints these in a worker to label the output for its own log monitor.
 RAY_MARKERS = (":actor_name:", ":job_id:", ":task_name:")
+_UNFINISHED_CHARS_MAX = 8_192
 
 
 def keep_printed_output(role: str, logs: Path) -> None:
@@ -19,16 +24,34 @@ def keep_printed_output(role: str, logs: Path) -> None:
         logs.mkdir(mode=0o700, parents=True, exist_ok=True)
         drop_old_files(role, logs, "out")
     path = logs / f"{role}-{os.getpid()}.out"
-    for stream in (sys.stdout, sys.stderr):
+    for stream, relay in ((sys.stdout, None), (sys.stderr, _WholeLines())):
         # Change the streams in place, since the app's logging handlers already refer to them.
         with suppress(AttributeError):
-            stream.write = partial(_write_twice, stream.write, path)  # type: ignore[method-assign]
+            stream.write = partial(_write_copies, stream.write, path, relay)  # type: ignore[method-assign]
 
 
-def _write_twice(write: Callable[[str], int], path: Path, text: str) -> int:
+class _WholeLines:
+    """Relays text once it ends a line, because `print` writes each of its words separately."""
+
+    def __init__(self) -> None:
+        self._text = ""
+
+    def write(self, text: str) -> None:
+        self._text += text
+        if text.endswith("\n") or len(self._text) > _UNFINISHED_CHARS_MAX:
+            whole, self._text = self._text.rstrip(), ""
+            if whole:
+                relay_printed(whole)
+
+
+def _write_copies(
+    write: Callable[[str], int], path: Path, relay: _WholeLines | None, text: str
+) -> int:
     count = write(text)
     # A line from loguru has a record, and is already in the event log.
     if text and not hasattr(text, "record") and not text.startswith(RAY_MARKERS):
+        if relay is not None:
+            relay.write(text)
         # A full disk must not fail the handler. No lock is taken, as a handler can be interrupted.
         with suppress(OSError), open(path, "ab", 0, opener=partial(os.open, mode=0o600)) as file:
             file.write(text.encode(errors="backslashreplace"))

@@ -612,8 +612,8 @@ def standbys(observed: Observed) -> Iterator[Advice]:
     for role, address in observed.replicas:
         if role == ReplicaRole.UNFIT:
             yield warning(
-                f"the replica at {address} has code that cannot take over",
-                "the event replica_unfit in its log says why; replace it with code that fits",
+                f"the replica at {address} cannot take over",
+                "the event replica_unfit in its output says why; correct its code or its settings",
             )
 
 

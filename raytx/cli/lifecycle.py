@@ -8,9 +8,19 @@ change those, run `down` and `up`. With or without `--check`, it may print warni
 lists under `warnings`. A warning neither stops the deploy nor changes the exit code.
 """
 
+import json
+import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    closing,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -22,7 +32,6 @@ from raytx.cli.backup import interrupted_by_sigterm
 from raytx.cli.options import (
     DATA_DEFAULT,
     SECONDS_MAX,
-    AppPath,
     Data,
     Json,
     WorkingDir,
@@ -30,7 +39,7 @@ from raytx.cli.options import (
     cluster_folder,
 )
 from raytx.cli.output import EXIT_BAD, print_note, print_result
-from raytx.cli.web import Certificate, PrivateKey
+from raytx.cli.up_options import UpOptions
 from raytx.deploy import start_stop
 from raytx.deploy.attachment import attach
 from raytx.deploy.code_copy import add_deployed_code
@@ -39,7 +48,7 @@ from raytx.deploy.drain import drain as drain_deployment
 from raytx.deploy.foreground import Foreground
 from raytx.deploy.record import refuse_other_container
 from raytx.deploy.reload import check_reload, reload_code
-from raytx.orchestrator.definitions.settings import LogLevel, Settings, make_settings
+from raytx.orchestrator.definitions.settings import Settings, make_settings
 from raytx.orchestrator.errors import (
     DefiniteError,
     IndefiniteError,
@@ -48,7 +57,6 @@ from raytx.orchestrator.errors import (
     invalid_input,
 )
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
-from raytx.orchestrator.rpc.open_port import resolve_listen
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.lost_work import mark_as_restored
@@ -56,38 +64,6 @@ from raytx.orchestrator.transaction_log.names import did_you_mean
 from raytx.orchestrator.transaction_log.queries import LEFT_MAX, how_many
 from raytx.orchestrator.values.json_documents import read_plain
 
-Shards = Annotated[int | None, typer.Option(min=1, max=64, help="Number of shards.")]
-Address = Annotated[
-    str | None,
-    typer.Option(help="Join the Ray cluster at host:port, or auto, instead of starting a head."),
-]
-Listen = Annotated[
-    str | None,
-    typer.Option(
-        metavar="HOST:PORT", help="Run as a replica, which clients reach at this address."
-    ),
-]
-Dashboard = Annotated[
-    bool,
-    typer.Option(help="Start Ray's dashboard with the Ray head; off by default with --listen."),
-]
-InForeground = Annotated[
-    bool, typer.Option("--foreground", help="Keep running until SIGTERM or SIGINT.")
-]
-Paused = Annotated[
-    bool, typer.Option("--paused", help="For inspection only: no transaction begins or continues.")
-]
-Restored = Annotated[
-    bool,
-    typer.Option("--restored", help="The data is a backup that another tool made, such as cp."),
-]
-Level = Annotated[
-    LogLevel | None, typer.Option(case_sensitive=False, help="Lowest level in the log files.")
-]
-Assignments = Annotated[
-    list[str] | None,
-    typer.Option("--set", metavar="NAME=VALUE", help="Any other setting; repeatable."),
-]
 ClusterIsGone = Annotated[
     bool,
     typer.Option("--cluster-is-gone", help="Forget the actors on a cluster that no longer exists."),
@@ -97,66 +73,55 @@ _LISTED_MAX = 20
 _LEFT_FIELDS = ("transaction", "saga", "version", "state")
 
 
-def up(
-    context: typer.Context,
-    *,
-    data: Data = DATA_DEFAULT,
-    app: AppPath = None,
-    shards: Shards = None,
-    address: Address = None,
-    listen: Listen = None,
-    certificate: Certificate = None,
-    private_key: PrivateKey = None,
-    working_dir: WorkingDir = None,
-    dashboard: Dashboard = True,
-    foreground: InForeground = False,
-    log_level: Level = None,
-    setting: Assignments = None,
-    paused: Paused = False,
-    restored: Restored = False,
-    as_json: Json = False,
-) -> None:
+def up(context: typer.Context, *, options: UpOptions, as_json: Json = False) -> None:
     """Start a deployment on a data directory, and return once it is ready.
 
     Open transactions of an earlier run on this directory continue.
 
     Example: raytx up --data orders --app shop.orders:app --shards 2
     """
-    place, control = place_at(data), Foreground() if foreground else None
-    listening = None if listen is None else start_stop.Listening(listen, certificate, private_key)
-    if listening:
-        _check_replica(place, listening, context.params)
-        source = context.get_parameter_source("dashboard")
-        dashboard &= source is not None and source.name != "DEFAULT"
-        # Only `raytx down` ends an inspection, so a replica that joins one is paused too.
-        if running := place.running():
-            paused |= running.all_settings.get("paused", False)
-    elif certificate or private_key:
-        raise config_error("--certificate, --private-key: only a replica uses TLS; give --listen")
-    folder = cluster_folder(working_dir, on_cluster=place.is_shared and bool(address))
-    app_was_chosen = app is not None or place.record() is not None
-    chosen = {"shards": shards, "log_level": log_level, "paused": paused}
-    settings = parse_settings(setting or [], place.settings(), **chosen)
-    path = app_path(place, app, str(context.obj))
-    code = "" if app or folder else add_deployed_code(place, path)
+    with ExitStack() as stack:
+        control = None
+        if options.logs_json:
+            as_json = True
+            stack.enter_context(output.report_errors(as_json=True))
+            stack.enter_context(output.reserve_stdout())
+        if options.foreground:
+            control = stack.enter_context(closing(Foreground(logs_json=options.logs_json)))
+        _start(context, options, control, as_json=as_json)
+        if control:
+            raise typer.Exit(control.wait())
+
+
+def _start(
+    context: typer.Context, options: UpOptions, control: Foreground | None, *, as_json: bool
+) -> None:
+    options.check(place := place_at(options.data))
+    note = control.note if control else print_note
+    on_cluster = place.is_shared and bool(options.address)
+    folder = cluster_folder(options.working_dir, on_cluster=on_cluster)
+    app_was_chosen = options.app is not None or place.record() is not None
+    settings = _settings_of(options, place, control)
+    path = app_path(place, options.app, str(context.obj))
+    code = "" if options.app or folder else add_deployed_code(place, path)
     if code:
-        print_note(f"{path} was not found here: running the copy in {place.path}/code")
-    if restored:
-        start_stop.end_restarts(existing(data), print_note)
+        note(f"{path} was not found here: running the copy in {place.path}/code")
+    if options.restored:
+        start_stop.end_restarts(existing(options.data), note)
         # The start is refused below if the deployment is running.
         if place.running() is None:
             mark_as_restored(place)
-    began_s = time.monotonic()
-    with _stoppable(control, is_replica=bool(listening)), output.progress_messages() as progress:
+    began_s, is_replica = time.monotonic(), options.listen is not None
+    with _stoppable(control, is_replica=is_replica), _progress(options, note) as progress:
         record, _ = start_stop.bring_up(
             place,
             path,
             settings,
             code=code,
             working_dir=folder,
-            address=address,
-            listening=listening,
-            dashboard=dashboard,
+            address=options.address,
+            listening=options.listening,
+            dashboard=options.dashboard and (not is_replica or _is_given(context, "dashboard")),
             foreground=control,
             progress=progress,
         )
@@ -165,30 +130,56 @@ def up(
     }
     print_result(result, output.deployment_text(record, place.data), as_json=as_json)
     if not app_was_chosen:
-        print_note(
+        note(
             f"this is the example shop, {context.obj}; to deploy your own app, "
             "give --app MODULE:ATTRIBUTE and another --data directory"
         )
-    if control:
-        raise typer.Exit(control.wait())
 
 
-def _check_replica(place: Place, listening: start_stop.Listening, given: dict[str, Any]) -> None:
-    if not given["foreground"]:
-        raise config_error("--listen: a service manager must restart a replica; give --foreground")
-    if not place.is_shared:
-        raise config_error("--listen: replicas share their data; give a PostgreSQL URL as --data")
-    if given["address"]:
-        raise config_error("--listen: each replica has a Ray of its own; omit --address")
-    if listening.private_key and not listening.certificate:
-        raise config_error("--private-key: also give the matching --certificate")
-    resolve_listen(listening.listen)
-    for name in ("restored", "paused"):
-        if given[name] and place.running() is not None:
-            raise config_error(
-                f"--{name}: the deployment on {place.data} counts as running. To add a replica, "
-                "omit the option; otherwise run `raytx down` first"
-            )
+def _is_given(context: typer.Context, option: str) -> bool:
+    source = context.get_parameter_source(option)
+    return source is not None and source.name != "DEFAULT"
+
+
+def _progress(
+    options: UpOptions, note: Callable[[str], None]
+) -> AbstractContextManager[Callable[[str], None]]:
+    is_logged = options.foreground and (options.logs_json or not sys.stderr.isatty())
+    return nullcontext(note) if is_logged else output.progress_messages()
+
+
+def _settings_of(options: UpOptions, place: Place, control: Foreground | None) -> Settings:
+    """Choose the settings. A replica logs how those of the last start differ from its own."""
+    given = partial(
+        parse_settings, options.setting or [], shards=options.shards, log_level=options.log_level
+    )
+    if options.listen is None:
+        return given(place.settings() if options.inherit else {}, paused=options.paused)
+    assert control is not None
+    # Only `raytx down` ends an inspection, so a replica that joins one is paused too.
+    running, last = place.running(), place.record()
+    is_paused = options.paused or bool(running and running.all_settings.get("paused"))
+    own = given({}, paused=options.paused)
+    inheriting = given(place.settings(), paused=is_paused)
+    chosen = inheriting if options.inherit else given({}, paused=is_paused)
+    inherited = [f"--app {last.app}"] if last and not options.app else []
+    if inherited := inherited + _differences(chosen, own):
+        message = f"the last start has set {', '.join(inherited)}; see --no-inherit"
+        control.output.log_event("inherited", message=message)
+    if dropped := _differences(inheriting, chosen):
+        message = f"the defaults replace what the last start has set: {', '.join(dropped)}"
+        control.output.log_event("not_inherited", message=message)
+    return chosen
+
+
+def _differences(one: Settings, other: Settings) -> list[str]:
+    """Name each setting that differs, with its value in `one` as `--set` would take it."""
+    values, others = one.model_dump(mode="json"), other.model_dump(mode="json")
+    return [
+        f"{name}={value if isinstance(value, str) else json.dumps(value)}"
+        for name, value in values.items()
+        if value != others[name]
+    ]
 
 
 @contextmanager

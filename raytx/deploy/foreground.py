@@ -6,16 +6,20 @@ import signal
 from contextlib import suppress
 
 from raytx.deploy.child_process import Child
+from raytx.deploy.output_relay import OutputRelay
 
 # See prctl(2).
 _PR_SET_PDEATHSIG = 1
 
 
 class Foreground:
-    """Passes stop signals on to a supervisor, including a SIGTERM that came before it existed."""
+    """Passes stop signals on to a supervisor, including a SIGTERM that came before it existed.
 
-    def __init__(self) -> None:
-        self.must_stop = False
+    `output` writes this command's stderr until `close`.
+    """
+
+    def __init__(self, *, logs_json: bool = False) -> None:
+        self.must_stop, self.output = False, OutputRelay(as_json=logs_json)
         self._supervisor: Child | None = None
         signal.signal(signal.SIGTERM, self._stop)
 
@@ -23,6 +27,12 @@ class Foreground:
         self._supervisor = supervisor
         if self.must_stop:
             self._stop()
+
+    def note(self, text: str) -> None:
+        self.output.write_text(f"raytx: {text}")
+
+    def close(self) -> None:
+        self.output.close()
 
     @property
     def has_exited_cleanly(self) -> bool:

@@ -5,7 +5,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
@@ -15,7 +15,7 @@ import msgspec
 from raytx.deploy.child_process import Child, python_path, read_result, start_child
 from raytx.deploy.foreground import Foreground
 from raytx.deploy.gateway_client import ask
-from raytx.deploy.leftovers import clean_up, may_have_left_actors
+from raytx.deploy.leftovers import clean_up, may_be_of_original, may_have_left_actors
 from raytx.deploy.ray_logs import keep_logs
 from raytx.deploy.record import KILL_S_MAX, STOP_S_MAX, poll, refuse_other_container
 from raytx.deploy.supervisor import guardian
@@ -34,6 +34,7 @@ from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.place import DeploymentRecord, Place, directory_errors
 from raytx.orchestrator.storage.processes import ask_to_end, end_process, is_alive, is_local
 from raytx.orchestrator.storage.system import require_ray_support
+from raytx.orchestrator.telemetry.output_link import OUTPUT_SOCKET
 
 USERS_S_MAX = 2.0
 LOG_BYTES_MAX = 10 * 1024 * 1024
@@ -41,11 +42,12 @@ _TAIL_LINES = 5
 
 
 class Listening(NamedTuple):
-    """The HOST:PORT of a replica, and the files for its TLS."""
+    """The HOST:PORT of a replica, the files for its TLS, and the HOST:PORT for its clients."""
 
     listen: str
     certificate: Path | None = None
     private_key: Path | None = None
+    advertise: str | None = None
 
 
 def bring_up(
@@ -98,7 +100,7 @@ def bring_up(
     else:
         mode = guardian.DETACH if embedded else guardian.RESTART
         command = [sys.executable, "-I", "-S", guardian.__file__, mode, *command]
-    supervisor, pipe = _start(command, place, foreground=bool(foreground))
+    supervisor, pipe = _start(command, place, foreground)
     if foreground:
         foreground.adopt(supervisor)
     if not _await_serving(supervisor, pipe, progress):
@@ -168,18 +170,24 @@ def bring_down(
         last = place.record()
         # Only the record names the actors, so it must outlast a failure to remove them.
         if last is not None and may_have_left_actors(last) and not cluster_is_gone:
-            _remove_actors(last)
+            _remove_actors(place, last)
         left = clean_up(place)
     finally:
         lock.release()
     return record is not None or left is not None
 
 
-def _remove_actors(last: DeploymentRecord) -> None:
-    from raytx.deploy.supervisor.ray_head import remove_actors  # noqa: PLC0415 - Ray takes a second to import
+def _remove_actors(place: Place, last: DeploymentRecord) -> None:
+    from raytx.deploy.supervisor import ray_head  # noqa: PLC0415 - Ray takes a second to import
 
     try:
-        remove_actors(last)
+        with ExitStack() as stack:
+            if may_be_of_original(place, last):
+                ray_head.join(last.address, None)
+                stack.callback(ray_head.leave)
+                if ray_head.serves_other_data(place, last):
+                    return
+            ray_head.remove_actors(last)
     except IndefiniteError as error:
         raise unreachable_error(
             f"{error.message}. The deployment's actors may still run there, so run `raytx down` "
@@ -218,11 +226,17 @@ def refuse_embedded(place: Place, record: DeploymentRecord) -> None:
     )
 
 
-def _start(command: list[str], place: Place, *, foreground: bool) -> tuple[Child, BinaryIO]:
+def _start(
+    command: list[str], place: Place, foreground: Foreground | None
+) -> tuple[Child, BinaryIO]:
     environment = supervisor_environment(os.environ, own_head="--address" not in command)
     environment["PYTHONPATH"] = python_path([*import_path(), *named_import_path()])
     if foreground:
-        return start_child(command, environment)
+        relay = foreground.output
+        environment |= relay.variables
+        return start_child(command, environment, stdout=relay.pipe, stderr=relay.pipe)
+    # This program may itself belong to a deployment that runs in the foreground.
+    environment.pop(OUTPUT_SOCKET, None)
     with open(_log_path(place), "ab", opener=partial(os.open, mode=0o600)) as log:
         return start_child(command, environment, stdout=log, stderr=log, start_new_session=True)
 

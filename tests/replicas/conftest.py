@@ -27,4 +27,6 @@ def contender(postgres_url, monkeypatch):
         monkeypatch.setattr(f"raytx.orchestrator.storage.postgres.{name}", 3_600.0)
     monkeypatch.setattr("raytx.deploy.replicas.election.WRITE_S_MAX", 3_600.0)
     with ExitStack() as stack:
-        yield lambda *answers, url=postgres_url: stack.enter_context(Contender(url, *answers))
+        yield lambda *answers, url=postgres_url, **options: stack.enter_context(
+            Contender(url, *answers, **options)
+        )

@@ -7,6 +7,7 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from raytx.deploy.replicas.election import Ballot, Candidate
+from raytx.deploy.replicas.reach import Reach
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord, ReplicaRole
@@ -40,18 +41,21 @@ class ScriptedFitness:
 class Contender(ExitStack):
     """A replica on another machine. `freed` counts how often it has freed the rows."""
 
-    def __init__(self, url, *answers):
+    def __init__(self, url, *answers, process=None):
         super().__init__()
         self.place, number = place_at(url), next(_NUMBERS)
         if not self.place.exists():
             self.place.create_stores(())
-        self.process, self.freed = ProcessId("another boot", "pid:[1]", number, 1), 0
+        self.process, self.freed = process or ProcessId("another boot", "pid:[1]", number, 1), 0
         self.presence = self.enter_context(
             closing(Presence(self.place.url, self.process, f"far:{number}"))
         )
         self.fitness = ScriptedFitness(*answers)
+        self.reach = Reach(self.place)
         with self._as_itself():
-            self.candidate = Candidate(self.place, self.presence, self.fitness, self._free_rows)
+            self.candidate = Candidate(
+                self.place, self.presence, self.fitness, self._free_rows, reach=self.reach
+            )
         self.callback(self.place.release)
         self.record = DeploymentRecord(
             schema=1,

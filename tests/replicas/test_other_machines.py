@@ -79,6 +79,14 @@ def test_requests_wait_while_a_standby_may_be_taking_over():
         ([*UP, "--listen", ""], "lacks a host"),
         (["up", "--listen", "127.0.0.1:0"], "give --foreground"),
         (["up", "--certificate", "any.pem"], "give --listen"),
+        (["up", "--advertise", "orders:7400"], "give --listen"),
+        (["up", "--log-format", "json"], "only with --foreground"),
+        ([*UP, "--no-inherit"], "give --app"),
+        ([*UP, "--listen", "0.0.0.0:7400"], "add --advertise"),
+        *(
+            ([*UP, "--advertise", address], "--advertise: clients cannot connect")
+            for address in ("", "orders", "orders:0", "0.0.0.0:7400", "[::]:7400", "http://a:1")
+        ),
     ],
 )
 def test_commands_that_do_not_suit_replicas_say_what_to_do(contender, monkeypatch, words, refusal):
@@ -98,6 +106,35 @@ def test_new_replicas_are_paused_until_the_inspection_is_stopped(
     CliRunner().invoke(cli, [*UP, "--app", "tallies:app", "--data", first.place.data])
     _, _, settings = start.call_args.args
     assert settings.paused is is_paused
+
+
+@pytest.mark.parametrize(
+    ("words", "shards", "told"),
+    [
+        ([], 3, "the last start has set --app tallies:app, shards=3, log_level=OFF;"),
+        (["--app", "a:b", "--shards", "2"], 2, "the last start has set log_level=OFF;"),
+        (["--app", "a:b", "--no-inherit"], 1, "has set: shards=3, log_level=OFF\n"),
+    ],
+)
+def test_a_replica_names_the_settings_of_the_last_start(  # noqa: PLR0917
+    contender, monkeypatch, capfd, words, shards, told
+):
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    monkeypatch.setattr("raytx.deploy.start_stop.bring_up", start := Mock(side_effect=SystemExit))
+    first = contender().lead(settings={"shards": 3, "log_level": "OFF", "metrics_ms": 5_000})
+    CliRunner().invoke(cli, [*UP, *words, "--data", first.place.data])
+    assert start.call_args.args[2].shards == shards
+    assert told in capfd.readouterr().err
+
+
+def test_clients_get_the_advertised_address_which_the_replica_itself_does_not_need():
+    port = OpenPort("127.0.0.1:0", {}, advertise="orders.invalid:7400")
+    with closing(Gateway(ExitStack, lambda _: [], str, port=port)) as relay:
+        assert (relay.address.host, relay.address.port) == ("orders.invalid", 7400)
+        inside = port.from_inside(relay.address)
+        by_name = replace(inside, host="localhost")
+        for address in (inside, by_name):
+            assert gateway_client.ask(address, [("leads", 0)], 60) == [b"1"]
 
 
 def test_serve_can_be_kept_from_starting_a_deployment(postgres_url):

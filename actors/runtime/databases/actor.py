@@ -28,7 +28,7 @@ from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.rpc.transport import worker_actors
 from raytx.orchestrator.storage.place import Loss, lost_period
 from raytx.orchestrator.storage.restores import RECEIPT_MARK
-from raytx.orchestrator.telemetry.event_log import debug_enabled
+from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
 from raytx.orchestrator.wire.identities import service_identity
 from raytx.orchestrator.wire.log_messages import RedoReply
 from raytx.orchestrator.wire.messages import (
@@ -206,13 +206,24 @@ class DatabaseActor(ServiceActor):
             self._call(self._sweeper.tick)
 
     async def _sweep_regularly(self) -> None:
-        saving = None
+        saving, was_down = None, False
         while True:
             self._call(self._sweeper.sweep)
             await asyncio.sleep(SWEEP_MS / 1_000)
+            if (is_down := bool(self._core.outage)) != was_down:
+                was_down = is_down
+                self._log_outage()
             # The sweep must go on while the deployment's own storage is slow.
             if self._core.mark > self._saved_mark and (saving is None or saving.done()):
                 saving = self._spawn(self._save_mark())
+
+    def _log_outage(self) -> None:
+        name, outage = self._spec.name, self._core.outage
+        if outage:
+            log_event("unreached", level="WARNING", service=name, message=outage)
+        else:
+            message = f"{self._database.name} answers again"
+            log_event("reached", level="WARNING", service=name, message=message)
 
     async def _save_mark(self) -> None:
         if (mark := self._core.mark) > self._saved_mark:

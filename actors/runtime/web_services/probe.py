@@ -81,6 +81,14 @@ class Probe:
         finally:
             self.connection.rows("ROLLBACK")
 
+    def hurry(self, timeout_ms: int) -> None:
+        """Wait at most this long for an answer from now on."""
+        own = self.endpoint
+        self.endpoint = WebEndpoint(
+            own.base_url, own.signer, min(own.timeout_ms, timeout_ms), own.tls
+        )
+        own.close()
+
     def occupy_workers(self, count: int) -> tuple[int, str]:
         """Keep transactions open for a moment. Return how many could, and why no more could."""
         own = self.endpoint

@@ -30,6 +30,7 @@ _NO_PRIVILEGE, _NO_TABLE = "42501", "42P01"
 # Since PostgreSQL 16, a member of a role may lack the right to assume it.
 _HAS_SET_OPTION: Final = "SELECT current_setting('server_version_num')::int >= 160000"
 _SEE_THE_GUIDE: Final = "see docs/how-to/web-services.md"
+_REACH_MS_MAX: Final = 3_000
 # The app is among these, because its middleware has just connected.
 _OUTSIDERS: Final = """
 SELECT DISTINCT usename FROM pg_stat_activity
@@ -70,6 +71,23 @@ def warnings_of(service: Any) -> list[Mistake]:
             texts += [f"with {count} open flows, {problem}"] if problem else []
         return list(map(_mistake, texts))
     return []
+
+
+def reach_problem(service: Any) -> str:
+    """Return why an envelope would not reach the app and its database now, or ""."""
+    try:
+        with closing(Probe(service)) as probe:
+            probe.hurry(_REACH_MS_MAX)
+            reply = probe.send(replace(probe.envelope([]), prepare=None))
+    except psycopg.Error as error:
+        return f"raytx cannot use the database: {describe(error)}"
+    except DefiniteError as error:
+        return error.message
+    except EndpointError as error:
+        return str(error)
+    if reply.outcome is WebOutcome.UNCLAIMED:
+        return f"the app at {probe.endpoint.base_url} uses another database than raytx"
+    return ""
 
 
 def _mistake(text: str) -> Mistake:

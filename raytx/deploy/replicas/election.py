@@ -5,6 +5,9 @@ The lease is *vacant* if it was released, has expired, or its holder has left (`
 takes it only after a deploy check, and repeats that check once it has fenced the stores. If no
 standby fits, an unfit one borrows a vacant lease to free the rows in the services' databases.
 
+A standby that cannot log in again takes no lease at all. One that misses a service (`Reach`)
+accepts no offer, but takes a vacant lease, because it can still serve the other services.
+
 These rules only shorten outages. Safety rests on the fences of the stores.
 """
 
@@ -13,6 +16,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 
 from raytx.deploy.replicas.fitness import Fitness
+from raytx.deploy.replicas.reach import Reach
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION
 from raytx.orchestrator.errors import IndefiniteError, config_error
 from raytx.orchestrator.storage.formats import POSTGRES_FORMATS, data_version
@@ -22,8 +26,9 @@ from raytx.orchestrator.storage.postgres.place import WRITE_S_MAX, PostgresPlace
 from raytx.orchestrator.storage.postgres.presence import Presence
 from raytx.orchestrator.storage.tables import StoreError
 
-# How long a standby with replaced code, or with unfit code, lets the others go first.
-REPLACED_WAITS_S, UNFIT_WAITS_S = 0.5, 3.0
+# How long a standby lets the others go first: if its code has been replaced, if it misses a
+# service, and if its code is unfit.
+REPLACED_WAITS_S, MISSING_WAITS_S, UNFIT_WAITS_S = 0.5, 1.5, 3.0
 
 
 class Ballot(Enum):
@@ -45,6 +50,7 @@ class Candidate:
     Attributes:
         running: the record of the running deployment at the last look, if there was one.
         lease: the lease, which is this replica's after `ELECTED`.
+        has_joined: whether this replica has seen a deployment run on this very database.
     """
 
     def __init__(
@@ -55,12 +61,16 @@ class Candidate:
         free_rows: Callable[[], bool],
         *,
         is_paused: bool = False,
+        reach: Reach | None = None,
     ) -> None:
         self._place, self._presence, self._fitness = place, presence, fitness
+        self._reach = reach or Reach(place)
         self._free_rows, self._is_paused = free_rows, is_paused
         self.lease = place.lease = Lease(place.url)
         self.running: DeploymentRecord | None = None
-        self._has_joined, self._freed_run = False, ""
+        self.has_joined, self._freed_run = False, ""
+        # Whether this replica exits when the deployment is stopped, instead of starting it.
+        self._must_follow = False
         # The lease as it was when the code was last checked for a takeover, and the result.
         self._checked, self._checked_s, self._fits = (0, 0, False), 0.0, False
 
@@ -70,7 +80,8 @@ class Candidate:
         if (running := self._place.running_in(state)) is not None:
             if self.running is None or running.run != self.running.run:
                 _refuse_other_kind(self._place, running, is_paused=self._is_paused)
-            self._has_joined |= running.state == "serving" or state.request == STOP
+            self._must_follow |= running.state == "serving" or state.request == STOP
+            self.has_joined |= state.is_confirmed
         self.running = running
         return state
 
@@ -83,14 +94,17 @@ class Candidate:
 
     def _look(self, state: LeaseState) -> Ballot:
         running, seen = self.running, (state.term, state.renewals)
-        if running is None and self._has_joined and (not state.record or state.record.namespace):
+        # Under another URL, a running deployment looks stopped until it has confirmed its record.
+        is_certain = state.is_confirmed or not state.record or state.record.namespace
+        if running is None and self._must_follow and is_certain:
             return Ballot.STOPPED if state.record else Ballot.HELD
         # After a failover, the presence must first have had its chance to notice a loss.
         if seen < self._presence.seen:
             return Ballot.LOOK_AGAIN
         is_vacant = not state.is_taken() or self._presence.abandoned == seen
         if running is None:
-            return Ballot.ELECTED if is_vacant and self.lease.take(state) else Ballot.HELD
+            is_elected = is_vacant and self._reach.can_log_in() and self.lease.take(state)
+            return Ballot.ELECTED if is_elected else Ballot.HELD
         self._fitness.follow(running.definitions)
         # An offer stays in the record for a moment after somebody has taken it.
         if is_vacant or (running.is_switching and state.holder == running.owner):
@@ -106,11 +120,21 @@ class Candidate:
             self._checked_s = time.monotonic()
             self._fits, self._checked = self._fitness.fits(is_served=not is_vacant), now
             self._announce()
-        if not self._fits and (not is_vacant or self._freed_run == running.run):
+        if not self._wants_lease(running, is_vacant=is_vacant):
             return Ballot.HELD
-        wait_s = REPLACED_WAITS_S * self._fitness.is_replaced if self._fits else UNFIT_WAITS_S
-        if time.monotonic() - self._checked_s < wait_s or not self.lease.take(state):
+        if time.monotonic() - self._checked_s < self._wait_s():
             return Ballot.LOOK_AGAIN
+        if not self._reach.can_log_in():
+            self._announce()
+            return Ballot.HELD
+        return self._use_lease(running) if self.lease.take(state) else Ballot.LOOK_AGAIN
+
+    def _wants_lease(self, running: DeploymentRecord, *, is_vacant: bool) -> bool:
+        if is_vacant:
+            return self._fits or self._freed_run != running.run
+        return self._fits and self._reach.is_known and not self._reach.missing
+
+    def _use_lease(self, running: DeploymentRecord) -> Ballot:
         if self._fitness.is_deployed:
             return Ballot.ELECTED
         self._place.end_run(running.services)
@@ -121,8 +145,18 @@ class Candidate:
         self._give_back()
         return Ballot.LOOK_AGAIN
 
+    def _wait_s(self) -> float:
+        if not self._fits:
+            return UNFIT_WAITS_S
+        if self._reach.missing:
+            return MISSING_WAITS_S
+        return REPLACED_WAITS_S if self._fitness.is_replaced else 0.0
+
     def _announce(self) -> None:
-        self._presence.role = ReplicaRole.UNFIT if self._fitness.problem else ReplicaRole.STANDBY
+        if self._fitness.problem or self._reach.problem:
+            self._presence.role = ReplicaRole.UNFIT
+        elif self._reach.is_known:
+            self._presence.role = ReplicaRole.STANDBY
 
     def _give_back(self) -> None:
         self.lease.release(WRITE_S_MAX)

@@ -13,10 +13,13 @@ ACTORS_LOOK_S: Final = 3.0
 SILENT_LOOKS_MAX: Final = 5
 
 
-def readiness(role: ReplicaRole, *, has_database: bool) -> tuple[bool, str]:
-    """Answer `/ready`. A standby is ready too, or a rollout would never end."""
+def readiness(role: ReplicaRole, *, has_database: bool, why: str = "") -> tuple[bool, str]:
+    """Answer `/ready`. A standby is ready too, or a rollout would never end.
+
+    `why` explains an unfit replica whose code is not to blame.
+    """
     if role is ReplicaRole.UNFIT:
-        return False, "unfit: this code cannot take over; see the log"
+        return False, f"unfit: {why or 'this code cannot take over'}; see the log"
     if role in (ReplicaRole.STARTING, ReplicaRole.STOPPING):
         return False, role
     return (True, role) if has_database else (False, "the database does not answer")

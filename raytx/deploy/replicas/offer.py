@@ -27,11 +27,19 @@ OFFER_S = 1.0
 
 
 class LeaseOffer(OutgoingRun):
+    """`inside` is the record with the address at which this replica reaches its own gateway."""
+
     def __init__(
-        self, place: PostgresPlace, lease: Lease, record: DeploymentRecord, clock: DeployClock
+        self,
+        place: PostgresPlace,
+        lease: Lease,
+        record: DeploymentRecord,
+        clock: DeployClock,
+        inside: DeploymentRecord | None = None,
     ) -> None:
         super().__init__(place, clock)
         self._url, self._lease, self._record = place.url, lease, record
+        self._inside = inside or record
 
     def run(self) -> bool:
         """Return whether a standby has taken the lease."""
@@ -63,12 +71,12 @@ class LeaseOffer(OutgoingRun):
             raise unreachable_error("the lease is lost, or cannot be renewed")
 
     def _await_callbacks(self, keep_frozen: Callable[[], None], /) -> None:
-        await_callbacks(self._record, keep_frozen)
+        await_callbacks(self._inside, keep_frozen)
 
     def _freeze_old_shards(self, payload: bytes) -> None:
         shards = map(shard_actor, range(self._record.shards))
-        call_actors(self._record, shards, "freeze", payload, SHARD_S_MAX)
+        call_actors(self._inside, shards, "freeze", payload, SHARD_S_MAX)
 
     def _try_freeze_log(self, lease_ms: int, timeout_s: float) -> bytes | None:
         limit_s = min(timeout_s, LEASE_S)
-        return call_actors(self._record, [LOG_ACTOR], "freeze", lease_ms, limit_s)[0]
+        return call_actors(self._inside, [LOG_ACTOR], "freeze", lease_ms, limit_s)[0]

@@ -58,7 +58,7 @@ from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord, DirectoryLock, Place
 from raytx.orchestrator.storage.processes import ProcessId, identify, open_pidfd, wait_for_end
-from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
+from raytx.orchestrator.telemetry.event_log import SUPERVISOR, configure_logging, log_event
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
 if TYPE_CHECKING:
@@ -130,7 +130,7 @@ def _failed(reporter: Reporter, error: RaytxError) -> int:
 
 def _replicate(place: Place, options: argparse.Namespace, reporter: Reporter) -> NoReturn:
     folder, settings = ReplicaFolder(place.path), Settings.model_validate_json(options.settings)
-    configure_logging("keeper", options.data, settings.log_level)
+    configure_logging(SUPERVISOR, options.data, settings.log_level)
     reporter.progress("importing Ray and the app")
     code = _deployed_code(options, place.path)
     from raytx.deploy.supervisor.replica import Replica  # noqa: PLC0415 - psycopg is an extra
@@ -143,7 +143,7 @@ def _supervise(
     place: Place, lock: DirectoryLock, options: argparse.Namespace, reporter: Reporter
 ) -> None:
     settings = Settings.model_validate_json(options.settings)
-    configure_logging("keeper", options.data, settings.log_level)
+    configure_logging(SUPERVISOR, options.data, settings.log_level)
     if options.crash:
         log_event("restarting", level="WARNING", message=options.crash)
     reporter.progress("importing Ray and the app")
@@ -371,6 +371,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--address", help="the address of a Ray cluster to join")
     parser.add_argument("--working-dir", default="", help="folder with the code for a cluster")
     parser.add_argument("--listen", default="", help="the HOST:PORT of this replica")
+    parser.add_argument("--advertise", default="", help="the HOST:PORT for its clients")
     parser.add_argument("--certificate", default="")
     parser.add_argument("--private-key", default="")
     parser.add_argument("--dashboard", action="store_true")

@@ -34,7 +34,7 @@ from raytx.deploy.launch import Supervision, checked_app, new_record
 from raytx.deploy.leftovers import clean_up
 from raytx.deploy.open_votes import finish_votes
 from raytx.deploy.own_databases import engine_warnings, refuse_connected_original
-from raytx.deploy.record import actor_names, log_serving
+from raytx.deploy.record import actor_names, await_confirmation, log_serving
 from raytx.deploy.successor import check_successor
 from raytx.deploy.supervisor.deployment import ServingDeployment, on_head
 from raytx.deploy.supervisor.handover import reload_deployment
@@ -60,11 +60,17 @@ from raytx.orchestrator.app_code.import_path import CODE_PATH, import_path, join
 from raytx.orchestrator.application.app import same_app
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error, unreachable_error
-from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, Place, stopped
+from raytx.orchestrator.storage.place import (
+    UNCONFIRMED,
+    Definitions,
+    DeploymentRecord,
+    Place,
+    stopped,
+)
 from raytx.orchestrator.storage.postgres.lease import POLL_S, STOP, Lease, read_lease
 from raytx.orchestrator.storage.postgres.place import BEGIN_S_MAX, WRITE_S_MAX, PostgresPlace
 from raytx.orchestrator.storage.processes import open_pidfd, wait_for_end
-from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
+from raytx.orchestrator.telemetry.event_log import SUPERVISOR, configure_logging, log_event
 
 # The child exits with _AGAIN to be restarted at once, or with _DONE to stop the supervisor. Ray
 # itself uses the exit codes 0 and 1.
@@ -153,7 +159,7 @@ class _Supervisor:
         # This exit code is kept only if a signal interrupts the supervisor.
         code = _DONE
         try:
-            configure_logging("keeper", self._place.path, self._settings.log_level)
+            configure_logging(SUPERVISOR, self._place.path, self._settings.log_level)
             self._supervise()
         except RaytxError as error:
             code = failed(error)
@@ -181,6 +187,9 @@ class _Supervisor:
             self._place.create_stores((), self._progress)
         wanted = self._stand_by()
         if wanted is not None:
+            # Actors that have outlived a restart of the database need a moment to say so.
+            if wanted.state == UNCONFIRMED:
+                wanted = await_confirmation(self._place) or wanted
             self._stop_if_asked(wanted)
         self._serve(self._start() if wanted is None else self._resume(wanted))
 
@@ -262,6 +271,8 @@ class _Supervisor:
         launcher.record = replace(
             launcher.record, reload_error=wanted.reload_error, nodes=wanted.nodes
         )
+        if wanted.state == UNCONFIRMED:
+            refuse_connected_original(self._place, checked_app(wanted.app, None))
         names = actor_names(wanted)
         is_same = wanted.protocol == PROTOCOL_VERSION and names == actor_names(launcher.record)
         if wanted.definitions and wanted.definitions.sagas != launcher.definitions.sagas:

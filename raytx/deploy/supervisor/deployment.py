@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.check.check_process import check_deploy
 from raytx.deploy.launch import Supervision, checked_app, new_record, prepare_place
-from raytx.deploy.leftovers import clean_up, may_have_left_actors
+from raytx.deploy.leftovers import clean_up, may_be_of_original, may_have_left_actors
 from raytx.deploy.own_databases import refuse_connected_original
 from raytx.deploy.ray_logs import keep_logs
 from raytx.deploy.record import POLL_S, actor_names, with_definitions
@@ -33,6 +33,7 @@ from raytx.deploy.supervisor.ray_head import (
     own_processes,
     scrape_nodes,
     server_pids,
+    serves_other_data,
     start_dashboard,
 )
 from raytx.orchestrator.app_code.import_path import code_path, import_path
@@ -235,7 +236,7 @@ def start_deployment(
         check()
         last, until_removed = _clean_up_last_run(place, undo)
         manifest = place.create_stores(app.by_service, progress)
-        refuse_connected_original(place, app)
+        refuse_connected_original(place, app, is_takeover=_has_own_actors(place, last))
         settings = settings or make_settings(**place.settings())
         record = new_record(place, manifest.log, app, app_path, settings, supervision=supervision)
         _begin_run(place, record, undo)
@@ -247,7 +248,7 @@ def start_deployment(
         )
         launcher.check_nodes(progress)
         place.write_record(record)
-        _remove_last_run(last, check)
+        _remove_last_run(place, last, check)
         until_removed.pop_all()
         deployment = _serve(HostedDeployment(launcher, lock, supervision), undo, progress)
         undo.pop_all()
@@ -295,7 +296,15 @@ def _begin_run(place: Place, record: DeploymentRecord, undo: contextlib.ExitStac
     undo.callback(place.write_record, after_failure)
 
 
-def _remove_last_run(last: DeploymentRecord | None, check: Callable[[], None]) -> None:
+def _has_own_actors(place: Place, last: DeploymentRecord | None) -> bool:
+    return last is not None and may_have_left_actors(last) and not may_be_of_original(place, last)
+
+
+def _remove_last_run(
+    place: Place, last: DeploymentRecord | None, check: Callable[[], None]
+) -> None:
+    if last is not None and may_be_of_original(place, last) and serves_other_data(place, last):
+        return
     if last is not None and not last.own_head:
         kill_run(last)
     if last is not None and last.address:

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+import msgspec
 import ray
 from ray._private import services
 from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
@@ -46,12 +47,14 @@ from raytx.deploy.ray_logs import keep_logs
 from raytx.deploy.record import actor_names
 from raytx.deploy.supervisor import ray_worker
 from raytx.deploy.supervisor.fork_server import ForkServer
+from raytx.deploy.supervisor.lost_actors import report_lost_actors
 from raytx.deploy.supervisor.ray_environment import PRELOADED_APP, changes_for_head
 from raytx.deploy.supervisor.ray_servers import LOOPBACK, RayServers, ReservedPorts
 from raytx.orchestrator.errors import IndefiniteError, config_error, unreachable_error
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.rpc.ray_calls import namespace_of
-from raytx.orchestrator.storage.place import DeploymentRecord
+from raytx.orchestrator.rpc.transport import LOG_ACTOR
+from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import ProcessId
 from raytx.orchestrator.telemetry.prometheus import TARGETS, agents_of, scrape, write_targets
 from raytx.orchestrator.wire.runs import of_start
@@ -252,6 +255,7 @@ def _start(
     undo.callback(token_path.unlink, missing_ok=True)
     undo.callback(targets.unlink, missing_ok=True)
     undo.callback(ports.release)
+    undo.callback(report_lost_actors())
     undo.callback(remove_head, temp_dir)
     # systemd-tmpfiles spares a directory that is locked; see tmpfiles.d(5).
     undo.callback(os.close, descriptor := os.open(temp_dir, os.O_RDONLY))
@@ -426,6 +430,16 @@ def upload_folder(folder: str) -> str:
     with tempfile.TemporaryDirectory() as scratch:
         found = upload_working_dir_if_needed({"working_dir": folder}, True, scratch)
     return str(found["working_dir"])
+
+
+def serves_other_data(place: Place, record: DeploymentRecord) -> bool:
+    """Whether a record's log is serving from other files, so that this data is only their copy."""
+    try:
+        asked = find_actor(record.namespace, LOG_ACTOR).status.remote()
+        status = msgspec.msgpack.decode(ray.get(asked, timeout=stretched(PROBE_S_MAX)))
+    except (IndefiniteError, RayError):
+        return False
+    return status["state"] == "serving" and not place.has_open_log()
 
 
 def remove_actors(record: DeploymentRecord) -> None:

@@ -37,6 +37,7 @@ from raytx.deploy.replicas.fitness import Fitness
 from raytx.deploy.replicas.folder import ReplicaFolder
 from raytx.deploy.replicas.health import ACTORS_LOOK_S, SilentActors, readiness
 from raytx.deploy.replicas.offer import LeaseOffer
+from raytx.deploy.replicas.reach import REACHES, Reach, reaches_web_service
 from raytx.deploy.settle import free_rows
 from raytx.deploy.supervisor.deployment import on_head, open_own_head
 from raytx.deploy.supervisor.launcher import Launcher, statuses_of
@@ -57,6 +58,8 @@ from raytx.orchestrator.wire.runs import of_replica
 
 METRICS_TOKEN = "RAYTX_METRICS_TOKEN"  # noqa: S105 - a name
 _EXIT_LOST = 3
+# How long a takeover may go on after a stop signal.
+_TAKEOVER_GRACE_S = 3.0
 
 
 class Replica:
@@ -67,9 +70,15 @@ class Replica:
     ) -> None:
         assert isinstance(place, PostgresPlace)
         self._place, self._options, self._code, self._reporter = place, options, code, reporter
-        self._must_stop = self._is_elected = False
+        self._must_stop = self._is_elected = self._is_serving = False
         self._exiting = threading.Lock()
-        port = OpenPort(options.listen, self._pages(), options.certificate, options.private_key)
+        self._port = port = OpenPort(
+            options.listen,
+            self._pages(),
+            options.certificate,
+            options.private_key,
+            options.advertise,
+        )
         settings = Settings.model_validate_json(options.settings)
         self._app = app = checked_app(options.app, settings)
         self._warnings = [*prepare_place(place, app), *code.warnings]
@@ -82,14 +91,16 @@ class Replica:
         run = of_replica(new.run)
         namespace = new.namespace.removesuffix(new.run) + run
         self._record = new = replace(new, run=run, namespace=namespace, on_cluster=True)
-        self._presence = Presence(place.url, new.owner, options.listen)
+        self._presence = Presence(place.url, new.owner, options.advertise or options.listen)
+        self._reach = Reach(place, app)
         self._fitness = Fitness(place, release_of(place.path, new.app, code), self._definitions)
         self._candidate = Candidate(
             place,
             self._presence,
             self._fitness,
-            partial(free_rows, place, app),
+            lambda: free_rows(place, app, is_takeover=self._candidate.has_joined),
             is_paused=settings.paused,
+            reach=self._reach,
         )
         self._candidate.read()
         self._gateway = Gateway(
@@ -99,6 +110,7 @@ class Replica:
             port=port,
             leads=lambda: self._lease.is_punctual,
             may_be_replaced=lambda: self._lease.may_be_changing_hands,
+            questions={REACHES: lambda name: reaches_web_service(app, name.decode())},
         )
 
     def run(
@@ -117,6 +129,8 @@ class Replica:
                 signal.signal(number, self._note_stop)
             self._spawn(partial(self._watch_head, await_crash))
             self._spawn(self._watch_actors)
+            self._spawn(self._watch_reach)
+            self._spawn(self._obey_stop)
             if self._stand_by():
                 self._take_over()
                 self._serve()
@@ -173,8 +187,9 @@ class Replica:
     def _take_over(self) -> None:
         place, progress = self._place, self._reporter.progress
         self._is_elected = True
-        log_event("taking_over", run=self._record.run)
-        if is_start := self._candidate.running is None:
+        before = self._candidate.running
+        log_event("taking_over", run=self._record.run, message=_cause_of_takeover(before))
+        if is_start := before is None:
             new = self._definitions
             check_deploy(place, new.app, self._code, import_path(), progress, definitions=new)
             clean_up(place)
@@ -190,7 +205,7 @@ class Replica:
             raise
         self._record = replace(self._record, state="serving")
         place.write_record(self._record)
-        self._presence.role = ReplicaRole.ACTIVE
+        self._presence.role, self._is_serving = ReplicaRole.ACTIVE, True
         self._fitness.close()
         log_serving(self._record)
         self._reporter.result()
@@ -199,7 +214,7 @@ class Replica:
         """Store the definitions and the run in one write, so that none runs without the other."""
         place, record, running = self._place, self._record, self._candidate.running
         place.create_stores(record.services, self._reporter.progress)
-        refuse_connected_original(place, self._app)
+        refuse_connected_original(place, self._app, is_takeover=self._candidate.has_joined)
         if running is None or running.code != record.code:
             place.store_code(record.code, self._archive)
         if last := running or place.record():
@@ -214,12 +229,15 @@ class Replica:
             self._check_lease()
             time.sleep(LOOK_S)
         self._presence.role = ReplicaRole.STOPPING
-        offer = LeaseOffer(self._place, lease, self._record, DeployClock())
+        cause = "`raytx down`" if lease.request == STOP else "a stop signal"
+        log_event("stepping_down", message=f"after {cause}, orders wait for the next replica")
+        inside = replace(self._record, gateway=self._port.from_inside(self._gateway.address))
+        offer = LeaseOffer(self._place, lease, self._record, DeployClock(), inside)
         if (lease.request != STOP and offer.run()) or lease.is_lost:
             return
         # A successor finishes the votes, and these actors no longer could.
         self._spawn(self._leave_once_replaced)
-        finish_votes(self._place, self._record)
+        finish_votes(self._place, inside)
         if lease.request == STOP:
             self._stop_deployment()
 
@@ -244,6 +262,15 @@ class Replica:
     def _note_stop(self, *_: object) -> None:
         self._must_stop = True
 
+    def _obey_stop(self) -> None:
+        """End a takeover that is stuck, such as one whose actors cannot log in."""
+        while not self._must_stop:
+            time.sleep(LOOK_S)
+        time.sleep(_TAKEOVER_GRACE_S)
+        if not self._is_serving:
+            log_event("stopped", status="stopped")
+            self._exit(0)
+
     def _pages(self) -> dict[str, PortPage]:
         pages = {"/live": PortPage(self._live), "/ready": PortPage(self._ready)}
         if token := os.environ.get(METRICS_TOKEN, "").strip():
@@ -255,7 +282,9 @@ class Replica:
 
     async def _ready(self) -> tuple[bool, str]:
         has_database = self._lease.is_current if self._is_elected else self._presence.has_database
-        is_ready, text = readiness(self._presence.role, has_database=has_database)
+        is_ready, text = readiness(
+            self._presence.role, has_database=has_database, why=self._reach.problem
+        )
         return is_ready, f"{text}\n"
 
     async def _metrics(self) -> tuple[bool, str]:
@@ -268,6 +297,15 @@ class Replica:
         while True:
             self._presence.look()
             time.sleep(LOOK_S)
+
+    def _watch_reach(self) -> None:
+        reach = self._reach
+        while not self._is_elected:
+            before = reach.is_known, reach.problem
+            reach.look(self._candidate.running)
+            if (reach.is_known, reach.problem) != before:
+                self._presence.changed.set()
+            time.sleep(reach.pause_s)
 
     def _watch_head(self, await_crash: Callable[[DeploymentRecord], str]) -> None:
         """Exit as soon as Ray does, because calls to a lost head block the other threads."""
@@ -282,7 +320,22 @@ class Replica:
             statuses = statuses_of(self._record, ACTORS_LOOK_S)
             if why := silent.reason_to_exit(statuses, has_lease=self._is_elected):
                 self._fail(why, keeps_logs=True)
+            if any(status["state"] != "serving" for status in statuses):
+                self._leave_if_locked_out()
             time.sleep(max(next_s - time.monotonic(), 0))
+
+    def _leave_if_locked_out(self) -> None:
+        """Do not keep the lease over an old session, while an actor cannot open a new one."""
+        if not (self._is_elected and self._lease.is_punctual) or self._reach.can_log_in():
+            return
+        # The server may just have been short of connections.
+        time.sleep(RENEW_S)
+        if self._reach.can_log_in():
+            return
+        # Counting the standbys also proves that the server is still there.
+        with suppress(RaytxError):
+            if self._place.count_standbys() or not self._is_serving:
+                self._fail(f"its actors cannot log in: {self._reach.login_problem}")
 
     def _spawn(self, work: Callable[[], None]) -> None:
         def run() -> None:
@@ -315,3 +368,10 @@ class Replica:
         finally:
             # Skip Ray's own shutdown, because it would wait for a GCS that may be lost.
             os._exit(code)
+
+
+def _cause_of_takeover(before: DeploymentRecord | None) -> str:
+    if before is None:
+        return "no deployment was running"
+    how = "is stopping" if before.is_switching else "has exited, or has not renewed its lease"
+    return f"the replica on {before.host} {how}"
