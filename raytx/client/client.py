@@ -143,14 +143,12 @@ class Client:
         standby: Standby | None = None,
         only_joins: bool = False,
         hands_over: bool = False,
+        is_lazy: bool = False,
     ) -> None:
         self.deployment = deployment
-        self._standby, self._only_joins = standby, only_joins
+        self._standby, self._only_joins, self._is_lazy = standby, only_joins, is_lazy
         self._current_traceparent: Callable[[], str] | None = None
-        if deployment.settings.tracing:
-            from raytx.orchestrator.telemetry.tracer import current_traceparent  # noqa: PLC0415 - an extra
-
-            self._current_traceparent = current_traceparent
+        self._follow_tracing()
         self._used: dict[str, _Used] = {}
         self._closed = threading.Event()
         self._connection: Connection | InheritedConnection = self._open()
@@ -330,6 +328,7 @@ class Client:
             that the key was cancelled. E_UNREACHABLE is also raised if this program's code differs
             from the deployed code. A `RefusedForNowError` is never raised.
         """
+        self._follow_tracing()
         key, trace = checked_key(key), self._place_in_trace(traceparent)
         start_ms = checked_start(datetime.now(UTC) if at is None else at)
         timeout_s = None if timeout_s is None else checked_timeout(timeout_s)
@@ -349,7 +348,8 @@ class Client:
             wait_ms=WAIT_MS_MAX,
         )
         start = Start(cast("Connection", self._connection), self.deployment.place, given, submit)
-        return self._follow(self._connection.follower.start(partial(start.stored, timeout_s)), key)
+        stored = partial(start.stored, timeout_s)
+        return self._follow(self._connection.follower.start(stored, start.why_waiting), key)
 
     def lookup(self, *, key: str | None = None, transaction: str | None = None) -> Handle:
         """Ask for the outcome of an earlier transaction, by key or by id.
@@ -727,7 +727,7 @@ class Client:
             raise unreachable_error(f"the transaction log cannot be read: {error}") from error
 
     def _checked_query(self, service: Any, name: Any = None, request: Any = None) -> SnapshotQuery:
-        services, model = self.deployment.record.services, None
+        services, model = self.deployment.service_names, None
         if callable(service):
             first = name
             service, name, expected, model = query_named_by(service)
@@ -762,6 +762,7 @@ class Client:
         before = self._used.get(name) if isinstance(name, str) else None
         if before is not None and before.shapes is self.deployment.input_shapes:
             return before
+        self._follow_tracing()
         app, shapes = self.deployment.app, self.deployment.current_input_shapes()
         if isinstance(name, str) and name in shapes and name not in app.saga_names:
             raise DefiniteError(
@@ -778,6 +779,13 @@ class Client:
             check = FieldCheck(found, shapes.get(name, {})) or None
         used = self._used[name] = _Used(found, shapes, check)
         return used
+
+    def _follow_tracing(self) -> None:
+        """A lazy client learns the settings only when it has reached the deployment."""
+        if self.deployment.settings.tracing:
+            from raytx.orchestrator.telemetry.tracer import current_traceparent  # noqa: PLC0415 - an extra
+
+            self._current_traceparent = current_traceparent
 
     def _decimals(self) -> decimal.Context:
         decimals = decimals_of(self.deployment.app)
@@ -894,7 +902,7 @@ class Client:
             return open_connection(self.deployment, self._standby.take_over)
         if self._only_joins:
             # Wait for whichever program starts the deployment again.
-            return open_connection(self.deployment, lambda _: None)
+            return open_connection(self.deployment, lambda _: None, is_lazy=self._is_lazy)
         return open_connection(self.deployment)
 
     def _reopen(self) -> Connection:

@@ -24,18 +24,20 @@ from raytx.deploy.attachment import (
     join_running,
     out_of_reach,
 )
+from raytx.deploy.awaited import AwaitedDeployment
 from raytx.deploy.decimal_context import decimal_context_of
 from raytx.deploy.gateway_client import REJOIN_S
 from raytx.deploy.in_process.hosts import is_hosted, share_or_start
 from raytx.deploy.own_databases import UPGRADED
-from raytx.deploy.record import poll
+from raytx.deploy.record import poll, still_starting
 from raytx.deploy.successor import COPIED
 from raytx.orchestrator.app_code.user_code import use_decimal_context
-from raytx.orchestrator.application.app import App, app_module_being_loaded
+from raytx.orchestrator.application.app import App, app_module_being_loaded, load_app
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, config_error
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import tell_program
 
 
@@ -47,6 +49,7 @@ def connect(
     address: str | None = None,
     in_process: bool | None = None,
     start: bool = True,
+    lazy: bool = False,
 ) -> Client:
     """Connect to the deployment on a data directory, or start one there if none is running.
 
@@ -69,11 +72,14 @@ def connect(
             `address` is given and no deployment is running.
         start: whether to start the deployment if none is running. With False, the call only joins
             a deployment, and `settings`, `address` and `in_process` must be omitted.
+        lazy: with `start=False`, whether to return a client even if the deployment or PostgreSQL is
+            down. The client then connects in the background, and its requests wait. Without `app`,
+            they raise E_UNREACHABLE until it has connected for the first time.
 
     Raises:
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
         IndefiniteError: E_UNREACHABLE if the deployment cannot be reached, or if none is running
-            and `start` is False.
+            and `start` is False, unless `lazy` is True.
 
     Note:
         Connecting may import the app, so the calling program needs any environment variables that
@@ -93,6 +99,7 @@ def connect(
     _check_data(data)
     _check_settings(settings)
     _check_start(start, settings=settings, address=address, in_process=in_process)
+    _check_lazy(lazy, start=start)
     refuse_green_threads()
     # Connecting may import the app's module, whose decimal settings are not the program's.
     with decimal.localcontext():
@@ -100,7 +107,7 @@ def connect(
         if start and not _is_drivers_app(directory, app):
             client = _connect(directory, app, settings, address, in_process=in_process)
         else:
-            client = _join(directory, app)
+            client = _join(directory, app, is_lazy=lazy)
     try:
         _check_deployment(client.deployment, may_deploy=start and app is not None)
     except BaseException:
@@ -128,14 +135,31 @@ def _check_deployment(deployment: Deployment, *, may_deploy: bool) -> None:
         follow_edits(deployment, may_deploy=may_deploy)
 
 
-def _join(directory: Path, app: str | App | None) -> Client:
+def _join(directory: Path, app: str | App | None, *, is_lazy: bool) -> Client:
     if is_hosted(place := place_at(directory)):
         return connect_in_process(directory, None, None)
-    deployment = join_running(place, app_in_process(app)[0] or None)
+    path, found = app_in_process(app)
+    try:
+        if is_lazy:
+            _require_serving(place)
+        deployment = join_running(place, path or None)
+    except IndefiniteError:
+        if not is_lazy:
+            raise
+        found = found or (load_app(path) if path else None)
+        deployment = AwaitedDeployment(place, path or "", found)
+        if found is None:
+            return Client(deployment, only_joins=True, hands_over=True, is_lazy=True)
     if isinstance(app, App) and not deployment.app_path:
         deployment.app = app
     use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
-    return Client(deployment, only_joins=True, hands_over=True)
+    return Client(deployment, only_joins=True, hands_over=True, is_lazy=is_lazy)
+
+
+def _require_serving(place: Place) -> None:
+    """Raise E_UNREACHABLE at once, where `join_running` would wait for a start."""
+    if (record := place.running()) is not None and record.state != "serving":
+        raise still_starting(place)
 
 
 def _connect(
@@ -222,6 +246,13 @@ def _check_start(start: object, **arguments_of_start: object) -> None:
     for name, value in arguments_of_start.items():
         if value and not start:
             raise config_error(f"{name}: applies only to a start, so omit it or start=False", name)
+
+
+def _check_lazy(lazy: object, *, start: bool) -> None:
+    if not isinstance(lazy, bool):
+        raise config_error(f"lazy: must be True or False, got {lazy!r}", "lazy")
+    if lazy and start:
+        raise config_error("lazy: only a client that joins can wait; also pass start=False", "lazy")
 
 
 def _check_settings(settings: object) -> None:

@@ -27,6 +27,7 @@ from raytx.client.query_sender import QuerySender, SnapshotQuery, SnapshotReader
 from raytx.client.start_queue import StartQueue
 from raytx.deploy.attachment import Deployment
 from raytx.deploy.gateway_client import GatewayTransport
+from raytx.deploy.wait_reason import WaitReason
 from raytx.orchestrator.definitions.settings import Settings, Transport
 from raytx.orchestrator.errors import (
     ErrorCode,
@@ -97,10 +98,13 @@ _OUTCOME_STATUSES = (OutcomeStatus.COMMITTED, OutcomeStatus.ABORTED, OutcomeStat
 _MAY_PASS = (ErrorCode.DISK_FULL, ErrorCode.UNKNOWN_SAGA, ErrorCode.INVALID_INPUT)
 
 
-def open_connection(deployment: Deployment, host_left: HostLeft | None = None) -> Connection:
+def open_connection(
+    deployment: Deployment, host_left: HostLeft | None = None, *, is_lazy: bool = False
+) -> Connection:
     """Connect to a deployment's shards, and follow the deployment when it restarts.
 
-    For `host_left`, see `GatewayTransport`. It gets a function that fails all requests.
+    For `host_left`, see `GatewayTransport`. It gets a function that fails all requests. If
+    `is_lazy`, a deployment that is out of reach is no error.
     """
     refuse_green_threads()
 
@@ -138,9 +142,10 @@ def open_connection(deployment: Deployment, host_left: HostLeft | None = None) -
         waiting_max=_open_max(deployment.settings),
     )
     connection.is_deployment_absent = gateway.is_absent
+    connection.wait_reason = deployment.wait_reason = gateway.wait_reason
     deployment.on_failure(connection.fail)
     try:
-        connection.run(gateway.enter())
+        connection.run(gateway.enter_when_possible() if is_lazy else gateway.enter())
     except BaseException:
         connection.close()
         raise
@@ -201,6 +206,7 @@ class Connection:
         self._waiting_max = waiting_max
         self._release = release
         self.is_deployment_absent: Callable[[], bool] = lambda: False
+        self.wait_reason = WaitReason()
         # For each shard and saga, the time until which the shard is full.
         self._full_until_s: dict[tuple[int, str], float] = {}
         # For each shard and saga, the time until which a service is down, and the shard's message.
@@ -346,6 +352,10 @@ class Connection:
 
     def awaits_admission(self, key: str) -> bool:
         return key in self._admission.keys
+
+    def why_waiting(self, number: int = 0) -> str:
+        is_queued = self._admission.is_queued(number)
+        return self.wait_reason.text or ("the deployment is full" if is_queued else "")
 
     def is_in_doubt(self, number: int) -> bool:
         return number in self._in_doubt
@@ -642,6 +652,9 @@ class AdmissionQueue:
 
     def __contains__(self, number: int) -> bool:
         return number in self._requests
+
+    def is_queued(self, number: int) -> bool:
+        return number in self._queued
 
     def add(self, request: SubmitRequest, end_s: float) -> None:
         if len(self._deadlines) > 2 * len(self._requests) + _STALE_ENDS_MAX:

@@ -67,6 +67,9 @@ class Shards(Protocol):
     def awaits_admission(self, key: str) -> bool:
         """Return whether an unanswered submit with this key has had to wait for room."""
 
+    def why_waiting(self, number: int = 0) -> str:
+        """Return what keeps requests, or the one with this number, from the deployment, or ""."""
+
     def is_in_doubt(self, number: int) -> bool:
         """Return whether a request was sent twice, in which case another copy may still execute."""
 
@@ -148,9 +151,15 @@ class Follower:
         self.questions: dict[int, asyncio.Future[Any]] = {}
         self.watchers: dict[int, list[asyncio.Future[Any]]] = {}
 
-    def start(self, work: Callable[[], Awaitable[T]]) -> AnswerHandle[T]:
-        """Run a coroutine on the event loop, and return a handle for its result or error."""
+    def start(
+        self, work: Callable[[], Awaitable[T]], why_waiting: Callable[[], str] | None = None
+    ) -> AnswerHandle[T]:
+        """Run a coroutine on the event loop, and return a handle for its result or error.
+
+        `why_waiting` explains a timeout of the handle. By default, only the connection is to blame.
+        """
         answer: AnswerHandle[T] = AnswerHandle()
+        answer._why_waiting = why_waiting or self.why_waiting
         self.complete(answer, work)
         return answer
 
@@ -158,15 +167,18 @@ class Follower:
         """Like `start`, but settle the given handle."""
         self._register(handle, self._spawn, partial(self._settle, handle, work))
 
+    def why_waiting(self, number: int = 0) -> str:
+        return self._shards.why_waiting(number)
+
     def pending(self) -> list[Pending[Any]]:
         with self._lock:
             return list(self._open)
 
     def accepted(self, handle: Handle) -> AnswerHandle[str]:
-        return self.start(partial(self._accepted, handle))
+        return self.start(partial(self._accepted, handle), handle._reason)
 
     def waiting(self, handle: Handle) -> AnswerHandle[Waiting | None]:
-        return self.start(partial(self._waiting, handle))
+        return self.start(partial(self._waiting, handle), handle._reason)
 
     def signal(
         self, make: Callable[[int], SignalRequest], wait_ms: int = 0, timeout_s: float | None = None
@@ -285,9 +297,10 @@ class Follower:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s and timeout_s + wait_ms / 1000):
                 return await self._signal(make, wait_ms)
+        why = self.why_waiting()
         raise unreachable_error(
-            f"no answer within {timeout_s:g} s, so the event may or may not have been accepted: "
-            "send it again"
+            f"no answer within {timeout_s:g} s{why and f' ({why})'}, so the event may or may not "
+            "have been accepted: send it again"
         )
 
     async def _signal(self, make: Callable[[int], SignalRequest], wait_ms: int) -> str:

@@ -340,7 +340,7 @@ class Pending(Generic[T]):
             if self._callbacks:
                 self._callbacks.remove(callback)
 
-    def _result(self, timeout_s: float | None, what: str) -> T:
+    def _result(self, timeout_s: float | None, result: str = "answer", work: str = "request") -> T:
         if not self._done:
             if not isinstance(timeout_s, Real | None):
                 raise wrong_type("timeout_s", "a number of seconds", timeout_s)
@@ -353,8 +353,20 @@ class Pending(Generic[T]):
             finally:
                 self._remove_callback(wake)
             if not is_done:
-                raise IndefiniteError(ErrorCode.PENDING, what.format(timeout_s))
+                raise self._pending_error(f"no {result} within {timeout_s} s", work)
         return self._get()
+
+    def _pending_error(self, late: str, work: str) -> IndefiniteError:
+        if not (why := self._reason()):
+            return IndefiniteError(ErrorCode.PENDING, f"{late}; the {work} continues")
+        fate = "The request may not have been sent, and this client keeps trying until it is closed"
+        if self._is_stored():
+            fate = "The transaction is stored, and does not depend on this client"
+        return IndefiniteError(ErrorCode.PENDING, f"{late}, because {why}. {fate}")
+
+    def _reason(self) -> str:
+        """Say what keeps the request or its answer from getting through, or return ""."""
+        return ""
 
     def _arrive(self) -> Generator[Any, None, T]:
         if not self._done:
@@ -383,19 +395,23 @@ class AnswerHandle(Pending[T]):
     """
 
     # The client, or a handle of it, which must not be freed while this handle is in use.
-    __slots__ = ("_source",)
+    __slots__ = ("_source", "_why_waiting")
     _source: object
+    _why_waiting: Callable[[], str]
 
     def answer(self, timeout_s: float | None = None) -> T:
         """Wait for the answer; on an event loop, use `await handle` instead.
 
         Raises:
-            IndefiniteError: E_PENDING after `timeout_s` seconds. The request continues.
+            IndefiniteError: E_PENDING after `timeout_s` seconds. The client keeps trying.
         """
-        return self._result(timeout_s, "no answer within {} s; the request continues")
+        return self._result(timeout_s)
 
     def __await__(self) -> Generator[Any, None, T]:
         return self._arrive()
+
+    def _reason(self) -> str:
+        return getattr(self, "_why_waiting", str)()
 
 
 class Progress(Protocol):
@@ -406,6 +422,8 @@ class Progress(Protocol):
     def waiting(self, handle: Handle[Any]) -> AnswerHandle[Waiting | None]: ...
 
     def poll_until_applied(self, answer: AnswerHandle[Any], outcome: Outcome[Any]) -> None: ...
+
+    def why_waiting(self, number: int = 0) -> str: ...
 
 
 class Handle(Pending[Outcome[ValueT]]):
@@ -459,15 +477,16 @@ class Handle(Pending[Outcome[ValueT]]):
             DefiniteError: the request was rejected and started nothing (E_KEY_CONFLICT,
                 E_OVERLOADED, E_UNAVAILABLE, E_INVALID_INPUT...). A `RefusedForNowError` says when
                 to retry.
-            IndefiniteError: E_PENDING after `timeout_s` seconds; the transaction continues.
-                E_UNREACHABLE if the outcome is unknown, for example because the client was closed.
+            IndefiniteError: E_PENDING after `timeout_s` seconds, with the reason if the deployment
+                is out of reach; the client keeps trying. E_UNREACHABLE if the outcome is unknown,
+                for example because the client was closed.
 
         Note:
             The IndefiniteError has the code E_UNKNOWN if the log no longer has a flow that was
             sleeping: the flow ended longer ago than the retention period, or was lost in a
             failover.
         """
-        return self._result(timeout_s, "no outcome within {} s; the transaction continues")
+        return self._result(timeout_s, "outcome", "transaction")
 
     def __await__(self) -> Generator[Any, None, Outcome[ValueT]]:
         return self._arrive()
@@ -524,13 +543,16 @@ class Handle(Pending[Outcome[ValueT]]):
     def _is_stored(self) -> bool:
         return self._id is not None
 
+    def _reason(self) -> str:
+        return self._progress.why_waiting(self.number) if self._progress else ""
+
     def _then(self, proceed: Callable[[AnswerHandle[T], Outcome[ValueT]], None]) -> AnswerHandle[T]:
         """Return a new handle that depends on this handle.
 
         If this handle fails, the new handle fails too. Otherwise `proceed` settles the new handle.
         """
         answer: AnswerHandle[T] = AnswerHandle()
-        answer._source = self  # noqa: SLF001 - a class of this module
+        answer._source, answer._why_waiting = self, self._reason  # noqa: SLF001 - a class of this module
 
         def finish(_: object) -> None:
             if self._value is None:
@@ -557,7 +579,7 @@ class QueryHandle(Pending[bytes], Generic[AnswerT]):
 
     def answer(self) -> AnswerT:
         """Wait for the answer; on an event loop, use `await handle` instead."""
-        return cast("AnswerT", _read_answer(self._model, self._result(None, "")))
+        return cast("AnswerT", _read_answer(self._model, self._result(None)))
 
     def __await__(self) -> Generator[Any, None, AnswerT]:
         return cast("AnswerT", _read_answer(self._model, (yield from self._arrive())))

@@ -75,7 +75,9 @@ class Outbox:
             if timeout_s != 0:
                 self._wait(connection, timeout_s)
         finally:
-            error = unreachable_error("the deployment did not confirm it before the client closed")
+            text = "the deployment did not confirm it before the client closed"
+            why = connection.why_waiting()
+            error = unreachable_error(f"{text} ({why})" if why else text)
             for handle in self._unconfirmed(connection):
                 name, handle._unread_as = handle._unread_as, ""
                 if name:

@@ -6,6 +6,7 @@ from contextlib import closing
 from functools import partial
 
 from raytx.client.follow import Room
+from raytx.deploy.wait_reason import WaitReason
 from raytx.orchestrator.errors import RaytxError, unreachable_error
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
@@ -27,7 +28,7 @@ class StartQueue:
     def __init__(self, waiting_max: int) -> None:
         self.in_flight_max = max(1, min(waiting_max // 4, IN_FLIGHT_MAX))
         self.turns: defaultdict[str, Room] = defaultdict(partial(Room, self.in_flight_max))
-        self._reading = asyncio.Lock()
+        self._reading, self._wait_reason = asyncio.Lock(), WaitReason()
         self._asked: set[str] = set()
         # The answers of the read that will cover `_asked`.
         self._answers: dict[str, bool] = {}
@@ -40,8 +41,17 @@ class StartQueue:
             if asked is self._asked:
                 self._asked, self._answers = set(), {}
             if transaction not in answers:
-                answers |= await asyncio.to_thread(_without_callers, place, asked)
+                answers |= await self._read(place, asked)
         return answers[transaction]
+
+    async def _read(self, place: Place, transactions: set[str]) -> dict[str, bool]:
+        try:
+            found = await asyncio.to_thread(_without_callers, place, transactions)
+        except RaytxError as error:
+            self._wait_reason.note(error.message)
+            raise
+        self._wait_reason.clear()
+        return found
 
 
 def _without_callers(place: Place, transactions: set[str]) -> dict[str, bool]:

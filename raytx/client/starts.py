@@ -36,7 +36,7 @@ class Start:
         submit: Callable[[], Handle[Any]],
     ) -> None:
         self._connection, self._place, self._given, self._submit = connection, place, given, submit
-        self._obstacle = "the deployment is overloaded or does not answer"
+        self._obstacle = ""
         # If there is room, submit at once, so that a later request for the key cannot overtake it.
         self._handle = submit() if connection.waiting < connection.starts.in_flight_max else None
 
@@ -51,10 +51,15 @@ class Start:
                     return await self._retry()
         finally:
             self._withdraw()
+        why = self.why_waiting() or "the deployment is overloaded or does not answer"
         raise unreachable_error(
-            f"the start was not confirmed within {timeout_s:g} s ({self._obstacle}): try again "
-            "with the same key"
+            f"the start was not confirmed within {timeout_s:g} s ({why}): try again with the same "
+            "key"
         )
+
+    def why_waiting(self) -> str:
+        number = self._handle.number if self._handle else 0
+        return self._connection.why_waiting(number) or self._obstacle
 
     async def _retry(self) -> str:
         while True:

@@ -7,6 +7,8 @@ through the deployment's gateway.
 from __future__ import annotations
 
 import contextlib
+import hashlib
+import importlib.util
 import sys
 import threading
 import time
@@ -17,7 +19,7 @@ from typing import Any
 import msgspec
 
 from raytx.deploy.app_outline import AppOutline
-from raytx.deploy.code_copy import add_deployed_code, prefer_deployed_code
+from raytx.deploy.code_copy import add_deployed_code, fetch_code, prefer_deployed_code
 from raytx.deploy.gateway_client import RECORD_S_MAX, ask, silence_of
 from raytx.deploy.record import (
     START_S_MAX,
@@ -32,6 +34,7 @@ from raytx.deploy.record import (
 )
 from raytx.deploy.start_stop import bring_up
 from raytx.deploy.successor import check_successor
+from raytx.deploy.wait_reason import WaitReason
 from raytx.orchestrator.application.app import App, load_app, not_importable, same_app
 from raytx.orchestrator.application.input_shape import Shape
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings, make_settings
@@ -74,6 +77,7 @@ class Deployment:
             after the deployment does.
         input_shapes: the fields of each saga's input. This is None while the client is
             disconnected, because the code may have been replaced in the meantime.
+        wait_reason: why the client's requests cannot reach the deployment now.
     """
 
     def __init__(
@@ -89,6 +93,7 @@ class Deployment:
         self.place, self.used = place, used or owned
         self._joined = False
         self.input_shapes: dict[str, Shape] | None = None
+        self.wait_reason = WaitReason()
         self.update(record)
 
     def __repr__(self) -> str:
@@ -127,6 +132,10 @@ class Deployment:
     @property
     def actor_names(self) -> list[str]:
         return actor_names(self.record)
+
+    @property
+    def service_names(self) -> Sequence[str]:
+        return self.record.services
 
     def actor(self, name: str) -> Any:
         """Return an actor's Ray handle, joining the deployment's cluster if necessary.
@@ -305,6 +314,22 @@ def out_of_reach(place: Place, record: DeploymentRecord) -> str:
     )
 
 
+def app_of(place: Place, record: DeploymentRecord) -> App:
+    """Import a deployment's app, from this program's files or else from the deployed copy."""
+    if not record.app:
+        return AppOutline(record)
+    sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
+    add_deployed_code(place, record.app)
+    try:
+        return load_app(record.app)
+    except DefiniteError as error:
+        if clash := _name_clash(place, record):
+            raise DefiniteError(
+                error.code, f"{error.message}; {clash}", field=error.field
+            ) from error.__cause__
+        raise
+
+
 def _attach(place: Place, *, used: bool) -> Deployment:
     record = wait_for_deployment(place)
     if record.protocol != PROTOCOL_VERSION or record.gateway is None:
@@ -315,11 +340,23 @@ def _attach(place: Place, *, used: bool) -> Deployment:
         )
     if why := out_of_reach(place, record):
         raise config_error(why)
-    sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
-    add_deployed_code(place, record.app)
-    return Deployment(
-        place, record, load_app(record.app) if record.app else AppOutline(record), used=used
-    )
+    return Deployment(place, record, app_of(place, record), used=used)
+
+
+def _name_clash(place: Place, record: DeploymentRecord) -> str:
+    """Describe a module of this program that has the name of the app's, but other contents."""
+    name = record.app.partition(":")[0].partition(".")[0]
+    with contextlib.suppress(RaytxError, OSError, ImportError, ValueError):
+        spec, code = importlib.util.find_spec(name), fetch_code(place, record.code)
+        if not (spec and spec.origin and code and code.files):
+            return ""
+        digest = hashlib.sha256(Path(spec.origin).read_bytes()).hexdigest()
+        if all(file.sha256 != digest for file in code.files.values()):
+            return (
+                f"this program's module {name!r} ({spec.origin}) is not the deployed module of the "
+                "same name. If the two are unrelated, rename one"
+            )
+    return ""
 
 
 def _find(place: Place, app_path: str | None) -> Deployment | None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import socket
 import time
@@ -13,7 +12,8 @@ from contextlib import ExitStack, suppress
 
 import msgspec
 
-from raytx.deploy.record import POLL_S, RecordWatch
+from raytx.deploy.record import POLL_S, RecordWatch, describe_unconfirmed
+from raytx.deploy.wait_reason import QUIET_S, WaitReason
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, unreachable_error
 from raytx.orchestrator.patience import Patience, stretched
@@ -43,16 +43,16 @@ from raytx.orchestrator.rpc.transport import (
     call_until_answered,
     retrieve_exception,
 )
-from raytx.orchestrator.storage.place import DeploymentRecord, Place
+from raytx.orchestrator.storage.place import UNCONFIRMED, DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_alive
 from raytx.orchestrator.storage.system import is_same_user
-from raytx.orchestrator.telemetry.event_log import tell_program
 from raytx.orchestrator.wire.address import ActorAddress
 
 # The delay between attempts to reconnect to an embedded deployment that is restarting.
 REJOIN_S = 0.2
-# When no deployment has been running for this long, the client logs why its requests are waiting.
-ABSENT_S = 5.0
+# When the deployment has been out of reach for this long, the client logs why its requests are
+# waiting.
+ABSENT_S = QUIET_S
 LEAVE_S_MAX = 2.0
 # How often a client asks a replica whether it still leads, and how long it waits for the answer.
 LEADS_S = 1.0
@@ -76,6 +76,9 @@ class GatewayTransport:
       Without this callback, the deployment counts as ended.
 
     If `stays` is true, this client keeps an embedded deployment alive.
+
+    Attributes:
+        wait_reason: why requests cannot reach the deployment now.
     """
 
     def __init__(
@@ -97,15 +100,15 @@ class GatewayTransport:
         self._rejoining: asyncio.Task[None] | None = None
         self._presence: asyncio.Task[bytes] | None = None
         self._following: asyncio.Task[None] | None = None
-        self._absent_since_s = 0.0
-        self._closed = False
+        self.wait_reason = WaitReason(ABSENT_S)
+        self._is_absent = self._closed = False
 
     def __call__(self, actor: str, method: str) -> GatewayPort:
         return GatewayPort(self, actor, method)
 
     def is_absent(self) -> bool:
         """Whether the last attempt to connect found no deployment, not even a starting one."""
-        return bool(self._absent_since_s)
+        return self._is_absent
 
     async def session(self) -> Session:
         """Return an open connection. If this method raises E_UNREACHABLE, nothing was sent."""
@@ -125,6 +128,13 @@ class GatewayTransport:
                 return
             await asyncio.sleep(REJOIN_S)
         await self.session()
+
+    async def enter_when_possible(self) -> None:
+        """Try once to connect, and otherwise keep trying in the background."""
+        try:
+            await self.session()
+        except IndefiniteError:
+            self._start_rejoining()
 
     async def leave(self) -> bool:
         """Disconnect permanently, and return whether the deployment stops as a result."""
@@ -148,6 +158,20 @@ class GatewayTransport:
             self._session.end()
 
     async def _connect(self) -> Session:
+        try:
+            session = await self._open()
+        except IndefiniteError as error:
+            self._note_wait(error.message)
+            raise
+        self.wait_reason.clear()
+        return session
+
+    def _note_wait(self, text: str) -> None:
+        """If the record cannot be read, the last one may be outdated, and so may the text."""
+        problem = self._watch.problem
+        self.wait_reason.note(f"the database cannot be read: {problem}" if problem else text)
+
+    async def _open(self) -> Session:
         record = self._running()
         assert record.gateway is not None
         session = Session("gateway", Counter(), FRAME_BYTES_MAX, self._lost)
@@ -163,7 +187,7 @@ class GatewayTransport:
             what = silence_of(record, f"the deployment on {self._place.data}")
             raise unreachable_error(f"{what} ({error})") from None
         restarted = record.run != self._record.run
-        self._record, self._session, self._absent_since_s = record, session, 0.0
+        self._record, self._session, self._is_absent = record, session, False
         if restarted:
             self._began(record)
         self._tell_connected(record)
@@ -196,6 +220,7 @@ class GatewayTransport:
             while True:
                 await asyncio.sleep(LEADS_S)
                 await self._unless_replaced(record, asyncio.create_task(confirm()), LEADS_S)
+                self.wait_reason.clear()
         session.end()
 
     async def _unless_replaced(
@@ -208,6 +233,11 @@ class GatewayTransport:
             while not task.done():
                 if (now := self._watch.running(0)) is None or now.run != record.run:
                     raise unreachable_error(f"the replica on {record.host} has been replaced")
+                if self._session is not None and self._session.open:
+                    self._note_wait(
+                        f"the replica on {record.host} is frozen or cut off from the database, "
+                        "and no standby has taken over"
+                    )
                 await asyncio.wait([task], timeout=2 * POLL_S)
             task.result()
         finally:
@@ -238,7 +268,7 @@ class GatewayTransport:
             raise unreachable_error(error.message) from None
         if record is None or record.state != "serving":
             self._note_absence(restarts=record is not None)
-            raise unreachable_error(f"no deployment is serving on {self._place.data}")
+            raise unreachable_error(_describe_absence(self._place, record))
         if record.protocol != PROTOCOL_VERSION or record.gateway is None:
             text = (
                 f"another version of raytx is now running on {self._place.data}: restart this "
@@ -249,7 +279,7 @@ class GatewayTransport:
         return record
 
     def _note_absence(self, *, restarts: bool) -> None:
-        path, now_s = self._place.data, time.monotonic()
+        path = self._place.data
         host_left = self._host_left if self._record.in_process else None
         if host_left is not None and not restarts:
             host_left()
@@ -263,29 +293,23 @@ class GatewayTransport:
                 f"the deployment on {path} has stopped (process {self._record.owner.pid}, see "
                 f"{self._place.path}/logs): connect again"
             )
-        elif restarts:
-            self._absent_since_s = 0.0
-        elif not self._absent_since_s:
-            self._absent_since_s = now_s
-        elif 0 < self._absent_since_s < now_s - ABSENT_S:
-            # Log the warning only once.
-            self._absent_since_s = float("inf")
-            tell_program(
-                logging.WARNING,
-                "no deployment runs on %s: requests wait until it is started again "
-                "(raytx up --data %s)",
-                path,
-                path,
-            )
+        else:
+            self._is_absent = not restarts
 
     def _lost(self) -> None:
         if not self._closed and (self._session is None or not self._session.open):
             self._tell_connected(None)
+            if not self.wait_reason.text and self._record.on_cluster:
+                self.wait_reason.note(f"the connection to {self._record.host} has ended")
         # On a cluster, reconnect at once instead of waiting for a call to fail. The actors of an
         # old run may survive and keep answering, so the client might otherwise never look for the
         # new run.
         follows = self._record.on_cluster or (self._stays and not self._record.keeper)
-        if follows and not self._closed and self._rejoining is None:
+        if follows:
+            self._start_rejoining()
+
+    def _start_rejoining(self) -> None:
+        if not self._closed and self._rejoining is None:
             self._rejoining = asyncio.get_running_loop().create_task(self._rejoin())
 
     async def _rejoin(self) -> None:
@@ -293,6 +317,16 @@ class GatewayTransport:
         # Poll, because nothing signals when another process has restarted the deployment.
         await call_until_answered(self.session, REJOIN_S)
         self._rejoining = None
+
+
+def _describe_absence(place: Place, record: DeploymentRecord | None) -> str:
+    if record is None:
+        return f"no deployment runs on {place.data}: start it (raytx up --data {place.data})"
+    if not record.run:
+        return f"{place.data} has not answered yet"
+    if record.state == UNCONFIRMED:
+        return describe_unconfirmed(place, record)
+    return f"no deployment is serving on {place.data}: it is {record.state}"
 
 
 def silence_of(record: DeploymentRecord, name: str) -> str:
@@ -321,21 +355,23 @@ def ask(
     answers: dict[int, bytes] = {}
     until_s = time.monotonic() + timeout_s
     # If an error occurs, return the answers that arrived before it.
-    with suppress(OSError, FrameError):
-        family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-        with ExitStack() as stack:
-            sock = stack.enter_context(socket.socket(socket.AF_UNIX if address.path else family))
+    with suppress(OSError, FrameError), ExitStack() as stack:
+        if address.path:
+            sock = stack.enter_context(socket.socket(socket.AF_UNIX))
             sock.settimeout(timeout_s)
-            sock.connect(address.path or (address.host, address.port))
-            if address.fingerprint:
-                sock = secured = stack.enter_context(pinning_context().wrap_socket(sock))
-                check_fingerprint(address, secured)
-            if not is_same_user(sock):
-                raise ConnectionRefusedError("another user's process is listening at that address")
-            sock.sendall(frame(Handshake(SCHEMA_VERSION, address.incarnation, address.token)))
-            for number, (method, payload) in enumerate(requests):
-                sock.sendall(frame(Request(number, method, payload)))
-            _read(sock, len(requests), answers, until_s)
+            sock.connect(address.path)
+        else:
+            target = address.host, address.port
+            sock = stack.enter_context(socket.create_connection(target, timeout_s))
+        if address.fingerprint:
+            sock = secured = stack.enter_context(pinning_context().wrap_socket(sock))
+            check_fingerprint(address, secured)
+        if not is_same_user(sock):
+            raise ConnectionRefusedError("another user's process is listening at that address")
+        sock.sendall(frame(Handshake(SCHEMA_VERSION, address.incarnation, address.token)))
+        for number, (method, payload) in enumerate(requests):
+            sock.sendall(frame(Request(number, method, payload)))
+        _read(sock, len(requests), answers, until_s)
     return [answers.get(number) for number in range(len(requests))]
 
 
