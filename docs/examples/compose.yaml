@@ -3,9 +3,10 @@ x-replica: &replica
   image: example.com/orders:1
   environment:
     RAYTX_DATA: ${RAYTX_DATA:?set it to a PostgreSQL URL}
+    RAYTX_METRICS_TOKEN: ${RAYTX_METRICS_TOKEN:-}
   restart: unless-stopped
   stop_grace_period: 60s
-  command: [sh, -c, "exec raytx up --foreground --app shop:app --listen $$(hostname):7400"]
+  command: [sh, -c, "exec raytx up --foreground --no-inherit --app shop:app --listen $$(hostname):7400"]
   healthcheck:
     test: curl --fail --silent --noproxy '*' http://$$(hostname):7400/ready
     interval: 2s

@@ -18,7 +18,8 @@ KUBERNETES = "1.34"
 
 
 def check(text: str) -> None:
-    kubernetes_validate.validate(yaml.safe_load(text), KUBERNETES, strict=True)
+    for document in yaml.safe_load_all(text):
+        kubernetes_validate.validate(document, KUBERNETES, strict=True)
 
 
 def test_the_deployment_fits_the_schema() -> None:
@@ -44,13 +45,15 @@ def test_compose_accepts_the_file_but_no_misspelt_key(key: str, tmp_path) -> Non
 
 
 def test_both_files_run_a_replica_and_probe_its_port() -> None:
-    (container,) = yaml.safe_load(DEPLOYMENT)["spec"]["template"]["spec"]["containers"]
+    (container,) = next(yaml.safe_load_all(DEPLOYMENT))["spec"]["template"]["spec"]["containers"]
     service = yaml.safe_load(COMPOSE)["services"]["orders-a"]
     up = typer.main.get_command(cli).commands["up"]
-    in_pod, in_service = (
-        up.make_context("up", words[words.index("up") + 1 :]).params["listen"]
+    options = [
+        up.make_context("up", words[words.index("up") + 1 :]).params
         for words in (container["command"], service["command"][-1].split())
-    )
+    ]
+    assert not any(given["inherit"] for given in options)
+    in_pod, in_service = (given["listen"] for given in options)
     assert f"http://{in_service}/ready" in service["healthcheck"]["test"]
-    for probe in ("readinessProbe", "livenessProbe"):
+    for probe in ("startupProbe", "readinessProbe", "livenessProbe"):
         assert in_pod == f"$(POD_IP):{container[probe]['httpGet']['port']}"

@@ -1,0 +1,43 @@
+"""The web apps of `operations_story.py`, for gunicorn: a shop that starts orders, and a bank."""
+
+import logging
+import os
+
+import flask
+import sqlalchemy
+
+import raytx
+from raytx_web import Join
+
+START_S_MAX = 20
+
+
+def shop():
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s %(message)s")
+    # Release 0.6.0 has no lazy clients.
+    options = {} if raytx.__version__ == "0.6.0" else {"lazy": True}
+    app, client = flask.Flask("shop"), raytx.connect(os.environ["DESK_URL"], start=False, **options)
+
+    @app.post("/orders/<int:number>")
+    def order(number):
+        try:
+            started = client.start("checkout", {"number": number}, key=str(number))
+            return started.answer(START_S_MAX), 202
+        except raytx.IndefiniteError as error:
+            return str(error), 503
+
+    app.get("/version")(lambda: raytx.__version__)
+    return app
+
+
+def bank():
+    app, engine = flask.Flask("bank"), sqlalchemy.create_engine(os.environ["BANK_URL"])
+
+    @app.post("/entries")
+    def enter():
+        with engine.begin() as db:
+            db.execute(sqlalchemy.text("INSERT INTO entries VALUES (:number)"), flask.request.json)
+        return {}, 201
+
+    app.get("/version")(lambda: raytx.__version__)
+    return Join(app, engine=engine, secret=os.environ["RAYTX_BANK_SECRET"])
