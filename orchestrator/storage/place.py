@@ -143,7 +143,7 @@ class Definitions(msgspec.Struct, frozen=True):
     databases: dict[str, str] = {}
 
 
-class Surroundings(msgspec.Struct, frozen=True):
+class UrlSurroundings(msgspec.Struct, frozen=True):
     """What decides, besides the URL, which database a process reaches.
 
     `variables` is a digest of the libpq variables that complete the URL. `namespaces` identifies
@@ -227,7 +227,7 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     # Whether the shards answer `check_input`, which those of release 0.5.0 do not.
     checks_inputs: bool = False
     # Those of the owner, if the data is in PostgreSQL.
-    surroundings: Surroundings | None = None
+    surroundings: UrlSurroundings | None = None
 
     @property
     def has_replicas(self) -> bool:
@@ -522,7 +522,7 @@ class Place(ABC):
             return name, self.path.stat().st_ino
         return None
 
-    def surroundings(self) -> Surroundings | None:
+    def surroundings(self) -> UrlSurroundings | None:
         """Return the value for `DeploymentRecord.surroundings`."""
         return None
 

@@ -727,7 +727,8 @@ class Client:
             raise unreachable_error(f"the transaction log cannot be read: {error}") from error
 
     def _checked_query(self, service: Any, name: Any = None, request: Any = None) -> SnapshotQuery:
-        services, model = self.deployment.service_names, None
+        # A lazy client knows only its own app until it has reached the deployment.
+        services, model = self.deployment.record.services or [*self.deployment.app.by_service], None
         if callable(service):
             first = name
             service, name, expected, model = query_named_by(service)

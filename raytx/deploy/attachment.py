@@ -133,10 +133,6 @@ class Deployment:
     def actor_names(self) -> list[str]:
         return actor_names(self.record)
 
-    @property
-    def service_names(self) -> Sequence[str]:
-        return self.record.services
-
     def actor(self, name: str) -> Any:
         """Return an actor's Ray handle, joining the deployment's cluster if necessary.
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from raytx.deploy.attachment import Deployment, app_of
 from raytx.deploy.decimal_context import decimal_context_of
 from raytx.orchestrator.app_code.user_code import use_decimal_context
@@ -46,10 +44,6 @@ class AwaitedDeployment(Deployment):
     @app.setter
     def app(self, app: App) -> None:
         self._given = app
-
-    @property
-    def service_names(self) -> Sequence[str]:
-        return self.record.services if self.run else list(self.app.by_service)
 
     def for_child_process(self) -> Deployment:
         child = AwaitedDeployment(self.place, self.app_path, self._given)

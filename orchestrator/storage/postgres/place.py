@@ -18,7 +18,7 @@ from raytx.orchestrator.storage.place import (
     Manifest,
     Place,
     ReplicaReport,
-    Surroundings,
+    UrlSurroundings,
     awaiting_restart,
 )
 from raytx.orchestrator.storage.postgres.histories import enter_history, read_losses
@@ -217,7 +217,7 @@ class PostgresPlace(Place):
                 ) from None
             raise
 
-    def surroundings(self) -> Surroundings:
+    def surroundings(self) -> UrlSurroundings:
         return surroundings_of(self.url)
 
     def record(self) -> DeploymentRecord | None:

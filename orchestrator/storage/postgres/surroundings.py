@@ -8,7 +8,7 @@ from typing import Final
 
 from psycopg.conninfo import conninfo_to_dict
 
-from raytx.orchestrator.storage.place import Surroundings
+from raytx.orchestrator.storage.place import UrlSurroundings
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 
 # The variables from which libpq takes the parts of an address that a URL leaves out.
@@ -22,7 +22,7 @@ _VARIABLES: Final = {
 _SERVICE_FILES: Final = ("PGSERVICEFILE", "PGSYSCONFDIR")
 
 
-def surroundings_of(url: DatabaseUrl) -> Surroundings:
+def surroundings_of(url: DatabaseUrl) -> UrlSurroundings:
     given = conninfo_to_dict(url.conninfo)
     names = [variable for option, variable in _VARIABLES.items() if option not in given]
     # A database is named after its user by default.
@@ -31,7 +31,9 @@ def surroundings_of(url: DatabaseUrl) -> Surroundings:
     if "service" in given or os.environ.get("PGSERVICE"):
         names += _SERVICE_FILES
     values = repr([os.environ.get(name, "") for name in names])
-    return Surroundings(hashlib.blake2b(values.encode(), digest_size=8).hexdigest(), _namespaces())
+    return UrlSurroundings(
+        hashlib.blake2b(values.encode(), digest_size=8).hexdigest(), _namespaces()
+    )
 
 
 def _namespaces() -> str:
