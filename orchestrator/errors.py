@@ -361,8 +361,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         definite=False,
     ),
     ErrorCode.PENDING: CatalogueEntry(
-        "the client's wait for the outcome timed out; the message says so if the request may not "
-        "have reached the deployment, and why",
+        "the client's wait for the outcome timed out; the message says why, if the deployment is "
+        "out of reach",
         "wait again on the handle, or look the transaction up by id or key, as with "
         "`client.lookup`",
         definite=False,

@@ -146,12 +146,12 @@ class Definitions(msgspec.Struct, frozen=True):
 class UrlSurroundings(msgspec.Struct, frozen=True):
     """What decides, besides the URL, which database a process reaches.
 
-    `variables` is a digest of the libpq variables that complete the URL. `namespaces` identifies
-    the process's view of the network and the file system.
+    `route` is a digest of the process's network and of the libpq variables that complete the URL.
+    `mounts` identifies its view of the file system, which has the sockets and the host names.
     """
 
-    variables: str
-    namespaces: str
+    route: str
+    mounts: str
 
 
 class DeploymentRecord(msgspec.Struct, frozen=True):
@@ -503,6 +503,10 @@ class Place(ABC):
         `passed_on` is a file descriptor from `DirectoryLock.pass_on` that already holds the lock.
         """
         return DirectoryLock(self.path / "lock", passed_on, self.data if self.is_shared else "")
+
+    def is_lent(self) -> bool:
+        """Whether another database's deployment is running in this location's directory."""
+        return False
 
     def is_taken(self) -> bool:
         """Whether a process holds the lock in order to run, start or clean up a deployment."""

@@ -130,8 +130,11 @@ def open_connection(
         stays=deployment.used,
         connected=deployment.connected,
         host_left=host_left and partial(host_left, fail),
+        objection=deployment.objection,
     )
-    is_relayed = deployment.settings.transport is Transport.RAY or deployment.record.has_replicas
+    # Only the gateway is sure to be within reach of a client that has yet to see a run.
+    is_remote = deployment.record.has_replicas or not deployment.run
+    is_relayed = is_remote or deployment.settings.transport is Transport.RAY
     make_port: MakePort = gateway if is_relayed else SocketTransport(gateway)
     connection = Connection(
         deployment.settings.shards,

@@ -340,7 +340,7 @@ class Pending(Generic[T]):
             if self._callbacks:
                 self._callbacks.remove(callback)
 
-    def _result(self, timeout_s: float | None, result: str = "answer", work: str = "request") -> T:
+    def _result(self, timeout_s: float | None, result: str = "answer") -> T:
         if not self._done:
             if not isinstance(timeout_s, Real | None):
                 raise wrong_type("timeout_s", "a number of seconds", timeout_s)
@@ -353,16 +353,19 @@ class Pending(Generic[T]):
             finally:
                 self._remove_callback(wake)
             if not is_done:
-                raise self._pending_error(f"no {result} within {timeout_s} s", work)
+                raise self._pending_error(f"no {result} within {timeout_s} s")
         return self._get()
 
-    def _pending_error(self, late: str, work: str) -> IndefiniteError:
-        if not (why := self._reason()):
-            return IndefiniteError(ErrorCode.PENDING, f"{late}; the {work} continues")
-        fate = "The request may not have been sent, and this client keeps trying until it is closed"
+    def _pending_error(self, late: str) -> IndefiniteError:
+        """Promise that a transaction continues only if the deployment has confirmed it."""
+        why = self._reason()
         if self._is_stored():
-            fate = "The transaction is stored, and does not depend on this client"
-        return IndefiniteError(ErrorCode.PENDING, f"{late}, because {why}. {fate}")
+            fate = "the transaction continues"
+        elif why:
+            fate = "the request may not have been sent, and this client keeps trying"
+        else:
+            fate = "this client keeps waiting for it"
+        return IndefiniteError(ErrorCode.PENDING, f"{late}{why and f', because {why}'}; {fate}")
 
     def _reason(self) -> str:
         """Say what keeps the request or its answer from getting through, or return ""."""
@@ -486,7 +489,7 @@ class Handle(Pending[Outcome[ValueT]]):
             sleeping: the flow ended longer ago than the retention period, or was lost in a
             failover.
         """
-        return self._result(timeout_s, "outcome", "transaction")
+        return self._result(timeout_s, "outcome")
 
     def __await__(self) -> Generator[Any, None, Outcome[ValueT]]:
         return self._arrive()

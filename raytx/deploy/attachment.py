@@ -126,6 +126,10 @@ class Deployment:
         Clients learn of the end of any other deployment through their connections.
         """
 
+    def objection(self, record: DeploymentRecord) -> str:  # noqa: ARG002 - for a lazy client
+        """Say why the client must not follow the deployment to a run, or return ""."""
+        return ""
+
     def for_child_process(self) -> Deployment:
         return Deployment(self.place, self.record, self.app, used=self.used)
 
@@ -294,6 +298,13 @@ def app_to_start(place: Place, app_path: str | None, app: App | None) -> tuple[s
     return app_path, app or load_app(app_path), code
 
 
+def other_app(place: Place, record: DeploymentRecord, app_path: str) -> str:
+    """Say that a deployment runs another app than this one, or return ""."""
+    if same_app(app_path, record.app):
+        return ""
+    return f"app: the deployment on {place.data} runs {record.app!r}, not {app_path!r}"
+
+
 def out_of_reach(place: Place, record: DeploymentRecord) -> str:
     """Say why only another machine can use a running deployment, or return ""."""
     is_private = record.in_process or (record.gateway and record.gateway.path)
@@ -361,10 +372,8 @@ def _find(place: Place, app_path: str | None) -> Deployment | None:
         return None
     if app_path and not record.app:
         raise not_importable()
-    if app_path is not None and not same_app(app_path, record.app):
-        raise config_error(
-            f"app: the deployment on {place.data} runs {record.app!r}, not {app_path!r}"
-        )
+    if app_path is not None and (why := other_app(place, record, app_path)):
+        raise config_error(why)
     try:
         return _attach(place, used=not is_actor_of(record.namespace))
     except IndefiniteError:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raytx.deploy.attachment import Deployment, app_of
+from raytx.deploy.attachment import Deployment, app_of, other_app, out_of_reach
 from raytx.deploy.decimal_context import decimal_context_of
 from raytx.orchestrator.app_code.user_code import use_decimal_context
 from raytx.orchestrator.application.app import App
@@ -44,6 +44,13 @@ class AwaitedDeployment(Deployment):
     @app.setter
     def app(self, app: App) -> None:
         self._given = app
+
+    def objection(self, record: DeploymentRecord) -> str:
+        """Make the checks that `connect` could not, before the first request is sent."""
+        if self.run:
+            return ""
+        mismatch = self.app_path and other_app(self.place, record, self.app_path)
+        return mismatch or out_of_reach(self.place, record)
 
     def for_child_process(self) -> Deployment:
         child = AwaitedDeployment(self.place, self.app_path, self._given)

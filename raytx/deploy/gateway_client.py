@@ -75,7 +75,8 @@ class GatewayTransport:
     - `host_left` is called while the program that ran an in-process deployment has no successor.
       Without this callback, the deployment counts as ended.
 
-    If `stays` is true, this client keeps an embedded deployment alive.
+    If `stays` is true, this client keeps an embedded deployment alive. `objection` returns why
+    the client must not connect to a run, which then counts as the deployment's end.
 
     Attributes:
         wait_reason: why requests cannot reach the deployment now.
@@ -91,10 +92,12 @@ class GatewayTransport:
         stays: bool,
         connected: Callable[[DeploymentRecord | None], None] = lambda _: None,
         host_left: Callable[[], None] | None = None,
+        objection: Callable[[DeploymentRecord], str] = lambda _: "",
     ) -> None:
         self._place, self._record, self._began, self._ended = place, record, began, ended
         self._stays, self._watch = stays, RecordWatch(place, record, RECORD_S_MAX)
         self._tell_connected, self._host_left = connected, host_left
+        self._objection = objection
         self._session: Session | None = None
         self._connecting = SharedCall(self._connect)
         self._rejoining: asyncio.Task[None] | None = None
@@ -269,11 +272,13 @@ class GatewayTransport:
         if record is None or record.state != "serving":
             self._note_absence(restarts=record is not None)
             raise unreachable_error(_describe_absence(self._place, record))
+        text = self._objection(record)
         if record.protocol != PROTOCOL_VERSION or record.gateway is None:
             text = (
                 f"another version of raytx is now running on {self._place.data}: restart this "
                 "program"
             )
+        if text:
             self._ended(text)
             raise unreachable_error(text)
         return record

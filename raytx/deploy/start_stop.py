@@ -149,6 +149,8 @@ def bring_down(
         IndefiniteError: E_UNREACHABLE if the cluster of a killed supervisor does not answer.
     """
     record = place.running()
+    if record is None and place.is_lent():
+        return False
     with directory_errors(place.path):
         may_be_starting = record is None and place.path.is_dir() and place.is_taken()
     if may_be_starting:

@@ -223,6 +223,16 @@ def test_a_stopped_deployment_keeps_no_connection(rig):
     until(lambda: sql(rig.urls[0], count) == 1)
 
 
+def test_an_outage_of_a_database_is_logged_with_its_end(rig, caplog):
+    assert rig.run(transfer, 1).committed
+    rig.server.stop()
+    try:
+        until(lambda: "unreached service=east message=" in caplog.text)
+    finally:
+        rig.server.start()
+    until(lambda: "east reached service=east" in caplog.text)
+
+
 def test_a_deployment_starts_and_recovers_while_a_server_is_down(rig):
     rig.server.stop()
     try:

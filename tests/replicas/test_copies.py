@@ -109,15 +109,37 @@ def test_nothing_in_a_copy_leads_to_the_original(
     assert environments.enter(environments.production).running() == original.record
 
 
-def test_a_copy_on_the_originals_machine_needs_a_directory_of_its_own(environments, contender):
+@pytest.mark.parametrize("has_replicas", [True, False])
+def test_a_copy_on_the_originals_machine_needs_a_directory_of_its_own(
+    environments, contender, has_replicas
+):
     place = place_at(URL)
     contender(url=URL, process=lease.this_process()).lead(
-        on_cluster=False, surroundings=place.surroundings()
+        on_cluster=has_replicas, surroundings=place.surroundings()
     )
-    lock = place.lock()
+    place.prepare()
+    written, copy = (place.path / "deployment.json").read_bytes(), environments.enter_copy("dump")
+    with patch.object(remote_control, "LEASE_S", 0):
+        bring_down(copy)
     with pytest.raises(DefiniteError, match="set XDG_STATE_HOME"):
-        environments.enter_copy("dump").lock()
-    lock.release()
+        copy.prepare()
+    assert (place.path / "deployment.json").read_bytes() == written
+
+
+@pytest.mark.parametrize("is_of_old_release", [True, False])
+def test_a_copy_that_is_down_does_not_fall_back_on_the_originals_record(
+    environments, contender, supervisor, monkeypatch, is_of_old_release
+):
+    surroundings = None if is_of_old_release else place_at(URL).surroundings()
+    contender(url=URL, process=identify(supervisor.pid)).lead(
+        on_cluster=False, surroundings=surroundings
+    )
+    with monkeypatch.context() as staging:
+        staging.setenv("PGHOST", "/nonexistent")
+        _close_idle()
+        with pytest.raises(IndefiniteError):
+            bring_down(place_at(URL))
+    assert supervisor.poll() is None
 
 
 def test_other_variables_for_the_same_server_find_the_deployment(

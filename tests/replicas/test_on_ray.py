@@ -21,6 +21,7 @@ from raytx.loadgen.chaos.deploys import MODULE
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.replica_set import ReplicaSet
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.postgres.lease import read_lease
 from system.serve.webhook_receiver import SECRET
 
 pytestmark = pytest.mark.slow
@@ -42,6 +43,19 @@ def to_cents(key, value):
 
 class Tally(SerializableService):
     state_migrations = [to_cents]
+"""
+# The supervisor's role loses its login just after the supervisor has taken the lease.
+WITH_BROKEN_LOGIN = """
+import psycopg
+from raytx.orchestrator.storage.postgres.place import PostgresPlace
+from tallies import app
+
+def hand_over(place, record, first=PostgresPlace.hand_over):
+    first(place, record)
+    with psycopg.connect({url!r}.partition("&")[0], autocommit=True) as admin:
+        admin.execute(f"ALTER ROLE {{place.url.schema}}_owner NOLOGIN")
+
+PostgresPlace.hand_over = hand_over
 """
 
 
@@ -148,6 +162,24 @@ def test_a_successor_on_the_same_machine_brings_its_migration_and_settings(
     assert (new.returncode, (last := place.running()).shards) == (0, 2)
     assert not Path(last.temp_dir).exists()
     assert raytx("down")["stopped"]
+
+
+def test_a_replica_that_is_locked_out_during_a_takeover_gives_up_the_lease(
+    postgres, postgres_url, tmp_path, monkeypatch
+):
+    role = postgres_url.rpartition("=")[2] + "_owner"
+    postgres.sql(f"CREATE ROLE {role} LOGIN SUPERUSER")
+    url = postgres_url.replace("//postgres@", f"//{role}@")
+    monkeypatch.setenv("RAYTX_DATA", url)
+    (tmp_path / "tallies_locked.py").write_text(WITH_BROKEN_LOGIN.format(url=postgres_url))
+    monkeypatch.chdir(tmp_path)
+    up = [*RAYTX, "up", "--foreground", "--app", "tallies_locked:app", "--listen", "127.0.0.1:0"]
+    with ChildProcess([*up, "--log-format", "json"], stderr=subprocess.PIPE) as replica:
+        events = [json.loads(line) for line in replica.stderr]
+    assert replica.returncode == 3
+    (lost,) = (event for event in events if event.get("event") == "replica_lost")
+    assert "not permitted to log in" in lost["message"]
+    assert read_lease(place_at(postgres_url).url).holder is None
 
 
 def test_serve_exits_when_the_deployment_that_it_started_is_lost(tmp_path):

@@ -13,7 +13,7 @@ from polling import until
 from raytx import App
 from raytx.deploy.replicas import election
 from raytx.deploy.replicas.election import Ballot
-from raytx.deploy.replicas.reach import REACHES, Reach, reaches_web_service
+from raytx.deploy.replicas.reach import EXPECTS, Reach
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.lease import read_lease
@@ -37,7 +37,8 @@ class ActiveSide(ExitStack):
         self.rig = rig = self.enter_context(WebBanksRig(server, url))
         assert rig.run(transfer, 1).committed
         deployment = rig.client.deployment
-        question = {REACHES: lambda name: reaches_web_service(rig.app, name.decode())}
+        self.reach = Reach(place_at(url), rig.app)
+        question = {EXPECTS: lambda name: self.reach.expects(name.decode())}
         gateway = Gateway(ExitStack, deployment.statuses, str, questions=question)
         self.enter_context(closing(gateway))
         self.place, self.record = place_at(url), replace(deployment.record, gateway=gateway.address)
@@ -87,6 +88,16 @@ def test_one_look_leaves_a_new_standby_undecided(active):
 def test_an_outage_of_a_web_app_that_both_see_makes_nobody_unfit(active):
     active.rig.site.faults.extend([lambda _: BAD_GATEWAY] * 100)
     assert active.verdict(active.standby()) == []
+
+
+def test_an_active_replica_with_a_wrong_setting_excuses_no_standby(active):
+    active.rig.site.faults.extend([lambda _: BAD_GATEWAY] * 100)
+    active.reach.missing = ["east"]
+    active.reach.look_again()
+    assert active.verdict(active.standby()) == active.reach.missing == ["east"]
+    active.rig.site.faults.clear()
+    active.reach.look_again()
+    assert active.reach.missing == []
 
 
 def test_a_standby_is_unfit_only_until_the_active_replica_fails_too(active):
@@ -139,9 +150,14 @@ def test_a_standby_with_an_old_password_takes_no_lease(postgres_installed, conte
         old, standby = contender(url=url).lead(), stack.enter_context(contender(url=url))
         standby.look()
         server.sql("ALTER ROLE shop PASSWORD 'second'")
+        outage = Reach(standby.place, has_session=lambda: False)
+        for reach in (standby.reach, outage):
+            reach.look(None)
+        assert outage.problem == ""
         old.close()
         assert (standby.look(), standby.presence.role) == (Ballot.HELD, "unfit")
         assert "password authentication failed" in standby.reach.login_problem
         assert read_lease(standby.place.url).holder is None
         server.sql("ALTER ROLE shop PASSWORD 'first'")
+        standby.reach.look(None)
         assert standby.look() is Ballot.ELECTED

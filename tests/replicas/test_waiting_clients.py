@@ -1,5 +1,6 @@
 """A client says why its requests wait, and a lazy one starts without a deployment."""
 
+import shutil
 import sys
 from contextlib import ExitStack
 from importlib import import_module
@@ -109,7 +110,7 @@ def test_a_short_outage_is_not_logged_and_a_long_one_is_logged_once(caplog):
         reason.clear()
     assert [text.partition(",")[0] for text in caplog.messages] == [
         "requests wait",
-        "requests get through again",
+        "the client is connected again",
     ]
 
 
@@ -133,6 +134,14 @@ def test_a_lazy_client_works_once_the_deployment_runs(own_server, stack, app, is
     early = early if app else client.submit("add", {})
     assert early.outcome(WAIT_S).value == 1
     assert client.query("tally", "total").answer() == 1
+
+
+def test_a_lazy_client_sends_nothing_to_another_app(own_server, stack):
+    client = lazy_client(stack, f"{own_server.url}&port=5432", app="raytx.actors.shop:app")
+    early = client.lookup(key="any")
+    stack.enter_context(connect(own_server.url, app=APP, in_process=True))
+    with pytest.raises(IndefiniteError, match="runs 'tallies:app', not 'raytx"):
+        early.outcome(WAIT_S)
 
 
 def test_a_lazy_client_is_lazy_in_a_forked_worker_too(own_server, stack):
@@ -171,7 +180,10 @@ def test_the_smallest_role_of_the_manual_submits_but_cannot_start(own_server, st
 
 def test_an_unrelated_module_with_the_apps_name_is_named(contender, tmp_path, monkeypatch):
     active = contender()
-    code = copy_code(active.place.path, import_module("tallies").app, None)
+    deployed = import_module("tallies")
+    (source := tmp_path / "deployed").mkdir()
+    shutil.copy(deployed.__file__, source)
+    code = copy_code(active.place.path, deployed.app, str(source))
     active.lead(code=code.digest)
     (tmp_path / "tallies.py").write_text("app = object()\n")
     monkeypatch.syspath_prepend(tmp_path)

@@ -13,7 +13,6 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError,
 from raytx.orchestrator.storage.place import (
     DIRECTORY_SCHEMA,
     DeploymentRecord,
-    DirectoryLock,
     Loss,
     Manifest,
     Place,
@@ -47,7 +46,7 @@ from raytx.orchestrator.storage.postgres.snapshot import (
     snapshots_of_all,
 )
 from raytx.orchestrator.storage.postgres.statistics import renew_statistics
-from raytx.orchestrator.storage.postgres.surroundings import surroundings_of
+from raytx.orchestrator.storage.postgres.surroundings import is_self_contained, surroundings_of
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.processes import is_local, this_process
 from raytx.orchestrator.storage.tables import (
@@ -205,17 +204,26 @@ class PostgresPlace(Place):
             "(`raytx down`, or end the program that started it), or choose another schema",
         )
 
-    def lock(self, passed_on: int | None = None) -> DirectoryLock:
-        try:
-            return super().lock(passed_on)
-        except DefiniteError as error:
-            if error.code == ErrorCode.DATA_DIR_IN_USE and self._is_lent():
-                raise DefiniteError(
-                    error.code,
-                    f"{self.path} is in use by a deployment whose URL is also {self.data}, but "
-                    "leads to another database: set XDG_STATE_HOME to another directory",
-                ) from None
-            raise
+    def prepare(self) -> None:
+        if self.is_lent():
+            raise DefiniteError(
+                ErrorCode.DATA_DIR_IN_USE,
+                f"{self.path} is in use by a deployment whose URL is also {self.data}, but leads "
+                "to another database: set XDG_STATE_HOME to another directory",
+            )
+        super().prepare()
+
+    def is_lent(self) -> bool:
+        record = None
+        # A damaged record is reported by whoever needs it.
+        with suppress(DefiniteError):
+            record = super().record()
+        if record is None or record.state == "stopped" or not self._has_owner(record):
+            return False
+        # A replica that has been replaced is no longer in the database's record either.
+        if record.on_cluster and self._has_route_of(record):
+            return False
+        return self._local_record() is None
 
     def surroundings(self) -> UrlSurroundings:
         return surroundings_of(self.url)
@@ -271,7 +279,10 @@ class PostgresPlace(Place):
 
     def write_record(self, record: DeploymentRecord) -> None:
         if self.lease is None:
+            is_lent = self.is_lent()
             overwrite_record(self.url, record)
+            if is_lent:
+                return
         else:
             self.lease.write(WRITE_S_MAX, record=record)
         super().write_record(record)
@@ -308,21 +319,22 @@ class PostgresPlace(Place):
 
         The server is asked only if the owner's surroundings differ from those of this process.
         """
-        record, own = super().record(), self.surroundings()
-        if record is None or record.surroundings == own:
+        record = super().record()
+        if record is None or record.surroundings == self.surroundings():
             return record
         try:
             state = read_lease(self.url)
         except IndefiniteError:
-            # A service manager often gives a process namespaces of its own.
-            is_likely = (record.surroundings or own).variables == own.variables
-            return record if is_likely else None
-        is_same = state.is_confirmed and state.record and state.record.owner == record.owner
-        return record if is_same else None
+            return record if self._has_route_of(record) else None
+        # A copy's record keeps the original's owner until the copy starts, but not its namespace.
+        stored = state.record if state.is_confirmed else None
+        return record if stored and stored.namespace and stored.owner == record.owner else None
 
-    def _is_lent(self) -> bool:
-        """Whether another database's deployment is running in this directory."""
-        return self._is_running_here(super().record()) and self._local_record() is None
+    def _has_route_of(self, record: DeploymentRecord) -> bool:
+        """Ignore the mounts, since a service manager often gives a process its own."""
+        if record.surroundings is None:
+            return is_self_contained(self.url)
+        return record.surroundings.route == self.surroundings().route
 
     def losses(self) -> list[Loss]:
         with borrowed(self.url) as connection:

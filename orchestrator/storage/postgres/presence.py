@@ -66,6 +66,9 @@ class Presence:
     def has_database(self) -> bool:
         return time.monotonic() - self._answered_s < LEASE_S
 
+    def is_connected(self) -> bool:
+        return self._connection is not None and not self._problem
+
     def look(self) -> None:
         # Replace a lost session at once, before the others miss its lock.
         for _ in range(2 if self._connection else 1):

@@ -23,6 +23,18 @@ _SERVICE_FILES: Final = ("PGSERVICEFILE", "PGSYSCONFDIR")
 
 
 def surroundings_of(url: DatabaseUrl) -> UrlSurroundings:
+    route = repr([*(os.environ.get(name, "") for name in _variables_of(url)), _namespace("net")])
+    digest = hashlib.blake2b(route.encode(), digest_size=8).hexdigest()
+    return UrlSurroundings(digest, _namespace("mnt"))
+
+
+def is_self_contained(url: DatabaseUrl) -> bool:
+    """Whether a URL names its server and database, and takes nothing from the environment."""
+    is_named = conninfo_to_dict(url.conninfo).keys() >= {"host", "dbname"}
+    return is_named and not any(map(os.environ.get, _variables_of(url)))
+
+
+def _variables_of(url: DatabaseUrl) -> list[str]:
     given = conninfo_to_dict(url.conninfo)
     names = [variable for option, variable in _VARIABLES.items() if option not in given]
     # A database is named after its user by default.
@@ -30,13 +42,10 @@ def surroundings_of(url: DatabaseUrl) -> UrlSurroundings:
         names.append("PGUSER")
     if "service" in given or os.environ.get("PGSERVICE"):
         names += _SERVICE_FILES
-    values = repr([os.environ.get(name, "") for name in names])
-    return UrlSurroundings(
-        hashlib.blake2b(values.encode(), digest_size=8).hexdigest(), _namespaces()
-    )
+    return names
 
 
-def _namespaces() -> str:
+def _namespace(kind: str) -> str:
     with suppress(OSError):
-        return " ".join(str(Path("/proc/self/ns", kind).readlink()) for kind in ("net", "mnt"))
+        return str(Path("/proc/self/ns", kind).readlink())
     return ""

@@ -6,7 +6,8 @@ takes it only after a deploy check, and repeats that check once it has fenced th
 standby fits, an unfit one borrows a vacant lease to free the rows in the services' databases.
 
 A standby that cannot log in again takes no lease at all. One that misses a service (`Reach`)
-accepts no offer, but takes a vacant lease, because it can still serve the other services.
+accepts no offer, but takes a vacant lease, because it can still serve the other services. It
+then stays unready, and exits as soon as another standby is ready.
 
 These rules only shorten outages. Safety rests on the fences of the stores.
 """
@@ -103,7 +104,7 @@ class Candidate:
             return Ballot.LOOK_AGAIN
         is_vacant = not state.is_taken() or self._presence.abandoned == seen
         if running is None:
-            is_elected = is_vacant and self._reach.can_log_in() and self.lease.take(state)
+            is_elected = is_vacant and not self._reach.login_problem and self.lease.take(state)
             return Ballot.ELECTED if is_elected else Ballot.HELD
         self._fitness.follow(running.definitions)
         # An offer stays in the record for a moment after somebody has taken it.
@@ -124,12 +125,12 @@ class Candidate:
             return Ballot.HELD
         if time.monotonic() - self._checked_s < self._wait_s():
             return Ballot.LOOK_AGAIN
-        if not self._reach.can_log_in():
-            self._announce()
-            return Ballot.HELD
         return self._use_lease(running) if self.lease.take(state) else Ballot.LOOK_AGAIN
 
     def _wants_lease(self, running: DeploymentRecord, *, is_vacant: bool) -> bool:
+        if self._reach.login_problem:
+            self._announce()
+            return False
         if is_vacant:
             return self._fits or self._freed_run != running.run
         return self._fits and self._reach.is_known and not self._reach.missing

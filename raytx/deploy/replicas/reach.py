@@ -6,6 +6,7 @@ see would otherwise halt every rollout, including the one that is meant to end t
 
 # ruff: noqa: PLC0415 - the client for web services is an extra
 
+from collections.abc import Callable, Mapping
 from contextlib import closing
 from typing import Any, Final, NamedTuple
 
@@ -25,8 +26,8 @@ from raytx.orchestrator.telemetry.event_log import log_event
 
 # Each look opens a connection to every database, and sends an empty envelope to every web service.
 LOOK_EVERY_S, LOOK_AGAIN_S = 5.0, 1.0
-# The gateway's method that calls `reaches_web_service` in the active replica.
-REACHES: Final = "reaches"
+# The gateway's method that calls `Reach.expects` in the active replica.
+EXPECTS: Final = "expects"
 # Long enough for the active replica's own attempt to time out.
 _ANSWER_S_MAX: Final = 10.0
 _NO_APP: Final = App([], [])
@@ -38,16 +39,23 @@ class _Unreached(NamedTuple):
 
 
 class Reach:
-    """What one replica reaches. One thread calls `look`, and any thread may call `can_log_in`.
+    """What one replica reaches. A single thread calls `look`, and later `look_again`.
+
+    `has_session` says whether an older session with raytx's database is still answering.
 
     Attributes:
         is_known: whether the services have been compared with the active replica's yet.
-        missing: the services that the active replica reaches, but this one does not.
-        login_problem: why the last new session with raytx's database failed, or "".
+        missing: the services that the active replica has reached, but this one does not.
+        login_problem: why the server has refused the last new session, or "".
     """
 
-    def __init__(self, place: PostgresPlace, app: App = _NO_APP) -> None:
-        self._place, self._app = place, app
+    def __init__(
+        self,
+        place: PostgresPlace,
+        app: App = _NO_APP,
+        has_session: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._place, self._app, self._has_session = place, app, has_session
         self.is_known, self.missing = not app.databases, list[str]()
         self.login_problem = ""
         self._unreached: dict[str, _Unreached] = {}
@@ -63,24 +71,37 @@ class Reach:
     @property
     def pause_s(self) -> float:
         """How long to wait before the next look."""
-        return LOOK_AGAIN_S if self._unreached or not self.is_known else LOOK_EVERY_S
-
-    def can_log_in(self) -> bool:
-        """Open a new session, since the existing ones outlive a change of the password."""
-        before, self.login_problem = self.login_problem, login_problem(self._place.url)
-        if self.login_problem and not before:
-            message = f"this replica cannot open a new session: {self.login_problem}"
-            log_event("replica_unfit", level="ERROR", message=message)
-        return not self.login_problem
+        is_well = self.is_known and not (self._unreached or self.login_problem)
+        return LOOK_EVERY_S if is_well else LOOK_AGAIN_S
 
     def look(self, active: DeploymentRecord | None) -> None:
-        if not self.can_log_in():
+        """Try a new session too, since the existing ones outlive a change of the password."""
+        had_session, refusal = self._has_session(), login_problem(self._place.url)
+        is_refused = bool(refusal) and had_session and self._has_session()
+        if is_refused and not self.login_problem:
+            message = f"this replica cannot open a new session: {refusal}"
+            log_event("replica_unfit", level="ERROR", message=message)
+        self.login_problem = refusal if is_refused else ""
+        if refusal:
             return
         before, self._unreached = self._unreached, self._try_services()
         for name in sorted(self._unreached.keys() - before.keys()):
             why = self._unreached[name].why
             log_event("unreached", level="WARNING", service=name, message=why)
-        self._judge(self._reached_only_by(active))
+        self._judge(self._compare(active))
+
+    def look_again(self) -> None:
+        """After a takeover, forget the missing services that this replica reaches by now."""
+        self.login_problem, self._unreached = "", self._try_services()
+        self.missing = [name for name in self.missing if name in self._unreached]
+
+    def expects(self, name: str) -> bool:
+        """Tell a standby whether it must reach a service that it does not.
+
+        A service that this replica has missed since it stood by is not down, so it counts too.
+        """
+        service = self._app.web_services.get(name)
+        return name in self.missing or (service is not None and not _web_problem(service))
 
     def _try_services(self) -> dict[str, _Unreached]:
         found = {}
@@ -91,28 +112,26 @@ class Reach:
                 found[name] = _Unreached(why, is_database=False)
         return found
 
-    def _reached_only_by(self, active: DeploymentRecord | None) -> set[str]:
-        """If the active replica gives no answer, a standby stays as ready as it was."""
+    def _compare(self, active: DeploymentRecord | None) -> dict[str, str]:
+        """Return the unreached services that count against this replica, each with the reason."""
         if not self._unreached or active is None:
-            return set()
-        reports, found = live_reports(active), set()
-        for name, (_, is_database) in self._unreached.items():
-            if name not in active.services:
-                continue
-            if name not in reports:
-                is_reached = name in self._suspects or not self.is_known
-            else:
-                is_reached = not reports[name]["problem"] and (is_database or _asks(active, name))
-            if is_reached:
-                found.add(name)
+            return {}
+        reports, found = live_reports(active), {}
+        for name in self._unreached.keys() & active.services:
+            is_expected = _is_expected(active, reports.get(name), name, self._unreached[name])
+            if is_expected:
+                found[name] = "has no such problem"
+            # Without an answer, a standby stays as ready as it was.
+            elif is_expected is None and (name in self._suspects or not self.is_known):
+                found[name] = "cannot say whether it has this problem too"
         return found
 
-    def _judge(self, suspects: set[str]) -> None:
+    def _judge(self, suspects: dict[str, str]) -> None:
         """Count only what two looks have found, since replicas notice an outage at other times."""
-        missing, self._suspects = sorted(suspects & self._suspects), suspects
+        missing, self._suspects = sorted(suspects.keys() & self._suspects), set(suspects)
         for name in set(missing) - set(self.missing):
             message = (
-                "this replica is not ready, because the active replica has no such problem: "
+                f"this replica is not ready, because the active replica {suspects[name]}: "
                 f"{self._unreached[name].why}"
             )
             log_event("replica_unfit", level="ERROR", service=name, message=message)
@@ -120,16 +139,18 @@ class Reach:
         self.is_known |= bool(missing) or not suspects
 
 
-def reaches_web_service(app: App, name: str) -> bool:
-    """Answer a standby that does not reach a service's web app."""
-    service = app.web_services.get(name)
-    return service is not None and not _web_problem(service)
-
-
-def _asks(active: DeploymentRecord, name: str) -> bool:
-    """Whether the active replica reaches a web app. One of release 0.6.0 cannot say."""
-    (answer,) = ask(active.gateway, [(REACHES, name.encode())], stretched(_ANSWER_S_MAX))
-    return answer is None or bool(msgspec.msgpack.decode(answer))
+def _is_expected(
+    active: DeploymentRecord, report: Mapping[str, Any] | None, name: str, own: _Unreached
+) -> bool | None:
+    """Return None if the active replica cannot say. One of release 0.6.0 has only the report."""
+    if report is None:
+        return None
+    if own.is_database and not report["problem"]:
+        return True
+    (answer,) = ask(active.gateway, [(EXPECTS, name.encode())], stretched(_ANSWER_S_MAX))
+    if answer is None:
+        return False if report["problem"] else None
+    return bool(msgspec.msgpack.decode(answer))
 
 
 def _database_problem(place: PostgresPlace, service: Any) -> str:

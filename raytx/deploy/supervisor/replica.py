@@ -37,7 +37,7 @@ from raytx.deploy.replicas.fitness import Fitness
 from raytx.deploy.replicas.folder import ReplicaFolder
 from raytx.deploy.replicas.health import ACTORS_LOOK_S, SilentActors, readiness
 from raytx.deploy.replicas.offer import LeaseOffer
-from raytx.deploy.replicas.reach import REACHES, Reach, reaches_web_service
+from raytx.deploy.replicas.reach import EXPECTS, Reach
 from raytx.deploy.settle import free_rows
 from raytx.deploy.supervisor.deployment import on_head, open_own_head
 from raytx.deploy.supervisor.launcher import Launcher, statuses_of
@@ -52,6 +52,7 @@ from raytx.orchestrator.storage.place import DeploymentRecord, Place, ReplicaRol
 from raytx.orchestrator.storage.postgres.lease import RENEW_S, STOP, Lease
 from raytx.orchestrator.storage.postgres.place import PostgresPlace
 from raytx.orchestrator.storage.postgres.presence import LOOK_S, Presence
+from raytx.orchestrator.storage.postgres.snapshot import login_problem
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.prometheus import to_text
 from raytx.orchestrator.wire.runs import of_replica
@@ -92,7 +93,7 @@ class Replica:
         namespace = new.namespace.removesuffix(new.run) + run
         self._record = new = replace(new, run=run, namespace=namespace, on_cluster=True)
         self._presence = Presence(place.url, new.owner, options.advertise or options.listen)
-        self._reach = Reach(place, app)
+        self._reach = Reach(place, app, self._presence.is_connected)
         self._fitness = Fitness(place, release_of(place.path, new.app, code), self._definitions)
         self._candidate = Candidate(
             place,
@@ -110,7 +111,7 @@ class Replica:
             port=port,
             leads=lambda: self._lease.is_punctual,
             may_be_replaced=lambda: self._lease.may_be_changing_hands,
-            questions={REACHES: lambda name: reaches_web_service(app, name.decode())},
+            questions={EXPECTS: lambda name: self._reach.expects(name.decode())},
         )
 
     def run(
@@ -282,9 +283,8 @@ class Replica:
 
     async def _ready(self) -> tuple[bool, str]:
         has_database = self._lease.is_current if self._is_elected else self._presence.has_database
-        is_ready, text = readiness(
-            self._presence.role, has_database=has_database, why=self._reach.problem
-        )
+        role = ReplicaRole.UNFIT if self._reach.missing else self._presence.role
+        is_ready, text = readiness(role, has_database=has_database, why=self._reach.problem)
         return is_ready, f"{text}\n"
 
     async def _metrics(self) -> tuple[bool, str]:
@@ -306,6 +306,12 @@ class Replica:
             if (reach.is_known, reach.problem) != before:
                 self._presence.changed.set()
             time.sleep(reach.pause_s)
+        while reach.missing:
+            with suppress(RaytxError):
+                if self._is_serving and self._place.count_standbys():
+                    self._fail(f"a standby is ready, and {reach.problem}")
+            time.sleep(reach.pause_s)
+            reach.look_again()
 
     def _watch_head(self, await_crash: Callable[[DeploymentRecord], str]) -> None:
         """Exit as soon as Ray does, because calls to a lost head block the other threads."""
@@ -326,16 +332,16 @@ class Replica:
 
     def _leave_if_locked_out(self) -> None:
         """Do not keep the lease over an old session, while an actor cannot open a new one."""
-        if not (self._is_elected and self._lease.is_punctual) or self._reach.can_log_in():
+        if not (self._is_elected and self._lease.is_punctual and login_problem(self._place.url)):
             return
         # The server may just have been short of connections.
         time.sleep(RENEW_S)
-        if self._reach.can_log_in():
+        if not (refusal := login_problem(self._place.url)):
             return
         # Counting the standbys also proves that the server is still there.
         with suppress(RaytxError):
             if self._place.count_standbys() or not self._is_serving:
-                self._fail(f"its actors cannot log in: {self._reach.login_problem}")
+                self._fail(f"its actors cannot log in: {refusal}")
 
     def _spawn(self, work: Callable[[], None]) -> None:
         def run() -> None:
