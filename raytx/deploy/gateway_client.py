@@ -205,8 +205,10 @@ class GatewayTransport:
 
         try:
             await self._unless_replaced(record, asyncio.create_task(greet()), REJOIN_S)
-        except BaseException:
+        except BaseException as error:
             session.end()
+            if isinstance(error, IndefiniteError):
+                raise ConnectionError(error.message) from None
             raise
         if self._following is not None:
             self._following.cancel()
@@ -326,7 +328,7 @@ class GatewayTransport:
 
 def _describe_absence(place: Place, record: DeploymentRecord | None) -> str:
     if record is None:
-        return f"no deployment runs on {place.data}: start it (raytx up --data {place.data})"
+        return f"no deployment runs on {place.data}: it must be started again"
     if not record.run:
         return f"{place.data} has not answered yet"
     if record.state == UNCONFIRMED:

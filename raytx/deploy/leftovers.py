@@ -68,6 +68,17 @@ def may_be_of_original(place: Place, record: DeploymentRecord) -> bool:
     return not (is_local(record.owner) or place.has_open_log())
 
 
+def may_still_be_connected(place: Place, killed: DeploymentRecord | None) -> bool:
+    """Whether services of a run that `clean_up` has found on this very data may have survived it.
+
+    They may be on a cluster, or on a machine that is cut off from the database server.
+    """
+    if killed is None:
+        return False
+    is_on_cluster = may_have_left_actors(killed) and not may_be_of_original(place, killed)
+    return place.is_shared or is_on_cluster
+
+
 def refuse_surviving_actors(place: Place) -> None:
     """Refuse data whose actors Ray may restart, since an actor kills the owner of its store."""
     last = place.record()

@@ -115,7 +115,7 @@ class ServiceDatabases(ExitStack):
 def refuse_connected_original(place: Place, app: App, *, is_takeover: bool = False) -> None:
     """Keep a copy of the data from finishing the votes of the deployment that it was copied from.
 
-    A snapshot cannot be recognised as a copy, so all data that could be one is checked.
+    A snapshot, or a copy that has run before, looks like any other data, so every start is checked.
     `is_takeover` means that the last run is known to have used this very data. Its services may
     then still be connected, which matters only after a restore.
 
@@ -125,7 +125,7 @@ def refuse_connected_original(place: Place, app: App, *, is_takeover: bool = Fal
     if not app.databases:
         return
     is_restore = _is_unused_restore(place)
-    if not is_restore and (is_takeover or not _may_be_snapshot(place)):
+    if is_takeover and not is_restore:
         return
     is_backup = is_unstarted_backup(place)
 
@@ -142,24 +142,18 @@ def refuse_connected_original(place: Place, app: App, *, is_takeover: bool = Fal
             raise DefiniteError(
                 ErrorCode.DATA_DIR_IN_USE,
                 f"this data is a copy of a deployment whose service {service!r} is still "
-                f"connected to {address}: stop that deployment, or give this one a copy of the "
-                "database. If it is gone, end its sessions with pg_terminate_backend (PostgreSQL "
-                f"processes {', '.join(map(str, sorted(pids)))})",
+                f"connected to {address}: point the service's URL at a copy of that database. If "
+                "this data is to replace that deployment, stop it first. Only if it is gone, end "
+                "its sessions with pg_terminate_backend (PostgreSQL processes "
+                f"{', '.join(map(str, sorted(pids)))})",
             )
 
 
 def _is_unused_restore(place: Place) -> bool:
-    return is_unstarted_backup(place) or (not _has_run(place) and bool(place.open_losses()))
-
-
-def _may_be_snapshot(place: Place) -> bool:
-    return not (place.is_shared and _has_run(place))
-
-
-def _has_run(place: Place) -> bool:
-    """A loss, and any start of a database server, takes every partition from its shard."""
     with closing(place.read_log_of_any_release()) as log:
-        return bool(log.value("SELECT COUNT(*) FROM partitions WHERE shard >= 0"))
+        # A loss takes every partition from its shard.
+        has_run = log.value("SELECT COUNT(*) FROM partitions WHERE shard >= 0") > 0
+    return is_unstarted_backup(place) or (not has_run and bool(place.open_losses()))
 
 
 def _lasting_sessions(database: DatabaseAccess, *, is_backup: bool) -> set[int]:

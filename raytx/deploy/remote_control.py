@@ -28,7 +28,7 @@ def stop_remotely(place: Place, progress: Callable[[str], None]) -> None:
     if state.request == STOP and state.record is not None and state.record.state != "stopped":
         progress("no supervisor answers: revoking the actors' access to the stores")
         _fence(place, state.record)
-        if not _remove_actors(state.record):
+        if not (state.record.own_head or _remove_actors(state.record)):
             progress("remaining actors cannot write; the next `raytx up` removes them")
     # A supervisor on this machine exits the next time it reads the record.
     _wait(place, lambda _: not place.is_taken(), KILL_S_MAX)
@@ -93,7 +93,7 @@ def _remove_actors(record: DeploymentRecord) -> bool:
     Other machines cannot connect to the cluster. Returns whether the actors were removed.
     """
     names = (process.info["name"] for process in psutil.process_iter(["name"]))
-    if record.own_head or not record.address or "raylet" not in names:
+    if not record.address or "raylet" not in names:
         return False
     from raytx.deploy.supervisor.ray_head import remove_actors  # noqa: PLC0415 - Ray takes a second to import
 

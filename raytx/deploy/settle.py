@@ -18,7 +18,7 @@ import msgspec
 
 from raytx.actors.database_service import DatabaseService
 from raytx.actors.runtime.databases.jobs import Vote
-from raytx.deploy.leftovers import clean_up, refuse_surviving_actors
+from raytx.deploy.leftovers import clean_up, may_still_be_connected, refuse_surviving_actors
 from raytx.deploy.open_votes import note_votes
 from raytx.deploy.own_databases import (
     ServiceDatabases,
@@ -204,12 +204,12 @@ def _taken_over(place: Place, app: App) -> Iterator[None]:
         refuse_surviving_actors(place)
         place.acquire(lambda: None)
         stack.callback(place.release)
-        clean_up(place)
+        is_takeover = may_still_be_connected(place, clean_up(place))
         if place.is_shared:
             # This notices a failover of the log's server, and fences a log on another machine.
             place.create_stores(())
             _store(place, [])
-        refuse_connected_original(place, app)
+        refuse_connected_original(place, app, is_takeover=is_takeover)
         yield
 
 

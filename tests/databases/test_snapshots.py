@@ -50,6 +50,20 @@ def test_a_snapshot_of_the_server_is_refused(rig, ops, servers):
         ops.kill()
 
 
+def test_a_copy_that_has_run_on_its_own_is_still_refused(rig, ops, servers):
+    production, staging = servers
+    rig.data = production.url
+    rig.run(transfer, 1)
+    rig.stop()
+    staging.copy(production)
+    staging.start()
+    connect(staging.url, app=rig.app, in_process=True).close()
+    with ops.stalled():
+        rig.data = staging.url
+        assert_refused(rig, ops)
+        ops.kill()
+
+
 def test_an_operator_cannot_decide_votes_while_a_copy_counts_as_running(
     rig, ops, servers, monkeypatch
 ):

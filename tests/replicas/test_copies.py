@@ -126,6 +126,18 @@ def test_a_copy_on_the_originals_machine_needs_a_directory_of_its_own(
     assert (place.path / "deployment.json").read_bytes() == written
 
 
+def test_a_copy_with_a_directory_of_its_own_can_start_after_down(
+    environments, contender, monkeypatch, tmp_path
+):
+    contender(url=URL, process=lease.this_process()).lead(surroundings=place_at(URL).surroundings())
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "staging"))
+    monkeypatch.setattr(remote_control, "LEASE_S", 0)
+    copy = environments.enter_copy("dump")
+    assert bring_down(copy)
+    copy.prepare()
+    assert copy.running() is None
+
+
 @pytest.mark.parametrize("is_of_old_release", [True, False])
 def test_a_copy_that_is_down_does_not_fall_back_on_the_originals_record(
     environments, contender, supervisor, monkeypatch, is_of_old_release

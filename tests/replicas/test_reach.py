@@ -76,7 +76,7 @@ def test_a_standby_with_a_wrong_setting_is_not_ready(active, mistake):
     }[mistake]()
     reach = active.standby(**changes)
     until(partial(active.verdict, reach), ["east"])
-    assert reach.problem == "it does not reach east"
+    assert reach.problem == "it cannot use east"
 
 
 def test_one_look_leaves_a_new_standby_undecided(active):

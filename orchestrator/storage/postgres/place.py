@@ -218,7 +218,10 @@ class PostgresPlace(Place):
         # A damaged record is reported by whoever needs it.
         with suppress(DefiniteError):
             record = super().record()
-        if record is None or record.state == "stopped" or not self._has_owner(record):
+        # A copy's own record has no namespace, but still names the original's owner.
+        if record is None or record.state == "stopped" or not record.namespace:
+            return False
+        if not self._has_owner(record):
             return False
         # A replica that has been replaced is no longer in the database's record either.
         if record.on_cluster and self._has_route_of(record):

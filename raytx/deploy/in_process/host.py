@@ -24,7 +24,7 @@ from raytx.deploy.in_process.actor_group import ActorGroup
 from raytx.deploy.in_process.loaded_code import digest_of_loaded, imported_files
 from raytx.deploy.in_process.lock_keeper import LOCK_KEEPER
 from raytx.deploy.launch import Supervision, check_settings, launches_of, new_record, prepare_place
-from raytx.deploy.leftovers import clean_up, refuse_surviving_actors
+from raytx.deploy.leftovers import clean_up, may_still_be_connected, refuse_surviving_actors
 from raytx.deploy.open_votes import finish_votes
 from raytx.deploy.own_databases import refuse_connected_original
 from raytx.deploy.record import with_definitions
@@ -161,9 +161,9 @@ class Host:
         warnings += code.warnings if code else []
         definitions = self._definitions(code)
         check_loaded_app(place, app, definitions)
-        clean_up(place)
+        is_takeover = may_still_be_connected(place, clean_up(place))
         manifest = place.create_stores(app.by_service)
-        refuse_connected_original(place, app)
+        refuse_connected_original(place, app, is_takeover=is_takeover)
         settings = settings or make_settings(**place.settings())
         record = new_record(
             place, manifest.log, app, self.app_path, settings, supervision=Supervision(code=code)

@@ -66,7 +66,7 @@ class Reach:
         """Say why the replica cannot serve. Anybody may read this, so it names no address."""
         if self.login_problem:
             return "it cannot log in to raytx's database"
-        return f"it does not reach {', '.join(self.missing)}" if self.missing else ""
+        return f"it cannot use {', '.join(self.missing)}" if self.missing else ""
 
     @property
     def pause_s(self) -> float:

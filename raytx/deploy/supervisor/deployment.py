@@ -16,7 +16,12 @@ from msgspec.structs import replace
 from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.check.check_process import check_deploy
 from raytx.deploy.launch import Supervision, checked_app, new_record, prepare_place
-from raytx.deploy.leftovers import clean_up, may_be_of_original, may_have_left_actors
+from raytx.deploy.leftovers import (
+    clean_up,
+    may_be_of_original,
+    may_have_left_actors,
+    may_still_be_connected,
+)
 from raytx.deploy.own_databases import refuse_connected_original
 from raytx.deploy.ray_logs import keep_logs
 from raytx.deploy.record import POLL_S, actor_names, with_definitions
@@ -236,7 +241,7 @@ def start_deployment(
         check()
         last, until_removed = _clean_up_last_run(place, undo)
         manifest = place.create_stores(app.by_service, progress)
-        refuse_connected_original(place, app, is_takeover=_has_own_actors(place, last))
+        refuse_connected_original(place, app, is_takeover=may_still_be_connected(place, last))
         settings = settings or make_settings(**place.settings())
         record = new_record(place, manifest.log, app, app_path, settings, supervision=supervision)
         _begin_run(place, record, undo)
@@ -294,10 +299,6 @@ def _begin_run(place: Place, record: DeploymentRecord, undo: contextlib.ExitStac
     is_retried = record.guardian and record.crash
     after_failure = starting_again(record, record.crash) if is_retried else stopped(record)
     undo.callback(place.write_record, after_failure)
-
-
-def _has_own_actors(place: Place, last: DeploymentRecord | None) -> bool:
-    return last is not None and may_have_left_actors(last) and not may_be_of_original(place, last)
 
 
 def _remove_last_run(
