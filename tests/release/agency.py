@@ -1,6 +1,6 @@
 """The app of a travel agency, written against commit bc56c65.
 
-It stays as it is: the data in the folder `bc56c65` was made with it, and every later version runs it. A trip's traveller says
+It stays as it is: the data in the folder `0.1.0-bc56c65` was made with it, and every later version runs it. A trip's traveller says
 where the trip stops while the agency's providers have an outage.
 """
 

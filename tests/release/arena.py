@@ -1,6 +1,6 @@
 """The cinema with a web app as its till, and with season tickets, written against commit 24ec799 (release 0.5.0).
 
-It stays as it is, because the data in the folder `24ec799` was made with it.
+It stays as it is, because the data in the folder `0.5.0-24ec799` was made with it.
 """
 
 import os

@@ -1,6 +1,6 @@
 """The app of a campsite, written against commit 315714b (release 0.2.0).
 
-It stays as it is: the data in the folder `315714b` was made with it, and every later version runs it. While the data was written,
+It stays as it is: the data in the folder `0.2.0-315714b` was made with it, and every later version runs it. While the data was written,
 the mail server had an outage, and the bank did not answer for the card "slow". All models share a base, to which tests add fields.
 """
 

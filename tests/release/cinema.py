@@ -1,6 +1,6 @@
 """The app of a cinema, written against commit 2847c9d (release 0.3.0).
 
-It stays as it is, because the data in the folder `2847c9d` was made with it. RAYTX_TILL_URL names the till's database.
+It stays as it is, because the data in the folder `0.3.0-2847c9d` was made with it. RAYTX_TILL_URL names the till's database.
 """
 
 from contextlib import suppress

@@ -1,6 +1,6 @@
 """The app of a rowing club, written against commit 9ee530c.
 
-It stays as it is: the data in the folder `9ee530c` was made with it, and every later version runs it. `first_app` wrote the opening
+It stays as it is: the data in the folder `0.1.0-9ee530c` was made with it, and every later version runs it. `first_app` wrote the opening
 balances, and `app` then migrated them. While the data was written, the post office had an outage.
 """
 

@@ -1,6 +1,6 @@
 """What can be typed behind `raytx`, as plain data.
 
-With a Python that has a release installed, `python command_line.py COMMIT` stores it in the folder of that release.
+With a Python that has a release installed, `python -m release.command_line COMMIT` stores it in the folder of that release.
 """
 
 from __future__ import annotations
@@ -8,12 +8,12 @@ from __future__ import annotations
 import json
 import shlex
 import sys
-from pathlib import Path
 from typing import Any
 
 import typer
 
 from loadgen.cli import cli
+from release.folders import FOLDERS
 
 ROOT: Any = typer.main.get_command(cli)
 
@@ -49,4 +49,4 @@ def parse(line: str) -> dict[str, Any]:
 
 if __name__ == "__main__":
     lines = [f"{json.dumps(name)}: {json.dumps(parameters)}" for name, parameters in commands().items()]
-    (Path(__file__).parent / sys.argv[1] / "commands.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    (FOLDERS[sys.argv[1]] / "commands.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from raytx.testing.postgres_server import PostgresServer
+from release.folders import FOLDERS
 from web_services.web_banks import WebBanksRig
 
 
@@ -67,7 +68,7 @@ def recorded(rig: WebBanksRig, name: str) -> dict:
 
 
 def stored(release: str, name: str = "envelopes") -> Path:
-    return Path(__file__).parent / release / f"{name}.json"
+    return FOLDERS[release] / f"{name}.json"
 
 
 def store(path: Path, names: Iterable[str], record: Callable[[WebBanksRig, str], dict]) -> None:

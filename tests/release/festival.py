@@ -1,6 +1,6 @@
 """The cinema with workers at its till, and the renewals of `invoicing.py`, written against commit f4e22ed (release 0.4.0).
 
-It stays as it is, because the data in the folder `f4e22ed` was made with it.
+It stays as it is, because the data in the folder `0.4.0-f4e22ed` was made with it.
 """
 
 from raytx import App, Flow, Tx

@@ -1,6 +1,6 @@
 """The app of an art gallery, written against commit 2762885.
 
-It stays as it is: the data in the folder `2762885` was made with it, and every later version runs it. An order's `story` chooses
+It stays as it is: the data in the folder `0.1.0-2762885` was made with it, and every later version runs it. An order's `story` chooses
 what the flow does before it falls asleep. Each story then reserves one more print and returns what it has seen.
 """
 

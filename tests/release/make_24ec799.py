@@ -1,4 +1,4 @@
-"""Makes the data in the folder `24ec799`: the work of `make_2847c9d.py`, with a web service as the till.
+"""Makes the data in the folder `0.5.0-24ec799`: the work of `make_2847c9d.py`, with a web service as the till.
 
 One started order is also parked with a hold, and another has not begun. From the folder
 `tests` of this repository, with a Python that has that commit installed:

@@ -1,4 +1,4 @@
-"""Makes the data in the folder `2762885`: a killed deployment on each engine, with sleeping flows and a lock row.
+"""Makes the data in the folder `0.1.0-2762885`: a killed deployment on each engine, with sleeping flows and a lock row.
 
 From the folder `tests` of this repository, with a Python that has that commit installed:
 

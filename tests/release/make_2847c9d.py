@@ -1,4 +1,4 @@
-"""Makes the data in the folder `2847c9d`: a killed deployment on each engine, and its service's own database.
+"""Makes the data in the folder `0.3.0-2847c9d`: a killed deployment on each engine, and its service's own database.
 
 Two flows sleep inside an attempt. The database has a receipt, and two prepared transactions of which one is decided.
 From the folder `tests` of this repository, with a Python that has that commit installed:

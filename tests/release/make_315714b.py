@@ -1,4 +1,4 @@
-"""Makes the data in the folder `315714b`: a killed deployment on each engine.
+"""Makes the data in the folder `0.2.0-315714b`: a killed deployment on each engine.
 
 It has holds on quantities, a vote that only the log has, deferred steps, and open children and a tick that have called a provider.
 From the folder `tests` of this repository, with a Python that has that commit installed:

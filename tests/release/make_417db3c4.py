@@ -1,4 +1,4 @@
-"""Makes the data in the folder `417db3c4`: the work of `make_2847c9d.py`, with a web service as the till.
+"""Makes the data in the folder `0.6.0-417db3c4`: the work of `make_2847c9d.py`, with a web service as the till.
 
 A deadlock's victim has also rewound, and sleeps. One started order is parked with a hold, another waits for that hold,
 and a backlog of further ones has not begun. From the folder `tests` of this repository, with a Python that has that

@@ -1,4 +1,4 @@
-"""Makes the data in the folder `9ee530c`: a killed deployment on each engine, with a chain, children, signals and a schedule.
+"""Makes the data in the folder `0.1.0-9ee530c`: a killed deployment on each engine, with a chain, children, signals and a schedule.
 
 From the folder `tests` of this repository, with a Python that has that commit installed:
 

@@ -1,4 +1,4 @@
-"""Makes the data in the folder `bc56c65`: a killed deployment on SQLite, and a stopped one on PostgreSQL.
+"""Makes the data in the folder `0.1.0-bc56c65`: a killed deployment on SQLite, and a stopped one on PostgreSQL.
 
 From the folder `tests` of this repository, with a Python that has that commit installed:
 

@@ -1,4 +1,4 @@
-"""Makes the data in the folder `f4e22ed`: the work of `make_2847c9d.py`, in a deployment that was restored and has workers.
+"""Makes the data in the folder `0.4.0-f4e22ed`: the work of `make_2847c9d.py`, in a deployment that was restored and has workers.
 
 A renewal also sleeps, after it has replaced its charge. An operator has confirmed a sleeping pledge as served, and the
 other sleepers as not served. From the folder `tests` of this repository, with a Python that has that commit installed:

@@ -4,7 +4,7 @@ From the folder `tests`, with a release that writes these formats:
 
     PYTHONPATH=. python release/make_format_18.py
 
-With commit 2847c9d, the renewal is parked with E_FINGERPRINT instead, and the sample is `2847c9d/stranded.tar.xz`.
+With commit 2847c9d, the renewal is parked with E_FINGERPRINT instead, and the sample is `0.3.0-2847c9d/stranded.tar.xz`.
 """
 
 import tempfile

@@ -1,4 +1,4 @@
-"""Makes `315714b/kiosk.tar.xz`: flows that were stopped during a provider's call, and one that sleeps after it.
+"""Makes `0.2.0-315714b/kiosk.tar.xz`: flows that were stopped during a provider's call, and one that sleeps after it.
 
 From the folder `tests` of this repository, with a Python that has that commit installed:
 

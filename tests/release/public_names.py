@@ -2,7 +2,7 @@
 
 With a Python that has a release installed, this stores the names in the folder of that release:
 
-    python public_names.py COMMIT PATH_OF_ITS_CHECKOUT
+    python -m release.public_names COMMIT PATH_OF_ITS_CHECKOUT
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+
+from release.folders import FOLDERS
 
 # Modules whose names a release documents: all that they export, or those listed
 DOCUMENTED: dict[str, dict[str, list[str] | None]] = {
@@ -132,7 +134,7 @@ def exported(module: ModuleType) -> list[str]:
 
 
 def stored(release: str) -> Path:
-    return Path(__file__).parent / release / "names.json"
+    return FOLDERS[release] / "names.json"
 
 
 def store(release: str, checkout: Path) -> None:

@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 
 from loadgen.cli import cli
 from polling import until
+from release.folders import FOLDERS
 
 DIRECTORIES = {"shop_finished": 1, "shop_killed": 1, "bank": 1, "library": 1, "hotel": 2}  # stored ones, with their data format
 OF_BC56C65 = ("agency", "sql_agency")  # a directory of format 2 and a dump of format 3
@@ -63,7 +64,7 @@ def folder(name: str) -> Path:
     commits = dict.fromkeys(OF_BC56C65, "bc56c65") | dict.fromkeys(OF_2762885, "2762885") | dict.fromkeys(OF_9EE530C, "9ee530c")
     commits |= dict.fromkeys((*OF_315714B, "kiosk"), "315714b") | dict.fromkeys((*OF_2847C9D, "stranded"), "2847c9d")
     commits |= dict.fromkeys(OF_F4E22ED, "f4e22ed") | dict.fromkeys(OF_24EC799, "24ec799") | dict.fromkeys(OF_417DB3C4, "417db3c4")
-    return Path(__file__).parent / (formats | commits)[name]
+    return FOLDERS[commits[name]] if name in commits else Path(__file__).parent / formats[name]
 
 
 def unpack(name: str, to: Path) -> Path:

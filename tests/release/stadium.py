@@ -1,6 +1,6 @@
 """The arena together with the swaps of desks, written against commit 417db3c4 (release 0.6.0).
 
-It stays as it is, because the data in the folder `417db3c4` was made with it.
+It stays as it is, because the data in the folder `0.6.0-417db3c4` was made with it.
 """
 
 from raytx import App

@@ -11,10 +11,11 @@ import pytest
 from raytx.console.security import Access
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from release.command_line import commands, parse
+from release.folders import FOLDERS
 from unit.console import market
 from unit.console.site import ConsoleSite, form_token, transaction_id, usual_records, write_log
 
-RELEASES = [Path(__file__).with_name(commit) for commit in ("f2b2a6e", "bc56c65", "2762885", "9ee530c", "315714b", "2847c9d", "f4e22ed", "24ec799", "417db3c4")]
+RELEASES = list(FOLDERS.values())
 LINES = sorted({line for release in RELEASES for line in (release / "command_lines.txt").read_text(encoding="utf-8").splitlines()})
 
 

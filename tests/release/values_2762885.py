@@ -8,7 +8,6 @@ import json
 from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from decimal import Decimal
-from pathlib import Path
 from typing import Annotated, Any
 
 from pydantic import AfterValidator, Base64Bytes, BaseModel, BeforeValidator, Field, PlainSerializer
@@ -16,8 +15,9 @@ from pydantic import AfterValidator, Base64Bytes, BaseModel, BeforeValidator, Fi
 from raytx import DefiniteError, Event, Flow
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.ids import fingerprint_of
+from release.folders import FOLDERS
 
-STORED = Path(__file__).parent / "2762885" / "values.json"
+STORED = FOLDERS["2762885"] / "values.json"
 
 
 class Payment(BaseModel):
