@@ -74,7 +74,8 @@ class DatabaseService(Service):
             rows here for other programs, even if it must then repeat a call to a provider. An
             order with a caller then makes that call at most five times.
         lock_timeout_ms: how long a statement may wait for a lock; 2,000 by default. raytx then
-            rolls back the flow's database transaction, and runs its steps again.
+            rolls back the flow's database transaction, and runs its steps again. If the flow has
+            called a provider, only the step is repeated, and the earlier rows stay locked.
         statement_timeout_ms: how long a statement may run before its step is retried; 60,000 by
             default.
 

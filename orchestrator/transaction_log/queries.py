@@ -64,7 +64,8 @@ NAMED_MAX = 10
 BEGINNING_MIN = 4
 STATES = {state.name.lower(): state for state in TransactionState}
 NAMES = [state.name.lower() for state in sorted(TransactionState)]
-# A sleeper in this state is deferred.
+# A transaction that sleeps in this state has committed, and waits only to run its after-commit
+# steps. It is not shown as a sleeping flow.
 _COMMITTING = TransactionState.COMMITTING
 # Few transactions are in these states, so they are found through the index of open transactions.
 _OPEN_STATES = {"open", "preparing", "committing", "aborting"}

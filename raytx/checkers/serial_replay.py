@@ -276,7 +276,8 @@ class _Replay:
     def _hold(self, logged: _Logged) -> None:
         records = FlowRecords().extended(logged.flow_records)
         transaction, parts = logged.begun.transaction, records.parts
-        # Several orders of parallel steps may explain their results, but they ran in this one.
+        # The replay may have matched parallel steps in another order than the one in which they
+        # ran. The held changes must keep the real order, which the log has.
         names = [answered.step.name for part in parts for answered in part.steps]
         if records.stages[-1].is_rewind:
             replaced = list(records.replaced().values())

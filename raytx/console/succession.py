@@ -47,7 +47,8 @@ class ReleaseWatch:
         while not self._closing.wait(LOOK_S):
             with suppress(RaytxError):
                 if self._release() != self._first:
-                    # Without its database, a location returns an outdated record, but raises here.
+                    # While PostgreSQL is down, the record comes from an older local copy, which
+                    # may look like a change. This call raises in that case.
                     self._place.exists()
                     self.changed.set()
 

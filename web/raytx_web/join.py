@@ -37,8 +37,10 @@ class Join:
             a list that begins with the primary.
         alias: for Django, the key in `DATABASES`, or such a list of keys. Give either this or
             `engine`.
-        whole_app: with `add_middleware`, True sends a flow's requests through all middlewares.
-            With False, outer ones see only `/_raytx/v1`. None is False with a warning.
+        whole_app: matters only with `add_middleware`. If True, a flow's requests pass through all
+            of the app's middlewares. If False, they skip those that are added after this one, which
+            see a request to `/_raytx/v1` instead. If you leave it out, they skip them too, and a
+            warning names them.
         bytes_max: the largest size of a call's encoded requests, and also of its responses.
         duration_ms_max: the longest time that a call may take, whatever raytx asks for.
 
