@@ -14,6 +14,7 @@ import typer
 
 from raytx.actors.runtime.batches.ledger import EXPIRED_TABLE, TABLE, RowState
 from raytx.actors.runtime.queries import query_server
+from raytx.admin.rule_texts import EXPLANATIONS
 from raytx.cli.main import cli
 from raytx.client import query_sender
 from raytx.orchestrator.core.state.states import (
@@ -197,6 +198,12 @@ def parked_table() -> str:
     return _table(("Code", "Remedy"), rows)
 
 
+def rules_table() -> str:
+    """The names that `raytx show` and the console give to the rules."""
+    rows = [(f"`{rule.value}`", text) for rule, text in sorted(EXPLANATIONS.items())]
+    return _table(("Rule", "Meaning"), rows)
+
+
 def metrics_table() -> str:
     """Every metric with its labels, by type."""
     lines: dict[str, str] = defaultdict(str)
@@ -245,6 +252,7 @@ TABLES: Final[dict[Path, dict[str, Callable[[], str]]]] = {
     REFERENCE / "limits.md": {"limits": limits_table},
     REFERENCE / "errors.md": {"errors": errors_table},
     REFERENCE.parent / "how-to" / "troubleshoot.md": {"parked": parked_table},
+    REFERENCE.parent / "explanation" / "rules.md": {"rules": rules_table},
     REFERENCE / "telemetry.md": {"metrics": metrics_table, "events": events_table},
     PROTOCOL: {
         "transaction": transaction_table,

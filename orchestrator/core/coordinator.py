@@ -54,6 +54,7 @@ from raytx.orchestrator.core.state.driver import Drivers
 from raytx.orchestrator.core.state.failing_steps import FailingStep, failing_steps
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.states import RunState, Trust
+from raytx.orchestrator.core.state.stopping_rules import stopping_rules
 from raytx.orchestrator.core.state.timers import Timers
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.limit_policies import SERVICE_LIMITS, ServiceLimitsPolicy
@@ -528,6 +529,11 @@ class Coordinator:
     def failing_steps(self) -> Iterator[FailingStep]:
         """The steps of decided transactions that keep failing, but are not parked yet."""
         return failing_steps(self._open.by_id.values())
+
+    @property
+    def stopped_by(self) -> Iterator[tuple[str, str]]:
+        """The transactions that a rule has paused or parked, each with the rule's name."""
+        return stopping_rules(self._open.by_id.values(), self._delivery.paused)
 
     @property
     def wakes(self) -> int:

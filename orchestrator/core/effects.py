@@ -214,6 +214,8 @@ class LogEvent(NamedTuple):
     code: str = ""
     message: str = ""
     traceback: str = ""
+    # The name of the rule of `policy` that has caused the event.
+    rule: str = ""
 
 
 def rejection(

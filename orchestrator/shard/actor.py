@@ -93,7 +93,7 @@ WOUND_REPEAT_MS = 100
 REST_POLLS, REST_POLL_S = 10, 0.01
 # Prepared transactions get longer, because they block other programs.
 SEALED_POLLS = 60
-# The maximum number of lock waits that the status lists.
+# The maximum number of lock waits, and of stopped transactions, that the status lists.
 LOCK_WAITS_MAX = 1_024
 # The maximum number of failing steps that the status lists.
 FAILING_MAX = 256
@@ -307,7 +307,7 @@ class Shard(Actor):
         """
         lock_waits, crowded, failing = [], [], []
         epoch, detail, breakers, overloaded = 0, {"open": 0}, {}, {}
-        recent, returned_refused = {}, {}
+        recent, returned_refused, stopped_by = {}, {}, {}
         if self._state == "serving":
             epoch = max(self._core.epochs.values(), default=0)
             detail = {"open": self._core.open_count}
@@ -317,6 +317,7 @@ class Shard(Actor):
             overloaded, crowded = self._core.overloaded, self._core.crowded
             lock_waits = [report._asdict() for report in self._core.lock_waits[:LOCK_WAITS_MAX]]
             failing = [step._asdict() for step in islice(self._core.failing_steps, FAILING_MAX)]
+            stopped_by = dict(islice(self._core.stopped_by, LOCK_WAITS_MAX))
             recent = {saga: list(latest) for saga, latest in self._core.counts.recent.items()}
             returned_refused = dict(self._core.counts.returned_refused)
         return self._status(
@@ -330,6 +331,7 @@ class Shard(Actor):
             refusals=self._meter.refusals,
             lock_waits=lock_waits,
             failing=failing,
+            stopped_by=stopped_by,
             recent_decisions=recent,
             returned_refused=returned_refused,
             schedules=[scheduler.report() for scheduler in self._schedulers],
@@ -525,7 +527,7 @@ class Shard(Actor):
 
     def _notice(self, notice: LogEvent) -> None:
         self._meter.notice(notice)
-        extra = {"traceback": notice.traceback} if notice.traceback else {}
+        optional = {"traceback": notice.traceback, "rule": notice.rule}
         log_event(
             notice.event,
             level=notice.level,
@@ -535,7 +537,7 @@ class Shard(Actor):
             attempt=notice.attempt,
             code=notice.code,
             message=notice.message,
-            **extra,
+            **{name: value for name, value in optional.items() if value},
         )
 
     def _send_outcomes(self, outcomes: Sequence[tuple[ReplyTo, OutcomeMessage]]) -> None:

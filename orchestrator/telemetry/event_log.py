@@ -23,7 +23,7 @@ from functools import partial
 from io import TextIOWrapper
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import msgspec
 import psutil
@@ -74,7 +74,7 @@ EVENTS: Final = {
     },
     "ERROR": {
         "flow_failed": "a flow's function raised an unexpected exception or broke a rule",
-        "parked": "a step needs an operator",
+        "parked": "a step needs an operator; `rule` names the rule that has parked it",
         "tick_failed": "a schedule cannot start its tick; only a warning if the cause is temporary",
         "quarantined": "a step or query keeps crashing or hanging its service, so it is refused",
         "violation": "a message contradicts the ledger",
@@ -164,6 +164,8 @@ EVENTS: Final = {
         "recovered": "a shard has recovered its open transactions",
         "partitions_taken": "a shard owns partitions under a new epoch",
         "aborted": "a transaction was aborted",
+        "ran_again": "a transaction runs again by `rule`; logged once for each rule, and whenever "
+        "calls are replaced",
         "web_requests": "a step has sent requests to a WebService; `raytx show` lists them",
         "stopped": "a deployment has stopped",
     },
@@ -492,6 +494,18 @@ class LoggedRequests(msgspec.Struct):
     requests: list[str]
 
 
+class LoggedRule(msgspec.Struct):
+    """An event that names the rule by which a transaction has run again or was parked."""
+
+    time: datetime
+    transaction: str
+    event: str
+    rule: str
+
+
+_Logged = TypeVar("_Logged", LoggedRequests, LoggedRule)
+
+
 class _Event(msgspec.Struct):
     time: datetime
     transaction: str
@@ -531,14 +545,23 @@ def failed_attempts(
 
 
 def web_requests(logs: Path, transaction: str, began_ms: int) -> Iterator[LoggedRequests]:
+    return _events_of(LoggedRequests, logs, transaction, began_ms)
+
+
+def logged_rules(logs: Path, transaction: str, began_ms: int) -> Iterator[LoggedRule]:
+    return _events_of(LoggedRule, logs, transaction, began_ms)
+
+
+def _events_of(
+    kind: type[_Logged], logs: Path, transaction: str, began_ms: int
+) -> Iterator[_Logged]:
     for text in _file_ends(logs, began_ms):
         for line in _lines_with(text, transaction.encode()):
             # Other events lack a field, and the first line may be incomplete.
             with contextlib.suppress(msgspec.DecodeError):
-                if (
-                    sent := msgspec.json.decode(line, type=LoggedRequests)
-                ).transaction == transaction:
-                    yield sent
+                event = msgspec.json.decode(line, type=kind)
+                if event.transaction == transaction:
+                    yield event
 
 
 def _lines_with(text: bytes, word: bytes) -> Iterator[bytes]:

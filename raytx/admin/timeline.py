@@ -11,6 +11,14 @@ from msgspec.structs import replace
 
 from raytx.actors.runtime.stored_state.store import decode_lock
 from raytx.actors.runtime.stored_state.store_reader import locked_steps
+from raytx.admin.applied_rules import (
+    AppliedRule,
+    Effect,
+    merged,
+    past_rules,
+    stopping_rule,
+    stored_rules,
+)
 from raytx.admin.deployed import open_log
 from raytx.admin.failing_steps import Failing, failing_in
 from raytx.admin.timeline_steps import (
@@ -25,6 +33,7 @@ from raytx.admin.waits import LockWaiter, awaited, event_name, lock_waiters, wai
 from raytx.deploy.app_outline import services_with_data
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import LedgerReader, LedgerRow, LockedStep
+from raytx.orchestrator.core.policy.verdicts import RuleName
 from raytx.orchestrator.errors import CATALOGUE, DefiniteError, ErrorCode
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.engines import place_at
@@ -174,6 +183,8 @@ class Timeline(msgspec.Struct, frozen=True):
     # The steps that keep failing but are not parked yet; known only while the deployment runs.
     failing: list[Failing] = []
     children: list[ChildView] = []
+    # The rules by which the transaction is waiting, has run again or was parked.
+    rules: list[AppliedRule] = []
 
     @property
     def wait(self) -> FlowWait | None:
@@ -198,6 +209,7 @@ class Timeline(msgspec.Struct, frozen=True):
         ]
         plain["lock_waits"] = [waiter._asdict() for waiter in self.lock_waits]
         plain["failing"] = [failure._asdict() for failure in self.failing]
+        plain["rules"] = [applied._asdict() for applied in self.rules]
         if self.flow is not None:
             plain["flow"]["wait"] = wait_json(self.flow.wait)
             for stage, view in zip(plain["flow"]["stages"], self.flow.stages, strict=True):
@@ -236,7 +248,9 @@ def timeline(data_dir: Path, app: App, transaction: str) -> Timeline:
     if stored and stored.flow and stored.begun.input != ERASED:
         events = [*found.events, *_request_events(found, place.path / "logs")]
         found = replace(found, events=sorted(events, key=lambda event: event.at_ms))
-    return replace(found, notes=found.notes + _notes_on_losses(found, place.losses()))
+    earlier = past_rules(place.path / "logs", transaction, found.began_ms)
+    notes = found.notes + _notes_on_losses(found, place.losses())
+    return replace(found, notes=notes, rules=[*found.rules, *earlier])
 
 
 def join_timeline(
@@ -294,6 +308,7 @@ def join_timeline(
         trace_id=place.trace_id if place else "",
         sampled=bool(place and place.sampled),
         waiting=[_with_step(parked) for parked in stored.waits],
+        rules=stored_rules(stored.waits),
         parent=begun.origin.transaction if isinstance(begun.origin, Parent) else "",
         schedule=begun.origin.schedule if isinstance(begun.origin, Tick) else "",
         start_ms=begun.start_ms,
@@ -311,7 +326,7 @@ def _child(log: LogReader, step: StepView) -> ChildView:
 
 
 def with_live_state(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> Timeline:
-    """Add the carried locks, lock waits and failing steps, which only the running actors know."""
+    """Add what only the running actors know: carried locks, lock waits, failing steps, a rule."""
     waiters = [] if view.ended_ms else lock_waiters(statuses)
     own = [waiter for waiter in waiters if waiter.transaction == view.transaction]
     caused = [waiter for waiter in waiters if waiter.holder == view.transaction]
@@ -327,7 +342,22 @@ def with_live_state(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> Ti
         for step in (view.steps if view.decision else _with_carried_locks(view, statuses))
     ]
     lock_waits = own + caused[:LOCKS_SHOWN_MAX]
-    return replace(view, lock_waits=lock_waits, failing=list(failing.values()), steps=steps)
+    view = replace(view, lock_waits=lock_waits, failing=list(failing.values()), steps=steps)
+    return replace(view, rules=merged(view.rules, _live_rule(view, statuses)))
+
+
+def _live_rule(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> AppliedRule | None:
+    if view.ended_ms:
+        return None
+    if name := stopping_rule(statuses, view.transaction):
+        is_parked = bool(view.parked) and name != RuleName.PAUSED_SERVICE
+        return AppliedRule(Effect.PARKED if is_parked else Effect.WAITING, name)
+    if any(waiter.transaction == view.transaction for waiter in view.lock_waits):
+        return AppliedRule(Effect.WAITING, RuleName.LOCKED_KEY)
+    if view.failing:
+        backoff = RuleName.FINISH_BACKOFF if view.decision else RuleName.BACKOFF
+        return AppliedRule(Effect.WAITING, backoff)
+    return None
 
 
 def _with_step(wait: Parked) -> Parked:

@@ -34,7 +34,6 @@ from raytx.cli.options import (
     statuses_if_running,
 )
 from raytx.cli.output import ReasonLines, print_result
-from raytx.deploy.own_databases import deployed_databases
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.telemetry.event_log import Traceback, iso
 from raytx.orchestrator.values.redaction import redact
@@ -75,8 +74,7 @@ def show(
     place = existing(data)
     deployed = app_or_outline(place, app_path(place, app, str(context.obj)))
     found = timeline(place.path, deployed, transaction)
-    has_locks = deployed.serializable or deployed_databases(place)
-    if (has_locks or found.decision) and not found.ended_ms and not found.wait:
+    if not found.ended_ms and not found.wait:
         found = with_live_state(found, statuses_if_running(place))
     failed = tracebacks_of(found, place.path / "logs")
     plain = found.to_json() | {"tracebacks": [traceback._asdict() for traceback in failed]}
@@ -142,6 +140,8 @@ def _heading(view: Timeline, now_ms: int) -> Text:
     for waiter in view.lock_waits:
         label = "blocked" if waiter.transaction == view.transaction else "blocking"
         heading.append(f"\n{label}: {waiter.describe(now_ms)}", style="cyan")
+    for applied in view.rules:
+        heading.append(f"\n{applied.describe()}")
     return heading
 
 

@@ -8,6 +8,7 @@ move its deadline. `tests/cpu/test_architecture.py` checks that.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 from raytx.orchestrator.core.commit.decisions import Decisions
 from raytx.orchestrator.core.commit.delivery import Delivery
@@ -46,6 +47,10 @@ from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode, InvariantViolation
 from raytx.orchestrator.wire.messages import Caution
 
+_PAUSES: Final = (GiveWay, AskAgain, Enqueue, StandBack)
+_RERUNS: Final = (Rerun, GiveWay, Enqueue)
+_COSTLY_RERUNS: Final = (Replace, Rewind)
+
 
 @dataclass(eq=False)
 class Enforcement:
@@ -62,9 +67,10 @@ class Enforcement:
         self, txn: Transaction, verdict: AnyVerdict | None, progress: StepProgress | None = None
     ) -> None:
         """Carry out a verdict, if there is one. `progress` is the step that it may concern."""
+        if verdict is None:
+            return
+        self._note_rule(txn, verdict)
         match verdict:
-            case None:
-                return
             case Retry() | FailStep() | GiveWay() | ParkStep():
                 assert progress is not None
                 self._on_step(txn, verdict, progress)
@@ -75,6 +81,16 @@ class Enforcement:
                 self._through_driver(txn, verdict)
             case _:
                 self._on_order(txn, verdict)
+
+    def _note_rule(self, txn: Transaction, verdict: AnyVerdict) -> None:
+        """Keep the rule's name for `raytx show`. Cheap reruns are logged once for each rule."""
+        rule = verdict.rule.value
+        if isinstance(verdict, _PAUSES):
+            txn.note_stop(rule)
+        if isinstance(verdict, _COSTLY_RERUNS) or (
+            isinstance(verdict, _RERUNS) and txn.note_rerun_rule(rule)
+        ):
+            self._delivery.log(txn, "ran_again", "INFO", rule=rule)
 
     def _on_step(
         self,
@@ -92,7 +108,7 @@ class Enforcement:
                     self._delivery.retry_at(txn, progress, verdict.after_ms)
                 self._executions.suspend(txn, progress)
             case ParkStep():
-                self._finishing.park_finish(txn, progress, verdict.code, verdict.message)
+                self._finishing.park_finish(txn, progress, verdict)
 
     def _on_hold(
         self,

@@ -21,6 +21,7 @@ from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.locks.locking_steps import finishing_execution
 from raytx.orchestrator.core.policy import after_decision
 from raytx.orchestrator.core.policy.facts import NEVER_MS
+from raytx.orchestrator.core.policy.verdicts import ParkStep
 from raytx.orchestrator.core.recovery.quarantine import Trials
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.snapshots import step_facts
@@ -181,14 +182,12 @@ class Finishing:
         if request is not None:
             self._send_finish(txn, progress, _PERFORM, request)
 
-    def park_finish(
-        self, txn: Transaction, progress: StepProgress, code: str, message: str
-    ) -> None:
+    def park_finish(self, txn: Transaction, progress: StepProgress, verdict: ParkStep) -> None:
         """Mark a step as one that needs an operator; its message is retried slowly."""
         # An operator can resolve a step only after the decision.
         if progress.parked or txn.ended or txn.decided is None:
             return
-        self._parking.park_step(txn, progress, code, message)
+        self._parking.park_step(txn, progress, verdict)
         self.report_outcome(txn)
         if progress.kind is _ROLLBACK:
             # Continue, because neither the rollbacks of earlier steps nor the `after_abort` steps

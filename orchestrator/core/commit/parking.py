@@ -21,7 +21,7 @@ from raytx.orchestrator.core.policy.parking import (
     is_retried_by_timer,
     retry_pause_ms,
 )
-from raytx.orchestrator.core.policy.verdicts import ParkOrder
+from raytx.orchestrator.core.policy.verdicts import ParkOrder, ParkStep, RuleName
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.states import Phase, RunState
 from raytx.orchestrator.core.state.step_progress import StepProgress
@@ -50,8 +50,7 @@ class Parking:
         txn.stop_for_parking()
         self._executions.release_idle(txn)
         self._attempts.review_waits(txn)
-        service = blamed.service if blamed else ""
-        self.record(txn, verdict.code, clipped(verdict.message), service, verdict.private)
+        self.record(txn, verdict)
         if End.CANCEL in ends:
             txn.note_fault()
         if txn.fault is not None and is_retried_by_timer(verdict):
@@ -64,10 +63,11 @@ class Parking:
         other steps are sent as usual.
         """
         why = "the step may have run after the backup was taken, and would now run again"
+        verdict = ParkStep(RuleName.LOST_DECISION, ErrorCode.FAILOVER, why)
         for progress in txn.steps.values():
             is_external = progress.step.is_performed and progress.step.service != OWN_SERVICE
             if is_external and progress.phase is Phase.WAITING:
-                self.park_step(txn, progress, ErrorCode.FAILOVER, why)
+                self.park_step(txn, progress, verdict)
                 progress.note_error(ErrorCode.FAILOVER)
 
     def park_undefined(self, txn: Transaction) -> None:
@@ -75,8 +75,8 @@ class Parking:
         if txn.knows_steps:
             # A cancel can still finish it, and then clears the record.
             txn.note_fault()
-        saga = f"flow {txn.begun.saga!r} version {txn.begun.version}"
-        self.record(txn, ErrorCode.UNKNOWN_SAGA, f"{saga} is not in the deployed app")
+        why = f"flow {txn.begun.saga!r} version {txn.begun.version} is not in the deployed app"
+        self.record(txn, ParkOrder(RuleName.MISSING_VERSION, ErrorCode.UNKNOWN_SAGA, why))
 
     def unpark(self, txn: Transaction) -> bool:
         """Forget the votes and attempts of a parked transaction; return False if it is not parked.
@@ -104,12 +104,14 @@ class Parking:
             txn.clear_fault()
             self.clear_record(txn)
 
-    def record(
-        self, txn: Transaction, code: str, message: str, service: str = "", private: str = ""
-    ) -> None:
+    def record(self, txn: Transaction, verdict: ParkOrder) -> None:
         """Record the whole transaction as parked, without stopping it."""
-        self._append(txn, WHOLE_TRANSACTION, code, message + private, service)
-        self._delivery.log(txn, "parked", "ERROR", service=service, code=code, message=message)
+        code, message = verdict.code, clipped(verdict.message)
+        service = verdict.blamed.service if verdict.blamed else ""
+        txn.note_stop(verdict.rule.value)
+        self._append(txn, WHOLE_TRANSACTION, code, message + verdict.private, service)
+        why = {"code": code, "message": message, "rule": verdict.rule.value}
+        self._delivery.log(txn, "parked", "ERROR", service=service, **why)
 
     def clear_record(self, txn: Transaction) -> None:
         """Clear the record of the whole transaction, but keep a fault recorded while it lasts."""
@@ -117,16 +119,18 @@ class Parking:
         cleared = Parked.unpark(txn.id, WHOLE_TRANSACTION, at_ms)
         self._call.append(cleared if txn.fault is None else Parked.run_again(txn.id, at_ms))
 
-    def park_step(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
+    def park_step(self, txn: Transaction, progress: StepProgress, verdict: ParkStep) -> None:
         """Park a commit, rollback or perform."""
         step = progress.step
         txn.park_step(progress)
         self._open.update_slot(txn)
         # A step may stay parked for a long time, and must not block new transactions meanwhile.
         progress.stop_awaiting()
-        self._append(txn, step.name, code, message, step.service)
+        txn.note_stop(verdict.rule.value)
+        self._append(txn, step.name, verdict.code, verdict.message, step.service)
         where = {"service": step.service, "step": step.name, "attempt": progress.attempt}
-        self._delivery.log(txn, "parked", "ERROR", **where, code=str(code), message=message)
+        why = {"code": str(verdict.code), "message": verdict.message, "rule": verdict.rule.value}
+        self._delivery.log(txn, "parked", "ERROR", **where, **why)
 
     def unpark_step(self, txn: Transaction, progress: StepProgress) -> None:
         """Unpark an acknowledged step. After the end, only a resolved step has a record."""

@@ -68,6 +68,12 @@ class RuleName(StrEnum):
     # loss_rules
     LOST_DECISION = auto()
     SILENT_DATABASE = auto()
+    # These involve no choice, so no function of this package applies them.
+    LOCKED_KEY = auto()
+    NOT_YET = auto()
+    BACKLOG = auto()
+    MISSING_VERSION = auto()
+    CRASHING_ORDER = auto()
 
 
 class Ruling(Enum):

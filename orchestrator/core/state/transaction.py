@@ -138,6 +138,9 @@ class Transaction(msgspec.Struct, eq=False):
     cancelled: bool = False
     # Why a database last made the flow run again.
     rerun_cause: str = ""
+    # For operators: the rule that last paused or parked it, and those that have made it run again.
+    stopped_by: str = ""
+    rerun_by: tuple[str, ...] = ()
     # The service whose serialization failure has followed a call that is not replaced yet, or "".
     stale_at: str = ""
     # While this is false, `is_parked` is known to be false and need not be computed.
@@ -204,6 +207,16 @@ class Transaction(msgspec.Struct, eq=False):
         if following is _DONE:
             self.counts.unfinished -= 1
             self.counts.unapplied -= not (progress.step.is_performed or progress.is_applied)
+
+    def note_stop(self, rule: str) -> None:
+        self.stopped_by = rule
+
+    def note_rerun_rule(self, rule: str) -> bool:
+        """Return whether this is the first rerun that the rule has caused."""
+        if rule in self.rerun_by:
+            return False
+        self.rerun_by += (rule,)
+        return True
 
     def note_applied(self, progress: StepProgress) -> None:
         self.counts.unapplied -= not progress.is_applied
