@@ -2,14 +2,15 @@
 
 Record the digests before and after a change, and compare the two files:
 
+    export PYTHONHASHSEED=0    # a few cases depend on the order of a set
     python -m tests.simulation.fingerprints seeds FILE --count 3000
     python -m tests.simulation.fingerprints witnesses FILE
-    PYTHONHASHSEED=0 pytest -p simulation.fingerprints --fingerprints=FILE PATH...
+    pytest -p simulation.fingerprints --fingerprints=FILE PATH...
     python -m tests.simulation.fingerprints compare BEFORE AFTER
 
 Each command appends to its file. A test that reads the real clock has a new digest every time.
-To see where a case differs, run it alone with `--dump FILE` (in
-pytest, `--fingerprint-dump=FILE`) on both sides, and diff the two dumps.
+To see where a case differs, run it alone with `--dump FILE` (in pytest,
+`--fingerprint-dump=FILE`) on both sides, and diff the two dumps.
 """
 
 # ruff: noqa: T201 - a command prints
