@@ -1,4 +1,7 @@
-"""What each rule means to a user. The manual's list of rules is generated from this table."""
+"""What each rule that can delay, rerun or park a transaction means to a user.
+
+The manual's list of rules is generated from this table.
+"""
 
 from collections.abc import Mapping
 from typing import Final
@@ -6,5 +9,59 @@ from typing import Final
 from raytx.orchestrator.core.policy.verdicts import RuleName
 
 EXPLANATIONS: Final[Mapping[str, str]] = {
-    RuleName.BACKOFF: "A step has failed, and is retried after a pause."
+    # Waits.
+    RuleName.BACKOFF: "A step has failed, and is retried after a pause.",
+    RuleName.NOT_YET: "A handler has answered `NotYet`, and is asked again.",
+    RuleName.RATE_LIMIT: "A call is waiting for its turn under a provider's rate limit.",
+    RuleName.PAUSED_SERVICE: "An operator has paused a service that the order needs.",
+    RuleName.LOCKED_KEY: "A step needs a key, row or connection that is in use.",
+    RuleName.HELD_KEY: "A step needs a key that another flow holds. The order frees its locks "
+    "meanwhile, but keeps its own holds.",
+    RuleName.FREED_KEY: "A hold has just ended, and the step is about to be sent again.",
+    RuleName.FINISH_BACKOFF: "A commit, rollback or after-commit step has failed, and is retried "
+    "after a pause.",
+    RuleName.BACKLOG: "An after-commit step is waiting on disk until its service has room.",
+    # Reruns for the sake of others.
+    RuleName.STALL: "The order gives way, because one of its steps is stuck and others may need "
+    "its locks.",
+    RuleName.WOUND: "The order gives way to an older one, because each may be waiting for the "
+    "other's locks.",
+    RuleName.DEADLOCK: "Flows were waiting for each other's holds, and this one has given up its "
+    "own.",
+    RuleName.STEP_ASIDE: "The order was waiting for a held key while others needed its own holds, "
+    "so it has given them up.",
+    RuleName.SLOW_CHAIN: "A step had built on the uncommitted writes of an order that was taking "
+    "too long.",
+    RuleName.DATABASE_OUTAGE: "A database is down or another program has locked a row, so the "
+    "order pauses before it repeats its SQL steps.",
+    # Reruns that isolation requires.
+    RuleName.CHANGED_VOTE: "A step's result has changed, because an order before it has aborted or "
+    "run again.",
+    RuleName.MISLED_CODE: "The app's code has failed on values that were not final yet.",
+    RuleName.NEEDS_STORED_VOTES: "The order's results had to be made final and durable, as before "
+    "a call or a wait.",
+    RuleName.FAILED_LOCKING_STEP: "A `transact_` step has failed without an answer, so the others "
+    "run again without it.",
+    RuleName.LOST_DATABASE_TRANSACTION: "A database has dropped the order's open transaction, as "
+    "after a conflict or a crash.",
+    RuleName.CHANGED_CALL: "A rerun has changed the request to a provider, so the call was "
+    "replaced.",
+    RuleName.OPERATOR_RETRY: "An operator's retry has allowed one more replacement of a call.",
+    # Parking.
+    RuleName.FAULT: "The flow has raised an exception, broken a rule or crashed its shard.",
+    RuleName.FAILING_HANDLER: "A handler keeps raising an exception.",
+    RuleName.UNFIT_REQUEST: "A service's code cannot handle the request.",
+    RuleName.OUTAGE: "A service, its provider or its disk is unavailable.",
+    RuleName.DEADLINE: "A step was still stuck when the order's deadline passed.",
+    RuleName.LOCK_LIMIT: "A step was still stuck when the order had kept its locks for 60 s.",
+    RuleName.TOO_MANY_CALLS: "The flow has reached a limit on calls under new keys.",
+    RuleName.CHANGED_DATA: "A rerun has changed a request, and the call could not be replaced.",
+    RuleName.MISSING_VERSION: "The deployed app lacks this version of the flow.",
+    RuleName.CRASHING_ORDER: "The order's shard keeps crashing while the order is open.",
+    RuleName.FINISH_FAILED: "A commit, rollback or after-commit step keeps failing or was refused.",
+    RuleName.FINISH_IMPOSSIBLE: "A step's request cannot be built, or its service's ledger "
+    "contradicts the decision.",
+    RuleName.LOST_DECISION: "A failover or restore may have lost what the order did.",
+    RuleName.SILENT_DATABASE: "After a failover or restore, a database has yet to say whether it "
+    "committed the order.",
 }

@@ -47,9 +47,9 @@ from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode, InvariantViolation
 from raytx.orchestrator.wire.messages import Caution
 
-_PAUSES: Final = (GiveWay, AskAgain, Enqueue, StandBack)
+_PAUSES: Final = (GiveWay, AskAgain, Enqueue, StandBack, StepAside)
 _RERUNS: Final = (Rerun, GiveWay, Enqueue)
-_COSTLY_RERUNS: Final = (Replace, Rewind)
+_COSTLY_RERUNS: Final = (Replace, Rewind, StepAside)
 
 
 @dataclass(eq=False)

@@ -145,12 +145,18 @@ def on_failure(
 
 
 def on_fault(
-    order: OrderFacts, code: str, message: str, step: StepFacts | None = None
+    order: OrderFacts,
+    code: str,
+    message: str,
+    step: StepFacts | None = None,
+    *,
+    is_limit: bool = False,
 ) -> ParkOrder | AbortOrder:
-    """The flow or a request builder has a bug, or the flow has used up its calls."""
+    """The flow or a request builder has a bug or, with `is_limit`, has used up its calls."""
+    rule = RuleName.TOO_MANY_CALLS if is_limit else RuleName.FAULT
     if parks(RuleName.FAULT, order.standing):
-        return ParkOrder(RuleName.FAULT, code, message, step)
-    return on_failure(order, code, message, step, rule=RuleName.FAULT)
+        return ParkOrder(rule, code, message, step)
+    return on_failure(order, code, message, step, rule=rule)
 
 
 def on_quarantine(order: OrderFacts, *, is_cancelled: bool) -> ParkOrder | AbortOrder:

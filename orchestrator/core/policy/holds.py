@@ -67,7 +67,7 @@ GROUP_GROWTH: Final = 2
 LEAD_MS: Final = 50
 
 # The rerun of a step that has met a hold after an earlier vote, or that was left out of its run.
-MEET_HOLD_AGAIN: Final = Rerun(RuleName.RUNNING_HOLDER)
+MEET_HOLD_AGAIN: Final = Rerun(RuleName.HELD_KEY)
 TAKE_FREE_KEY: Final = Dequeue(RuleName.FREED_KEY, None)
 
 
@@ -181,7 +181,7 @@ def how_to_wait(
 def enqueue(order: OrderFacts, locks: LockFacts, wait: WaitFacts) -> Enqueue:
     retry_ms = COSTLY_RETRY_MS if locks.has_called else RETRY_MS
     pause_ms = max(retry_ms, order.now_ms - wait.limits.since_ms)
-    return Enqueue(RuleName.RUNNING_HOLDER, min(pause_ms, wait.limits.left_ms(order.now_ms)))
+    return Enqueue(RuleName.HELD_KEY, min(pause_ms, wait.limits.left_ms(order.now_ms)))
 
 
 def place_in_queue(standing: Standing, order: str, *, has_holds: bool) -> tuple[bool, bool, str]:

@@ -41,7 +41,7 @@ class RuleName(StrEnum):
     SLEEPING_HOLDER = auto()
     PARKED_HOLDER = auto()
     SLOW_HOLDER = auto()
-    RUNNING_HOLDER = auto()
+    HELD_KEY = auto()
     FREED_KEY = auto()
     COSTLY_WAIT = auto()
     HOLD_TIME_LIMIT = auto()

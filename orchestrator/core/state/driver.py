@@ -129,6 +129,10 @@ class Driver(ABC, Generic[Txn]):
     def stand_back(self, txn: Txn, pause_ms: int) -> None:
         """Run a flow that has given up its holds again after a pause."""
 
+    def stands_back(self, _txn: Txn) -> bool:
+        """Whether the pause of `stand_back` is still going on."""
+        return False
+
     def awaited_steps(self, _txn: Txn) -> Iterable[str]:
         """Name the steps that a flow awaits together, except those that have succeeded."""
         return ()

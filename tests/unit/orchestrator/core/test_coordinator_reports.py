@@ -66,7 +66,10 @@ def test_the_event_log_follows_a_step_from_its_retry_to_its_parked_rollback() ->
     aborted = bench.stored(bench.reply(*commands(timed_out), Status.NO, "SOLD", message="gone"))
     assert aborted.log_events == [LogEvent("aborted", "INFO", *where, 3, "SOLD", "gone")]
     parked = bench.reply(*commands(aborted), Status.ERROR, "E_BUSY", message="busy")
-    assert parked.log_events[-1] == LogEvent("parked", "ERROR", *where, 1, "E_BUSY", "busy")
+    why = "E_BUSY", "busy"
+    assert parked.log_events[-1] == LogEvent(
+        "parked", "ERROR", *where, 1, *why, rule="finish_failed"
+    )
 
 
 def test_a_commit_is_listed_once_it_has_failed_a_few_times() -> None:

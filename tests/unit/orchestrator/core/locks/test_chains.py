@@ -162,7 +162,7 @@ def test_a_flow_that_raises_on_half_a_transaction_runs_again_without_an_error() 
         second=["left: get a", "right: get a", "raise unless equal"],
     )
     bench.release()
-    assert (bench.said("second"), bench.events) == ([1, 1], [])
+    assert (bench.said("second"), bench.events) == ([1, 1], ["ran_again"])
 
 
 @pytest.mark.parametrize("kind", KINDS)

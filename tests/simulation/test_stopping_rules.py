@@ -1,0 +1,48 @@
+"""A shard's status names the rule that keeps each order from running."""
+
+from unittest.mock import patch
+
+import pytest
+
+from simulation.held_shop import BROKEN, Counters, held_shop
+
+
+@pytest.fixture
+def shop():
+    with held_shop(1) as cluster:
+        yield cluster
+
+
+def rules(shop, *keys: str) -> list[str | None]:
+    (role,) = shop.shard_roles
+    stopped_by = dict(shop.roles[role].core.stopped_by)
+    return [stopped_by.get(shop.stored(key).begun.transaction) for key in keys]
+
+
+def test_a_waiter_before_and_after_it_steps_aside(shop):
+    holder, waiter = shop.order("a 1 slow"), shop.order("b charge a", "start")
+    assert rules(shop, holder, waiter) == [None, "held_key"]
+    shop.order("b", then_ms=1_500)
+    assert rules(shop, holder, waiter) == [None, "step_aside"]
+    shop.finish()
+    assert rules(shop, waiter) == [None]
+
+
+def test_a_parked_order(shop):
+    with patch.object(BROKEN, "is_broken", new=True):
+        order = shop.order("broken", "start")
+        while not shop.stored(order).parked:
+            shop.run_for(100)
+        assert rules(shop, order) == ["failing_handler"]
+
+
+def test_an_order_that_has_given_way(shop):
+    with patch.object(Counters, "broken_key", "Z"):
+        stalled = shop.order("a Z", then_ms=5_000)
+        assert rules(shop, stalled) == [None]
+        shop.order("a", then_ms=0)
+        seen = set()
+        for _ in range(200):
+            shop.run_for(10)
+            seen.update(rules(shop, stalled))
+        assert seen == {None, "stall"}
