@@ -87,6 +87,7 @@ nav:
   - Concepts:
       - explanation/guarantees.md
       - explanation/isolation.md
+      - explanation/rules.md
       - explanation/overload.md
       - explanation/security.md
       - explanation/performance.md

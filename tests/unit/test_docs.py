@@ -142,7 +142,8 @@ def test_a_broken_link_is_found(tmp_path: Path) -> None:
 
 def test_every_exemption_quotes_the_guarantees() -> None:
     page = (ROOT / "docs/contributing/verification.md").read_text()
-    guarantees = (ROOT / "docs/explanation/guarantees.md").read_text()
+    pages = (ROOT / "docs/explanation" / name for name in ("guarantees.md", "rules.md"))
+    guarantees = "\n".join(path.read_text() for path in pages)
     text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", " ".join(guarantees.split()))
     assert (quotes := re.findall(r'(?m)\| "(.+)" \|$', page))
     assert [quote for quote in quotes if quote not in text] == []

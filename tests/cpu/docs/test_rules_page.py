@@ -1,0 +1,299 @@
+"""Each row of the tables in `docs/explanation/rules.md` is run, and gives what the page says."""
+
+from datetime import timedelta
+from functools import partial
+from unittest.mock import patch
+
+import pytest
+
+from manual import ROOT
+from raytx import Abort, Saga, Step
+from raytx.orchestrator.core.policy import locks, yielding
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.wire.messages import Kind, Status, Tick
+from simulation.held_shop import BROKEN, Callee, held_shop
+from unit.orchestrator.core.flows.flow_bench import (
+    DAY_MS,
+    FlowBench,
+    Number,
+    Wallet,
+    _reply,
+    add,
+    flow_of,
+    ship,
+    take,
+)
+
+PAGE = (ROOT / "docs/explanation/rules.md").read_text()
+KINDS = ("submitted", "woken", "started")
+WATCH_MS = 100_000
+
+
+def table(heading: str) -> dict[str, list[str]]:
+    """Return the cells of the table with this first heading, by the first cell of each row."""
+    lines = PAGE[PAGE.index(f"| {heading} |") :].partition("\n\n")[0].splitlines()[2:]
+    rows = ([cell.strip() for cell in line.strip("|").split("|")] for line in lines)
+    return {first: others for first, *others in rows}
+
+
+def describe(stored, began_ms: int) -> str:
+    if stored.decided is None:
+        return "is parked" if stored.parked else "waits"
+    seconds = round((stored.decided.at_ms - began_ms) / 1_000)
+    what = f"`{stored.decided.code}`" if stored.decided.code.startswith("E_") else "aborts"
+    return f"{what} after {seconds} s" if seconds else f"{what} at once"
+
+
+class ScriptedBench(FlowBench):
+    """The step "take" gets the reply `answer`, and "add" has a new result in each run."""
+
+    def __init__(self, kind, function, answer=None, **options):
+        async def run(tx, _):
+            if kind == "woken":
+                await tx.sleep(timedelta(seconds=1))
+            await function(tx)
+
+        self.kind, self.answer, self.runs = kind, answer, 0
+        super().__init__(flow_of(run, **options))
+
+    def begin(self) -> int:
+        self.submit(
+            **{"origin": Tick("nightly", self.now_ms + 1)} if self.kind == "started" else {}
+        )
+        if self.kind == "woken":
+            self.wait(1_000)
+        return self.now_ms
+
+    def watch(self, duration_ms: int = WATCH_MS) -> str:
+        """Run until the order is decided or parked."""
+        began_ms = self.begin()
+        while (seen := describe(self.stored(), began_ms)) == "waits":
+            if self.now_ms >= began_ms + duration_ms:
+                break
+            if self.now_ms < began_ms + WATCH_MS:
+                self.tick(100)
+            else:
+                self.wait(20_000)
+        return seen
+
+    def keys(self) -> set[str]:
+        return {step for step in self.steps(Kind.PREPARE) if step.startswith("take")}
+
+    def _serve(self, command):
+        if command.kind is Kind.PREPARE and command.step == "add":
+            self.runs += 1
+            return _reply(command, Status.YES, result=encode_plain({"n": self.runs}))
+        if command.kind is Kind.PREPARE and command.step.startswith("take") and self.answer:
+            status, fields = self.answer
+            return _reply(command, status, **fields)
+        return super()._serve(command)
+
+
+SILENCE = Status.WORKING, {}
+NOT_YET = Status.NOT_YET, {"message": "later"}
+RATE_LIMIT = Status.WORKING, {"code": "E_OVERLOADED"}
+EXCEPTION = Status.ERROR, {"code": "E_SERVICE_ERROR", "message": "KeyError: 'oops'"}
+
+
+async def lock_and_call(tx):
+    await take(tx, (await add(tx)).n)
+    await ship(tx)
+
+
+def raising(error):
+    async def function(_):
+        raise error
+
+    return function
+
+
+def scripted(function, answer=None, **options):
+    return lambda kind: ScriptedBench(kind, function, answer, **options).watch()
+
+
+HOLDERS = {"asleep": "a 900000", "parked": "a charge z broken", "running": "a 1 slow"}
+
+
+def behind(holder: str, kind: str) -> str:
+    with held_shop(1) as shop, patch.object(BROKEN, "is_broken", new=True):
+        shop.order(HOLDERS[holder], "start", then_ms=12_000 if holder == "parked" else 300)
+        began_ms, flow = shop.wall_ms, "start" if kind == "started" else "follow"
+        key = shop.order("1 a" if kind == "woken" else "a", flow, then_ms=WATCH_MS)
+        return describe(shop.stored(key), began_ms)
+
+
+CAUSES = {
+    "A service refuses a step.": scripted(lambda tx: take(tx, -1)),
+    "The flow raises `Abort`.": scripted(raising(Abort("NO"))),
+    "A step reaches its `timeout` of 5 s.": scripted(
+        lambda tx: take(tx, timeout=timedelta(seconds=5)), SILENCE
+    ),
+    "The flow raises another exception.": scripted(raising(KeyError("bug"))),
+    "A handler keeps raising an exception.": scripted(take, EXCEPTION),
+    "A service does not answer.": scripted(take, SILENCE),
+    "A service does not answer, and the order has locks.": scripted(lock_and_call, SILENCE),
+    "A handler keeps answering `NotYet`.": scripted(take, NOT_YET),
+    "The same, and the flow sets `deadline_ms=30_000` itself.": scripted(
+        take, NOT_YET, deadline_ms=30_000
+    ),
+    "A call waits under a rate limit.": scripted(take, RATE_LIMIT),
+    "A sleeping flow holds a key that the order needs.": partial(behind, "asleep"),
+    "A parked flow holds that key.": partial(behind, "parked"),
+    "A running flow holds that key for minutes.": partial(behind, "running"),
+}
+
+
+@pytest.mark.parametrize(("cause", "cells"), table("Cause").items())
+def test_when_an_order_aborts(cause, cells):
+    assert [CAUSES[cause](kind) for kind in KINDS] == cells
+
+
+@pytest.mark.parametrize("answer", [NOT_YET, RATE_LIMIT])
+@pytest.mark.parametrize(("kind", "end"), [("woken", "`E_TIMEOUT`"), ("started", "is parked")])
+def test_a_wait_ends_after_a_day(kind, end, answer):
+    bench = ScriptedBench(kind, take, answer)
+    bench.is_checked, began_ms = False, bench.now_ms
+    assert bench.watch(2 * DAY_MS).startswith(end)
+    assert round((bench.now_ms - began_ms) / DAY_MS, 2) == 1
+
+
+@pytest.mark.parametrize(("order", "cells"), table("Order").items())
+def test_how_long_locks_last(order, cells):
+    kind, _, has_longer_deadline = order.partition(",")
+    options = {"deadline_ms": 600_000} if has_longer_deadline else {}
+    bench = ScriptedBench(kind, lock_and_call, SILENCE, **options)
+    began_ms = bench.begin()
+    while "add" not in bench.steps(Kind.ROLLBACK):
+        bench.tick(1_000)
+    then = "aborts" if bench.stored().decided else describe(bench.stored(), began_ms)
+    assert [f"{(bench.now_ms - began_ms) // 1_000} s", then] == cells
+
+
+def keys_in_crashes(bench: ScriptedBench) -> int:
+    """Crash the shard until the order has reached its limit."""
+    bench.is_checked = False
+    bench.submit()
+    while not bench.stored().decided:
+        bench.restart()
+    assert bench.stored().decided.code == "E_FINGERPRINT"
+    return len(bench.keys())
+
+
+class UnshippedBench(ScriptedBench):
+    """The last step never ends, so each crash causes a rerun."""
+
+    def _serve(self, command):
+        if command.kind is Kind.PREPARE and command.step.startswith("ship"):
+            return _reply(command, Status.WORKING)
+        return super()._serve(command)
+
+
+def keys_in_an_outage() -> int:
+    bench = ScriptedBench("started", lock_and_call, SILENCE)
+    bench.is_checked, began_ms = False, bench.begin()
+    while bench.marks() != [("", "E_FINGERPRINT")] and bench.now_ms < began_ms + 10 * DAY_MS:
+        bench.wait(600_000)
+    return len(bench.keys())
+
+
+def keys_with_frees_rows() -> int:
+    with patch.object(Wallet, "frees_rows_in_outages", new=True, create=True):
+        return keys_in_crashes(UnshippedBench("submitted", lock_and_call))
+
+
+class LedgerBench(ScriptedBench):
+    """Like a real service, it refuses a step that it has seen with another request."""
+
+    def _serve(self, command):
+        prepares = [one for one in self.sent if (one.kind, one.step) == (Kind.PREPARE, "take")]
+        if command in prepares and command.request != prepares[0].request:
+            return _reply(command, Status.NO, code="E_FINGERPRINT")
+        return super()._serve(command)
+
+
+def keys_of_a_saga() -> int:
+    steps = [
+        Step(name="add", service="wallet", request=lambda context: context.input),
+        Step(name="take", service="stock", after=["add"], request=lambda c: c.results["add"]),
+    ]
+    bench = LedgerBench("submitted", lock_and_call, SILENCE)
+    bench.restart(Saga(name="order", input=Number, steps=steps))
+    return keys_in_crashes(bench)
+
+
+def keys_in_deadlocks() -> int:
+    with held_shop(1) as shop:
+        for number in range(6):
+            shop.order(f"k{number} 1 gate{number} a", "start")
+        victim = shop.order("a charge k0 k1 k2 k3 k4 k5")
+        for number in range(6):
+            with patch.object(Callee, "open_gate", f"gate{number}"):
+                shop.run_for(2_500)
+        assert shop.end(victim) == "E_HELD"
+        return len(shop.calls(victim))
+
+
+def keys_in_serialization_failures() -> int:
+    class StaleBench(ScriptedBench):
+        def _serve(self, command):
+            if command.kind is Kind.PREPARE and command.step == "update":
+                return _reply(command, Status.DOUBTED, message="conflict", is_stale=True)
+            return super()._serve(command)
+
+    async def function(tx):
+        await take(tx, (await add(tx)).n)
+        await add(tx, name="update")
+
+    bench = StaleBench("submitted", function)
+    # The wallet stands in for a service with a database of its own.
+    object.__setattr__(bench.flow, "databases", frozenset({"wallet"}))
+    assert bench.watch().startswith("`E_FINGERPRINT`")
+    return len(bench.keys())
+
+
+SITUATIONS = {
+    "The provider answers each call.": lambda: keys_in_crashes(
+        UnshippedBench("submitted", lock_and_call)
+    ),
+    "an outage": keys_in_an_outage,
+    "frees_rows_in_outages": keys_with_frees_rows,
+    "lost a deadlock": keys_in_deadlocks,
+    "serialization failures": keys_in_serialization_failures,
+    "`Saga`": keys_of_a_saga,
+}
+
+
+@pytest.mark.parametrize(("situation", "cells"), table("Situation").items())
+def test_how_often_a_provider_is_called(situation, cells):
+    (count,) = (count for words, count in SITUATIONS.items() if words in situation)
+    assert str(count()) == cells[0]
+
+
+@pytest.mark.parametrize(
+    ("holder", "words"),
+    [
+        ("is asleep or parked", HOLDERS["asleep"]),
+        ("is asleep or parked", HOLDERS["parked"]),
+        ("has waited earlier, or has a failing step", HOLDERS["running"]),
+        ("is running normally", "a charge y"),
+    ],
+)
+def test_when_a_fallback_is_offered(holder, words):
+    def seconds(flow: str) -> str:
+        with held_shop(1) as shop, patch.object(BROKEN, "is_broken", new=True):
+            # This order keeps its lock on y during a slow call, so a holder that needs y is late.
+            shop.order("y slow", "start")
+            shop.order(words, "start", then_ms=12_000 if "broken" in words else 300)
+            began_ms = shop.wall_ms
+            key = shop.order("a or b", flow, then_ms=20_000)
+            assert shop.end(key) == "COMMITTED"
+            return describe(shop.stored(key), began_ms).removeprefix("aborts ")
+
+    assert [seconds("follow"), seconds("start")] == table("The holder")[holder]
+
+
+def test_the_other_times_are_those_of_the_rules():
+    text = " ".join(PAGE.split())
+    assert f"frees its rows after {locks.STALL_MS_MAX // 1_000} s" in text
+    aside_s = yielding.RUNNING_HOLDER_MS // 1_000, yielding.SLOW_HOLDER_MS / 1_000
+    assert "After {} s, or {} s if".format(*aside_s) in text
