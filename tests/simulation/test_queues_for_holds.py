@@ -62,3 +62,29 @@ def test_a_retry_long_after_the_fifth_charge_gets_new_time(shop):
     assert shop.stored(victim).parked
     shop.retry(victim)
     assert (shop.finish()["a"], shop.end(victim)) == (6, "COMMITTED")
+
+
+def holder_with_parts(shop, parts: int) -> None:
+    """It holds `a` throughout. Each gate ends one part, which lets the waiters try again."""
+    shop.order("a 1 " + " ".join(f"gate{number} Z 1" for number in range(parts)) + " slow", "start")
+
+
+def test_a_timeout_outlasts_the_replays_of_a_waiter_that_steps_aside(shop):
+    holder_with_parts(shop, 3)
+    waiter = shop.order("b charge a!8", "start")
+    for number in range(3):
+        shop.order("b", then_ms=2_000)
+        with patch.object(Callee, "open_gate", f"gate{number}"):
+            shop.run_for(1_200)
+    assert shop.end(waiter) == "E_TIMEOUT"
+
+
+def test_rewinds_and_replacements_share_the_limit_of_eleven_keys(shop):
+    holder_with_parts(shop, 13)
+    waiter = shop.order("b charge insert charge a", "start")
+    for number in range(13):
+        shop.order("b", "start", then_ms=12_000)
+        with patch.object(Callee, "open_gate", f"gate{number}"):
+            shop.run_for(6_000)
+    assert sum(call.startswith("charge.2") for call in shop.calls(waiter)) == 11
+    assert "E_FINGERPRINT" in shop.parkings()

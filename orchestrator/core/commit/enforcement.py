@@ -164,7 +164,7 @@ class Enforcement:
             case StandBack():
                 txn.driver.stand_back(txn, verdict.after_ms)
             case ComeBack():
-                txn.driver.come_back(txn, verdict.expired_step)
+                txn.driver.come_back(txn)
 
     def _rewind(self, txn: Transaction, message: str) -> None:
         txn.driver.begin_rewind(txn)

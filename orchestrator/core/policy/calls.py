@@ -60,9 +60,9 @@ class CallBudget(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def exceeds_usual_limit(self) -> bool:
-        return (
-            self.answered_in_part > REPLACEMENTS_MAX or self.in_part > UNANSWERED_REPLACEMENTS_MAX
-        )
+        # A rewind begins a new part, but repeats the calls of the earlier ones.
+        answered = self.answered_since_wait if self.rewinds_since_wait else self.answered_in_part
+        return answered > REPLACEMENTS_MAX or self.in_part > UNANSWERED_REPLACEMENTS_MAX
 
     @property
     def exceeds_rewinds(self) -> bool:

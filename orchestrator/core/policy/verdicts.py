@@ -195,9 +195,7 @@ class StepAside(AnyVerdict, frozen=True):
 
 
 class ComeBack(AnyVerdict, frozen=True):
-    """Run a flow that has stepped aside again. `expired_step`, if any, then times out at once."""
-
-    expired_step: str = ""
+    """Run a flow that has stepped aside again. Its step gets what is left of its `timeout`."""
 
 
 class StandBack(AnyVerdict, frozen=True):

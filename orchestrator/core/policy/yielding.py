@@ -93,7 +93,7 @@ def on_time_aside(aside: AsideFacts) -> AbortOrder | ParkOrder | ComeBack:
     """A flow has stood aside until the first of its time limits."""
     if aside.wait.limits.final_ms <= aside.timeout_ms:
         return _refuse(RuleName.HOLD_TIME_LIMIT, aside)
-    return aside.end_of_timeout or ComeBack(RuleName.STEP_TIMEOUT, aside.timed_step)
+    return aside.end_of_timeout or ComeBack(RuleName.STEP_TIMEOUT)
 
 
 def has_time_for_heir(order: OrderFacts) -> bool:

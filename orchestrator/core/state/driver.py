@@ -141,7 +141,7 @@ class Driver(ABC, Generic[Txn]):
         """Return how a step's timeout would end a flow that is about to rewind, if it would."""
         return None
 
-    def come_back(self, txn: Txn, expired_step: str) -> None:
+    def come_back(self, txn: Txn) -> None:
         """Run a flow that has stepped aside again."""
 
     def forget_failure(self, txn: Txn, step: str) -> None:
