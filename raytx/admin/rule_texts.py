@@ -23,7 +23,7 @@ EXPLANATIONS: Final[Mapping[str, str]] = {
     RuleName.BACKLOG: "An after-commit step is waiting on disk until its service has room.",
     # Reruns for the sake of others.
     RuleName.STALL: "The order gives way, because one of its steps is stuck and others may need "
-    "its locks.",
+    "its locks. It keeps its holds.",
     RuleName.WOUND: "The order gives way to an older one, because each may be waiting for the "
     "other's locks.",
     RuleName.DEADLOCK: "Flows were waiting for each other's holds, and this one has given up its "
@@ -37,9 +37,10 @@ EXPLANATIONS: Final[Mapping[str, str]] = {
     # Reruns that isolation requires.
     RuleName.CHANGED_VOTE: "A step's result has changed, because an order before it has aborted or "
     "run again.",
-    RuleName.MISLED_CODE: "The app's code has failed on values that were not final yet.",
-    RuleName.NEEDS_STORED_VOTES: "The order's results had to be made final and durable, as before "
-    "a call or a wait.",
+    RuleName.MISLED_CODE: "The app's code has raised an exception, and runs again in case its "
+    "values were not final yet.",
+    RuleName.NEEDS_STORED_VOTES: "The order has repeated its `transact_` steps to make their "
+    "results final. This is routine before a call or a wait.",
     RuleName.FAILED_LOCKING_STEP: "A `transact_` step has failed without an answer, so the others "
     "run again without it.",
     RuleName.LOST_DATABASE_TRANSACTION: "A database has dropped the order's open transaction, as "
@@ -49,7 +50,8 @@ EXPLANATIONS: Final[Mapping[str, str]] = {
     RuleName.OPERATOR_RETRY: "An operator's retry has allowed one more replacement of a call.",
     # Parking.
     RuleName.FAULT: "The flow has raised an exception, broken a rule or crashed its shard.",
-    RuleName.FAILING_HANDLER: "A handler keeps raising an exception.",
+    RuleName.FAILING_HANDLER: "A handler keeps raising an exception, perhaps because its provider "
+    "is down.",
     RuleName.UNFIT_REQUEST: "A service's code cannot handle the request.",
     RuleName.OUTAGE: "A service, its provider or its disk is unavailable.",
     RuleName.DEADLINE: "A step was still stuck when the order's deadline passed.",

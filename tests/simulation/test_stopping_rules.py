@@ -4,6 +4,8 @@ from unittest.mock import patch
 
 import pytest
 
+from raytx.orchestrator.wire.messages import ActKind
+from raytx.orchestrator.wire.records import Act
 from simulation.held_shop import BROKEN, Counters, held_shop
 
 
@@ -46,3 +48,11 @@ def test_an_order_that_has_given_way(shop):
             shop.run_for(10)
             seen.update(rules(shop, stalled))
         assert seen == {None, "stall"}
+
+
+def test_an_order_that_needs_a_paused_service(shop):
+    order = shop.order("a 1000 charge", "start")
+    pause = Act("", ActKind.PAUSE, "operator", "", shop.wall_ms, service="charge")
+    shop.run_as(shop.client, shop.client.pause, pause)
+    shop.run_for(5_000)
+    assert rules(shop, order) == ["paused_service"]

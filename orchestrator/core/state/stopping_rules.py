@@ -14,10 +14,10 @@ def stopping_rules(
 ) -> Iterator[tuple[str, str]]:
     """Yield pairs of an id and a rule. `paused` has the services that an operator has paused."""
     for txn in transactions:
-        if txn.stopped_by and (txn.is_parked or _is_pausing(txn)):
-            yield txn.id, txn.stopped_by
-        elif paused and any(_is_postponed(step, paused) for step in txn.steps.values()):
+        if paused and any(_is_postponed(step, paused) for step in txn.steps.values()):
             yield txn.id, RuleName.PAUSED_SERVICE.value
+        elif txn.stopped_by and (txn.is_parked or _is_pausing(txn)):
+            yield txn.id, txn.stopped_by
 
 
 def _is_postponed(progress: StepProgress, paused: Collection[str]) -> bool:

@@ -26,6 +26,7 @@ from unit.orchestrator.core.flows.flow_bench import (
 
 PAGE = (ROOT / "docs/explanation/rules.md").read_text()
 KINDS = ("submitted", "woken", "started")
+CLIENT_START = "started by `client.start`"
 WATCH_MS = 100_000
 
 
@@ -57,10 +58,13 @@ class ScriptedBench(FlowBench):
         super().__init__(flow_of(run, **options))
 
     def begin(self) -> int:
+        origin = {"origin": Tick("nightly", self.now_ms + 1)}
         self.submit(
-            **{"origin": Tick("nightly", self.now_ms + 1)} if self.kind == "started" else {}
+            **{"started": origin, CLIENT_START: {"start_ms": self.now_ms + 1_000}}.get(
+                self.kind, {}
+            )
         )
-        if self.kind == "woken":
+        if self.kind in ("woken", CLIENT_START):
             self.wait(1_000)
         return self.now_ms
 
@@ -136,7 +140,7 @@ CAUSES = {
     "The same, and the flow sets `deadline_ms=30_000` itself.": scripted(
         take, NOT_YET, deadline_ms=30_000
     ),
-    "A call waits under a rate limit.": scripted(take, RATE_LIMIT),
+    "A call waits under the service's `rate_limit`.": scripted(take, RATE_LIMIT),
     "A sleeping flow holds a key that the order needs.": partial(behind, "asleep"),
     "A parked flow holds that key.": partial(behind, "parked"),
     "A running flow holds that key for minutes.": partial(behind, "running"),
