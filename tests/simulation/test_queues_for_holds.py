@@ -1,10 +1,12 @@
 """Queues for held keys neither leak, starve a waiter, nor keep other orders out."""
 
 from datetime import timedelta
+from itertools import count
 from unittest.mock import patch
 
 import pytest
 
+from raytx.orchestrator.core.locks.held_keys import HeldKeys
 from simulation.held_shop import Callee, held_shop
 
 
@@ -88,3 +90,20 @@ def test_rewinds_and_replacements_share_the_limit_of_eleven_keys(shop):
             shop.run_for(6_000)
     assert sum(call.startswith("charge.2") for call in shop.calls(waiter)) == 11
     assert "E_FINGERPRINT" in shop.parkings()
+
+
+def test_a_refusal_that_is_repeated_after_its_timeout_reaches_the_flow(shop):
+    """The fallback's vote repeats that of the first step, which has no timer by then."""
+    refusals, refuse = count(), HeldKeys.refuse_waiter
+
+    def counted(*arguments):
+        assert next(refusals) < 100, "the shard is going round in circles"
+        refuse(*arguments)
+
+    shop.order("a 1 slow", "start")
+    shop.order("c gate1", "start")
+    with patch.object(HeldKeys, "refuse_waiter", counted):
+        order = shop.order("a!1 or c!3", then_ms=1_500)
+        with patch.object(Callee, "open_gate", "gate1"):
+            shop.run_for(1_500)
+    assert (shop.end(order), shop.finish()) == ("COMMITTED", {"a": 1, "c": 2})

@@ -96,7 +96,7 @@ class HeldKeys:
             return replace(reply, message=progress.vote.refusal[1])
         wait = txn.hold_wait_of(reply.step)
         is_same_hold = wait and (wait.lock, wait.terms.held) == (lock, reply.held)
-        if wait and wait.ruling and is_same_hold and self._call.now_ms < wait.limits.timeout_ms:
+        if wait and wait.ruling and is_same_hold and not self._is_outdated(wait):
             wait.refusal, wait.execution = reply, None
             return wait.ruled()
         self._executions.on_wait(txn, progress, lock, is_hold=True)
@@ -299,6 +299,14 @@ class HeldKeys:
             other.limits = holds.limits_in_gather(other.limits, wait.limits)
         self._kept[wait], self._refused_ms = txn, now_ms
         self._review_at(now_ms)
+
+    def _is_outdated(self, wait: HoldWait) -> bool:
+        """Whether the step's timeout goes before a ruling that an earlier execution has got.
+
+        The ruling on a kept refusal is always delivered. Otherwise it would be kept and ruled on
+        forever, because a step that has voted before has no timer left.
+        """
+        return wait not in self._kept and self._call.now_ms >= wait.limits.timeout_ms
 
     def _restore_timeout(self, txn: Transaction, progress: StepProgress) -> None:
         """Let a step's timeout count from its first E_HELD, because a rerun has begun it again."""
