@@ -16,7 +16,7 @@ from raytx.orchestrator.wire.reasons import Reason, reasons_in
 from raytx.orchestrator.wire.records import Parked
 
 
-class Effect(StrEnum):
+class RuleEffect(StrEnum):
     """What a rule has done. The values for the past are the names of events."""
 
     WAITING = "waiting"
@@ -25,14 +25,14 @@ class Effect(StrEnum):
 
 
 _HEADINGS: Final = {
-    Effect.WAITING: "is waiting",
-    Effect.RAN_AGAIN: "ran again",
-    Effect.PARKED: "was parked",
+    RuleEffect.WAITING: "is waiting",
+    RuleEffect.RAN_AGAIN: "ran again",
+    RuleEffect.PARKED: "was parked",
 }
 
 
 class AppliedRule(NamedTuple):
-    effect: Effect
+    effect: RuleEffect
     # A shard of a later release may use a name that `RuleName` lacks.
     rule: str
     # When the rule was last logged, in Unix ms; 0 if it was not.
@@ -57,12 +57,16 @@ def past_rules(logs: Path, transaction: str, began_ms: int) -> list[AppliedRule]
     for event in sorted(logged_rules(logs, transaction, began_ms), key=lambda event: event.time):
         if event.event in _HEADINGS:
             at_ms = round(event.time.timestamp() * 1_000)
-            latest[event.event, event.rule] = AppliedRule(Effect(event.event), event.rule, at_ms)
+            latest[event.event, event.rule] = AppliedRule(
+                RuleEffect(event.event), event.rule, at_ms
+            )
     return sorted(latest.values(), key=lambda applied: applied.at_ms)
 
 
 def stored_rules(waits: Iterable[Parked]) -> list[AppliedRule]:
-    return [AppliedRule(Effect.WAITING, rule) for rule in dict.fromkeys(map(_rule_of_wait, waits))]
+    return [
+        AppliedRule(RuleEffect.WAITING, rule) for rule in dict.fromkeys(map(_rule_of_wait, waits))
+    ]
 
 
 def stopping_rule(statuses: Iterable[Mapping[str, Any]], transaction: str) -> str:

@@ -13,7 +13,7 @@ from raytx.actors.runtime.stored_state.store import decode_lock
 from raytx.actors.runtime.stored_state.store_reader import locked_steps
 from raytx.admin.applied_rules import (
     AppliedRule,
-    Effect,
+    RuleEffect,
     merged,
     past_rules,
     stopping_rule,
@@ -351,12 +351,12 @@ def _live_rule(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> Applied
         return None
     if name := stopping_rule(statuses, view.transaction):
         is_parked = bool(view.parked) and name != RuleName.PAUSED_SERVICE
-        return AppliedRule(Effect.PARKED if is_parked else Effect.WAITING, name)
+        return AppliedRule(RuleEffect.PARKED if is_parked else RuleEffect.WAITING, name)
     if any(waiter.transaction == view.transaction for waiter in view.lock_waits):
-        return AppliedRule(Effect.WAITING, RuleName.LOCKED_KEY)
+        return AppliedRule(RuleEffect.WAITING, RuleName.LOCKED_KEY)
     if view.failing:
         backoff = RuleName.FINISH_BACKOFF if view.decision else RuleName.BACKOFF
-        return AppliedRule(Effect.WAITING, backoff)
+        return AppliedRule(RuleEffect.WAITING, backoff)
     return None
 
 

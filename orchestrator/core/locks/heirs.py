@@ -1,7 +1,7 @@
 """Passes the keys of a deadlock's victim to its heir; see `policy/yielding`.
 
 A victim that has undone its holds delays the release of its locks, and one that is about to end
-delays its decision. Others are told that its holds are gone, so the heir runs again, and waits for
+delays its decision. Its shard reports its holds as gone, so the heir runs again, and waits for
 those locks. The command that frees them names the heir, which the service serves first.
 
 Nothing here is logged. After a crash, an inquiry releases the locks, or the victim runs again.

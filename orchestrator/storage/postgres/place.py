@@ -215,7 +215,7 @@ class PostgresPlace(Place):
 
     def is_lent(self) -> bool:
         record = None
-        # A damaged record is reported by whoever needs it.
+        # The caller that needs the record reports any damage.
         with suppress(DefiniteError):
             record = super().record()
         # A copy's own record has no namespace, but still names the original's owner.
