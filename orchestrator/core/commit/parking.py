@@ -18,10 +18,12 @@ from raytx.orchestrator.core.policy.parking import (
     ENDS,
     End,
     ends_of,
+    for_missing_version,
+    for_restored_step,
     is_retried_by_timer,
     retry_pause_ms,
 )
-from raytx.orchestrator.core.policy.verdicts import ParkOrder, ParkStep, RuleName
+from raytx.orchestrator.core.policy.verdicts import ParkOrder, ParkStep
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.states import Phase, RunState
 from raytx.orchestrator.core.state.step_progress import StepProgress
@@ -62,12 +64,10 @@ class Parking:
         This concerns only after-commit and after-abort steps. The commits and rollbacks of the
         other steps are sent as usual.
         """
-        why = "the step may have run after the backup was taken, and would now run again"
-        verdict = ParkStep(RuleName.LOST_DECISION, ErrorCode.FAILOVER, why)
         for progress in txn.steps.values():
             is_external = progress.step.is_performed and progress.step.service != OWN_SERVICE
             if is_external and progress.phase is Phase.WAITING:
-                self.park_step(txn, progress, verdict)
+                self.park_step(txn, progress, for_restored_step())
                 progress.note_error(ErrorCode.FAILOVER)
 
     def park_undefined(self, txn: Transaction) -> None:
@@ -75,8 +75,7 @@ class Parking:
         if txn.knows_steps:
             # A cancel can still finish it, and then clears the record.
             txn.note_fault()
-        why = f"flow {txn.begun.saga!r} version {txn.begun.version} is not in the deployed app"
-        self.record(txn, ParkOrder(RuleName.MISSING_VERSION, ErrorCode.UNKNOWN_SAGA, why))
+        self.record(txn, for_missing_version(txn.begun.saga, txn.begun.version))
 
     def unpark(self, txn: Transaction) -> bool:
         """Forget the votes and attempts of a parked transaction; return False if it is not parked.

@@ -8,7 +8,7 @@ from enum import Flag, auto
 from typing import Final
 
 from raytx.orchestrator.core.policy.calls import CallBudget
-from raytx.orchestrator.core.policy.verdicts import ParkOrder
+from raytx.orchestrator.core.policy.verdicts import ParkOrder, ParkStep, RuleName
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import RetryPolicy
 
@@ -46,6 +46,21 @@ ENDS: Final[Mapping[str, End]] = {
 
 # The shard pauses for 2 s plus a random backoff, whose limit doubles from 2 s up to a minute.
 FAULT_RETRY: Final = RetryPolicy(backoff_ms=2_000, backoff_ms_max=60_000)
+
+
+def for_missing_version(saga: str, version: int) -> ParkOrder:
+    message = f"flow {saga!r} version {version} is not in the deployed app"
+    return ParkOrder(RuleName.MISSING_VERSION, ErrorCode.UNKNOWN_SAGA, message)
+
+
+def for_crashes(code: ErrorCode, message: str) -> ParkOrder:
+    """An order is suspected of crashing its shard, or has been found to; see `quarantine`."""
+    return ParkOrder(RuleName.CRASHING_ORDER, code, message)
+
+
+def for_restored_step() -> ParkStep:
+    message = "the step may have run after the backup was taken, and would now run again"
+    return ParkStep(RuleName.LOST_DECISION, ErrorCode.FAILOVER, message)
 
 
 def ends_of(code: str) -> End:

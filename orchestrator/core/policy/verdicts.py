@@ -68,12 +68,13 @@ class RuleName(StrEnum):
     # loss_rules
     LOST_DECISION = auto()
     SILENT_DATABASE = auto()
-    # These involve no choice, so no function of this package applies them.
+    # parking
+    MISSING_VERSION = auto()
+    CRASHING_ORDER = auto()
+    # These waits involve no choice, so no function of this package applies them.
     LOCKED_KEY = auto()
     NOT_YET = auto()
     BACKLOG = auto()
-    MISSING_VERSION = auto()
-    CRASHING_ORDER = auto()
 
 
 class Ruling(Enum):

@@ -18,7 +18,7 @@ from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.commit.parking import Parking, parked_code
 from raytx.orchestrator.core.commit.requests import logged_request
 from raytx.orchestrator.core.effects import CoreCall
-from raytx.orchestrator.core.policy.verdicts import ParkOrder, RuleName
+from raytx.orchestrator.core.policy.parking import for_crashes
 from raytx.orchestrator.core.state.not_yet import is_confirmed
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.states import Phase, RunState, Trust
@@ -70,7 +70,7 @@ class Trials:
             txn.set_trust(Trust.QUARANTINED)
             if code == ErrorCode.SUSPECT:
                 why = "its shard crashed while it was tried alone, so no more user code runs for it"
-                self._record(txn, ErrorCode.QUARANTINED, why)
+                self._parking.record(txn, for_crashes(ErrorCode.QUARANTINED, why))
         is_doubted = is_interrupted or stored.recoveries >= self._quarantine_after
         if is_doubted and not txn.ended and _needs_user_code(txn, stored):
             txn.set_trust(Trust.SUSPECT)
@@ -132,10 +132,8 @@ class Trials:
             if self._open.has(suspect.txn):
                 self._trial = suspect
                 why = f"open at {self._quarantine_after} or more crashes without progress"
-                self._record(suspect.txn, ErrorCode.SUSPECT, f"{why}: tried alone")
-
-    def _record(self, txn: Transaction, code: ErrorCode, why: str) -> None:
-        self._parking.record(txn, ParkOrder(RuleName.CRASHING_ORDER, code, why))
+                verdict = for_crashes(ErrorCode.SUSPECT, f"{why}: tried alone")
+                self._parking.record(suspect.txn, verdict)
 
 
 def _needs_user_code(txn: Transaction, stored: StoredTransaction) -> bool:
