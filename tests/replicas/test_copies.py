@@ -90,7 +90,8 @@ def test_nothing_in_a_copy_leads_to_the_original(
         gateway=GATEWAY,
         address="127.0.0.1:2",
         processes=[owner],
-        guardian=owner,
+        # Replicas have no guardian.
+        guardian=None if has_replicas else owner,
         surroundings=place_at(URL).surroundings(),
     )
     copy = environments.enter_copy(kind)
