@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, SupportsIndex
 
 from pydantic import BaseModel
 
+from raytx.lending.hazards import HazardRules, HazardScope
 from raytx.old_names import OLD_NAMES, current_name
 from raytx.orchestrator.app_code.import_path import import_deployed_first, import_error_message
 from raytx.orchestrator.app_code.user_code import (
@@ -28,6 +29,7 @@ from raytx.orchestrator.app_code.user_code import (
 from raytx.orchestrator.application.app_decimals import AppDecimals, without_flags
 from raytx.orchestrator.application.app_loop import call_with_app_loop
 from raytx.orchestrator.application.app_names import module_variables, portable_path
+from raytx.orchestrator.application.edition import check_attributes, check_edition
 from raytx.orchestrator.application.input_shape import note_import_of
 from raytx.orchestrator.application.participant import Participant
 from raytx.orchestrator.application.schedule import Schedule
@@ -55,16 +57,22 @@ class App(Copyable):
         opening: the transactions that create the seed data for the flows' examples, in order, as
             (flow name, input). `raytx.testing` and `raytx load --workload MODULE:FLOW` run them.
         schedules: the schedules that start transactions of these flows.
+        edition: with 2027, mistakes that can commit wrong data are errors instead of warnings.
+            Declare it in every new app.
+        allow: the hazards that are intended, as "HAZARD", "SERVICE.HAZARD" or "FLOW.HAZARD". They
+            cause neither an error nor a warning.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION or E_SERVICE_DEFINITION; the message names the flow, step
-            and service.
+            and service. E_CONFIG if `edition` or `allow` is invalid.
     """
 
     services: Sequence[Participant]
     sagas: Sequence[Saga]
     opening: Sequence[tuple[str, Any]] = ()
     schedules: Sequence[Schedule] = field(default=(), kw_only=True)
+    edition: int | None = field(default=None, kw_only=True)
+    allow: Collection[str] = field(default=(), kw_only=True)
     by_service: Mapping[str, Participant] = field(init=False)
     # The newest version of each saga, by name.
     by_saga: Mapping[str, Saga] = field(init=False, repr=False)
@@ -78,6 +86,8 @@ class App(Copyable):
         *,
         flows: Sequence[Saga] | None = None,
         schedules: Sequence[Schedule] = (),
+        edition: int | None = None,
+        allow: Collection[str] = (),
     ) -> None:
         if (flows is None) == (sagas is None):
             problem = "give the app one list, as `flows=[...]` or under its earlier name `sagas`"
@@ -87,6 +97,7 @@ class App(Copyable):
             "sagas": flows if sagas is None else sagas,
         }
         given |= {"opening": opening, "schedules": schedules, "_decimals": AppDecimals()}
+        given |= {"edition": edition, "allow": allow}
         for name, value in given.items():
             object.__setattr__(self, name, value)
         self.__post_init__()
@@ -123,6 +134,10 @@ class App(Copyable):
             saga.other_inputs.update(version for version in versions if version is not saga.input)
             note_import_of(saga.input)
         self._check_schedules()
+        names = {HazardScope.SERVICE: by_service.keys(), HazardScope.FLOW: self.by_saga.keys()}
+        check_edition(self.edition, self.allow, names)
+        for service in self.services:
+            check_attributes(service, rules_of(self, service.name))
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
         """Travel to a Ray task by name, as a class does. Services may hold sockets or passwords."""
@@ -408,6 +423,11 @@ def not_importable() -> DefiniteError:
         "package.module:attribute",
         "app",
     )
+
+
+def rules_of(app: App, owner: str = "") -> HazardRules:
+    """Return the hazards that an app refuses or allows for a service, a flow or its clients."""
+    return HazardRules.of(app.edition, app.allow, owner)
 
 
 def decimals_of(app: App) -> AppDecimals:

@@ -12,7 +12,9 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.actors.service import Service
+from raytx.lending.hazards import HazardScope
 from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.edition import allowed_without
 from raytx.orchestrator.application.participant import why_not_in_memory
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga
@@ -91,7 +93,9 @@ def is_rebound(one: Saga, original: Saga) -> bool:
 
 def _with_services(app: App, services: Mapping[str, Any], limits: FakeLimits) -> App:
     sagas = [_rebound(saga, services, limits) for saga in app.sagas]
-    return replace(app, services=list(services.values()), sagas=sagas)
+    absent = app.by_service.keys() - services.keys()
+    allow = allowed_without(app.allow, absent, HazardScope.SERVICE)
+    return replace(app, services=list(services.values()), sagas=sagas, allow=allow)
 
 
 def _rebound(saga: Saga, services: Mapping[str, Any], limits: FakeLimits) -> Saga:

@@ -73,7 +73,7 @@ PURE_OWN = frozenset(
         "app_code.user_code",
         "values",
     )
-)
+) | {"lending.hazards"}
 # A folder or file imports only from itself and from the entries before it.
 LAYERS = (
     "old_names",

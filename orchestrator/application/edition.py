@@ -1,0 +1,68 @@
+"""Checks an app's `edition` and `allow`, and the services' attributes under that edition."""
+
+from collections.abc import Collection, Iterable, Mapping
+from difflib import get_close_matches
+
+from raytx.lending.hazards import EDITIONS, HAZARDS, Hazard, HazardRules, HazardScope
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
+
+# The names of an app's flows and of its services.
+OwnerNames = Mapping[HazardScope, Collection[str]]
+
+
+def check_edition(edition: object, allow: object, names: OwnerNames) -> None:
+    """Raise E_CONFIG for an unknown year, hazard, service or flow."""
+    if edition is not None and (type(edition) is not int or edition not in EDITIONS):
+        raise config_error(
+            f"edition: this release of raytx does not know {_shown(edition)}: write "
+            f"edition={EDITIONS[-1]}, or upgrade raytx for a later one",
+            "edition",
+        )
+    if isinstance(allow, str | bytes) or not isinstance(allow, Collection):
+        raise config_error('allow: must be a list, as in allow=["shop.outside_write"]', "allow")
+    for entry in allow:
+        if problem := _problem_of(entry, names):
+            raise config_error(f"allow: {_shown(entry)} {problem}", "allow")
+
+
+def check_attributes(service: object, rules: HazardRules) -> None:
+    """Raise E_SERVICE_DEFINITION if the edition refuses a setting that raytx would ignore."""
+    if rules.refuses(Hazard.IGNORED_SETTING):
+        for text in ignored_settings(service):
+            where = f"service {rules.owner!r} ({type(service).__qualname__}): {text}"
+            message = rules.refusal(Hazard.IGNORED_SETTING, where)
+            raise DefiniteError(ErrorCode.SERVICE_DEFINITION, message)
+
+
+def ignored_settings(service: object) -> Iterable[str]:
+    """Describe the attributes that look like settings for raytx, but are not valid."""
+    found: Iterable[str] = getattr(service, "_raytx_ignored_settings", tuple)()
+    return found
+
+
+def allowed_without(allow: Iterable[str], absent: Iterable[str], scope: HazardScope) -> list[str]:
+    """Return the entries for a test's copy of the app, which lacks these services or flows."""
+    hazards = [hazard for hazard, entry in HAZARDS.items() if entry.scope is scope]
+    gone = {f"{name}.{hazard}" for name in absent for hazard in hazards}
+    return [entry for entry in allow if entry not in gone]
+
+
+def _problem_of(entry: object, names: OwnerNames) -> str:
+    if not isinstance(entry, str):
+        return 'is not text: write "HAZARD", "SERVICE.HAZARD" or "FLOW.HAZARD"'
+    owner, has_owner, name = entry.rpartition(".")
+    if name not in HAZARDS:
+        close = get_close_matches(name, list(Hazard), 1)
+        return f"names no hazard: use {close[0] if close else 'one of ' + ', '.join(Hazard)}"
+    scope = HAZARDS[Hazard(name)].scope
+    if has_owner and scope is HazardScope.APP:
+        return f'applies to the whole app: write "{name}"'
+    if has_owner and owner not in names[scope]:
+        known = ", ".join(sorted(names[scope])) or "none"
+        return f"must begin with the name of a {scope}; the app has {known}"
+    return ""
+
+
+def _shown(value: object) -> str:
+    return clipped(repr(value), ECHO_CHARS_MAX)

@@ -1,0 +1,231 @@
+"""The hazards: mistakes that can commit wrong data, and the editions that refuse them.
+
+No other module knows a year. A released edition never changes, so a detector that would refuse
+more needs a new name, which only warns until the next edition.
+"""
+
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from enum import StrEnum, auto
+from typing import Final, NamedTuple
+
+
+class Hazard(StrEnum):
+    CAUGHT_MISTAKE = auto()
+    RETURNED_REFUSAL = auto()
+    UNREAD_REFUSAL = auto()
+    UNSTORED_CHANGE = auto()
+    IGNORED_SETTING = auto()
+    OUTSIDE_WRITE = auto()
+    DROPPED_WRITE = auto()
+    STALE_READ = auto()
+    LATE_LOCK = auto()
+    ENDED_SETTING = auto()
+    SKIPPED_MIDDLEWARE = auto()
+    IDEMPOTENCY_KEY = auto()
+    CAUGHT_REDIRECT = auto()
+    OLD_MIDDLEWARE = auto()
+    WRITE_IN_GET = auto()
+    UNUSED_DATABASE = auto()
+    MISSED_WORK = auto()
+
+
+class HazardScope(StrEnum):
+    """The kind of name that may precede a hazard in `allow`."""
+
+    APP = auto()
+    FLOW = auto()
+    SERVICE = auto()
+
+
+class HazardEntry(NamedTuple):
+    """`edition` is the first that refuses the hazard. With None, correct programs do it too."""
+
+    edition: int | None
+    scope: HazardScope
+    mistake: str
+    remedy: str
+
+
+EDITIONS: Final = (2027,)
+HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
+    Hazard.CAUGHT_MISTAKE: HazardEntry(
+        2027,
+        HazardScope.FLOW,
+        "A flow catches `E_SERVICE_DEFINITION`, and so takes a programming error for a refusal.",
+        "Fix the error that the message describes.",
+    ),
+    Hazard.RETURNED_REFUSAL: HazardEntry(
+        2027,
+        HazardScope.FLOW,
+        "A flow returns `Refused`, which commits its steps like any other value.",
+        "Write `raise Abort(code)`.",
+    ),
+    Hazard.UNREAD_REFUSAL: HazardEntry(
+        2027,
+        HazardScope.APP,
+        "A `with connect(...)` block ends, but a request was refused for good, and nobody has "
+        "read its handle. An event that has lost a race does not count.",
+        "Read the handle, and deal with its error.",
+    ),
+    Hazard.UNSTORED_CHANGE: HazardEntry(
+        2027,
+        HazardScope.SERVICE,
+        'A handler changes its copy of a value, as in `state[key]["n"] -= 1`. The edition fails '
+        "the contract check, but refuses no order.",
+        "Assign the value back to `state[key]`.",
+    ),
+    Hazard.IGNORED_SETTING: HazardEntry(
+        2027,
+        HazardScope.SERVICE,
+        "A service has an attribute that raytx cannot use, such as a misspelt isolation level. "
+        "The edition fails `App(...)`.",
+        "Correct or rename the attribute.",
+    ),
+    Hazard.OUTSIDE_WRITE: HazardEntry(
+        2027,
+        HazardScope.SERVICE,
+        "A handler commits through another SQLAlchemy engine, a thread or a second Django "
+        "connection. An abort would not undo that write.",
+        "Name the engine in the service's `engine`, and write in the handler's thread.",
+    ),
+    Hazard.DROPPED_WRITE: HazardEntry(
+        2027,
+        HazardScope.SERVICE,
+        "A handler or a writing request succeeds, but leaves a session open with writes, or "
+        "closes a session with `bind=db.connection()` that has some. They are rolled back.",
+        "Commit or roll back the session. A middleware that commits it must be inside `Join`.",
+    ),
+    Hazard.STALE_READ: HazardEntry(
+        2027,
+        HazardScope.SERVICE,
+        "A query on another connection may miss the flow's writes. In a web app, raytx first "
+        "tries to repeat it on the flow's connection.",
+        "Read through the service's engine, or list the replica in `Join`.",
+    ),
+    Hazard.LATE_LOCK: HazardEntry(
+        2027,
+        HazardScope.SERVICE,
+        "Above `READ COMMITTED`, a handler sends `LOCK TABLE`, but raytx's own queries have "
+        "already fixed the snapshot.",
+        "Lock a row, or use `READ COMMITTED`.",
+    ),
+    Hazard.ENDED_SETTING: HazardEntry(
+        2027,
+        HazardScope.SERVICE,
+        "A statement follows a commit on `db`, or Django's outermost `atomic()`, that has ended "
+        "a local `search_path`, `role` or custom setting.",
+        "Set the service's `settings_outlast_commits` to `True` or `False`.",
+    ),
+    Hazard.SKIPPED_MIDDLEWARE: HazardEntry(
+        2027,
+        HazardScope.SERVICE,
+        "A FastAPI or Starlette app has middlewares outside `Join`, which a flow's requests skip.",
+        "Give `Join` `whole_app=True` to run them, or `False` to skip them.",
+    ),
+    Hazard.IDEMPOTENCY_KEY: HazardEntry(
+        2027,
+        HazardScope.SERVICE,
+        "A writing request has an `Idempotency-Key`. An app that caches its answers would replay "
+        "one whose write was rolled back.",
+        "Send no key, since a flow's request commits only once. Allow this if the app keeps its "
+        "keys in the same database.",
+    ),
+    Hazard.CAUGHT_REDIRECT: HazardEntry(
+        2027,
+        HazardScope.SERVICE,
+        "An endpoint writes and answers 302 or 303, and the handler catches that error and "
+        "succeeds. The write was rolled back.",
+        "Set the service's `redirects_mean_success`.",
+    ),
+    Hazard.OLD_MIDDLEWARE: HazardEntry(
+        2027,
+        HazardScope.SERVICE,
+        "A web app's middleware cannot detect the hazards in its requests.",
+        "Upgrade raytx-web before you declare the edition.",
+    ),
+    Hazard.WRITE_IN_GET: HazardEntry(
+        None,
+        HazardScope.SERVICE,
+        "A `GET` or `HEAD` request writes, and raytx discards the write.",
+        "If the flow relies on that write, use a `POST`.",
+    ),
+    Hazard.UNUSED_DATABASE: HazardEntry(
+        None,
+        HazardScope.SERVICE,
+        "With `stays_open`, a writing request uses no database, so an abort cannot undo it.",
+        "Send that request after the commit.",
+    ),
+    Hazard.MISSED_WORK: HazardEntry(
+        None,
+        HazardScope.SERVICE,
+        "A request reads a table that an earlier request's deferred trigger or callback changes "
+        "only when the flow commits.",
+        "Do that work in the request, or read the table after the commit.",
+    ),
+}
+# Only a web app's middleware can refuse these.
+OF_MIDDLEWARE: Final = (Hazard.DROPPED_WRITE, Hazard.SKIPPED_MIDDLEWARE, Hazard.STALE_READ)
+NO_EDITION_NOTE: Final = (
+    "the app declares no edition, so raytx only warns of some mistakes that can commit wrong data"
+)
+DECLARE_EDITION: Final = f"add edition={EDITIONS[-1]} to App(...); see docs/reference/editions.md"
+
+_HOW_TO_ALLOW: Final = " [if this is intended, add "
+_TAG: Final = re.compile(rf" \[({'|'.join(Hazard)})(?:, refused from edition \d+)?\]")
+
+
+@dataclass(frozen=True, slots=True)
+class HazardRules:
+    """The rules of one service or flow, which `owner` names, or of the app's clients."""
+
+    refused: frozenset[str] = frozenset()
+    allowed: frozenset[str] = frozenset()
+    owner: str = ""
+
+    @classmethod
+    def of(cls, edition: int | None, allow: Collection[str], owner: str = "") -> "HazardRules":
+        allowed = frozenset(one for one in Hazard if one in allow or f"{owner}.{one}" in allow)
+        years = [year for year in EDITIONS if year <= (edition or 0)]
+        refused = frozenset(one for one, entry in HAZARDS.items() if entry.edition in years)
+        return cls(refused - allowed, allowed, owner)
+
+    def refuses(self, hazard: Hazard) -> bool:
+        return hazard in self.refused
+
+    def warns_of(self, hazard: Hazard) -> bool:
+        return hazard not in self.refused and hazard not in self.allowed
+
+    def how_to_allow(self, hazard: Hazard) -> str:
+        """Return the end of a refusal's message."""
+        name = f"{self.owner}.{hazard}" if self.owner else hazard
+        return f'{_HOW_TO_ALLOW}"{name}" to the App\'s `allow`]'
+
+    def refusal(self, hazard: Hazard, text: str) -> str:
+        """If the text is already the refusal of another hazard, that one is the cause."""
+        return text if _HOW_TO_ALLOW in text else text + self.how_to_allow(hazard)
+
+
+NO_EDITION: Final = HazardRules()
+
+
+def tagged(hazard: Hazard, text: str) -> str:
+    """Return a warning that ends with the hazard's name."""
+    edition = HAZARDS[hazard].edition
+    return f"{text} [{hazard}, refused from edition {edition}]" if edition else f"{text} [{hazard}]"
+
+
+def hazard_in(warning: str) -> Hazard | None:
+    return Hazard(found[1]) if (found := _TAG.search(warning)) else None
+
+
+def preview(warnings: Mapping[str, Collection[str]]) -> str:
+    """List the hazards that an edition would refuse, given the warnings of each service or flow."""
+    found = ((owner, hazard_in(text)) for owner, texts in warnings.items() for text in texts)
+    names = {
+        f"{owner}.{one}" if HAZARDS[one].scope is not HazardScope.APP else one
+        for owner, one in found
+        if one and HAZARDS[one].edition
+    }
+    return f"edition {EDITIONS[-1]} refuses {', '.join(sorted(names))}" if names else ""
