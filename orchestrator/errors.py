@@ -162,6 +162,8 @@ class ErrorCode(StrEnum):
     SCHEDULE_HELD = "E_SCHEDULE_HELD"
     RESULTS_MISSING = "E_RESULTS_MISSING"
     KEY_ABORTED = "E_KEY_ABORTED"
+    NOT_REDRIVABLE = "E_NOT_REDRIVABLE"
+    REDRIVEN = "E_REDRIVEN"
 
 
 class CatalogueEntry(NamedTuple):
@@ -509,10 +511,18 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.KEY_ABORTED: CatalogueEntry(
         "a `tx.start` or `client.start` started nothing, because its key belongs to a transaction "
         "that was cancelled or aborted",
-        "see `raytx show` for the reason; if the work should still run, start it under an unused "
-        "key",
+        "see `raytx show` for the reason; if the work should still run, use `raytx redrive`",
         parked_remedy="the child's key has aborted, so nothing was started: if the child should "
-        "still run, submit it with a key of its own; then run `raytx resolve ID STEP`",
+        "still run, `raytx redrive` its key and retry the parent; otherwise run `raytx resolve ID "
+        "STEP`",
+    ),
+    ErrorCode.NOT_REDRIVABLE: CatalogueEntry(
+        "a redrive was refused, and nothing was started",
+        "read the message, which says whether `--include` can allow it",
+    ),
+    ErrorCode.REDRIVEN: CatalogueEntry(
+        "a cancel named the id of an aborted transaction that has been redriven",
+        "cancel the key, or the id in the message",
     ),
 }
 

@@ -3,7 +3,7 @@
 The coordinator keeps the shard's open transactions in memory and delegates the work on them.
 `TwoPhaseCommit` advances a transaction, `Recovery` handles transactions loaded from the log, and
 `OperatorActions` handles operators' requests. The two drivers choose the steps, `Sleepers`
-wakes the transactions that sleep, and `Signals` accepts events.
+wakes the transactions that sleep, `Signals` accepts events, and `Redrives` runs aborted work again.
 
 This module has no clock, randomness, I/O or logging. `now_ms` is Unix time that never runs
 backwards within a process, because the shell reads the wall clock once and then adds monotonic
@@ -25,8 +25,10 @@ from raytx.orchestrator.core.commit.prepares import is_sealed
 from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.counters import Counts
 from raytx.orchestrator.core.effects import (
+    Canceller,
     CoreCall,
     Effects,
+    KeyCanceller,
     LogEvent,
     Lookup,
     ReplyTo,
@@ -49,6 +51,7 @@ from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.recovery.operator_actions import OperatorActions
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptCheck, ReceiptChecks
 from raytx.orchestrator.core.recovery.recovery import INTERVAL_MS, Recovery
+from raytx.orchestrator.core.recovery.redrives import Redrives
 from raytx.orchestrator.core.sagas.driver import SagaDriver
 from raytx.orchestrator.core.state.driver import Drivers
 from raytx.orchestrator.core.state.failing_steps import FailingStep, failing_steps
@@ -72,6 +75,7 @@ from raytx.orchestrator.wire.log_messages import (
     Pin,
 )
 from raytx.orchestrator.wire.messages import (
+    ActKind,
     ActRequest,
     Command,
     Holder,
@@ -204,6 +208,10 @@ class Coordinator:
             has_flows=any(self._drivers.of(saga) is self._flows for saga in sagas.values()),
         )
         self._signals = Signals(self._call, sagas)
+        self._redrives = Redrives(
+            self._call, self._open, self._sleepers, sagas, refusal=self._refusal, begin=self._begin
+        )
+        self._call.answer_cancel = self._redrives.answer_cancel
 
     def submit(self, requests: Sequence[tuple[ReplyTo, SubmitRequest]], now_ms: int) -> Effects:
         """Begin a transaction for each request, or join the open transaction with the same key."""
@@ -280,6 +288,7 @@ class Coordinator:
         """
         effects = self._start_call(now_ms)
         txn = self._open.find(key, transaction)
+        caller = Canceller(*caller) if transaction else KeyCanceller(*caller)
         subscriber = Subscriber(caller, None, cancel=True)
         if self.is_paused:
             self._refuse_while_paused(caller)
@@ -349,6 +358,8 @@ class Coordinator:
             self._call.ask_to_retry(caller, _PAUSED)
         elif isinstance(request, SignalRequest):
             self._signals.signal(caller, request, stored, is_brief=lookup.is_brief)
+        elif request is not None and request.kind is ActKind.REDRIVE:
+            self._redrives.on_loaded(caller, request, stored)
         elif request is None or not stored.begun.may_sleep or stored.decided is not None:
             self._answer(stored, [lookup.subscriber])
         elif inquiries.is_asleep(stored) and request.transaction not in self._open.by_id:
@@ -430,8 +441,11 @@ class Coordinator:
         effects = self._start_call(now_ms)
         if self.is_paused:
             self._refuse_while_paused(caller)
+        elif request.kind is ActKind.REDRIVE:
+            self._redrives.request(caller, request)
         else:
-            self._operator_actions.act(caller, request)
+            is_cancel = request.kind is ActKind.CANCEL
+            self._operator_actions.act(Canceller(*caller) if is_cancel else caller, request)
         return effects
 
     def pause(self, pauses: Pauses, now_ms: int) -> Effects:
@@ -618,9 +632,18 @@ class Coordinator:
             saga, data, business_key, labels = admission.check(self._chosen, request)
         except DefiniteError as error:
             return rejection(caller, error.code, error.message, field=error.field)
-        txn = self._new_transaction(request, saga, business_key, labels, partition)
+        begun = self._new_begun(request, saga, business_key, labels, partition)
+        txn = self._drivers.of(saga).open(begun, saga, self._open.epochs[partition])
+        txn.set_first_deadline(self._call.now_ms)
+        self._open.add(txn)
         txn.set_input(data)
         return txn
+
+    def _begin(self, request: SubmitRequest) -> tuple[Saga, Begun]:
+        """Validate a request and build its record, without opening a transaction."""
+        saga, _, business_key, labels = admission.check(self._chosen, request)
+        partition = partition_of_key(request.key)
+        return saga, self._new_begun(request, saga, business_key, labels, partition)
 
     def _refusal(self, caller: ReplyTo, saga: str) -> OutcomeMessage | None:
         """Return the refusal for a database outage, drain, open breaker or pause, if any."""
@@ -652,14 +675,13 @@ class Coordinator:
             return replace(refusal, wait_ms=request.duration_ms or saga.deadline_ms)
         return refusal
 
-    def _new_transaction(
+    def _new_begun(
         self, request: SubmitRequest, saga: Saga, business_key: str, labels: Labels, partition: int
-    ) -> Transaction:
+    ) -> Begun:
         wall_ms = self._call.wall_ms
         duration_ms = request.duration_ms or saga.deadline_ms
-        driver = self._drivers.of(saga)
-        logged = saga.steps if driver.logs_steps else ()
-        begun = Begun(
+        logged = saga.steps if self._drivers.of(saga).logs_steps else ()
+        return Begun(
             self._new_id(partition),
             request.key,
             input_fingerprint(saga.name, request.input),
@@ -677,10 +699,6 @@ class Coordinator:
             request.origin,
             request.start_ms,
         )
-        txn = driver.open(begun, saga, self._open.epochs[partition])
-        txn.set_first_deadline(self._call.now_ms)
-        self._open.add(txn)
-        return txn
 
     def _new_id(self, partition: int) -> str:
         """A new transaction id, unique by partition, epoch and counter.
@@ -746,12 +764,15 @@ class Coordinator:
                     txn, Reply(txn.id, record.step, Kind.PERFORM, 0, Status.ACK)
                 )
                 self._protocol.attempts.review_waits(txn)
+        elif isinstance(record, Act) and record.kind is ActKind.LATE_CANCEL:
+            self._redrives.on_late_cancel(record, result)
         elif isinstance(record, (Act, Resolved)):
             self._operator_actions.on_appended(record, result)
 
     def _on_begun(self, record: Begun, result: AppendResult) -> None:
         txn = self._open.by_id.get(record.transaction)
         if txn is None or txn.run_state is not _NEW:
+            self._redrives.on_begun(record, result)
             return
         if result.status is _STORED and not txn.subscribers and not record.start_ms:
             self._protocol.start(txn)
@@ -903,7 +924,7 @@ class Coordinator:
             self._hand_over(txn)
 
     def _hand_over_requests(self, partitions: Collection[int]) -> None:
-        for part in (self._operator_actions, self._sleepers, self._signals):
+        for part in (self._operator_actions, self._sleepers, self._signals, self._redrives):
             part.hand_over(partitions)
 
     def _hand_over(self, txn: Transaction) -> None:

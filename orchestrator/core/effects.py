@@ -11,6 +11,7 @@ order.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
@@ -27,6 +28,7 @@ from raytx.orchestrator.wire.messages import (
     OutcomeMessage,
     OutcomeStatus,
     Parent,
+    Redrive,
     SignalRequest,
     Tick,
 )
@@ -108,10 +110,12 @@ class CoreCall:
         limit: runs the app's code, and interrupts it if it takes too long.
         new_context: makes the context for one call of a request builder.
         enforce: carries out a rule's verdict on a transaction, or on one of its steps.
+        answer_cancel: sends the answer to a `Canceller`, perhaps later.
     """
 
-    __slots__ = ("effects", "enforce", "limit", "new_context", "now_ms", "wall_ms")
+    __slots__ = ("answer_cancel", "effects", "enforce", "limit", "new_context", "now_ms", "wall_ms")
     enforce: Enforce
+    answer_cancel: Callable[[Canceller, OutcomeMessage], None]
 
     def __init__(self, limit: TimeLimit = NO_LIMIT) -> None:
         self.limit = limit
@@ -132,7 +136,10 @@ class CoreCall:
         self.effects.lookups.append(lookup)
 
     def answer(self, caller: ReplyTo, message: OutcomeMessage) -> None:
-        self.effects.outcomes.append((caller, message))
+        if isinstance(caller, Canceller):
+            self.answer_cancel(caller, message)
+        else:
+            self.effects.outcomes.append((caller, message))
 
     def accept(self, caller: ReplyTo, transaction: str) -> None:
         """Report that a transaction, or an event for it, is durable."""
@@ -165,6 +172,18 @@ class ReplyTo(NamedTuple):
     number: int
 
 
+class Canceller(ReplyTo):
+    """The destination of the answer to a cancel, which `redrives` may hold back."""
+
+    __slots__ = ()
+
+
+class KeyCanceller(Canceller):
+    """A canceller that has named a key, and so means the key's newest attempt."""
+
+    __slots__ = ()
+
+
 class Subscriber(NamedTuple):
     """A caller that is waiting for the outcome of a transaction, identified by key or by id."""
 
@@ -176,7 +195,7 @@ class Subscriber(NamedTuple):
     # If true, the caller waits only until the transaction is durable.
     until_accepted: bool = False
     # The step or tick that wants to start the transaction.
-    origin: Parent | Tick | None = None
+    origin: Parent | Tick | Redrive | None = None
     # The submitted input, which is compared if the fingerprint differs.
     input: bytes = b""
     is_operator: bool = False

@@ -24,6 +24,7 @@ DIRECTORY_FORMATS: Final = {
     11: 18,
     12: 20,
     13: 22,
+    14: 24,
 }
 POSTGRES_FORMATS: Final = {
     1: 3,
@@ -37,6 +38,7 @@ POSTGRES_FORMATS: Final = {
     9: 19,
     10: 21,
     11: 23,
+    12: 25,
 }
 
 

@@ -356,6 +356,8 @@ class LogChanges(msgspec.Struct):
 
     records: Annotated[Rows, Write("insert", "records", "sequence, crc, data, txn")] = []
     begun: Annotated[Rows, Write("insert", "transactions", _BEGUN)] = []
+    # The keys that move to a new attempt.
+    unbound: Annotated[Rows, _delete("keys", "digest")] = []
     keys: Annotated[Rows, Write("insert", "keys", "digest, begun_sequence, txn")] = []
     labels: Annotated[Rows, Write("insert", "raytx_labels", LABEL_COLUMNS)] = []
     # A commit changes no indexed column, so only the table itself has to be written.

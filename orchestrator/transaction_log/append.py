@@ -3,7 +3,7 @@
 The rules are applied in memory, without accessing the store:
 
 - A record under a stale epoch is not stored (fenced).
-- A key is bound once.
+- A key is bound once. Only a redrive moves it, and only from an abort that has ended.
 - The first decision wins.
 - A decision is stored only if the decisions that it relies on are stored.
 - A decision on carried votes is stored only if no service has been replaced since it voted.
@@ -28,6 +28,7 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.policy.loss_rules import with_act
+from raytx.orchestrator.core.policy.redrive_rules import LogTimes, obstacle, successor
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_BYTES_MAX
 from raytx.orchestrator.storage.log_rows import (
@@ -61,7 +62,7 @@ from raytx.orchestrator.wire.log_messages import (
     AppendStatus,
     ScheduleMove,
 )
-from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Tick
+from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Redrive, Tick
 from raytx.orchestrator.wire.reasons import failed_step_in
 from raytx.orchestrator.wire.records import (
     DEFERRED_STAGE,
@@ -118,7 +119,7 @@ class Known(NamedTuple):
     `bound` maps keys to ids. `stored` has three groups of transactions: those bound to the keys,
     those that the batch names but that are not open, and the flows for which the batch has a wait,
     a wake or an event. `acts` has the earlier operator actions on each transaction that gets a new
-    action.
+    action, or is redriven.
     """
 
     bound: dict[str, str]
@@ -131,7 +132,7 @@ class AppendBatch:
 
     The batch modifies `memory` and `known` in place. After `finish`, `changes` is complete and
     `last_record` includes the batch's records. `parents` has the `LastLoss.doubt_of` each flow
-    whose children begin in the batch.
+    whose children begin in the batch. `redriven` collects the attempts that lose their keys.
     """
 
     def __init__(
@@ -144,7 +145,7 @@ class AppendBatch:
         schedules: ScheduleStates,
         last_record: int,
         now_ms: int,
-        watermark_ms: int,
+        times: LogTimes,
         service_epochs: Mapping[str, int],
         loss: LastLoss,
         parents: Mapping[str, Doubt | None],
@@ -154,7 +155,8 @@ class AppendBatch:
         self._bound, self._stored, self._acts = known
         self._changes, self._index, self._schedules = changes, index, schedules
         self.last_record = last_record
-        self._now_ms, self._watermark_ms, self._loss = now_ms, watermark_ms, loss
+        self._now_ms, self._times, self._loss = now_ms, times, loss
+        self.redriven: list[StoredTransaction] = []
         self._parents = parents
         self._admitting, self._service_epochs = True, service_epochs
         self._new: dict[str, Begun] = {}
@@ -240,22 +242,62 @@ class AppendBatch:
     def _begun(self, record: Begun) -> AppendResult:
         """Begin a transaction, unless its key is bound to another transaction."""
         bound = self._bound.get(record.key)
+        if isinstance(record.origin, Redrive):
+            return self._redrive(record, record.origin, bound)
         if bound == record.transaction:
             return STORED if record.origin is None else self._started(bound)
         if record.origin is not None and not self._is_pending(record.origin):
             return ALREADY_SENT
         if bound is not None:
             return self._bound_elsewhere(bound, record.fingerprint)
-        if not self._begins_now(record.transaction):
-            return FENCED
-        if not self._admitting:
-            return FULL
+        if not (self._begins_now(record.transaction) and self._admitting):
+            return FULL if self._begins_now(record.transaction) else FENCED
         self._store_begun(self._dated(record) if self._loss.at_ms else record)
         if record.start_ms:
             self._stage(record.delay())
         if record.origin is not None:
             self._note_effect(record.origin, record.transaction, record.began_ms)
         return STORED if record.origin is None else self._started(record.transaction)
+
+    def _redrive(self, record: Begun, origin: Redrive, bound: str | None) -> AppendResult:
+        """Move a key from an aborted attempt to a new one, unless it has moved already."""
+        txn, acts = origin.transaction, self._acts_on(origin.transaction)
+        if attempt := successor(acts):
+            newest = AppendResult(AppendStatus.BOUND, redriven_as=bound or attempt)
+            return STORED if attempt == record.transaction else newest
+        if bound != txn:
+            return AppendResult(AppendStatus.REFUSED, obstacle="it has expired")
+        old = self._load(txn)
+        if problem := obstacle(old, acts, self._times, origin.include):
+            return AppendResult(AppendStatus.REFUSED, obstacle=problem)
+        if not self._begins_now(record.transaction):
+            return FENCED
+        if not self._admitting:
+            return FULL
+        if self._loss.is_in_doubt(old.begun):
+            record = replace(record, due_ms=old.begun.due_ms or old.begun.began_ms)
+        self._changes.unbound.append((bytearray(digest_of_key(record.key)),))
+        self._store_begun(record)
+        self._stage(record.delay())
+        author = origin.who, origin.reason, record.began_ms
+        self._store_act(Act(txn, ActKind.REDRIVE, *author, redriven_as=record.transaction))
+        self.redriven.append(old)
+        return STORED
+
+    def _late_cancel(self, record: Act) -> AppendResult:
+        """Remember the cancel of an aborted transaction, unless a redrive has come first."""
+        txn, acts = record.transaction, self._acts_on(record.transaction)
+        if attempt := successor(acts):
+            return AppendResult(AppendStatus.REFUSED, redriven_as=attempt)
+        decided = self._open[txn].decided if txn in self._open else self._ended_decision(txn)
+        if decided is None:
+            return UNKNOWN
+        if decided.code != ErrorCode.CANCELLED and all(act.kind != record.kind for act in acts):
+            self._store_act(record)
+        return STORED
+
+    def _acts_on(self, txn: str) -> list[Act]:
+        return [act for act in self._acts if act.transaction == txn]
 
     def _dated(self, record: Begun) -> Begun:
         """Set `due_ms` if the transaction is in doubt."""
@@ -373,7 +415,7 @@ class AppendBatch:
             self._parked[record.transaction] = 0
         committed = transaction.decided.decision is Decision.COMMIT
         state = TransactionState.COMMITTED if committed else TransactionState.ABORTED
-        ended_ms = ended_at_ms(record, self._now_ms, self._watermark_ms)
+        ended_ms = ended_at_ms(record, self._now_ms, self._times.watermark_ms)
         self._changes.ended.append((int(state), self._store(record), ended_ms, record.transaction))
         self._ended[record.transaction] = transaction, ended_ms
         del self._open[record.transaction]
@@ -503,6 +545,8 @@ class AppendBatch:
 
     def _act(self, record: Act) -> AppendResult:
         """Store an operator action once, however often its append is retried."""
+        if record.kind is ActKind.LATE_CANCEL:
+            return self._late_cancel(record)
         transaction = self._open.get(record.transaction) or self._unsettled.get(record.transaction)
         if transaction is None:
             return UNKNOWN if self._ended_decision(record.transaction) is None else REFUSED

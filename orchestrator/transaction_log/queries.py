@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from raytx.orchestrator.core.policy.redrive_rules import successor
 from raytx.orchestrator.errors import invalid_input, wrong_type
 from raytx.orchestrator.limits import is_encodable
 from raytx.orchestrator.storage.log_rows import (
@@ -34,6 +35,7 @@ from raytx.orchestrator.storage.log_rows import (
     records_of,
     saga_term,
     service_term,
+    stored_act,
     waits_in,
 )
 from raytx.orchestrator.storage.tables import ASLEEP, Sql, StoreSnapshot
@@ -50,6 +52,7 @@ from raytx.orchestrator.wire.reasons import Reason, reasons_in
 from raytx.orchestrator.wire.records import (
     DEFERRED_STAGE,
     WAKE_CANCELLED,
+    Act,
     Parked,
     ParkedKind,
     TransactionState,
@@ -315,11 +318,24 @@ def named(sql: StoreSnapshot, text: str) -> list[str]:
     keys = _spellings(text)
     found = {
         *bound_to(sql, keys).values(),
-        *(txn for key in keys for txn in _ids(sql, _BUSINESS_KEY, key)),
+        *(newest_attempt(sql, txn) for key in keys for txn in _ids(sql, _BUSINESS_KEY, key)),
     }
     if not found and len(digits) >= BEGINNING_MIN:
         return _ids(sql, "txn >= ? AND txn < ?", digits, digits + AFTER_HEX)
     return sorted(found, reverse=True)[:NAMED_MAX]
+
+
+def acts_on(sql: Sql, transaction: str) -> list[Act]:
+    """Return all actions on a transaction, including those that are never listed."""
+    rows = sql.rows("SELECT number, data FROM acts WHERE txn = ?", (transaction,))
+    return [stored_act(*row).act for row in rows]
+
+
+def newest_attempt(sql: Sql, transaction: str) -> str:
+    """Follow a transaction's redrives to the last one. Without any, return the transaction."""
+    while attempt := successor(acts_on(sql, transaction)):
+        transaction = attempt
+    return transaction
 
 
 def counts_of(sql: Sql) -> dict[str, int]:

@@ -15,6 +15,7 @@ from typing import NamedTuple, Self
 
 import msgspec
 
+from raytx.orchestrator.core.policy.redrive_rules import LogTimes
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.storage.log_rows import (
     LABEL_NAMES,
@@ -26,13 +27,19 @@ from raytx.orchestrator.storage.log_rows import (
     decode_record,
     index_terms,
     indexed_rows,
+    load_begun,
     load_pauses,
     load_stored,
     records_of,
     stored_act,
 )
 from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.restores import CLOSED_LOSSES, OTHER_KEYS_MS, decode_closed_losses
+from raytx.orchestrator.storage.restores import (
+    CLOSED_LOSSES,
+    LATE_CANCELS_MS,
+    OTHER_KEYS_MS,
+    decode_closed_losses,
+)
 from raytx.orchestrator.storage.sql_tables import load_vote_rows
 from raytx.orchestrator.storage.tables import CUTS, StoreSnapshot
 from raytx.orchestrator.storage.vote_rows import StoredVotes, read_votes
@@ -42,18 +49,21 @@ from raytx.orchestrator.transaction_log.queries import (
     Backlog,
     TransactionQuery,
     TransactionSummary,
+    acts_on,
     backlog_of,
     counts_of,
     find,
     lookup,
     named,
+    newest_attempt,
     summary_of,
 )
 from raytx.orchestrator.transaction_log.sleeper_counts import sleeper_counts
 from raytx.orchestrator.transaction_log.verify import problems
 from raytx.orchestrator.wire.ids import is_id
 from raytx.orchestrator.wire.log_messages import Pauses
-from raytx.orchestrator.wire.records import Record, Resolved, StoredTransaction
+from raytx.orchestrator.wire.messages import ActKind
+from raytx.orchestrator.wire.records import Act, Record, Resolved, StoredTransaction
 
 __all__ = ["LogReader", "StoredRecord", "TransactionQuery", "TransactionSummary"]
 # Readers poll, because another process writes the log and there is no event to wait for.
@@ -157,6 +167,21 @@ class LogReader:
         transaction = bound_to(self._sql, [key]).get(key)
         return None if transaction is None else self.stored(transaction)
 
+    def bound_to(self, keys: Sequence[str]) -> dict[str, str]:
+        """Return the id of the transaction that has each of these idempotency keys, if any."""
+        return bound_to(self._sql, keys)
+
+    def newest(self, transaction: str) -> str:
+        """Return the id of a transaction's latest redrive, or else its own id."""
+        return newest_attempt(self._sql, transaction)
+
+    def attempts(self, transaction: str) -> Iterator[str]:
+        """Yield the ids of all stored attempts of a transaction's key, newest first."""
+        attempt = self.newest(transaction)
+        while attempt and (found := load_begun(self._sql, [attempt])):
+            yield attempt
+            attempt = found[0].redrive_of
+
     def load(self, keys: Sequence[str], transactions: Sequence[str]) -> list[StoredTransaction]:
         """The transactions with these idempotency keys or ids, in no particular order."""
         return load_stored(self._sql, list({*transactions, *bound_to(self._sql, keys).values()}))
@@ -180,8 +205,19 @@ class LogReader:
         """
         where, values = ("", []) if transaction is None else ("WHERE txn = ? ", [transaction])
         query = f"SELECT number, data FROM acts {where}ORDER BY number DESC"  # noqa: S608 - constant terms
-        rows = self._sql.stream(query, values)
-        return [stored_act(*row) for row in islice(rows, None if limit < 0 else limit)]
+        acts = starmap(stored_act, self._sql.stream(query, values))
+        listed = (stored for stored in acts if stored.act.kind is not ActKind.LATE_CANCEL)
+        return list(islice(listed, None if limit < 0 else limit))
+
+    def all_acts(self, transaction: str) -> list[Act]:
+        """The actions on a transaction, including the late cancels that `acts` leaves out."""
+        return acts_on(self._sql, transaction)
+
+    @property
+    def times(self) -> LogTimes:
+        meta = self._sql.meta
+        closed = decode_closed_losses(meta.get(CLOSED_LOSSES), self._sql.damaged)
+        return LogTimes(self.watermark_ms, closed, meta.get(LATE_CANCELS_MS, 0))
 
     def pauses(self) -> Pauses:
         pauses = load_pauses(self._sql, self._sql.meta.get("pauses_version", 0))

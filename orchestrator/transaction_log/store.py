@@ -14,6 +14,7 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from raytx.orchestrator.core.policy.redrive_rules import LogTimes
 from raytx.orchestrator.rpc.batching import count_that_fits
 from raytx.orchestrator.storage.log_rows import (
     LABEL_NAMES,
@@ -27,6 +28,7 @@ from raytx.orchestrator.storage.restores import (
     CLOSED_LOSSES,
     DEPLOYMENT_ID,
     INHERITED_LOSS_MS,
+    LATE_CANCELS_MS,
     OTHER_KEYS_MS,
     RESTORES,
     Restore,
@@ -157,6 +159,7 @@ class LogStore:
         # No sleeper is due before this time.
         self._first_wake_ms: float
         self._inherited_loss_ms: int | None
+        self._late_cancels_ms: int | None
         try:
             self._load()
         except BaseException:
@@ -396,7 +399,9 @@ class LogStore:
                 schedules=self._schedules,
                 last_record=self.last_record,
                 now_ms=now_ms,
-                watermark_ms=self._watermark.ms,
+                times=LogTimes(
+                    self._watermark.ms, self.pauses.closed_losses, self._late_cancels_ms or 0
+                ),
                 service_epochs=self._service_epochs,
                 loss=loss,
                 parents=self._doubts_of_parents(requests, loss) if loss.at_ms else {},
@@ -412,6 +417,8 @@ class LogStore:
                     for begun in self._begun_records(failed.keys(), requests)
                     if begun.has_no_caller
                 )
+            for old in batch.redriven:
+                self.undone.take_back_abort(old)
         self.last_record = batch.last_record
         if changes.slept or changes.due:
             times_ms = [row[-1] for row in changes.slept] + [row[0] for row in changes.due]
@@ -464,6 +471,7 @@ class LogStore:
             sizes = self.tables.sizes(open_ids)
             count = count_that_fits(open_ids, sizes.__getitem__, TAKE_BYTES_MAX)
             self._note_loss_at_upgrade(changes, now_ms)
+            self._start_recording_cancels(changes, now_ms)
             loss = self.last_loss()
             deployment = self._deployment_id()
             stored = [
@@ -490,6 +498,11 @@ class LogStore:
             loss.at_ms,
             loss.keys_lost_since_ms,
         )
+
+    def _start_recording_cancels(self, changes: LogChanges, now_ms: int) -> None:
+        if self._late_cancels_ms is None:
+            self._late_cancels_ms = now_ms if self.last_record else 0
+            changes.meta.append((LATE_CANCELS_MS, self._late_cancels_ms))
 
     def _note_loss_at_upgrade(self, changes: LogChanges, now_ms: int) -> None:
         at_ms = self.last_loss().at_ms
@@ -572,6 +585,7 @@ class LogStore:
         self._service_epochs: dict[str, int] = msgspec.msgpack.decode(stored) if stored else {}
         self._restores = decode_restores(self.tables.meta(RESTORES), self.tables.damaged)
         self._inherited_loss_ms = self.tables.meta(INHERITED_LOSS_MS)
+        self._late_cancels_ms = self.tables.meta(LATE_CANCELS_MS)
 
     def _save_restore(self, taken_ms: int, now_ms: int) -> None:
         highest = max((owner.epoch for owner in self._owners.values()), default=0)
@@ -692,8 +706,10 @@ class LogStore:
 
     def _look_up(self, requests: list[AppendRequest]) -> tuple[list[AppendRequest], Known]:
         """Shorten the requests as needed, and read the data that the rules need (mostly keys)."""
-        keys, begun, named, acted_on = [], set(), set(), set()
-        for record in [item.record for request in requests for item in request.records]:
+        records = [item.record for request in requests for item in request.records]
+        keys, begun, named = [], set(), set()
+        acted_on = {one.redrive_of for one in records if type(one) is Begun and one.origin} - {""}
+        for record in records:
             if isinstance(record, (Begun, CancelledKey)):
                 keys.append(record.key)
                 begun.add(record.transaction)

@@ -1,7 +1,8 @@
 """The recent work that was left undone and that no caller hears of, stored as a meta value.
 
-That is every skipped tick, and every started transaction or tick that aborted with an `E_` code.
-The value changes in the same write transaction as the decision or the schedule.
+That is every skipped tick, and every started transaction or tick that aborted with an `E_` code
+and has not been redriven. The value changes in the same write transaction as the decision, the
+redrive or the schedule.
 """
 
 from collections.abc import Iterable
@@ -12,6 +13,7 @@ import msgspec
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import LogChanges, LogTables
 from raytx.orchestrator.wire.log_messages import SkipCause
+from raytx.orchestrator.wire.records import StoredTransaction
 
 HOUR_MS: Final = 3_600_000
 DAY_MS: Final = 24 * HOUR_MS
@@ -80,6 +82,23 @@ class UndoneWork:
             for undone in self._entries
             if undone.code or undone.name != schedule or undone.at_ms <= after_ms
         ]
+
+    def take_back_abort(self, redriven: StoredTransaction) -> None:
+        """Stop counting an abort, because its work runs again."""
+        begun, decided = redriven.begun, redriven.decided
+        assert decided is not None
+        # The entry has the log's time, and the decision has that of a shard.
+        distances = {
+            place: (undone.at_ms < decided.at_ms, abs(undone.at_ms - decided.at_ms))
+            for place, undone in enumerate(self._entries)
+            if (undone.name, undone.code) == (begun.saga, decided.code)
+            and abs(undone.at_ms // HOUR_MS - decided.at_ms // HOUR_MS) <= 1
+        }
+        if distances and begun.has_no_caller:
+            place = min(distances, key=distances.__getitem__)
+            undone = self._entries[place]
+            left = [msgspec.structs.replace(undone, count=undone.count - 1)] * (undone.count > 1)
+            self._entries = [*self._entries[:place], *left, *self._entries[place + 1 :]]
 
     def save(self, changes: LogChanges) -> None:
         if self._entries is not self._saved:

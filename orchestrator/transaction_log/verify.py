@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from raytx.orchestrator.core.policy.redrive_rules import successor
 from raytx.orchestrator.storage.log_rows import (
     FLOW_KINDS,
     STAGE_KINDS,
@@ -164,7 +165,7 @@ class _Verification:
     ) -> None:
         problem = ""
         if isinstance(record, Begun):
-            problem = _check_begun(sequence, record, row, keys)
+            problem = _check_begun(sequence, record, row, keys, self._sql)
         elif isinstance(record, Decided):
             problem = _check_decided(sequence, record, row)
         elif isinstance(record, Ended):
@@ -274,14 +275,24 @@ def _act_problems(sql: StoreSnapshot) -> list[str]:
     return found
 
 
-def _check_begun(sequence: int, record: Begun, row: _Row, keys: dict[bytes, int]) -> str:
+def _check_begun(
+    sequence: int, record: Begun, row: _Row, keys: dict[bytes, int], sql: StoreSnapshot
+) -> str:
     if row.begun_sequence != sequence:
         return f"its transaction was begun by record {row.begun_sequence}"
-    if row.key != record.key or keys.get(digest_of_key(record.key)) != sequence:
+    is_bound = keys.get(digest_of_key(record.key)) == sequence
+    if row.key != record.key or not (is_bound or _was_redriven(sql, row)):
         return "its key is bound to a different transaction"
     if not row.decided_sequence and row.state != TransactionState.PREPARING:
         return f"the index says {TransactionState(row.state).name}, but nothing was decided"
     return ""
+
+
+def _was_redriven(sql: StoreSnapshot, row: _Row) -> bool:
+    if row.state != TransactionState.ABORTED:
+        return False
+    rows = sql.rows("SELECT number, crc, data FROM acts WHERE txn = ?", (row.txn,))
+    return bool(successor(stored_act(act[0], act[2]).act for act in rows if is_whole(*act)))
 
 
 def _check_decided(sequence: int, record: Decided, row: _Row) -> str:

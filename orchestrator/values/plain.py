@@ -46,6 +46,7 @@ SCALARS = frozenset({str, int, float, bool, type(None)})
 _SAME_EVERYWHERE = frozenset({int, float, bool})
 # The msgpack extension type of a timestamp.
 _TIMESTAMP_TYPE: Final = 0xFF
+ABSENT: Final = object()
 
 
 def encode_plain(value: Any) -> bytes:
@@ -133,6 +134,17 @@ def as_text(value: Any) -> str:
 def field_name(path: Iterable[Any]) -> str:
     """Join the path of a field for a message, as `lines.0.price`; long names are cut."""
     return clipped(".".join(clipped(str(name), ECHO_CHARS_MAX) for name in path))
+
+
+def differences(old: Any, new: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the path and new value of each difference in plain data, or `ABSENT` for a removal."""
+    if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        old, new = dict(enumerate(old)), dict(enumerate(new))
+    if isinstance(old, dict) and isinstance(new, dict):
+        for key in old | new:
+            yield from differences(old.get(key, ABSENT), new.get(key, ABSENT), f"{path}.{key}")
+    elif old != new:
+        yield path.removeprefix("."), new
 
 
 def parts_of(value: Any) -> Iterator[tuple[list[Any], Any]]:

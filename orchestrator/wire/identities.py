@@ -33,6 +33,11 @@ def child_identity(parent_id: str, parent_identity: str, start: StartStep) -> st
     return _identity(began_ms_of(parent_identity), "child", parent_identity, *place)
 
 
+def redrive_identity(aborted_identity: str) -> str:
+    """Identify an attempt by the one that it replaces, whose keys would repeat the refusal."""
+    return _identity(began_ms_of(aborted_identity), "redrive", aborted_identity)
+
+
 def service_identity(deployment: str, service: str) -> str:
     """Name a service in its own database, even after a restore that predates the service."""
     return _digest("service", deployment, service)[:ID_LENGTH]

@@ -38,6 +38,10 @@ class AppendResult(Wire, frozen=True):
     status: AppendStatus
     decided: Decided | None = None
     stored: StoredTransaction | None = None
+    # For a redrive or a late cancel, the attempt that has already replaced the transaction.
+    redriven_as: str = ""
+    # Why a redrive was refused.
+    obstacle: str = ""
 
 
 class EpochRecord(Wire, frozen=True):

@@ -22,7 +22,16 @@ import msgspec
 
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import RetryPolicy
-from raytx.orchestrator.wire.messages import RESUME, SEAL, ActKind, FlowWait, Parent, Tick, Wire
+from raytx.orchestrator.wire.messages import (
+    RESUME,
+    SEAL,
+    ActKind,
+    FlowWait,
+    Parent,
+    Redrive,
+    Tick,
+    Wire,
+)
 from raytx.orchestrator.wire.replacements import Replacement
 
 RECORD_SCHEMA = 1
@@ -102,11 +111,11 @@ class Begun(Wire, frozen=True, tag="begun"):
     after_abort: tuple[LoggedStep, ...] = ()
     # The names and values of the transaction's labels, sorted by name.
     labels: tuple[tuple[str, str], ...] = ()
-    # The step or tick that started the transaction; None if a client submitted it.
-    origin: Parent | Tick | None = None
+    # The step, tick or redrive that started the transaction; None if a client submitted it.
+    origin: Parent | Tick | Redrive | None = None
     # If this is not 0, the transaction is delayed: it sleeps until this time, in Unix ms.
     start_ms: int = 0
-    # Set by the log for a tick or a child that is in doubt after a loss of commits (see
+    # Set by the log for a tick, child or redrive that is in doubt after a loss of commits (see
     # `lost_work`): the earliest time at which it may have run under another id, in Unix ms.
     due_ms: int = 0
     # The sagas of the ancestors that cannot have run before that loss, but may have been cancelled.
@@ -122,6 +131,11 @@ class Begun(Wire, frozen=True, tag="begun"):
         """The order's name in the receipts that release 0.3.0 wrote; see `receipt_names`."""
         origin = self.origin and self.origin.identity
         return origin or receipt_prefix(self.key) + self.fingerprint[:16].hex()
+
+    @property
+    def redrive_of(self) -> str:
+        """The id of the aborted attempt whose key this transaction has taken over, or ""."""
+        return self.origin.transaction if isinstance(self.origin, Redrive) else ""
 
     @property
     def may_sleep(self) -> bool:
@@ -497,6 +511,8 @@ class Act(Wire, frozen=True, tag="act"):
     loss_ms: int = 0
     # For a retry, all steps that providers served in the lost period; None if it does not say.
     served: tuple[str, ...] | None = None
+    # For a redrive, the id of the new attempt.
+    redriven_as: str = ""
 
 
 FlowRecord = Staged | Woken | Signalled | Sent

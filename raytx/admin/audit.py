@@ -380,6 +380,9 @@ class _Audit:
         for summary in self._later.iterate() if shared else ():
             if hash(summary.key) not in shared:
                 continue
+            txn = summary.transaction
+            if summary.state == "aborted" and self._later.newest(txn) != txn:
+                continue
             owner = owners.setdefault(summary.key, summary.transaction)
             if owner != summary.transaction:
                 text = f"it has the same idempotency key as {owner}"

@@ -3,22 +3,32 @@
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from enum import StrEnum
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
+from typing import cast
 
 import msgspec
 
+from raytx.admin.action_results import ActionResult, ActionStatus, Selected
 from raytx.admin.deployed import deployed_versions, open_log
 from raytx.admin.forget import REFUSALS, Erasure, all_matches, checked_selection, notes_on_links
 from raytx.admin.label_names import unknown_label
 from raytx.admin.reconcile import unfinished_work
+from raytx.admin.redrive import (
+    RedriveResult,
+    RedriveRun,
+    newest_matches,
+    other_attempts,
+    refuse_missing_filter,
+    refuse_older_deployment,
+)
 from raytx.admin.schedules import stuck_tick
 from raytx.client.arguments import plain_query
 from raytx.client.array_values import plain
 from raytx.client.client import Client
 from raytx.client.handle import Handle, OutcomeKind
-from raytx.client.series import POLL_S, successors
+from raytx.client.series import POLL_S, newest_attempt, successors
+from raytx.orchestrator.core.policy.redrive_rules import check_include
 from raytx.orchestrator.core.recovery.operator_actions import check_act, check_served
 from raytx.orchestrator.errors import (
     DefiniteError,
@@ -41,6 +51,7 @@ from raytx.orchestrator.wire.log_messages import Pauses, ScheduleMove
 from raytx.orchestrator.wire.messages import ActKind
 from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, Act, StoredTransaction
 
+__all__ = ["ActionResult", "ActionStatus", "Operator", "Selected", "Selection"]
 TIMEOUT_S = 30.0
 IDS_MAX = 10_000
 # A longer wait, such as an infinite one, would overflow the system's timers.
@@ -52,43 +63,6 @@ _UNKNOWN_STATE = "unknown"
 _RESOLVED_AS_COMMITTED = "it counts as committed, because a service's own database has committed it"
 # A query, or a list of ids, id prefixes and keys.
 Selection = TransactionQuery | list[str]
-
-
-class ActionStatus(StrEnum):
-    """The outcome of an operator action on one transaction."""
-
-    DONE = "done"
-    # The action was refused, and definitely changed nothing.
-    REFUSED = "refused"
-    # No answer arrived in time. It is safe to repeat the action.
-    UNKNOWN = "unknown"
-    # A dry run selected the transaction.
-    DRY_RUN = "dry_run"
-
-
-class ActionResult(msgspec.Struct, frozen=True):
-    """The result of an operator action on one transaction.
-
-    `state` is the state that the transaction had before the action.
-    """
-
-    transaction: str
-    saga: str
-    state: str
-    done: ActionStatus
-    code: str = ""
-    message: str = ""
-
-
-class Selected(msgspec.Struct, frozen=True):
-    transaction: str
-    saga: str
-    state: str
-    # Whether the transaction is a flow that waits for an event or a timer.
-    sleeping: bool = False
-
-    def result(self, done: ActionStatus, code: str = "", message: str = "") -> ActionResult:
-        return ActionResult(self.transaction, self.saga, self.state, done, str(code), message)
 
 
 class Operator:
@@ -197,6 +171,55 @@ class Operator:
         results = cancel(with_defaults(selection, "preparing"))
         return list(self._to_series_ends(results, cancel)) if series else results
 
+    def redrive(
+        self,
+        selection: Selection,
+        *,
+        who: str,
+        reason: str = "",
+        dry_run: bool = False,
+        include: Collection[str] = (),
+        progress: Callable[[str, int, int], None] = lambda *_: None,
+    ) -> list[RedriveResult]:
+        """Run aborted transactions again from their stored inputs, under the same keys.
+
+        The call returns once the new attempts are stored, and is safe to repeat. See `retry` for
+        the results and errors. A result also has `redriven_as`, the id of the key's newest attempt.
+
+        Args:
+            selection: a list of ids, or a query. A query selects every match that is the newest
+                attempt of its key, whatever the query's limit.
+            who: the operator's name, stored with the action.
+            reason: stored with the action.
+            dry_run: return what would happen, without changing anything.
+            include: also allow those that are "submitted", "cancelled", "notified", "signalled" or
+                "restored".
+            progress: as for `forget`.
+
+        Note:
+            The transactions are sent in batches, and `timeout_s` applies to each batch.
+        """
+        _check_author(who, reason)
+        if (problem := check_include(include)) is not None:
+            raise invalid_input(problem, "include")
+        refuse_older_deployment(self._place)
+        with open_log(self._place) as log:
+            if isinstance(query := with_defaults(selection, "aborted"), TransactionQuery):
+                refuse_missing_filter(cast("TransactionQuery", selection))
+                selected = newest_matches(log, self._with_known_names(query, log))
+            else:
+                selected = select(log, query, ids_max=None)
+        run = RedriveRun(
+            self._client,
+            self._place,
+            self._timeout_s,
+            who=who,
+            reason=reason,
+            include=include,
+            dry_run=dry_run,
+        )
+        return run.run(selected, progress)
+
     def resolve(
         self, transaction: str, step: str | None = None, *, who: str, reason: str
     ) -> ActionResult:
@@ -304,6 +327,8 @@ class Operator:
         _check_author(who, reason)
         with open_log(self._place) as log:
             selected = self._select_all(log, selection, reason)
+            # All attempts of a key have the same input.
+            selected += select(log, list(other_attempts(log, selected)), ids_max=None)
             notes = notes_on_links(log, ids := [match.transaction for match in selected])
         done, statuses = ActionStatus.DRY_RUN, list(map(_expected_status, selected))
         if not dry_run:
@@ -544,6 +569,8 @@ class Operator:
             result = waiting.popleft()
             has_committed = result.code == ErrorCode.TOO_LATE or result.state.startswith("commit")
             found = successors(self._place, result.transaction) if has_committed else []
+            if result.code == ErrorCode.REDRIVEN:
+                found = [newest_attempt(self._place, result.transaction)]
             if found:
                 waiting += cancel([successor for successor in found if successor not in seen])
                 seen.update(found)
@@ -650,7 +677,9 @@ class Operator:
         return answer
 
 
-def select(log: LogReader, selection: Selection) -> list[Selected]:
+def select(
+    log: LogReader, selection: Selection, *, ids_max: int | None = IDS_MAX
+) -> list[Selected]:
     if isinstance(selection, TransactionQuery):
         return [
             Selected(summary.transaction, summary.saga, summary.state, summary.sleeping)
@@ -663,16 +692,17 @@ def select(log: LogReader, selection: Selection) -> list[Selected]:
         if not isinstance(argument, str):
             raise wrong_type("selection", "a list in which each id or key is text", argument)
     texts = dict.fromkeys(map(plain, given))
-    if len(texts) > IDS_MAX:
+    if ids_max is not None and len(texts) > ids_max:
         raise invalid_input(
-            f"at most {IDS_MAX} ids can be given at once; got {len(texts)}", "selection"
+            f"at most {ids_max} ids can be given at once; got {len(texts)}", "selection"
         )
     ids = list(dict.fromkeys(map(log.identify, texts)))
-    stored = {txn.begun.transaction: txn for txn in log.load([], ids)}
-    return [
-        _selected(stored[txn]) if txn in stored else Selected(txn, "", _UNKNOWN_STATE)
-        for txn in ids
-    ]
+    found = {
+        stored.begun.transaction: _selected(stored)
+        for first in range(0, len(ids), IDS_MAX)
+        for stored in log.load([], ids[first : first + IDS_MAX])
+    }
+    return [found.get(txn) or Selected(txn, "", _UNKNOWN_STATE) for txn in ids]
 
 
 def _check_author(who: str, reason: str) -> None:

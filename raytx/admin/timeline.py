@@ -317,8 +317,9 @@ def join_timeline(
 
 
 def _child(log: LogReader, step: StepView) -> ChildView:
-    names = step.step, step.request["key"], step.request.get("saga", ""), step.target
-    if (child := log.lookup(step.target) if step.target else None) is None:
+    target = step.target and log.newest(step.target)
+    names = step.step, step.request["key"], step.request.get("saga", ""), target
+    if (child := log.lookup(target) if target else None) is None:
         return ChildView(*names, "EXPIRED" if step.target else "NOT_STARTED")
     state = "SLEEPING" if child.wait and not child.decided_ms else child.state.upper()
     code = child.parked_steps[0].code if child.parked_steps else child.code

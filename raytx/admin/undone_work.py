@@ -43,8 +43,8 @@ def _aborted(entries: Sequence[Undone]) -> tuple[str, str]:
     )
     return what, (
         f"nothing retries these: `raytx list --flow {last.name} --code {last.code}` lists them, "
-        f"and `raytx show {last.example}` has the latest one's input and cause. Their keys have "
-        "aborted for good, so submit the work that is still wanted under new keys"
+        f"and `raytx show {last.example}` has the latest one's input and cause. Once the cause is "
+        f"fixed, `raytx redrive --flow {last.name} --code {last.code}` runs them again"
     )
 
 

@@ -28,6 +28,7 @@ from raytx.cli.operate import (
 from raytx.cli.options import as_command
 from raytx.cli.query import query
 from raytx.cli.reconcile import reconcile
+from raytx.cli.redrive import redrive
 from raytx.cli.settle import settle
 from raytx.cli.show import show
 from raytx.cli.signal import signal
@@ -119,6 +120,7 @@ _PANELS: dict[str, dict[str, Callable[..., None]]] = {
     "Operate": {
         "signal": signal,
         "retry": retry,
+        "redrive": redrive,
         "cancel": cancel,
         "resolve": resolve,
         "settle": settle,

@@ -4,7 +4,7 @@ import getpass
 import os
 import socket
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -109,7 +109,7 @@ def retry(
     """
     if served and not_served:
         raise invalid_input("--served and --not-served contradict each other: choose one")
-    selection, steps = _selection(ids, filters, limit), [] if not_served else served or None
+    selection, steps = selection_of(ids, filters, limit), [] if not_served else served or None
     results = _act_on(
         "retry", selection, acting, dry_run=dry_run, yes=yes, reason=reason, served=steps
     )
@@ -137,7 +137,7 @@ def cancel(
 
     Example: raytx cancel --flow place_order --older-than 10s --dry-run
     """
-    selection = _selection(ids, filters, limit)
+    selection = selection_of(ids, filters, limit)
     results = _act_on(
         "cancel", selection, acting, dry_run=dry_run, yes=yes, reason=reason, series=series
     )
@@ -186,12 +186,12 @@ def forget(
 
     Example: raytx forget --label customer=ann@example.org --reason "ticket 4711" --dry-run
     """
-    selection = _selection(ids, filters, LIMIT_MAX)
+    selection = selection_of(ids, filters, LIMIT_MAX)
     with acting.operator() as operator:
         act = partial(operator.forget, selection, who=acting.name, reason=reason)
         if not (dry_run or yes or ids):
             # The filter is applied again, so that transactions that end meanwhile are erased too.
-            _confirmed("forget", act(dry_run=True))
+            confirmed("forget", act(dry_run=True))
         with progress_bar() as progress:
             results = act(dry_run=dry_run, compact=compact, progress=progress)
     _exit_with(results, as_json=as_json)
@@ -333,6 +333,13 @@ def exit_code(results: list[Any]) -> int:
     return EXIT_UNREACHABLE if "unknown" in done else EXIT_BAD if "refused" in done else 0
 
 
+def results_json(results: Sequence[ActionResult]) -> dict[str, Any]:
+    plain = [
+        redact(msgspec.to_builtins(done)) | {"transaction": done.transaction} for done in results
+    ]
+    return {"counts": Counter(done.done for done in results), "transactions": plain}
+
+
 def _act_on(
     name: str, selection: Selection, acting: Acting, *, dry_run: bool, yes: bool, **options: Any
 ) -> list[ActionResult]:
@@ -340,11 +347,11 @@ def _act_on(
         act = partial(getattr(operator, name), who=acting.name, **options)
         if isinstance(selection, TransactionQuery):
             if selection.code:
-                _note_unknown_code(place_at(acting.data), selection)
+                note_unknown_code(place_at(acting.data), selection)
             if name == "cancel":
                 _note_omitted_sleepers(operator, selection)
             if not (dry_run or yes):
-                selection = _confirmed(name, act(selection, dry_run=True))
+                selection = confirmed(name, act(selection, dry_run=True))
         return list(act(selection, dry_run=dry_run))
 
 
@@ -365,7 +372,7 @@ def _set_paused(
     print_result(result, f"{_target(saga, service)} {new if changed else old}", as_json=as_json)
 
 
-def _selection(ids: list[str] | None, filters: Filters, limit: int) -> Selection:
+def selection_of(ids: list[str] | None, filters: Filters, limit: int) -> Selection:
     if ids and filters.given:
         raise invalid_input(f"{filters.given[0]}: give either ids or filters")
     if not ids and not filters.given:
@@ -378,7 +385,7 @@ def _selection(ids: list[str] | None, filters: Filters, limit: int) -> Selection
     return ids or filters.query(limit=limit)
 
 
-def _confirmed(action: str, found: list[ActionResult]) -> list[str]:
+def confirmed(action: str, found: Sequence[ActionResult]) -> list[str]:
     """Ask for confirmation, and return the ids of the confirmed transactions.
 
     The action uses these ids and not the filter, so it skips transactions that match only later.
@@ -418,12 +425,13 @@ def _action_json(stored: StoredAct) -> dict[str, Any]:
             name: getattr(act, name) for name in ("at_ms", "transaction", "step", "saga", "service")
         },
         **({"schedule": act.schedule} if act.schedule else {}),
+        **({"redriven_as": act.redriven_as} if act.redriven_as else {}),
         **({"version": act.version} if act.version else {}),
         **({} if act.served is None else {"served": list(act.served)}),
     }
 
 
-def _note_unknown_code(place: Place, query: TransactionQuery) -> None:
+def note_unknown_code(place: Place, query: TransactionQuery) -> None:
     with open_log(place) as log:
         query = correct_names(query, log, lambda: deployed_names(place))
         print_note(unknown_code_hint(query.code, log))
@@ -445,9 +453,6 @@ def _exit_with(results: list[ActionResult], *, as_json: bool) -> NoReturn:
         table.add_row(
             *map(Text, (action.transaction, action.saga, action.state, done, action.code, message))
         )
-    plain = [
-        redact(msgspec.to_builtins(done)) | {"transaction": done.transaction} for done in results
-    ]
-    result = {"counts": Counter(done.done for done in results), "transactions": plain}
-    print_result(result, table if results else "no matching transactions", as_json=as_json)
+    text = table if results else "no matching transactions"
+    print_result(results_json(results), text, as_json=as_json)
     raise typer.Exit(exit_code(results))

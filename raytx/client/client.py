@@ -49,6 +49,7 @@ from raytx.deploy.attachment import Deployment
 from raytx.orchestrator.app_code.user_code import with_decimal_context
 from raytx.orchestrator.application.app import decimals_of
 from raytx.orchestrator.application.input_shape import FieldCheck, Shape
+from raytx.orchestrator.core.policy.redrive_rules import check_include
 from raytx.orchestrator.core.recovery.operator_actions import check_act, check_served
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.definitions.flow import Flow
@@ -381,7 +382,7 @@ class Client:
 
         Raises:
             DefiniteError: E_INVALID_KEY or E_INVALID_INPUT. The handle raises E_UNKNOWN for an
-                unknown id.
+                unknown id, and E_REDRIVEN for the id of an abort that has been redriven.
 
         Note:
             With `series`, if the given transaction has committed and started another of the same
@@ -642,18 +643,22 @@ class Client:
         reason: str,
         step: str = "",
         served: tuple[str, ...] | None = None,
+        include: tuple[str, ...] = (),
+        dry_run: bool = False,
     ) -> Handle:
         """Perform an operator action on one transaction; the action is recorded.
 
         Programs should use `raytx.Operator`, which calls this method.
 
         Args:
-            kind: RETRY, CANCEL or RESOLVE.
+            kind: RETRY, CANCEL, RESOLVE or REDRIVE.
             transaction: the transaction's id.
             who: name of the operator, 1 to 256 characters.
             reason: the reason for the action, at most 1,000 characters.
             step: the step to resolve.
             served: see `Operator.retry`.
+            include: see `Operator.redrive`.
+            dry_run: for a redrive, whether only to check that the deployed code would accept it.
 
         Returns:
             A handle. The outcome OPEN means that the action was carried out. Any other outcome says
@@ -666,12 +671,19 @@ class Client:
         _, transaction = checked_identity(None, transaction)
         if (problem := check_act(who, reason, step) or check_served(served)) is not None:
             raise invalid_input(problem)
+        if (problem := check_include(include)) is not None:
+            raise invalid_input(problem, "include")
+        if dry_run and kind is not ActKind.REDRIVE:
+            raise invalid_input("dry_run: applies only to a redrive", "dry_run")
+        options = tuple(map(plain, include)), bool(dry_run)
         who, reason, step = plain(who), plain(reason), plain(step)
         served = None if served is None else tuple(map(plain, served))
         at_ms = time.time_ns() // 1_000_000
         return self._connection.request(
             "",
-            lambda number: ActRequest(number, kind, transaction, who, reason, at_ms, step, served),
+            lambda number: ActRequest(
+                number, kind, transaction, who, reason, at_ms, step, served, *options
+            ),
             self.cancel_handle,
         )
 

@@ -45,7 +45,7 @@ ValueT = TypeVar("ValueT", default=Any)
 AnswerT = TypeVar("AnswerT", default=Any)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SHOWN = ("status", "key", "transaction", "results", "results_missing")
-_SHOWN_OF_ABORT = ("code", "message", "service", "step", "attempts")
+_SHOWN_OF_ABORT = ("code", "message", "service", "step", "attempts", "redrive_of")
 
 
 class OutcomeKind(StrEnum):
@@ -81,6 +81,8 @@ class Outcome(Generic[ValueT]):
             and SQL statements see its effects. If that takes longer than the setting
             `apply_wait_ms`, this is false, but the outcome is still final. See `Handle.applied`.
         forgotten: whether `raytx forget` has erased the results and the value of a commit.
+        redrive_of: the id of the aborted transaction that this one has replaced, if an operator has
+            redriven the key.
     """
 
     transaction: str
@@ -98,6 +100,7 @@ class Outcome(Generic[ValueT]):
     encoded_value: bytes = field(default=b"", repr=False)
     value_type: Any = field(default=Any, repr=False, compare=False)
     forgotten: bool = field(default=False, repr=False, compare=False)
+    redrive_of: str = ""
 
     def __repr__(self) -> str:
         """Show the results and every field that has a value. Secrets are redacted."""
@@ -677,6 +680,7 @@ def from_message(
         message.value,
         value_type,
         message.is_forgotten,
+        message.redrive_of,
     )
     return outcome, None
 

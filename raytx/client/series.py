@@ -1,8 +1,8 @@
 """Follows a series of transactions, each of which starts the next one of the same flow."""
 
 import asyncio
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from typing import Final
 
 from raytx.client.handle import Handle, Outcome
@@ -25,7 +25,13 @@ async def cancel_series(
     series, outcomes = [first.begun.transaction], []
     # The list grows during the loop.
     for member in series:
-        outcomes.append(outcome := await cancel(member))
+        try:
+            outcomes.append(outcome := await cancel(member))
+        except DefiniteError as error:
+            if error.code != ErrorCode.REDRIVEN:
+                raise
+            series.append(await asyncio.to_thread(newest_attempt, place, member))
+            continue
         if outcome.committed:
             while (found := await asyncio.to_thread(successors, place, member)) is None:  # noqa: ASYNC110 - another process writes the log
                 await asyncio.sleep(POLL_S)
@@ -51,18 +57,29 @@ def successors(place: Place, transaction: str) -> list[str] | None:
         if not isinstance(send, StartStep) or send.saga != stored.begun.saga:
             continue
         if step.name in targets:
-            found.append(targets[step.name])
+            found.append(newest_attempt(place, targets[step.name]))
         elif stored.state is TransactionState.COMMITTING and step.name not in given_up:
             return None
     return found
 
 
-def _stored(place: Place, key: str, transaction: str) -> StoredTransaction:
+def newest_attempt(place: Place, transaction: str) -> str:
+    with _reading(place) as log:
+        return log.newest(transaction)
+
+
+@contextmanager
+def _reading(place: Place) -> Iterator[LogReader]:
     try:
         with FORK_GATE, closing(LogReader(place.read_log())) as log:
-            stored = log.by_key(key) if key else log.stored(transaction)
+            yield log
     except StoreError as error:
         raise unreachable_error(f"the transaction log cannot be read: {error}") from error
+
+
+def _stored(place: Place, key: str, transaction: str) -> StoredTransaction:
+    with _reading(place) as log:
+        stored = log.by_key(key) if key else log.stored(transaction)
     # A key that was cancelled in advance has no saga.
     if stored is None or not stored.begun.saga:
         raise DefiniteError(

@@ -165,6 +165,8 @@ def log_calls(batches) -> dict[str, list[tuple]]:
     )
     return {name: [()] for name in plain.split()} | {
         "find": [*zip(queries)],
+        "bound_to": [(keys,)],
+        **{name: [*zip(ids)] for name in ("all_acts", "attempts", "newest")},
         "lookup": [(rng.choice(ids), query) for query in [None, *queries]],
         "named": [*zip(texts)],
         "identify": [*zip(texts)],

@@ -142,7 +142,7 @@ class Finishing:
             self._delivery.arm(txn, txn.apply_until_ms)
             return
         for caller in txn.callers:
-            self._call.effects.outcomes.append((caller, txn.outcome(caller.number)))
+            self._call.answer(caller, txn.outcome(caller.number))
         txn.callers.clear()
 
     def perform_ready(self, txn: Transaction, acknowledged: AnyStep | None = None) -> None:

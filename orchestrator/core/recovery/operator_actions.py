@@ -201,7 +201,7 @@ class OperatorActions:
 
     def _act(self, caller: ReplyTo, request: ActRequest) -> None:
         txn = self._open.by_id.get(request.transaction)
-        if (problem := _problem_of(request)) is not None:
+        if (problem := problem_of(request)) is not None:
             self._call.reject(caller, ErrorCode.INVALID_INPUT, problem)
         elif not self._open.owns(request.transaction) or (
             txn is not None and txn.run_state is RunState.NEW
@@ -401,7 +401,7 @@ def _record_of(request: ActRequest) -> Act:
     return Act(request.transaction, request.kind, *author, served=request.served)
 
 
-def _problem_of(request: ActRequest) -> str | None:
+def problem_of(request: ActRequest) -> str | None:
     """Return an error message for an invalid request; not every client validates requests."""
     if not is_id(request.transaction):
         return "transaction: must be an id of 32 lower-case hexadecimal digits"

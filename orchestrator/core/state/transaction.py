@@ -750,10 +750,13 @@ class Transaction(msgspec.Struct, eq=False):
         decided = self.decided
         assert decided is not None
         if decided.decision is not _ABORT:
-            return self.driver.committed(self, decided, number)
-        step = plain_name(decided.step)
-        why = decided.code, decided.message, decided.service, step, decided.attempts
-        return OutcomeMessage(number, self.id, _ABORTED, [], *why, applied=self.is_applied)
+            found = self.driver.committed(self, decided, number)
+        else:
+            step = plain_name(decided.step)
+            why = decided.code, decided.message, decided.service, step, decided.attempts
+            found = OutcomeMessage(number, self.id, _ABORTED, [], *why, applied=self.is_applied)
+        begun = self.begun
+        return found if begun.origin is None else replace(found, redrive_of=begun.redrive_of)
 
 
 class Replaced(msgspec.Struct, eq=False):

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.contents import Table, chunks_of, meta_of
-from raytx.orchestrator.storage.log_rows import decode_record, digest_of_key
+from raytx.orchestrator.storage.log_rows import bound_to, decode_record, digest_of_key
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection, array
 from raytx.orchestrator.storage.postgres.days import create_day, days_of
 from raytx.orchestrator.storage.postgres.histories import enter_history
@@ -44,7 +44,7 @@ def unload_schema(url: DatabaseUrl) -> None:
 def _load(connection: PostgresConnection, store: StoreEntry, snapshot: StoreSnapshot) -> None:
     days: set[int] = set()
     for chunk in chunks_of(store.kind, snapshot):
-        for table, names, rows in _as_stored(store, *chunk):
+        for table, names, rows in _as_stored(store, snapshot, *chunk):
             columns = dict(zip(names.split(", "), zip(*rows, strict=True), strict=True))
             if store.prefix + table in store.by_day:
                 for day in days_of(columns.get("txn") or columns["stretch"]) - days:
@@ -60,7 +60,7 @@ def _load(connection: PostgresConnection, store: StoreEntry, snapshot: StoreSnap
 
 
 def _as_stored(
-    store: StoreEntry, table: Table, rows: list[Columns]
+    store: StoreEntry, snapshot: StoreSnapshot, table: Table, rows: list[Columns]
 ) -> Iterator[tuple[str, str, list[Columns]]]:
     """Return the table, columns and rows to insert; `records` and `keys` gain a transaction id."""
     if table.name == "state":
@@ -72,8 +72,10 @@ def _as_stored(
         yield table.name, table.columns, rows
     if table.name == "transactions":
         begun = table.columns.split(", ").index("begun_sequence")
-        keys = [(digest_of_key(row[1]), row[begun], row[0]) for row in rows]
-        yield "keys", "digest, begun_sequence, txn", keys
+        # An attempt that was redriven has lost its key.
+        bound = set(bound_to(snapshot, [row[1] for row in rows]).values())
+        if keys := [(digest_of_key(row[1]), row[begun], row[0]) for row in rows if row[0] in bound]:
+            yield "keys", "digest, begun_sequence, txn", keys
 
 
 def _check_key(store: StoreEntry, key: str) -> None:

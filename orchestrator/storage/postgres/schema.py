@@ -225,7 +225,8 @@ CREATE UNIQUE INDEX raytx_keys_identity ON keys (digest, txn);
 """,
         service="",
     ),
-    # Formats 17 to 23 change no table, but earlier releases would misread their holds and stages.
+    # Formats 17 to 25 change no table, but earlier releases would misread their records.
+    Migration(log="", service=""),
     Migration(log="", service=""),
     Migration(log="", service=""),
     Migration(log="", service=""),

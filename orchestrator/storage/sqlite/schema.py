@@ -160,7 +160,8 @@ LOG_MIGRATIONS: Final[tuple[Migration, ...]] = (
     # Format 10 changes no table, but earlier releases would ignore its new fields.
     statements(),
     _VOTES,
-    # Formats 14 to 22 change no table, but earlier releases would ignore their new fields.
+    # Formats 14 to 24 change no table, but earlier releases would ignore their new fields.
+    statements(),
     statements(),
     statements(),
     statements(),

@@ -323,7 +323,8 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
             self._execute(f"DELETE FROM {table} WHERE txn = ?", forgotten)
         self._forget_buckets([txn for txn, *_ in rows])
         self._execute(
-            "DELETE FROM keys WHERE digest = ?", [(digest_of_key(key),) for _, key, *_ in rows]
+            "DELETE FROM keys WHERE digest = ? AND begun_sequence = ?",
+            [(digest_of_key(key), begun_sequence) for _, key, begun_sequence, *_ in rows],
         )
         return len(forgotten)
 

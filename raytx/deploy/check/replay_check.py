@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from pydantic import BaseModel, ValidationError
 
@@ -35,7 +35,7 @@ from raytx.orchestrator.values.codec import (
     plain_result,
 )
 from raytx.orchestrator.values.named_tuples import Layouts, moved_fields
-from raytx.orchestrator.values.plain import encode_unchecked
+from raytx.orchestrator.values.plain import ABSENT, differences, encode_unchecked
 from raytx.orchestrator.values.value_types import BEGINS_EXACT
 from raytx.orchestrator.wire.ids import fingerprint_of
 from raytx.orchestrator.wire.messages import BUILT_IN, HOLD, NO_FIELDS
@@ -57,7 +57,6 @@ _NEW_MODEL = "give new fields a default and keep the old ones, or use the new mo
 _NEW_INPUT, _NEW_OPERATION = f"{_NEW_MODEL}version", f"{_NEW_MODEL}operation"
 _NEW_FUNCTION = f"change only the code after the point that the flow has reached, or {_NEW_VERSION}"
 _SAME_REQUEST = f"keep the request's fields and their defaults, and {_NEW_FUNCTION}"
-_ABSENT: Final = object()
 # The after-abort requests of an undecided transaction are built with this abort reason, because any
 # transaction can be cancelled.
 _CANCELLED: Final = AbortReason(ErrorCode.CANCELLED, "cancelled on request")
@@ -378,7 +377,7 @@ class Replay:
     def _difference(self, step: Step | FlowStep, old: bytes, new: bytes) -> str:
         """Name the first field that differs, but not its values, which may be secrets."""
         reduced = without_added(self._codec(step), new, old)
-        field, _ = next(_differences(decode_plain(old), reduced), ("", None))
+        field, _ = next(differences(decode_plain(old), reduced), ("", None))
         return f"field {field!r} differs" if field else "its form or the order of fields differs"
 
     def _read(
@@ -411,8 +410,8 @@ class Replay:
         """
         if not self._is_defined or (encoded := encode_unchecked(model)) in (payload, b""):
             return
-        for field, now in _differences(decode_plain(payload), decode_plain(encoded)):
-            if now is _ABSENT:
+        for field, now in differences(decode_plain(payload), decode_plain(encoded)):
+            if now is ABSENT:
                 raise self._refusal(
                     f"the stored {what} has the field {field!r}, which the new model lacks", remedy
                 )
@@ -549,7 +548,7 @@ class FlowReplay(Replay):
         if not self._repeats(step, step.request, row):
             difference = self._difference(step, row.request, step.request)
             return self._refusal(f"{problem}: {difference}", _SAME_REQUEST)
-        added = _differences(decode_plain(row.request), decode_plain(step.request))
+        added = differences(decode_plain(row.request), decode_plain(step.request))
         names = ", ".join(repr(field) for field, _ in added)
         return self._refusal(
             f"{problem}: its fingerprint cannot be matched across the new fields {names}",
@@ -585,13 +584,3 @@ class FlowReplay(Replay):
 def _as_reported(result: bytes) -> bytes:
     """Return a stored result in the form that the service reports to the shard."""
     return plain_result(result) if result.startswith(BEGINS_EXACT) else result
-
-
-def _differences(old: Any, new: Any, path: str = "") -> Iterator[tuple[str, Any]]:
-    if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
-        old, new = dict(enumerate(old)), dict(enumerate(new))
-    if isinstance(old, dict) and isinstance(new, dict):
-        for key in old | new:
-            yield from _differences(old.get(key, _ABSENT), new.get(key, _ABSENT), f"{path}.{key}")
-    elif old != new:
-        yield path.removeprefix("."), new

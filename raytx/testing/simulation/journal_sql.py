@@ -9,7 +9,7 @@ from operator import is_
 from typing import Any
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.log_rows import EXPIRED_COMMIT, digest_of_key
+from raytx.orchestrator.storage.log_rows import EXPIRED_COMMIT
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.tables import Turn
 from raytx.orchestrator.storage.sql_tables import COMMITS
@@ -79,8 +79,8 @@ class JournalSql(SqliteSql, StoreSnapshot):
             "SELECT value FROM meta WHERE name = ?", [EXPIRED_COMMIT]
         ):
             self.rows("INSERT OR REPLACE INTO meta VALUES (?, ?)", [EXPIRED_COMMIT, *max(expired)])
-        for (key,) in self.rows_in("SELECT key FROM transactions WHERE txn IN", transactions):
-            self.rows("DELETE FROM keys WHERE digest = ?", [digest_of_key(key)])
+        begun = self.rows_in("SELECT begun_sequence FROM transactions WHERE txn IN", transactions)
+        self.rows_in("DELETE FROM keys WHERE begun_sequence IN", [row[0] for row in begun])
         for table in _BY_TRANSACTION:
             self.rows_in(f"DELETE FROM {table} WHERE txn IN", transactions)
         self.connection.executemany("DELETE FROM acts WHERE number = ?", zip(acts))

@@ -8,7 +8,7 @@ from functools import partial
 
 from raytx.admin.audit_sends import broken_links
 from raytx.orchestrator.application.schedule import Schedule
-from raytx.orchestrator.wire.messages import Tick
+from raytx.orchestrator.wire.messages import Parent, Tick
 from raytx.orchestrator.wire.records import (
     Begun,
     Decided,
@@ -36,7 +36,7 @@ def repeated_effects(records: Sequence[Record]) -> Iterator[str]:
             if origin.at_ms <= ticks_ms.get(origin.schedule, 0):
                 yield f"{record.transaction} repeats a tick of {origin.schedule}, or comes too late"
             ticks_ms[origin.schedule] = origin.at_ms
-        elif origin is not None:
+        elif isinstance(origin, Parent):
             effects[origin.transaction, origin.step] += 1
         if isinstance(record, Begun):
             starts_ms[record.transaction] = record.start_ms

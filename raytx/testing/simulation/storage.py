@@ -18,6 +18,7 @@ from raytx.orchestrator.application.participant import LedgerReader, StepState
 from raytx.orchestrator.storage.log_rows import (
     LogLookups,
     SqlLookups,
+    bound_to,
     decode_record,
     digest_of_key,
     load_stored,
@@ -309,9 +310,10 @@ class SqlStores(Stores):
         with closing(self._read("log")) as sql:
             contents.meta.update(sql.meta)
             stored = load_stored(sql, [txn for (txn,) in sql.rows("SELECT txn FROM transactions")])
+            bound = bound_to(sql, [other.begun.key for other in stored])
         for other in sorted(stored, key=lambda txn: txn.begun.transaction):
             contents.transactions[other.begun.transaction] = other
-            contents.keys[digest_of_key(other.begun.key)] = other.begun.transaction
+        contents.keys = {digest_of_key(key): txn for key, txn in bound.items()}
         return contents
 
     def log_lookups(self, owner: LogTables | None) -> LogLookups:  # noqa: ARG002

@@ -106,6 +106,9 @@ class FakeLog:
     def counts(self) -> dict[str, int]:
         return dict(Counter(one.state for one in self.summaries))
 
+    def newest(self, transaction: str) -> str:
+        return transaction
+
     def iterate(self) -> Iterator[TransactionSummary]:
         yield from self.summaries
 

@@ -89,11 +89,12 @@ def test_a_cancel_gets_the_decision_that_the_log_stored() -> None:
     assert (9, "ABORTED", "E_CANCELLED") in answers(bench.applied(proposed))
 
 
-def test_the_cancel_of_a_decided_transaction_leaves_no_record() -> None:
+def test_the_cancel_of_an_aborted_transaction_is_answered_once_it_is_remembered() -> None:
     bench, txn = parked("a")
     effects = act(bench, ActKind.CANCEL, txn)
-    assert effects.records == []
-    assert answers(effects) == [(9, "ABORTED", "E_TIMEOUT")]
+    assert [record.kind for record in effects.records] == [ActKind.LATE_CANCEL]
+    assert answers(effects) == []
+    assert answers(bench.stored(effects)) == [(9, "ABORTED", "E_TIMEOUT")]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,98 @@
+"""Which aborted transactions may run again. The log enforces these rules, and a dry run reads them.
+
+A redrive begins a new transaction, an *attempt*, which takes over the key of an aborted one. Each
+function returns the reason for a refusal, or "".
+"""
+
+from collections.abc import Collection, Iterable
+from typing import Final, NamedTuple
+
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.erasure import ERASED
+from raytx.orchestrator.wire.messages import ActKind, Redrive
+from raytx.orchestrator.wire.records import Act, Begun, StoredTransaction, TransactionState
+
+# The refusals that an operator can waive, by the word that waives each.
+CAUTIONS: Final = {
+    "submitted": "its caller was told that it aborted",
+    "cancelled": "somebody has cancelled it",
+    "notified": "its after-abort steps have run",
+    "signalled": "it had accepted events, which must be sent again",
+    "restored": "it may have been redriven in a period that a restore or failover has lost",
+}
+_UNRECORDED: Final = "it aborted before the upgrade, so a later cancel would have left no record"
+_CANCELS: Final = (ActKind.CANCEL, ActKind.LATE_CANCEL)
+
+
+class LogTimes(NamedTuple):
+    """The times in a log that limit redrives, in Unix ms."""
+
+    watermark_ms: int
+    closed_losses: Collection[int]
+    # Cancels of aborted transactions have been recorded since this time.
+    late_cancels_ms: int
+
+
+def obstacle(
+    old: StoredTransaction, acts: Iterable[Act], times: LogTimes, include: Collection[str]
+) -> str:
+    """Judge an attempt that still has its key. `acts` are the actions on that attempt."""
+    if problem := final_obstacle(old):
+        return problem
+    if old.ended_ms < times.watermark_ms:
+        return "it has expired"
+    found = _cautions(old, acts, times)
+    return "; ".join(caution(word, text) for word, text in found.items() if word not in include)
+
+
+def _cautions(old: StoredTransaction, acts: Iterable[Act], times: LogTimes) -> dict[str, str]:
+    begun, decided = old.begun, old.decided
+    assert decided is not None
+    is_cancelled = decided.code == ErrorCode.CANCELLED or any(act.kind in _CANCELS for act in acts)
+    applies = {
+        "submitted": was_submitted(begun),
+        "cancelled": is_cancelled or decided.at_ms < times.late_cancels_ms,
+        "notified": bool(begun.after_abort),
+        "signalled": bool(old.flow and old.flow.events),
+        "restored": (begun.due_ms or begun.began_ms) < max(times.closed_losses, default=0),
+    }
+    texts = CAUTIONS if is_cancelled else CAUTIONS | {"cancelled": _UNRECORDED}
+    return {word: text for word, text in texts.items() if applies[word]}
+
+
+def final_obstacle(old: StoredTransaction) -> str:
+    """Return the obstacle that no operator can waive."""
+    if old.state is TransactionState.ABORTING:
+        return "its rollback has not finished: redrive it once it has"
+    if old.decided is None or old.state is not TransactionState.ABORTED:
+        return "it is still running" if old.decided is None else "it has committed"
+    if old.decided.is_resolved or any(step.awaited for step in old.resolved):
+        return "an operator has resolved it, so some of its effects may stand"
+    if not old.begun.saga:
+        return "its key was cancelled before anything was submitted"
+    return "its input has been erased" if old.begun.input == ERASED else ""
+
+
+def caution(word: str, text: str = "") -> str:
+    return f"{text or CAUTIONS[word]} (--include {word})"
+
+
+def successor(acts: Iterable[Act]) -> str:
+    """Return the attempt that has replaced the transaction with these actions, or ""."""
+    return next((act.redriven_as for act in acts if act.kind is ActKind.REDRIVE), "")
+
+
+def was_submitted(begun: Begun) -> bool:
+    """Whether a caller waited for the outcome of the key's first attempt."""
+    origin = begun.origin
+    return origin.was_submitted if isinstance(origin, Redrive) else not begun.has_no_caller
+
+
+def check_include(include: object) -> str | None:
+    """Return an error message unless the value is a list of the words in `CAUTIONS`."""
+    if not isinstance(include, list | tuple | set | frozenset):
+        return f"include: must be a list of words; got {type(include).__name__}"
+    for word in include:
+        if not isinstance(word, str) or word not in CAUTIONS:
+            return f"include: {word!r:.60} is not one of {', '.join(CAUTIONS)}"
+    return None

@@ -1,0 +1,192 @@
+"""The operator's side of a redrive: selects the attempts, and sends them a batch at a time."""
+
+import time
+from collections.abc import Collection, Iterator, Sequence
+from itertools import islice
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from raytx.admin.action_results import ActionResult, ActionStatus, Selected
+from raytx.admin.deployed import open_log
+from raytx.admin.forget import Progress, all_matches
+from raytx.client.client import Client
+from raytx.client.handle import Handle
+from raytx.orchestrator.core.policy.redrive_rules import obstacle, successor
+from raytx.orchestrator.core.recovery.redrives import ALREADY_REDRIVEN
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, invalid_input
+from raytx.orchestrator.storage.formats import data_version
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.messages import ActKind
+from raytx.orchestrator.wire.records import StoredTransaction, TransactionState
+
+FIRST_FORMAT: Final = 24
+BATCH: Final = 500
+# Only a few flows are loaded at once, because the records of one flow can take 16 MiB.
+_LOADED_AT_ONCE: Final = 32
+READERS_WARNING: Final = (
+    "raytx cannot know who has seen an abort through a lookup, a repeated submit or a webhook. "
+    "Such a reader may see the same key commit later."
+)
+_NOT_SENT: Final = "it was not sent, because the deployment stopped answering: repeat the redrive"
+
+
+class RedriveResult(ActionResult, frozen=True):
+    """The result of redriving one transaction. `redriven_as` is the id of the new attempt."""
+
+    redriven_as: str = ""
+
+
+def refuse_older_deployment(place: Place) -> None:
+    """Raise E_NOT_REDRIVABLE if the running release would not understand the request."""
+    if (running := data_version(place)).data_format < FIRST_FORMAT:
+        raise DefiniteError(
+            ErrorCode.NOT_REDRIVABLE,
+            f"the deployment runs {running.describe()}, which cannot redrive: upgrade the "
+            "deployment to this release first",
+        )
+
+
+def refuse_missing_filter(query: TransactionQuery) -> None:
+    filters = msgspec.structs.asdict(replace(query, limit=0, after=None))
+    if not any(filters.values()):
+        raise invalid_input("selection: give a flow, a code or another filter", "selection")
+
+
+def newest_matches(log: LogReader, query: TransactionQuery) -> list[Selected]:
+    """Return all matches that still have their key, oldest first."""
+    matches, found = all_matches(log, replace(query, limit=LIMIT_MAX)), list[Selected]()
+    while page := list(islice(matches, BATCH)):
+        bound = log.bound_to([match.key for match in page])
+        found += [
+            Selected(match.transaction, match.saga, match.state)
+            for match in page
+            if bound.get(match.key) == match.transaction
+        ]
+    return found[::-1]
+
+
+def other_attempts(log: LogReader, selected: Sequence[Selected]) -> Iterator[str]:
+    """Yield the unselected attempts of the selected transactions' keys."""
+    known = {match.transaction for match in selected}
+    for match in selected:
+        for attempt in log.attempts(match.transaction):
+            if attempt not in known:
+                known.add(attempt)
+                yield attempt
+
+
+class RedriveRun:
+    """One redrive, or its dry run. `timeout_s` applies to each batch."""
+
+    def __init__(
+        self,
+        client: Client,
+        place: Place,
+        timeout_s: float,
+        *,
+        who: str,
+        reason: str,
+        include: Collection[str],
+        dry_run: bool,
+    ) -> None:
+        self._client, self._place, self._timeout_s = client, place, timeout_s
+        self._who, self._reason, self._dry_run = who, reason, dry_run
+        self._include = tuple(sorted(set(include)))
+
+    def run(self, selected: Sequence[Selected], progress: Progress) -> list[RedriveResult]:
+        results: list[RedriveResult] = []
+        stage = "checking" if self._dry_run else "redriving"
+        while len(results) < len(selected):
+            progress(stage, len(results), len(selected))
+            batch = selected[len(results) : len(results) + BATCH]
+            settled = self._settled_by_log(batch)
+            answers = self._send([match for match in batch if match.transaction not in settled])
+            found = settled | answers
+            results += [found[match.transaction] for match in batch]
+            if answers and all(one.done is ActionStatus.UNKNOWN for one in answers.values()):
+                results += [
+                    _refused(match, ErrorCode.UNREACHABLE, _NOT_SENT)
+                    for match in selected[len(results) :]
+                ]
+        progress(stage, len(results), len(selected))
+        return results
+
+    def _settled_by_log(self, batch: Sequence[Selected]) -> dict[str, RedriveResult]:
+        """Return the results for which no shard needs to be asked."""
+        found = {}
+        with open_log(self._place) as log:
+            for first in range(0, len(batch), _LOADED_AT_ONCE):
+                part = batch[first : first + _LOADED_AT_ONCE]
+                ids = [match.transaction for match in part]
+                stored = {one.begun.transaction: one for one in log.load([], ids)}
+                for match in part:
+                    if result := self._judge(log, match, stored.get(match.transaction)):
+                        found[match.transaction] = result
+        return found
+
+    def _judge(
+        self, log: LogReader, match: Selected, old: StoredTransaction | None
+    ) -> RedriveResult | None:
+        if old is None:
+            return _refused(match, ErrorCode.UNKNOWN, "the log has no such transaction")
+        if old.state is TransactionState.ABORTING and not self._dry_run:
+            # The shard waits for an end that is imminent.
+            return None
+        acts = log.all_acts(match.transaction)
+        if successor(acts):
+            return self._done(match, log.newest(match.transaction), ALREADY_REDRIVEN)
+        problem = obstacle(old, acts, log.times, self._include)
+        return _refused(match, ErrorCode.NOT_REDRIVABLE, problem) if problem else None
+
+    def _send(self, batch: Sequence[Selected]) -> dict[str, RedriveResult]:
+        handles: list[Handle] = []
+        try:
+            handles.extend(map(self._request, batch))
+            until_s = time.monotonic() + self._timeout_s
+            answers = {
+                match.transaction: self._answer(match, handle, until_s)
+                for match, handle in zip(batch, handles, strict=True)
+            }
+        finally:
+            # After a timeout or an interrupt, the operator may no longer want the action.
+            for handle in handles:
+                if not handle.done():
+                    self._client.abandon(handle)
+        # A shard may have refused the repeat of a request whose first copy had taken effect.
+        refused = [one for one in batch if answers[one.transaction].done is ActionStatus.REFUSED]
+        return answers | (self._settled_by_log(refused) if refused else {})
+
+    def _request(self, match: Selected) -> Handle:
+        return self._client.act(
+            ActKind.REDRIVE,
+            match.transaction,
+            who=self._who,
+            reason=self._reason,
+            include=self._include,
+            dry_run=self._dry_run,
+        )
+
+    def _answer(self, match: Selected, handle: Handle, until_s: float) -> RedriveResult:
+        try:
+            outcome = handle.outcome(max(until_s - time.monotonic(), 0.001))
+        except DefiniteError as error:
+            return _refused(match, error.code, error.message)
+        except IndefiniteError as error:
+            return _result(match, ActionStatus.UNKNOWN, error.code, error.message)
+        return self._done(match, "" if self._dry_run else outcome.transaction, outcome.message)
+
+    def _done(self, match: Selected, attempt: str, message: str) -> RedriveResult:
+        done = ActionStatus.DRY_RUN if self._dry_run else ActionStatus.DONE
+        return replace(_result(match, done, "", message), redriven_as=attempt)
+
+
+def _refused(match: Selected, code: str, message: str) -> RedriveResult:
+    return _result(match, ActionStatus.REFUSED, code, message)
+
+
+def _result(match: Selected, done: ActionStatus, code: str, message: str) -> RedriveResult:
+    return RedriveResult(match.transaction, match.saga, match.state, done, str(code), message)
