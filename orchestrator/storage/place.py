@@ -125,6 +125,18 @@ class SagaDefinition(msgspec.Struct, frozen=True):
     operations: dict[str, str] = {}
 
 
+class DeployedRelease(msgspec.Struct, frozen=True):
+    """A release's `Definitions.code` and `source`, and when it began to serve (Unix ms, or 0)."""
+
+    code: str
+    source: str | None
+    deployed_ms: int
+
+    @property
+    def identity(self) -> tuple[str, str | None]:
+        return self.code, self.source
+
+
 class Definitions(msgspec.Struct, frozen=True):
     """The sagas of an app by `name version`, and the identity of the code that defines them.
 
@@ -141,6 +153,8 @@ class Definitions(msgspec.Struct, frozen=True):
     json_styles: JsonStyles = NO_STYLES
     # The address of the database of each `DatabaseService`, without any secret.
     databases: dict[str, str] = {}
+    # The latest deploys, ending with that of this code; empty if an earlier raytx made it.
+    releases: list[DeployedRelease] = []
 
 
 class UrlSurroundings(msgspec.Struct, frozen=True):

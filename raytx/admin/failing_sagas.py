@@ -32,6 +32,8 @@ class FailingSaga(NamedTuple):
     message: str = ""
     # When that transaction began in Unix ms, or 0 if that is not known.
     began_ms: int = 0
+    # The service that caused its abort, if that is known.
+    service: str = ""
 
     @property
     def unavailable_service(self) -> str:

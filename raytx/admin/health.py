@@ -1,21 +1,24 @@
 """Detects problems in a deployment and recommends what to do about them.
 
-`observe` reads the deployment's state, and `advise` applies one pure rule per problem.
+`observe` reads the deployment's state, and `advise` applies one pure rule per problem. A rule also
+says which parts its problem disrupts or depends on, so that `incidents` can group them by cause.
 
 A counted loss of commits makes the deployment unhealthy for a day, and is then a warning until an
 operator closes it. A loss that is only possible is a warning from the start.
 """
 
 import os
+import shlex
 import shutil
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import StrEnum
-from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
+from raytx.admin.abort_jumps import AbortJump, abort_jumps
+from raytx.admin.abort_kinds import AbortKind, abort_kind
+from raytx.admin.advice import Advice, Severity, problem, urgency, warning
 from raytx.admin.deployed import open_log
 from raytx.admin.failing_sagas import FailingSaga, failing_sagas
 from raytx.admin.failing_steps import Failing, failing_in
@@ -27,12 +30,14 @@ from raytx.admin.waits import awaited, lock_waiters
 from raytx.deploy.code_copy import fetch_code
 from raytx.deploy.loopback import is_loopback
 from raytx.deploy.open_votes import database_reports, votes_in
+from raytx.deploy.releases import may_return_to
 from raytx.deploy.reload_requests import reload_in_progress
 from raytx.orchestrator.core.flows.moves import RAISE_ABORT, RETURNED_REFUSED
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, parked_remedy_of
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.shard.scheduler import LATE_MS
 from raytx.orchestrator.storage.place import (
+    DeployedRelease,
     DeploymentRecord,
     Loss,
     Place,
@@ -59,24 +64,8 @@ LOCK_WAIT_MS_MAX = 10_000
 TURN_WAIT_MS_MAX = 5_000
 MESSAGE_CHARS_SHOWN = 500
 SERVICE_ACTOR_PREFIX = "service-"
-
-
-class Severity(StrEnum):
-    # Requests are being refused, or something is making no progress.
-    BAD = "bad"
-    # The problem needs attention, but transactions still run.
-    WARN = "warn"
-
-
-class Advice(NamedTuple):
-    severity: Severity
-    what: str
-    do: str
-    # When the problem began in Unix ms, or 0 if that is not known.
-    since_ms: int = 0
-
-
-problem, warning = partial(Advice, Severity.BAD), partial(Advice, Severity.WARN)
+# The parts on which every transaction depends. The others are services, flows and databases.
+_STORAGE, _ACTORS, _LOSS = "storage", "actors", "loss"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -109,6 +98,8 @@ class Observed:
     # The digests of the running code and of the code to which a reload can return, or "".
     release: str = ""
     previous_release: str = ""
+    releases: Sequence[DeployedRelease] = ()
+    abort_jumps: Sequence[AbortJump] = ()
     # See `reload_in_progress`.
     deploying: str | None = None
     # See `DeploymentRecord`.
@@ -125,20 +116,22 @@ def observe(
     place: Place, record: DeploymentRecord, actors: Sequence[Mapping[str, Any]]
 ) -> Observed:
     now_ms, guardian = time.time_ns() // 1_000_000, record.guardian
+    releases = record.definitions.releases if record.definitions else []
     try:
         with open_log(place) as log:
             backlog, pauses = log.backlog(now_ms), log.pauses()
             reports = filter(None, (actor.get("held_refusals") for actor in actors))
             holders = list(filter(None, (log.stored(report["holder"]) for report in reports)))
             sagas = [
-                saga._replace(message=found.message, began_ms=found.began_ms)
+                saga._replace(message=found.message, began_ms=found.began_ms, service=found.service)
                 if (found := log.lookup(saga.example))
                 else saga
                 for saga in failing_sagas(actors, now_ms)
             ]
+            jumps = list(abort_jumps(log, releases, now_ms))
         losses, deploying = place.losses(), reload_in_progress(place, record)
         replicas = place.replicas() if record.has_replicas else None
-        previous = fetch_code(place, record.previous_code) if sagas else None
+        previous = fetch_code(place, record.previous_code) if sagas or jumps else None
     except IndefiniteError as error:
         return Observed(actors=actors, now_ms=now_ms, unreadable=error.message)
     return Observed(
@@ -156,8 +149,13 @@ def observe(
         failing_sagas=sagas,
         release=record.code,
         previous_release=previous.digest
-        if previous and previous.files and not (record.in_process or record.has_replicas)
+        if previous
+        and previous.files
+        and not (record.in_process or record.has_replicas)
+        and [previous.digest] == [release.code for release in releases[-2:-1]]
         else "",
+        releases=releases,
+        abort_jumps=jumps,
         deploying=deploying,
         replicas=replicas,
         crash=record.crash,
@@ -169,10 +167,16 @@ def observe(
 
 
 def advise(observed: Observed) -> list[Advice]:
+    return sorted(apply_rules(observed), key=lambda advice: urgency(advice.severity))
+
+
+def apply_rules(observed: Observed) -> Iterator[Advice]:
+    """Yield the problems in the order of `RULES`, in which causes precede their consequences."""
     # Open transactions are expected to stand still during an inspection.
     expected = (overdue, in_doubt, unfinished) if observed.is_inspected else ()
-    found = [advice for rule in RULES if rule not in expected for advice in rule(observed)]
-    return sorted(found, key=lambda advice: list(Severity).index(advice.severity))
+    for rule in RULES:
+        if rule not in expected:
+            yield from (advice._replace(rule=rule.__name__) for advice in rule(observed))
 
 
 def is_healthy(observed: Observed, advice: Sequence[Advice]) -> bool:
@@ -209,6 +213,7 @@ def database_away(observed: Observed) -> Iterator[Advice]:
         yield problem(
             f"{_log_role(waiting[0])} is waiting for {COMPACTION}",
             "wait: transactions continue when `raytx forget` has rebuilt that database",
+            disrupts=[_STORAGE],
         )
     elif waiting:
         yield problem(
@@ -216,22 +221,25 @@ def database_away(observed: Observed) -> Iterator[Advice]:
             f"waiting for {waiting[0]['waiting_for']}",
             "start the server, promote its standby or free disk space (`raytx doctor`). "
             "Leave the deployment running: transactions continue automatically",
+            disrupts=[_STORAGE],
         )
     elif observed.unreadable:
         yield problem(
             f"the database is unavailable: {observed.unreadable}",
             "run `raytx doctor` to check the connection",
+            disrupts=[_STORAGE],
         )
 
 
 def lost_commits(observed: Observed) -> Iterator[Advice]:
     for loss in reversed(observed.losses):
         if loss.at_ms not in observed.closed_losses:
-            severity, what, do, _ = describe_loss(loss)
+            severity, what, do, *_ = describe_loss(loss)
             yield Advice(
                 severity if loss.is_recent(observed.now_ms) else Severity.WARN,
                 what,
                 f"{do}. Work stays in doubt until you run `raytx reconcile --close`",
+                disrupts=[_LOSS],
             )
 
 
@@ -245,6 +253,7 @@ def unreachable(observed: Observed) -> Iterator[Advice]:
             if observed.replicas is None
             else "no replica is active, or it cannot be reached from here: check the network and "
             "the replicas' output, and start one if none is running",
+            disrupts=[_ACTORS],
         )
         return
     for actor in silent:
@@ -252,6 +261,8 @@ def unreachable(observed: Observed) -> Iterator[Advice]:
             f"{actor['name']} does not answer",
             "a killed process is restarted within seconds; if this persists, read "
             f"logs/{_log_role(actor)}-*.jsonl, then `raytx down` and `raytx up`",
+            disrupts=[_part_of(actor)],
+            depends_on=[_STORAGE],
         )
 
 
@@ -265,6 +276,7 @@ def refused(observed: Observed) -> Iterator[Advice]:
             if is_code
             else "restore the newest backup of the whole data directory, never a part of it, "
             "then `raytx up`",
+            disrupts=[_part_of(actor)],
         )
 
 
@@ -274,6 +286,7 @@ def full_disk(observed: Observed) -> Iterator[Advice]:
             f"the disk of {name} is full: new transactions are refused ({ErrorCode.DISK_FULL})",
             "free disk space; open transactions finish using reserved space, and new ones are then "
             "accepted automatically",
+            disrupts=[_STORAGE],
         )
     free_bytes = None if observed.without_reserve else observed.free_bytes
     if free_bytes is not None and free_bytes < FREE_BYTES_MIN:
@@ -281,6 +294,58 @@ def full_disk(observed: Observed) -> Iterator[Advice]:
             f"the disk of the data directory has only {free_bytes >> 20} MiB left",
             "free disk space, or lower retention_ms",
         )
+
+
+def jumps(observed: Observed) -> Iterator[Advice]:
+    for jump in observed.abort_jumps:
+        saga, example = jump.saga, jump.example
+        aborted = {"saga": saga, "code": example.code, "since": iso(jump.since_ms)}
+        aborted |= {"until": iso(jump.until_ms)} if jump.until_ms else {}
+        deploy = "a deploy that has since been replaced" if jump.until_ms else "a deploy"
+        brief = (
+            f"aborts of {saga} jumped from {jump.share_before:.0%} to "
+            f"{jump.aborted / jump.decided:.0%} after {deploy}: {example.code}"
+        )
+        message = clipped(redact(example.message), MESSAGE_CHARS_SHOWN)
+        # A release whose handlers raise makes their service fail, and an outage makes orders abort.
+        service = [_service(example.service)]
+        yield warning(
+            f"{brief}{f' ({message})' if message else ''}. The deploy was at "
+            f"{iso(jump.deployed_ms)}, and {jump.aborted:,} of {jump.decided:,} sampled "
+            "transactions have aborted",
+            _jump_remedy(observed, jump, aborted),
+            jump.deployed_ms,
+            brief,
+            disrupts=[_code(saga, example.code)]
+            + (service if jump.kind is AbortKind.BUG and not jump.until_ms else []),
+            depends_on=service if jump.kind is AbortKind.OUTAGE and not jump.until_ms else (),
+            aborted=aborted,
+        )
+
+
+def _jump_remedy(observed: Observed, jump: AbortJump, aborted: Mapping[str, str]) -> str:
+    options = (
+        f"--{'flow' if name == 'saga' else name} {shlex.quote(value)}"
+        for name, value in aborted.items()
+    )
+    redrive = f"`raytx redrive {' '.join(options)} --dry-run` lists the orders that can run again"
+    if jump.until_ms:
+        return f"if that release was at fault, {redrive}"
+    doubt = "a sell-out can look the same. " if jump.kind is AbortKind.BUSINESS else ""
+    return f"{doubt}If the release is at fault, {_way_back(observed, jump.good)}. Then {redrive}"
+
+
+def _way_back(observed: Observed, good: DeployedRelease | None = None) -> str:
+    """Say how to return to a good release, by default the one before the running release."""
+    before = observed.releases[-2] if observed.releases[1:] else None
+    good = good or before
+    if good is not None and not may_return_to(observed.releases, good):
+        return "deploy a fix, since a rollback would not help"
+    if good is not None and before is not None and good.identity != before.identity:
+        return f"put back the code of release {good.code or good.source}, and deploy it"
+    if observed.previous_release:
+        return f"`raytx reload --previous` returns to release {observed.previous_release}"
+    return "put the previous code back and deploy it"
 
 
 def breakers(observed: Observed) -> Iterator[Advice]:
@@ -301,6 +366,9 @@ def breakers(observed: Observed) -> Iterator[Advice]:
             f"read logs/{service}-*.jsonl and fix the service; its circuit breaker then closes "
             "automatically, and open transactions continue",
             since_ms,
+            f"{service} has been down for {since_s} s",
+            disrupts=[_service(service)],
+            depends_on=[_STORAGE, _database(service), _service(service)],
         )
 
 
@@ -325,7 +393,11 @@ def rate_limits(observed: Observed) -> Iterator[Advice]:
 def own_databases(observed: Observed) -> Iterator[Advice]:
     for service, report in database_reports(observed.actors).items():
         if report["problem"]:
-            yield problem(report["problem"], "see docs/how-to/operate-databases.md")
+            yield problem(
+                report["problem"],
+                "see docs/how-to/operate-databases.md",
+                disrupts=[_database(service), _service(service)],
+            )
         for text in report.get("warnings", ()):
             yield warning(f"service {service}: {text}", "see docs/how-to/own-databases.md")
         if old := [vote for vote in votes_in({service: report}) if vote.age_ms >= VOTE_AGE_MS_MAX]:
@@ -334,6 +406,8 @@ def own_databases(observed: Observed) -> Iterator[Advice]:
                 old[0].describe() + more,
                 "`raytx settle --dry-run` says why, and `raytx settle` frees the rows",
                 observed.now_ms - old[0].age_ms,
+                f"{plural(len(old), 'prepared transaction')} locking rows at {service}",
+                depends_on=[_database(service), *_outages(observed)],
             )
 
 
@@ -358,7 +432,10 @@ def overdue(observed: Observed) -> Iterator[Advice]:
         yield warning(what, "wait: a shard has just started, and aborts expired transactions")
     else:
         yield problem(
-            what, "a shard or the log is stalled: read logs/shard-*.jsonl and logs/log-*.jsonl"
+            what,
+            "a shard or the log is stalled: read logs/shard-*.jsonl and logs/log-*.jsonl",
+            brief=f"{plural(count, 'transaction')} past the deadline",
+            depends_on=[_STORAGE, _ACTORS],
         )
 
 
@@ -375,13 +452,11 @@ def deploying(observed: Observed) -> Iterator[Advice]:
 
 def aborting(observed: Observed) -> Iterator[Advice]:
     release = f" under release {observed.release}" if observed.release else ""
-    back = "put the previous code back and deploy it"
-    if observed.previous_release:
-        back = f"`raytx reload --previous` returns to release {observed.previous_release}"
     ages_ms = (actor.get("serving_ms") for actor in observed.actors)
     restarted_ms = max((observed.now_ms - age for age in ages_ms if age is not None), default=0)
     for saga in observed.failing_sagas:
-        cause = f"If this began with a deploy, {back}"
+        cause = f"If this began with a deploy, {_way_back(observed)}"
+        is_outage = abort_kind(saga.codes[0], saga.message) is AbortKind.OUTAGE
         if saga.is_explained_by_restart(restarted_ms):
             cause = "It ran out of time during a crash or restart; such orders need a new key"
         elif service := saga.unavailable_service:
@@ -394,6 +469,13 @@ def aborting(observed: Observed) -> Iterator[Advice]:
             f"aborted for technical reasons{release}: {saga.codes[0]}{example}"
             + "".join(f", {code}" for code in saga.codes[1:]),
             f"`raytx show {saga.example}` has the details. {cause}",
+            brief=f"{saga.failed:,} of {plural(saga.decided, 'recent transaction')} of {saga.saga} "
+            "aborted",
+            depends_on=[
+                _code(saga.saga, saga.codes[0]),
+                _service(saga.service),
+                *(_outages(observed) if is_outage else ()),
+            ],
         )
 
 
@@ -410,6 +492,8 @@ def refusals(observed: Observed) -> Iterator[Advice]:
         yield warning(
             f"new transactions of {saga} are refused ({ErrorCode.OVERLOADED}): {why}",
             _REFUSAL_REMEDIES[ErrorCode.OVERLOADED],
+            brief=f"new transactions of {saga} are refused",
+            depends_on=_outages(observed),
         )
     for code, (at_ms, message) in sorted(latest.items()):
         is_reported = code == ErrorCode.OVERLOADED and overloaded
@@ -420,6 +504,8 @@ def refusals(observed: Observed) -> Iterator[Advice]:
                 f"the last one {age_ms // 1_000} s ago"
                 + (f": {redact(message)}" if message else ""),
                 _REFUSAL_REMEDIES[code],
+                brief=f"{plural(counts[code], 'submit')} refused with {code}",
+                depends_on=[_STORAGE] if code == ErrorCode.DISK_FULL else _outages(observed),
             )
 
 
@@ -430,6 +516,8 @@ def recovering(observed: Observed) -> Iterator[Advice]:
             f"{actor['name']} is recovering"
             f"{f': {detail}' if isinstance(detail, str) and detail else ''}",
             f"wait; if this persists, read logs/{_log_role(actor)}-*.jsonl",
+            brief=f"{actor['name']} is recovering",
+            depends_on=[_STORAGE],
         )
 
 
@@ -443,6 +531,11 @@ def parked(observed: Observed) -> Iterator[Advice]:
         yield (problem if code == ErrorCode.FAILOVER else warning)(
             f"{at_least}{count} parked{where}: {code or 'no code'}{example}",
             f"`raytx list --parked` lists them; {parked_remedy_of(code)}",
+            brief=f"{at_least}{count} parked{where}"
+            + f" with {code}" * (code == ErrorCode.FAILOVER),
+            depends_on=[_LOSS]
+            if code == ErrorCode.FAILOVER
+            else [_service(service)] * (code in _RETRIED_AFTER_OUTAGE),
         )
 
 
@@ -458,6 +551,10 @@ def failing(observed: Observed) -> Iterator[Advice]:
             f"failing at {service}: {code} ({clipped(worst.message, MESSAGE_CHARS_SHOWN)})",
             f"`raytx show {worst.transaction}` has the details; the steps are retried "
             f"automatically, {then}",
+            brief=f"{plural(len(steps), 'step')} failing at {service}"
+            + " after the decision" * is_decided,
+            disrupts=[_service(service)],
+            depends_on=[_service(service)],
         )
     reports = database_reports(observed.actors)
     stalled = {one.transaction: one for one in failures if one.is_locking and not one.is_decided}
@@ -468,6 +565,9 @@ def failing(observed: Observed) -> Iterator[Advice]:
                 f"that {found[0].service} is holding up",
                 f"fix {found[0].service}. To free such rows at once, at the cost of repeated calls "
                 f"to providers, set frees_rows_in_outages = True on {service}",
+                brief=f"ordinary requests to {service} wait for the rows of "
+                f"{plural(len(found), 'flow')} (see frees_rows_in_outages)",
+                depends_on=[_service(found[0].service)],
             )
 
 
@@ -478,6 +578,8 @@ def deferred(observed: Observed) -> Iterator[Advice]:
             f"{outlet}",
             "the service is failing or too slow; `raytx list --state committing` lists them. They "
             "continue automatically, and new transactions are not affected",
+            brief=f"{plural(count, 'committed transaction')} waiting for {outlet}",
+            depends_on=[_service(outlet.partition(".")[0])],
         )
 
 
@@ -487,6 +589,8 @@ def crowded(observed: Observed) -> Iterator[Advice]:
             f"no more sleeping flows of {saga} can wake, because too many are awake and unfinished",
             f"`raytx list --flow {saga} --state open --no-sleeping` lists them; fix their "
             "cause, or raise open_transactions_max. Other flows are unaffected",
+            brief=f"sleeping flows of {saga} cannot wake",
+            depends_on=_outages(observed),
         )
 
 
@@ -526,12 +630,18 @@ def in_doubt(observed: Observed) -> Iterator[Advice]:
                 "the service asks for the decision automatically; if this persists, another step "
                 "is failing or paused, or a shard is stalled: `raytx list --state preparing` lists "
                 "the transactions, and `raytx show ID` says what each is waiting for",
+                brief=f"{plural(count, 'step')} held at {_log_role(actor)}",
+                depends_on=[*_outages(observed), *_failing_at(observed, is_decided=False)],
             )
 
 
 def lock_waits(observed: Observed) -> Iterator[Advice]:
-    longest = {blocked.service: blocked for blocked in reversed(lock_waiters(observed.actors))}
-    for _, waiter in sorted(longest.items()):
+    waiters = lock_waiters(observed.actors)
+    longest = {blocked.service: blocked for blocked in reversed(waiters)}
+    counts, holders = Counter(one.service for one in waiters), {one.holder for one in waiters}
+    failures = [one for one in failing_in(observed.actors) if one.transaction in holders]
+    causes = [*(_service(one.service) for one in failures), *_outages(observed)]
+    for service, waiter in sorted(longest.items()):
         if observed.now_ms - waiter.since_ms >= LOCK_WAIT_MS_MAX:
             yield warning(
                 f"long lock wait: {waiter.describe(observed.now_ms)}",
@@ -540,6 +650,8 @@ def lock_waits(observed: Observed) -> Iterator[Advice]:
                 if waiter.is_held_by_transaction
                 else "find the holder in that database's pg_stat_activity or pg_prepared_xacts",
                 waiter.since_ms,
+                f"{plural(counts[service], 'step')} waiting for locks at {service}",
+                depends_on=causes if waiter.is_held_by_transaction else (),
             )
 
 
@@ -573,6 +685,8 @@ def unfinished(observed: Observed) -> Iterator[Advice]:
             f"`raytx list --state open{awake}` lists them; `raytx show ID` says which service has "
             "not acknowledged",
             observed.now_ms - observed.backlog.oldest_unfinished_ms,
+            f"{count} decided but not finished",
+            depends_on=[*_outages(observed), *_failing_at(observed, is_decided=True)],
         )
 
 
@@ -651,6 +765,7 @@ RULES = (
     unreachable,
     refused,
     full_disk,
+    jumps,
     breakers,
     rate_limits,
     own_databases,
@@ -684,6 +799,13 @@ _REFUSAL_REMEDIES: dict[str, str] = {
     ErrorCode.UNAVAILABLE: "callers can retry with the same key once the service is back",
     ErrorCode.DISK_FULL: "callers can retry with the same key once the disk has space",
 }
+# Work that is parked with these codes continues by itself once its service is back.
+_RETRIED_AFTER_OUTAGE = (
+    ErrorCode.SERVICE_UNAVAILABLE,
+    ErrorCode.SERVICE_ERROR,
+    ErrorCode.UNAVAILABLE,
+    ErrorCode.TIMEOUT,
+)
 # What to do about a schedule that will not continue by itself.
 _SCHEDULE_REMEDIES: dict[str, str] = {
     ErrorCode.SCHEDULE_HELD: "if the clock is right, run `raytx catch-up {name}`, with --skip to "
@@ -705,6 +827,35 @@ def unauthenticated_address(record: DeploymentRecord, environment: Mapping[str, 
     )
     host = record.address.rpartition(":")[0]
     return "" if secured or not host or is_loopback(host) else record.address
+
+
+def _outages(observed: Observed) -> list[str]:
+    """Return the parts that may hold up any transaction, if they are disrupted."""
+    down = [name for name, one in breakers_of(observed.actors).items() if one["state"] != "closed"]
+    down += [name for name, one in database_reports(observed.actors).items() if one["problem"]]
+    silent = [actor for actor in observed.actors if actor["state"] != "serving"]
+    return [_STORAGE, _ACTORS, *map(_service, down), *map(_part_of, silent)]
+
+
+def _failing_at(observed: Observed, *, is_decided: bool) -> list[str]:
+    failures = failing_in(observed.actors)
+    return [_service(one.service) for one in failures if one.is_decided == is_decided]
+
+
+def _service(name: str) -> str:
+    return f"service {name}"
+
+
+def _database(service: str) -> str:
+    return f"database of {service}"
+
+
+def _code(saga: str, code: str) -> str:
+    return f"aborts of {saga} with {code}"
+
+
+def _part_of(actor: Mapping[str, Any]) -> str:
+    return _service(_log_role(actor)) if actor["name"].startswith(SERVICE_ACTOR_PREFIX) else _ACTORS
 
 
 def _in_state(observed: Observed, state: str) -> list[Mapping[str, Any]]:

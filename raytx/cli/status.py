@@ -11,8 +11,9 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from raytx.admin.advice import Advice, Severity, incidents
 from raytx.admin.deployed import open_log
-from raytx.admin.health import Advice, Observed, Severity, advise, is_healthy, observe
+from raytx.admin.health import Observed, advise, apply_rules, is_healthy, observe
 from raytx.admin.locked_rows import locked_rows
 from raytx.admin.number_text import number, plural
 from raytx.admin.schedules import schedule_reports
@@ -68,9 +69,9 @@ def status(
     observed = observe(place, record, actors)
     code = read_code(place.path, record.code) if record.code else None
     changed = code.changed() if code is not None else []
-    advice = advise(observed)
+    about_code = []
     if code and observed.deploying is None and not record.has_replicas:
-        advice = [*advice, *_release_advice(place, record, code, changed)]
+        about_code = _release_advice(place, record, code, changed)
     version = None if observed.unreadable else data_version(place)
     result: dict[str, Any] = {
         "version": version and version.raytx,
@@ -83,7 +84,7 @@ def status(
             "folders": code.folders if code else [],
             "deploying": observed.deploying,
         },
-        **_state_json(place, observed, advice),
+        **_state_json(place, observed, [*advise(observed), *about_code]),
     }
     if observed.replicas is not None:
         result["replicas"] = [replica._asdict() for replica in observed.replicas]
@@ -92,7 +93,7 @@ def status(
         Text(f"version     {version.describe() if version else 'unknown'}"),
         *([Text(f"code        {code.describe()}")] if code else []),
         *(Text(f"replica     {at}  {role}") for role, at in observed.replicas or ()),
-        _state_text(observed, advice),
+        _state_text(observed, [*apply_rules(observed), *about_code]),
     )
     print_result(result, text, as_json=as_json)
     is_ready = all(actor["state"] == "serving" for actor in actors)
@@ -109,7 +110,7 @@ def _state_json(place: Place, observed: Observed, advice: Sequence[Advice]) -> d
         "paused": _pauses_json(place) if observed.paused else [],
         "pinned": _pins_json(observed),
         "losses": [loss._asdict() for loss in observed.losses],
-        "advice": [item._asdict() for item in advice],
+        "advice": [item.to_json() for item in advice],
         "actors": [_without_keys(actor) for actor in actors],
         "sleeping": [
             {"saga": saga, "version": version, "transactions": count}
@@ -183,10 +184,15 @@ def advice_text(advice: Sequence[Advice]) -> RenderableType:
     if not advice:
         return Text("no problems found", "green")
     table = Table(box=None, pad_edge=False, show_header=False)
-    for item in advice:
-        severity = Text(item.severity, _STYLES[item.severity])
-        table.add_row(severity, Text(item.what), Text(complete_commands(item.do)))
-    return table
+    for incident in (found := incidents(advice)):
+        severity = Text(incident.severity, _STYLES[incident.severity])
+        what = "\n- ".join([incident.headline, *incident.counts])
+        table.add_row(severity, Text(what), Text(complete_commands(incident.cause.do)))
+    if not any(incident.details for incident in found):
+        return table
+    return Group(
+        table, Text(complete_commands("`raytx status --json` has the full messages"), "dim")
+    )
 
 
 def backlog_lines(observed: Observed) -> Iterator[str]:

@@ -3,10 +3,11 @@
 import re
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
 from functools import cache
 from typing import Any, NamedTuple
+from urllib.parse import urlencode
 
 from jinja2 import Environment
 from markupsafe import Markup, escape
@@ -15,6 +16,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from raytx.admin import health, number_text
 from raytx.admin.abort_kinds import abort_kind
+from raytx.admin.advice import incidents
 from raytx.admin.deployed import open_log
 from raytx.admin.health import Observed
 from raytx.admin.number_text import UNKNOWN, number, plural, size, zone_of
@@ -385,6 +387,11 @@ class Alert(NamedTuple):
     link: str = ""
     since_ms: int = 0
     exact: bool = True
+    # The consequences of the problem, and the full messages that the page folds away.
+    counts: Sequence[str] = ()
+    details: Sequence[str] = ()
+    # The query string that selects the aborted transactions to redrive.
+    aborted: str = ""
 
 
 class FirstSeen:
@@ -413,14 +420,20 @@ def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> It
         problem = "Waiting for the actors to report their state"
         remedy = f"if this persists, check them with `raytx status --data {data}`"
         yield Alert("no statuses", "info" if is_new else "warn", problem, remedy)
-    for rule in health.RULES:
-        name = rule.__name__
-        if observed.actors or name in _RULES_WHILE_DOWN:
-            for advice in rule(observed):
-                identity, link = f"{name} {_NUMBERS.sub('#', advice.what)}", _PAGES.get(name, "")
-                yield Alert(
-                    identity, advice.severity.value, advice.what, advice.do, link, advice.since_ms
-                )
+    advice = health.apply_rules(observed)
+    for one in incidents(one for one in advice if observed.actors or one.rule in _RULES_WHILE_DOWN):
+        cause, aborted = one.cause, urlencode(one.cause.aborted)
+        yield Alert(
+            f"{cause.rule} {_NUMBERS.sub('#', cause.brief or cause.what)}",
+            one.severity.value,
+            one.headline,
+            cause.do,
+            f"/transactions?{aborted}" if aborted else _PAGES.get(cause.rule, ""),
+            cause.since_ms,
+            counts=one.counts,
+            details=one.details,
+            aborted=aborted,
+        )
 
 
 def _headline(alerts: list[Alert]) -> str:

@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
+from raytx.deploy.releases import following
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error, unreachable_error
 from raytx.orchestrator.patience import Patience
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor, worker_actors
@@ -163,8 +164,11 @@ def with_definitions(record: DeploymentRecord, new: Definitions) -> DeploymentRe
     before, previous = record.definitions, record.previous_code
     if before is not None and (before.app, before.code) != (new.app, new.code):
         previous = before.code if before.app == new.app else ""
-    styles = new.json_styles.following(record.json_styles, time.time_ns() // 1_000_000)
-    return replace(record, definitions=replace(new, json_styles=styles), previous_code=previous)
+    now_ms = time.time_ns() // 1_000_000
+    styles = new.json_styles.following(record.json_styles, now_ms)
+    releases = following(before, record.previous_code, new, now_ms)
+    new = replace(new, json_styles=styles, releases=releases)
+    return replace(record, definitions=new, previous_code=previous)
 
 
 def unreachable(name: str, why: str) -> dict[str, Any]:

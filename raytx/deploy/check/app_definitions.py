@@ -81,7 +81,7 @@ def is_unchanged(before: Definitions | None, new: Definitions | None) -> bool:
     if before.source is None:
         return (before.app, before.code) == (new.app, new.code)
     # The stored styles include their history, and earlier releases stored none.
-    return replace(before, json_styles=new.json_styles) == new
+    return replace(before, json_styles=new.json_styles, releases=new.releases) == new
 
 
 def version_key(saga: str, version: int) -> str:

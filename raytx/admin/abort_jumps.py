@@ -1,0 +1,161 @@
+"""Finds the flows whose share of aborts has jumped after a recent deploy.
+
+The log is the only evidence, so a jump is still reported after a restart or a rollback, when its
+transactions remain to be redriven. Cancelled transactions do not count.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from math import sqrt
+from typing import Final, NamedTuple
+
+from raytx.admin.abort_kinds import AbortKind, abort_kind
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.storage.place import DeployedRelease
+from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
+from raytx.orchestrator.transaction_log.reader import LogReader
+
+SHOWN_MS: Final = 24 * 3_600_000
+# The first minutes of a release are also judged alone, because later orders would dilute a backlog
+# that it has refused. Only in these minutes is an outage blamed on it.
+FIRST_MS: Final = 10 * 60_000
+DEPLOYS_MAX: Final = 4
+SAMPLE_MAX: Final = 200
+# A jump needs this many aborts after the deploy, and this many decisions before it.
+COUNT_MIN: Final = 5
+# The share must rise by this much, and by more standard errors than chance would explain.
+RISE_MIN, STANDARD_ERRORS_MIN = 0.1, 3.0
+_ABORTED: Final = ("aborted", "aborting")
+_DECIDED: Final = (*_ABORTED, "committed", "committing")
+
+Sample = Sequence[TransactionSummary]
+
+
+class AbortJump(NamedTuple):
+    saga: str
+    deployed_ms: int
+    # The release under which the share was still normal.
+    good: DeployedRelease
+    share_before: float
+    aborted: int
+    decided: int
+    # The latest abort with the code whose share has risen most.
+    example: TransactionSummary
+    # The transactions to redrive began in this period, in Unix ms. It has no end (0) while the
+    # running release aborts them too.
+    since_ms: int
+    until_ms: int
+
+    @property
+    def kind(self) -> AbortKind:
+        return abort_kind(self.example.code, self.example.message)
+
+
+def abort_jumps(
+    log: LogReader, releases: Sequence[DeployedRelease], now_ms: int
+) -> Iterator[AbortJump]:
+    ends_ms = [*(release.deployed_ms for release in releases[2:]), 0]
+    deploys = [
+        (good, release.deployed_ms, end_ms)
+        for good, release, end_ms in zip(releases, releases[1:], ends_ms, strict=False)
+        if now_ms - release.deployed_ms < SHOWN_MS
+    ]
+    for saga in log.names("saga") if deploys else ():
+        for good, deployed_ms, end_ms in deploys[-DEPLOYS_MAX:]:
+            running_ms = releases[-1].deployed_ms
+            if jump := _jump(_Decisions(log, saga), good, deployed_ms, end_ms, running_ms):
+                yield jump
+
+
+def has_jumped(before: Sample, after: Sample) -> bool:
+    if min(len(before), _aborts(after)) < COUNT_MIN:
+        return False
+    share = _share([*before, *after])
+    error = sqrt(share * (1 - share) * (1 / len(before) + 1 / len(after)))
+    return _share(after) - _share(before) >= max(RISE_MIN, STANDARD_ERRORS_MIN * error)
+
+
+def _jump(
+    decisions: _Decisions, good: DeployedRelease, deployed_ms: int, end_ms: int, running_ms: int
+) -> AbortJump | None:
+    """Judge the release that ran from `deployed_ms` until `end_ms`, or still runs if that is 0."""
+    first_end_ms = min(deployed_ms + FIRST_MS, end_ms or deployed_ms + FIRST_MS)
+    ends_ms = [
+        until_ms
+        for until_ms in dict.fromkeys((end_ms, first_end_ms))
+        if len(decisions.between(deployed_ms, until_ms, _ABORTED)) >= COUNT_MIN
+    ]
+    before = decisions.between(0, deployed_ms) if ends_ms else []
+    for until_ms in ends_ms:
+        after = _blamed(decisions.between(deployed_ms, until_ms), deployed_ms)
+        if not has_jumped(before, after):
+            continue
+        aborts = _risen_most(before, after)
+        lasts = not end_ms or has_jumped(before, decisions.between(running_ms, 0))
+        return AbortJump(
+            decisions.saga,
+            deployed_ms,
+            good,
+            _share(before),
+            _aborts(after),
+            len(after),
+            aborts[0],
+            since_ms=min(deployed_ms, *(one.began_ms for one in aborts)),
+            until_ms=0 if lasts else end_ms,
+        )
+    return None
+
+
+class _Decisions(NamedTuple):
+    log: LogReader
+    saga: str
+
+    def between(self, since_ms: int, until_ms: int, states: Sequence[str] = _DECIDED) -> Sample:
+        """Sample the decisions of a period, newest first. An `until_ms` of 0 leaves it open."""
+        # The log is indexed by the time at which a transaction began, which may be much earlier.
+        periods = [(since_ms, until_ms), *([(0, since_ms)] if since_ms else [])]
+        return [
+            one
+            for period in periods
+            for one in self._begun_in(*period, states)
+            if one.decided_ms >= since_ms
+            and not 0 < until_ms <= one.decided_ms
+            and one.code != ErrorCode.CANCELLED
+        ][:SAMPLE_MAX]
+
+    def _begun_in(self, since_ms: int, until_ms: int, states: Sequence[str]) -> Sample:
+        last_ms = until_ms - 1 if until_ms else None
+        queries = (
+            TransactionQuery(
+                state, self.saga, since_ms=since_ms, until_ms=last_ms, limit=SAMPLE_MAX
+            )
+            for state in states
+        )
+        found = (one for query in queries for one in self.log.find(query))
+        return sorted(found, key=lambda one: one.transaction, reverse=True)[:SAMPLE_MAX]
+
+
+def _blamed(sample: Sample, deployed_ms: int) -> Sample:
+    """Leave out the timeouts of the restart itself, and those of a later outage."""
+    return [
+        one
+        for one in sample
+        if abort_kind(one.code, one.message) is not AbortKind.OUTAGE
+        or 0 <= one.began_ms - deployed_ms < FIRST_MS
+    ]
+
+
+def _risen_most(before: Sample, after: Sample) -> Sample:
+    then, now = (Counter(one.code for one in sample if one.code) for sample in (before, after))
+    code = max(now, key=lambda code: now[code] / len(after) - then[code] / len(before))
+    return [one for one in after if one.code == code]
+
+
+def _aborts(sample: Sample) -> int:
+    return sum(bool(one.code) for one in sample)
+
+
+def _share(sample: Sample) -> float:
+    return _aborts(sample) / len(sample)
