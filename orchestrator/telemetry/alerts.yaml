@@ -94,6 +94,27 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the transactions abort for technical reasons ({{ $labels.deployment }})"
           description: "`raytx list --state aborted --since 15m` names code and service."
+      # A deploy gives the log a new epoch, and starts the counters again from 0. So the counters
+      # themselves are compared, since `rate` would miss a backlog that aborts before the first scrape.
+      - alert: RaytxAbortsAfterDeploy
+        expr: >-
+          (
+            sum by (deployment, saga) (ray_raytx_transactions_total{outcome="aborted",code!="E_CANCELLED"})
+            - 2 * sqrt(sum by (deployment, saga) (ray_raytx_transactions_total{outcome="aborted",code!="E_CANCELLED"}))
+          ) / sum by (deployment, saga) (ray_raytx_transactions_total)
+          - (
+            sum by (deployment, saga) (max_over_time(ray_raytx_transactions_total{outcome="aborted",code!="E_CANCELLED"}[1h] offset 30m))
+            / sum by (deployment, saga) (max_over_time(ray_raytx_transactions_total[1h] offset 30m))
+            or 0 * sum by (deployment, saga) (max_over_time(ray_raytx_transactions_total[1h] offset 30m))
+          ) > 0.1
+          and on (deployment)
+          max by (deployment) (ray_raytx_epoch{actor="log"})
+          > max by (deployment) (max_over_time(ray_raytx_epoch{actor="log"}[1h] offset 30m))
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The share of aborts of {{ $labels.saga }} has jumped after a deploy or restart ({{ $labels.deployment }})"
+          description: "A sell-out can look the same. After a deploy, `raytx status` names the code, and the commands that roll back and redrive."
       - alert: RaytxRefusing
         expr: sum by (deployment, code) (rate(ray_raytx_rejected_total{code=~"E_OVERLOADED|E_UNAVAILABLE|E_DISK_FULL"}[5m])) > 0
         for: 5m

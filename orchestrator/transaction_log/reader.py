@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from itertools import islice, starmap
 from typing import NamedTuple, Self
@@ -46,6 +46,7 @@ from raytx.orchestrator.storage.vote_rows import StoredVotes, read_votes
 from raytx.orchestrator.transaction_log.queries import (
     COLUMNS,
     LIMIT_MAX,
+    STATES,
     Backlog,
     TransactionQuery,
     TransactionSummary,
@@ -60,10 +61,11 @@ from raytx.orchestrator.transaction_log.queries import (
 )
 from raytx.orchestrator.transaction_log.sleeper_counts import sleeper_counts
 from raytx.orchestrator.transaction_log.verify import problems
+from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.ids import is_id
 from raytx.orchestrator.wire.log_messages import Pauses
 from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import Act, Record, Resolved, StoredTransaction
+from raytx.orchestrator.wire.records import Act, Begun, Decided, Record, Resolved, StoredTransaction
 
 __all__ = ["LogReader", "StoredRecord", "TransactionQuery", "TransactionSummary"]
 # Readers poll, because another process writes the log and there is no event to wait for.
@@ -185,6 +187,22 @@ class LogReader:
     def load(self, keys: Sequence[str], transactions: Sequence[str]) -> list[StoredTransaction]:
         """The transactions with these idempotency keys or ids, in no particular order."""
         return load_stored(self._sql, list({*transactions, *bound_to(self._sql, keys).values()}))
+
+    def with_values(self, listed: Iterable[TransactionSummary]) -> Iterator[StoredTransaction]:
+        """The listed flows that have committed with a value, without their stages and events."""
+        for one in listed:
+            if not one.decided_ms or one.code:
+                continue
+            rows = self._sql.rows(
+                "SELECT r.data FROM transactions t JOIN records r "
+                "ON r.sequence IN (t.begun_sequence, t.decided_sequence) "
+                "WHERE t.txn = ? ORDER BY r.sequence",
+                (one.transaction,),
+            )
+            match [decode_record(data).record for (data,) in rows]:
+                case [Begun() as begun, Decided() as decided] if decided.flow:
+                    if decided.flow.value and begun.input != ERASED:
+                        yield StoredTransaction(begun, STATES[one.state], decided)
 
     def history(self, transaction: str) -> list[StoredRecord]:
         """All records of a transaction, in the order in which they became durable."""

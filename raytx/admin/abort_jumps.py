@@ -87,7 +87,9 @@ def _jump(
         for until_ms in dict.fromkeys((end_ms, first_end_ms))
         if len(decisions.between(deployed_ms, until_ms, _ABORTED)) >= COUNT_MIN
     ]
-    before = decisions.between(0, deployed_ms) if ends_ms else []
+    before = decisions.between(good.deployed_ms, deployed_ms) if ends_ms else []
+    if ends_ms and len(before) < COUNT_MIN:
+        before = decisions.between(0, deployed_ms)
     for until_ms in ends_ms:
         after = _blamed(decisions.between(deployed_ms, until_ms), deployed_ms)
         if not has_jumped(before, after):

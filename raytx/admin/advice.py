@@ -49,7 +49,8 @@ class Incident(NamedTuple):
     @property
     def headline(self) -> str:
         """A lone warning keeps its exception, which is then the best clue to its cause."""
-        is_folded = self.consequences or self.cause.severity is Severity.BAD or self.cause.aborted
+        is_outage = self.cause.disrupts and self.cause.severity is Severity.BAD
+        is_folded = self.consequences or is_outage or self.cause.aborted
         return self.cause.brief if is_folded and self.cause.brief else self.cause.what
 
     @property

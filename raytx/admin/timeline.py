@@ -191,6 +191,19 @@ class Timeline(msgspec.Struct, frozen=True):
         """The wait in which the flow is sleeping, unless the flow has been cancelled."""
         return self.flow.wait if self.flow and not self.decision else None
 
+    @property
+    def is_queued(self) -> bool:
+        """Whether the transaction was started or delayed, and has not begun to run."""
+        return bool(self.wait and self.flow and self.is_delay(self.flow.stages[-1]))
+
+    @property
+    def awaited(self) -> str:
+        return "its start" if self.is_queued else awaited(self.wait) if self.wait else ""
+
+    def is_delay(self, stage: StageView) -> bool:
+        """Whether a stage is the wait before the start, which the log stores like a timer."""
+        return self.start_ms > 0 and stage.number == 0
+
     def to_json(self) -> dict[str, Any]:
         plain: dict[str, Any] = msgspec.to_builtins(self)
         plain["events"] = [{"time": iso(event["at_ms"]), **event} for event in plain["events"]]
@@ -272,7 +285,12 @@ def join_timeline(
     stored = log.stored(transaction)
     if stored is None:
         raise _unknown(transaction, sorted({name for name, _ in rows}))
-    events = [event for record in log.history(transaction) for event in log_events(record)]
+    is_delayed = stored.begun.start_ms > 0
+    events = [
+        event
+        for record in log.history(transaction)
+        for event in log_events(record, is_delayed=is_delayed)
+    ]
     events += [event for service, row in rows for event in _row_events(service, row)]
     begun, decided = stored.begun, stored.decided or Decided(transaction, Decision.ABORT, 0)
     place, steps = parse(begun.traceparent), step_views(app, stored, rows, locks)
@@ -425,7 +443,7 @@ def tracebacks_of(found: Timeline, logs: Path) -> list[Traceback]:
     return newest_tracebacks(logs, found.transaction, found.began_ms)
 
 
-def log_events(stored: StoredRecord) -> Iterator[Ranked]:
+def log_events(stored: StoredRecord, *, is_delayed: bool = False) -> Iterator[Ranked]:
     def event(what: str, step: str = "", message: str = "", **more: Any) -> TimelineEvent:
         return TimelineEvent(stored.at_ms, LOG_SOURCE, what, step, message=redact(message), **more)
 
@@ -451,12 +469,15 @@ def log_events(stored: StoredRecord) -> Iterator[Ranked]:
             what += "" if record.served is None else f" (served: {served})"
             yield _FINISHED, event(what, message=record.reason)
         case Staged() | Signalled() | Woken():
-            yield _PREPARED, event(_flow_event(record))
+            yield _PREPARED, event(_flow_event(record, is_delayed=is_delayed))
         case Ended():
             yield _ENDED, event("ended")
 
 
-def _flow_event(record: Staged | Signalled | Woken) -> str:
+def _flow_event(record: Staged | Signalled | Woken, *, is_delayed: bool) -> str:
+    match record:
+        case Staged(number=0) | Woken(stage=0) if is_delayed:
+            return "queued" if isinstance(record, Staged) else "left the queue"
     if isinstance(record, Woken):
         return "woken by its event" if record.by_event else "woken without an event"
     if isinstance(record, Signalled):

@@ -2,7 +2,8 @@
 
 Only writes have a stored time, namely a step's vote and the step's completion. The time at which a
 prepare was sent is not stored. The span of a prepare therefore starts at the earliest possible
-time, when the preceding steps had voted.
+time, when the preceding steps had voted. A phase whose start or end was not measured has no span.
+That is true of all steps in a service's own database, and of the prepare that follows one.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -31,8 +32,13 @@ class TrackPhase(StrEnum):
     COMMIT = "commit"
     ROLLBACK = "rollback"
     PERFORM = "perform"
+    # A transaction without a caller, or with a delay, waits for its start.
+    QUEUED = "queued"
     # A flow waits for an event or a timer.
     SLEEP = "sleep"
+
+
+_BEFORE_THE_VOTE = (TrackPhase.WAIT, TrackPhase.PREPARE)
 
 
 class Span(msgspec.Struct, frozen=True):
@@ -56,10 +62,12 @@ class TimelineTrack(msgspec.Struct, frozen=True):
 def tracks(view: Timeline, now_ms: int) -> list[TimelineTrack]:
     """Return the spans of every step. Spans that have not ended extend to `now_ms`."""
     by_name = {step.step: step for step in view.steps}
-    found = []
+    found, untimed = [], _without_start(view)
     for step in view.steps:
         before = [by_name[name] for name in step.after if name in by_name]
-        spans = (_perform_spans if step.is_performed else _spans)(step, before, view, now_ms)
+        spans = list((_perform_spans if step.is_performed else _spans)(step, before, view, now_ms))
+        if step.step in untimed:
+            spans = [span for span in spans if span.phase not in _BEFORE_THE_VOTE]
         parked = [
             event.at_ms
             for event in view.events
@@ -70,8 +78,11 @@ def tracks(view: Timeline, now_ms: int) -> list[TimelineTrack]:
     for stage in reversed(view.flow.stages if view.flow else []):
         if stage.wait is not None:
             later = (at for at, step in enumerate(view.steps) if _follows(step, stage))
-            span = _span(TrackPhase.SLEEP, stage.at_ms, stage.woken_ms, view.decided_ms, now_ms)
-            track = TimelineTrack(stage.wait.event or "timer", "wait", [span], [], stage)
+            name, phase = stage.wait.event or "timer", TrackPhase.SLEEP
+            if view.is_delay(stage):
+                name, phase = "start", TrackPhase.QUEUED
+            span = _span(phase, stage.at_ms, stage.woken_ms, view.decided_ms, now_ms)
+            track = TimelineTrack(name, "wait", [span], [], stage)
             found.insert(next(later, len(view.steps)), track)
     return found
 
@@ -87,6 +98,33 @@ def times_of(view: Timeline, drawn: Sequence[TimelineTrack]) -> set[int]:
     return {max(at_ms, view.began_ms) for at_ms in times}
 
 
+def _without_start(view: Timeline) -> set[str]:
+    """Name a flow's locking steps whose `started_ms` may precede the end of an untimed step."""
+    found, known_ms = set(), 0.0
+    for step in view.steps if view.flow else ():
+        if step.is_performed:
+            continue
+        if step.stage is None and step.started_ms < known_ms:
+            found.add(step.step)
+        # By this time, all untimed steps so far had been answered.
+        known_ms = min(known_ms, step.prepared_ms) if step.prepared_ms else step.answered_ms or inf
+    return found
+
+
+def _has_prepare_end(step: StepView, view: Timeline) -> bool:
+    """Whether the time of the vote is known, or the prepare has lasted until now or the abort."""
+    if step.state == "ASKED" or (step.prepared_ms and not step.is_tombstone):
+        return True
+    if step.stage is not None and step.answered_ms:
+        # The answer was logged with the next stage, and so perhaps after other steps.
+        later = view.steps[view.steps.index(step) + 1 :]
+        return not any(one.stage is None and 0 < one.started_ms < step.answered_ms for one in later)
+    if not view.decided_ms:
+        return not (step.answered_ms or step.code)
+    # A prepare that kept failing has left no vote, but the decision counts its attempts.
+    return step.step == view.step and view.attempts > 0
+
+
 def _follows(step: StepView, wait: StageView) -> bool:
     return position_in_flow(step) > wait.number
 
@@ -97,17 +135,19 @@ def _spans(step: StepView, before: list[StepView], view: Timeline, now_ms: int) 
     ready_ms = view.decided_ms or now_ms
     if could_start:
         ready_ms = max(votes, default=step.started_ms or view.began_ms)
-    if ready_ms > view.began_ms:
+    is_timed = step.prepared_ms or step.finished_ms or _has_prepare_end(step, view)
+    if ready_ms > view.began_ms and (is_timed or not view.flow):
         yield Span(
             TrackPhase.WAIT, view.began_ms, ready_ms, not could_start and not view.decided_ms
         )
-    # A prepare that kept failing has left only a tombstone, but the decision counts its attempts.
-    if could_start and (not step.is_tombstone or (step.step == view.step and view.attempts)):
+    if could_start and _has_prepare_end(step, view):
         voted_ms = 0 if step.state == "ASKED" or step.is_tombstone else step.prepared_ms
         yield _span(
             TrackPhase.PREPARE, ready_ms, voted_ms, step.answered_ms or view.decided_ms, now_ms
         )
-    if step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK"):
+    if step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK") and (
+        step.prepared_ms or step.is_tombstone
+    ):
         # A flow rolls back an abandoned step without waiting for the transaction's decision.
         is_early = step.abandoned and 0 < step.finished_ms < (view.decided_ms or inf)
         if _voted_yes(step):
@@ -128,9 +168,12 @@ def _perform_spans(
 ) -> Iterator[Span]:
     if view.decision != ("ABORT" if step.after_abort else "COMMIT"):
         return
+    if view.ended_ms and not step.finished_ms:
+        # The row has been purged, or an operator has resolved the step.
+        return
     if step.after_abort:
         before = [step for step in view.steps if step.state == "ROLLED_BACK"]
-    finished = [step.finished_ms or now_ms for step in before]
+    finished = [step.finished_ms or now_ms for step in before if step.prepared_ms or not view.flow]
     ready_ms = max([view.decided_ms, *finished])
     if step.finished_ms:
         # A perform waits only for the steps whose results it reads.

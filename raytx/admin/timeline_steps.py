@@ -113,7 +113,7 @@ class StepView(msgspec.Struct, frozen=True):
     @property
     def is_tombstone(self) -> bool:
         """Whether the step was rolled back before any prepare arrived."""
-        return is_tombstone(self)
+        return is_tombstone(self) and bool(self.finished_ms or self.prepared_ms)
 
 
 def step_views(
@@ -174,7 +174,7 @@ def step_views(
 
 
 def _sql_step(step: StepView, stored: StoredTransaction) -> StepView:
-    """Derive the state of a step in a service's own database, which has no ledger row."""
+    """Derive the state of a step in a service's own database, which has no row or times."""
     if step.code or stored.decided is None:
         return replace(step, state="REFUSED" if step.code and step.code not in CATALOGUE else "")
     commits = step.service in stored.decided.sealed and not step.abandoned
@@ -183,7 +183,7 @@ def _sql_step(step: StepView, stored: StoredTransaction) -> StepView:
     if not stored.ended_ms:
         return replace(step, state="COMMITTING" if commits else "ABORTING")
     state = "COMMITTED" if commits else "ROLLED_BACK"
-    return replace(step, state=state, prepared_ms=stored.decided.at_ms, finished_ms=stored.ended_ms)
+    return replace(step, state=state)
 
 
 def is_tombstone(step: StepView | LedgerRow) -> bool:

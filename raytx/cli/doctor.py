@@ -15,9 +15,8 @@ from raytx.cli.output import EXIT_BAD, make_table, print_result
 from raytx.doctor import Health
 from raytx.doctor.database import examine_database
 from raytx.doctor.machine import Machine, examine
-from raytx.doctor.own_databases import examine_own_databases
+from raytx.doctor.own_databases import examine_app, examine_own_databases
 from raytx.doctor.stored_data import examine_data
-from raytx.doctor.web_services import examine_web_services
 from raytx.orchestrator.application.app import load_app
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
@@ -39,7 +38,10 @@ def doctor(
         ),
     ] = None,
     app: Annotated[
-        str, option("MODULE:APP", "Check this app's web services; default: the deployed app's.")
+        str,
+        option(
+            "MODULE:APP", "Check this app's databases and web services; default: the deployed app."
+        ),
     ] = "",
     as_json: Json = False,
 ) -> None:
@@ -56,8 +58,10 @@ def doctor(
     )
     findings += examine_database(data)
     findings += examine_data(place)
-    findings += examine_own_databases(place, deployed_app, with_web_services=not app)
-    findings += examine_web_services(load_app(app)) if app else []
+    if app:
+        findings += examine_app(place, load_app(app), deployed_app)
+    else:
+        findings += examine_own_databases(place, deployed_app)
     if address:
         from raytx.doctor.cluster import examine_cluster  # noqa: PLC0415 - Ray takes a second to import
 

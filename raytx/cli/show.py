@@ -1,6 +1,5 @@
 """`raytx show`: prints one transaction as a heading, a bar for each step, and its events."""
 
-import json
 import time
 from collections.abc import Iterator, Sequence
 
@@ -11,6 +10,7 @@ from rich.text import Text
 
 from raytx.admin.deployed import app_or_outline, existing
 from raytx.admin.number_text import age, format_duration
+from raytx.admin.returned_values import one_line
 from raytx.admin.timeline import (
     FlowView,
     StageView,
@@ -22,7 +22,7 @@ from raytx.admin.timeline import (
 )
 from raytx.admin.timeline_chart import Scale, TimelineTrack, TrackPhase, times_of, tracks
 from raytx.admin.timeline_steps import StepView
-from raytx.admin.waits import awaited, describe_lock, event_name
+from raytx.admin.waits import describe_lock, event_name
 from raytx.cli import output
 from raytx.cli.options import (
     DATA_DEFAULT,
@@ -34,11 +34,11 @@ from raytx.cli.options import (
     statuses_if_running,
 )
 from raytx.cli.output import ReasonLines, print_result
-from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.telemetry.event_log import Traceback, iso
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import FlowWait
 
+# `--json` prints longer values in full.
 _VALUE_CHARS_MAX = 1_000
 BAR_MIN, BAR_MAX = 16, 64
 # The total width of all columns other than the names and the bar.
@@ -51,6 +51,7 @@ _GLYPHS = {
     TrackPhase.COMMIT: ("█", "#", "green"),
     TrackPhase.ROLLBACK: ("◄", "<", "red"),
     TrackPhase.PERFORM: ("■", "*", "magenta"),
+    TrackPhase.QUEUED: ("┈", "q", "dim"),
     TrackPhase.SLEEP: ("┄", "z", "yellow"),
 }
 _PARKED = ("!", "bold yellow")
@@ -90,6 +91,7 @@ def render(view: Timeline) -> RenderableType:
     return Group(
         _heading(view, now_ms),
         *bars,
+        *_refusal_lines(view),
         *_lock_lines(view),
         *_send_lines(view),
         *(_flow_lines(view.flow, view.decision) if view.flow else ()),
@@ -134,9 +136,7 @@ def _heading(view: Timeline, now_ms: int) -> Text:
             style="cyan",
         )
     if view.flow and view.wait:
-        heading.append(
-            _sleep_text(view.wait, view.transaction, now_ms, is_due=view.flow.is_due), "cyan"
-        )
+        heading.append(_sleep_text(view, view.wait, now_ms, is_due=view.flow.is_due), "cyan")
     for waiter in view.lock_waits:
         label = "blocked" if waiter.transaction == view.transaction else "blocking"
         heading.append(f"\n{label}: {waiter.describe(now_ms)}", style="cyan")
@@ -161,9 +161,9 @@ def _took(view: Timeline, now_ms: int) -> str:
     return f"{decided}, {ended}{recovered}"
 
 
-def _sleep_text(wait: FlowWait, transaction: str, now_ms: int, *, is_due: bool) -> str:
+def _sleep_text(view: Timeline, wait: FlowWait, now_ms: int, *, is_due: bool) -> str:
     text = (
-        f"\nsleeping: waiting for {awaited(wait)} since {iso(wait.since_ms)} "
+        f"\nsleeping: waiting for {view.awaited} since {iso(wait.since_ms)} "
         f"({age(wait.since_ms, now_ms)}), until {iso(wait.until_ms)} ({age(wait.until_ms, now_ms)})"
     )
     if is_due:
@@ -171,8 +171,16 @@ def _sleep_text(wait: FlowWait, transaction: str, now_ms: int, *, is_due: bool) 
     if not wait.event:
         return text
     item = " --item ITEM" if wait.item or wait.any_of else ""
-    command = output.complete_commands(f"`raytx signal {transaction} {wait.event} BODY{item}`")
+    command = output.complete_commands(f"`raytx signal {view.transaction} {wait.event} BODY{item}`")
     return f"{text}\nsend the event with {command}"
+
+
+def _refusal_lines(view: Timeline) -> Iterator[Text]:
+    """Show the failures that a flow has caught. The heading has the one that ended it."""
+    shown = {(view.step, view.code), *((one.step, one.code) for one in view.failing)}
+    for step in view.steps if view.flow else ():
+        if step.code and step.message and (step.step, step.code) not in shown:
+            yield Text(f"step {step.step} at {step.service}: {step.code}: {step.message}")
 
 
 def _lock_lines(view: Timeline) -> Iterator[Text]:
@@ -202,14 +210,10 @@ def _send_lines(view: Timeline) -> Iterator[Text]:
 def _flow_lines(flow: FlowView, decision: str) -> Iterator[Text]:
     for event in flow.events:
         mark = "" if event.taken else " (never taken)" if decision else " (not taken yet)"
-        yield Text(f"event {event_name(event.event, event.item)}: {_one_line(event.body)}{mark}")
+        body = one_line(event.body, _VALUE_CHARS_MAX)
+        yield Text(f"event {event_name(event.event, event.item)}: {body}{mark}")
     if decision == "COMMIT":
-        yield Text(f"value: {_one_line(flow.value)}")
-
-
-def _one_line(value: object) -> str:
-    """Shorten a long value. `--json` prints it in full."""
-    return clipped(json.dumps(value, ensure_ascii=False), _VALUE_CHARS_MAX)
+        yield Text(f"value: {one_line(flow.value, _VALUE_CHARS_MAX)}")
 
 
 def _raised_by(one: Traceback) -> str:
@@ -318,6 +322,8 @@ class Waterfall:
 
     def _wait_details(self, stage: StageView) -> list[str]:
         state = f"woken by {stage.woken_by}" if stage.woken_by else "sleeping"
+        if self._view.is_delay(stage):
+            state = {"": "queued", "cancel": "cancelled"}.get(stage.woken_by, "started")
         return ["", self._after(stage.woken_ms), "", state]
 
     def _after(self, at_ms: int) -> str:

@@ -3,7 +3,7 @@
 import contextlib
 import json
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Annotated, Any
 
 import msgspec
@@ -18,6 +18,7 @@ from raytx.admin.deployed import deployed_app, deployed_names, existing, import_
 from raytx.admin.failing_steps import failing_in
 from raytx.admin.label_names import unknown_label
 from raytx.admin.number_text import age, format_duration
+from raytx.admin.returned_values import one_line, returned_values
 from raytx.admin.timeline import TimelineEvent, log_events
 from raytx.admin.waits import awaited, wait_json
 from raytx.cli import output
@@ -44,6 +45,7 @@ WIDE = 130
 _FINISHING_MS = 1_000
 # The minimum terminal width at which each column is shown.
 _WIDTH_NEEDED = {"began": WIDE, "age": 100, "service/step": 100, "until": 100}
+_VALUE_CHARS_MAX = 60
 _STYLES = {"COMMIT": "green", "ABORT": "red", "parked": "bold yellow"}
 
 
@@ -73,17 +75,23 @@ def list_transactions(
         found = log.find(
             msgspec.structs.replace(query, after=after and log.identify(after, "--after"))
         )
+        values = returned_values(log, found)
         if not found:
             print_note(unknown_code_hint(query.code, log))
             print_note(unknown_label(query, log, lambda: deployed_app(place), is_hint=True))
-    plain = [_summary_json(summary) for summary in found]
-    table = transactions_table(found, time.time_ns() // 1_000_000, output.console().width)
+    plain = [_summary_json(one) | {"value": values.get(one.transaction)} for one in found]
+    table = transactions_table(found, time.time_ns() // 1_000_000, output.console().width, values)
     reasons = [] if as_json else [*_parked_messages(found), *_failing_messages(place, found)]
     shown = Group(table, *reasons) if found else "no matching transactions"
     print_result({"transactions": plain}, shown, as_json=as_json)
 
 
-def transactions_table(found: Sequence[TransactionSummary], now_ms: int, width: int) -> Table:
+def transactions_table(
+    found: Sequence[TransactionSummary],
+    now_ms: int,
+    width: int,
+    values: Mapping[str, Any] | None = None,
+) -> Table:
     is_wide = width >= WIDE
     cells: dict[str, Callable[[TransactionSummary], Text | str]] = {
         "transaction": lambda row: (
@@ -102,6 +110,11 @@ def transactions_table(found: Sequence[TransactionSummary], now_ms: int, width: 
         cells["until"] = lambda row: age(row.wait.until_ms, now_ms) if row.wait else ""
         if not any(map(_reasons, found)):
             del cells["code"], cells["service/step"]
+    if values:
+        lines = {txn: one_line(value, _VALUE_CHARS_MAX) for txn, value in values.items()}
+        cells["returned"] = lambda row: Text(lines.get(row.transaction, ""))
+        if not any(map(_reasons, found)):
+            cells = {name: cells[name] for name in cells if name not in ("code", "service/step")}
     headers = [name for name in cells if width >= _WIDTH_NEEDED.get(name, 0)]
     return output.make_table(
         *headers, rows=([cells[name](summary) for name in headers] for summary in found)

@@ -115,6 +115,15 @@ def json_commit(app: App, commit: FeedCommit, styles: JsonStyles = NO_STYLES) ->
     }
 
 
+def json_returned(app: App, stored: StoredTransaction, styles: JsonStyles = NO_STYLES) -> Any:
+    """Convert the value of a committed flow to JSON, as `json_outcome` does."""
+    assert stored.decided is not None
+    assert stored.decided.flow is not None
+    begun = stored.begun
+    values = _Values(app, begun.saga, begun.transaction, stored, styles, redacted=False)
+    return values.returned(stored.decided.flow.value)
+
+
 def needs_log(
     app: App, saga: str, found: Outcome | Waiting, styles: JsonStyles = NO_STYLES
 ) -> bool:

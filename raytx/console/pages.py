@@ -32,6 +32,7 @@ from raytx.console.connection import (
 )
 from raytx.console.failures import fresh_bugs, raised_in
 from raytx.console.queries import BULK_ACTIONS, LIMIT_MAX, TEXT_LENGTH_MAX, Queries, filters_of
+from raytx.console.search import matches
 from raytx.console.security import NAME_DEFAULT, Access
 from raytx.deploy.open_votes import database_reports
 from raytx.orchestrator.errors import aborted_remedy_of, parked_remedy_of
@@ -160,11 +161,19 @@ def search(site: Site, request: Request) -> Response:
     if not text:
         return RedirectResponse("/transactions", 303)
     with open_log(site.queries.place) as log:
-        found = log.named(text) if len(text) <= TEXT_LENGTH_MAX else []
-    if len(found) == 1:
+        found, more = matches(log, text) if len(text) <= TEXT_LENGTH_MAX else ([], [])
+    if len(found) == 1 and not more:
         return RedirectResponse(f"/transactions/{found[0]}", 303)
-    values = {"text": text[:TEXT_LENGTH_MAX], "found": site.queries.summaries(found)}
-    return site.render(request, "search.html", 200 if found else 404, **values)
+    listed = list(site.queries.summaries(found).values())
+    return site.render(
+        request,
+        "search.html",
+        200 if found else 404,
+        text=text[:TEXT_LENGTH_MAX],
+        found=listed,
+        values=site.queries.values(listed),
+        more=more,
+    )
 
 
 def transactions(site: Site, request: Request) -> Response:
@@ -186,6 +195,7 @@ def transactions(site: Site, request: Request) -> Response:
         # the link.
         filter_zone=(filters.zone or "UTC") if has_times else site.zone_name(request),
         found=found[: filters.limit],
+        values=site.queries.values(found[: filters.limit]),
         more=len(found) > filters.limit,
         states=STATES,
         deployed=site.queries.deployed(),

@@ -14,6 +14,7 @@ import msgspec
 from raytx.admin.deployed import app_or_outline, open_log
 from raytx.admin.health import Observed, observe
 from raytx.admin.number_text import zone_of
+from raytx.admin.returned_values import one_line, returned_values
 from raytx.admin.typed_times import parse_moment
 from raytx.console.failures import FailureGroup, failure_groups
 from raytx.orchestrator.application.app import App
@@ -36,6 +37,7 @@ from raytx.orchestrator.wire.records import StoredTransaction
 LIMIT_DEFAULT = 50
 LIMIT_MAX = 200
 TEXT_LENGTH_MAX = 256
+VALUE_CHARS_MAX = 120
 # The states in which each operator action can be applied.
 ACTION_STATES = {
     "retry": ("preparing", "committing", "aborting"),
@@ -129,6 +131,12 @@ class Queries:
     def pins(self) -> dict[str, Pin]:
         with open_log(self.place) as log:
             return {pin.saga: pin for pin in log.pauses().pins}
+
+    def values(self, listed: Sequence[TransactionSummary]) -> dict[str, str]:
+        """Return what the listed flows have returned, each value on one short line."""
+        with open_log(self.place) as log:
+            found = returned_values(log, listed)
+        return {txn: one_line(value, VALUE_CHARS_MAX) for txn, value in found.items()}
 
     def summaries(self, transactions: Sequence[str]) -> dict[str, TransactionSummary]:
         with open_log(self.place) as log:

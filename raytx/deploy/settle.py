@@ -133,8 +133,8 @@ def settle(
                 place,
                 databases.ask(lambda database: [vote.transaction for vote in database.votes()]),
             )
-        lost = databases.ask(lambda database: database.has_lost())
-    losses = {name: _loss_text(name) for name in lost if lost[name]}
+        lost = databases.ask(lambda database: database.loss())
+    losses = {name: text for name, text in lost.items() if text}
     is_stuck = not is_attended and any(vote.fate is Fate.RUNNING for vote in votes)
     return Settlement(votes, databases.problems | losses | ({"": _UNATTENDED} if is_stuck else {}))
 
@@ -360,13 +360,6 @@ def _finish(databases: ServiceDatabases, one: SettledVote) -> SettledVote:
             database.finish(Vote(one.transaction, one.execution), commits=one.fate is Fate.COMMIT)
             return msgspec.structs.replace(one, is_finished=True)
     return one
-
-
-def _loss_text(service: str) -> str:
-    return (
-        f"the database of service {service!r} has lost commits, which `raytx audit` lists: bring "
-        f"the newest data back, or run `raytx settle --accept-loss {service}`"
-    )
 
 
 def _now_ms() -> int:

@@ -1,10 +1,11 @@
-"""Checks the database of each deployed `DatabaseService`."""
+"""Checks the database of each `DatabaseService`, of the deployed app or of another one."""
 
 from collections.abc import Callable, Iterator
 
 from raytx.deploy.open_votes import open_votes
 from raytx.deploy.own_databases import ServiceDatabases, deployed_databases
 from raytx.doctor import Diagnosis, Health
+from raytx.doctor.database_servers import SLOTS, examine_servers
 from raytx.doctor.web_services import examine_web_services
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import RaytxError
@@ -14,8 +15,16 @@ from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
 _MANUAL = "see docs/how-to/operate-databases.md"
 
 
+def examine_app(place: Place, app: App, app_of: Callable[[Place], App | None]) -> list[Diagnosis]:
+    """Check an app's set-up, and add the problems of the deployed one, if there is any."""
+    found = [*examine_servers(app), *examine_web_services(app)]
+    known = {(one.check, one.health) for one in found}
+    deployed = examine_own_databases(place, app_of, with_set_up=False)
+    return [*found, *(one for one in deployed if (one.check, one.health) not in known)]
+
+
 def examine_own_databases(
-    place: Place, app_of: Callable[[Place], App | None], *, with_web_services: bool = True
+    place: Place, app_of: Callable[[Place], App | None], *, with_set_up: bool = True
 ) -> list[Diagnosis]:
     try:
         if not deployed_databases(place):
@@ -28,11 +37,14 @@ def examine_own_databases(
         return [Diagnosis("own databases", Health.WARN, "the app cannot be imported here", do)]
     with ServiceDatabases(place, app) as databases:
         found = list(_examine(app, databases))
-    return found + (examine_web_services(app) if with_web_services else [])
+    if not with_set_up:
+        return found
+    slots = [one for one in examine_servers(app) if one.check == SLOTS]
+    return [*found, *slots, *examine_web_services(app)]
 
 
 def _examine(app: App, databases: ServiceDatabases) -> Iterator[Diagnosis]:
-    votes, lost = open_votes(databases), databases.ask(lambda database: database.has_lost())
+    votes, lost = open_votes(databases), databases.ask(lambda database: database.loss())
     for name in list(databases.reached):
         with databases.trying(name):
             app.databases[name].check_database()
@@ -46,6 +58,6 @@ def _examine(app: App, databases: ServiceDatabases) -> Iterator[Diagnosis]:
                 check, Health.BAD, f"{count}; {old[0].describe()}", "run `raytx settle`"
             )
         if lost[name]:
-            yield Diagnosis(check, Health.BAD, f"{database.name} has lost commits", _MANUAL)
+            yield Diagnosis(check, Health.BAD, f"{database.name}: {lost[name]}", _MANUAL)
         if not (old or lost[name]):
             yield Diagnosis(check, Health.OK, f"{database.name}: {count}")

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 from pydantic import ValidationError
@@ -41,7 +41,7 @@ from raytx.orchestrator.errors import (
     unreachable_error,
 )
 from raytx.orchestrator.storage.postgres.url import is_url
-from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.transaction_log.reader import LogReader, TransactionSummary
 from raytx.orchestrator.values.added_fields import is_same_value
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.json_documents import exact_input, with_shortest_numbers
@@ -83,6 +83,8 @@ POLL_S: Final = 0.02
 RECHECK_S: Final = 0.25
 # How long a request waits for the deployment, on top of the wait that the caller asked for.
 ANSWER_S_MAX: Final = 10.0
+# A list leaves out larger values, so that a page stays small.
+LISTED_BYTES_MAX: Final = 4_096
 # Ray Serve's default of 5 is too low, because requests spend most of their time waiting for
 # outcomes. Five slow transactions would block a replica.
 ONGOING_REQUESTS_MAX = 1_000
@@ -208,6 +210,9 @@ def ray_serve_app(
 
     options = {"max_ongoing_requests": ONGOING_REQUESTS_MAX, **(deployment or {})}
     return serve.deployment(**options)(serve.ingress(build)(Raytx)).bind()
+
+
+_T = TypeVar("_T")
 
 
 class _Wait(NamedTuple):
@@ -357,7 +362,18 @@ class HttpApi:
         query = requests.search_of(request)
         caller.require("search", query.saga or "", "" if query.saga else "all flows: give ?saga=")
         found = await self._client.transactions(replace(query, limit=query.limit + 1))
-        return _data_response(as_page(found, query.limit))
+        visible = [one for one in found[: query.limit] if caller.has("look_up", one.saga)]
+        values = await self._read_log(partial(self._values_of, visible)) if visible else {}
+        return _data_response(as_page(found, query.limit, values))
+
+    def _values_of(self, listed: list[TransactionSummary], log: LogReader) -> dict[str, Any]:
+        app, styles = self._client.deployment.app, self._client.deployment.record.json_styles
+        return {
+            one.begun.transaction: json_forms.json_returned(app, one, styles)
+            for one in log.with_values(listed)
+            if one.decided
+            and len(one.decided.flow.value if one.decided.flow else b"") <= LISTED_BYTES_MAX
+        }
 
     async def _changes(self, request: Request, caller: Caller) -> Response:
         deployment = self._client.deployment
@@ -562,13 +578,13 @@ class HttpApi:
             finally:
                 self._waits.discard(wait)
 
-    async def _read_log(self, find: Find) -> StoredTransaction | None:
+    async def _read_log(self, find: Callable[[LogReader], _T]) -> _T:
         """Read the log.
 
         A failed read says nothing about the transaction, so its error is never definite.
         """
 
-        def read() -> StoredTransaction | None:
+        def read() -> _T:
             with open_log(self._client.deployment.place) as log:
                 return find(log)
 

@@ -172,6 +172,16 @@ class Listed(msgspec.Struct, frozen=True, kw_only=True):
     code: Annotated[str, Meta(description="After an abort: the reason as a code.")]
     labels: dict[str, str]
     waiting: Annotated[Wait | None, Meta(description="Set while a flow sleeps.")]
+    value: (
+        Annotated[
+            Any,
+            Meta(
+                description="What a committed flow returned. It is left out if the caller may not "
+                "look the transaction up, or the value is larger than 4 KiB."
+            ),
+        ]
+        | msgspec.UnsetType
+    ) = msgspec.UNSET
 
 
 class Page(msgspec.Struct, frozen=True, kw_only=True):
@@ -223,15 +233,17 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ] = 0
 
 
-def as_page(found: list[TransactionSummary], limit: int) -> Page:
+def as_page(found: list[TransactionSummary], limit: int, values: Mapping[str, Any]) -> Page:
     """Make a page of the first `limit` transactions; a further one means that more pages follow."""
     return Page(
-        transactions=[_listed(summary) for summary in found[:limit]],
+        transactions=[
+            _listed(one, values.get(one.transaction, msgspec.UNSET)) for one in found[:limit]
+        ],
         next=found[limit - 1].transaction if len(found) > limit else None,
     )
 
 
-def _listed(one: TransactionSummary) -> Listed:
+def _listed(one: TransactionSummary, value: Any) -> Listed:
     wait = None if one.decided_ms else one.wait
     return Listed(
         transaction=one.transaction,
@@ -241,6 +253,7 @@ def _listed(one: TransactionSummary) -> Listed:
         began=iso(one.began_ms),
         code=one.code,
         labels=one.labels,
+        value=value,
         waiting=None
         if wait is None
         else Wait(

@@ -37,6 +37,7 @@ tests:
       - {eval_time: 19m, alertname: RaytxInDoubt}
       - {eval_time: 19m, alertname: RaytxRowsLocked}
       - {eval_time: 19m, alertname: RaytxFailing}
+      - {eval_time: 19m, alertname: RaytxAbortsAfterDeploy}
       - {eval_time: 19m, alertname: RaytxRefusing}
       - {eval_time: 19m, alertname: RaytxServiceTimeouts}
       - {eval_time: 19m, alertname: RaytxBreakerOpen}
@@ -126,3 +127,30 @@ tests:
           - {labels: '{alertname="RaytxFailing",deployment="ill"}', value: 1}
           - {labels: '{alertname="RaytxSlow",deployment="ill"}', value: 1}
           - {labels: '{alertname="RaytxBreakerOpen",deployment="ill"}', value: 1}
+
+  - name: a deploy after 40 minutes refuses a backlog of one flow before the first scrape
+    interval: 1m
+    input_series:
+      - {series: 'ray_raytx_epoch{deployment="d",actor="log",WorkerId="a"}', values: '1x39 stale'}
+      - {series: 'ray_raytx_epoch{deployment="d",actor="log",WorkerId="b"}', values: '_x40 2x60'}
+      - {series: 'ray_raytx_transactions_total{deployment="d",WorkerId="a",saga="place",outcome="committed",code=""}', values: '10+10x39 stale'}
+      - {series: 'ray_raytx_transactions_total{deployment="d",WorkerId="b",saga="place",outcome="aborted",code="BELOW_MINIMUM"}', values: '_x40 50x60'}
+      # Half of the bids have always been refused.
+      - {series: 'ray_raytx_transactions_total{deployment="d",WorkerId="a",saga="bid",outcome="committed",code=""}', values: '10+10x39 stale'}
+      - {series: 'ray_raytx_transactions_total{deployment="d",WorkerId="a",saga="bid",outcome="aborted",code="OUTBID"}', values: '10+10x39 stale'}
+      - {series: 'ray_raytx_transactions_total{deployment="d",WorkerId="b",saga="bid",outcome="committed",code=""}', values: '_x40 10+10x60'}
+      - {series: 'ray_raytx_transactions_total{deployment="d",WorkerId="b",saga="bid",outcome="aborted",code="OUTBID"}', values: '_x40 10+11x60'}
+      # This deployment sells out without a deploy.
+      - {series: 'ray_raytx_epoch{deployment="e",actor="log"}', values: '1x100'}
+      - {series: 'ray_raytx_transactions_total{deployment="e",saga="place",outcome="committed",code=""}', values: '10x100'}
+      - {series: 'ray_raytx_transactions_total{deployment="e",saga="place",outcome="aborted",code="SOLD_OUT"}', values: '_x40 500x60'}
+    alert_rule_test:
+      - {eval_time: 39m, alertname: RaytxAbortsAfterDeploy}
+      - eval_time: 43m
+        alertname: RaytxAbortsAfterDeploy
+        exp_alerts:
+          - exp_labels: {severity: warning, deployment: d, saga: place}
+            exp_annotations:
+              summary: "The share of aborts of place has jumped after a deploy or restart (d)"
+              description: "A sell-out can look the same. After a deploy, `raytx status` names the code, and the commands that roll back and redrive."
+      - {eval_time: 75m, alertname: RaytxAbortsAfterDeploy}

@@ -3,6 +3,7 @@
 import sys
 from runpy import run_path
 from types import ModuleType
+from unittest.mock import Mock
 
 import pytest
 
@@ -71,3 +72,14 @@ def test_the_example(server, tmp_path, monkeypatch):
     )
     words = test.replace("postgresql:///postgres", server.url).split()[2:]
     assert "runs of the flow" in "".join(run(tmp_path, "-m", "raytx.cli.main", *words))
+
+
+def test_the_lines_for_alembic_exclude_only_the_tables_of_raytx():
+    (diff,) = blocks("diff", PAGE)
+    added = "\n".join(line[1:] for line in diff.splitlines() if line.startswith("+"))
+    context = Mock()
+    exec(added, {"context": context, "connection": None, "target_metadata": None})
+    includes = context.configure.call_args.kwargs["include_name"]
+    names = ("raytx_receipts", "raytx_marks", "orders")
+    assert [name for name in names if includes(name, "table", {})] == ["orders"]
+    assert includes(None, "schema", {})

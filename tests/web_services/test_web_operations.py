@@ -128,3 +128,10 @@ def test_a_trace_continues_into_the_app(rig):
     rig.settings = Settings(tracing="web_services.web_banks:tracer_provider")
     assert rig.run(transfer, 1, traceparent=f"00-{trace}-00f067aa0ba902b7-01").committed
     assert rig.site.seen[0][1]["Traceparent"].startswith(f"00-{trace}-")
+
+
+def test_a_backup_starts_while_the_web_app_is_idle(rig, ops):
+    assert rig.run(transfer, 1).committed
+    ops.back_up()
+    ops.restore()
+    assert rig.client

@@ -15,6 +15,7 @@ from raytx.actors.runtime.databases.connection import (
 )
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.jobs import Receipt, Vote
+from raytx.actors.runtime.databases.lost_receipts import describe_lost_receipts
 from raytx.actors.runtime.databases.session import AppSession
 from raytx.orchestrator.application.participant import ServiceAudit
 from raytx.orchestrator.errors import unreachable_error
@@ -57,6 +58,12 @@ class DatabaseAccess:
 
     def has_lost(self) -> bool:
         return self.top() < self._mark
+
+    def loss(self) -> str:
+        """Describe the receipts that the database lacks, with the way back, or return ""."""
+        top = self.top()
+        text = describe_lost_receipts(self._service.name, has_receipts=top > 0)
+        return text if top < self._mark else ""
 
     def is_known(self) -> bool:
         """Whether the service has used this database before, perhaps under another address."""

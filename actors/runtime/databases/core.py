@@ -21,6 +21,7 @@ from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.entries import SqlEntry
 from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Receipt, Vote
 from raytx.actors.runtime.databases.lane_queue import LaneQueue
+from raytx.actors.runtime.databases.lost_receipts import describe_lost_receipts
 from raytx.actors.runtime.handlers.suspects import Suspects, mark_of
 from raytx.actors.runtime.locking.runner import age_of
 from raytx.actors.runtime.stored_state.store import Retention
@@ -67,6 +68,7 @@ class DatabaseCore:
         votes: when each transaction that is, or may be, prepared was sealed.
         mark: the highest number of a receipt that is known to have committed.
         has_lost: whether the database lacks that receipt.
+        has_receipts: whether the database has any receipt of the service.
         lost: the period whose commits the log has lost.
         outage: why the database cannot be used, or "".
         reruns: the steps whose flows are told to run again at the next tick, which paces them.
@@ -92,7 +94,7 @@ class DatabaseCore:
         self.entries: dict[str, SqlEntry] = {}
         self.votes: dict[Vote, int] = {}
         self.mark, self.has_lost, self.lost = mark, False, LostPeriod()
-        self.outage, self.knows_votes = "it has not answered yet", False
+        self.outage, self.knows_votes, self.has_receipts = "it has not answered yet", False, False
         self.reruns: list[Handled] = []
         # The entry on each lane that is in use. It may have been dropped or suspended.
         self.by_lane: dict[int, SqlEntry] = {}
@@ -135,6 +137,7 @@ class DatabaseCore:
     def note_top(self, top: int, mark_before: int) -> None:
         """Compare the highest receipt with the mark from before the database was asked."""
         self.has_lost, self.mark = top < mark_before, max(self.mark, top)
+        self.has_receipts = top > 0
 
     def free_lanes(self) -> None:
         """Make room for queued flows, if others are idle or too many wait for the same holder."""
@@ -157,11 +160,8 @@ class DatabaseCore:
             return ErrorCode.UNAVAILABLE, f"{subject} is unavailable: {self.outage}"
         if not self.has_lost:
             return None
-        return ErrorCode.STORE_REFUSED, (
-            f"{subject} has lost commits, or is not the database that the service used before: "
-            "`raytx audit` lists the missing transactions. Bring the newest data back, or run "
-            f"`raytx settle --accept-loss {self.service}`"
-        )
+        message = describe_lost_receipts(self.service, has_receipts=self.has_receipts)
+        return ErrorCode.STORE_REFUSED, message
 
     def report(self, entry: SqlEntry) -> None:
         """Tell the shard what the unanswered steps are waiting for."""

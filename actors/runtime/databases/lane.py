@@ -294,7 +294,7 @@ class PostgresLane:
                 if not (votes_max := connection.votes_max()):
                     raise _UnreachableError(without_votes(service.name, service.connections_max))
                 connection.announce()
-                connection.create_table()
+                _create_receipts(connection)
                 self._shared.deferrables = Deferrables.of(connection.link)
                 votes, tickets = connection.votes(), connection.tickets()
                 may_interrupt = not service.raytx_prepares_early or connection.may_signal()
@@ -535,6 +535,16 @@ class PostgresLane:
             raise _UnreachableError(error.message) from None
         except psycopg.Error as error:
             raise _UnreachableError(f"cannot reach {shared.name}: {describe(error)}") from None
+
+
+def _create_receipts(connection: DatabaseConnection) -> None:
+    try:
+        connection.create_table()
+    except psycopg.errors.InsufficientPrivilege:
+        raise _UnreachableError(
+            "the table raytx_receipts is missing, perhaps after a migration, and the service's "
+            "role may not create it: grant the role CREATE on its schema"
+        ) from None
 
 
 def _unsupported(raised: BaseException) -> UnsupportedCodeError | None:

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from contextlib import closing
-from typing import Any
+from typing import Any, NamedTuple
 
 import psycopg
 from psycopg import pq
@@ -17,6 +17,25 @@ _MAY_USE_TABLE = """
 SELECT coalesce(bool_and(has_table_privilege(to_regclass('raytx_receipts'), one)),
     has_schema_privilege(current_schema(), 'CREATE'))
 FROM unnest('{SELECT, INSERT, UPDATE, DELETE}'::text[]) one"""
+
+
+class DatabaseServer(NamedTuple):
+    # The same for all databases of one server, whichever address leads to it.
+    identity: str
+    votes_max: int
+    database: str
+
+
+def server_of(service: Any) -> DatabaseServer:
+    """Describe the server of a service's database, or raise E_CONFIG. This changes nothing."""
+    name = name_of(service.connection_options())
+    try:
+        with closing(DatabaseConnection(Connector(service).open(), "")) as connection:
+            started = connection.rows("SELECT extract(epoch FROM pg_postmaster_start_time())")
+            return DatabaseServer(started[0][0], connection.votes_max(), name)
+    except psycopg.Error as error:
+        problem = f"service {service.name!r} cannot use {name}: {describe(error)}"
+        raise config_error(f"{problem}; check its `url`", "url") from None
 
 
 def check_database(service: Any) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raytx.admin.abort_jumps import AbortJump
 from raytx.admin.failing_sagas import FailingSaga
 from raytx.admin.health import (
     RESTARTS_MAX,
@@ -20,48 +21,22 @@ from raytx.admin.health import (
 )
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.place import DeploymentRecord, Loss
+from raytx.orchestrator.storage.place import DeployedRelease, DeploymentRecord, Loss
 from raytx.orchestrator.storage.processes import this_process
-from raytx.orchestrator.transaction_log.queries import Backlog
+from raytx.orchestrator.transaction_log.queries import Backlog, TransactionSummary
 from raytx.orchestrator.wire.log_messages import Pause, Pin
+from unit.admin.health_fixtures import DATABASE, FAILING, LOCK_WAIT, NOW_MS, WELL, actor, shard
 
-NOW_MS = 1_000_000
 HELD_REFUSALS = {"steps": 412, "within_ms": 300_000, "key": "'tea'", "holder": "01ab"}
-LOCK_WAIT = {"transaction": "a", "step": "pay", "key": "ann", "holder": "b", "since_ms": 988_000}
-
-DATABASE = {"name": "shop", "problem": "", "votes": [{"transaction": "a", "age_ms": 10_000}]}
-FAILING = {"transaction": "a", "step": "mail", "service": "post", "attempts": 14, "code": "BOUNCED"}
-
-
-def actor(name: str = "service-payment", state: str = "serving", **more: Any) -> dict[str, Any]:
-    return {"name": name, "role": name, "state": state, "restarts": 0, "detail": "", **more}
-
-
-def shard(**reports: str) -> dict[str, Any]:
-    breakers = {
-        service: {
-            "state": state,
-            "since_ms": NOW_MS - 12_000,
-            "cause": "silent",
-            "last_error": "no answer",
-            "retry_after_ms": 1_000,
-        }
-        for service, state in reports.items()
-    }
-    return actor("shard-0", breakers=breakers, detail={"open": 3})
-
-
 HELD = {"name": "payouts", "rule": "", "tick_ms": 0, "transaction": "", "outcome": ""}
 HELD |= {"code": "E_SCHEDULE_HELD"}
 UNDONE = {"name": "pay", "code": "E_TIMEOUT", "count": 2, "at_ms": 1, "example": "0" * 32}
 PAUSE = {"calls_per_s": 0, "paused_ms": 8_200, "waiting": 3, "waited_ms": 10}
 TYPO = FailingSaga("pay", 54, 100, ["E_FLOW_FAILED"], "01ab", "amout")
-WELL = Observed(
-    actors=[actor("log"), shard(payment="closed", inventory="closed"), actor()],
-    now_ms=NOW_MS,
-    free_bytes=100 << 30,
-    backlog=Backlog(open=12),
+REFUSED = TransactionSummary(
+    "a", "k", "pay", 1, "aborted", "", 1, 1, 1, 1, "NO", "", "", "", 1, parked=False
 )
+JUMP = AbortJump("pay", 1, DeployedRelease("a1", "", 0), 0.02, 45, 50, REFUSED, 1, 0)
 
 
 def told(**changed: Any) -> list[tuple[Severity, str, str]]:
@@ -141,6 +116,7 @@ def test_without_problems_there_is_no_advice() -> None:
             "of pay aborted for technical reasons under release b2: E_FLOW_FAILED (amout)",
             "`raytx reload --previous` returns to release a1",
         ),
+        ({"abort_jumps": [JUMP]}, "warn", "pay jumped from 2% to 90%", "raytx redrive --flow pay"),
         ({"failing_sagas": [TYPO]}, "warn", "54 of 100 recent", "put the previous code back"),
         (
             {

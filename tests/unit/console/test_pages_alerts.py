@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from raytx.admin.health import RULES, Backlog, Observed, breakers_of
@@ -58,7 +60,10 @@ def test_alerts_have_a_page_and_a_start_time():
         paused=["flow s (by ann: x)"],
     )
     alerts = by_rule(alerts_of(ATTACHED, observed, "d"))
-    assert alerts.keys() == {"breakers", "unreachable", "unfinished", "parked", "paused"}
+    assert alerts.keys() == {"unreachable", "parked", "paused"}
+    down = replace(observed, actors=observed.actors[:1])
+    alerts |= by_rule(alerts_of(ATTACHED, down, "d"))
+    alerts |= by_rule(alerts_of(ATTACHED, replace(observed, actors=[status_of("log")]), "d"))
     assert (alerts["breakers"].since_ms, alerts["breakers"].link) == (NOW_MS - 42_000, "/services")
     assert (alerts["unfinished"].since_ms, alerts["unfinished"].link) == (
         NOW_MS - 90_000,

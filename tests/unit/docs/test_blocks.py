@@ -54,6 +54,7 @@ RUN_BY = {
     "system/docs/test_recipes.py": ["case-4711", "sales_report.py"],
     "stored_data/test_manual.py": ["export monday --data orders", "raytx forget", "[desk]"],
     "databases/test_guide.py": [
+        "def include_name",
         "-- shelves.sql",
         "-- purses.sql",
         "python two_databases.py",

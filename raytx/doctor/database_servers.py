@@ -1,0 +1,48 @@
+"""Checks that an app's own databases can be used, whether or not the app has been deployed."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from raytx.doctor import Diagnosis, Health, graded
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.extras import from_extra
+
+if TYPE_CHECKING:
+    from raytx.actors.runtime.databases.requirements import DatabaseServer
+
+SLOTS = "prepared slots"
+
+
+def examine_servers(app: App) -> list[Diagnosis]:
+    """The set-up of a web service has its own check, so only its slots are counted here."""
+    found: list[Diagnosis] = []
+    servers: defaultdict[str, dict[str, DatabaseServer]] = defaultdict(dict)
+    for name, service in app.databases.items():
+        try:
+            with from_extra("postgres", f"service {name!r}"):
+                from raytx.actors.runtime.databases.requirements import server_of  # noqa: PLC0415 - psycopg is an extra
+            server = server_of(service)
+            servers[server.identity][name] = server
+            service.check_database()
+            diagnosis = Diagnosis(f"database {name}", Health.OK, f"{server.database} is set up")
+        except RaytxError as error:
+            do = "see docs/how-to/own-databases.md"
+            diagnosis = Diagnosis(f"database {name}", Health.BAD, error.message, do)
+        found += [diagnosis] * (name not in app.web_services)
+    return [*found, *_slots(app, list(servers.values()))]
+
+
+def _slots(app: App, servers: Sequence[Mapping[str, "DatabaseServer"]]) -> Iterator[Diagnosis]:
+    for users in servers:
+        needs = {name: app.databases[name].connections_max for name in users}
+        server, needed = next(iter(users.values())), sum(needs.values())
+        shares = " + ".join(f"{count} for {name}" for name, count in needs.items())
+        yield graded(
+            SLOTS,
+            Health.OK if server.votes_max >= needed else Health.WARN,
+            f"the server of {server.database} has {server.votes_max}, and needs {needed}: {shares}",
+            f"set max_prepared_transactions to at least {needed} on the standbys and then on the "
+            "primary, and restart them",
+        )

@@ -1,0 +1,126 @@
+"""Which deploys are blamed for aborts, and which release an operator is sent back to."""
+
+from contextlib import closing
+from itertools import count
+
+import pytest
+from msgspec.structs import replace
+
+from raytx.admin.abort_jumps import SHOWN_MS, abort_jumps
+from raytx.admin.failing_sagas import FailingSaga
+from raytx.admin.health import Observed, advise, is_healthy
+from raytx.deploy.releases import following
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.place import Definitions, DeployedRelease
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.records import Decided, Decision, Ended
+from unit.console.site import BEGAN_MS, begun, write_log
+
+HOUR_MS = 3_600_000
+GOOD, BAD = [""] * 20, ["TOO_SMALL"] * 20
+
+
+def history(names: str) -> list[DeployedRelease]:
+    """One release per letter and hour."""
+    before = None
+    for hour, name in enumerate(names):
+        new = Definitions("shop:app", name, name, {})
+        before = replace(new, releases=following(before, "", new, BEGAN_MS + hour * HOUR_MS))
+    return before.releases
+
+
+@pytest.fixture
+def advice(tmp_path):
+    def of(names, *hours, now_ms=BEGAN_MS + 5 * HOUR_MS, queued_ms=0, after_ms=1):
+        records, numbers = [], count(1)
+        for hour, codes in enumerate(hours):
+            for code in codes:
+                number = next(numbers)
+                at_ms = BEGAN_MS + hour * HOUR_MS + after_ms + number
+                began_ms = at_ms - queued_ms
+                txn, decision = make_id(began_ms, 7, 1, number), Decision(bool(code))
+                first = replace(begun(number, "place"), transaction=txn, began_ms=began_ms)
+                records += [first, Decided(txn, decision, at_ms, code), Ended(txn, at_ms)]
+        write_log(directory := DataDirectory(tmp_path / "data"), records)
+        with closing(LogReader(directory.read_log())) as log:
+            jumps = list(abort_jumps(log, history(names), now_ms))
+        previous = names[-2:-1]
+        return advise(
+            Observed(
+                actors=[], releases=history(names), abort_jumps=jumps, previous_release=previous
+            )
+        )
+
+    return of
+
+
+@pytest.mark.parametrize("queued_ms", [0, 2 * HOUR_MS])
+def test_a_jump_offers_the_rollback_and_the_redrive_but_is_not_unhealthy(advice, queued_ms):
+    (found,) = advice("ab", [*GOOD, "SOLD_OUT"], ["SOLD_OUT", *BAD], queued_ms=queued_ms)
+    assert found.brief == "aborts of place jumped from 5% to 100% after a deploy: TOO_SMALL"
+    assert "`raytx reload --previous` returns to release a" in found.do
+    hour = "17" if queued_ms else "19"
+    assert f"raytx redrive --flow place --code TOO_SMALL --since 2025-11-22T{hour}:40" in found.do
+    assert is_healthy(Observed(actors=[]), [found])
+
+
+@pytest.mark.parametrize(
+    ("names", "before", "after", "more"),
+    [
+        ("aa", GOOD, BAD, {}),
+        ("ab", [], BAD, {}),
+        ("ab", GOOD + BAD, GOOD + BAD + BAD[:8], {}),
+        ("ab", GOOD, BAD[:4], {}),
+        ("ab", GOOD, ["E_CANCELLED"] * 20, {}),
+        ("ab", GOOD, ["E_TIMEOUT"] * 20, {"queued_ms": 30_000}),
+        ("ab", GOOD, ["E_TIMEOUT"] * 20, {"after_ms": HOUR_MS // 2}),
+        ("ab", GOOD, BAD, {"now_ms": BEGAN_MS + HOUR_MS + SHOWN_MS}),
+    ],
+    ids=["restart", "new flow", "chance", "few", "cancels", "handover", "later outage", "old"],
+)
+def test_other_aborts_are_not_blamed_on_a_deploy(advice, names, before, after, more):
+    assert advice(names, before, after, **more) == []
+
+
+def test_later_orders_do_not_hide_a_backlog_that_was_refused_at_the_start(advice):
+    (found,) = advice("ab", GOOD, BAD, GOOD * 11)
+    assert "to 100%" in found.what
+
+
+@pytest.mark.parametrize("names", ["aba", "abc"])
+def test_once_the_release_is_replaced_only_the_redrive_is_offered(advice, names):
+    (found,) = advice(names, GOOD, BAD, GOOD)
+    assert "--until 2025-11-22T20:40" in found.do
+    assert "reload" not in found.do
+
+
+def test_a_second_bad_release_is_not_rolled_back_to_the_first(advice):
+    (found,) = advice("abc", GOOD, BAD, BAD)
+    assert "put back the code of release a" in found.do
+
+
+@pytest.mark.parametrize(
+    ("names", "may_return"),
+    [
+        ("ab", True),
+        ("abb", True),
+        ("aba", False),
+        ("abca", False),
+        ("abab", True),
+        ("abac", True),
+        ("ababc", False),
+    ],
+)
+def test_a_release_that_was_rolled_back_is_never_advised(names, may_return):
+    failing, releases = FailingSaga("pay", 9, 9, ["E_FLOW_FAILED"], "a"), history(names)
+    observed = Observed(
+        actors=[], failing_sagas=[failing], releases=releases, previous_release=releases[-2].code
+    )
+    (found,) = advise(observed)
+    assert ("--previous" in found.do, "deploy a fix" in found.do) == (may_return, not may_return)
+
+
+def test_a_rollback_is_recognised_although_an_earlier_raytx_made_the_deploy():
+    before, new = (Definitions("shop:app", name, name, {}) for name in "ba")
+    assert [release.code for release in following(before, "a", new, 5)] == ["a", "b", "a"]
