@@ -1,7 +1,7 @@
 """Finds the flows whose share of aborts has jumped after a recent deploy.
 
-The log is the only evidence, so a jump is still reported after a restart or a rollback, when its
-transactions remain to be redriven. Cancelled transactions do not count.
+The log is the only evidence, so a jump is still reported after a restart or a rollback, until its
+transactions have been redriven. Cancelled transactions do not count.
 """
 
 from __future__ import annotations
@@ -64,8 +64,8 @@ def abort_jumps(
     ]
     for saga in log.names("saga") if deploys else ():
         for good, deployed_ms, end_ms in deploys[-DEPLOYS_MAX:]:
-            running_ms = releases[-1].deployed_ms
-            if jump := _jump(_Decisions(log, saga), good, deployed_ms, end_ms, running_ms):
+            jump = _jump(_Decisions(log, saga), good, deployed_ms, end_ms, releases[-1].deployed_ms)
+            if jump and _has_orders_left(log, jump):
                 yield jump
 
 
@@ -137,6 +137,20 @@ class _Decisions(NamedTuple):
         )
         found = (one for query in queries for one in self.log.find(query))
         return sorted(found, key=lambda one: one.transaction, reverse=True)[:SAMPLE_MAX]
+
+
+def _has_orders_left(log: LogReader, jump: AbortJump) -> bool:
+    """Whether some of the aborts still have their key. A redrive reaches the newest ones last."""
+    query = TransactionQuery(
+        saga=jump.saga,
+        code=jump.example.code,
+        since_ms=jump.since_ms,
+        until_ms=jump.until_ms or None,
+        limit=SAMPLE_MAX,
+    )
+    aborts = log.find(query)
+    bound = log.bound_to([one.key for one in aborts])
+    return any(bound.get(one.key) == one.transaction for one in aborts)
 
 
 def _blamed(sample: Sample, deployed_ms: int) -> Sample:

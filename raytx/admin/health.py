@@ -20,12 +20,12 @@ from raytx.admin.abort_jumps import AbortJump, abort_jumps
 from raytx.admin.abort_kinds import AbortKind, abort_kind
 from raytx.admin.advice import Advice, Severity, problem, urgency, warning
 from raytx.admin.deployed import open_log
-from raytx.admin.failing_sagas import FailingSaga, failing_sagas
+from raytx.admin.failing_sagas import RECENT_MINUTES, FailingSaga, failing_sagas
 from raytx.admin.failing_steps import Failing, failing_in
 from raytx.admin.number_text import format_duration, plural
 from raytx.admin.refused_sagas import refused_without
 from raytx.admin.schedules import schedule_reports
-from raytx.admin.undone_work import undone_work
+from raytx.admin.undone_work import undone_groups, undone_work
 from raytx.admin.waits import awaited, lock_waiters
 from raytx.deploy.code_copy import fetch_code
 from raytx.deploy.loopback import is_loopback
@@ -616,8 +616,17 @@ def schedules(observed: Observed) -> Iterator[Advice]:
 
 
 def undone(observed: Observed) -> Iterator[Advice]:
-    for what, do in undone_work(observed.actors):
-        yield warning(what, do)
+    groups = undone_groups(observed.actors)
+    for entries, (what, do) in zip(groups, undone_work(observed.actors), strict=True):
+        name, code, count = entries[0].name, entries[0].code, sum(one.count for one in entries)
+        is_recent = observed.now_ms - entries[-1].at_ms < RECENT_MINUTES * 60_000
+        outages = _outages(observed) if is_recent and abort_kind(code) is AbortKind.OUTAGE else []
+        yield warning(
+            what,
+            do,
+            brief=f"{plural(count, 'started transaction')} of {name} to redrive",
+            depends_on=[_code(name, code), *outages],
+        )
 
 
 def in_doubt(observed: Observed) -> Iterator[Advice]:

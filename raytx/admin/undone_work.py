@@ -25,14 +25,19 @@ _CAUSES = {
 
 
 def undone_work(statuses: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, str]]:
-    """Yield what happened and what to do, for each saga and code, and each schedule and cause."""
+    """Yield what happened and what to do, for each of the `undone_groups`."""
+    for entries in undone_groups(statuses):
+        yield _aborted(entries) if entries[0].code else _skipped(entries)
+
+
+def undone_groups(statuses: Sequence[Mapping[str, Any]]) -> list[list[Undone]]:
+    """Group the entries by saga and code, or by schedule and cause."""
     groups: defaultdict[tuple[str, str, int], list[Undone]] = defaultdict(list)
     for status in statuses:
         for fields in status.get("undone") or ():
             one = Undone(**fields)
             groups[one.name, one.code, one.cause].append(one)
-    for _, entries in sorted(groups.items()):
-        yield _aborted(entries) if entries[0].code else _skipped(entries)
+    return [entries for _, entries in sorted(groups.items())]
 
 
 def _aborted(entries: Sequence[Undone]) -> tuple[str, str]:

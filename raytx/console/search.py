@@ -28,8 +28,10 @@ def matches(log: LogReader, text: str) -> Matches:
     if exact := (is_id(text.lower()) and log.stored(text.lower())) or log.by_key(text):
         return Matches([exact.begun.transaction], [])
     pages = {name: log.find(query) for name, query in _queries(log, text)}
-    found = sorted({one.transaction for page in pages.values() for one in page}, reverse=True)
-    more = [name for name, page in pages.items() if page and len(found) > MATCHES_MAX]
+    attempts = {one.transaction for page in pages.values() for one in page}
+    # An order that was redriven is shown once, with its present outcome.
+    found = sorted(set(map(log.newest, attempts)), reverse=True)
+    more = [name for name, page in pages.items() if page and len(attempts) > MATCHES_MAX]
     return Matches(found[:MATCHES_MAX] or log.named(text), more)
 
 
