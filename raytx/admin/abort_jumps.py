@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import cache
 from math import sqrt
 from typing import Final, NamedTuple
 
@@ -63,9 +64,12 @@ def abort_jumps(
         if now_ms - release.deployed_ms < SHOWN_MS
     ]
     for saga in log.names("saga") if deploys else ():
+        decisions = _Decisions(log, saga)
         for good, deployed_ms, end_ms in deploys[-DEPLOYS_MAX:]:
-            jump = _jump(_Decisions(log, saga), good, deployed_ms, end_ms, releases[-1].deployed_ms)
-            if jump and _has_orders_left(log, jump):
+            jump = _jump(decisions, good, deployed_ms, end_ms, releases[-1].deployed_ms)
+            # If the aborts go on although the good release is back, the deploy was not their cause.
+            is_cleared = jump and not jump.until_ms and good.identity == releases[-1].identity
+            if jump and not is_cleared and _has_orders_left(log, jump):
                 yield jump
 
 
@@ -110,9 +114,11 @@ def _jump(
     return None
 
 
-class _Decisions(NamedTuple):
-    log: LogReader
-    saga: str
+class _Decisions:
+    """The decided transactions of one flow. Successive deploys ask for the same periods."""
+
+    def __init__(self, log: LogReader, saga: str) -> None:
+        self.saga, self._find = saga, cache(log.find)
 
     def between(self, since_ms: int, until_ms: int, states: Sequence[str] = _DECIDED) -> Sample:
         """Sample the decisions of a period, newest first. An `until_ms` of 0 leaves it open."""
@@ -135,7 +141,7 @@ class _Decisions(NamedTuple):
             )
             for state in states
         )
-        found = (one for query in queries for one in self.log.find(query))
+        found = (one for query in queries for one in self._find(query))
         return sorted(found, key=lambda one: one.transaction, reverse=True)[:SAMPLE_MAX]
 
 

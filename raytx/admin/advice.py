@@ -21,6 +21,8 @@ class Advice(NamedTuple):
     since_ms: int = 0
     # `what` as a short phrase, without any exception.
     brief: str = ""
+    # The line that names the problem as the cause of others, if `brief` is only a count.
+    as_cause: str = ""
     # The parts of the deployment that this problem disrupts, such as "service payment".
     disrupts: Sequence[str] = ()
     # The parts whose disruption would explain this problem, the most likely one first.
@@ -37,7 +39,7 @@ problem, warning = partial(Advice, Severity.BAD), partial(Advice, Severity.WARN)
 
 
 class Incident(NamedTuple):
-    """A cause with its consequences. Only the cause's remedy is shown, since it ends them too."""
+    """A cause with its consequences. The cause's remedy ends the consequences too."""
 
     cause: Advice
     consequences: Sequence[Advice]
@@ -51,11 +53,18 @@ class Incident(NamedTuple):
         """A lone warning keeps its exception, which is then the best clue to its cause."""
         is_outage = self.cause.disrupts and self.cause.severity is Severity.BAD
         is_folded = self.consequences or is_outage or self.cause.aborted
-        return self.cause.brief if is_folded and self.cause.brief else self.cause.what
+        return (is_folded and (self.cause.as_cause or self.cause.brief)) or self.cause.what
+
+    @property
+    def remedy(self) -> str:
+        """An outage just after a deploy may be that release's fault, so its rollback is offered."""
+        others = (one.do for one in self.consequences if one.aborted)
+        return "; ".join([self.cause.do, *others])
 
     @property
     def counts(self) -> list[str]:
-        return list(dict.fromkeys(one.brief or one.what for one in self.consequences))
+        own = [self.cause] if self.cause.as_cause and self.consequences else []
+        return list(dict.fromkeys(one.brief or one.what for one in (*own, *self.consequences)))
 
     @property
     def details(self) -> list[str]:

@@ -52,6 +52,7 @@ from raytx.orchestrator.transaction_log.queries import NO_BACKLOG, OVERDUE_MS, B
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.erasure import COMPACTION
 from raytx.orchestrator.wire.log_messages import Pause, Pin
+from raytx.orchestrator.wire.reasons import Reason, reasons_in
 from raytx.orchestrator.wire.records import StoredTransaction
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
@@ -318,7 +319,7 @@ def jumps(observed: Observed) -> Iterator[Advice]:
             brief,
             disrupts=[_code(saga, example.code)]
             + (service if jump.kind is AbortKind.BUG and not jump.until_ms else []),
-            depends_on=service if jump.kind is AbortKind.OUTAGE and not jump.until_ms else (),
+            depends_on=[*service, *_delays(observed)] if jump.kind is AbortKind.OUTAGE else (),
             aborted=aborted,
         )
 
@@ -331,8 +332,8 @@ def _jump_remedy(observed: Observed, jump: AbortJump, aborted: Mapping[str, str]
     redrive = f"`raytx redrive {' '.join(options)} --dry-run` lists the orders that can run again"
     if jump.until_ms:
         return f"if that release was at fault, {redrive}"
-    doubt = "a sell-out can look the same. " if jump.kind is AbortKind.BUSINESS else ""
-    return f"{doubt}If the release is at fault, {_way_back(observed, jump.good)}. Then {redrive}"
+    doubt = "a sell-out can look the same, but " if jump.kind is AbortKind.BUSINESS else ""
+    return f"{doubt}if the release is at fault, {_way_back(observed, jump.good)}. Then {redrive}"
 
 
 def _way_back(observed: Observed, good: DeployedRelease | None = None) -> str:
@@ -340,7 +341,7 @@ def _way_back(observed: Observed, good: DeployedRelease | None = None) -> str:
     before = observed.releases[-2] if observed.releases[1:] else None
     good = good or before
     if good is not None and not may_return_to(observed.releases, good):
-        return "deploy a fix, since a rollback would not help"
+        return "deploy a fix: the release before this one was rolled back"
     if good is not None and before is not None and good.identity != before.identity:
         return f"put back the code of release {good.code or good.source}, and deploy it"
     if observed.previous_release:
@@ -407,7 +408,7 @@ def own_databases(observed: Observed) -> Iterator[Advice]:
                 "`raytx settle --dry-run` says why, and `raytx settle` frees the rows",
                 observed.now_ms - old[0].age_ms,
                 f"{plural(len(old), 'prepared transaction')} locking rows at {service}",
-                depends_on=[_database(service), *_outages(observed)],
+                depends_on=[_database(service), *_delays(observed)],
             )
 
 
@@ -474,7 +475,7 @@ def aborting(observed: Observed) -> Iterator[Advice]:
             depends_on=[
                 _code(saga.saga, saga.codes[0]),
                 _service(saga.service),
-                *(_outages(observed) if is_outage else ()),
+                *(_delays(observed) if is_outage else ()),
             ],
         )
 
@@ -493,7 +494,7 @@ def refusals(observed: Observed) -> Iterator[Advice]:
             f"new transactions of {saga} are refused ({ErrorCode.OVERLOADED}): {why}",
             _REFUSAL_REMEDIES[ErrorCode.OVERLOADED],
             brief=f"new transactions of {saga} are refused",
-            depends_on=_outages(observed),
+            depends_on=_delays(observed),
         )
     for code, (at_ms, message) in sorted(latest.items()):
         is_reported = code == ErrorCode.OVERLOADED and overloaded
@@ -505,7 +506,7 @@ def refusals(observed: Observed) -> Iterator[Advice]:
                 + (f": {redact(message)}" if message else ""),
                 _REFUSAL_REMEDIES[code],
                 brief=f"{plural(counts[code], 'submit')} refused with {code}",
-                depends_on=[_STORAGE] if code == ErrorCode.DISK_FULL else _outages(observed),
+                depends_on=[_STORAGE] if code == ErrorCode.DISK_FULL else _delays(observed),
             )
 
 
@@ -545,6 +546,7 @@ def failing(observed: Observed) -> Iterator[Advice]:
         steps_of[failure.service, failure.code, failure.is_decided].append(failure)
     for (service, code, is_decided), steps in sorted(steps_of.items()):
         worst = max(steps, key=lambda step: step.attempts)
+        is_down = Reason.PROVIDER_DOWN in reasons_in(worst.message)
         then = "and parked if they keep failing" if is_decided else "so fix that service"
         yield warning(
             f"{plural(len(steps), 'step')} of {'' if is_decided else 'un'}decided transactions "
@@ -553,6 +555,7 @@ def failing(observed: Observed) -> Iterator[Advice]:
             f"automatically, {then}",
             brief=f"{plural(len(steps), 'step')} failing at {service}"
             + " after the decision" * is_decided,
+            as_cause=f"{service} is unavailable" if is_down else f"{service} keeps failing",
             disrupts=[_service(service)],
             depends_on=[_service(service)],
         )
@@ -620,7 +623,7 @@ def undone(observed: Observed) -> Iterator[Advice]:
     for entries, (what, do) in zip(groups, undone_work(observed.actors), strict=True):
         name, code, count = entries[0].name, entries[0].code, sum(one.count for one in entries)
         is_recent = observed.now_ms - entries[-1].at_ms < RECENT_MINUTES * 60_000
-        outages = _outages(observed) if is_recent and abort_kind(code) is AbortKind.OUTAGE else []
+        outages = _delays(observed) if is_recent and abort_kind(code) is AbortKind.OUTAGE else []
         yield warning(
             what,
             do,
@@ -640,7 +643,7 @@ def in_doubt(observed: Observed) -> Iterator[Advice]:
                 "is failing or paused, or a shard is stalled: `raytx list --state preparing` lists "
                 "the transactions, and `raytx show ID` says what each is waiting for",
                 brief=f"{plural(count, 'step')} held at {_log_role(actor)}",
-                depends_on=[*_outages(observed), *_failing_at(observed, is_decided=False)],
+                depends_on=_delays(observed),
             )
 
 
@@ -844,6 +847,11 @@ def _outages(observed: Observed) -> list[str]:
     down += [name for name, one in database_reports(observed.actors).items() if one["problem"]]
     silent = [actor for actor in observed.actors if actor["state"] != "serving"]
     return [_STORAGE, _ACTORS, *map(_service, down), *map(_part_of, silent)]
+
+
+def _delays(observed: Observed) -> list[str]:
+    """Also name the services that keep transactions undecided, and so keep others waiting."""
+    return [*_outages(observed), *_failing_at(observed, is_decided=False)]
 
 
 def _failing_at(observed: Observed, *, is_decided: bool) -> list[str]:

@@ -187,7 +187,7 @@ def advice_text(advice: Sequence[Advice]) -> RenderableType:
     for incident in (found := incidents(advice)):
         severity = Text(incident.severity, _STYLES[incident.severity])
         what = "\n- ".join([incident.headline, *incident.counts])
-        table.add_row(severity, Text(what), Text(complete_commands(incident.cause.do)))
+        table.add_row(severity, Text(what), Text(complete_commands(incident.remedy)))
     if not any(incident.details for incident in found):
         return table
     return Group(

@@ -233,7 +233,7 @@ def _drawn_track(scale: Scale, track: TimelineTrack, began_ms: int) -> DrawnTrac
         for at in track.parked_ms
     ]
     summary = ", ".join(bar.title for bar in bars if not bar.kind.startswith(TrackPhase.WAIT))
-    return DrawnTrack(track.step, track.service, bars, marks, summary if bars else "no times")
+    return DrawnTrack(track.step, track.service, bars, marks, summary if bars else "not measured")
 
 
 def _with_failures(

@@ -437,7 +437,7 @@ def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> It
             f"{cause.rule} {_NUMBERS.sub('#', cause.brief or cause.what)}",
             one.severity.value,
             one.headline,
-            cause.do,
+            one.remedy,
             f"/transactions?{aborted}" if aborted else _PAGES.get(cause.rule, ""),
             cause.since_ms,
             counts=one.counts,

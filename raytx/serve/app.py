@@ -22,6 +22,7 @@ from starlette.types import ASGIApp
 
 from raytx.actors.runtime.queries.query import NoRequest
 from raytx.admin.deployed import open_log
+from raytx.admin.returned_values import LISTED_BYTES_MAX
 from raytx.client import json_forms
 from raytx.client.client import Client
 from raytx.client.connecting import connect
@@ -83,8 +84,6 @@ POLL_S: Final = 0.02
 RECHECK_S: Final = 0.25
 # How long a request waits for the deployment, on top of the wait that the caller asked for.
 ANSWER_S_MAX: Final = 10.0
-# A list leaves out larger values, so that a page stays small.
-LISTED_BYTES_MAX: Final = 4_096
 # Ray Serve's default of 5 is too low, because requests spend most of their time waiting for
 # outcomes. Five slow transactions would block a replica.
 ONGOING_REQUESTS_MAX = 1_000

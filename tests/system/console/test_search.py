@@ -88,6 +88,7 @@ def test_the_console_and_the_command_list_values_without_secrets(client):
         assert "hunter2" not in text
     values = {one["key"]: one["value"] for one in json.loads(plain.stdout)["transactions"]}
     assert values["o3"] is None
+    assert re.fullmatch(r"5\d{3} bytes", values["o4"])
 
 
 @pytest.mark.parametrize(("look_up", "keys"), [(["place"], {"o1", "o2"}), ([], set())])

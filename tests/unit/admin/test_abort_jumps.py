@@ -124,3 +124,7 @@ def test_a_release_that_was_rolled_back_is_never_advised(names, may_return):
 def test_a_rollback_is_recognised_although_an_earlier_raytx_made_the_deploy():
     before, new = (Definitions("shop:app", name, name, {}) for name in "ba")
     assert [release.code for release in following(before, "a", new, 5)] == ["a", "b", "a"]
+
+
+def test_a_deploy_is_no_longer_blamed_if_its_rollback_changes_nothing(advice):
+    assert advice("aba", GOOD, BAD, BAD) == []

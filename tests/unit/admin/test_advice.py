@@ -6,11 +6,14 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
+from raytx.admin.abort_jumps import AbortJump
 from raytx.admin.advice import incidents, warning
 from raytx.admin.failing_sagas import FailingSaga
 from raytx.admin.health import advise, apply_rules
 from raytx.cli.status import advice_text
-from raytx.orchestrator.transaction_log.queries import Backlog
+from raytx.orchestrator.retry import PROVIDER_IS_DOWN
+from raytx.orchestrator.storage.place import DeployedRelease
+from raytx.orchestrator.transaction_log.queries import Backlog, TransactionSummary
 from unit.admin.health_fixtures import DATABASE, FAILING, LOCK_WAIT, NOW_MS, WELL, actor, shard
 
 ERROR = "ConnectError: all connection attempts failed"
@@ -104,3 +107,26 @@ def test_problems_that_explain_each_other_are_still_shown() -> None:
     one = warning("one", "", disrupts=["a"], depends_on=["b"])
     other = warning("other", "", disrupts=["b"], depends_on=["a"])
     assert incidents([one, other]) == [(one, [other])]
+
+
+def test_timeouts_behind_one_failing_call_are_its_consequence_before_any_breaker_opens() -> None:
+    failure = FAILURE | {"message": ERROR + PROVIDER_IS_DOWN}
+    timeouts = FailingSaga("pay", 9, 40, ["E_TIMEOUT"], "a", service="wallet")
+    actors = [actor("shard-0", failing=[failure]), WALLET]
+    (incident,) = incidents(apply_rules(replace(WELL, actors=actors, failing_sagas=[timeouts])))
+    assert incident.headline == "payment is unavailable"
+    assert incident.counts[:2] == [
+        "1 step failing at payment",
+        "9 of 40 recent transactions of pay aborted",
+    ]
+
+
+def test_an_outage_just_after_a_deploy_still_offers_the_rollback() -> None:
+    example = TransactionSummary(
+        "a", "k", "pay", 1, "aborted", "", 1, 1, 1, 1, "E_TIMEOUT", "", "", "", 1, parked=False
+    )
+    jump = AbortJump("pay", 1, DeployedRelease("a1", "", 0), 0, 9, 9, example, 1, 0)
+    releases = [jump.good, DeployedRelease("b2", "", 1)]
+    observed = replace(OUTAGE, abort_jumps=[jump], releases=releases, previous_release="a1")
+    (incident,) = incidents(apply_rules(observed))
+    assert "if the release is at fault, `raytx reload --previous`" in incident.remedy
