@@ -64,12 +64,15 @@ def abort_jumps(
         if now_ms - release.deployed_ms < SHOWN_MS
     ]
     for saga in log.names("saga") if deploys else ():
-        decisions = _Decisions(log, saga)
+        decisions, lasting = _Decisions(log, saga), set[str]()
         for good, deployed_ms, end_ms in deploys[-DEPLOYS_MAX:]:
             jump = _jump(decisions, good, deployed_ms, end_ms, releases[-1].deployed_ms)
+            if jump is None or jump.example.code in lasting:
+                continue
             # If the aborts go on although the good release is back, the deploy was not their cause.
-            is_cleared = jump and not jump.until_ms and good.identity == releases[-1].identity
-            if jump and not is_cleared and _has_orders_left(log, jump):
+            is_cleared = not jump.until_ms and good.identity == releases[-1].identity
+            if not is_cleared and _has_orders_left(log, jump):
+                lasting.update(() if jump.until_ms else [jump.example.code])
                 yield jump
 
 

@@ -128,3 +128,8 @@ def test_a_rollback_is_recognised_although_an_earlier_raytx_made_the_deploy():
 
 def test_a_deploy_is_no_longer_blamed_if_its_rollback_changes_nothing(advice):
     assert advice("aba", GOOD, BAD, BAD) == []
+
+
+def test_a_bad_release_that_is_deployed_twice_is_reported_once(advice):
+    (found,) = advice("abab", GOOD, BAD, GOOD, BAD)
+    assert "returns to release a" in found.do
