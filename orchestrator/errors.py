@@ -197,7 +197,7 @@ _REFUSED_SEND = (
     "the target refuses this start or signal: handle the case by hand, then run "
     "`raytx resolve ID STEP`"
 )
-_NEW_KEY = "then submit with a new key"
+_NEW_KEY = "then redrive it, or let its caller submit with a new key"
 
 CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.INVALID_INPUT: CatalogueEntry(
@@ -264,7 +264,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "or kept locks for 60 s. After the decision, this code instead marks a step that is "
         "parked because it has been polling for a day",
         "find the slow step with `raytx show`",
-        aborted_remedy="submit with a new key, and consider a longer `deadline_ms`",
+        aborted_remedy="redrive it, or submit with a new key and perhaps a longer `deadline_ms`",
         parked_remedy="`raytx show ID` says what the step is waiting for; it is retried "
         "automatically",
     ),
@@ -473,7 +473,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.WAIT_TIMEOUT: CatalogueEntry(
         "an event did not arrive in time",
         "catch `WaitTimeout` in the flow, or wait longer",
-        aborted_remedy="submit with a new key, if the work should still happen",
+        aborted_remedy="redrive it or submit with a new key, if the work should still happen",
     ),
     ErrorCode.SCHEDULE_HELD: CatalogueEntry(
         "a schedule has stopped because the clock may be wrong: it has missed more than 1,000 "

@@ -1,9 +1,9 @@
 """The operator's side of a redrive: selects the attempts, and sends them a batch at a time."""
 
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -38,6 +38,23 @@ class RedriveResult(ActionResult, frozen=True):
     """The result of redriving one transaction. `redriven_as` is the id of the new attempt."""
 
     redriven_as: str = ""
+
+
+class ResultGroup(NamedTuple):
+    """The results that differ only in their ids."""
+
+    size: int
+    example: RedriveResult
+
+
+def grouped(results: Iterable[RedriveResult]) -> list[ResultGroup]:
+    """Sum up the results of a redrive, the largest group first."""
+    groups: dict[tuple[str, ...], ResultGroup] = {}
+    for one in results:
+        kind = one.saga, one.done, one.code, one.message
+        size, example = groups.get(kind, (0, one))
+        groups[kind] = ResultGroup(size + 1, example)
+    return sorted(groups.values(), key=lambda group: -group.size)
 
 
 def refuse_older_deployment(place: Place) -> None:

@@ -61,6 +61,7 @@ from raytx.orchestrator.wire.records import (
     Signalled,
     Staged,
     StoredTransaction,
+    TransactionState,
     Woken,
 )
 from raytx.orchestrator.wire.trace_context import parse
@@ -180,6 +181,9 @@ class Timeline(msgspec.Struct, frozen=True):
     schedule: str = ""
     start_ms: int = 0
     labels: dict[str, str] = {}
+    # The aborted attempt that this one has replaced, and the newest one if this one was redriven.
+    redrive_of: str = ""
+    redriven_as: str = ""
     # The steps that keep failing but are not parked yet; known only while the deployment runs.
     failing: list[Failing] = []
     children: list[ChildView] = []
@@ -330,8 +334,16 @@ def join_timeline(
         parent=begun.origin.transaction if isinstance(begun.origin, Parent) else "",
         schedule=begun.origin.schedule if isinstance(begun.origin, Tick) else "",
         start_ms=begun.start_ms,
+        redrive_of=begun.redrive_of,
+        redriven_as=_redriven_as(log, stored),
         flow=_flow_view(stored.flow, stored.decided) if stored.flow else None,
     )
+
+
+def _redriven_as(log: LogReader, stored: StoredTransaction) -> str:
+    txn = stored.begun.transaction
+    newest = log.newest(txn) if stored.state is TransactionState.ABORTED else txn
+    return "" if newest == txn else newest
 
 
 def _child(log: LogReader, step: StepView) -> ChildView:

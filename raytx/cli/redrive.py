@@ -1,6 +1,5 @@
 """The command `redrive`, which runs aborted transactions again."""
 
-from collections import Counter, defaultdict
 from collections.abc import Callable
 from functools import partial
 from typing import Annotated, Final
@@ -12,7 +11,7 @@ from rich.text import Text
 from raytx.admin.action_results import ActionStatus
 from raytx.admin.number_text import plural
 from raytx.admin.operator import Selection
-from raytx.admin.redrive import READERS_WARNING, RedriveResult
+from raytx.admin.redrive import READERS_WARNING, RedriveResult, grouped
 from raytx.cli.operate import (
     Acting,
     DryRun,
@@ -106,12 +105,8 @@ def _table(results: list[RedriveResult]) -> Table:
 
 
 def _summary(results: list[RedriveResult]) -> Table:
-    groups: defaultdict[tuple[str, ...], list[str]] = defaultdict(list)
-    for one in results:
-        groups[one.saga, one.done.replace("_", " "), one.code, one.message].append(one.transaction)
     table = make_table("count", "flow", "result", "for example", "code", "message")
-    counts = Counter({group: len(ids) for group, ids in groups.items()})
-    for (saga, done, code, message), count in counts.most_common():
-        example = groups[saga, done, code, message][0]
-        table.add_row(*map(Text, (f"{count:,}", saga, done, example, code, redact(message))))
+    for size, one in grouped(results):
+        cells = one.saga, one.done.replace("_", " "), one.transaction, one.code, redact(one.message)
+        table.add_row(*map(Text, (f"{size:,}", *cells)))
     return table

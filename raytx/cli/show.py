@@ -116,6 +116,8 @@ def _heading(view: Timeline, now_ms: int) -> Text:
     if view.parent or view.schedule:
         heading.append(f"\nstarted by {view.parent or f'schedule {view.schedule}'}")
         heading.append(f", to run at {iso(view.start_ms)}" if view.start_ms else "")
+    links = {"redrive of": view.redrive_of, "redriven as": view.redriven_as}
+    heading.append("".join(f"\n{text} {txn}" for text, txn in links.items() if txn))
     if view.trace_id:
         heading.append(f"\ntrace {view.trace_id}{'' if view.sampled else '  (not sampled)'}")
     if view.code:

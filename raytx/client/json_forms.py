@@ -80,6 +80,7 @@ def json_outcome(
         "status": found.status.value,
         "results": results if found.has_results else None,
         "value": values.returned(found.encoded_value) if found.encoded_value else None,
+        **({"redrive_of": found.redrive_of} if found.redrive_of else {}),
         **values.notice(),
     }
 

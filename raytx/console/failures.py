@@ -62,7 +62,10 @@ def failure_groups(log: LogReader) -> list[FailureGroup]:
         log.find(TransactionQuery(parked=True, limit=READ_MAX)),
     ]
     found = {txn.transaction: txn for page in (*by_code.values(), *others) for txn in page}
-    failures = [pair for txn in found.values() for pair in _failures_of(txn)]
+    # An abort that has lost its key was redriven.
+    current = set(log.bound_to([txn.key for txn in found.values()]).values())
+    listed = (txn for txn in found.values() if txn.transaction in current)
+    failures = [pair for txn in listed for pair in _failures_of(txn)]
     since_ms = max((failure.at_ms for _, failure in failures), default=0) - RECENT_MS
     by_cause: defaultdict[Cause, dict[str, Failure]] = defaultdict(dict)
     for cause, failure in failures:

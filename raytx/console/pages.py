@@ -186,6 +186,9 @@ def transactions(site: Site, request: Request) -> Response:
     with open_log(site.queries.place) as log:
         hint = "" if found else unknown_code_hint(filters.code, log)
     possible = BULK_ACTIONS if site.can_act and filters.restrict else {}
+    offered = [name for name in possible if site.queries.matching(name, filters, limit=1)]
+    if possible and any(summary.state == "aborted" for summary in found):
+        offered.append("redrive")
     has_times = bool(filters.since or filters.until)
     return site.render(
         request,
@@ -200,7 +203,7 @@ def transactions(site: Site, request: Request) -> Response:
         states=STATES,
         deployed=site.queries.deployed(),
         hint=hint,
-        offered=[name for name in possible if site.queries.matching(name, filters, limit=1)],
+        offered=offered,
     )
 
 

@@ -15,6 +15,7 @@ from raytx.console.connection import ConsoleConnection
 from raytx.console.event_form import event_page
 from raytx.console.pages import ROUTES, Site
 from raytx.console.queries import Queries
+from raytx.console.redrives import RedrivePages
 from raytx.console.security import Access, Guard, RequestRefused
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, entry_of
 from raytx.orchestrator.values.redaction import redact
@@ -24,6 +25,7 @@ _PROBLEMS = {404: "There is no such page.", 405: "This address does not support 
 _STATUS_OF: dict[str, int] = {
     ErrorCode.UNKNOWN: 404,
     ErrorCode.UNKNOWN_EVENT: 404,
+    ErrorCode.NOT_REDRIVABLE: 409,
     ErrorCode.UNREACHABLE: 503,
     ErrorCode.STORE_REFUSED: 503,
     ErrorCode.PENDING: 504,
@@ -32,7 +34,11 @@ _STATUS_OF: dict[str, int] = {
 
 def build_site(queries: Queries, connection: ConsoleConnection, access: Access) -> ASGIApp:
     site = Site(queries, connection, access)
-    actions = ActionPages(site)
+    actions, redrives = ActionPages(site), RedrivePages(site)
+
+    def ask(request: Request) -> Response:
+        return (redrives if request.query_params.get("act") == "redrive" else actions).ask(request)
+
     routes = [
         *(Route(path, partial(page, site)) for path, page in ROUTES.items()),
         Route(
@@ -41,7 +47,9 @@ def build_site(queries: Queries, connection: ConsoleConnection, access: Access) 
             methods=["GET", "POST"],
         ),
         Route("/acts", actions.act, methods=["POST"]),
-        Route("/acts/new", actions.ask),
+        Route("/acts/new", ask),
+        Route("/acts/redrives", redrives.act, methods=["POST"]),
+        Route("/acts/redrives/{number}", redrives.result),
         Route("/acts/results/{number}", actions.result),
         Route("/login", actions.login_page),
         Route("/login", actions.login, methods=["POST"]),

@@ -51,7 +51,7 @@ from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire import trace_context
 from raytx.orchestrator.wire.ids import input_fingerprint
 from raytx.orchestrator.wire.records import StoredTransaction
-from raytx.serve import requests
+from raytx.serve import redrives, requests
 from raytx.serve.access import HttpAccess, prefix_middleware
 from raytx.serve.changes import change_page
 from raytx.serve.documents import (
@@ -59,6 +59,7 @@ from raytx.serve.documents import (
     KEY_HEADER,
     OPEN,
     AcceptedEvent,
+    Redriven,
     RequestError,
     Started,
     Transaction,
@@ -118,9 +119,9 @@ def create_app(
 
     Args:
         client: a client of the deployment. The caller is responsible for closing the client.
-        token: a bearer token with every right, at least 32 characters long. Set a token if other
-            machines can reach the server. Without any token, the API answers only requests whose
-            `Host` header is a loopback address or in `allowed_hosts`.
+        token: a bearer token with every right but `redrive`, at least 32 characters long. Set a
+            token if other machines can reach the server. Without any token, the API answers only
+            requests whose `Host` header is a loopback address or in `allowed_hosts`.
         allowed_hosts: further host names to answer if no token is set; "*" allows any name.
         webhooks: the URL that receives the outcomes of each flow, by flow name; "*" stands for all
             other flows. Webhooks are sent only while the application's ASGI lifespan runs, so if
@@ -248,6 +249,7 @@ class HttpApi:
                 self._route("POST", "/v1/transactions/cancel", self._cancel),
                 self._route("GET", "/v1/transactions/{transaction}", self._look_up),
                 self._route("POST", "/v1/transactions/{transaction}/cancel", self._cancel),
+                self._route("POST", "/v1/transactions/{transaction}/redrive", self._redrive),
                 Route("/", pages.start),
                 Route("/docs", pages.page),
                 Route("/openapi.json", pages.document),
@@ -387,6 +389,12 @@ class HttpApi:
         if not await self._may_look_up(caller, {"transaction": found.transaction}):
             found = without_content(found, identity.get("key"))
         return _answer(request, found, HTTPStatus.OK)
+
+    async def _redrive(self, request: Request, caller: Caller) -> Response:
+        who = redrives.operator_of(caller)
+        await self._require_for_transaction(request, caller, "redrive")
+        redriven = await redrives.redrive(self._client, request, who, ANSWER_S_MAX)
+        return _answer(request, redriven, HTTPStatus.ACCEPTED)
 
     async def _signal(self, request: Request, caller: Caller) -> Response:
         caller.require("events", request.path_params["event"])
@@ -603,7 +611,7 @@ class HttpApi:
 
 
 def _answer(
-    request: Request, found: Transaction | AcceptedEvent | Started, status: int
+    request: Request, found: Transaction | AcceptedEvent | Started | Redriven, status: int
 ) -> Response:
     location = f"{request.scope.get('root_path', '')}/v1/transactions/{found.transaction}"
     return Response(encode(found), status, {"location": location}, "application/json")

@@ -66,6 +66,8 @@ _STATUS_OF: Final = {
     ErrorCode.KEY_CONFLICT: HTTPStatus.CONFLICT,
     ErrorCode.KEY_ABORTED: HTTPStatus.CONFLICT,
     ErrorCode.EVENT_CONFLICT: HTTPStatus.CONFLICT,
+    ErrorCode.NOT_REDRIVABLE: HTTPStatus.CONFLICT,
+    ErrorCode.REDRIVEN: HTTPStatus.CONFLICT,
     ErrorCode.TOO_LATE: HTTPStatus.GONE,
     ErrorCode.POSITION_EXPIRED: HTTPStatus.GONE,
     ErrorCode.POSITION_LOST: HTTPStatus.GONE,
@@ -81,6 +83,13 @@ _Reformatted = Annotated[
     Meta(
         description="Present only if a deploy has changed a model: the values whose JSON may "
         "differ from their earlier JSON, as `input`, `results.STEP` or `value`."
+    ),
+]
+_RedriveOf = Annotated[
+    str,
+    Meta(
+        description="Present only after a redrive: the id of the aborted transaction whose key "
+        "this one has taken over. This outcome replaces that abort."
     ),
 ]
 
@@ -103,7 +112,7 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
     transaction: Annotated[str, Meta(description="The id.")]
     status: Annotated[
         Literal["COMMITTED", "ABORTED", "OPEN"],
-        Meta(description="COMMITTED and ABORTED are final. OPEN: there is no decision yet."),
+        Meta(description="COMMITTED and ABORTED are final for this id. OPEN: no decision yet."),
     ]
     key: Annotated[
         str | None, Meta(description="The idempotency key; null in answers to requests by id.")
@@ -133,6 +142,7 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
         Wait | None, Meta(description="Set while the status is OPEN because a flow sleeps.")
     ] = None
     reformatted: _Reformatted | msgspec.UnsetType = msgspec.UNSET
+    redrive_of: _RedriveOf | msgspec.UnsetType = msgspec.UNSET
 
 
 class ChangeDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -198,6 +208,13 @@ class Started(msgspec.Struct, frozen=True, kw_only=True):
 
     transaction: Annotated[str, Meta(description="The id.")]
     key: Annotated[str, Meta(description="The idempotency key.")]
+
+
+class Redriven(msgspec.Struct, frozen=True, kw_only=True):
+    """A new attempt that has been stored durably, now or by an earlier redrive."""
+
+    transaction: Annotated[str, Meta(description="The id of the key's newest attempt.")]
+    redrive_of: Annotated[str, Meta(description="The id in the request.")]
 
 
 class AcceptedEvent(msgspec.Struct, frozen=True, kw_only=True):

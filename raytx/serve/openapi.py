@@ -17,9 +17,11 @@ from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Re
 
 from raytx.actors.runtime.queries.query import Query
 from raytx.actors.service import Service
+from raytx.admin.redrive import READERS_WARNING
 from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.load.admission import newest
+from raytx.orchestrator.core.policy.redrive_rules import CAUTIONS
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga
 from raytx.orchestrator.errors import RaytxError
@@ -117,6 +119,7 @@ def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
         documents.Event,
         documents.AcceptedEvent,
         documents.Started,
+        documents.Redriven,
         documents.Page,
         documents.ChangePage,
         documents.Problem,
@@ -171,6 +174,8 @@ def _transaction_paths(events: Mapping[str, list[type[BaseModel]]], models: Sche
     ):
         note = "The first decision wins; the response says which it was."
         cancel = _operation(f"Cancel a transaction {how}", parameters, WAIT_S, note)
+        if parameters is by_id:
+            cancel["responses"] |= _responses("Problem", {"409": "It has been redriven."})
         look_up = _operation(f"Look up a transaction {how}", [*parameters, _until()], 0)
         paths[path], paths[f"{path}/cancel"] = {"get": look_up}, {"post": cancel}
         for name, found in events.items():
@@ -179,8 +184,33 @@ def _transaction_paths(events: Mapping[str, list[type[BaseModel]]], models: Sche
             signal = _signal(f"Send the event {name} to a flow {how}", parameters, schema)
             paths[f"{path}/events/{name}"] = {"post": signal}
     return paths | {
+        "/v1/transactions/{transaction}/redrive": {"post": _redrive(by_id)},
         "/v1/transactions/search": {"get": _search()},
         "/v1/changes": {"get": _changes()},
+    }
+
+
+def _redrive(parameters: list[Json]) -> Json:
+    words = {"type": "string", "enum": list(CAUTIONS)}
+    about = "; ".join(f"{word}: {text}" for word, text in CAUTIONS.items())
+    statuses = {
+        "202": "The new attempt is durable: look up its outcome at Location.",
+        "404": "No transaction has this id.",
+        "409": "Refused; `detail` says why, and whether `include` can allow it.",
+        "503": "Paused, or not confirmed yet: retry after Retry-After seconds.",
+    }
+    return {
+        "summary": "Run an aborted transaction again under its key",
+        "description": "This needs a named token with the right `redrive`. A repeat starts "
+        f"nothing, and returns the newest attempt. {READERS_WARNING}",
+        "parameters": [
+            *parameters,
+            _parameter("reason", "query", "Stored with the action; percent-encoded."),
+            _parameter(
+                "include", "query", f"The refusals to waive. {about}.", type="array", items=words
+            ),
+        ],
+        "responses": _responses("Redriven", statuses),
     }
 
 

@@ -137,6 +137,12 @@ def item_of(request: Request) -> str:
     return _single_text(request, "item")
 
 
+def redrive_of(request: Request) -> tuple[str, list[str]]:
+    """Return the parameters `reason` and `include`."""
+    refuse_parameters_except(request, "reason", "include")
+    return _single_text(request, "reason"), _texts(request, "include")
+
+
 def search_of(request: Request) -> TransactionQuery:
     """Return the query of a search.
 

@@ -16,7 +16,7 @@ from raytx.orchestrator.transaction_log.names import did_you_mean
 from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
 from raytx.serve.documents import RequestError
 
-Right = Literal["submit", "look_up", "search", "cancel", "events", "queries", "changes"]
+Right = Literal["submit", "look_up", "search", "cancel", "events", "queries", "changes", "redrive"]
 
 TOKEN_CHARS_MIN: Final = 32
 ALL: Final = "*"
@@ -28,6 +28,7 @@ _VERBS: Final[dict[Right, str]] = {
     "events": "send",
     "queries": "run",
     "changes": "follow the changes of",
+    "redrive": "redrive",
 }
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9 _.@-]{0,63}")
 
@@ -53,6 +54,7 @@ class Token:
         queries: the queries that callers may run, also in snapshots, as "service.query" or
             "service.*". A query without a request must be named.
         changes: the flows whose commits callers get from the change feed, with all their content.
+        redrive: the flows whose aborted transactions callers may run again.
 
     Raises:
         DefiniteError: E_CONFIG, naming the token and the field.
@@ -67,6 +69,7 @@ class Token:
     events: Collection[str] = ()
     queries: Collection[str] = ()
     changes: Collection[str] = ()
+    redrive: Collection[str] = ()
 
     def __post_init__(self) -> None:
         if not isinstance(self.name, str) or not _NAME.fullmatch(self.name):

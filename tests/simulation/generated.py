@@ -606,6 +606,9 @@ class GeneratedWorkload(Workload):
         super().__init__(app, "flow")
 
     def draw(self, rng: SeededRandom) -> Options:
+        return with_redrives(self._draw_without_redrives(rng), rng)
+
+    def _draw_without_redrives(self, rng: SeededRandom) -> Options:
         if is_focused(rng.seed):
             return _focused(rng) if rng.between("one provider", 0, 15) else _calling(rng)
         options, crowds = super().draw(rng), (1, 2, 2, 3, 3, 3, 4, 4, 6)
@@ -662,6 +665,12 @@ class GeneratedWorkload(Workload):
         # The manual says that a flow fails if it undoes a step on which a sibling has built.
         own = (text for text in own if "run the two one after the other" not in text)
         return (text for text in own if any(sign in text for sign in signs))
+
+
+def with_redrives(options: Options, rng: SeededRandom) -> Options:
+    """Let an operator redrive in one schedule of six, and in every other one with a restore."""
+    is_drawn = rng.between("redrives", 0, 1 if options.restore_after_ms else 5) == 0
+    return replace(options, redrive=0.8 if is_drawn else options.redrive)
 
 
 def is_focused(seed: int) -> bool:

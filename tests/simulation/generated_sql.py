@@ -127,6 +127,8 @@ class SqlWorkload(generated.GeneratedWorkload):
 
     def draw(self, rng: SeededRandom) -> Options:
         options, workers = self._draw_faults(rng), rng.pick("workers", (1, 1, 2, 3))
+        if options.restore_after_ms:
+            options = generated.with_redrives(options, rng)
         return replace(options, workers=min(workers, options.connections_max or workers))
 
     def _draw_faults(self, rng: SeededRandom) -> Options:

@@ -17,6 +17,7 @@ from raytx.orchestrator.storage.system import processor_count
 from raytx.testing import Simulator, tell
 from raytx.testing.simulation.schedule import Run
 from raytx.testing.simulation.search import Case, Search, by_count, by_time, run_cases, run_searches
+from raytx.testing.simulation.situations import Situation
 from simulation import (
     generated,
     generated_open,
@@ -106,9 +107,12 @@ def hunt(
         if told and not keep_going:
             break
     print(found.reached)
+    situations = found.reached.situations
     print(
         f"{found.schedules + found.idle:,} schedules in {found.cpu_s:.0f} CPU s: "
-        f"{found.committed:,} committed, {found.aborted:,} aborted, {found.faults:,} faults; "
+        f"{found.committed:,} committed, {found.aborted:,} aborted, {found.faults:,} faults, "
+        f"{situations[Situation.REDRIVEN]:,} redrives "
+        f"({situations[Situation.REDRIVEN_IN_DOUBT]:,} in doubt after a restore); "
         f"{search.failures} failed, with {told} distinct violations",
         flush=True,
     )

@@ -14,7 +14,7 @@ from raytx.testing.simulation.fault_options import OVERTIME_MS
 from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.databases.faults import ROWS
 from simulation.databases.model import with_empty_databases
-from simulation.generated import DAY_MS, VERDICT, Input
+from simulation.generated import DAY_MS, VERDICT, Input, with_redrives
 from simulation.generated_sql import Tables
 from simulation.programs import Carrier, Op, Program
 
@@ -79,7 +79,7 @@ class Purchases(Workload):
     def draw(self, rng: SeededRandom) -> Options:
         # A price that changes gets the order parked, which would hide the other features' paths.
         prices = 1 << FEATURES.index("prices")
-        return Options(
+        options = Options(
             transactions=3,
             first_example=rng.between("features", 0, prices - 1)
             + rng.pick("prices", (0, 0, prices)),
@@ -93,6 +93,7 @@ class Purchases(Workload):
             restore_after_ms=rng.pick("downtime", (60_000, 60_000, 60_000, 2 * DAY_MS)),
             **rng.pick("trouble", TROUBLES),
         )
+        return with_redrives(options, rng)
 
 
 @cache

@@ -16,6 +16,7 @@ from raytx import (
     Step,
     Tx,
 )
+from stored_data.clinic import settle
 
 
 class Refill(BaseModel):
@@ -106,3 +107,17 @@ FLOWS = [
     Saga(name="polite_declared", input=Refill, steps=[claim, apology]),
 ]
 app = App(services, FLOWS)
+
+
+def refuse(client, *patients: str, flow: str = "fill") -> list[str]:
+    """Queue orders that the wrong minimum refuses, and then correct the minimum."""
+    Insurer.minimum = 5
+    ids = [client.start(flow, {"patient": name}, key=name).answer(30) for name in patients]
+    assert {outcome_of(client, name).code for name in patients} == {"BELOW_MINIMUM"}
+    settle(client)
+    Insurer.minimum = 0
+    return ids
+
+
+def outcome_of(client, key: str):
+    return client.lookup(key=key).applied().answer(30)

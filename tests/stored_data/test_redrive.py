@@ -17,7 +17,7 @@ from raytx.orchestrator.storage.formats import DataVersion
 from stored_data import pharmacy
 from stored_data.clinic import assert_audit_passes, settle
 from stored_data.erasing import on_sqlite
-from stored_data.pharmacy import Insurer
+from stored_data.pharmacy import Insurer, outcome_of, refuse
 
 REFUSED = TransactionQuery(code="BELOW_MINIMUM")
 
@@ -27,20 +27,6 @@ def client(data):
     pharmacy.reset(minimum=5)
     with connect(data, app=pharmacy.app, in_process=True, settings=Settings(shards=2)) as found:
         yield found
-
-
-def refuse(client, *patients: str, flow: str = "fill") -> list[str]:
-    """Queue orders that the wrong minimum refuses, and then correct the minimum."""
-    Insurer.minimum = 5
-    ids = [client.start(flow, {"patient": name}, key=name).answer(30) for name in patients]
-    assert {outcome_of(client, name).code for name in patients} == {"BELOW_MINIMUM"}
-    settle(client)
-    Insurer.minimum = 0
-    return ids
-
-
-def outcome_of(client, key: str):
-    return client.lookup(key=key).applied().answer(30)
 
 
 def redrive(client, selection=REFUSED, **options):

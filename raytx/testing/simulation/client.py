@@ -121,10 +121,13 @@ class SimulatedClient(SimulatedProcess):
         reason: str,
         *,
         served: tuple[str, ...] | None = None,
+        include: tuple[str, ...] = (),
     ) -> None:
         at_ms, self.acting = self.wall_ms(), self.acting + 1
         self._begin(
-            lambda number: ActRequest(number, kind, transaction, who, reason, at_ms, step, served)
+            lambda number: ActRequest(
+                number, kind, transaction, who, reason, at_ms, step, served, include
+            )
         )
 
     def pause(self, act: Act) -> None:
@@ -287,11 +290,21 @@ class SimulatedClient(SimulatedProcess):
         self.acting -= isinstance(request, ActRequest)
         if self.cluster.calm is not None:
             self.cluster.calm.answered()
+        self._note_attempt(request, message)
         if isinstance(request, SubmitRequest):
             ended = len(self.cluster.trace)
             self.cluster.record_answer(Answer(request.key, request.input, message, False, ended))
         elif isinstance(request, CancelRequest | LookupRequest):
             self.cluster.record_answer(Answer(request.key, b"", message, cancel=True))
+
+    def _note_attempt(self, request: Request, message: OutcomeMessage) -> None:
+        """Keep the answers that decide whether a key may get a new attempt."""
+        kind = request.kind if isinstance(request, ActRequest) else None
+        is_cancel = kind is ActKind.CANCEL or isinstance(request, CancelRequest)
+        if is_cancel and message.status is OutcomeStatus.ABORTED:
+            self.cluster.withdrawn.add(message.transaction)
+        elif kind is ActKind.REDRIVE:
+            self.cluster.note("redrive", f"{message.transaction or message.code} {message.message}")
 
 
 def _as_message(handle: Handle) -> OutcomeMessage:

@@ -118,6 +118,7 @@ class Options:
         rate_limited: the probability that a provider rejects a call, with a 429 or `RateLimited`.
         tenant_limit_ms: for how long from the start providers answer every call of a third of the
             transactions with a 429.
+        redrive: the probability that an operator redrives an aborted transaction.
     """
 
     shards: int = 1
@@ -196,6 +197,7 @@ class Options:
     calls_per_s: float = 0.0
     rate_limited: float = 0.0
     tenant_limit_ms: int = 0
+    redrive: float = 0.0
 
     def __str__(self) -> str:
         base = asdict(Options())

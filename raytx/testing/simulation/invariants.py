@@ -23,6 +23,7 @@ from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.isolation import anomalies, differences_from_serial_run
 from raytx.testing.simulation.outside import row_of
+from raytx.testing.simulation.redrives import wrong_attempts
 from raytx.testing.simulation.starts import broken_history, missing_ticks, repeated_effects
 from raytx.testing.simulation.waits import wrong_events
 from raytx.testing.simulation.workload import Answer, flows_of
@@ -66,6 +67,10 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
                 yield from (
                     (Guarantee.CONSERVED, f"{name}: {text}") for text in reader.audit().violations
                 )
+        attempts = wrong_attempts(
+            cluster.ended | log.transactions, log.transactions, cluster.withdrawn
+        )
+        yield from ((Guarantee.EXACTLY_ONCE, text) for text in attempts)
         yield from _answers(cluster, log)
         yield from _definite_errors(cluster, log)
         yield from _contents(cluster, log, readers)
@@ -248,13 +253,16 @@ def _needless_aborts(cluster: SimulatedCluster) -> Iterator[Finding]:
 
 
 def _answers(cluster: SimulatedCluster, log: LogContents) -> Iterator[Finding]:
-    """Check that all callers with the same key got the same, correct answer."""
+    """Check that all callers with the same key got the same answer, or a redriven abort."""
     first_answers: dict[str, Answer] = {}
+    redriven = {stored.begun.redrive_of for stored in (cluster.ended | log.transactions).values()}
     for answer in cluster.answers:
         outcome = answer.outcome
         if outcome.status is OutcomeStatus.REJECTED:
             continue
         cluster.check_outcome(outcome)
+        if outcome.status is OutcomeStatus.ABORTED and outcome.transaction in redriven:
+            continue
         before = first_answers.setdefault(answer.key, answer)
         first, then = before.outcome.transaction, outcome.transaction
         # Ignore purged transactions. After the retention period a key begins a new transaction,

@@ -1,4 +1,4 @@
-"""A simulated operator: retries, cancels, resolves steps, pauses, resumes, erases and exports."""
+"""A simulated operator: retries, cancels, resolves, redrives, pauses, erases and exports."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from raytx.orchestrator.wire.records import Act, Ended, LoggedStep, Parked, Reco
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.readers import plan_readers
+from raytx.testing.simulation.redrives import RedrivingOperator
 
 WHO, WHY = "operator", "because"
 # This delay exceeds the maximum delay of any message.
@@ -37,6 +38,8 @@ class SimulatedOperator:
         if self._erases:
             cluster.plan_faults("erasure", cluster.options.erasures, self._erase)
         plan_readers(cluster)
+        if cluster.options.redrive:
+            RedrivingOperator(cluster)
 
     def stored(self, records: Iterable[tuple[Record, AppendResult]]) -> None:
         """Check appended records: no resolution contradicts the decision, and none is lost."""

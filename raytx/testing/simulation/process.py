@@ -117,6 +117,8 @@ class Network(World):
         self.on_stored: list[Callable[[list[tuple[Record, AppendResult]]], None]] = []
         # The steps in `refusals` that have been refused so far.
         self.refused: set[str] = set()
+        # The transactions to which `refusals` do not apply, because they are redrives.
+        self.exempt_from_refusals: set[str] = set()
         self.doubled: list[NetworkMessage] = []
         # Each watermark that the log has told a shard, with its first and shortest exempt list.
         self.retentions: dict[int, list[str]] = {}

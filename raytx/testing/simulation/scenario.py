@@ -6,6 +6,8 @@ given(app).submitted("place_order", order)
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -19,12 +21,22 @@ from raytx.client.arguments import encoded_event
 from raytx.client.array_values import as_python
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.flows.progress import FlowProgress
+from raytx.orchestrator.core.policy.redrive_rules import check_include
 from raytx.orchestrator.definitions.event import Event, check_item, encode_again
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, decode_plain, in_ms
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
-from raytx.orchestrator.wire.messages import BUILT_IN, FlowWait, OutcomeMessage, OutcomeStatus
-from raytx.orchestrator.wire.records import Begun, Decision, Staged, StoredTransaction
+from raytx.orchestrator.wire.log_messages import AppendResult
+from raytx.orchestrator.wire.messages import (
+    BUILT_IN,
+    ActKind,
+    FlowWait,
+    OutcomeMessage,
+    OutcomeStatus,
+    Parent,
+    Tick,
+)
+from raytx.orchestrator.wire.records import Begun, Decision, Record, Staged, StoredTransaction
 from raytx.testing.fake_limits import NEEDS_FAKE
 from raytx.testing.fakes import in_memory
 from raytx.testing.simulation.cluster import BOOT_MS
@@ -56,6 +68,7 @@ POINTS = (
     AT_A_WAKE,
 )
 _AT_ONCE = timedelta()
+_POLL_MS = 50
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -82,6 +95,8 @@ class SentEvent:
     body: bytes
     after_ms: int
     early: bool
+    # How many redrives of the key come before the event.
+    redrives: int = 0
 
     def __str__(self) -> str:
         item = f" ({self.item!r})" if self.item else ""
@@ -89,6 +104,13 @@ class SentEvent:
 
     def ends(self, wait: FlowWait) -> bool:
         return self.event in wait.any_of or (wait.event, wait.item) == (self.event, self.item)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class PlannedRedrive:
+    key: str
+    after_ms: int
+    include: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +132,7 @@ class Scenario:
     lasting_ms: int = 0
     # Each cancel is a key and its time from the start, in ms.
     cancels: tuple[tuple[str, int], ...] = ()
+    redrives: tuple[PlannedRedrive, ...] = ()
 
     def submitted(
         self,
@@ -156,6 +179,29 @@ class Scenario:
         """
         return replace(self, cancels=(*self.cancels, (key, _delay_ms(after))))
 
+    def redriven(
+        self, key: str = "", *, after: timedelta = _AT_ONCE, include: Collection[str] = ()
+    ) -> Scenario:
+        """Redrive a key once it has aborted. The key's outcome is then that of the new attempt.
+
+        `refused_at` spares the new attempt, and later calls of `signalled` send their events to it.
+
+        Args:
+            key: the transaction's key; by default, that of the last submitted transaction.
+            after: the time from the end of the abort to the redrive.
+            include: as in `Operator.redrive`; "submitted" is implied.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT.
+        """
+        if not (key or self.submissions):
+            raise invalid_input("call submitted(...) before redriven(...), or give a key")
+        if (problem := check_include(include)) is not None:
+            raise invalid_input(problem, "include")
+        key, words = key or self.submissions[-1].key, tuple(sorted({"submitted", *include}))
+        added = PlannedRedrive(key, _delay_ms(after), words)
+        return replace(self, redrives=(*self.redrives, added))
+
     def signalled(
         self,
         event: str | Event[Any],
@@ -198,7 +244,8 @@ class Scenario:
         known = flow.event_named(name)
         # The log keeps the body as the shard reads it, with its values in their declared types.
         payload = encode_again(known, encoded_event(known, body)[1])
-        added = SentEvent(key, known.name, item, payload, _delay_ms(after), early)
+        redrives = sum(redrive.key == key for redrive in self.redrives)
+        added = SentEvent(key, known.name, item, payload, _delay_ms(after), early, redrives)
         return replace(self, events=(*self.events, added))
 
     def lasting(self, duration: timedelta) -> Scenario:
@@ -333,6 +380,7 @@ class Scenario:
             watch_outages(cluster)
         unsent = list(self.events)
         cluster.on_milestone.append(partial(_at_milestone, cluster, unsent))
+        cluster.on_stored.append(partial(_redrive_aborts, cluster, list(self.redrives), set()))
         try:
             cluster.boot()
             for submission in self.submissions:
@@ -351,6 +399,8 @@ class Scenario:
             unsent = [event for event in unsent if not _is_open(cluster, event.key)]
         unmet = [fault for fault, left in cluster.pending.items() if left]
         steps = [f"a step {step!r}" for step in cluster.refusals if step not in cluster.refused]
+        redrives = Counter(redrive.key for redrive in self.redrives) - cluster.redrives
+        steps += [f"a redrive of {key}" for key in redrives]
         if missed := ", ".join(map(str, [*unmet, *unsent, *steps])):
             raise _failure(cluster, f"never happened: {missed}\n{ended!r}")
         return ended
@@ -410,12 +460,14 @@ class Ended:
             if stored.begun.origin or stored.begun.key in keys
         ]
         for stored in own:
-            if stored.begun.transaction not in cluster.initial.decisions:
+            if stored.begun.redrive_of:
+                self._outcomes[stored.begun.key] = _outcome_of(stored)
+            elif stored.begun.transaction not in cluster.initial.decisions:
                 self._outcomes.setdefault(stored.begun.key, _outcome_of(stored))
         self._started = [
             stored.begun.key
             for stored in own
-            if stored.begun.origin and stored.begun.key in self._outcomes
+            if isinstance(stored.begun.origin, Parent | Tick) and stored.begun.key in self._outcomes
         ]
 
     def __repr__(self) -> str:
@@ -568,7 +620,9 @@ def _at_milestone(
     cluster: ScriptedCluster, unsent: list[SentEvent], key: str, record: Milestone
 ) -> None:
     wait = record.wait if isinstance(record, Staged) else None
-    for event in [sent for sent in unsent if sent.key == key]:
+    for event in [
+        sent for sent in unsent if (sent.key, sent.redrives) == (key, cluster.redrives[key])
+    ]:
         if event.early or (wait and event.ends(wait)):
             unsent.remove(event)
             signal = Signal(record.transaction, event.event, event.item, event.body)
@@ -577,6 +631,31 @@ def _at_milestone(
         when = AT_A_STAGE if isinstance(record, Staged) else AT_A_WAKE
         for crash in cluster.due(Crash, lambda fault: fault.when == when):
             cluster.kill(crash.role, power=crash.power)
+
+
+def _redrive_aborts(
+    cluster: ScriptedCluster,
+    planned: list[PlannedRedrive],
+    seen: set[str],
+    records: Iterable[tuple[Record, AppendResult]],
+) -> None:
+    for record, result in records if planned else ():
+        txn = record.transaction
+        if result.decided is None or result.decided.decision is Decision.COMMIT or txn in seen:
+            continue
+        seen.add(txn)
+        key = cluster.log.contents.transactions[txn].begun.key
+        if redrive := next((one for one in planned if one.key == key), None):
+            planned.remove(redrive)
+            _redrive_once_ended(cluster, txn, redrive)
+
+
+def _redrive_once_ended(cluster: ScriptedCluster, txn: str, redrive: PlannedRedrive) -> None:
+    if txn not in cluster.ended:
+        cluster.plan(_POLL_MS, partial(_redrive_once_ended, cluster, txn, redrive))
+        return
+    ask = partial(cluster.client.act, ActKind.REDRIVE, txn, "", "scenario", "")
+    cluster.plan_by_wall_clock(redrive.after_ms, partial(ask, include=redrive.include))
 
 
 def _submit(cluster: ScriptedCluster, one: Submission) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import insort
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -100,6 +101,8 @@ class ScriptedCluster(SimulatedCluster):
         # The pending actions, sorted by wall-clock time.
         self._alarms: list[tuple[int, Callable[[], None]]] = []
         self._ticks = 0
+        # The number of times that each key has been redriven.
+        self.redrives = Counter[str]()
         self.on_stored.append(self._report_milestones)
         self.on_stored.append(self._note_mistakes)
 
@@ -235,5 +238,8 @@ class ScriptedCluster(SimulatedCluster):
             if (name := (record.transaction, type(record), number)) not in self._reported:
                 self._reported.add(name)
                 key = self.log.contents.transactions[record.transaction].begun.key
+                if isinstance(record, Begun) and record.redrive_of:
+                    self.redrives[key] += 1
+                    self.exempt_from_refusals.add(record.transaction)
                 for observe in self.on_milestone:
                     observe(key, record)

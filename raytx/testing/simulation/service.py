@@ -677,6 +677,8 @@ class _SimulatedOperation(Operation):
             raise ConnectionError("a simulated outage")
         if command.kind is not Kind.PREPARE or command.step not in cluster.refusals:
             return None
+        if command.transaction in cluster.exempt_from_refusals:
+            return None
         cluster.refused.add(command.step)
         return Refused(cluster.refusals[command.step], REFUSED_BY_TEST)
 

@@ -68,6 +68,9 @@ class Situation(StrEnum):
     SENT_AGAIN = "a start or signal that has already taken effect"
     DEFERRED = "a committed transaction that is deferred"
     RESOLVED = "a step that an operator resolves"
+    REDRIVEN = "a redrive"
+    REDRIVE_REPEATED = "a redrive that finds its key moved already"
+    CANCEL_OVERTAKEN = "a cancel that a redrive has overtaken"
 
     SEALED = "a vote in a service's own database"
     SQL_UNDO = "an undo of SQL steps"
@@ -112,6 +115,7 @@ class Situation(StrEnum):
     SERVED_RETRIED = "served work that is retried after a restore"
     SERVED_RESOLVED = "served work that is resolved after a restore"
     REQUEST_CONFIRMED = "a served step whose request an operator has had to compare"
+    REDRIVEN_IN_DOUBT = "a redrive that a restore may have lost"
     KEY_RECOGNIZED = "a call that repeats its key from before a restore"
 
 

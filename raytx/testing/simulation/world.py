@@ -94,6 +94,8 @@ class World(ABC):
         # The requests that services have received, in the order of their first arrival.
         self.requests: dict[bytes, None] = {}
         self.answers: list[Answer] = []
+        # The transactions whose cancel was answered with ABORTED.
+        self.withdrawn: set[str] = set()
         # Each event that was sent, with its refusal code, or "" if it was accepted.
         self.signals: list[tuple[Signal, str]] = []
         self.snapshots: list[TimedSnapshot] = []

@@ -106,6 +106,9 @@ class MemoryLog:
         ]
         self._state, self._parked = state, parked or []
 
+    def newest(self, transaction: str) -> str:
+        return transaction
+
     def stored(self, transaction: str) -> StoredTransaction | None:
         begun = next((r.record for r in self._records if isinstance(r.record, Begun)), None)
         decided = next((r.record for r in self._records if isinstance(r.record, Decided)), None)

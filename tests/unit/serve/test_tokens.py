@@ -47,7 +47,7 @@ async def test_a_token_that_may_only_submit_gets_403_on_every_other_route(as_tok
     assert statuses.pop(PLACE) == (202, "")
     # A start needs the same right, and gets as far as refusing the unknown parameter.
     assert statuses.pop("/v1/sagas/place/starts") == (400, "E_INVALID_INPUT")
-    assert len(statuses) == 15
+    assert len(statuses) == 16
     assert set(statuses.values()) == {(403, "E_FORBIDDEN")}
 
 

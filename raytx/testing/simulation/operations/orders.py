@@ -6,6 +6,9 @@ from raytx.orchestrator.wire.messages import Parent
 from raytx.orchestrator.wire.records import Begun
 from raytx.testing.simulation.cluster import SimulatedCluster
 
+# What a redrive adds to a lineage.
+NEXT_ATTEMPT = "+redrive"
+
 
 def begun_of(cluster: SimulatedCluster, transaction: str) -> Begun:
     log = cluster.served_log()
@@ -16,6 +19,8 @@ def begun_of(cluster: SimulatedCluster, transaction: str) -> Begun:
 def key_of(cluster: SimulatedCluster, transaction: str) -> str:
     """Return a transaction's key, in a form that stays the same if its parent begins again."""
     begun = begun_of(cluster, transaction)
+    if begun.redrive_of:
+        return key_of(cluster, begun.redrive_of)
     if isinstance(parent := begun.origin, Parent) and parent.transaction in begun.key:
         return begun.key.replace(parent.transaction, lineage_of(cluster, parent.transaction))
     return begun.key
@@ -24,11 +29,18 @@ def key_of(cluster: SimulatedCluster, transaction: str) -> str:
 def lineage_of(cluster: SimulatedCluster, transaction: str) -> str:
     """Name a transaction by what caused it. Unlike a key, this name is never reused."""
     begun = begun_of(cluster, transaction)
+    if begun.redrive_of:
+        return lineage_of(cluster, begun.redrive_of) + NEXT_ATTEMPT
     if isinstance(parent := begun.origin, Parent):
         key = begun.key.replace(parent.transaction, "")
         return f"{lineage_of(cluster, parent.transaction)}/{key}"
     repeated: dict[str, str] = getattr(cluster, "repeated", {})
     return begun.key if begun.origin else repeated.get(begun.key, transaction)
+
+
+def order_of(lineage: str) -> str:
+    """Name the customer's order, which is the same for all attempts."""
+    return lineage.replace(NEXT_ATTEMPT, "")
 
 
 def purchase_of(step: str) -> str:

@@ -9,7 +9,7 @@ from raytx.actors.runtime.handlers.operation import Call
 from raytx.orchestrator.core.recovery.served_requests import confirmation
 from raytx.orchestrator.wire.messages import Kind
 from raytx.testing.simulation.cluster import SimulatedCluster
-from raytx.testing.simulation.operations.orders import lineage_of, purchase_of
+from raytx.testing.simulation.operations.orders import lineage_of, order_of, purchase_of
 
 KEYS_KEPT_MS = 24 * 3_600_000
 
@@ -31,7 +31,9 @@ class ProviderRequest(NamedTuple):
     def work(self) -> str:
         """What the customer gets. An order may send any number of similar messages."""
         step = self.call.step
-        return f"{self.order} {step if self.kind is Kind.PERFORM else purchase_of(step)}"
+        if self.kind is Kind.PERFORM:
+            return f"{self.order} {step}"
+        return f"{order_of(self.order)} {purchase_of(step)}"
 
 
 def request_of(cluster: SimulatedCluster, kind: Kind, call: Call) -> ProviderRequest:
@@ -74,6 +76,11 @@ class Payments:
     def served_steps(self, key_prefix: str) -> list[str]:
         calls = (request.call for request in self._served.values())
         return [call.step for call in calls if call.request_key.startswith(key_prefix)]
+
+    def has_paid_other_attempt(self, lineage: str) -> bool:
+        """Whether a search by customer finds a payment under the keys of another attempt."""
+        paid = (request.order for request in self.served_before if request.kind is Kind.COMMIT)
+        return any(other != lineage and order_of(other) == order_of(lineage) for other in paid)
 
     def confirmations(self, key_prefix: str) -> set[str]:
         """Return the findings that an operator may give after comparing the served requests."""

@@ -33,6 +33,7 @@ from raytx.testing.simulation.operations.payments import Payments, ProviderReque
 from raytx.testing.simulation.operations.releases import with_flaw
 from raytx.testing.simulation.operator import WHO, WHY
 from raytx.testing.simulation.place import SimulatedPlace
+from raytx.testing.simulation.redrives import RedrivingOperator
 from raytx.testing.simulation.shard import SimulatedShard
 from raytx.testing.simulation.situations import Situation
 from raytx.testing.simulation.storage import InitialState
@@ -92,6 +93,7 @@ class BackupAndRestore:
             _resend_events(lost, cluster)
             _resubmit_committed(lost, cluster)
             _cancel_some(cluster)
+            _redrive_some(cluster)
             run(cluster)
 
     def _stored(self, _records: Iterable[tuple[Record, AppendResult]]) -> None:
@@ -271,6 +273,9 @@ class _Reconciler:
 
     def _advice(self, work: DoubtfulWork) -> AdvisedCommand:
         """Follow the numbered instructions of `raytx reconcile`."""
+        lineage = lineage_of(self._cluster, work.transaction)
+        if not work.step and self._payments.has_paid_other_attempt(lineage):
+            return AdvisedCommand(f"raytx resolve {work.transaction}", "")
         if not (work.step or work.provider_key) and (lost := self._cluster.repeated.get(work.key)):
             self._retries[work.transaction] += 1
             has_failed = self._retries[work.transaction] > RETRIES_MAX
@@ -351,3 +356,12 @@ def _cancel_some(cluster: _RestoredCluster) -> None:
         if stored.decided is None and cluster.rng.between("cancels", 0, 1) == 0:
             delay_ms = cluster.rng.pick("cancels after", (0, 0, 500, 2_000))
             cluster.plan(delay_ms, partial(cluster.cancel, stored.begun.key))
+
+
+def _redrive_some(cluster: _RestoredCluster) -> None:
+    """Redrive old and new aborts, whether or not the lost run has redriven them."""
+    if cluster.options.redrive:
+        operator = RedrivingOperator(cluster)
+        for stored in cluster.stores.read_log().transactions.values():
+            if stored.decided is not None:
+                operator.consider(stored.begun, stored.decided)

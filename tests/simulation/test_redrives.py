@@ -1,0 +1,116 @@
+"""Scenarios with redrives, and broken histories for the check on a key's attempts."""
+
+from datetime import timedelta
+
+import pytest
+from msgspec.structs import replace
+
+from raytx import DefiniteError
+from raytx.orchestrator.wire.messages import Redrive
+from raytx.orchestrator.wire.records import (
+    Begun,
+    Decided,
+    Decision,
+    StoredTransaction,
+    TransactionState,
+)
+from raytx.testing import Options, given
+from raytx.testing.simulation.redrives import wrong_attempts
+from seeded.patching import Edit
+from simulation import generated
+from stored_data import pharmacy
+
+ANN = {"patient": "ann"}
+
+
+@pytest.fixture
+def refused():
+    pharmacy.reset(minimum=0)
+    return given(pharmacy.app).submitted("fill", ANN, key="ann").refused_at("claim", "WRONG")
+
+
+def test_the_outcome_of_a_key_is_that_of_its_new_attempt(refused) -> None:
+    ended = refused.redriven(after=timedelta(days=2)).expect("COMMITTED", claim="COMMITTED")
+    assert (ended.value(), ended.started, pharmacy.paid()) == (1, [], ["ann"])
+
+
+@pytest.mark.parametrize("when", ["before the write", "between write and sync", "after the sync"])
+@pytest.mark.parametrize("nth", range(3, 7))
+def test_a_power_loss_around_the_redrive_leaves_one_commit(refused, when, nth) -> None:
+    refused.redriven().crash("log", when, nth=nth, power=True).expect("COMMITTED")
+    assert pharmacy.paid() == ["ann"]
+
+
+def test_a_refused_redrive_fails_the_scenario_with_the_reason(refused) -> None:
+    withdrawn = refused.cancelled("ann", after=timedelta(hours=1))
+    with pytest.raises(
+        AssertionError, match=r"(?s)never happened: a redrive of ann.*--include can"
+    ):
+        withdrawn.redriven(after=timedelta(days=1)).run()
+    withdrawn.redriven(after=timedelta(days=1), include=["cancelled"]).expect("COMMITTED")
+    with pytest.raises(DefiniteError, match="include"):
+        refused.redriven(include=["all"])
+
+
+def test_an_event_after_the_redrive_goes_to_the_new_attempt() -> None:
+    pharmacy.reset(minimum=0)
+    first = given(pharmacy.app).submitted("approve", ANN).signalled("approved", ANN)
+    redriven = first.refused_at("claim").redriven(include=["signalled"])
+    redriven.expect("ABORTED", "E_WAIT_TIMEOUT")
+    redriven.signalled("approved", ANN).expect("COMMITTED")
+
+
+def attempt(txn: str, state: str, replaces: str = "", *include: str) -> StoredTransaction:
+    begun = Begun(txn, "order", b"", "fill", 1, b"", 0, 0, 0)
+    if replaces:
+        begun = replace(begun, origin=Redrive(replaces, "", "", "", include, was_submitted=False))
+    decision = Decision.COMMIT if state == "COMMITTED" else Decision.ABORT
+    return StoredTransaction(begun, TransactionState[state], Decided(txn, decision, 0))
+
+
+def findings(*attempts: StoredTransaction, purged: str = "", withdrawn: str = "") -> list[str]:
+    history = {stored.begun.transaction: stored for stored in attempts}
+    return list(wrong_attempts(history, history.keys() - set(purged), set(withdrawn)))
+
+
+def test_the_check_accepts_a_chain_of_aborts_and_a_key_that_has_expired() -> None:
+    chain = attempt("a", "ABORTED"), attempt("b", "ABORTED", "a"), attempt("c", "COMMITTED", "b")
+    assert findings(*chain) == findings(*chain, attempt("d", "COMMITTED"), purged="abc") == []
+    assert findings(chain[0], attempt("b", "COMMITTED", "a", "cancelled"), withdrawn="a") == []
+
+
+def test_the_check_finds_each_kind_of_broken_history() -> None:
+    aborted, committed = attempt("a", "ABORTED"), attempt("a", "COMMITTED")
+    second, rival = attempt("b", "COMMITTED", "a"), attempt("c", "COMMITTED", "a")
+    assert findings(committed, attempt("b", "COMMITTED")) == ["2 attempts of order have committed"]
+    assert "2 attempts of a have committed" in findings(aborted, second, rival, purged="ab")
+    assert "2 attempts of a have committed" in findings(committed, second, purged="a")
+    assert findings(attempt("a", "ABORTING"), second) == ["b replaces a, which is ABORTING"]
+    assert "several attempts" in findings(aborted, second, attempt("c", "ABORTED", "a"))[0]
+    assert "a cancel was confirmed" in findings(aborted, second, withdrawn="a")[0]
+
+
+BUGS = {
+    "a cancel was confirmed": Edit(
+        "raytx.orchestrator.transaction_log.append:AppendBatch._late_cancel",
+        "self._store_act(record)",
+        "pass",
+    ),
+    "a key moves twice": Edit(
+        "raytx.orchestrator.transaction_log.append:AppendBatch._redrive",
+        "txn, acts = origin.transaction, self._acts_on(origin.transaction)",
+        "txn = bound = origin.transaction; acts = []; self._stored.setdefault(txn, SEEN.get(txn)); "
+        "SEEN[txn] = self._stored[txn]",
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", BUGS)
+def test_generated_schedules_find_a_planted_bug(bug: str, monkeypatch) -> None:
+    monkeypatch.setattr("raytx.orchestrator.transaction_log.append.SEEN", {}, raising=False)
+    options = Options(transactions=4, decline=0.3, redrive=1.0, delay_ms=30, ticks=False)
+    with BUGS[bug].applied():
+        runs = (generated.simulator().run(seed, options) for seed in range(200))
+        found = next(run.violation for run in runs if run.violation)
+    assert ("a cancel was confirmed" if "cancel" in bug else "attempts") in found[1]

@@ -1,0 +1,134 @@
+"""Redrives over HTTP and in the console, on a running deployment."""
+
+import re
+from html import unescape
+from urllib.parse import urlencode
+
+import pytest
+from starlette.testclient import TestClient
+
+from polling import until
+from raytx import Operator, connect
+from raytx.console.connection import ConnectionState, ConsoleConnection
+from raytx.console.queries import Queries
+from raytx.console.security import Access
+from raytx.console.site import build_site
+from raytx.serve import Token, create_app
+from stored_data import pharmacy
+from stored_data.pharmacy import outcome_of, refuse
+
+APP = "stored_data.pharmacy:app"
+SECRETS = {name: name.ljust(32, "-") for name in ("all", "desk", "other", "shop")}
+
+
+@pytest.fixture
+def client(tmp_path):
+    pharmacy.reset(minimum=5)
+    with connect(tmp_path / "data", app=APP, in_process=True) as found:
+        yield found
+
+
+@pytest.fixture
+def call(client):
+    tokens = [
+        Token(name="desk", secret=SECRETS["desk"], redrive=["fill"]),
+        Token(name="other", secret=SECRETS["other"], redrive=["renew"]),
+        Token(name="shop", secret=SECRETS["shop"], look_up=["*"], cancel=["*"]),
+    ]
+    with TestClient(create_app(client, token=SECRETS["all"], tokens=tokens)) as http:
+        yield lambda name, method, path: http.request(
+            method, path, headers={"authorization": f"Bearer {SECRETS[name]}"}
+        )
+
+
+def test_only_a_named_token_with_the_right_may_redrive(client, call) -> None:
+    (old,) = refuse(client, "ann")
+    path = f"/v1/transactions/{old}/redrive?reason=rule%20fixed"
+    assert [call(name, "POST", path).status_code for name in ("all", "other", "shop")] == [403] * 3
+    assert "redrive_of" not in call("shop", "GET", "/v1/transactions?key=ann").json()
+
+    first, repeat = call("desk", "POST", path), call("desk", "POST", path)
+    new = outcome_of(client, "ann").transaction
+    assert (first.status_code, first.headers["location"]) == (202, f"/v1/transactions/{new}")
+    assert first.json() == repeat.json() == {"transaction": new, "redrive_of": old}
+    found = call("shop", "GET", "/v1/transactions?key=ann").json()
+    assert (found["status"], found["redrive_of"]) == ("COMMITTED", old)
+    (stored,) = Operator(client).acts()
+    assert (stored.act.who, stored.act.reason) == ("desk", "rule fixed")
+    cancel = call("shop", "POST", f"/v1/transactions/{old}/cancel")
+    assert (cancel.status_code, cancel.json()["code"]) == (409, "E_REDRIVEN")
+
+
+def test_http_refusals_say_what_to_do(client, call) -> None:
+    (old,) = refuse(client, "ann")
+    assert call("shop", "POST", "/v1/transactions/cancel?key=ann").json()["status"] == "ABORTED"
+    path = f"/v1/transactions/{old}/redrive"
+    refused = call("desk", "POST", path)
+    assert (refused.status_code, refused.json()["code"]) == (409, "E_NOT_REDRIVABLE")
+    assert "--include cancelled" in refused.json()["detail"]
+    for query, field in (("include=all", "include"), ("dry_run=1", "dry_run")):
+        wrong = call("desk", "POST", f"{path}?{query}")
+        assert (wrong.is_client_error, wrong.json()["field"]) == (True, field)
+    assert call("desk", "POST", f"/v1/transactions/{'0' * 32}/redrive").status_code == 404
+    assert call("desk", "POST", "/v1/transactions/ann/redrive").status_code == 404
+    Operator(client).pause(saga="fill", who="bob", reason="still broken")
+    paused = call("desk", "POST", f"{path}?include=cancelled")
+    assert (paused.status_code, paused.headers["retry-after"]) == (503, "1")
+    Operator(client).resume(saga="fill", who="bob")
+    assert call("desk", "POST", f"{path}?include=cancelled").status_code == 202
+    described = call("desk", "GET", "/openapi.json").json()["paths"]
+    assert "202" in described["/v1/transactions/{transaction}/redrive"]["post"]["responses"]
+
+
+@pytest.fixture
+def browser(client):
+    place = client.deployment.place
+    connection = ConsoleConnection(place)
+    connection.start()
+    until(lambda: connection.status.state, ConnectionState.ATTACHED)
+    site = build_site(Queries(place, APP), connection, Access())
+    with TestClient(site, base_url="http://127.0.0.1:8300") as found:
+        yield found
+    connection.close()
+
+
+def confirm(browser, page: str, reason: str = "rule fixed"):
+    """Send the page's last form, as a browser would."""
+    form = page[page.rindex('action="/acts/redrives"') :]
+    fields = re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', form)
+    body = urlencode([*((name, unescape(value)) for name, value in fields), ("reason", reason)])
+    headers = {"content-type": "application/x-www-form-urlencoded"}
+    return browser.post("/acts/redrives", content=body, headers=headers)
+
+
+def test_the_button_redrives_one_transaction_and_the_pages_link_the_attempts(client, browser):
+    (old,) = refuse(client, "ann")
+    assert old in browser.get("/").text
+    (link,) = re.findall(r'href="([^"]*)">Redrive…', browser.get(f"/transactions/{old}").text)
+    page = browser.get(unescape(link)).text
+    assert "may see the same key commit later" in page
+    assert (confirm(browser, page, " ").status_code, Operator(client).acts()) == (400, [])
+    result = confirm(browser, page).text
+    new = outcome_of(client, "ann").transaction
+    replaced = browser.get(f"/transactions/{old}").text
+    assert (new in result, new in replaced, "Redrive…" in replaced) == (True, True, False)
+    assert old in browser.get(f"/transactions/{new}").text
+    assert old not in browser.get("/").text
+
+
+def test_the_bulk_action_covers_what_was_shown_and_what_was_included(client, browser) -> None:
+    refuse(client, "ann", "bob", "cleo")
+    client.cancel(key="bob").outcome(30)
+    assert 'value="redrive"' in browser.get("/transactions?code=BELOW_MINIMUM").text
+    assert 'value="redrive"' not in browser.get("/transactions?state=open").text
+    address = "/acts/new?act=redrive&matching=yes&saga=fill&code=BELOW_MINIMUM"
+    page = browser.get(address).text
+    assert "Redrive 2 transactions?" in page
+    assert "omebody has cancelled it" in page
+    refuse(client, "dan")
+    assert "2 of 3" in confirm(browser, page).text
+    assert [outcome_of(client, key).committed for key in ("ann", "bob", "dan")] == [1, 0, 0]
+    assert "2 of 2" in confirm(browser, browser.get(f"{address}&include=cancelled").text).text
+    assert "all have been redriven" in browser.get(address).text
+    for wrong in ("", "&code=", "&id=ann", "&saga=fill&include=all"):
+        assert browser.get(f"/acts/new?act=redrive{wrong}").status_code == 400
