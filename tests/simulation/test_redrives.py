@@ -1,11 +1,11 @@
 """Scenarios with redrives, and broken histories for the check on a key's attempts."""
 
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from msgspec.structs import replace
 
-from raytx import DefiniteError
+from raytx import Abort, App, DefiniteError, Schedule, Tx
 from raytx.orchestrator.wire.messages import Redrive
 from raytx.orchestrator.wire.records import (
     Begun,
@@ -17,7 +17,8 @@ from raytx.orchestrator.wire.records import (
 from raytx.testing import Options, given
 from raytx.testing.simulation.redrives import wrong_attempts
 from seeded.patching import Edit
-from simulation import generated
+from simulation import generated, purchases
+from simulation.generated import DAY_MS
 from stored_data import pharmacy
 
 ANN = {"patient": "ann"}
@@ -114,3 +115,33 @@ def test_generated_schedules_find_a_planted_bug(bug: str, monkeypatch) -> None:
         runs = (generated.simulator().run(seed, options) for seed in range(200))
         found = next(run.violation for run in runs if run.violation)
     assert ("a cancel was confirmed" if "cancel" in bug else "attempts") in found[1]
+
+
+def test_a_redriven_tick_runs_although_a_later_one_is_open_and_no_tick_is_lost() -> None:
+    async def nightly(tx: Tx, refill: pharmacy.Refill) -> None:
+        if tx.now.day == 1:
+            raise Abort("WRONG")
+        await tx.sleep(timedelta(hours=5))
+
+    flow = pharmacy.flow("nightly", nightly)
+    schedule = Schedule("nightly", flow, cron="0 1 * * *", input=lambda _: ANN, overlap="skip")
+    app, start = (
+        App(pharmacy.services, [flow], schedules=[schedule]),
+        datetime(2030, 3, 1, tzinfo=UTC),
+    )
+    keys = [
+        schedule.key_of(int(start.replace(day=day, hour=1).timestamp() * 1000)) for day in (1, 2, 3)
+    ]
+    scenario = given(app, now=start).lasting(timedelta(days=3))
+    ended = scenario.redriven(keys[0], after=timedelta(hours=25)).run()
+    assert (ended.started, [ended.outcome(key) for key in keys]) == (keys, ["COMMITTED"] * 3)
+
+
+@pytest.mark.slow
+def test_generated_schedules_find_a_lost_redrive_that_is_not_doubted() -> None:
+    where = "raytx.orchestrator.transaction_log.append:AppendBatch._redrive"
+    options = Options(transactions=4, decline=0.4, redrive=1.0, restore_after_ms=2 * DAY_MS)
+    with Edit(where, "self._loss.is_in_doubt(old.begun)", "False").applied():
+        runs = (purchases.simulator().run(seed, options) for seed in range(300))
+        found = next(run.violation for run in runs if run.violation)
+    assert "after a restore" in found[1]

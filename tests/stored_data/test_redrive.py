@@ -3,13 +3,16 @@
 import json
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from typing import Literal
+from uuid import UUID, uuid4
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, Field, SecretStr
 from typer.testing import CliRunner
 
 from polling import until
-from raytx import App, DefiniteError, Flow, Operator, Settings, TransactionQuery, Tx, connect
+from raytx import Abort, App, DefiniteError, Flow, Operator, Settings, TransactionQuery, Tx, connect
 from raytx.admin import redrive as redrive_module
 from raytx.admin.timeline import timeline
 from raytx.cli.main import cli
@@ -351,3 +354,78 @@ def test_a_deployment_of_an_older_release_is_not_asked(client, monkeypatch) -> N
     with pytest.raises(DefiniteError, match=r"runs raytx 0\.6\.0.*upgrade"):
         redrive(client)
     assert Operator(client).acts() == []
+
+
+class Pill(BaseModel):
+    kind: Literal["pill"] = "pill"
+    milligrams: Decimal
+
+
+class Drops(BaseModel):
+    kind: Literal["drops"] = "drops"
+    eyes: frozenset[str]
+
+
+class Prescription(BaseModel):
+    patient: str = Field(alias="patientName")
+    items: list[Pill | Drops]
+    by_day: dict[int, timedelta]
+    issued: datetime
+    pin: SecretStr
+    note: str | None = None
+    reference: UUID = Field(default_factory=uuid4)
+
+
+@on_sqlite
+def test_every_attempt_gets_the_same_input_labels_and_business_key(data) -> None:
+    seen = []
+
+    async def dispense(tx: Tx, prescription: Prescription) -> None:
+        seen.append(prescription)
+        if Insurer.minimum:
+            raise Abort("E_TOO_LITTLE")
+
+    flow = Flow(
+        name="dispense",
+        input=Prescription,
+        run=dispense,
+        services=[],
+        labels=lambda one: {"patient": one.patient},
+        business_key=lambda one: str(one.reference),
+    )
+    given = Prescription(
+        patientName="ann",
+        items=[Pill(milligrams=Decimal("0.50")), Drops(eyes={"left", "right"})],
+        by_day={3: timedelta(hours=8)},
+        issued=datetime(2020, 1, 2, tzinfo=UTC),
+        pin="1234",
+    )
+    pharmacy.reset(minimum=1)
+    with connect(data, app=App(pharmacy.services, [flow]), in_process=True) as client:
+        client.start(flow, given, key="ann").answer(30)
+        for minimum in (1, 1, 0):
+            assert outcome_of(client, "ann").code == "E_TOO_LITTLE"
+            settle(client)
+            # An attempt that fails again is reported again, and its predecessor is not.
+            assert "1 started or scheduled transaction of dispense" in json.dumps(status(data))
+            Insurer.minimum = minimum
+            assert redrive(client, [str(given.reference)])[0].done == "done"
+        assert outcome_of(client, "ann").committed
+        assert len(client.transactions(TransactionQuery(labels={"patient": "ann"})).answer()) == 4
+    assert seen == [given] * 4
+
+
+@on_sqlite
+def test_a_bug_that_is_still_there_parks_the_attempt_until_a_deploy_fixes_it(data) -> None:
+    async def broken(tx: Tx, refill: pharmacy.Refill) -> int:
+        return refill.packs // 0
+
+    pharmacy.reset(minimum=0)
+    faulty = App(pharmacy.services, [pharmacy.flow("fill", broken)])
+    with connect(data, app=faulty, in_process=True) as client:
+        assert client.submit("fill", {"patient": "ann"}, key="ann").outcome(30).code
+        redrive(client, ["ann"], include=["submitted"])
+        until(lambda: client.transactions(TransactionQuery(parked=True)).answer())
+        assert refusal(client, "ann", include=["submitted"]) == "it is still running"
+    with connect(data, app=pharmacy.app, in_process=True) as client:
+        assert (outcome_of(client, "ann").committed, pharmacy.paid()) == (True, ["ann"])
