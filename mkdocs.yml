@@ -68,6 +68,7 @@ nav:
           - how-to/run.md
           - how-to/upgrade.md
           - how-to/roll-back.md
+          - how-to/redrive.md
           - how-to/migrate-state.md
       - Observe:
           - how-to/monitor.md

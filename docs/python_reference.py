@@ -88,6 +88,7 @@ SUMMARIZED: Final = {
     "Saga",
     "Saga.labels_of",
     "Scenario.message",
+    "Scenario.redriven",
     "Scenario.refused_at",
     "Service.audit",
     "Service.check_settings",

@@ -63,7 +63,7 @@ Port = Annotated[
 TokenFile = Annotated[
     Path | None,
     option(
-        "FILE", f"File with a bearer token that has every right; defaults to ${TOKEN_VARIABLE}."
+        "FILE", f"File with a bearer token for all but redrives; defaults to ${TOKEN_VARIABLE}."
     ),
 ]
 TokensFile = Annotated[Path | None, option("FILE", "TOML file of tokens with limited rights.")]

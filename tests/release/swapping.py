@@ -2,7 +2,7 @@
 
 from pydantic import BaseModel
 
-from raytx import App, Call, Event, Flow, NotYet, SerializableService, Service, State, Tx
+from raytx import Abort, App, Call, Event, Flow, NotYet, SerializableService, Service, State, Tx
 
 
 class Swap(BaseModel):
@@ -31,6 +31,8 @@ class Porter(Service):
 
 
 async def swap(tx: Tx, data: Swap) -> None:
+    if not data.first:
+        raise Abort("NO_DESK")
     uses = await tx.step("porter.carry", await tx.step("desks.use", data.first, name="leave"))
     await tx.step("desks.use", data.second, name="enter")
     if uses > 1:

@@ -1,6 +1,7 @@
 """An operator runs wrongly refused orders again, under their keys."""
 
 import json
+import shlex
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -11,6 +12,7 @@ import pytest
 from pydantic import BaseModel, Field, SecretStr
 from typer.testing import CliRunner
 
+from manual import ROOT, blocks
 from polling import until
 from raytx import Abort, App, DefiniteError, Flow, Operator, Settings, TransactionQuery, Tx, connect
 from raytx.admin import redrive as redrive_module
@@ -429,3 +431,16 @@ def test_a_bug_that_is_still_there_parks_the_attempt_until_a_deploy_fixes_it(dat
         assert refusal(client, "ann", include=["submitted"]) == "it is still running"
     with connect(data, app=pharmacy.app, in_process=True) as client:
         assert (outcome_of(client, "ann").committed, pharmacy.paid()) == (True, ["ann"])
+
+
+def test_the_manuals_commands_work_as_written(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    (block,) = blocks("console", (ROOT / "docs/how-to/redrive.md").read_text())
+    pharmacy.reset(minimum=5)
+    app = App(pharmacy.services, [pharmacy.flow("place", pharmacy.fill)])
+    with connect("orders", app=app, in_process=True) as client:
+        refuse(client, "ann", flow="place")
+        for line, acts in zip(block.splitlines(), (0, 1), strict=True):
+            ran = CliRunner().invoke(cli, shlex.split(line)[2:], input="y\n")
+            assert (ran.exit_code, len(Operator(client).acts())) == (0, acts), ran.output
+        assert outcome_of(client, "ann").committed

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Final
 
@@ -55,7 +55,7 @@ class RedrivingOperator:
         for _ in range(rng.between("operators", 1, 2)):
             redrive = partial(self._ask, ActKind.REDRIVE, txn, include)
             cluster.plan(after_ms + rng.pick("second operator", _DELAYS_MS), redrive)
-        racers = (
+        racers: tuple[Callable[[], None], ...] = (
             lambda: None,
             lambda: cluster.client.look_up(begun.key),
             lambda: cluster.client.cancel(begun.key),

@@ -53,6 +53,7 @@ RUN_BY = {
     "system/docs/test_http_page.py": ["POST / HTTP"],
     "system/docs/test_recipes.py": ["case-4711", "sales_report.py"],
     "stored_data/test_manual.py": ["export monday --data orders", "raytx forget", "[desk]"],
+    "stored_data/test_redrive.py": ["raytx redrive"],
     "databases/test_guide.py": [
         "def include_name",
         "-- shelves.sql",
