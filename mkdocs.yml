@@ -97,6 +97,7 @@ nav:
       - reference/python.md
       - reference/services.md
       - reference/databases.md
+      - reference/editions.md
       - reference/values.md
       - reference/cli.md
       - reference/settings.md

@@ -8,11 +8,12 @@ from inspect import isfunction
 from typing import TYPE_CHECKING, Any, Final
 
 from raytx.actors.runtime.databases.actor import DatabaseActor
-from raytx.actors.runtime.databases.attributes import value_of
+from raytx.actors.runtime.databases.attributes import ignored_attributes, value_of
 from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.actors.runtime.sql.sql_methods import adapt_to_sqlalchemy, check_limit, check_timeouts
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.actors.service import Service
+from raytx.lending.hazards import HazardRules
 from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.application.participant import LedgerReader, LedgerRow, ServiceAudit
 from raytx.orchestrator.definitions.service_kind import ServiceKind
@@ -180,12 +181,15 @@ class DatabaseService(Service):
         return StoreReader(snapshot)
 
     def _raytx_session(
-        self, connection: "DatabaseConnection", warn: Callable[[str], None], /
+        self, connection: "DatabaseConnection", warn: Callable[[str], None], rules: HazardRules, /
     ) -> "LaneSession":
         from raytx.actors.runtime.databases.lender import lender_of
         from raytx.actors.runtime.databases.session import AppSession
 
-        return AppSession(connection, warn, lender_of(self))
+        return AppSession(connection, warn, lender_of(self, rules))
+
+    def _raytx_ignored_settings(self) -> list[str]:
+        return [*super()._raytx_ignored_settings(), *ignored_attributes(self)]
 
     def _own_url(self) -> object:
         try:

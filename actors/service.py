@@ -21,6 +21,8 @@ from raytx.actors.runtime.handlers.binding import (
 )
 from raytx.actors.runtime.handlers.operation import Call, NotYet, Operation, Refused
 from raytx.actors.runtime.migrations.state_migrations import StateMigration, check_migrations
+from raytx.actors.runtime.providers.provider import has_bare_rate_limit
+from raytx.actors.runtime.providers.rate_limits import IGNORED_RATE_LIMIT
 from raytx.actors.runtime.queries.query import Query, bind_queries
 from raytx.actors.runtime.stored_state.quantities import Hold, TooLittle
 from raytx.actors.runtime.stored_state.state import State
@@ -217,6 +219,9 @@ class Service:
     def local_history(self, journal: Journal) -> Iterator[StepState]:
         """Yield every state that any step has had in a journal, in the order written."""
         return row_history(journal)
+
+    def _raytx_ignored_settings(self) -> list[str]:
+        return [IGNORED_RATE_LIMIT] if has_bare_rate_limit(self) else []
 
 
 class SerializableService(Service):

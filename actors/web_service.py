@@ -17,6 +17,7 @@ from raytx.actors.runtime.web_services.definition import (
     signer_of,
     tls_of,
 )
+from raytx.lending.hazards import HazardRules
 from raytx.orchestrator.errors import config_error
 
 if TYPE_CHECKING:
@@ -65,6 +66,8 @@ class WebService(DatabaseService):
         tls_certificate_files: the paths of a client certificate and its key, or of one file with
             both. The default is the variable RAYTX_NAME_TLS_CERTIFICATE_FILES, as CERTIFICATE:KEY.
         refusals: maps statuses from 400 to 499, or exception classes, to refusal codes.
+        redirects_mean_success: if True, a 302 or 303 counts as 2xx, as HTML forms and logins need.
+            The handler gets that response, and should check its Location.
         connections_max: how many flows may use the web app at once; 16 by default. A flow that has
             only read does not count while it is busy elsewhere.
         workers: how many of raytx's processes run the handlers, as for a `DatabaseService`.
@@ -86,6 +89,7 @@ class WebService(DatabaseService):
     secret: Any = None
     tls_certificate_files: Any = None
     refusals: Mapping[Any, str] = MappingProxyType({})
+    redirects_mean_success: bool = False
     statement_timeout_ms: int = 10_000
     stays_open: bool = False
     open_timeout_ms: int = 25_000
@@ -125,8 +129,8 @@ class WebService(DatabaseService):
         )
 
     def _raytx_session(
-        self, connection: DatabaseConnection, warn: Callable[[str], None], /
+        self, connection: DatabaseConnection, warn: Callable[[str], None], rules: HazardRules, /
     ) -> LaneSession:
         from raytx.actors.runtime.web_services.session import WebSession
 
-        return WebSession(connection, self, warn)
+        return WebSession(connection, self, warn, rules)

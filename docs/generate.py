@@ -17,6 +17,7 @@ from raytx.actors.runtime.queries import query_server
 from raytx.admin.rule_texts import EXPLANATIONS
 from raytx.cli.main import cli
 from raytx.client import query_sender
+from raytx.lending.hazards import HAZARDS
 from raytx.orchestrator.core.state.states import (
     RUN_TRANSITIONS,
     STEP_TRANSITIONS,
@@ -204,6 +205,15 @@ def rules_table() -> str:
     return _table(("Rule", "Meaning"), rows)
 
 
+def hazards_table() -> str:
+    """Every hazard, with the first edition that refuses it."""
+    rows = [
+        (f"`{hazard}`", str(entry.edition or "never"), entry.mistake, entry.remedy)
+        for hazard, entry in HAZARDS.items()
+    ]
+    return _table(("Name", "Refused from", "Mistake", "Remedy"), rows)
+
+
 def metrics_table() -> str:
     """Every metric with its labels, by type."""
     lines: dict[str, str] = defaultdict(str)
@@ -250,6 +260,7 @@ TABLES: Final[dict[Path, dict[str, Callable[[], str]]]] = {
         "faults": lambda: fields_table(FaultSettings),
     },
     REFERENCE / "limits.md": {"limits": limits_table},
+    REFERENCE / "editions.md": {"hazards": hazards_table},
     REFERENCE / "errors.md": {"errors": errors_table},
     REFERENCE.parent / "how-to" / "troubleshoot.md": {"parked": parked_table},
     REFERENCE.parent / "explanation" / "rules.md": {"rules": rules_table},

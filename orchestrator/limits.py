@@ -41,6 +41,8 @@ MESSAGE_CHARS_MAX = 1_000
 BUSINESS_KEY_CHARS_MAX = 256
 # How many characters of an invalid value an error message quotes.
 ECHO_CHARS_MAX = 80
+# How many warnings about the app's code one process logs, and keeps for the status.
+WARNINGS_MAX = 20
 
 # Matches C0 and C1 controls, line and paragraph separators, and text direction controls. It also
 # matches lone surrogates, because no message or database accepts them.

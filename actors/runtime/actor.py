@@ -237,6 +237,7 @@ class ServiceActor(Actor):
             is_migrating=self._is_migrating,
             breakers={name: report._asdict() for name, report in self._provider.report().items()},
             rate_limit=self._async_calls.rate_report() if opened else {},
+            warnings=self._process.warnings,
         )
 
     def _metrics(self) -> dict[str, Any]:

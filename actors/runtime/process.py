@@ -1,39 +1,72 @@
 """Loads a service's app and opens its database. The simulator replaces this module's class."""
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from raytx.actors.runtime.databases.jobs import Database
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.handlers.quarantine import Quarantine
 from raytx.actors.runtime.providers.async_calls import CallThread
-from raytx.actors.runtime.providers.provider import rate_limit_of
-from raytx.actors.runtime.providers.rate_limits import RateLimit
+from raytx.actors.runtime.providers.provider import has_bare_rate_limit, rate_limit_of
+from raytx.actors.runtime.providers.rate_limits import IGNORED_RATE_LIMIT, RateLimit
 from raytx.actors.runtime.service_kinds import operations_of, tables_of
+from raytx.actors.runtime.stored_state.lost_changes import reporting_lost_changes
 from raytx.actors.runtime.stored_state.store import Store
+from raytx.lending.hazards import NO_EDITION, Hazard, HazardRules, tagged
+from raytx.orchestrator.application.app import rules_of
 from raytx.orchestrator.application.participant import Participant, ParticipantSpec
 from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.limits import WARNINGS_MAX
 from raytx.orchestrator.runtime.actor import Process
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 
 
 class ServiceProcess(Process):
-    """The real process of a service, which loads the actual app and database."""
+    """The real process of a service, which loads the actual app and database.
+
+    Attributes:
+        rules: the hazards that the app refuses or allows for the service, once that is loaded.
+        warnings: the hazards that were found, for the status. A database reports its own.
+    """
+
+    rules: HazardRules = NO_EDITION
+    warnings: tuple[str, ...] = ()
 
     def load_service(self, spec: ParticipantSpec) -> Participant:
         """Import the app, and return the service; raises E_CONFIG if it cannot be used."""
-        found = self.load_app(spec.app).by_service.get(spec.name)
-        if found is None:
+        app = self.load_app(spec.app)
+        if (found := app.by_service.get(spec.name)) is None:
             raise config_error(f"app {spec.app!r} has no service {spec.name!r}")
         found.check_settings()
+        self.rules = rules_of(app, spec.name)
         return found
 
     def load_operations(self, service: Participant) -> Mapping[str, Operation]:
-        return operations_of(service)
+        operations = operations_of(
+            service, self.rules, partial(self.warn, service, "database_warning")
+        )
+        if Hazard.UNSTORED_CHANGE in self.rules.allowed:
+            return operations
+
+        def report(text: str) -> None:
+            self.warn(service, "change_lost", tagged(Hazard.UNSTORED_CHANGE, text))
+
+        return reporting_lost_changes(service, operations, report)
+
+    def warn(self, service: Participant, event: str, text: str) -> None:
+        """Log a fault in the app's code once, and keep it for the status."""
+        if text not in self.warnings and len(self.warnings) < WARNINGS_MAX:
+            self.warnings += (text,)
+            log_event(event, level="WARNING", service=service.name, message=text)
 
     def load_rate_limit(self, service: Participant) -> RateLimit | None:
+        if has_bare_rate_limit(service) and self.rules.warns_of(Hazard.IGNORED_SETTING):
+            text = tagged(Hazard.IGNORED_SETTING, IGNORED_RATE_LIMIT)
+            self.warn(service, "rate_limit_ignored", text)
         return rate_limit_of(service)
 
     def open_store(self, spec: ParticipantSpec, service: Participant) -> Store:
@@ -56,7 +89,8 @@ class ServiceProcess(Process):
         """Return the database of a `DatabaseService`, whose `service_identity` is `store`."""
         from raytx.actors.runtime.databases import lane, threads  # noqa: PLC0415 - psycopg is an extra
 
-        return threads.ThreadedDatabase(lane.Shared(service, store, operations), watchdog, failed)
+        shared = lane.Shared(service, store, operations, self.rules)
+        return threads.ThreadedDatabase(shared, watchdog, failed)
 
     def log_losses(self, spec: ParticipantSpec) -> list[Loss]:
         return place_at(spec.data_dir).open_losses()

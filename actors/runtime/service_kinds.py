@@ -2,7 +2,7 @@
 
 # ruff: noqa: PLC0415 - psycopg is an extra
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from raytx.actors.runtime.batches.batch import BatchRunner
@@ -12,6 +12,7 @@ from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.queries.query import Query, bind_queries
 from raytx.actors.runtime.stored_state.store import Store
+from raytx.lending.hazards import NO_EDITION, HazardRules
 from raytx.orchestrator.application.participant import ParticipantSpec
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.storage.engines import place_at
@@ -50,12 +51,16 @@ def tables_of(service: Any, spec: ParticipantSpec) -> ServiceTables:
     return AppTables(url, service_kind(spec.name), spec.run)
 
 
-def operations_of(service: Any) -> Mapping[str, Operation]:
+def operations_of(
+    service: Any, rules: HazardRules = NO_EDITION, warn: Callable[[str], None] | None = None
+) -> Mapping[str, Operation]:
+    """With `warn`, the handlers of a `SqlService` are watched for hazards."""
     if service.raytx_kind is not ServiceKind.SQL:
         return dict(service.bound)
+    from raytx.actors.runtime.sql.sql_hazards import with_hazards
     from raytx.actors.runtime.sql.sql_runner import with_connection
 
-    return with_connection(service.bound)
+    return with_connection(with_hazards(service.bound, rules, warn) if warn else service.bound)
 
 
 def queries_of(service: Any, tables: Any) -> Mapping[str, Query]:

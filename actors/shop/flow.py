@@ -90,7 +90,8 @@ def _make_app(saga_app: App, run: Any, version: int) -> App:
         business_key=shop.place_order.business_key,
         example=sample_order,
     )
-    return App(services=saga_app.services, sagas=[place_order, *saga_app.sagas], opening=OPENING)
+    flows = [place_order, *saga_app.sagas]
+    return App(services=saga_app.services, flows=flows, opening=OPENING, edition=2027)
 
 
 app = _make_app(shop.app, place, version=4)

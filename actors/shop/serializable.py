@@ -221,5 +221,8 @@ place_order = replace(
 
 services = [Inventory(), Payment(), Shipping(), Notification()]
 app = App(
-    services=services, sagas=[place_order, shop.return_items, shop.open_books], opening=OPENING
+    services=services,
+    sagas=[place_order, shop.return_items, shop.open_books],
+    opening=OPENING,
+    edition=2027,
 )

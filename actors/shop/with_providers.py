@@ -96,6 +96,7 @@ def make_app(payment: CardPayment, notification: EmailNotification) -> App:
         services=[Inventory(), payment, Shipping(), notification],
         sagas=[place_order, return_items, open_books],
         opening=OPENING,
+        edition=2027,
     )
 
 

@@ -136,7 +136,7 @@ services, events = [stock, cards, courier, post], [verification, review]
 checkout = Flow(
     name="checkout", input=Order, run=place, services=services, events=events, example=example
 )
-app = App(services=services, flows=[checkout])
+app = App(services=services, flows=[checkout], edition=2027)
 
 
 @asynccontextmanager

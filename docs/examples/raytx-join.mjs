@@ -12,6 +12,8 @@ const TRANSACTION_CONTROL = /^\s*(begin|start|commit|end|rollback|abort|prepare\
 // A COMMIT evaluates this cursor and therefore fails, wherever it is hidden in the app's SQL
 const GUARD = "DECLARE raytx_guard CURSOR WITH HOLD FOR SELECT current_setting('raytx forbids COMMIT here')"
 const PLAIN_ONLY = 'send only a plain BEGIN, COMMIT or ROLLBACK'
+// An unfinished transaction is always refused, join() surrounds the whole app, and all queries use the one pool
+const KNOWS = ['dropped_write', 'skipped_middleware', 'stale_read', 'redirects_succeed']
 const current = new AsyncLocalStorage()
 
 class Refusal extends Error {}
@@ -45,11 +47,11 @@ export function join(app, pool, secret) {
     if (!isBroken) db?.off('error', ignore)
     db?.release(isBroken)
     response.writeHead(200, { 'raytx-version': 1, 'raytx-claim': envelope.claim, 'content-type': 'application/json' })
-    response.end(JSON.stringify({ message: '', sqlstate: '', responses: [], ...answer }))
+    response.end(JSON.stringify({ message: '', sqlstate: '', responses: [], knows: KNOWS, ...answer }))
   }
 }
 
-async function run(app, db, { claim, session, lock_timeout_ms, timeout_ms, prepare, requests }, host) {
+async function run(app, db, { claim, session, lock_timeout_ms, timeout_ms, prepare, requests, redirects_succeed }, host) {
   const duration = Math.min(timeout_ms, DURATION_MS_MAX), signal = AbortSignal.timeout(duration)
   await db.query(`BEGIN; ${GUARD}`)
   const { rows } = await db.query(
@@ -64,7 +66,9 @@ async function run(app, db, { claim, session, lock_timeout_ms, timeout_ms, prepa
       const response = await dispatch((...args) => current.run(loan, app, ...args), resolved(request, responses), host, signal)
       if (loan.failure) throw loan.failure
       responses.push(response)
-      if (response.status >= 300) return { outcome: 'rolled_back', responses }
+      if (response.status < 300 || (redirects_succeed && [302, 303].includes(response.status))) continue
+      const written = await db.query('SELECT FROM txid_current_if_assigned() id WHERE id IS NOT NULL').catch(() => null)
+      return { outcome: 'rolled_back', responses, has_written: Boolean(prepare && written?.rowCount) }
     }
   } finally { loan.isOver = true }
   if (!prepare) return { outcome: 'rolled_back', responses }

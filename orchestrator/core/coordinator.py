@@ -15,9 +15,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from types import MappingProxyType
 
 from msgspec.structs import replace
 
+from raytx.lending.hazards import HazardRules
 from raytx.orchestrator.app_code.time_limit import NO_LIMIT, TimeLimit
 from raytx.orchestrator.core.commit import inquiries
 from raytx.orchestrator.core.commit.delivery import Delivery
@@ -147,6 +149,7 @@ class Coordinator:
         service_limits: ServiceLimitsPolicy = SERVICE_LIMITS,
         apply_wait_ms: int = APPLY_WAIT_MS,
         limit: TimeLimit = NO_LIMIT,
+        rules: Mapping[str, HazardRules] = MappingProxyType({}),
     ) -> None:
         self.watermark_ms = 0
         self.clock_step_ms = 0
@@ -154,7 +157,7 @@ class Coordinator:
         self.early_from_ms = NEVER_MS
         self.log_waits_for = ""
         self.is_paused = False
-        self._sagas = sagas
+        self._sagas, self._rules = sagas, rules
         # The version that each saga's new transactions run. The flows' driver shares this dict.
         self._chosen: dict[str, Saga] = {}
         self._counter = 0
@@ -190,7 +193,7 @@ class Coordinator:
         shared = self._call, self._delivery, self._open
         deployed = {*services, *(step.service for saga in sagas.values() for step in saga.steps)}
         self.held_keys = protocol.held_keys
-        self._flows = FlowDriver(protocol, self._chosen, external)
+        self._flows = FlowDriver(protocol, self._chosen, external, self._rules)
         self._drivers = Drivers(SagaDriver(protocol, deployed), self._flows)
         self._recovery = Recovery(
             *shared, protocol, sagas, drivers=self._drivers, external=external

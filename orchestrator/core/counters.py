@@ -98,6 +98,7 @@ class Counts:
         ended: ms from decision to end, by (saga, code).
         recent: the time (Unix ms), code and transaction of each saga's latest decisions.
         returned_refused: for each flow whose function has returned `Refused`, the last transaction.
+        caught_mistakes: for each flow that has caught E_SERVICE_DEFINITION, the first warning.
     """
 
     def __init__(self) -> None:
@@ -107,6 +108,7 @@ class Counts:
             lambda: deque(maxlen=RECENT_MAX)
         )
         self.returned_refused: dict[str, str] = {}
+        self.caught_mistakes: dict[str, str] = {}
         self._codes: dict[str, set[str]] = {}
 
     def decide(self, saga: str, code: str, took_ms: int) -> None:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from raytx.orchestrator.application.app import App, rules_of
 from raytx.orchestrator.core.commit.inquiries import is_asleep
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import (
@@ -80,7 +81,6 @@ from raytx.orchestrator.wire.runs import is_reload
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
 if TYPE_CHECKING:
-    from raytx.orchestrator.application.app import App
     from raytx.orchestrator.shard.tracing import ShardSpans
 
 # How often the shard checks whether the database is back, while it is refusing submits.
@@ -307,7 +307,7 @@ class Shard(Actor):
         """
         lock_waits, crowded, failing = [], [], []
         epoch, detail, breakers, overloaded = 0, {"open": 0}, {}, {}
-        recent, returned_refused, stopped_by = {}, {}, {}
+        recent, returned_refused, caught_mistakes, stopped_by = {}, {}, {}, {}
         if self._state == "serving":
             epoch = max(self._core.epochs.values(), default=0)
             detail = {"open": self._core.open_count}
@@ -320,6 +320,7 @@ class Shard(Actor):
             stopped_by = dict(islice(self._core.stopped_by, LOCK_WAITS_MAX))
             recent = {saga: list(latest) for saga, latest in self._core.counts.recent.items()}
             returned_refused = dict(self._core.counts.returned_refused)
+            caught_mistakes = dict(self._core.counts.caught_mistakes)
         return self._status(
             "orchestrator",
             epoch=epoch,
@@ -334,6 +335,7 @@ class Shard(Actor):
             stopped_by=stopped_by,
             recent_decisions=recent,
             returned_refused=returned_refused,
+            caught_mistakes=caught_mistakes,
             schedules=[scheduler.report() for scheduler in self._schedulers],
         )
 
@@ -439,6 +441,7 @@ class Shard(Actor):
             service_limits=self._settings.service_limits(),
             apply_wait_ms=self._settings.apply_wait_ms,
             limit=self._process.time_limit(),
+            rules={name: rules_of(app, name) for name in app.by_saga},
         )
 
     def _open_spans(self) -> ShardSpans | None:

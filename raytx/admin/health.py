@@ -20,6 +20,7 @@ from raytx.admin.abort_jumps import AbortJump, abort_jumps
 from raytx.admin.abort_kinds import AbortKind, abort_kind
 from raytx.admin.advice import Advice, Severity, problem, urgency, warning
 from raytx.admin.deployed import open_log
+from raytx.admin.edition_preview import hazard_advice
 from raytx.admin.failing_sagas import RECENT_MINUTES, FailingSaga, failing_sagas
 from raytx.admin.failing_steps import Failing, failing_in
 from raytx.admin.number_text import format_duration, plural
@@ -32,6 +33,7 @@ from raytx.deploy.loopback import is_loopback
 from raytx.deploy.open_votes import database_reports, votes_in
 from raytx.deploy.releases import may_return_to
 from raytx.deploy.reload_requests import reload_in_progress
+from raytx.lending.hazards import Hazard, tagged
 from raytx.orchestrator.core.flows.moves import RAISE_ABORT, RETURNED_REFUSED
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, parked_remedy_of
 from raytx.orchestrator.limits import clipped
@@ -417,7 +419,12 @@ def returned_refused(observed: Observed) -> Iterator[Advice]:
     for actor in observed.actors:
         latest |= actor.get("returned_refused") or {}
     for flow, transaction in sorted(latest.items()):
-        yield warning(f"flow {flow} {RETURNED_REFUSED}, as in {transaction}", RAISE_ABORT)
+        what = f"flow {flow} {RETURNED_REFUSED}, as in {transaction}"
+        yield warning(tagged(Hazard.RETURNED_REFUSAL, what), RAISE_ABORT)
+
+
+def hazards(observed: Observed) -> Iterator[Advice]:
+    return hazard_advice(observed.actors)
 
 
 def overdue(observed: Observed) -> Iterator[Advice]:
@@ -793,6 +800,7 @@ RULES = (
     schedules,
     undone,
     returned_refused,
+    hazards,
     in_doubt,
     lock_waits,
     held_keys,

@@ -4,6 +4,7 @@ On PostgreSQL, it also checks the role's rights, the durability settings, vacuum
 connections and standbys. It checks the database of each `DatabaseService` too.
 """
 
+from contextlib import suppress
 from typing import Annotated
 
 import typer
@@ -14,6 +15,7 @@ from raytx.cli.options import DATA_DEFAULT, Data, Json, option
 from raytx.cli.output import EXIT_BAD, make_table, print_result
 from raytx.doctor import Health
 from raytx.doctor.database import examine_database
+from raytx.doctor.edition import examine_edition
 from raytx.doctor.machine import Machine, examine
 from raytx.doctor.own_databases import examine_app, examine_own_databases
 from raytx.doctor.stored_data import examine_data
@@ -62,6 +64,9 @@ def doctor(
         findings += examine_app(place, load_app(app), deployed_app)
     else:
         findings += examine_own_databases(place, deployed_app)
+    # Another check reports an unreadable data location.
+    with suppress(RaytxError, OSError):
+        findings += examine_edition(load_app(app) if app else deployed_app(place))
     if address:
         from raytx.doctor.cluster import examine_cluster  # noqa: PLC0415 - Ray takes a second to import
 

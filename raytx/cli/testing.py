@@ -14,6 +14,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -161,7 +162,7 @@ def _run(plan: CheckPlan) -> Results:
                 printed_s[saga] = now_s
                 err.print(line, soft_wrap=True)
 
-        return run_all(plan, progress)
+        return run_all(plan, progress, partial(err.print, markup=False, soft_wrap=True))
 
 
 @contextmanager

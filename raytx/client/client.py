@@ -46,8 +46,10 @@ from raytx.client.start_inputs import StartInput
 from raytx.client.starts import Start, blaming_the_code, is_only_deployed
 from raytx.deploy.app_outline import AppOutline
 from raytx.deploy.attachment import Deployment
+from raytx.lending.hazards import NO_EDITION, HazardRules
+from raytx.old_names import current_name
 from raytx.orchestrator.app_code.user_code import with_decimal_context
-from raytx.orchestrator.application.app import decimals_of
+from raytx.orchestrator.application.app import decimals_of, rules_of
 from raytx.orchestrator.application.input_shape import FieldCheck, Shape
 from raytx.orchestrator.core.policy.redrive_rules import check_include
 from raytx.orchestrator.core.recovery.operator_actions import check_act, check_served
@@ -126,6 +128,9 @@ class _Used(NamedTuple):
         return self.saga.encode_input(converted)
 
 
+_SHOP = "raytx.actors.shop"
+
+
 class Client:
     """A connection to one deployment.
 
@@ -164,7 +169,7 @@ class Client:
             self.close()
             return
         self._close(None)
-        if self._hands_over and (failure := self._outbox.take_error()):
+        if self._hands_over and (failure := self._outbox.take_error_or_refusal(self._rules())):
             raise failure
 
     def __del__(self) -> None:
@@ -879,12 +884,17 @@ class Client:
         """Return the connection, unless this process has yet to open one."""
         return self._connection if isinstance(self._connection, Connection) else None
 
+    def _rules(self) -> HazardRules:
+        # The example shop declares an edition, but the released scripts for it have not.
+        module = current_name(self.deployment.app_path.partition(":")[0])
+        return NO_EDITION if module.startswith(_SHOP) else rules_of(self.deployment.app)
+
     def _hand_over(self, timeout_s: float | None) -> None:
         if self._hands_over and (connection := self._opened()):
             self._outbox.hand_over(connection, timeout_s)
 
     def _report(self) -> None:
-        if self._hands_over and (failure := self._outbox.take_error()):
+        if self._hands_over and (failure := self._outbox.take_error(self._rules())):
             tell_program(logging.ERROR, "%s", failure.message)
 
     def _end(self) -> None:

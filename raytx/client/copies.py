@@ -17,6 +17,7 @@ from raytx.client.open_clients import CLIENTS
 from raytx.client.outbox import Outbox
 from raytx.deploy.attachment import Deployment, join_running
 from raytx.deploy.decimal_context import decimal_context_of
+from raytx.lending.hazards import NO_EDITION, HazardRules
 from raytx.orchestrator.app_code.user_code import use_decimal_context
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.engines import place_at
@@ -54,6 +55,10 @@ class ClientCopy(Client):
     def _opened(self) -> Connection | None:
         shared = _SHARED.clients.get(self._data)
         return None if shared is None else shared._opened()
+
+    def _rules(self) -> HazardRules:
+        shared = _SHARED.clients.get(self._data)
+        return NO_EDITION if shared is None else shared._rules()
 
     def _end(self) -> None:
         """Leave the connection to the other copies."""

@@ -12,7 +12,14 @@ from typing import Any, Final, TypeVar
 
 from raytx.client.connection import Connection
 from raytx.client.handle import Handle, Pending
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError, unreachable_error
+from raytx.lending.hazards import NO_EDITION, Hazard, HazardRules, tagged
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    RaytxError,
+    unreachable_error,
+)
 from raytx.orchestrator.patience import Patience
 from raytx.orchestrator.rpc.batching import BATCH_MAX
 from raytx.orchestrator.telemetry.event_log import tell_program
@@ -83,9 +90,25 @@ class Outbox:
                 if name:
                     self.failed(name, error)
 
-    def take_error(self) -> IndefiniteError | None:
+    def take_error_or_refusal(self, rules: HazardRules) -> RaytxError | None:
+        """Like `take_error`, but an edition makes an error of an unread refusal too."""
+        unread = {
+            name: why for name, why in self._refusals.copy().items() if why[0] not in _LOST_RACES
+        }
+        failure = self.take_error(rules)
+        if failure or not (unread and rules.refuses(Hazard.UNREAD_REFUSAL)):
+            return failure
+        code, message = next(iter(unread.values()))
+        text = (
+            f"{len(unread):,} of this client's requests were refused, and their handles were never "
+            f"read ({_some_of(unread)}): read each handle, and deal with its error. First reason: "
+            f"{message}"
+        )
+        return DefiniteError(ErrorCode(code), rules.refusal(Hazard.UNREAD_REFUSAL, text))
+
+    def take_error(self, rules: HazardRules = NO_EDITION) -> IndefiniteError | None:
         """Log the permanent refusals since the last call, and describe the other failures."""
-        self._log_refusals()
+        self._log_refusals(rules)
         failures, self._failures = self._failures.copy(), {}
         if not failures:
             return None
@@ -98,7 +121,7 @@ class Outbox:
             f"failed with {first}. Send them again with the same keys{advice}"
         )
 
-    def _log_refusals(self) -> None:
+    def _log_refusals(self, rules: HazardRules) -> None:
         """Log one line for each code, so that a harmless refusal cannot hide a serious one."""
         refusals, self._refusals = self._refusals.copy(), {}
         by_code: defaultdict[str, list[str]] = defaultdict(list)
@@ -108,6 +131,10 @@ class Outbox:
             count = f"{'at least ' * (len(refusals) == FAILURES_MAX)}{len(names):,}"
             level = logging.WARNING if code in _LOST_RACES else logging.ERROR
             text = "%s of this client's requests were refused with %s (%s). First reason: %s"
+            if code not in _LOST_RACES:
+                if Hazard.UNREAD_REFUSAL in rules.allowed:
+                    continue
+                text = tagged(Hazard.UNREAD_REFUSAL, text)
             tell_program(level, text, count, code, _some_of(names), refusals[names[0]][1])
 
     def _unconfirmed(self, connection: Connection) -> list[Pending[Any]]:

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
-from .app_errors import UnsupportedCodeError
+from .app_errors import QuickStack, UnsupportedCodeError
 from .link import Link
 from .psycopg_names import DatabaseError, TransactionStatus
 
@@ -50,6 +50,7 @@ class Borrower:
         statements: all of its statements, or None if they are unknown or too many.
         first_write: when an observer saw it write a row, numbered like `nested`; otherwise 0.
         is_unobserved: whether it has sent a statement whose writes could not be counted.
+        origin: the stack of the first statement that was more than a query.
     """
 
     nested: dict[str, int] = field(default_factory=dict)
@@ -66,6 +67,7 @@ class Borrower:
     first_write: int = 0
     is_unobserved: bool = False
     has_locked: bool = False
+    origin: QuickStack = field(default_factory=list)
 
     def note_write(self) -> None:
         self.first_write = next(_numbers)
@@ -168,6 +170,17 @@ class SharedSavepoints:
 
     def open_writers(self) -> set[Borrower]:
         return set(filter(self.has_written, {one.owner for one in self._stack if one.owner}))
+
+    def has_changes(self, borrower: Borrower) -> bool:
+        """Like `has_written`, but a borrower that has only locked rows has none."""
+        queries = borrower.queries
+        return self.has_written(borrower) and (queries is None or not self.only_reads(queries))
+
+    def left_with_changes(self) -> list[Borrower]:
+        """Return the borrowers with changes that they have neither committed nor given up."""
+        self._check_conflict()
+        owners = dict.fromkeys(one.owner for one in self._stack)
+        return [one for one in owners if one and self.has_changes(one)]
 
     def leave_readers(self) -> None:
         """Prepare for a write of raytx's own, which must not make a reader look like a writer."""

@@ -15,11 +15,12 @@ from django.db.backends.utils import CursorWrapper
 
 from .app_errors import whole_stack
 from .fresh_rows import cursor_for
+from .hazards import Hazard
 from .loan import LOAN, Loan
 from .session_state import only_reads
-from .stale_reads import OutsideRead
+from .stale_reads import OutsideRead, check_read
 from .statements import Effect, text_of
-from .watched_threads import WATCHED, refuse_abandoned_work, watch_threads
+from .watched_threads import LISTENER, WATCHED, refuse_abandoned_work, watch_threads
 
 _ELSEWHERE: Final = (
     "Django uses another connection than the step's, in a thread or through its asynchronous ORM, "
@@ -40,6 +41,10 @@ _IN_THREAD: Final = (
     "a handler's own thread or connection writes outside its step, which an abort would not "
     "undo{}: use the ORM in the handler's own thread, or in an on_commit callback"
 )
+_NOT_LENT: Final = (
+    "Django writes on a connection of its own, which an abort would not undo: derive the service "
+    "from DjangoService"
+)
 
 
 @cache
@@ -49,6 +54,8 @@ def watch_other_connections() -> None:
 
     @wraps(own)
     def execute(cursor: Any, sql: object, params: Any, *values: Any, **options: Any) -> Any:
+        if listener := LISTENER.get():
+            listener(text_of(sql))
         loan, used = WATCHED.get(), cursor.db.connection
         if not loan or used is loan.link.driver or hasattr(used, "borrower"):
             return own(cursor, sql, params, *values, **options)
@@ -68,17 +75,25 @@ def _check(loan: Loan, alias: str, text: str) -> bool:
     writes = Effect.WRITES in effects and Effect.NESTS not in effects
     if writes and loan.is_abandoned:
         refuse_abandoned_work()
-    # Nothing is left to refuse after the end. Services of release 0.4.0 may write outside their
-    # steps on purpose, in a thread or on a second connection.
-    if loan.has_ended or not (is_confined or _is_asynchronous_orm(loan)):
-        if writes and loan.warn and (is_confined or not loan.has_ended):
+    # Nothing is left to refuse after the end.
+    if loan.has_ended:
+        if writes and loan.warn and is_confined:
             loan.warn(_IN_THREAD.format(loan.lender.locate(whole_stack())))
         return False
+    if not _must_stay_inside(loan):
+        if writes:
+            loan.meet(Hazard.OUTSIDE_WRITE, _IN_THREAD.format("") if loan.unmanaged else _NOT_LENT)
+        return not writes
     if _is_lent(loan, alias):
         _allow_only_queries(loan, text, changes=writes or Effect.LOCKS in effects)
     elif writes:
         loan.refuse(_OTHER_ALIAS.format(alias))
     return True
+
+
+def _must_stay_inside(loan: Loan) -> bool:
+    """Services of release 0.4.0 may write in a thread or on a second connection on purpose."""
+    return loan.lender.confines_handler or (loan.owns_threads and _is_asynchronous_orm(loan))
 
 
 def _is_lent(loan: Loan, alias: str) -> bool:
@@ -88,6 +103,9 @@ def _is_lent(loan: Loan, alias: str) -> bool:
 def _read(loan: Loan, cursor: Any, execute: Any, sql: Any, *values: Any) -> Any:
     result, used, alias = execute(sql, *values), cursor.db.connection, cursor.db.alias
     text = sql.as_string(used) if hasattr(sql, "as_string") else text_of(sql)
+    if not _must_stay_inside(loan):
+        check_read(loan, used, text, values[0])
+        return result
     read = OutsideRead(loan, used, text, values[0])
     if not read.written_tables or (_is_lent(loan, alias) and read.has_same_rows):
         return result

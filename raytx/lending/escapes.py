@@ -1,6 +1,6 @@
 """Notices a write that a handler commits through a SQLAlchemy engine outside its step.
 
-If the handler is confined, this also corrects a read that misses the flow's writes.
+It also notices a read that misses the flow's writes, and corrects it if the handler is confined.
 """
 
 import re
@@ -12,9 +12,10 @@ from weakref import WeakSet
 
 from .app_errors import whole_stack
 from .fresh_rows import cursor_for
+from .hazards import Hazard
 from .loan import LOAN, Loan
-from .stale_reads import OutsideRead
-from .watched_threads import WATCHED, refuse_abandoned_work
+from .stale_reads import OutsideRead, check_read
+from .watched_threads import LISTENER, WATCHED, refuse_abandoned_work
 
 # Only PostgreSQL says whether a transaction has written, and it cannot do so in autocommit mode.
 _WRITE: Final = re.compile(
@@ -23,6 +24,8 @@ _WRITE: Final = re.compile(
     re.IGNORECASE | re.MULTILINE,
 )
 _COMMIT: Final = re.compile(r"(?:^|;)\s*commit\b|^\s*end\b", re.IGNORECASE)
+_ESCAPED: Final = "a handler commits a write outside its step, which an abort would not undo"
+_FOR_THREAD: Final = "write in the handler's own thread, or use contextvars.copy_context().run"
 _FOR_NAMED: Final = "use the service's `engine`, or give the other database a service of its own"
 _FOR_UNNAMED: Final = "name the engine in the attribute `engine` of a DatabaseService"
 _FOR_REQUEST: Final = (
@@ -63,8 +66,8 @@ def _listen() -> None:
     # Listeners on all engines would slow every statement of the app down.
     @wraps(own)
     def execute(connection: Any, /, *values: Any, **options: Any) -> Any:
-        may_bypass = LOAN.get() or WATCHED.get()
-        if may_bypass and connection not in _LISTENED and _bypassed_loan(connection):
+        may_matter = (LOAN.get() or WATCHED.get() or LISTENER.get()) and connection not in _LISTENED
+        if may_matter and (LISTENER.get() or _bypassed_loan(connection)):
             _LISTENED.add(connection)
             event.listen(connection, "before_cursor_execute", _before_statement)
             event.listen(connection, "after_cursor_execute", _after_statement, named=True)
@@ -77,6 +80,8 @@ def _listen() -> None:
 
 
 def _before_statement(connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
+    if listener := LISTENER.get():
+        listener(statement)
     if (loan := _bypassed_loan(connection)) is None:
         return
     commits = _COMMIT.search(statement)
@@ -90,12 +95,13 @@ def _before_statement(connection: Any, _cursor: Any, statement: str, *_: Any) ->
 
 def _after_statement(conn: Any, statement: str, parameters: Any, **details: Any) -> None:
     loan = _bypassed_loan(conn)
-    if not loan or loan.has_ended or not loan.lender.confines_handler or details["executemany"]:
+    if not loan or loan.has_ended or details["executemany"] or conn.dialect.name != "postgresql":
         return
     if getattr(details["context"], "no_parameters", False):
         parameters = parameters or None
-    read = OutsideRead(loan, conn.connection, statement, parameters)
-    if conn.dialect.name == "postgresql" and read.written_tables:
+    if not loan.lender.confines_handler:
+        check_read(loan, conn.connection, statement, parameters)
+    elif (read := OutsideRead(loan, conn.connection, statement, parameters)).written_tables:
         _correct(read, conn.engine, details["context"])
 
 
@@ -126,8 +132,8 @@ def _before_commit(connection: Any) -> None:
 
 def _bypassed_loan(connection: Any) -> Loan | None:
     loan = LOAN.get()
-    if loan is None and (watched := WATCHED.get()) and watched.lender.confines_handler:
-        loan = watched
+    if loan is None and (watched := WATCHED.get()):
+        loan = watched if watched.lender.confines_handler or not watched.has_ended else None
     if loan is None or loan.warn is None or connection.invalidated:
         return None
     return None if hasattr(connection.connection, "borrower") else loan
@@ -144,17 +150,22 @@ def _has_written(connection: Any) -> bool:
 
 
 def _report(loan: Loan, connection: Any) -> None:
-    what = "a handler commits a write outside its step, which an abort would not undo"
-    what += loan.lender.locate(whole_stack())
-    is_confined = loan.lender.confines_handler
-    is_refused = not loan.has_ended if is_confined else getattr(loan.link, "is_named", False)
-    if is_refused or loan.is_abandoned:
+    is_confined, is_named = loan.lender.confines_handler, getattr(loan.link, "is_named", False)
+    # No app can allow these, because they were refused before there were editions.
+    is_refused = not loan.has_ended if is_confined else is_named and LOAN.get() is loan
+    is_strict = loan.lender.rules.refuses(Hazard.OUTSIDE_WRITE) and not loan.has_ended
+    if is_refused or is_strict or loan.is_abandoned:
         # SQLAlchemy rolls back after a failed prepare, but not after a failed commit.
         with suppress(connection.dialect.dbapi.ProgrammingError):
             connection.connection.rollback()
-        if loan.is_abandoned:
-            refuse_abandoned_work()
+    if loan.is_abandoned:
+        refuse_abandoned_work()
+    what = _ESCAPED + loan.lender.locate(whole_stack())
+    if is_refused:
         loan.failure = EscapedWriteError(f"{what}: {_FOR_REQUEST if is_confined else _FOR_NAMED}")
         raise loan.failure
     assert loan.warn is not None
-    loan.warn(f"{what}: {_FOR_REQUEST if is_confined else _FOR_UNNAMED}")
+    if is_confined:
+        loan.warn(f"{what}: {_FOR_REQUEST}")
+    else:
+        loan.meet(Hazard.OUTSIDE_WRITE, f"{_ESCAPED}: {_FOR_THREAD if is_named else _FOR_UNNAMED}")

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
+from .hazards import Hazard
 from .own_sql import literal
 from .proxies import SENDERS, CursorProxy
 from .session_state import difference, only_reads, statement_for
@@ -52,8 +53,7 @@ def cursor_for(read: OutsideRead, cursor: Any, advice: str, *, has_same_driver: 
     own = vars(cursor)["_real"] if isinstance(cursor, _FreshCursor) else cursor
     if has_same_driver and not may_miss and (fresh := _repeat(read, own)):
         return _FreshCursor(own, result=fresh)
-    if loan.warn:
-        loan.warn(advice)
+    loan.meet(Hazard.STALE_READ, advice)
     return cursor
 
 

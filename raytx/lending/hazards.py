@@ -59,14 +59,15 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
     Hazard.RETURNED_REFUSAL: HazardEntry(
         2027,
         HazardScope.FLOW,
-        "A flow returns `Refused`, which commits its steps like any other value.",
+        "A flow returns `Refused`, which would commit its steps like any other value. The edition "
+        "fails it with `E_FLOW_FAILED`.",
         "Write `raise Abort(code)`.",
     ),
     Hazard.UNREAD_REFUSAL: HazardEntry(
         2027,
         HazardScope.APP,
         "A `with connect(...)` block ends, but a request was refused for good, and nobody has "
-        "read its handle. An event that has lost a race does not count.",
+        "read its handle. The edition raises the refusal, unless it is an event's lost race.",
         "Read the handle, and deal with its error.",
     ),
     Hazard.UNSTORED_CHANGE: HazardEntry(
@@ -203,8 +204,7 @@ class HazardRules:
         return f'{_HOW_TO_ALLOW}"{name}" to the App\'s `allow`]'
 
     def refusal(self, hazard: Hazard, text: str) -> str:
-        """If the text is already the refusal of another hazard, that one is the cause."""
-        return text if _HOW_TO_ALLOW in text else text + self.how_to_allow(hazard)
+        return text + self.how_to_allow(hazard)
 
 
 NO_EDITION: Final = HazardRules()
@@ -216,16 +216,20 @@ def tagged(hazard: Hazard, text: str) -> str:
     return f"{text} [{hazard}, refused from edition {edition}]" if edition else f"{text} [{hazard}]"
 
 
+def is_refusal(message: str) -> bool:
+    """Whether an edition has caused a failure."""
+    return _HOW_TO_ALLOW in message
+
+
 def hazard_in(warning: str) -> Hazard | None:
     return Hazard(found[1]) if (found := _TAG.search(warning)) else None
 
 
-def preview(warnings: Mapping[str, Collection[str]]) -> str:
-    """List the hazards that an edition would refuse, given the warnings of each service or flow."""
+def refused_names(warnings: Mapping[str, Collection[str]]) -> list[str]:
+    """Name the hazards that an edition would refuse, given each service's or flow's warnings."""
     found = ((owner, hazard_in(text)) for owner, texts in warnings.items() for text in texts)
-    names = {
-        f"{owner}.{one}" if HAZARDS[one].scope is not HazardScope.APP else one
-        for owner, one in found
-        if one and HAZARDS[one].edition
-    }
-    return f"edition {EDITIONS[-1]} refuses {', '.join(sorted(names))}" if names else ""
+    return sorted({f"{owner}.{one}" for owner, one in found if one and HAZARDS[one].edition})
+
+
+def preview(names: Collection[str]) -> str:
+    return f"edition {EDITIONS[-1]} refuses {', '.join(names)}"

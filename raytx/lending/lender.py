@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from .driver_errors import RERUN_STATES
+from .hazards import NO_EDITION, HazardRules
 
 
 class KeyChecks(Enum):
@@ -39,10 +40,12 @@ class Lender:
         holds_callbacks: whether the lender calls `Loan.callbacks` after the flow's commit.
         rolls_back_failed_commits: whether committing a failed transaction rolls it back, as in
             PostgreSQL, instead of raising.
-        refuses_late_locks: whether a LOCK TABLE after the snapshot fails the handler. Services of
-            release 0.4.0 take such locks, so they only get a warning.
+        refuses_late_locks: whether a LOCK TABLE after the snapshot fails the handler, whatever
+            the `rules` say.
         confines_handler: whether all of a handler's threads and connections must stay within the
             transaction. Services of release 0.4.0 may write outside it on purpose.
+        checks_reads: whether to look for queries on other connections that miss the flow's writes.
+        rules: the hazards that fail the handler, and those that cause no warning.
     """
 
     locate: Callable[[traceback.StackSummary], str]
@@ -59,3 +62,5 @@ class Lender:
     rolls_back_failed_commits: bool = False
     refuses_late_locks: bool = False
     confines_handler: bool = False
+    checks_reads: bool = True
+    rules: HazardRules = NO_EDITION

@@ -12,11 +12,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NoReturn, TypeVar
 
-from .app_errors import UnsupportedCodeError, whole_stack
+from .app_errors import HazardError, UnsupportedCodeError, quick_stack, whole_stack
 from .app_savepoints import Borrower, SharedSavepoints
 from .app_tasks import Lineage
 from .constraints import Deferrables
 from .driver_errors import IN_FAILED_TRANSACTION, database_error, is_permanent, unwrapped
+from .hazards import Hazard, tagged
 from .lender import KeyChecks, Lender
 from .link import Link
 from .psycopg_names import DatabaseError, Error, TransactionStatus
@@ -54,6 +55,7 @@ _ENDED_SETTING: Final = (
     "settings_outlast_commits to True to keep it until the handler returns, or to False if this is "
     "intended"
 )
+_OF_TENANTS: Final = ("search_path", "role", "session_authorization")
 _LATE_LOCK: Final = (
     "LOCK TABLE cannot protect a step at {}, because raytx's own queries have already fixed the "
     "snapshot: {}, or lock a row instead"
@@ -88,6 +90,7 @@ class Loan:
         settings: None unless the lender separates settings.
         unmanaged: stands for the transaction of an ORM that sets its own savepoints.
         has_violated_key: whether a transaction of that ORM has failed its check of deferred keys.
+        only_reads: whether the handler is a query, or a request that is not meant to write.
         line: the task of a request to an ASGI app, whose threads all work for some task.
         closed: the borrowers that have been closed since the last statement.
         last_error: the error of the latest statement that has failed, and its stack.
@@ -108,6 +111,7 @@ class Loan:
     orm: Any = None
     postponed: Borrower | None = None
     is_query: bool = False
+    only_reads: bool = False
     has_ended: bool = False
     has_violated_key: bool = False
     abandoned_until_s: float = 0.0
@@ -134,8 +138,13 @@ class Loan:
 
     @property
     def mentions(self) -> bool:
-        """`holds_callbacks`, under the name by which any release of raytx-web asks raytx for it."""
-        return self.lender.holds_callbacks
+        """Whether this thread's callbacks are held. Any release of raytx-web asks by this name."""
+        return self.lender.holds_callbacks and (self.owns_threads or LOAN.get() is self)
+
+    @property
+    def owns_threads(self) -> bool:
+        """Whether the handler's threads count as its work. Otherwise they are only observed."""
+        return self.lender.confines_handler or self.unmanaged is not None
 
     @property
     def is_abandoned(self) -> bool:
@@ -188,6 +197,16 @@ class Loan:
         error = UnsupportedCodeError(message)
         self.failure = self.failure or error
         raise error
+
+    def meet(self, hazard: Hazard, text: str, stack: traceback.StackSummary | None = None) -> None:
+        """Fail the step or warn, as the app's rules say. `stack` leads to the app's line."""
+        rules = self.lender.rules
+        if rules.refuses(hazard) and not self.has_ended:
+            error = HazardError(text, stack)
+            error.ending, self.failure = rules.how_to_allow(hazard), self.failure or error
+            raise error
+        if self.warn and hazard not in rules.allowed:
+            self.warn(tagged(hazard, text + self.lender.locate(stack or whole_stack())))
 
     def refuse_two_phase(self, *_: object, **__: object) -> NoReturn:
         self.refuse(_TWO_PHASE)
@@ -311,12 +330,14 @@ class Loan:
             message = _LATE_LOCK.format(self.isolation.upper(), advice)
             if self.lender.refuses_late_locks:
                 self.refuse(message)
-            self._warn(message)
+            self.meet(Hazard.LATE_LOCK, message)
         borrower.is_open = True
         borrower.has_snapshot |= Effect.QUERIES in effects
         borrower.has_locked |= Effect.LOCKS in effects
         borrower.is_read_only |= Effect.SETS_READ_ONLY in effects
         is_first_write = Effect.WRITES in effects and borrower.queries is not None
+        if is_first_write and self.orm:
+            borrower.origin = quick_stack()
         checks_keys = self.lender.key_checks is not KeyChecks.NONE
         if is_first_write and checks_keys and self.savepoints.has_other_writers(borrower):
             borrower.has_sound_keys = self.has_sound_keys()
@@ -335,7 +356,12 @@ class Loan:
             self._warn(_BORROWED_SETTING.format(", ".join(names)))
         is_query = Effect.QUERIES in effects and Effect.NESTS not in effects
         if is_query and (names := settings.take_ended_names(borrower)):
-            self._warn(_ENDED_SETTING.format(", ".join(names)))
+            text = _ENDED_SETTING.format(", ".join(names))
+            # Ordinary code lets a timeout end, which does not choose whose rows a statement uses.
+            if any("." in name or name in _OF_TENANTS for name in names):
+                self.meet(Hazard.ENDED_SETTING, text)
+            else:
+                self._warn(text)
 
     def _needs_key_check(self, borrower: Borrower) -> bool:
         policy, queries = self.lender.key_checks, borrower.queries

@@ -101,7 +101,7 @@ class LentSession:
             self.lender, link, savepoints, self._mentions, self.deferrables, self._isolation
         )
         loan.is_pooled, loan.warn, loan.is_query = self._is_pooled, self._warn, is_query
-        loan.callbacks = self._steps[position]
+        loan.callbacks, loan.only_reads = self._steps[position], is_query
         if loan.settings and self.deferrables.has_triggers and not is_query:
             loan.settings.mark, loan.early_check = self._mark, partial(self._early_check, loan)
         return loan

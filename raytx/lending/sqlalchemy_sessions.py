@@ -9,12 +9,19 @@ from weakref import WeakSet
 from sqlalchemy import Connection, Pool, event
 from sqlalchemy.orm import Session, SessionTransaction
 
+from .app_errors import summary_of
 from .app_savepoints import Borrower
 from .callback_objects import CallbackObjects, let_sessions_take_over
 from .engine_links import EngineLink
+from .hazards import Hazard
 from .loan import LOAN, Loan
 
 _INSTALLING: Final = threading.Lock()
+_LEFT_OPEN: Final = (
+    "a handler returned while a session had written or locked rows without a commit, so that "
+    "session was rolled back: commit or close it"
+)
+_OUTER_COMMIT: Final = "; a middleware that commits it must be inside Join"
 _Kind = Callable[[Loan], "JoinedSessions"]
 
 
@@ -36,6 +43,9 @@ class JoinedSessions:
 
     def leave(self, session: Session) -> None:
         self._busy.pop(session, None)
+
+    def knows(self, session: Session) -> bool:
+        return session in self._joined
 
     def keep_objects(self) -> None:
         """Let the callback with the current context read the objects that are in a session now."""
@@ -63,12 +73,14 @@ class JoinedSessions:
             if loan.plain is not None:
                 loan.savepoints.commit(loan.plain)
             is_named = isinstance(loan.link, EngineLink) and loan.link.is_named
-            if is_named and loan.savepoints.discard_open() and loan.warn:
-                loan.warn(
-                    "a handler returned while a session had written or locked rows without a "
-                    "commit, so that session was rolled back: commit or close it"
-                )
+            writers = loan.savepoints.left_with_changes() if is_named else []
+            was_open = is_named and loan.savepoints.discard_open()
             loan.savepoints.finish()
+        if not loan.only_reads and (writers or any(map(unflushed, list(self._busy)))):
+            text = _LEFT_OPEN + _OUTER_COMMIT * loan.lender.confines_handler
+            loan.meet(Hazard.DROPPED_WRITE, text, summary_of(writers[0].origin if writers else []))
+        elif was_open and loan.warn:
+            loan.warn(_LEFT_OPEN)
 
     def close(self) -> None:
         """End the sessions, because a `scoped_session` would carry its objects into later steps."""

@@ -8,6 +8,7 @@ read, also through views and partitions. Of a stored function, only the text can
 
 import json
 import re
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 
 from .driver_errors import database_error, may_pass
+from .hazards import Hazard
 from .loan import Loan
 from .own_sql import literal
 from .psycopg_names import TransactionStatus
@@ -38,6 +40,11 @@ _DIGEST: Final = """SELECT sum(hash)::text FROM (
 _READS_SETTINGS: Final = """SELECT 1 FROM pg_proc WHERE CASE
 WHEN oid >= 16384 AND prokind = 'f' AND prorettype <> 'trigger'::regtype
 THEN pg_get_functiondef(oid) ~* 'current_setting' END LIMIT 1"""
+_STALE: Final = (
+    "a handler reads the table {} on a connection that cannot see the flow's writes to it: read "
+    "through `db` or the service's `engine`, and in the handler's own thread"
+)
+_BUSY_S_MAX: Final = 1.0
 _READ_ONLY_TRANSACTION: Final = "25006"
 _ORDER_BY: Final = re.compile(r"\border\s+by\b", re.IGNORECASE)
 
@@ -128,6 +135,35 @@ class OutsideRead:
         if theirs and not same:
             same = self.rows(_SUBSCRIBED)
         return {(row[2], row[3]) for row in same} & {(row[2], row[3]) for row in written}
+
+
+class _ReadBesideHandler(OutsideRead):
+    """A read in another thread. The handler may be using its connection, even outside its turns."""
+
+    has_same_rows = None
+
+    def in_flow(self, ask: Callable[[], T]) -> T | None:
+        def unless_busy() -> T | None:
+            if (driver := self.loan.link.driver) is None:
+                return ask()
+            if not driver.lock.acquire(timeout=_BUSY_S_MAX):
+                return None
+            try:
+                return None if driver.pgconn.pipeline_status else ask()
+            finally:
+                driver.lock.release()
+
+        return super().in_flow(unless_busy)
+
+
+def check_read(loan: Loan, connection: Any, text: str, parameters: Any) -> None:
+    """Report a query of a service's handler that may have missed the flow's writes."""
+    if not loan.lender.checks_reads or Hazard.STALE_READ in loan.lender.rules.allowed:
+        return
+    is_beside = threading.current_thread() is not loan.thread
+    read = (_ReadBesideHandler if is_beside else OutsideRead)(loan, connection, text, parameters)
+    if read.written_tables and not read.has_same_rows:
+        loan.meet(Hazard.STALE_READ, _STALE.format(read.written_tables[0]))
 
 
 def _rows(connection: Any, text: str, parameters: Any = None) -> list[list[Any]]:

@@ -11,6 +11,8 @@ from .loan import ABANDONED, LOAN, Loan
 
 # Unlike `LOAN`, this also reaches threads that get no copy of the handler's context.
 WATCHED: Final[ContextVar[Loan | None]] = ContextVar("raytx_watched", default=None)
+# Receives the text of each statement that an ORM sends, while a callback is being observed.
+LISTENER: Final[ContextVar[Callable[[str], None] | None]] = ContextVar("raytx_sql", default=None)
 _THREAD: Final = local()
 _MAY_SERVE_OTHERS: Final = "raytx_may_serve_others"
 
@@ -27,15 +29,17 @@ def watch_threads() -> None:
             if thread.daemon:
                 vars(thread)[_MAY_SERVE_OTHERS] = True
             # A subclass may be the worker of a pool, which runs one job after another.
-            thread.run = partial(_as_job if type(thread) is Thread else watching, loan, thread.run)
+            is_job = type(thread) is Thread and loan.owns_threads
+            thread.run = partial(_as_job if is_job else watching, loan, thread.run)
         own_start(thread)
 
     @wraps(own_submit)
     def submit(pool: Any, job: Callable[..., Any], /, *values: Any, **options: Any) -> Any:
-        if WATCHED.get() is None:
+        if (loan := WATCHED.get()) is None:
             return own_submit(pool, job, *values, **options)
+        run = _as_job if loan.owns_threads else watching
         # The pool may start a thread now, which will also run the jobs of other code.
-        return watching(None, own_submit, pool, _as_job, _inherited(), job, *values, **options)
+        return watching(None, own_submit, pool, run, _inherited(), job, *values, **options)
 
     Thread.start = start  # type: ignore[method-assign,assignment]
     ThreadPoolExecutor.submit = submit  # type: ignore[method-assign]

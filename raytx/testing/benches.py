@@ -19,9 +19,9 @@ from raytx.actors.runtime.locking.locks import Entry, LockRow, LockSet, LockTabl
 from raytx.actors.runtime.locking.runner import lock_row
 from raytx.actors.runtime.migrations.state_migrations import migrated_copy
 from raytx.actors.runtime.queries.query import find_query
+from raytx.actors.runtime.stored_state.lost_changes import reporting_lost_changes
 from raytx.actors.runtime.stored_state.quantities import AmountError
 from raytx.actors.runtime.stored_state.state import BatchState, OperationState, QueryState, State
-from raytx.actors.runtime.under_test.lost_changes import reporting_lost_changes
 from raytx.actors.service import NotYet, Operation, Refused, Service
 from raytx.actors.sql_service import SqlService
 from raytx.orchestrator.app_code.cpu_limit import thread_limit

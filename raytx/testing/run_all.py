@@ -20,6 +20,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from raytx.lending.hazards import DECLARE_EDITION, NO_EDITION_NOTE, preview, refused_names
 from raytx.orchestrator.app_code.flow_log import flows_muted
 from raytx.orchestrator.app_code.import_path import import_error_message
 from raytx.orchestrator.app_code.user_code import (
@@ -28,7 +29,7 @@ from raytx.orchestrator.app_code.user_code import (
     failed_in_app,
     tracebacks_collected,
 )
-from raytx.orchestrator.application.app import App, load_app
+from raytx.orchestrator.application.app import App, load_app, rules_of
 from raytx.orchestrator.application.participant import refuse_own_tables
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga
@@ -120,6 +121,7 @@ class Results:
     unsimulated: list[str] = field(default_factory=list)
     # The tracebacks of exceptions in the app's code, whether or not they made a check fail.
     tracebacks: Tracebacks = field(default_factory=dict)
+    edition: int | None = None
 
     @property
     def ok(self) -> bool:
@@ -170,8 +172,14 @@ def find_sagas(plan: CheckPlan) -> tuple[App, str, list[str]]:
     return load_app(path), path, [found.name]
 
 
-def run_all(plan: CheckPlan, progress: Progress = lambda _saga, _line: None) -> Results:
+def run_all(
+    plan: CheckPlan,
+    progress: Progress = lambda _saga, _line: None,
+    warn: Callable[[str], None] = lambda _text: None,
+) -> Results:
     """Run a plan. The schedules run only if the contract check and the sweep find nothing.
+
+    `warn` gets the texts that the user must see before the test goes on.
 
     Raises:
         DefiniteError: E_CONFIG or E_SAGA_DEFINITION; E_SERVICE_ERROR if the app's code raised
@@ -179,7 +187,7 @@ def run_all(plan: CheckPlan, progress: Progress = lambda _saga, _line: None) -> 
             ends with the tracebacks of the app's exceptions.
     """
     with _app_errors_reported(plan) as tracebacks:
-        return _run_all(plan, progress, Results(tracebacks=tracebacks))
+        return _run_all(plan, progress, warn, Results(tracebacks=tracebacks))
 
 
 def _with_headings(tracebacks: Tracebacks) -> list[str]:
@@ -202,8 +210,11 @@ def _app_errors_reported(plan: CheckPlan) -> Iterator[Tracebacks]:
             raise DefiniteError(code, "\n".join([text, *_with_headings(tracebacks)])) from error
 
 
-def _run_all(plan: CheckPlan, progress: Progress, results: Results) -> Results:
+def _run_all(
+    plan: CheckPlan, progress: Progress, warn: Callable[[str], None], results: Results
+) -> Results:
     app, path, names = find_sagas(plan)
+    results.edition = app.edition
     is_in_memory = _stays_in_memory(plan, app, names)
     if not is_in_memory:
         _check_database_options(plan, app)
@@ -220,7 +231,7 @@ def _run_all(plan: CheckPlan, progress: Progress, results: Results) -> Results:
             bodies_of(event)
     if "contract" in plan.parts:
         with results.timed("contract"):
-            results.contracts = _check_contracts(plan, app, names, is_in_memory=is_in_memory)
+            results.contracts = _check_contracts(plan, app, names, warn, is_in_memory=is_in_memory)
     results.unsimulated = [
         name for name in names if _uses_databases(app.saga(name)) and not is_in_memory
     ]
@@ -321,7 +332,7 @@ def _simulated(app: App, tested: str, *, has_schema: bool) -> App:
 
 
 def _check_contracts(
-    plan: CheckPlan, app: App, sagas: list[str], *, is_in_memory: bool
+    plan: CheckPlan, app: App, sagas: list[str], warn: Callable[[str], None], *, is_in_memory: bool
 ) -> list[ContractReport]:
     services = {service for name in sagas for service in services_of(app.saga(name))}
     check = partial(
@@ -340,17 +351,17 @@ def _check_contracts(
         from raytx.testing.scratch_database import scratch_database  # noqa: PLC0415 - psycopg is an extra
 
     with ExitStack() as stack:
-        database, databases = None, dict[str, Any]()
+        database, databases, rules = None, dict[str, Any](), partial(rules_of, app)
         if plan.postgres is not None and plan.schema is not None:
             if shared := _shared_schema(plan, app):
                 database = stack.enter_context(scratch_database(plan.postgres, shared))
             scratch = _with_scratch_databases(app).values()
-            harnesses = database_harnesses(scratch, plan.postgres, plan.schema)
+            harnesses = database_harnesses(scratch, plan.postgres, plan.schema, rules)
             databases |= stack.enter_context(harnesses)
         if app.web_services:
             from raytx.testing.contract.web_harness import web_harnesses  # noqa: PLC0415 - httpx2 is an extra
 
-            databases |= stack.enter_context(web_harnesses(app.web_services.values()))
+            databases |= stack.enter_context(web_harnesses(app.web_services.values(), rules, warn))
         return check(database=database, databases=databases)
 
 
@@ -459,6 +470,7 @@ def render(plan: CheckPlan, done: Results) -> RenderableType:
         row("simulator", name, schedules, _explored(explored), found)
     notes = [f"note: {r.service}: {note}" for r in done.contracts if r.ok for note in r.notes]
     notes += [f"note: {name}: {_UNSIMULATED}" for name in done.unsimulated]
+    notes += [f"note: {_note_on_edition(done)}"] if done.edition is None else []
     lines = [*notes, *_violations(plan, done), *_with_headings(done.tracebacks)]
     return Group(table, *map(Text, lines))
 
@@ -498,11 +510,18 @@ def to_json(plan: CheckPlan, done: Results) -> dict[str, Any]:
             }
             for name, e in done.explored.items()
         },
+        "edition": done.edition,
         "not_simulated": done.unsimulated,
         "elapsed_s": {part: round(s, 1) for part, s in done.elapsed_s.items()},
         "violations": _violations(plan, done),
         "tracebacks": list(done.tracebacks.values()),
     }
+
+
+def _note_on_edition(done: Results) -> str:
+    names = refused_names({report.service: report.notes for report in done.contracts})
+    first = f"{preview(names)}; fix or allow each, and " if names else ""
+    return f"{NO_EDITION_NOTE}: {first}{DECLARE_EDITION}"
 
 
 def _rate(explored: Explored) -> float:

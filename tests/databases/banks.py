@@ -108,7 +108,7 @@ class BanksRig(ExitStack):
         self.urls = [new_database(server), new_database(server)]
         self.east, self.west = Bank("east", self.urls[0]), Bank("west", self.urls[1])
         self.cards, self.points, self.functions = Cards(), Points(), {}
-        self.deadline_ms = 100_000
+        self.deadline_ms, self.app_options = 100_000, {}
         self.callback(self.stop)
 
     @property
@@ -120,7 +120,7 @@ class BanksRig(ExitStack):
         flow = Flow(
             name="run", input=Script, run=run, services=services, deadline_ms=self.deadline_ms
         )
-        return App(services=services, sagas=[flow])
+        return App(services=services, sagas=[flow], **self.app_options)
 
     @property
     def client(self):

@@ -48,4 +48,4 @@ def url(notes_database):
 @pytest.fixture
 def steps_of(url):
     with ExitStack() as stack:
-        yield lambda service: stack.enter_context(Steps(service, url))
+        yield lambda service, *rules: stack.enter_context(Steps(service, url, *rules))

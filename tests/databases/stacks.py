@@ -14,6 +14,7 @@ from sqlalchemy.util import greenlet_spawn
 from raytx import DatabaseService
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.lane import PostgresLane, Shared
+from raytx.lending.hazards import NO_EDITION
 from raytx.orchestrator.values.codec import encode_plain
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind
@@ -71,9 +72,9 @@ def service_on(engine: sa.Engine, **attributes) -> DatabaseService:
 class Steps(ExitStack):
     """Drives one lane of a service, as its core would."""
 
-    def __init__(self, service: DatabaseService, url: str) -> None:
+    def __init__(self, service: DatabaseService, url: str, rules=NO_EDITION) -> None:
         super().__init__()
-        self.service, self.shared = service, Shared(service, uuid4().hex, service.bound)
+        self.service, self.shared = service, Shared(service, uuid4().hex, service.bound, rules)
         self._lane, self._numbers, self._position = PostgresLane(self.shared), count(1), 0
         self._reruns = False
         self.callback(self._lane.close)

@@ -3,7 +3,6 @@
 import gc
 import weakref
 from contextlib import nullcontext, suppress
-from contextvars import ContextVar
 from unittest.mock import patch
 
 import fastapi
@@ -14,16 +13,15 @@ import sqlalchemy as sa
 from django.db import connections
 from fastapi.middleware.gzip import GZipMiddleware
 from fastapi.testclient import TestClient
-from sqlalchemy.ext.asyncio import AsyncEngine, async_scoped_session, async_sessionmaker
-from sqlalchemy.orm import Session, scoped_session, sessionmaker
-from sqlalchemy.util import greenlet_spawn
+from sqlalchemy.orm import Session
 
 from databases.banks import sql
 from databases.stacks import Note, new_engine
 from raytx_web import Join
 from raytx_web.reports import warn_once
 from web_middleware.coordinator import SECRET, request, statuses
-from web_middleware.sites import OnLoop, assert_joins, assert_refused, assert_work_joins, note
+from web_middleware.outer_code import join_inside, pass_on, session_middleware, with_outer_commit
+from web_middleware.sites import assert_joins, assert_refused, assert_work_joins, note
 
 
 def add_note(sent: fastapi.Request) -> None:
@@ -65,24 +63,6 @@ def test_a_request_passes_every_middleware_once(site_of, position, has_lifespan)
     assert seen == ["/_raytx/v1"] * (position < 2 and not has_lifespan) + ["/add"] * 5
     with site.http:
         pass
-
-
-async def pass_on(sent, call_next):
-    return await call_next(sent)
-
-
-def join_inside(site, outer, **options):
-    site.app.add_middleware(Join, engine=site.engine, secret=SECRET, **options)
-    if isinstance(outer, type):
-        site.app.add_middleware(outer)
-    else:
-        site.app.middleware("http")(outer)
-    layer = site.app.middleware_stack = site.app.build_middleware_stack()
-    while not isinstance(layer, Join):
-        layer = layer.app
-    site.callback(layer.close)
-    transport = OnLoop(site.app, site.loop)
-    site.http = site.raytx.http = httpx2.Client(transport=transport, base_url="http://shop")
 
 
 def assert_commit_is_noticed(site, path):
@@ -133,57 +113,11 @@ def test_a_warning_names_the_skipped_middlewares(site_of, caplog, whole_app, is_
 def test_a_write_that_an_outer_middleware_commits_is_never_lost(
     site_of, stack, place, flushes, whole_app
 ):
-    site, variable = site_of(stack), ContextVar("db")
-    if site.engine.dialect.is_async:
-        new = async_sessionmaker(AsyncEngine(site.engine))
-        scoped = async_scoped_session(new, variable.get)
-    else:
-        scoped = scoped_session(new := sessionmaker(site.engine), variable.get)
-
-    def session_of(sent):
-        if place in ("variable", "scoped"):
-            db = scoped() if place == "scoped" else variable.get()
-        else:
-            db = sent.state.db = getattr(sent.state, "db", None) or new()
-        return getattr(db, "sync_session", db)
-
-    async def commit(sent, call_next):
-        variable.set(new() if place == "variable" else object())
-        if place == "state":
-            session_of(sent)
-        elif place == "begun":
-            session_of(sent).begin()
-        response = await call_next(sent)
-        await greenlet_spawn(session_of(sent).commit)
-        return response
-
-    @site.app.post("/add")
-    async def add(sent: fastapi.Request) -> None:
-        session_of(sent).add(Note(name="a"))
-        if flushes:
-            await greenlet_spawn(session_of(sent).flush)
-
-    join_inside(site, commit, whole_app=whole_app)
+    with_outer_commit(site := site_of(stack), place, flushes=flushes, whole_app=whole_app)
     if whole_app:
         assert_joins(site, "/add", ["a"])
     else:
         assert_commit_is_noticed(site, "/add")
-
-
-def session_middleware(site, end):
-    """Return a middleware that calls `end` with its session after the response has been sent."""
-
-    class WithSession:
-        def __init__(self, app):
-            self.app = app
-
-        async def __call__(self, scope, receive, send):
-            with Session(site.engine) as site.db:
-                await self.app({**scope, "state": {"db": site.db}}, receive, send)
-                with suppress(Exception):
-                    end(site.db)
-
-    return WithSession
 
 
 @pytest.mark.parametrize("write", [note("a"), "SELECT add_a()"])
@@ -267,6 +201,29 @@ def test_a_late_commit_of_rows_that_the_driver_does_not_report_is_noticed(url, s
     site.plainly(lambda _: None)
     site.works = [work]
     assert_commit_is_noticed(site, "/jobs/0")
+
+
+def copy_nothing(driver):
+    with driver.cursor().copy("COPY notes (name) FROM STDIN"):
+        pass
+
+
+def change_nothing_in_pipeline(driver):
+    with driver.pipeline():
+        driver.execute("DELETE FROM notes WHERE name = 'b'")
+        driver.execute("DELETE FROM notes WHERE name = 'c'")
+
+
+@pytest.mark.parametrize("send", [copy_nothing, change_nothing_in_pipeline])
+def test_an_outer_middleware_may_commit_after_a_late_statement_without_rows(site_of, send):
+    def work(_):
+        site.execute(note("a"))
+        (driver := site.db.connection().connection).execute("TABLE notes FOR UPDATE")
+        send(driver)
+
+    site = site_of("fastapi psycopg")
+    join_inside(site, session_middleware(site, Session.commit))
+    assert_work_joins(site, work, ["a"])
 
 
 @pytest.mark.parametrize("locks", ["", "FOR UPDATE"])

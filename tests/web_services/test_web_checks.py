@@ -4,6 +4,8 @@ import base64
 import json
 import os
 import re
+import smtplib
+import socket
 import subprocess
 import sys
 import threading
@@ -106,10 +108,10 @@ class Site:
         for name, value in variables.items():
             self._monkeypatch.setenv(f"RAYTX_{service}_{name}", value)
 
-    def serve(self, *, joins=True, secret=SECRET, **options):
+    def serve(self, *, joins=True, secret=SECRET, before=lambda: None, **options):
         engine = create_engine(self.url_of(self.login).replace("://", "+psycopg://"))
         self._stack.callback(engine.dispose)
-        app = flask_app(engine, **options)
+        (app := flask_app(engine, **options)).before_request(before)
         if joins:
             app = self._stack.enter_context(closing(Join(app, engine=engine, secret=secret)))
         http = make_server("127.0.0.1", 0, app, threaded=True)
@@ -261,6 +263,43 @@ def test_a_test_without_an_instance_says_what_is_missing(site):
     site.serve(joins=False)
     ended = run_test()
     assert (ended.exit_code, "wrap the app in raytx_web.Join" in ended.output) == (2, True)
+
+
+def test_effects_are_printed_before_anything_is_repeated(site, tmp_path):
+    def cancel():
+        if request.path == "/notes":
+            (invoice := tmp_path / f"{len(sent)}.pdf").unlink(missing_ok=True)
+            with smtplib.SMTP(local_hostname="shop") as mail:
+                mail.sock = queue
+                mail.send("QUIT")
+                mail.sock = None
+            queue.sendall(b"job")
+            sent.append(invoice)
+
+    def tell(text):
+        told.append((len(sent), text))
+
+    sent, told = [], []
+    for number in range(3):
+        (tmp_path / f"{number}.pdf").touch()
+    with (
+        socket.create_server(("127.0.0.1", 0)) as broker,
+        socket.create_connection(address := broker.getsockname()) as queue,
+    ):
+        site.serve(before=cancel)
+        with web_harnesses(site.app.services, tell=tell) as harnesses:
+            report = check_app(site.app, databases=harnesses, flows=[], examples=2)[0]
+        printed = run_test()
+    ((count, text),) = told
+    assert (count, len(sent) > 10, report.ok, "cannot see" in text) == (1, True, True, True)
+    for effect in (
+        f"deletes the file {tmp_path}/0.pdf, through pathlib.unlink (test_web_checks.py, line",
+        "sends an email to {}:{}, through smtplib.send (".format(*address),
+        "sends to {}:{} (".format(*address),
+    ):
+        assert f"\n  POST /notes {effect}" in text
+        assert sum(effect in note for note in report.notes) == 1
+    assert "POST /notes sends an email" in printed.stderr
 
 
 def test_a_write_that_survives_the_rollback_is_reported(site):

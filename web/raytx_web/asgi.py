@@ -13,15 +13,17 @@ from functools import partial
 from typing import Any, Final
 
 from .blocked_loop import BLOCKED, LoopPause, SharedLoop
+from .compatibility.late_commits import LeftSessions, OuterCode, hold_response
 from .database import Database
 from .envelope import PATH, Answer, Envelope, Outcome, Request, Response
 from .inner_requests import AsgiApp, Budget, Message, Receive, Send, call_asgi
-from .late_commits import LeftSessions, OuterCode, hold_response
 from .lending.app_tasks import lineage, plain_task, task_with_threads
 from .lending.greenlets import is_on
+from .lending.hazards import Hazard, tagged
 from .lending.loan import LOAN, Loan
 from .lending.sqlalchemy_connection import turns_of
 from .outer_middlewares import SKIPPED
+from .outer_sessions import sessions_among, without_outer_changes
 from .own_threads import fulfil, hook_into_executor, use_own_threads
 from .participant import Emit, Participant, Server
 from .reception import Reception
@@ -48,6 +50,8 @@ class AsgiEndpoint:
         self._whole_app, self._outer_names = whole_app, outer_names
         self._is_placed, self._outer = False, OuterCode()
         self._front: _Front | None = None
+        # Names the middlewares that a flow's requests skip, unless the app has chosen that.
+        self._skipped = ""
 
     async def handle(self, scope: Message, receive: Receive, send: Send) -> None:
         """Take any call that reaches Join."""
@@ -71,7 +75,8 @@ class AsgiEndpoint:
             self._outer.has_skipped_middlewares = True
             whole.middleware_stack = _Front(whole.middleware_stack, _hold_envelopes)
             if self._whole_app is None:
-                self._participant.warn(SKIPPED.format(", ".join(names)))
+                self._skipped = SKIPPED.format(", ".join(names))
+                self._participant.warn(tagged(Hazard.SKIPPED_MIDDLEWARE, self._skipped))
 
     async def _route(self, app: AsgiApp, scope: Message, receive: Receive, send: Send) -> None:
         if _is_envelope(scope):
@@ -91,6 +96,9 @@ class AsgiEndpoint:
         reply = _Reply(send)
         if not isinstance(found, Envelope):
             await reply.write(found)
+        elif self._skipped and found.rules.refuses(Hazard.SKIPPED_MIDDLEWARE):
+            message = found.rules.refusal(Hazard.SKIPPED_MIDDLEWARE, self._skipped)
+            await reply.write(Answer(Outcome.REFUSED, message).as_response(found.claim))
         elif shared := self._stalled_loop():
             busy = Answer(Outcome.CONFLICT, BLOCKED, _LOCK_TIMEOUT).as_response(found.claim)
             async with shared.alone(found.lock_timeout_ms / 1_000) as has_turn:
@@ -145,10 +153,11 @@ class AsgiEndpoint:
             shared.wait_for(work, loan.link, loan)
             return work.result()
 
-        inherited = [*scope.get("state", {}).values(), *copy_context().values()]
+        inherited = sessions_among([*scope.get("state", {}).values(), *copy_context().values()])
         left, pause = LeftSessions(self._outer, envelope, inherited), LoopPause(shared)
+        checked = partial(without_outer_changes, inherited, partial(left.checked, call))
         answered = _NewThread().submit(
-            copy_context().run, answer, Server(partial(left.checked, call), emit, loop, pause.begin)
+            copy_context().run, answer, Server(checked, emit, loop, pause.begin)
         )
         response = await pause.result_of(answered)
         left.watch()

@@ -9,7 +9,7 @@ from inspect import isawaitable
 from typing import Any, Final
 
 from .lending.loan import LOAN, Loan
-from .lending.watched_threads import WATCHED, refuse_abandoned_work
+from .lending.watched_threads import LISTENER, WATCHED, refuse_abandoned_work
 
 # The SQLAlchemy sessions that the running callbacks have used.
 USED_SESSIONS: Final[ContextVar[set[Any] | None]] = ContextVar("raytx_sessions", default=None)
@@ -99,6 +99,7 @@ def _call_in(
     context: Context, loop: asyncio.AbstractEventLoop | None, function: Callable[[], object]
 ) -> None:
     context.run(USED_SESSIONS.set, USED_SESSIONS.get())
+    context.run(LISTENER.set, LISTENER.get())
     if not isawaitable(result := context.run(function)):
         return
     if loop and loop.is_running():

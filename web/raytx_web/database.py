@@ -5,12 +5,14 @@ import time
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
 from typing import Any, Final, Protocol, TypeVar
 
 from .blocked_loop import gevent_warning
 from .lending.app_errors import UnsupportedCodeError
 from .lending.constraints import Deferrables
 from .lending.driver_errors import RERUN_STATES
+from .lending.hazards import HazardRules
 from .lending.lender import KeyChecks, Lender
 from .lending.link import Link
 from .lending.loan import Loan
@@ -50,8 +52,8 @@ class Database(Protocol):
 
 
 class Connection(LentSession):
-    def __init__(self, database: Database, loop: Loop, warn: Callable[[str], None]) -> None:
-        self.loop, self.opened_s = loop, time.monotonic()
+    def __init__(self, database: Database, loop: Loop, warnings: Warnings) -> None:
+        self.loop, self.opened_s, self.warnings = loop, time.monotonic(), warnings
         self.ready: Ready = None
         lender = Lender(
             app_line,
@@ -67,9 +69,9 @@ class Connection(LentSession):
         )
         link = database.open(loop)
         try:
-            super().__init__(link, lender, warn)
+            super().__init__(link, lender, warnings.add)
             if text := gevent_warning(link):
-                warn(text)
+                warnings.add(text)
             self.deferrables = Deferrables.of(link)
         except BaseException:
             link.close()
@@ -79,6 +81,17 @@ class Connection(LentSession):
     def sees_commits(self) -> bool:
         """Whether each statement of the transaction has a new snapshot."""
         return self._isolation.startswith("read ")
+
+    @property
+    def postpones_triggers(self) -> bool:
+        """Whether the deferred triggers of the requests so far may still be waiting."""
+        has_fired = self.triggers.fires_early or self._mentions.sets_constraints
+        return self.deferrables.has_triggers and not has_fired
+
+    def follow(self, rules: HazardRules) -> None:
+        """Take the rules of the app that has sent an envelope."""
+        if rules != self.lender.rules:
+            self.lender = replace(self.lender, rules=rules)
 
     def keep_only(self, count: int) -> None:
         if count > len(self._steps):
@@ -105,7 +118,7 @@ class Connections:
         """Call `first` with a connection, and again with another one if that was broken."""
         while True:
             idle = self._take_idle(loop)
-            connection = idle or Connection(self._database, loop, self.warnings.add)
+            connection = idle or Connection(self._database, loop, self.warnings)
             try:
                 return connection, first(connection)
             except BaseException as error:

@@ -9,7 +9,9 @@ import json
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
+
+from .lending.hazards import NO_EDITION, OF_MIDDLEWARE, HazardRules
 
 # Requests travel in envelopes to this path, so a replica that lacks the middleware answers 404 and
 # runs nothing.
@@ -19,6 +21,9 @@ DURATION_MS_MAX: Final = 60_000
 # Each request keeps a savepoint, which takes an entry in the server's shared table of locks.
 REQUESTS_MAX: Final = 1_000
 SECRET_BYTES_MIN: Final = 24
+# The hazards that this middleware can refuse, and the optional fields that it follows.
+KNOWS: Final = (*OF_MIDDLEWARE, "redirects_succeed", "lists_effects")
+_AFTER_A_FORM: Final = (302, 303)
 
 _TOKEN: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _TARGET: Final = re.compile(r"/[!-~]*")
@@ -97,6 +102,7 @@ class Request:
     body: bytes
     references: Sequence[Reference] = ()
     cookies: CookieRules | None = None
+    redirects_succeed: bool = False
 
     @property
     def is_read(self) -> bool:
@@ -116,10 +122,12 @@ class Response:
     status: int
     headers: Headers
     body: bytes
+    redirects_succeed: bool = False
 
     @property
     def is_success(self) -> bool:
-        return 200 <= self.status < 300  # noqa: PLR2004
+        is_accepted = self.redirects_succeed and self.status in _AFTER_A_FORM
+        return is_accepted or 200 <= self.status < 300  # noqa: PLR2004
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +146,8 @@ class Open:
 
     key: bytes
     timeout_ms: int
+    # The longest silence in the response; 0 if raytx would not understand a heartbeat.
+    heartbeat_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +163,17 @@ class Envelope:
     checks_keys: bool = False
     open: Open | None = None
     kept: int = 0
+    rules: HazardRules = NO_EDITION
+    lists_effects: bool = False
+
+
+class OutsideEffect(NamedTuple):
+    """The four parts of a sentence such as "POST /x deletes the file /a.pdf (x.py, line 3)"."""
+
+    request: str
+    action: str
+    target: str
+    place: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,6 +186,8 @@ class Answer:
     is_read: bool = False
     has_written: bool = False
     warnings: Sequence[str] = ()
+    knows: Sequence[str] = KNOWS
+    effects: Sequence[OutsideEffect] = ()
 
     def as_response(self, claim: int) -> Response:
         return _own_response(
@@ -184,6 +207,10 @@ class Answer:
         ]
         fields = {name: getattr(self, name) for name in self.__dataclass_fields__}
         return json.dumps({**fields, "claim": claim, "responses": responses}).encode()
+
+
+# A comment in the stream of events, which follows the first answer.
+HEARTBEAT: Final = Response(200, (), b":\n\n")
 
 
 class Secrets:
@@ -232,16 +259,33 @@ def parse(body: bytes) -> Envelope:
         _number(fields.get("lock_timeout_ms"), "lock_timeout_ms", 1, _INT_MAX),
         _number(fields.get("timeout_ms"), "timeout_ms", 1, _INT_MAX),
         None if fields.get("prepare") is None else _prepare(fields["prepare"]),
-        [_request(request, at) for at, request in enumerate(requests)],
+        [
+            _request(request, at, redirects_succeed=fields.get("redirects_succeed") is True)
+            for at, request in enumerate(requests)
+        ],
         fields.get("checks_keys") is True,
         None if fields.get("open") is None else _open(_typed(fields["open"], dict, "open")),
         kept,
+        HazardRules(
+            _names(fields, "refuses"),
+            _names(fields, "allows"),
+            _typed(fields.get("service", ""), str, "service"),
+        ),
+        fields.get("lists_effects") is True,
     )
+
+
+def _names(fields: dict[str, object], name: str) -> frozenset[str]:
+    return frozenset(_typed(one, str, name) for one in _typed(fields.get(name, []), list, name))
 
 
 def _open(fields: dict[str, object]) -> Open:
     key = bytes.fromhex(_text(fields.get("key"), _KEY, "open.key"))
-    return Open(key, _number(fields.get("timeout_ms"), "open.timeout_ms", 1, _INT_MAX))
+    return Open(
+        key,
+        _number(fields.get("timeout_ms"), "open.timeout_ms", 1, _INT_MAX),
+        _number(fields.get("heartbeat_ms", 0), "open.heartbeat_ms", 0, _INT_MAX),
+    )
 
 
 def _prepare(value: object) -> Prepare:
@@ -257,7 +301,7 @@ def _prepare(value: object) -> Prepare:
     return Prepare(name, role, schema, tuple(_text(*pair, "prepare.receipt") for pair in pairs))
 
 
-def _request(value: object, at: int) -> Request:
+def _request(value: object, at: int, *, redirects_succeed: bool) -> Request:
     name = f"requests[{at}]"
     fields = _typed(value, dict, name)
     try:
@@ -273,6 +317,7 @@ def _request(value: object, at: int) -> Request:
         body,
         [_reference(reference, at, f"{name}.references") for reference in references],
         None if fields.get("cookies") is None else _cookies(fields["cookies"], f"{name}.cookies"),
+        redirects_succeed,
     )
 
 

@@ -91,7 +91,8 @@ class _Buffer:
         self._budget.spend(0)
         if self.head is None:
             return _FAILED
-        return Response(*self.head, b"" if self._request.method == "HEAD" else bytes(self._body))
+        body = b"" if self._request.method == "HEAD" else bytes(self._body)
+        return Response(*self.head, body, self._request.redirects_succeed)
 
 
 def call_wsgi(app: WsgiApp, outer: dict[str, Any], request: Request, budget: Budget) -> Response:

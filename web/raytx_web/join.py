@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from .asgi import AsgiEndpoint
 from .callbacks import hold_background_tasks
+from .compatibility.late_commits import OuterCode
 from .database import Database, as_list
 from .envelope import BYTES_MAX, DURATION_MS_MAX, PATH, Secrets
-from .late_commits import OuterCode
 from .lending.escapes import watch_engines
 from .lending.watched_threads import watch_threads
 from .outer_middlewares import names_around
@@ -39,8 +39,8 @@ class Join:
             `engine`.
         whole_app: matters only with `add_middleware`. If True, a flow's requests pass through all
             of the app's middlewares. If False, they skip those that are added after this one, which
-            see a request to `/_raytx/v1` instead. If you leave it out, they skip them too, and a
-            warning names them.
+            see a request to `/_raytx/v1` instead. If you leave it out, they skip them too, which
+            is the hazard `skipped_middleware`.
         bytes_max: the largest size of a call's encoded requests, and also of its responses.
         duration_ms_max: the longest time that a call may take, whatever raytx asks for.
 

@@ -19,6 +19,7 @@ from .receipts import assume_role, table
 
 _NONCE_BYTES: Final = 12
 _LOCK_TIMEOUT: Final = "55P03"
+_AFTER_WAIT: Final = "ROLLBACK TO raytx_mail; RELEASE raytx_mail"
 
 
 class ExpiredError(Exception):
@@ -39,16 +40,15 @@ class Mailbox:
         self._connection, self._outside, self._owner = connection, outside, owner
         self._secrets, self._end_s, self._cipher = secrets, end_s, _cipher()
 
-    def after(self, last: Envelope) -> bytes | None:
-        """Wait for the next envelope, on the transaction's own connection."""
+    def after(self, last: Envelope, beat: Callable[[], None]) -> bytes | None:
+        """Wait for the next envelope, on the transaction's own connection.
+
+        `beat` sends a heartbeat, so that no proxy cuts the silent response.
+        """
         assert last.open is not None
-        if (left_ms := int((self._end_s - time.monotonic()) * 1_000)) <= 0:
-            raise ExpiredError
         name = f"(next) {last.claim:d}"
-        try:
-            rows = self._awaited(name, last.claim, left_ms)
-        except Error as error:
-            raise ExpiredError if error.sqlstate == _LOCK_TIMEOUT else error from None
+        while (rows := self._within(name, last.claim, last.open.heartbeat_ms)) is None:
+            beat()
         if not rows:
             return None
         row = bytes.fromhex(rows[0][0])
@@ -57,6 +57,21 @@ class Mailbox:
         if not self._secrets.have_signed(name, "0", signatures.decode("latin-1"), body):
             raise MalformedError("a later envelope has a wrong signature")
         return body
+
+    def _within(self, name: str, claim: int, pause_ms: int) -> list[list[str]] | None:
+        """Return None if the claim is still held after the pause, unless that is 0."""
+        if (left_ms := int((self._end_s - time.monotonic()) * 1_000)) <= 0:
+            raise ExpiredError
+        wait_ms = min(pause_ms or left_ms, left_ms)
+        try:
+            return self._awaited(name, claim, wait_ms)
+        except Error as error:
+            if error.sqlstate != _LOCK_TIMEOUT:
+                raise
+        if wait_ms == left_ms:
+            raise ExpiredError
+        self._connection.link.rows(_AFTER_WAIT)
+        return None
 
     def _awaited(self, name: str, claim: int, left_ms: int) -> list[list[str]]:
         link, owner = self._connection.link, self._owner
@@ -77,7 +92,7 @@ class Mailbox:
         else:
             link.rows(wait)
             rows = self._outside(select)
-        link.rows("ROLLBACK TO raytx_mail; RELEASE raytx_mail")
+        link.rows(_AFTER_WAIT)
         return rows
 
 

@@ -10,7 +10,16 @@ from . import receipts
 from .blocked_loop import BlockedLoopError
 from .database import CONFLICT_STATES, ENDED, Connection, Connections, Database, Loop, Ready
 from .decisions import Decisions, Undecided
-from .envelope import Answer, CannotJoinError, Envelope, Outcome, Prepare, Reason, Response
+from .envelope import (
+    HEARTBEAT,
+    Answer,
+    CannotJoinError,
+    Envelope,
+    Outcome,
+    Prepare,
+    Reason,
+    Response,
+)
 from .inner_requests import Budget, OverdueError
 from .lending.app_errors import UnsupportedCodeError
 from .lending.driver_errors import database_error, text_of
@@ -18,6 +27,7 @@ from .lending.escapes import EscapedWriteError
 from .lending.own_sql import literal
 from .lending.psycopg_names import Error, TransactionStatus
 from .mailbox import ExpiredError, Mailbox
+from .outside_effects import OutsideEffects
 from .reception import Reception
 from .reports import LOGGER, app_line
 from .transaction import Call, Transaction
@@ -54,6 +64,7 @@ class Server:
     ready: Ready = None
     # Once the response is a stream: the claim of the envelope that awaits its answer, or 0.
     claim: int | None = None
+    effects: OutsideEffects | None = None
 
 
 class Participant:
@@ -67,6 +78,9 @@ class Participant:
     def answer(self, envelope: Envelope, server: Server) -> Response:
         """Return the response, or the rest of it."""
         envelope = replace(envelope, timeout_ms=min(envelope.timeout_ms, self._duration_ms_max))
+        if envelope.lists_effects:
+            server.effects = OutsideEffects()
+            server.call = partial(server.effects.recorded, server.call)
         try:
             answer = self._answer(envelope, server)
         except BlockedLoopError as error:
@@ -77,8 +91,8 @@ class Participant:
         except Exception as error:  # noqa: BLE001 - every failure has an outcome
             answer = _failure(error)
         if server.claim is None:
-            return self._reported(answer).as_response(envelope.claim)
-        return self._reported(answer).as_event(server.claim)
+            return self._reported(answer, server).as_response(envelope.claim)
+        return self._reported(answer, server).as_event(server.claim)
 
     def warn(self, text: str) -> None:
         """Log a warning, and repeat it in every answer. This is safe on the event loop."""
@@ -88,10 +102,11 @@ class Participant:
         self._decisions.wait()
         self._connections.close()
 
-    def _reported(self, answer: Answer) -> Answer:
+    def _reported(self, answer: Answer, server: Server) -> Answer:
         if answer.outcome in (Outcome.REFUSED, Outcome.ERROR) and not answer.reason:
             LOGGER.warning("a request could not join its flow: %s", answer.message)
-        return replace(answer, warnings=self._connections.warnings.texts)
+        effects = server.effects.take() if server.effects else ()
+        return replace(answer, warnings=self._connections.warnings.texts, effects=effects)
 
     def _answer(self, envelope: Envelope, server: Server) -> Answer:
         budget = self._budget(envelope)
@@ -128,9 +143,9 @@ class Participant:
         stays = answer.outcome is Outcome.OPEN and not answer.is_read
         while stays and mailbox and envelope.open:
             server.claim = envelope.claim
-            server.emit(self._reported(answer).as_event(envelope.claim))
+            server.emit(self._reported(answer, server).as_event(envelope.claim))
             server.claim = 0
-            if (body := mailbox.after(envelope)) is None:
+            if (body := mailbox.after(envelope, partial(server.emit, HEARTBEAT))) is None:
                 return Answer(Outcome.UNCLAIMED, "raytx has given the transaction up")
             envelope, refusal = self._reception.admit_later(body)
             server.claim, budget = envelope.claim, self._budget(envelope)
@@ -138,7 +153,7 @@ class Participant:
             answer = refusal or self._run_later(transaction, envelope, budget)
         if envelope.prepare is None or answer.outcome is not Outcome.OPEN:
             return answer
-        self._prepare(connection, envelope.prepare, budget)
+        self._prepare(connection, envelope.prepare, budget, transaction.missed_work.callbacks())
         return replace(answer, outcome=Outcome.PREPARED)
 
     def _run(self, transaction: Transaction, envelope: Envelope, budget: Budget) -> Answer:
@@ -178,8 +193,13 @@ class Participant:
         self._connections.give_back(connection)
         return found
 
-    def _prepare(self, connection: Connection, prepare: Prepare, budget: Budget) -> None:
-        callbacks = connection.callbacks
+    def _prepare(
+        self,
+        connection: Connection,
+        prepare: Prepare,
+        budget: Budget,
+        callbacks: list[Callable[[], object]],
+    ) -> None:
         xid = receipts.current_xid(connection.link) if callbacks else 0
         if connection.ready:
             connection.ready(connection.link)
@@ -210,7 +230,7 @@ def _begin(envelope: Envelope, connection: Connection) -> bool:
 
 def _failure(error: Exception) -> Answer:
     if isinstance(error, UnsupportedCodeError):
-        return Answer(Outcome.REFUSED, f"{error}{app_line(error.stack)}")
+        return Answer(Outcome.REFUSED, error.describe(app_line(error.stack)))
     if isinstance(error, CannotJoinError | EscapedWriteError):
         return Answer(Outcome.REFUSED, str(error))
     if isinstance(error, OverdueError):

@@ -7,8 +7,11 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
+from .lending.hazards import Hazard, tagged
+
 LOGGER: Final = logging.getLogger("raytx_web")
 WARNINGS_MAX: Final = 20
+_PLACES_MAX: Final = 1_000
 _NOT_THE_APP: Final = ("<", f"{Path(__file__).parent}/", f"{sysconfig.get_path('stdlib')}/")
 _INSTALLED: Final = ("/site-packages/", "/dist-packages/", "/raytx/lending/")
 
@@ -16,10 +19,13 @@ _INSTALLED: Final = ("/site-packages/", "/dist-packages/", "/raytx/lending/")
 def app_line(stack: traceback.StackSummary) -> str:
     """Return the last line outside of libraries, in parentheses; "" if there is none."""
     for frame in reversed(stack):
-        file = frame.filename
-        if not (file.startswith(_NOT_THE_APP) or any(part in file for part in _INSTALLED)):
-            return f" ({Path(file).name}, line {frame.lineno}, in {frame.name})"
+        if is_app_file(frame.filename):
+            return f" ({Path(frame.filename).name}, line {frame.lineno}, in {frame.name})"
     return ""
+
+
+def is_app_file(file: str) -> bool:
+    return not (file.startswith(_NOT_THE_APP) or any(part in file for part in _INSTALLED))
 
 
 class Warnings:
@@ -27,6 +33,13 @@ class Warnings:
 
     def __init__(self) -> None:
         self.texts: tuple[str, ...] = ()
+        self._places: set[tuple[Hazard, str]] = set()
+
+    def add_hazard(self, hazard: Hazard, place: str, text: str) -> None:
+        """Warn once for each place, because the text names a request, whose path may vary."""
+        if (hazard, place) not in self._places and len(self._places) < _PLACES_MAX:
+            self._places.add((hazard, place))
+            self.add(tagged(hazard, text))
 
     def add(self, text: str) -> None:
         warn_once(text)

@@ -12,14 +12,15 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from .callbacks import USED_SESSIONS, running_loop
+from .compatibility.late_commits import refuse_late_commit
 from .database import Loop, as_list
 from .envelope import CannotJoinError
-from .late_commits import refuse_late_commit
 from .lending.engine_links import open_engine_link
 from .lending.greenlets import call_on
 from .lending.link import Link
 from .lending.loan import Loan
 from .lending.sqlalchemy_sessions import JoinedSessions, hook_into_sqlalchemy
+from .outer_sessions import note_attachment
 from .reports import LOGGER
 
 _DRIVERS: Final = ("psycopg", "psycopg2", "asyncpg")
@@ -47,6 +48,7 @@ class SqlAlchemyEngine:
         if not event.contains(Session, "after_transaction_create", _note_session):
             event.listen(Session, "after_transaction_create", _note_session)
             event.listen(Session, "before_commit", refuse_late_commit)
+            event.listen(Session, "before_attach", note_attachment)
 
     def open(self, loop: Loop) -> Link:
         with self._finding:

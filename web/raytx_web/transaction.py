@@ -1,12 +1,16 @@
 """Runs the requests of envelopes through the app, in one database transaction."""
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
+from http import HTTPStatus
 from typing import Final
 
 from . import footprint
+from .compatibility.idempotency_keys import KeyedWrites
 from .cookies import Cookies
 from .database import ENDED, Connection, Database
+from .discarded_writes import DiscardedWrites
 from .envelope import (
     Answer,
     CannotJoinError,
@@ -17,20 +21,28 @@ from .envelope import (
     Request,
     Response,
 )
-from .idempotency_keys import KeyedWrites
 from .inner_requests import Budget
+from .lending.app_errors import HazardError
+from .lending.hazards import Hazard
 from .lending.loan import Loan
 from .lending.psycopg_names import TransactionStatus
 from .lending.watched_threads import watching
+from .missed_work import MissedWork
 from .references import resolved
 
 # Runs one request through the app, and returns when the app has finished.
 Call = Callable[[Request, Budget, Loan], Response]
 
 _SERVER_ERROR: Final = 500
+_PLACE_SEGMENTS: Final = 3
 _UNUSED: Final = (
     "{} has succeeded without using the database that Join has received, so an abort could not "
-    "undo it: check Join's `engine` or `alias`, or call this endpoint from an HttpService"
+    "undo it: call this endpoint from an HttpService or, if it does use a database, check Join's "
+    "`engine` or `alias`"
+)
+_ALSO_UNUSED: Final = (
+    "{} has used no database, so an abort cannot undo what it has done, such as storing a file: if "
+    "that matters, send the request after the commit"
 )
 
 
@@ -48,7 +60,9 @@ class Transaction:
         self._database, self._connection, self._call = database, connection, call
         owner = first.prepare if first.checks_keys else None
         self._keys = KeyedWrites(connection.link, owner, outside) if owner else None
-        self._is_used = False
+        self._is_used, self._warnings = False, connection.warnings
+        self.missed_work = MissedWork(connection)
+        connection.follow(first.rules)
 
     def run(self, envelope: Envelope, budget: Budget) -> Answer:
         """Unless the outcome is `open`, the caller must undo the requests."""
@@ -72,6 +86,7 @@ class Transaction:
     def keep_only(self, count: int) -> None:
         """Undo all requests but the first `count`."""
         self._connection.keep_only(count)
+        self.missed_work.undo(count)
         if self._keys:
             self._keys.undo(count)
 
@@ -80,15 +95,17 @@ class Transaction:
         return bool(callbacks) or footprint.has_written(link) or footprint.has_locks(link)
 
     def _run_all(self, envelope: Envelope, budget: Budget, responses: list[Response]) -> None:
-        """Append to `responses`, up to the first that is not 2xx."""
-        connection, keys = self._connection, self._keys
+        """Append to `responses`, up to the first that is no success."""
+        connection = self._connection
         documents, cookies = dict[int, object](), Cookies()
         for position, given in enumerate(envelope.requests, envelope.kept):
             connection.enter(position)
             request = cookies.added_to(resolved(given, responses, documents))
             loan = connection.new_loan()
-            run = partial(self._run, loan, partial(self._call, request, budget))
-            response = keys.checked(position, given, loan, run) if keys else run()
+            run = partial(self._run, request, budget, loan)
+            if self._keys:
+                run = partial(self._keys.checked, position, given, loan, run)
+            response = self._checked(envelope, position, request, loan, run)
             responses.append(response)
             self._is_used |= loan.is_used
             if not response.is_success:
@@ -99,10 +116,36 @@ class Transaction:
             reason = None if connection.callbacks else Reason.UNUSED
             raise CannotJoinError(_UNUSED.format(write), reason)
 
-    def _run(self, loan: Loan, call: Callable[[Loan], Response]) -> Response:
+    def _checked(
+        self,
+        envelope: Envelope,
+        position: int,
+        request: Request,
+        loan: Loan,
+        run: Callable[[], Response],
+    ) -> Response:
+        """Run a request, and warn of the hazards that no edition refuses."""
+        allowed, discarded = envelope.rules.allowed, None
+        if envelope.prepare is None and Hazard.WRITE_IN_GET not in allowed:
+            loan.observers.append((discarded := DiscardedWrites()).observe)
+        may_miss = position and Hazard.MISSED_WORK not in allowed
+        with self.missed_work.checking(position, request) if may_miss else nullcontext():
+            response = run()
+        if discarded and response.status < HTTPStatus.BAD_REQUEST:
+            discarded.report(request, loan, self._warnings)
+        is_unused = response.is_success and not (request.is_read or loan.is_used or loan.callbacks)
+        if is_unused and envelope.open and Hazard.UNUSED_DATABASE not in allowed:
+            # The later segments of a path may be ids.
+            place = "/".join(str(request).split("/")[:_PLACE_SEGMENTS])
+            self._warnings.add_hazard(Hazard.UNUSED_DATABASE, place, _ALSO_UNUSED.format(request))
+        return response
+
+    def _run(self, request: Request, budget: Budget, loan: Loan) -> Response:
+        loan.only_reads = request.is_read
+
         def handle() -> Response:
             with self._database.lending(loan):
-                response: Response = watching(loan, call, loan)
+                response: Response = watching(loan, self._call, request, budget, loan)
             if response.is_success and not (loan.orm or loan.failure):
                 with loan.link.turn():
                     loan.savepoints.finish()
@@ -110,6 +153,9 @@ class Transaction:
 
         try:
             response = loan.run(handle, lambda response: response.is_success)
+        except HazardError as error:
+            error.args = (f"{request}: {error}",)
+            raise
         finally:
             # A thread that the request has left behind may be in the middle of a statement.
             with loan.link.turn():

@@ -6,10 +6,11 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 
+from .compatibility.late_commits import LeftSessions, OuterCode
 from .envelope import CannotJoinError, Envelope, Request, Response
 from .inner_requests import Budget, WsgiApp, call_wsgi
-from .late_commits import LeftSessions, OuterCode
 from .lending.loan import Loan
+from .outer_sessions import sessions_among, without_outer_changes
 from .participant import Participant, Server
 from .reception import Reception
 
@@ -32,8 +33,9 @@ def serve_wsgi(
         return str(environ.get(f"HTTP_{name.upper().replace('-', '_')}", ""))
 
     def answer(envelope: Envelope) -> Response:
-        left = LeftSessions(outer, envelope, environ.values())
-        response = participant.answer(envelope, Server(partial(left.checked, call), emit))
+        left = LeftSessions(outer, envelope, inherited := sessions_among(environ.values()))
+        checked = partial(without_outer_changes, inherited, partial(left.checked, call))
+        response = participant.answer(envelope, Server(checked, emit))
         left.watch()
         return response
 

@@ -9,6 +9,7 @@ from inspect import isfunction, signature
 from typing import Any, Final
 
 from raytx.actors.runtime.handlers.operation import Refused
+from raytx.actors.runtime.providers.rate_limits import RateLimit
 from raytx.lending.own_sql import ISOLATION_LEVELS
 
 QUERIES_MAX: Final = 4
@@ -62,6 +63,10 @@ def ignored_attributes(service: object) -> Iterator[str]:
         yield "`queries_max` is ignored, because it must be at least 1"
     if not isinstance(getattr(service, "settings_outlast_commits", None), bool | None):
         yield "`settings_outlast_commits` is ignored, because it must be True or False"
+    if not isinstance(getattr(service, "frees_rows_in_outages", None), bool | None):
+        yield "`frees_rows_in_outages` is ignored, because it must be True or False"
+    if isinstance(getattr(type(service), "rate_limit", None), RateLimit):
+        yield "`rate_limit` is ignored, because it limits calls to providers: use connections_max"
     if problem := _read_workers(service)[1]:
         yield f"`workers` is ignored, because {problem}; rename it if it has another purpose"
 

@@ -15,6 +15,7 @@ from psycopg.errors import InvalidSavepointSpecification
 from psycopg.pq import TransactionStatus
 
 from raytx.actors.runtime.batches.work import UNASKED
+from raytx.actors.runtime.compatibility.second_runs import with_second_run
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.attributes import ignored_attributes, isolation_of, refusal_for
 from raytx.actors.runtime.databases.connection import DatabaseConnection
@@ -29,7 +30,6 @@ from raytx.actors.runtime.databases.jobs import (
     without_slot,
 )
 from raytx.actors.runtime.databases.requirements import without_votes
-from raytx.actors.runtime.databases.second_runs import with_second_run
 from raytx.actors.runtime.databases.session import AppSession
 from raytx.actors.runtime.handlers.invocation import (
     RefusedRequest,
@@ -40,10 +40,11 @@ from raytx.actors.runtime.handlers.invocation import (
 )
 from raytx.actors.runtime.handlers.operation import Operation, Refused
 from raytx.actors.runtime.web_services.addresses import ignored_variables
-from raytx.lending.app_errors import UnsupportedCodeError
+from raytx.lending.app_errors import HazardError, UnsupportedCodeError
 from raytx.lending.constraints import Deferrables
 from raytx.lending.driver_errors import chain_of, database_error, is_permanent, unwrapped
 from raytx.lending.escapes import EscapedWriteError
+from raytx.lending.hazards import NO_EDITION, Hazard, HazardRules, hazard_in, tagged
 from raytx.lending.session import LentSession
 from raytx.orchestrator.app_code.user_code import (
     app_line,
@@ -53,7 +54,7 @@ from raytx.orchestrator.app_code.user_code import (
     traceback_end,
 )
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
-from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.limits import WARNINGS_MAX, clipped
 from raytx.orchestrator.storage.postgres import app_transaction as app
 from raytx.orchestrator.storage.postgres.connection import describe, may_pass
 from raytx.orchestrator.telemetry.event_log import log_event
@@ -62,7 +63,6 @@ from raytx.orchestrator.wire.messages import Command
 
 T = TypeVar("T")
 
-WARNINGS_MAX: Final = 20
 FIRING_EARLY_MAX: Final = 1_000
 _FIRES_EARLY: Final = (
     "some flows write under different settings, and must fire their deferred triggers after each "
@@ -135,7 +135,7 @@ class DatabaseSettings(Protocol):
     raytx_prepares_early: bool
 
     def _raytx_session(
-        self, connection: DatabaseConnection, warn: Callable[[str], None], /
+        self, connection: DatabaseConnection, warn: Callable[[str], None], rules: HazardRules, /
     ) -> LaneSession: ...
 
     def connection_options(self) -> Mapping[str, Any]: ...
@@ -150,6 +150,7 @@ class Shared:
     service: DatabaseSettings
     store: str
     operations: Mapping[str, Operation]
+    rules: HazardRules = NO_EDITION
     deferrables: Deferrables = field(default_factory=Deferrables)
     # The receipt's number and the callbacks of each vote that this process has sealed.
     sealed: dict[Vote, tuple[int, list[Callable[[], object]]]] = field(default_factory=dict)
@@ -161,7 +162,9 @@ class Shared:
 
     def __post_init__(self) -> None:
         self.connector, self.lock = Connector(self.service), threading.Lock()
-        for text in (*ignored_attributes(self.service), *ignored_variables(self.service)):
+        for text in ignored_attributes(self.service):
+            self.warn(tagged(Hazard.IGNORED_SETTING, text))
+        for text in ignored_variables(self.service):
             self.warn(text)
 
     @property
@@ -170,11 +173,16 @@ class Shared:
 
     def warn(self, text: str) -> None:
         """Log a fault in the app's code once, and keep it for the status."""
-        if unused := self.connector.unused:
-            text += f" (the present `engine` is ignored: {unused})"
+        if hazard_in(text) in self.rules.allowed:
+            return
+        text += self.note_on_engine()
         if text not in self.warnings and len(self.warnings) < WARNINGS_MAX:
             self.warnings.append(text)
             log_event("database_warning", level="WARNING", service=self.service.name, message=text)
+
+    def note_on_engine(self) -> str:
+        unused = self.connector.unused
+        return f" (the present `engine` is ignored: {unused})" if unused else ""
 
     def report(self) -> dict[str, Any]:
         """See `Database.report`."""
@@ -407,7 +415,9 @@ class PostgresLane:
         if (found := _unsupported(error)) is None:
             return ""
         handler = self._shared.operations[command.operation].run
-        return str(redact(f"{found}{app_line(found.stack) or location_of(handler)}"))
+        place = app_line(found.stack) or location_of(handler)
+        place += self._shared.note_on_engine() if isinstance(found, HazardError) else ""
+        return str(redact(found.describe(place)))
 
     def _seal(self, seal: jobs.Seal) -> Failure | None:
         receipt = seal.receipt
@@ -530,7 +540,7 @@ class PostgresLane:
         shared = self._shared
         try:
             connection = DatabaseConnection(shared.connector.open(), shared.store)
-            return self._service._raytx_session(connection, shared.warn)  # noqa: SLF001 - hidden from the app's subclasses
+            return self._service._raytx_session(connection, shared.warn, shared.rules)  # noqa: SLF001 - hidden from the app's subclasses
         except DefiniteError as error:
             raise _UnreachableError(error.message) from None
         except psycopg.Error as error:

@@ -1,10 +1,15 @@
 """How raytx's own services lend their transactions."""
 
+import sys
 from dataclasses import replace
+from functools import cache
 from typing import Final
 
 from raytx.actors.runtime.databases.attributes import settings_outlast_commits_of
+from raytx.lending.escapes import watch_engines
+from raytx.lending.hazards import HazardRules
 from raytx.lending.lender import KeyChecks, Lender
+from raytx.lending.watched_threads import watch_threads
 from raytx.orchestrator.app_code.user_code import app_line
 from raytx.orchestrator.storage.postgres.app_transaction import TransactionMisusedError
 
@@ -21,8 +26,25 @@ SQL_SERVICE: Final = replace(
     overlaps_writers=False,
     keeps_locks=False,
     holds_callbacks=False,
+    checks_reads=False,
 )
 
 
-def lender_of(service: object) -> Lender:
-    return replace(SERVICE, settings_outlast_commits=settings_outlast_commits_of(service))
+def lender_of(service: object, rules: HazardRules) -> Lender:
+    outlast = settings_outlast_commits_of(service)
+    return replace(SERVICE, settings_outlast_commits=outlast, rules=rules)
+
+
+def watch_connections() -> None:
+    """Watch a handler's threads, and the connections of each ORM that the app has imported."""
+    watch_threads()
+    watch_engines()
+    if "django.db.backends.utils" in sys.modules:
+        _watch_django()
+
+
+@cache
+def _watch_django() -> None:
+    from raytx.lending.django_escapes import watch_other_connections  # noqa: PLC0415 - an extra
+
+    watch_other_connections()

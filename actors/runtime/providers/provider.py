@@ -166,16 +166,13 @@ def requested_delay(error: BaseException) -> Delay:
     return max(_delay_in(error), _delay_in(error.__cause__))
 
 
+def has_bare_rate_limit(service: object) -> bool:
+    return isinstance(_attribute(service, "rate_limit"), int | float)
+
+
 def rate_limit_of(service: object) -> RateLimit | None:
     """Return a service's declared limit. An attribute of another type is the app's own."""
     declared = _attribute(service, "rate_limit")
-    if isinstance(declared, int | float):
-        log_event(
-            "rate_limit_ignored",
-            level="WARNING",
-            service=str(_attribute(service, "name")),
-            message="for raytx to limit the calls, write `rate_limit = RateLimit(calls_per_s=...)`",
-        )
     return declared if isinstance(declared, RateLimit) else None
 
 

@@ -15,6 +15,10 @@ from raytx.orchestrator.retry import RETRY_AFTER_MS_MAX
 
 # The delay after a provider has rejected a call as one too many, without naming a delay.
 PAUSE_MS_DEFAULT: Final = 1_000
+IGNORED_RATE_LIMIT: Final = (
+    "`rate_limit` is ignored: for raytx to limit the calls, write "
+    "`rate_limit = RateLimit(calls_per_s=...)`"
+)
 
 
 @dataclass(frozen=True, slots=True)

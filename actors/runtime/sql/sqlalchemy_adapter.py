@@ -31,16 +31,22 @@ from raytx.lending.app_errors import whole_stack
 from raytx.lending.app_savepoints import SharedSavepoints
 from raytx.lending.driver_errors import unwrapped
 from raytx.lending.engine_links import EngineLink
+from raytx.lending.hazards import Hazard
 from raytx.lending.link import PsycopgLink
 from raytx.lending.loan import HAS_RETURNED, LOAN, Loan
 from raytx.lending.sqlalchemy_connection import LentConnection, turns_of
 from raytx.lending.sqlalchemy_sessions import JoinedSessions, hook_into_sqlalchemy
+from raytx.lending.watched_threads import WATCHED
 from raytx.orchestrator.app_code.user_code import app_line
 from raytx.orchestrator.telemetry.event_log import log_event
 
 # An engine holds the cache of compiled statements, and what it has learned about its database.
 _ENGINES: Final[WeakKeyDictionary[psycopg.Connection[Any], Engine]] = WeakKeyDictionary()
 _INSTALLING: Final = threading.Lock()
+_DROPPED: Final = (
+    "a session with bind=db.connection() was closed without a commit, so its writes were undone{}: "
+    "call its commit() or rollback()"
+)
 
 
 def call_with(kind: type, db: Any, handler: Callable[[Any], Any]) -> Any:
@@ -51,6 +57,8 @@ def call_with(kind: type, db: Any, handler: Callable[[Any], Any]) -> Any:
             loan.orm = loan.orm or StepSessions(loan)
             return loan.link.call(partial(loan.orm.call, kind, handler))
     loan = Loan(SQL_SERVICE, link := PsycopgLink(db), SharedSavepoints(link))
+    if (watched := WATCHED.get()) and watched.link.driver is db:
+        loan.lender, loan.warn = watched.lender, watched.warn
     try:
         with without_values():
             return loan.run(partial(call_with, kind, db, handler), _is_kept)
@@ -135,21 +143,24 @@ class StepSessions(JoinedSessions):
         _load(result)
 
     def _close_bound(self, weak: "ref[Session]") -> None:
-        """Warn of discarded writes, because the code may expect `db` to commit them."""
+        """Report discarded writes, because the code may expect `db` to commit them."""
         if (session := weak()) is None:
             return
         loan, borrower = self._loan, self._busy.get(session)
+        has_written = has_changes = False
         if borrower and not (loan.has_ended or sys.exception()):
             with loan.link.turn():
-                if loan.savepoints.has_written(borrower):
-                    text = (
-                        "a session with bind=db.connection() was closed without a commit, so its "
-                        f"writes were undone{app_line(whole_stack())}: call its commit() or "
-                        "rollback()"
-                    )
-                    if not report_dropped_writes(text):
-                        (loan.warn or _warn_once)(text)
+                has_written = loan.savepoints.has_written(borrower)
+                has_changes = has_written and loan.savepoints.has_changes(borrower)
         type(session).close(session)
+        if not has_written or report_dropped_writes(
+            text := _DROPPED.format(app_line(whole_stack()))
+        ):
+            return
+        if has_changes and loan.warn:
+            loan.meet(Hazard.DROPPED_WRITE, _DROPPED.format(""))
+        else:
+            (loan.warn or _warn_once)(text)
 
     def _open(self, kind: type[Any], engine: Engine) -> tuple[Any, Session | Connection]:
         """Return the handler's `db`, and its synchronous form."""

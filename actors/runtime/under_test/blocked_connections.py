@@ -9,15 +9,15 @@ module, and other compiled clients, such as mysqlclient, pyodbc, grpcio and conf
 are covered only if an `async def` handler has started them, and an `audit` method is not covered.
 """
 
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from functools import cache, partial, wraps
+from functools import cache, wraps
 from importlib import import_module
 from threading import get_ident
 from typing import Any
 from weakref import WeakSet
 
+from raytx.lending.audit_events import listen_to
 from raytx.orchestrator.errors import OutsideCall
 
 # The standard library's audit events for operations that reach another process or machine.
@@ -91,27 +91,14 @@ def _refusal(what: str) -> OutsideCall:
 
 @cache
 def _install() -> None:
-    _add_audit_hooks()
+    listen_to(_OUTSIDE, _audit)
     # Import and guard the drivers now, since a handler may not import its driver until it runs.
     for guard in (_guard_psycopg, _guard_psycopg2):
         with suppress(ImportError):
             guard()
 
 
-def _add_audit_hooks() -> None:
-    """Call `_audit` for the events in `_OUTSIDE`, and run no Python code for any others.
-
-    A hook written in Python would let threads switch inside `sys.settrace`. On Python 3.11, that
-    kills any thread that starts at the same moment under a debugger or a coverage tool.
-    """
-    setters = {event: property(fset=partial(_audit, event)) for event in _OUTSIDE}
-    events = type("Events", (), setters)()
-    # The first hook assigns the arguments to the event's attribute, and the second discards them.
-    sys.addaudithook(partial(setattr, events))
-    sys.addaudithook(vars(events).pop)
-
-
-def _audit(event: str, _events: object, arguments: tuple[Any, ...]) -> None:
+def _audit(event: str, arguments: tuple[Any, ...]) -> None:
     if _is_blocked():
         raise outside_call(arguments[0] if event.startswith("socket.get") else arguments[1])
 

@@ -21,10 +21,10 @@ from raytx.actors.runtime.locking.stored_form import completed
 from raytx.actors.runtime.providers.outside_calls import OutsideCalls, call_failed
 from raytx.actors.runtime.queries.query import Query
 from raytx.actors.runtime.service_kinds import operations_of, queries_of, runner_of
+from raytx.actors.runtime.stored_state.lost_changes import reporting_lost_changes
 from raytx.actors.runtime.stored_state.state import QueryState, State, paged
 from raytx.actors.runtime.stored_state.store import Retention, Store, lock_of
 from raytx.actors.runtime.stored_state.store_reader import ledger_row, locked_steps
-from raytx.actors.runtime.under_test.lost_changes import reporting_lost_changes
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context, is_app_error
 from raytx.orchestrator.application.participant import (

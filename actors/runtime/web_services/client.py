@@ -18,6 +18,7 @@ from raytx.actors.runtime.web_services.envelope import (
     Reference,
     WebRequest,
     WebResponse,
+    is_success,
 )
 from raytx.orchestrator.errors import ErrorCode
 
@@ -78,8 +79,9 @@ class Web(httpx2.Client):
     the step with E_INVALID_INPUT. End the list with `Web.SLASH` for a trailing slash.
 
     A response other than 2xx raises `httpx2.HTTPStatusError`, and the request's writes are
-    discarded. So are those of a GET or HEAD. After any other request has written, the flow can
-    send nothing more to this service, unless the service sets `stays_open`.
+    discarded. So are those of a GET or HEAD. With `redirects_mean_success`, 302 and 303 count as
+    2xx. After any other request has written, the flow can send nothing more to this service, unless
+    the service sets `stays_open`.
 
     The client's requests join the flow. Each step gets a new client.
     """
@@ -87,7 +89,10 @@ class Web(httpx2.Client):
     SLASH: Final = _Mark.SLASH
     MissingFieldError: TypeAlias = MissingFieldError
 
-    def __init__(self, base_url: str, exchange: Exchange) -> None:
+    def __init__(
+        self, base_url: str, exchange: Exchange, *, redirects_succeed: bool = False
+    ) -> None:
+        self._redirects_succeed = redirects_succeed
         self._exchange, self._mount = exchange, httpx2.URL(f"{base_url}/")
         transport = httpx2.MockTransport(lambda request: self._send_together([request])[0])
         super().__init__(
@@ -133,7 +138,7 @@ class Web(httpx2.Client):
         responses = self._send_together(given) if given else []
         for response in responses:
             self.cookies.extract_cookies(response)
-        return list(map(_checked, responses))
+        return list(map(self._checked, responses))
 
     def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
         """Send one request, and raise `httpx2.HTTPStatusError` unless its response is 2xx."""
@@ -144,7 +149,9 @@ class Web(httpx2.Client):
             _IS_SENDING.reset(token)
         # A redirect can turn a write into a read, whose success would hide the discarded write.
         writes = [one for one in (*response.history, response) if one.request.method not in READS]
-        return _checked(writes[-1] if writes and request.method not in READS else response)
+        if writes and request.method not in READS:
+            self._checked(writes[-1])
+        return self._checked(response)
 
     def build_request(self, method: str, url: _Path, **options: Any) -> httpx2.Request:
         """Build a request for `send_all`. `url` may be a list of segments: `["items", sku]`.
@@ -178,6 +185,13 @@ class Web(httpx2.Client):
         def patch(self, url: _Path, **options: Any) -> httpx2.Response: ...
         def delete(self, url: _Path, **options: Any) -> httpx2.Response: ...
         def request(self, method: str, url: _Path, **options: Any) -> httpx2.Response: ...
+
+    def _checked(self, response: httpx2.Response) -> httpx2.Response:
+        if is_success(response.status_code, redirects_succeed=self._redirects_succeed):
+            return response
+        request, status = response.request, f"{response.status_code} {response.reason_phrase}"
+        message = f"{request.method} {request.url.path} answered {status.strip()}"
+        raise StatusError(message + _redirection(response), request=request, response=response)
 
     def _send_together(self, requests: list[httpx2.Request]) -> list[httpx2.Response]:
         try:
@@ -234,14 +248,6 @@ def _unpacked(response: WebResponse, request: httpx2.Request) -> httpx2.Response
         (name.encode(), text.encode("latin-1", "replace")) for name, text in response.headers
     ]
     return httpx2.Response(response.status, headers=headers, content=response.body, request=request)
-
-
-def _checked(response: httpx2.Response) -> httpx2.Response:
-    if response.is_success:
-        return response
-    request, status = response.request, f"{response.status_code} {response.reason_phrase}"
-    message = f"{request.method} {request.url.path} answered {status.strip()}"
-    raise StatusError(message + _redirection(response), request=request, response=response)
 
 
 def _redirection(response: httpx2.Response) -> str:

@@ -37,6 +37,8 @@ def check_definition(service: Any, inherited_audit: object) -> None:
         if method is not inherited_audit and (problem := _problem_of(cls, name, method)):
             raise definition_error(cls, name, problem)
     _check_refusals(cls, service.refusals)
+    if type(service.redirects_mean_success) is not bool:
+        raise definition_error(cls, "redirects_mean_success", "must be True or False")
 
 
 def check_staying_open(service: Any, base: type) -> None:

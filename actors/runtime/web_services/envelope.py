@@ -10,15 +10,20 @@ from contextlib import closing, contextmanager
 from enum import StrEnum
 from functools import cache
 from http import HTTPStatus
-from typing import Final
+from typing import Any, Final
 
 import httpx2
 import msgspec
 
+from raytx.lending.hazards import OF_MIDDLEWARE, HazardRules
 from raytx.orchestrator.rpc.http_connections import CONNECT_S_MAX, HttpAnswer, Signer, proxy_for
 
 PATH: Final = "/_raytx/v1"
 READS: Final = ("GET", "HEAD")
+# With these redirects, an app says that it has carried a request out.
+AFTER_A_FORM: Final = (302, 303)
+# A middleware names these optional fields of the envelope in `knows`, if it follows them.
+REDIRECTS, EFFECTS = "redirects_succeed", "lists_effects"
 REPLY_BYTES_MAX: Final = 32 << 20
 # The middleware stops at the envelope's time limit, and needs a moment to say so.
 GRACE_MS: Final = 1_000
@@ -100,6 +105,7 @@ class Open(msgspec.Struct, frozen=True):
 
     key: str
     timeout_ms: int
+    heartbeat_ms: int = 0
 
 
 class WebEnvelope(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -115,12 +121,43 @@ class WebEnvelope(msgspec.Struct, frozen=True, omit_defaults=True):
     open: Open | None = None
     # How many of the open transaction's earlier requests stay.
     kept: int = 0
+    redirects_succeed: bool = False
+    lists_effects: bool = False
+    # The names of hazards, and that of the service, for the messages of their refusals.
+    refuses: list[str] = []
+    allows: list[str] = []
+    service: str = ""
+
+
+def is_success(status: int, *, redirects_succeed: bool) -> bool:
+    is_accepted = redirects_succeed and status in AFTER_A_FORM
+    return is_accepted or HTTPStatus.OK <= status < HTTPStatus.MULTIPLE_CHOICES
+
+
+def options_of(service: Any, rules: HazardRules) -> dict[str, Any]:
+    """Return the fields that all of a service's envelopes have."""
+    refuses: list[str] = [one for one in OF_MIDDLEWARE if rules.refuses(one)]
+    return {
+        "redirects_succeed": service.redirects_mean_success,
+        "refuses": refuses,
+        "allows": sorted(rules.allowed),
+        "service": rules.owner if refuses else "",
+    }
 
 
 class WebResponse(msgspec.Struct, frozen=True):
     status: int
     headers: list[tuple[str, str]] = []
     body: bytes = b""
+
+
+class WebEffect(msgspec.Struct, frozen=True, array_like=True):
+    """Something that a request has done outside its database, as the parts of a sentence."""
+
+    request: str
+    action: str
+    target: str
+    place: str = ""
 
 
 class WebReply(msgspec.Struct, frozen=True):
@@ -133,6 +170,8 @@ class WebReply(msgspec.Struct, frozen=True):
     has_written: bool = False
     warnings: list[str] = []
     claim: int = 0
+    knows: list[str] = []
+    effects: list[WebEffect] = []
 
 
 Replies = Generator[WebReply, None, None]
@@ -210,8 +249,10 @@ class WebEndpoint:
                     raise NoAnswerError(f"the answer of {self._url} does not end")
                 while is_stream and b"\n" in part and b"\n\n" in content:
                     event, _, content = content.partition(b"\n\n")
-                    yield self._reply(response, claim, event.removeprefix(b"data:"))
-                    until_s = time.monotonic() + self._limit_s
+                    # A comment is a heartbeat.
+                    if not event.startswith(b":"):
+                        yield self._reply(response, claim, event.removeprefix(b"data:"))
+                        until_s = time.monotonic() + self._limit_s
         if is_stream:
             raise NoAnswerError(f"{self._url} has ended its answer")
         yield self._reply(response, claim, content)

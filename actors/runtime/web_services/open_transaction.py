@@ -40,6 +40,8 @@ NO_WORKER: Final = (
 OLD_MIDDLEWARE: Final = (
     "the app's middleware is too old for `stays_open`: upgrade raytx-web to 0.6.0 on every replica"
 )
+# Proxies cut a response that has been silent for some time, which is rarely less than 10 s.
+HEARTBEAT_MS: Final = 4_000
 _KEY_BYTES, _NONCE_BYTES = 32, 12
 # After a crash of the server, the open transaction is gone too.
 _UNFLUSHED: Final = "SET LOCAL synchronous_commit = off"
@@ -121,7 +123,7 @@ class OpenWebTransaction:
 def new_open(timeout_ms: int) -> Open:
     """Raise `StepFailedError` if the cipher is not installed."""
     _cipher()
-    return Open(secrets.token_hex(_KEY_BYTES), timeout_ms)
+    return Open(secrets.token_hex(_KEY_BYTES), timeout_ms, HEARTBEAT_MS)
 
 
 def cause_of_silence(

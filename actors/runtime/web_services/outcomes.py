@@ -4,9 +4,17 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import Any, Final
 
-from raytx.actors.runtime.databases.jobs import NO_SLOT, Failure, FailureCause, without_slot
+from raytx.actors.runtime.databases.jobs import (
+    NO_SLOT,
+    Failure,
+    FailureCause,
+    StepFailedError,
+    without_slot,
+)
 from raytx.actors.runtime.web_services.client import StatusError
 from raytx.actors.runtime.web_services.envelope import (
+    AFTER_A_FORM,
+    REDIRECTS,
     CannotConnectError,
     EndpointError,
     NoAnswerError,
@@ -16,6 +24,7 @@ from raytx.actors.runtime.web_services.envelope import (
     WebReason,
     WebReply,
     WebRequest,
+    is_success,
     retry_after_ms,
 )
 from raytx.orchestrator.errors import ErrorCode
@@ -24,8 +33,6 @@ from raytx.orchestrator.values.redaction import redact
 
 # These statuses say nothing about the request itself, so a later attempt may succeed.
 _RETRIED: Final = (401, 403, 408, 425, 429)
-# With these redirects, an app says that it has carried a request out.
-_AFTER_A_FORM: Final = (302, 303)
 _REQUEST_CHARS_MAX: Final = 200
 _LOCK_NOT_AVAILABLE, _SERIALIZATION_FAILURE = "55P03", "40001"
 _CODES: Final[Mapping[str | None, str]] = {
@@ -44,8 +51,11 @@ def refusal_code(status: int, refusals: Mapping[Any, str]) -> str:
 def failure_of_status(error: StatusError, *, has_written: bool) -> Failure:
     """Classify a response of the app that does not refuse the step."""
     response = error.response
-    if has_written and response.status_code in _AFTER_A_FORM and response.has_redirect_location:
-        message = f"{error}, so its writes were rolled back: call an endpoint that answers with 2xx"
+    if has_written and response.status_code in AFTER_A_FORM and response.has_redirect_location:
+        message = (
+            f"{error}, so its writes were rolled back: call an endpoint that answers with 2xx, or "
+            "set `redirects_mean_success = True` on the service"
+        )
         return failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message)
     return failure(
         FailureCause.RAISED, ErrorCode.SERVICE_ERROR, str(error), retry_after_ms(response)
@@ -121,6 +131,10 @@ def failure(cause: FailureCause, code: str, message: str, retry_after_ms: int = 
     return Failure(cause, code, clipped(redact(message)), retry_after_ms)
 
 
+def misfit(message: str) -> StepFailedError:
+    return StepFailedError(failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message))
+
+
 def _conflict_cause(sqlstate: str, *, may_repeat: bool) -> FailureCause:
     if sqlstate == _LOCK_NOT_AVAILABLE and may_repeat:
         return FailureCause.LOCKED
@@ -129,9 +143,8 @@ def _conflict_cause(sqlstate: str, *, may_repeat: bool) -> FailureCause:
 
 def _contradiction(envelope: WebEnvelope, reply: WebReply, *, is_prepared: bool) -> str:
     """Describe a reply that would let a flow commit without its writes, or with a part of them."""
-    successes = [
-        HTTPStatus.OK <= one.status < HTTPStatus.MULTIPLE_CHOICES for one in reply.responses
-    ]
+    accepts = envelope.redirects_succeed and REDIRECTS in reply.knows
+    successes = [is_success(one.status, redirects_succeed=accepts) for one in reply.responses]
     is_complete = len(successes) == len(envelope.requests) and all(successes)
     is_refused = 0 < len(successes) <= len(envelope.requests) and not successes[-1]
     is_due = is_complete and envelope.prepare is not None

@@ -18,6 +18,7 @@ from raytx.actors.runtime.web_services.envelope import (
     WebOutcome,
     WebReply,
     WebRequest,
+    options_of,
 )
 from raytx.actors.runtime.web_services.open_transaction import (
     OLD_MIDDLEWARE,
@@ -25,6 +26,7 @@ from raytx.actors.runtime.web_services.open_transaction import (
     new_open,
 )
 from raytx.actors.runtime.web_services.session import CLAIM_BITS
+from raytx.lending.hazards import NO_EDITION, HazardRules
 
 # The stores of probes begin with this, which no deployment's store does.
 _STORE: Final = "probe-"
@@ -42,7 +44,8 @@ SELECT current_user, coalesce((SELECT nspname FROM pg_namespace n JOIN pg_class 
 class Probe:
     """Acts as raytx, but never commits. Methods may raise `psycopg.Error` and `EndpointError`."""
 
-    def __init__(self, service: Any) -> None:
+    def __init__(self, service: Any, rules: HazardRules = NO_EDITION) -> None:
+        self.rules, self._options = rules, options_of(service, rules)
         self.store, self.endpoint = f"{_STORE}{secrets.token_hex(8)}", service.endpoint()
         self.connection = DatabaseConnection(Connector(service).open(), self.store)
         ((self.role, self.schema),) = self.connection.rows(_LOGIN)
@@ -64,9 +67,8 @@ class Probe:
         receipt = self.store, order, order, "1", "1"
         prepare = Prepare(f"raytx:{self.store}:{name}:1", self.role, self.schema, receipt)
         claim, session = secrets.randbits(CLAIM_BITS), f"raytx:{self.store}"
-        return WebEnvelope(
-            claim, session, _LOCK_MS, self.endpoint.timeout_ms, prepare, list(requests)
-        )
+        timeouts = _LOCK_MS, self.endpoint.timeout_ms
+        return WebEnvelope(claim, session, *timeouts, prepare, list(requests), **self._options)
 
     def send(self, envelope: WebEnvelope) -> WebReply:
         with self.claiming(envelope):

@@ -15,15 +15,7 @@ from msgspec.structs import replace
 from psycopg.pq import TransactionStatus
 
 from raytx.actors.runtime.databases.connection import DatabaseConnection, answers_row, literal
-from raytx.actors.runtime.databases.jobs import (
-    Began,
-    FailureCause,
-    Receipt,
-    Run,
-    Seal,
-    StepFailedError,
-    Vote,
-)
+from raytx.actors.runtime.databases.jobs import Began, Receipt, Run, Seal, StepFailedError, Vote
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.actors.runtime.web_services.client import MissingFieldError, StatusError, Web
 from raytx.actors.runtime.web_services.cookies import decode_cookies, encode_cookies
@@ -38,6 +30,7 @@ from raytx.actors.runtime.web_services.envelope import (
     WebReply,
     WebRequest,
     WebResponse,
+    options_of,
 )
 from raytx.actors.runtime.web_services.open_transaction import (
     OLD_MIDDLEWARE,
@@ -46,15 +39,16 @@ from raytx.actors.runtime.web_services.open_transaction import (
     new_open,
 )
 from raytx.actors.runtime.web_services.outcomes import (
-    failure,
     failure_of_error,
     failure_of_reply,
     failure_of_status,
+    misfit,
     refusal_code,
     settled,
     summaries,
 )
-from raytx.orchestrator.errors import ErrorCode
+from raytx.actors.runtime.web_services.web_hazards import WebHazards
+from raytx.lending.hazards import NO_EDITION, Hazard, HazardRules
 from raytx.orchestrator.limits import LOCK_MS_MAX, clipped
 from raytx.orchestrator.storage.postgres.app_transaction import Timeouts, TransactionLostError
 from raytx.orchestrator.telemetry.event_log import log_event
@@ -84,6 +78,7 @@ class WebSettings(Protocol):
 
     name: str
     refusals: Mapping[Any, str]
+    redirects_mean_success: bool
     stays_open: bool
     open_timeout_ms: int
 
@@ -102,8 +97,11 @@ class WebSession:
         connection: DatabaseConnection,
         service: WebSettings,
         warn: Callable[[str], None] | None = None,
+        rules: HazardRules = NO_EDITION,
     ) -> None:
-        self._warn = warn
+        self._warn, self._hazards = warn, WebHazards(rules, warn)
+        checks_keys = rules.warns_of(Hazard.IDEMPOTENCY_KEY)
+        self._options = options_of(service, rules) | {"checks_keys": checks_keys}
         self.connection, self._service = connection, service
         # A pooler announces a made-up process id.
         self._is_pooled = connection.rows("SELECT pg_backend_pid()") != [[str(connection.link.pid)]]
@@ -136,11 +134,13 @@ class WebSession:
 
     def enter_step(self, run: Run) -> None:
         self._run, self._error, self._has_written, self._unused = run, None, False, ""
+        self._hazards.enter_step()
 
     def call(self, handler: Callable[[Any], T]) -> T | Refused:
         endpoint = self._endpoint = self._endpoint or self._service.endpoint()
+        accepts = self._service.redirects_mean_success
         try:
-            with Web(endpoint.base_url, self._exchange) as web:
+            with Web(endpoint.base_url, self._exchange, redirects_succeed=accepts) as web:
                 if self._cookies:
                     web.cookies = self._cookies[max(self._cookies)]
                 result = handler(web)
@@ -153,14 +153,16 @@ class WebSession:
         except MissingFieldError as error:
             if code := self._service.refusals.get(MissingFieldError, ""):
                 return Refused(code, error.responses[-1].text)
-            raise _misfit(f"{error}: catch Web.MissingFieldError to see the responses") from None
+            raise misfit(f"{error}: catch Web.MissingFieldError to see the responses") from None
         finally:
             # A thread of the handler may still be sending.
             with self._sending:
                 if self._error is not None:
                     raise self._error
-        if self._unused and not isinstance(result, Refused):
-            raise _misfit(self._unused)
+        if not isinstance(result, Refused):
+            if self._unused:
+                raise misfit(self._unused)
+            self._hazards.check_success()
         return result
 
     def keep(self) -> None:
@@ -238,6 +240,7 @@ class WebSession:
                 try:
                     self._end_read()
                     self._vote.check_may_send(requests[0].describe())
+                    self._hazards.check_requests(requests)
                     return self._send(requests)
                 except StepFailedError as error:
                     self._error = StepFailedError(settled(error.failure, self._has_left_trace))
@@ -283,6 +286,8 @@ class WebSession:
             self._open.kept += [self._run.command.position] * len(requests)
         if reply.outcome in (WebOutcome.PREPARED, WebOutcome.OPEN):
             self._unused = ""
+        # Any write has been noted by now, so a failure of the step rolls it back.
+        self._hazards.check_reply(envelope, reply)
         return reply.responses
 
     def _envelope(self, requests: list[WebRequest]) -> WebEnvelope:
@@ -294,9 +299,9 @@ class WebSession:
             *self._timeouts,
             prepare,
             requests,
-            checks_keys=True,
             open=new_open(self._service.open_timeout_ms) if stays else None,
             kept=len(self._open.kept) if self._open else 0,
+            **self._options,
         )
 
     def _claim(self, envelope: WebEnvelope) -> str:
@@ -381,10 +386,6 @@ class WebSession:
         endpoint, self._endpoint = self._endpoint, None
         if endpoint is not None:
             endpoint.close()
-
-
-def _misfit(message: str) -> StepFailedError:
-    return StepFailedError(failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message))
 
 
 def _traced(request: WebRequest, traceparent: str) -> WebRequest:

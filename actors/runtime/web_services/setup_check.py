@@ -13,14 +13,18 @@ from raytx.actors.runtime.databases.jobs import StepFailedError
 from raytx.actors.runtime.databases.requirements import may_use_receipts
 from raytx.actors.runtime.web_services.definition import base_url_of, signer_of
 from raytx.actors.runtime.web_services.envelope import (
+    REDIRECTS,
     CannotConnectError,
     EndpointError,
     NoMiddlewareError,
+    WebEnvelope,
     WebOutcome,
     WebReply,
     WrongSecretError,
 )
 from raytx.actors.runtime.web_services.probe import Probe
+from raytx.actors.runtime.web_services.web_hazards import NO_REDIRECTS, old_middleware
+from raytx.lending.hazards import NO_EDITION, Hazard, HazardRules, hazard_in, is_refusal, tagged
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.postgres.connection import describe
@@ -42,13 +46,13 @@ class Mistake(NamedTuple):
     remedy: str
 
 
-def mistakes_of(service: Any) -> list[Mistake]:
+def mistakes_of(service: Any, rules: HazardRules = NO_EDITION) -> list[Mistake]:
     """Check raytx's login and one replica of the app. This leaves nothing behind."""
     if unusable := list(_of_settings(service)):
         return unusable
     prefix = f"RAYTX_{service.name.upper()}"
     try:
-        with closing(Probe(service)) as probe:
+        with closing(Probe(service, rules)) as probe:
             found = [*_of_database(probe, service), *_of_middleware(probe, prefix)]
             probe.roll_back()
             return found or (_of_streams(probe) if service.stays_open else [])
@@ -61,10 +65,13 @@ def mistakes_of(service: Any) -> list[Mistake]:
         return [Mistake(f"raytx cannot use the database: {describe(error)}", remedy)]
 
 
-def warnings_of(service: Any) -> list[Mistake]:
+def warnings_of(service: Any, rules: HazardRules = NO_EDITION) -> list[Mistake]:
     """Ask one replica what it has noticed about the app. `mistakes_of` reports any failure."""
     with suppress(DefiniteError, psycopg.Error, EndpointError), closing(Probe(service)) as probe:
-        texts = probe.send(replace(probe.envelope([]), prepare=None)).warnings
+        reply = probe.send(replace(probe.envelope([]), prepare=None))
+        texts = [text for text in reply.warnings if hazard_in(text) not in rules.allowed]
+        if rules.warns_of(Hazard.OLD_MIDDLEWARE) and (problem := old_middleware(rules, reply)):
+            texts.append(tagged(Hazard.OLD_MIDDLEWARE, problem))
         if service.stays_open:
             # One worker must remain for ordinary requests.
             count, problem = probe.occupy_workers(service.connections_max + 1)
@@ -130,7 +137,7 @@ def _of_database(probe: Probe, service: Any) -> list[Mistake]:
 
 def _of_middleware(probe: Probe, prefix: str) -> list[Mistake]:
     try:
-        reply = probe.send(probe.envelope([]))
+        reply = probe.send(envelope := probe.envelope([]))
     except CannotConnectError as error:
         return [Mistake(str(error), f"start the app, or correct `base_url` or {prefix}_BASE_URL")]
     except WrongSecretError:
@@ -144,7 +151,16 @@ def _of_middleware(probe: Probe, prefix: str) -> list[Mistake]:
         return [Mistake(found, remedy)]
     except EndpointError as error:
         return [Mistake(str(error), "check the app's log, and any proxy in between")]
-    return _of_reply(probe, reply, prefix)
+    return _of_features(probe.rules, envelope, reply) or _of_reply(probe, reply, prefix)
+
+
+def _of_features(rules: HazardRules, envelope: WebEnvelope, reply: WebReply) -> list[Mistake]:
+    """Find what the app's edition or the service's attributes would refuse in every request."""
+    if rules.refuses(Hazard.OLD_MIDDLEWARE) and (problem := old_middleware(rules, reply)):
+        return [_mistake(rules.refusal(Hazard.OLD_MIDDLEWARE, problem))]
+    if envelope.redirects_succeed and REDIRECTS not in reply.knows:
+        return [_mistake(NO_REDIRECTS)]
+    return [_mistake(reply.message)] if is_refusal(reply.message) else []
 
 
 def _of_reply(probe: Probe, reply: WebReply, prefix: str) -> list[Mistake]:

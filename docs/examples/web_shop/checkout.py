@@ -82,4 +82,4 @@ def example(n: int) -> Order:
 inventory, payment, shipping, notifications = Inventory(), Payment(), Shipping(), Notifications()
 services = [inventory, payment, shipping, notifications]
 flow = Flow(name="checkout", input=Order, run=check_out, services=services, example=example)
-app = App(services=services, flows=[flow])
+app = App(services=services, flows=[flow], edition=2027)

@@ -6,18 +6,16 @@ import asyncio
 import decimal
 import threading
 from collections import Counter
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context
 from typing import Any, NoReturn, Protocol
 
-from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.handlers.quarantine import CALLING, MarkSlot, Quarantine
 from raytx.actors.runtime.handlers.suspects import mark_of
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.providers.async_calls import CallThread
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.actors.runtime.under_test.lost_changes import reporting_lost_changes
 from raytx.deploy.in_process.actor_writer import ActorWriter
 from raytx.deploy.in_process.clock import DebuggerClock
 from raytx.deploy.in_process.external_calls import AppLoopThread
@@ -33,7 +31,7 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.sqlite.tables import SqliteTables
 from raytx.orchestrator.storage.tables import Tables
 from raytx.orchestrator.storage.writer_thread import Writer
-from raytx.orchestrator.telemetry.event_log import EventSink, log_event, send_events_to
+from raytx.orchestrator.telemetry.event_log import EventSink, send_events_to
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.transaction_log.actor import LogProcess, LogSpec
 from raytx.orchestrator.transaction_log.store import LogStore
@@ -79,14 +77,9 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
     def load_app(self, _path: str) -> App:
         return self._around.app
 
-    def load_operations(self, service: Participant) -> Mapping[str, Operation]:
-        def report(text: str) -> None:
-            # A handler's own context does not name the event sink.
-            self.context.copy().run(
-                log_event, "change_lost", level="WARNING", service=service.name, message=text
-            )
-
-        return reporting_lost_changes(service, super().load_operations(service), report)
+    def warn(self, service: Participant, event: str, text: str) -> None:
+        # A handler's own context does not name the event sink.
+        self.context.copy().run(super().warn, service, event, text)
 
     def port_maker(self, _deployment: str, _transport: Transport, _: Counter[str]) -> MakePort:
         return self._around.ports

@@ -21,7 +21,9 @@ import msgspec
 from pydantic import BaseModel
 
 from raytx.actors.runtime.queries.query import NoRequest
-from raytx.orchestrator.application.app import App
+from raytx.lending.hazards import NO_EDITION, Hazard, HazardRules, tagged
+from raytx.orchestrator.application.app import App, rules_of
+from raytx.orchestrator.application.edition import ignored_settings
 from raytx.orchestrator.application.participant import Participant, refuse_in_memory
 from raytx.orchestrator.core.flows.moves import Commit, Fail, Next
 from raytx.orchestrator.definitions.asked import FlowStep
@@ -134,7 +136,8 @@ def check_app(
         else:
             harness, recorded = ContractHarness(service, setup, entries[name]), run.recorded[name]
             samples = list(recorded.samples)
-            reports.append(_check(harness, samples, _case_numbers(cases, case), {}, recorded))
+            numbers, rules = _case_numbers(cases, case), rules_of(app, name)
+            reports.append(_check(harness, samples, numbers, {}, recorded, rules=rules))
     return reports + [check.report(whole) for flow, check in checks.items() if flow.name in flows]
 
 
@@ -246,6 +249,8 @@ def _check(
     cases: Sequence[int],
     queries: Mapping[str, Sequence[bytes]],
     recorded: _Recorded | None,
+    *,
+    rules: HazardRules = NO_EDITION,
 ) -> ContractReport:
     service, verdicts = harness.service, harness.verdicts
     replies: dict[str, list[Reply]] = {name: [] for name in service.operations()}
@@ -276,7 +281,8 @@ def _check(
     else:
         recorded = _Recorded(harness)
     notes = (
-        *sorted(harness.lost_changes | recorded.harness.lost_changes),
+        *_check_changes(harness, recorded, rules),
+        *_notes_on_settings(service, rules),
         *_check_coverage(verdicts, replies, recorded),
         *_notes_on_order(verdicts),
         *recorded.slow,
@@ -284,6 +290,23 @@ def _check(
     )
     answers = {name: dict(Counter(map(_answer_name, found))) for name, found in replies.items()}
     return verdicts.report(service.name, len(cases), answers=answers, notes=notes)
+
+
+def _check_changes(harness: ContractHarness, recorded: _Recorded, rules: HazardRules) -> list[str]:
+    """Check that handlers store their changes. Without an edition, return notes instead."""
+    hazard, lost = (
+        Hazard.UNSTORED_CHANGE,
+        sorted(harness.lost_changes | recorded.harness.lost_changes),
+    )
+    if rules.refuses(hazard):
+        problem = rules.refusal(hazard, "; ".join(lost))
+        harness.verdicts.expect(Rule.STORES, not lost, harness.service.name, problem)
+    return [tagged(hazard, text) for text in lost if rules.warns_of(hazard)]
+
+
+def _notes_on_settings(service: object, rules: HazardRules) -> list[str]:
+    hazard = Hazard.IGNORED_SETTING
+    return [tagged(hazard, text) for text in ignored_settings(service) if rules.warns_of(hazard)]
 
 
 def _check_coverage(

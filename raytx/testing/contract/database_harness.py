@@ -6,7 +6,7 @@ not allow in a prepared transaction, such as `NOTIFY`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from copy import copy
 from dataclasses import replace
@@ -27,6 +27,7 @@ from raytx.actors.runtime.queries.query import NoRequest
 from raytx.actors.runtime.service_kinds import queries_of
 from raytx.actors.runtime.sql.dropped_writes import dropped_writes
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process
+from raytx.lending.hazards import NO_EDITION, HazardRules
 from raytx.lending.loan import LOAN
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
@@ -41,7 +42,10 @@ from raytx.testing.scratch_database import filled_database
 
 @contextmanager
 def database_harnesses(
-    services: Iterable[Any], server: DatabaseUrl, schema: Path
+    services: Iterable[Any],
+    server: DatabaseUrl,
+    schema: Path,
+    rules_of: Callable[[str], HazardRules] = lambda _name: NO_EDITION,
 ) -> Iterator[dict[str, DatabaseHarness]]:
     """Give each service a scratch database, from `schema` or from its file in that folder."""
     with ExitStack() as stack:
@@ -50,21 +54,24 @@ def database_harnesses(
             script = schema / f"{service.name}.sql" if schema.is_dir() else schema
             name = stack.enter_context(filled_database(server, script))
             options = conninfo_to_dict(server.conninfo) | server.secrets() | {"dbname": name}
-            found[service.name] = stack.enter_context(closing(DatabaseHarness(service, options)))
+            harness = DatabaseHarness(service, options, rules_of(service.name))
+            found[service.name] = stack.enter_context(closing(harness))
         yield found
 
 
 class DatabaseHarness(LaneHarness):
     """Never connects to the service's own `url`."""
 
-    def __init__(self, service: Any, options: Mapping[str, Any]) -> None:
+    def __init__(
+        self, service: Any, options: Mapping[str, Any], rules: HazardRules = NO_EDITION
+    ) -> None:
         options = _with_own_settings(service, options)
         self._options, settings = options, _with_scratch_database(service, options)
         operations = {
             name: replace(operation, run=partial(self._confined, name, operation.run))
             for name, operation in service.bound.items()
         }
-        shared = Shared(settings, options["dbname"], operations)
+        shared = Shared(settings, options["dbname"], operations, rules)
         with redirected(options):
             check_database(settings)
             with closing(shared.connector.open()) as link:

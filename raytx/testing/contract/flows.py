@@ -14,16 +14,22 @@ import warnings
 from collections import deque
 from collections.abc import Hashable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import cached_property, partial
 from itertools import chain
 from typing import Any, Protocol
 
 import msgspec
 
 from raytx.actors.runtime.under_test.fault_injection import REFUSED_BY_TEST, SIMULATED_DECLINE
+from raytx.lending.hazards import Hazard, HazardRules, tagged
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.user_code import location_of
-from raytx.orchestrator.application.app import App, load_app
+from raytx.orchestrator.application.app import App, load_app, rules_of
+from raytx.orchestrator.core.flows.flow_hazards import (
+    fault_of_refusal,
+    refusal_of_mistake,
+    warning_of_mistake,
+)
 from raytx.orchestrator.core.flows.moves import (
     RAISE_ABORT,
     RETURNED_REFUSED,
@@ -225,6 +231,8 @@ class FlowCheck:
             if isinstance(move, Send):
                 sent += move.steps
                 answers = [self._answer(run, step, path, choices) for step in move.steps]
+                if fault := self._fault_of_mistake(answers):
+                    return fault
                 move = watched(partial(run.answer, answers, now_ms))
             elif sum(isinstance(record, Woken) for record in path.records) == WAITS_MAX:
                 wait = move.record.wait
@@ -238,13 +246,36 @@ class FlowCheck:
                     self._flow, path.begun, None, records, self._app.by_saga, limit=thread_limit()
                 )
                 move = watched(partial(run.start, now_ms))
+        self._note_caught(path, move)
         if isinstance(move, Commit):
+            if move.is_refusal and (fault := fault_of_refusal(self._flow, self._rules)):
+                return fault
             self._note_commit(path, sent, move)
         return move
 
+    @cached_property
+    def _rules(self) -> HazardRules:
+        return rules_of(self._app, self._flow.name)
+
+    def _fault_of_mistake(self, answers: list[StepAnswer]) -> Fail | None:
+        for answer in answers if self._rules.refuses(Hazard.CAUGHT_MISTAKE) else ():
+            if answer.code == ErrorCode.SERVICE_DEFINITION:
+                message = refusal_of_mistake(self._flow, self._rules, answer.message)
+                return Fail(answer.code, message, is_fault=True)
+        return None
+
+    def _note_caught(self, path: Path, last: Next) -> None:
+        is_caught = getattr(last, "code", "") != ErrorCode.SERVICE_DEFINITION
+        if is_caught and self._rules.warns_of(Hazard.CAUGHT_MISTAKE):
+            for answer in path.answers.values():
+                if answer.code == ErrorCode.SERVICE_DEFINITION:
+                    self._notes[warning_of_mistake(self._flow, answer)] = None
+
     def _note_commit(self, path: Path, sent: list[FlowStep], commit: Commit) -> None:
-        if commit.is_refusal:
-            self._notes[f"it {RETURNED_REFUSED}{location_of(self._flow.run)}; {RAISE_ABORT}"] = None
+        hazard = Hazard.RETURNED_REFUSAL
+        if commit.is_refusal and self._rules.warns_of(hazard):
+            text = f"it {RETURNED_REFUSED}{location_of(self._flow.run)}; {RAISE_ABORT}"
+            self._notes[tagged(hazard, text)] = None
         records = FlowRecords().extended(path.records)
         waits = [(records.stages[wake.stage].wait, wake.by_event) for wake in records.wakes]
         has_timeout = any(wait and wait.event and not by_event for wait, by_event in waits)

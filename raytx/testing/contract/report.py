@@ -29,6 +29,7 @@ class Rule(Enum):
     REPLAYS = "the same request on the same state gives the same reply and the same writes"
     NO_LEAK = "a request that is refused, deferred or fails changes nothing"
     KEEPS_NOTHING = "handlers keep nothing outside the state"
+    STORES = "a handler stores the values that it changes"
     READ_ONLY = "handlers do not change requests and results"
     CODEC = "requests and results are the same after encoding and decoding"
     QUERIES = "a query answers without writing, and gives the same answer until something changes"

@@ -22,6 +22,7 @@ from raytx.actors.runtime.web_services.envelope import (
     WrongSecretError,
 )
 from raytx.actors.runtime.web_services.probe import Probe
+from raytx.lending.hazards import Hazard
 from raytx.orchestrator.rpc.http_connections import Signer
 
 # How long a write may follow its request, and still be noticed.
@@ -35,13 +36,15 @@ def protocol_checks(probe: Probe, requests: Sequence[WebRequest]) -> Iterator[tu
     """Yield each case with what was wrong, or with "". Every case is rolled back."""
     new, send = probe.envelope, partial(_in_turn, probe)
     lost = replace(_NOWHERE, references=[Reference(0, ("no such field",), segment=0)])
+    # An app may redirect every unknown path to its login.
+    failing = replace(new([*requests, _NOWHERE]), redirects_succeed=False)
     cases: dict[str, tuple[Callable[[], str], str]] = {
         "a valid envelope": (lambda: send(new(requests)), "prepared"),
         "a wrong signature": (lambda: _wrongly_signed(probe, new(requests)), "401"),
         "a late copy": (lambda: _outcome(probe.endpoint, new(requests)), "unclaimed"),
         "two copies at once": (lambda: _twice(probe, new(requests)), "prepared"),
         "no prepare": (lambda: send(replace(new(requests), prepare=None)), "rolled_back"),
-        "a failing request": (lambda: send(new([*requests, _NOWHERE])), "rolled_back"),
+        "a failing request": (lambda: send(failing), "rolled_back"),
         "a reference to nothing": (lambda: send(new([*requests, lost])), "refused"),
         "a taken receipt": (lambda: send(new([]), new([], name="b")), "prepared conflict"),
         "a taken name": (lambda: send(new([]), new([], order="b")), "prepared conflict"),
@@ -56,6 +59,8 @@ def protocol_checks(probe: Probe, requests: Sequence[WebRequest]) -> Iterator[tu
 
 def cached_answer(probe: Probe, requests: Sequence[WebRequest]) -> str:
     """Repeat requests that were rolled back, and describe a replayed answer if there is one."""
+    if not probe.rules.warns_of(Hazard.IDEMPOTENCY_KEY):
+        return ""
     reply = probe.send(replace(probe.envelope(requests), checks_keys=True))
     probe.roll_back()
     return reply.message if reply.reason == WebReason.REPLAYED else ""

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from copy import copy
 from functools import partial
 from typing import Any
+
+from msgspec.structs import replace
 
 from raytx.actors.runtime.databases.connection import literal
 from raytx.actors.runtime.databases.core import DatabaseCore
@@ -22,6 +24,7 @@ from raytx.actors.runtime.web_services.envelope import (
 )
 from raytx.actors.runtime.web_services.probe import Probe
 from raytx.actors.runtime.web_services.setup_check import mistakes_of
+from raytx.lending.hazards import NO_EDITION, HazardRules
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.wire.messages import BUILT_IN
@@ -36,6 +39,7 @@ from raytx.testing.contract.web_conformance import (
     protocol_checks,
     sees_commit,
 )
+from raytx.testing.contract.web_effects import EffectList
 
 _ESCAPED = (
     "{} commits a write that stays if the flow aborts: write through the engine or alias that "
@@ -48,27 +52,31 @@ _UNCHECKED = (
 
 
 @contextmanager
-def web_harnesses(services: Iterable[Any]) -> Iterator[dict[str, WebHarness]]:
-    """Raise E_CONFIG if a service is not set up."""
+def web_harnesses(
+    services: Iterable[Any],
+    rules_of: Callable[[str], HazardRules] = lambda _name: NO_EDITION,
+    tell: Callable[[str], None] = lambda _text: None,
+) -> Iterator[dict[str, WebHarness]]:
+    """Raise E_CONFIG if a service is not set up. `tell` prints the effects outside a database."""
     services = list(services)
     if ignored := [text for service in services for text in ignored_variables(service)]:
         raise config_error(f"the test might reach a live service: {'; '.join(ignored)}")
     with ExitStack() as stack:
         found = {}
         for service in services:
-            if mistakes := mistakes_of(service):
+            if mistakes := mistakes_of(service, rules := rules_of(service.name)):
                 listed = "; ".join(f"{found}: {remedy}" for found, remedy in mistakes)
                 raise config_error(f"web service {service.name!r} needs a test instance: {listed}")
-            probe = stack.enter_context(closing(Probe(service)))
-            found[service.name] = stack.enter_context(closing(WebHarness(service, probe)))
+            probe = stack.enter_context(closing(Probe(service, rules)))
+            found[service.name] = stack.enter_context(closing(WebHarness(service, probe, tell)))
         yield found
 
 
 class WebHarness(LaneHarness):
     """Its transactions belong to the probe's store, so that the probe can roll them back."""
 
-    def __init__(self, service: Any, probe: Probe) -> None:
-        self._probe, self._operation = probe, ""
+    def __init__(self, service: Any, probe: Probe, tell: Callable[[str], None]) -> None:
+        self._probe, self._operation, self._effects = probe, "", EffectList(service.name, tell)
         # For each operation, the first requests that have written, or else some that were prepared.
         self._writes: dict[str, list[WebRequest]] = {}
         self._have_written: set[str] = set()
@@ -78,7 +86,7 @@ class WebHarness(LaneHarness):
         settings = copy(service)
         vars(settings)["endpoint"] = lambda: self._recording(service.endpoint())
         core = DatabaseCore(service.name, 1, 1, 0, prepares_early=True)
-        super().__init__(service, Shared(settings, probe.store, service.bound), core)
+        super().__init__(service, Shared(settings, probe.store, service.bound, probe.rules), core)
 
     def answer(self, transaction: str, step: FlowStep) -> StepAnswer:
         self._operation = step.operation
@@ -94,6 +102,7 @@ class WebHarness(LaneHarness):
 
     def finish(self, transaction: str, *, commits: bool) -> None:  # noqa: ARG002 - never commits
         super().finish(transaction, commits=False)
+        self._effects.tell_news()
 
     def report(self) -> ContractReport:
         notes = self._notes_on_coverage("the test instance")
@@ -109,7 +118,7 @@ class WebHarness(LaneHarness):
             self._verdicts.expect(Rule.CONFINED, not escapes, operation, problem)
             if escapes is None:
                 notes += (_UNCHECKED.format(operation),)
-        notes += tuple(self._shared.warnings)
+        notes += (*self._shared.warnings, *self._effects.notes)
         return self._verdicts.report(self._service.name, 0, answers={}, notes=notes)
 
     def close(self) -> None:
@@ -131,8 +140,9 @@ class WebHarness(LaneHarness):
         writers = f"SELECT xmin::text, xmax::text FROM raytx_receipts WHERE store = {store}"  # noqa: S608 - a quoted literal
 
         def record(envelope: WebEnvelope, traceparent: str = "") -> Replies:
-            with closing(replies(envelope, traceparent)) as received:
+            with closing(replies(replace(envelope, lists_effects=True), traceparent)) as received:
                 for number, reply in enumerate(received):
+                    self._effects.add(self._operation, reply)
                     self._own_commits.update(*self._probe.connection.rows(writers))
                     if number == 0:
                         self._note_first(envelope, reply)

@@ -22,6 +22,7 @@ from raytx.actors.runtime.providers.async_calls import CallsOnSameLoop, CallThre
 from raytx.actors.runtime.providers.outside_calls import REPORT_AFTER_MS, RunningCall
 from raytx.actors.runtime.providers.provider import requested_delay
 from raytx.actors.runtime.providers.rate_limits import RateLimit, RateLimited
+from raytx.actors.runtime.service_kinds import operations_of
 from raytx.actors.runtime.stored_state.state import State
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.runtime.under_test.fault_injection import REFUSED_BY_TEST, SIMULATED_FAILURE
@@ -109,7 +110,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         return self.app.by_service[spec.name]
 
     def load_operations(self, service: Participant) -> Mapping[str, Operation]:
-        operations = dict(super().load_operations(service))
+        operations = dict(operations_of(service))
         has_outage = self.cluster.options.outage_ms or self.cluster.options.call_outage_ms
         for name, inner in operations.items():
             if inner.asks or inner.locks or self.cluster.refusals or has_outage:

@@ -77,7 +77,7 @@ NOT_RUN = {
     "needs a PostgreSQL primary with a standby": ["target_session_attrs=standby"],
     "runs twenty failovers, which takes minutes": ["--failovers 10"],
     "installs and runs this test suite": ["pre-commit install"],
-    "shows output, not commands": ["lost 412 decisions", '"transaction.committed"'],
+    "shows output, not commands": ["lost 412 decisions", "7.pdf", '"transaction.committed"'],
 }
 
 

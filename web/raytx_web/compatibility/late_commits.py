@@ -10,14 +10,16 @@ import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from inspect import getattr_static
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
-from .callbacks import USED_SESSIONS
-from .envelope import CannotJoinError, Envelope, Request, Response
-from .inner_requests import AsgiApp, Budget, Message, Receive, Send
-from .lending.loan import LOAN, Loan
+from raytx_web.callbacks import USED_SESSIONS
+from raytx_web.envelope import CannotJoinError, Envelope, Request, Response
+from raytx_web.inner_requests import AsgiApp, Budget, Message, Receive, Send
+from raytx_web.lending.hazards import Hazard
+from raytx_web.lending.loan import LOAN, Loan
+from raytx_web.outer_sessions import session_of
+
 from .write_counter import WriteCounter
 
 _TOO_LATE: Final = (
@@ -41,14 +43,14 @@ class OuterCode:
 class LeftSessions:
     """The sessions in which the requests of one envelope leave uncommitted writes.
 
-    `inherited` has the values that the code around Join passes to those requests.
+    `inherited` has the sessions that the code around Join passes to those requests.
     """
 
-    def __init__(self, outer: OuterCode, envelope: Envelope, inherited: Iterable[object]) -> None:
+    def __init__(self, outer: OuterCode, envelope: Envelope, inherited: Iterable[Any]) -> None:
         self.outer, self.is_committed, self.is_held = outer, False, False
         self._is_streamed = envelope.open is not None
         # `_WATCHED` refers to this object, which must not keep its keys alive.
-        self._inherited = WeakSet(set(map(_session_of, inherited)) - {None})
+        self._inherited = WeakSet(inherited)
         self._left, self._begun = WeakSet[Any](), WeakSet[Any]()
 
     def checked(
@@ -56,15 +58,18 @@ class LeftSessions:
     ) -> Response:
         """Run a request, and refuse it if the writes that it leaves are sure to be missed."""
         is_exposed = self._inherited or self.outer.has_skipped_middlewares
-        if request.is_read or not (is_exposed and "sqlalchemy.orm" in sys.modules):
+        is_guessing = is_exposed and loan.lender.rules.warns_of(Hazard.DROPPED_WRITE)
+        if request.is_read or not (is_guessing and "sqlalchemy.orm" in sys.modules):
             return call(request, budget, loan)
-        from .lending.sqlalchemy_sessions import unflushed, uses_loan  # noqa: PLC0415 - an extra
+        from raytx_web.lending.sqlalchemy_sessions import unflushed, uses_loan  # noqa: PLC0415 - an extra
 
-        loan.observers.append(WriteCounter().note_first_write)
+        loan.observers.append((counter := WriteCounter()).note_first_write)
         before = {one: unflushed(one) for one in self._inherited if uses_loan(one, loan)}
         in_blocks = {one for one in self._inherited if getattr(one, "_trans_context_manager", None)}
         if not (response := call(request, budget, loan)).is_success:
             return response
+        with loan.link.turn():
+            counter.settle(loan)
         left = set(loan.orm.uncommitted() if loan.orm else ())
         # A skipped middleware may reach any session, as through a `scoped_session`.
         if not self.outer.has_skipped_middlewares:
@@ -104,7 +109,7 @@ class LeftSessions:
         """Let ASGI middlewares find the sessions where a plain request would have left them."""
         for inner in inner_scopes if self._left else ():
             for name, value in inner.get("state", {}).items():
-                if _session_of(value) in self._left:
+                if session_of(value) in self._left:
                     scope.setdefault("state", {})[name] = value
         if self._left and _HELD in scope:
             self.is_held = True
@@ -148,10 +153,3 @@ async def hold_response(app: AsgiApp, scope: Message, receive: Receive, send: Se
                 await send(message)
     if is_lost:
         raise CannotJoinError(_TOO_LATE)
-
-
-def _session_of(value: object) -> Any:
-    kind = getattr(sys.modules.get("sqlalchemy.orm"), "Session", ())
-    found = getattr_static(value, "sync_session", value)
-    # `isinstance` would evaluate a lazy proxy.
-    return found if issubclass(type(found), kind) else None

@@ -13,13 +13,14 @@ has the first run's `Findings`, and a repeat that finds something else only caus
 from collections.abc import Callable
 from typing import Final
 
-from .envelope import CannotJoinError, ConflictError, Prepare, Reason, Request, Response
+from raytx_web.envelope import CannotJoinError, ConflictError, Prepare, Reason, Request, Response
+from raytx_web.footprint import rows_written, tables_written
+from raytx_web.lending.link import Link
+from raytx_web.lending.loan import Loan
+from raytx_web.lending.own_sql import literal
+from raytx_web.receipts import assume_role, table
+
 from .findings import Findings, digest
-from .footprint import rows_written, tables_written
-from .lending.link import Link
-from .lending.loan import Loan
-from .lending.own_sql import literal
-from .receipts import assume_role, table
 
 # After a restore from a dump, a row may name a transaction that this server has not reached.
 _STATUS: Final = """

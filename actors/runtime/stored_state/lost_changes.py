@@ -1,7 +1,7 @@
 """Points out a handler that changes its copy of a value, as in `state[key]["balance"] -= 30`.
 
 Such a change is not stored. It is reported rather than written back or refused, because a handler
-may use a copy as scratch space. Only tests and the in-process mode pay for this check.
+may use a copy as scratch space. Only the first calls of each handler pay for this check.
 """
 
 import sys

@@ -12,7 +12,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
-from .lending.loan import Loan, SentStatement
+from raytx_web.lending.loan import Loan, SentStatement
+
 from .write_counter import WriteCounter
 
 _ADDRESS: Final = re.compile(r" at 0x[0-9a-f]+")

@@ -1,0 +1,1 @@
+"""Code that only the services of earlier releases need."""

@@ -1,0 +1,90 @@
+"""Applies an app's edition to the two hazards of a flow's function.
+
+Only the driver asks, and nothing is stored, so a sleeper replays alike under any edition.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import cast
+
+from raytx.lending.hazards import NO_EDITION, Hazard, HazardRules, is_refusal, tagged
+from raytx.orchestrator.app_code.user_code import location_of
+from raytx.orchestrator.core.commit.delivery import Delivery
+from raytx.orchestrator.core.counters import Counts
+from raytx.orchestrator.core.flows.moves import RAISE_ABORT, RETURNED_REFUSED, Fail
+from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import MESSAGE_CHARS_MAX, clipped
+from raytx.orchestrator.wire.records import StepAnswer
+
+_MISTAKE = ErrorCode.SERVICE_DEFINITION
+# This leaves room for the flow's line, and for the name to allow.
+_CAUSE_CHARS_MAX = MESSAGE_CHARS_MAX - 300
+
+
+@dataclass(frozen=True, slots=True)
+class FlowHazards:
+    """`_rules` has the rules of each flow, by name."""
+
+    _rules: Mapping[str, HazardRules]
+    _delivery: Delivery
+    _counts: Counts
+
+    def is_uncatchable(self, txn: Transaction, code: str) -> bool:
+        return code == _MISTAKE and self._rules_of(txn).refuses(Hazard.CAUGHT_MISTAKE)
+
+    def explain(self, txn: Transaction, message: str) -> str:
+        return refusal_of_mistake(cast("Flow", txn.saga), self._rules_of(txn), message)
+
+    def note_caught(self, txn: Transaction, answers: Iterable[StepAnswer]) -> None:
+        """Warn once if a flow that has ended otherwise had received such a mistake."""
+        name, caught = txn.begun.saga, self._counts.caught_mistakes
+        for answer in answers:
+            is_new = answer.code == _MISTAKE and name not in caught
+            if is_new and self._rules_of(txn).warns_of(Hazard.CAUGHT_MISTAKE):
+                caught[name] = warning_of_mistake(cast("Flow", txn.saga), answer)
+                self._delivery.log(txn, "caught_mistake", "WARNING", message=caught[name])
+
+    def on_returned_refusal(self, txn: Transaction) -> Fail | None:
+        """Return the fault with which the flow ends, or else let it commit."""
+        rules, name, latest = self._rules_of(txn), txn.begun.saga, self._counts.returned_refused
+        if rules.warns_of(Hazard.RETURNED_REFUSAL):
+            if name not in latest:
+                text = tagged(
+                    Hazard.RETURNED_REFUSAL, f"flow {name} {RETURNED_REFUSED}; {RAISE_ABORT}"
+                )
+                self._delivery.log(txn, "returned_refused", "WARNING", message=text)
+            latest[name] = txn.id
+        return fault_of_refusal(cast("Flow", txn.saga), rules)
+
+    def _rules_of(self, txn: Transaction) -> HazardRules:
+        return self._rules.get(txn.begun.saga, NO_EDITION)
+
+
+def fault_of_refusal(flow: Flow, rules: HazardRules) -> Fail | None:
+    """It is no `Abort`, because that would discard the work of a flow that has waited."""
+    if not rules.refuses(Hazard.RETURNED_REFUSAL):
+        return None
+    text = f"the flow returned Refused{location_of(flow.run)}: {RAISE_ABORT}"
+    return Fail(ErrorCode.FLOW_FAILED, rules.refusal(Hazard.RETURNED_REFUSAL, text), is_fault=True)
+
+
+def refusal_of_mistake(flow: Flow, rules: HazardRules, message: str) -> str:
+    """Complete the message of a mistake that the flow may not catch."""
+    if is_refusal(message):
+        return message
+    text = (
+        f"{clipped(message, _CAUSE_CHARS_MAX)}; the flow{location_of(flow.run)} cannot catch this"
+    )
+    return rules.refusal(Hazard.CAUGHT_MISTAKE, text)
+
+
+def warning_of_mistake(flow: Flow, answer: StepAnswer) -> str:
+    text = (
+        f"flow {flow.name}{location_of(flow.run)} has caught {_MISTAKE} as if step "
+        f"{answer.step!r} had been refused: {answer.message}"
+    )
+    return tagged(Hazard.CAUGHT_MISTAKE, text)

@@ -1,0 +1,281 @@
+"""Each hazard of a `DatabaseService` is refused, warned of or allowed, as its app says."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import copy_context
+
+import pytest
+import sqlalchemy as sa
+from django.db import connections, transaction
+from psycopg.conninfo import conninfo_to_dict
+from sqlalchemy.orm import Session
+
+from databases.banks import sql
+from databases.stacks import DRIVERS, Note, Orm, Plain, new_engine, service_on
+from django_setup import set_up_django
+from hazard_modes import EditionMode, check_refusal
+from raytx import DjangoService
+from raytx.actors.runtime.databases import jobs
+from raytx_web import after_commit
+
+pytestmark = pytest.mark.parametrize("mode", EditionMode, ids=lambda mode: mode.name)
+HERE = "test_hazards.py, line"
+ADD, COUNT = "INSERT INTO notes VALUES ('a')", "SELECT count(*) FROM notes"
+
+
+@pytest.fixture
+def meets(url, steps_of, mode):
+    """Run a handler twice. `kept` has the notes after each flow, unless the edition refuses."""
+
+    def run(hazard, service, work, *words, kept, commits=True):
+        name = f"east.{hazard}"
+        steps = steps_of(service, mode.rules(name))
+        for _ in range(2):
+            answer = steps.attempt(work)
+            if mode is EditionMode.STRICT:
+                assert (answer.cause, answer.code) == (
+                    jobs.FailureCause.MISFIT,
+                    "E_SERVICE_DEFINITION",
+                )
+                check_refusal(name, answer.message, *words)
+                assert steps.abort() == []
+            else:
+                assert isinstance(answer, jobs.Answer), answer
+                assert (steps.commit() if commits else steps.abort()) == kept
+        mode.check_warnings(name, steps.shared.warnings, *words)
+
+    return run
+
+
+@pytest.fixture
+def is_harmless(steps_of, mode):
+    def run(service, work, kept):
+        steps = steps_of(service, mode.rules("east.late_lock"))
+        steps.run(work)
+        assert steps.commit() == kept
+        assert not any("refused from" in text for text in steps.shared.warnings)
+
+    return run
+
+
+@pytest.fixture
+def django_service(url, monkeypatch):
+    set_up_django()
+    monkeypatch.setitem(connections.settings["east"], "OPTIONS", conninfo_to_dict(url))
+    yield type("Site", (Plain, DjangoService), {"alias": "east"})()
+    connections.close_all()
+
+
+def in_thread(job):
+    (thread := threading.Thread(target=without_errors, args=[job])).start()
+    thread.join()
+
+
+def in_pool(job):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(without_errors, job)
+
+
+def without_errors(job):
+    """Catching the refusal must not hide it."""
+    with suppress(Exception):
+        job()
+
+
+def on(engine, statement):
+    with engine.begin() as db:
+        return db.exec_driver_sql(statement)
+
+
+def with_django(statement, connection=None):
+    connection = connection or connections["east"]
+    try:
+        with connection.cursor() as cursor:
+            cursor.execute(statement)
+    finally:
+        connection.close()
+
+
+@pytest.mark.parametrize("call", [without_errors, in_thread, in_pool])
+@pytest.mark.parametrize("options", [{}, {"isolation_level": "AUTOCOMMIT"}])
+def test_a_write_through_an_unnamed_engine(url, meets, call, options):
+    engine = new_engine(url, "psycopg", **options)
+
+    def work(_):
+        return call(lambda: on(engine, ADD))
+
+    meets("outside_write", Plain(url), work, HERE, "`engine`", kept=["a"], commits=False)
+
+
+@pytest.mark.parametrize("call", [in_thread, in_pool])
+def test_a_write_in_a_thread_through_the_named_engine(url, meets, call):
+    engine = new_engine(url, "psycopg2")
+
+    def work(_):
+        return call(lambda: on(engine, ADD))
+
+    meets("outside_write", service_on(engine), work, HERE, "own thread", kept=["a"], commits=False)
+
+
+def test_a_thread_with_the_handlers_context_joins(url, is_harmless):
+    engine = new_engine(url, "psycopg")
+
+    def work(_):
+        context = copy_context()
+        in_pool(lambda: context.run(on, engine, ADD))
+
+    is_harmless(service_on(engine), work, ["a"])
+
+
+def test_a_callback_in_a_plain_thread_still_runs_at_once(url, is_harmless):
+    def work(_):
+        after_commit(lambda: calls.append("held"))
+        in_thread(lambda: after_commit(lambda: calls.append("thread")))
+        assert calls == ["thread"]
+
+    calls = []
+    is_harmless(Plain(url), work, [])
+    assert calls == ["thread", "held"]
+
+
+@pytest.mark.parametrize("place", ["thread", "connection"])
+def test_a_write_on_a_second_connection_of_django(meets, django_service, place):
+    def work(_):
+        if place == "thread":
+            in_thread(lambda: with_django(ADD))
+        else:
+            with_django(ADD, connections.create_connection("east"))
+
+    meets("outside_write", django_service, work, HERE, "own thread", kept=["a"], commits=False)
+
+
+@pytest.mark.usefixtures("django_service")
+def test_a_write_by_django_in_another_kind_of_service(url, meets):
+    def work(_):
+        return with_django(ADD, connections.create_connection("east"))
+
+    meets("outside_write", Plain(url), work, HERE, "DjangoService", kept=["a"], commits=False)
+
+
+@pytest.mark.parametrize("write", ["statement", "function", "locked function", "object"])
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_a_session_that_is_left_open(url, meets, driver, write):
+    def work(_):
+        left.append(db := Session(engine))
+        if write == "object":
+            db.add(Note(name="a"))
+        if write == "locked function":
+            db.execute(sa.text("TABLE notes FOR UPDATE"))
+        if write != "object":
+            db.execute(sa.text(ADD if write == "statement" else "SELECT add_a()"))
+
+    sql(url, f"CREATE FUNCTION add_a() RETURNS void LANGUAGE sql AS $${ADD}$$")
+    engine, left = new_engine(url, driver), []
+    words = [HERE] if write == "statement" else []
+    meets("dropped_write", service_on(engine), work, "commit or close", *words, kept=[])
+
+
+def test_a_bound_session_that_is_closed_with_writes(url, meets):
+    def work(db):
+        with Session(bind=db.connection()) as session:
+            session.execute(sa.text(ADD))
+
+    meets("dropped_write", Orm(url), work, HERE, "commit()", kept=[])
+
+
+@pytest.mark.parametrize("end", [Session.rollback, Session.close, None])
+def test_a_session_may_give_its_writes_up_or_only_lock(url, is_harmless, end):
+    def work(_):
+        on(engine, ADD)
+        left.append(db := Session(engine))
+        db.execute(sa.text("TABLE notes FOR UPDATE"))
+        if end:
+            db.execute(sa.text("INSERT INTO notes VALUES ('b')"))
+            end(db)
+
+    engine, left = new_engine(url, "psycopg"), []
+    is_harmless(service_on(engine), work, ["a"])
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
+def test_a_read_through_a_second_engine(url, meets, driver):
+    engine, second = new_engine(url, driver), new_engine(url, driver)
+
+    def work(_):
+        return (on(engine, ADD), without_errors(lambda: on(second, COUNT)))
+
+    meets("stale_read", service_on(engine), work, HERE, "table notes", kept=["a"])
+
+
+def test_a_read_in_a_thread(url, meets):
+    engine = new_engine(url, "psycopg")
+
+    def work(db):
+        return (db.execute(ADD), in_pool(lambda: on(engine, COUNT)))
+
+    meets("stale_read", Plain(url), work, HERE, "table notes", kept=["a"])
+
+
+def test_a_read_by_django_in_a_thread(meets, django_service):
+    def work(db):
+        return (db.execute(ADD), in_thread(lambda: with_django(COUNT)))
+
+    meets("stale_read", django_service, work, HERE, "table notes", kept=["a"])
+
+
+@pytest.mark.parametrize("query", [f"{COUNT} WHERE name = 'b'", "SELECT count(*) FROM others"])
+def test_a_read_that_misses_nothing_is_harmless(url, is_harmless, query):
+    sql(url, "CREATE TABLE others ()")
+    engine = new_engine(url, "psycopg")
+    is_harmless(Plain(url), lambda db: (db.execute(ADD), on(engine, query)), ["a"])
+
+
+def test_a_thread_may_read_while_its_handler_streams(url, is_harmless):
+    def work(db):
+        db.execute(ADD)
+        for _ in db.cursor().stream("SELECT generate_series(1, 2)"):
+            in_pool(lambda: found.append(on(engine, "SELECT 1").scalar()))
+
+    engine, found = new_engine(url, "psycopg"), []
+    is_harmless(Plain(url), work, ["a"])
+    assert found == [1, 1]
+
+
+@pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
+def test_a_late_lock(url, meets, level):
+    service = type("Late", (Plain,), {"transaction_isolation": level})(url)
+
+    def work(db):
+        return (db.execute("LOCK TABLE notes"), db.execute(ADD))
+
+    meets("late_lock", service, work, HERE, level, kept=["a"])
+
+
+@pytest.mark.parametrize("setting", ["search_path = pg_catalog, public", "app.tenant = 'acme'"])
+def test_a_setting_that_a_commit_has_ended(url, meets, setting):
+    def work(db):
+        return (db.execute(f"SET LOCAL {setting}"), db.commit(), db.execute(ADD))
+
+    meets("ended_setting", Plain(url), work, HERE, "settings_outlast_commits", kept=["a"])
+
+
+def test_a_setting_that_an_atomic_block_has_ended(meets, django_service):
+    def work(db):
+        with transaction.atomic("east"):
+            connections["east"].cursor().execute("SET LOCAL app.tenant = 'acme'")
+        connections["east"].cursor().execute(ADD)
+
+    meets("ended_setting", django_service, work, HERE, "app.tenant", kept=["a"])
+
+
+@pytest.mark.parametrize(("setting", "outlasts"), [("work_mem = 999", None), ("a.b = 1", False)])
+def test_a_setting_may_end_if_it_is_no_tenant_or_the_service_says_so(
+    url, is_harmless, setting, outlasts
+):
+    service = type("Chosen", (Plain,), {"settings_outlast_commits": outlasts})(url)
+
+    def work(db):
+        return (db.execute(f"SET LOCAL {setting}"), db.commit(), db.execute(ADD))
+
+    is_harmless(service, work, ["a"])

@@ -1,0 +1,35 @@
+"""The four ways in which an app can treat a hazard, and what its user must see in each."""
+
+from enum import Enum
+
+from raytx.lending.hazards import HazardRules
+
+
+class EditionMode(Enum):
+    STRICT = 2027, False
+    UNDECLARED = None, False
+    ALLOWED = 2027, True
+    ALLOWED_WITHOUT_EDITION = None, True
+
+    def options(self, name: str) -> dict:
+        """Return the arguments of `App`, for a name such as "east.stale_read"."""
+        edition, allows = self.value
+        return {"edition": edition, "allow": [name] if allows else []}
+
+    def rules(self, name: str) -> HazardRules:
+        return HazardRules.of(**self.options(name), owner=name.rpartition(".")[0])
+
+    def check_warnings(self, name: str, warnings, *words: str) -> None:
+        """Only an app that has decided nothing gets a warning, and it gets one."""
+        hazard = name.rpartition(".")[2]
+        found = [text for text in warnings if f"[{hazard}" in text]
+        assert len(found) == (self is EditionMode.UNDECLARED), warnings
+        for text in found:
+            assert text.endswith(f"[{hazard}, refused from edition 2027]")
+            assert all(word in text for word in words), text
+
+
+def check_refusal(name: str, message: str, *words: str) -> None:
+    assert message.endswith(f'[if this is intended, add "{name}" to the App\'s `allow`]'), message
+    assert message.count("[if this is intended") == 1
+    assert all(word in message for word in words), message

@@ -1,0 +1,95 @@
+"""`App` checks its `edition` and `allow`, and each app keeps its own rules."""
+
+from copy import copy
+from dataclasses import replace
+
+import pytest
+from pydantic import RootModel
+
+from hazard_modes import EditionMode, check_refusal
+from raytx import App, DatabaseService, DefiniteError, Flow, RateLimit, SerializableService, State
+from raytx.lending.hazards import Hazard
+from raytx.orchestrator.application.app import rules_of
+from raytx.testing import with_fakes
+from raytx.testing.fakes import in_memory
+
+
+class Till(DatabaseService):
+    name = "till"
+
+    def transact_ring(self, db, n: int) -> None: ...
+
+
+class FakeTill(SerializableService):
+    name = "till"
+
+    def transact_ring(self, state: State, n: int) -> None: ...
+
+
+async def sell(tx, n): ...
+
+
+till = Till()
+flow = Flow(name="sell", input=RootModel[int], run=sell, services=[till])
+
+
+@pytest.mark.parametrize(
+    ("field", "value", "words"),
+    [
+        *(
+            ("edition", one, "write edition=2027")
+            for one in (2026, 2028, "2027", "latest", True, 2027.0, 0)
+        ),
+        ("allow", "stale_read", "must be a list"),
+        ("allow", None, "must be a list"),
+        ("allow", [3], "is not text"),
+        ("allow", ["till.stale_reads"], "use stale_read"),
+        ("allow", ["*"], "one of caught_mistake"),
+        ("allow", ["tills.stale_read"], "name of a service; the app has till"),
+        ("allow", [".stale_read"], "name of a service"),
+        ("allow", ["sell.stale_read"], "name of a service"),
+        ("allow", ["till.caught_mistake"], "name of a flow; the app has sell"),
+        ("allow", ["sell.unread_refusal"], "the whole app"),
+    ],
+)
+def test_an_invalid_value_is_named(field, value, words):
+    with pytest.raises(DefiniteError, match=f"E_CONFIG: {field}: .*{words}"):
+        App([till], [flow], **{field: value})
+
+
+@pytest.mark.parametrize("mode", EditionMode)
+@pytest.mark.parametrize(
+    ("base", "attribute", "value"),
+    [
+        (Till, "transaction_isolation", "SERIALISABLE"),
+        (Till, "workers", "4"),
+        (Till, "queries_max", 0),
+        (Till, "settings_outlast_commits", "yes"),
+        (Till, "frees_rows_in_outages", 1),
+        (Till, "refusals", {KeyError: 7}),
+        (Till, "rate_limit", RateLimit(calls_per_s=1)),
+        (FakeTill, "rate_limit", 20),
+    ],
+)
+def test_only_the_edition_refuses_an_ignored_setting(mode, base, attribute, value):
+    services, name = [type("Own", (base,), {attribute: value})()], "till.ignored_setting"
+    if mode is not EditionMode.STRICT:
+        assert App(services, [], **mode.options(name)).services == services
+        return
+    with pytest.raises(DefiniteError, match="E_SERVICE_DEFINITION") as raised:
+        App(services, [], edition=2027)
+    check_refusal(name, raised.value.message, "(Own)", f"`{attribute}`")
+
+
+def test_two_apps_share_a_service_but_not_its_rules():
+    apps = [App([till], [flow], **mode.options("till.stale_read")) for mode in EditionMode]
+    assert [rules_of(app, "till").refuses(Hazard.STALE_READ) for app in apps] == [1, 0, 0, 0]
+    assert [rules_of(app, "till").warns_of(Hazard.STALE_READ) for app in apps] == [0, 1, 0, 0]
+    assert rules_of(apps[2], "other").refuses(Hazard.STALE_READ)
+
+
+def test_copies_keep_the_edition_and_the_exceptions_that_still_apply():
+    app = App([till], [flow], edition=2027, allow=["till.unstored_change", "sell.caught_mistake"])
+    for one in (copy(app), replace(app, opening=[]), with_fakes(app, FakeTill())):
+        assert (one.edition, list(one.allow)) == (2027, app.allow)
+    assert (in_memory(app).edition, in_memory(app).allow) == (2027, ["sell.caught_mistake"])

@@ -1,0 +1,182 @@
+"""The hazards and the redirects of a web service, in whole flows."""
+
+import json
+from contextlib import suppress
+
+import flask
+import httpx2
+import pytest
+
+from hazard_modes import EditionMode, check_refusal
+from polling import until
+from raytx import StepError
+from raytx.actors.runtime.web_services import open_transaction, setup_check
+from raytx_web import mailbox
+
+HERE = "test_web_hazards.py, line"
+modes = pytest.mark.parametrize("mode", EditionMode, ids=lambda mode: mode.name)
+
+
+@pytest.fixture
+def meets(rig, caplog, mode):
+    """Run a handler twice. Unless the edition refuses, each flow adds `amount`."""
+
+    def run(name, script, *words, amount, function=None):
+        rig.app_options, before = mode.options(name), rig.balances()[0]
+        for _ in range(2):
+            outcome = rig.run(function) if function else rig.call(script)
+            assert outcome.committed is (mode is not EditionMode.STRICT), outcome
+        if mode is EditionMode.STRICT:
+            assert outcome.code == "E_SERVICE_DEFINITION"
+            check_refusal(name, outcome.message, *words)
+        assert rig.balances()[0] - before == 2 * amount * outcome.committed
+        until(rig.prepared, [0, 0])
+        hazard = name.partition(".")[2]
+        assert caplog.text.count(f"[{hazard}, refused from") == (mode is EditionMode.UNDECLARED)
+
+    return run
+
+
+@pytest.fixture
+def forms(rig):
+    @rig.site.plain.post("/form")
+    def save():
+        with rig.site.engine.begin() as db:
+            db.exec_driver_sql("UPDATE accounts SET balance = balance + 1 WHERE id = 0")
+        response = flask.redirect("/accounts/0", 303)
+        response.set_cookie("session", "ann")
+        return response
+
+    rig.site.plain.post("/private", endpoint="private")(lambda: flask.redirect("/login"))
+
+
+def add(web, **options):
+    return web.post("/accounts/0", json={"amount": 1}, **options)
+
+
+def as_in_060(deliver):
+    """The middleware of that release ignores the new fields, and does not send `knows`."""
+    status, headers, body = deliver()
+    return status, headers, json.dumps(json.loads(body) | {"knows": []}).encode()
+
+
+@modes
+def test_an_idempotency_key(rig, meets, mode):
+    def script(web):
+        return add(web, headers={"X-Idempotency-Key": "k"})
+
+    meets("east.idempotency_key", script, HERE, "send no key", amount=1)
+    guesses = {envelope.get("checks_keys", False) for envelope in rig.site.envelopes}
+    assert guesses == (set() if mode is EditionMode.STRICT else {mode is EditionMode.UNDECLARED})
+
+
+@modes
+@pytest.mark.usefixtures("forms")
+def test_a_caught_redirect(meets):
+    def script(web):
+        with suppress(httpx2.HTTPStatusError):
+            web.post("/form")
+
+    meets("east.caught_redirect", script, HERE, "redirects_mean_success", amount=0)
+
+
+@pytest.mark.usefixtures("forms")
+def test_a_redirect_that_has_written_nothing_may_be_caught(rig):
+    def script(web):
+        with suppress(httpx2.HTTPStatusError):
+            web.post("/private")
+        add(web)
+
+    rig.app_options = {"edition": 2027}
+    assert rig.call(script).committed
+
+
+@modes
+def test_an_old_middleware(rig, meets):
+    rig.site.faults += [as_in_060] * 2
+    meets("east.old_middleware", add, "upgrade raytx-web", amount=1)
+
+
+@modes
+def test_the_check_of_the_set_up_finds_an_old_middleware_beforehand(rig, mode):
+    rig.site.faults += [as_in_060] * 2
+    rules = mode.rules(name := "east.old_middleware")
+    mistakes = [": ".join(one) for one in setup_check.mistakes_of(rig.east, rules)]
+    assert len(mistakes) == (mode is EditionMode.STRICT)
+    for mistake in mistakes:
+        check_refusal(name, mistake)
+    mode.check_warnings(name, [": ".join(one) for one in setup_check.warnings_of(rig.east, rules)])
+
+
+@modes
+def test_a_flow_that_catches_a_mistake(meets):
+    async def twice(tx):
+        await tx.step("east.add", (0, 1))
+        with suppress(StepError):
+            await tx.step("east.add", (0, 1))
+
+    meets("run.caught_mistake", None, "already written", amount=1, function=twice)
+
+
+def test_a_fallback_cannot_hide_the_refusal_of_a_hazard(rig):
+    async def fall_back(tx):
+        with suppress(StepError):
+            await tx.step("east.call", "keyed")
+
+    rig.app_options = {"edition": 2027}
+    rig.east.scripts["keyed"] = lambda web: add(web, headers={"Idempotency-Key": "k"})
+    check_refusal("east.idempotency_key", rig.run(fall_back).message)
+
+
+@pytest.mark.usefixtures("forms")
+@pytest.mark.parametrize("way", ["alone", "together", "followed"])
+def test_a_form_saves_if_redirects_mean_success(rig, way):
+    def script(web):
+        if way == "together":
+            requests = [web.build_request("POST", "/form"), web.build_request("GET", "/accounts/0")]
+            return web.send_all(requests)[1].json()["balance"] - before
+        response = web.post("/form", follow_redirects=way == "followed")
+        return response.json()["balance"] - before if response.history else response.status_code
+
+    rig.east.redirects_mean_success, rig.east.stays_open = True, way == "followed"
+    rig.app_options, before = {"edition": 2027}, rig.balances()[0]
+    assert rig.call(script).value == ("303" if way == "alone" else "1")
+    assert rig.balances()[0] == before + 1
+    assert way == "alone" or rig.site.seen[-1][1]["Cookie"] == "session=ann"
+
+
+@pytest.mark.usefixtures("forms")
+def test_an_old_middleware_cannot_turn_a_redirect_into_a_lost_write(rig, monkeypatch):
+    monkeypatch.setattr("raytx_web.envelope._AFTER_A_FORM", ())
+    rig.east.redirects_mean_success = True
+    rig.site.faults += [as_in_060] * 2
+    outcome = rig.call(lambda web: web.post("/form"))
+    assert (outcome.code, "upgrade raytx-web" in outcome.message) == ("E_SERVICE_DEFINITION", True)
+    assert "too old" in setup_check.mistakes_of(rig.east)[0].found
+
+
+@pytest.mark.parametrize("allows", [False, True])
+def test_a_write_without_the_database_causes_one_warning(rig, caplog, allows):
+    rig.site.plain.post("/files/<name>/<int:part>")(lambda name, part: "stored")
+    rig.east.stays_open = True
+    rig.app_options = {"edition": 2027, "allow": ["east.unused_database"] * allows}
+    assert rig.call(lambda web: [add(web), *(web.post(f"/files/a/{n}") for n in (1, 2))]).committed
+    logged = [one.getMessage() for one in caplog.records if one.name == "raytx"]
+    assert sum("POST /files/a/1 has used no database" in text for text in logged) == (not allows)
+    assert "/files/a/2 has" not in caplog.text
+
+
+def test_a_silent_stream_gets_heartbeats(rig, monkeypatch):
+    def after(self, last, beat, own=mailbox.Mailbox.after):
+        return own(self, last, lambda: (beat(), beats.append(1)))
+
+    def script(web):
+        add(web)
+        until(lambda: len(beats) > 2)
+        return add(web).json()["balance"] - before
+
+    monkeypatch.setattr(open_transaction, "HEARTBEAT_MS", 20)
+    monkeypatch.setattr(mailbox.Mailbox, "after", after)
+    rig.east.stays_open, beats, before = True, [], rig.balances()[0]
+    assert rig.call(script).value == "2"
+    assert rig.site.requests == ["POST /accounts/0"] * 2
