@@ -236,6 +236,7 @@ def test_without_problems_there_is_no_advice() -> None:
         ),
         ({"actors": [actor(database=DATABASE)]}, "bad", "prepared for 10 s in shop", "settle"),
         ({"actors": [actor(returned_refused={"pay": "t1"})]}, "warn", "flow pay", "Abort"),
+        ({"actors": [actor(caught_mistakes={"pay": "pay hides"})]}, "warn", "hides", "editions.md"),
         ({"paused": ["service payment"]}, "warn", "paused: service payment", "raytx resume"),
         ({"pins": [Pin("pay", 1, "ann", "a bug", 0)]}, "warn", "pay run version 1", "unpin pay"),
         (
