@@ -21,7 +21,7 @@ class Advice(NamedTuple):
     since_ms: int = 0
     # `what` as a short phrase, without any exception.
     brief: str = ""
-    # The line that names the problem as the cause of others, if `brief` is only a count.
+    # The line that names the problem as the cause of others, if `brief` is a consequence.
     as_cause: str = ""
     # The parts of the deployment that this problem disrupts, such as "service payment".
     disrupts: Sequence[str] = ()
@@ -63,7 +63,7 @@ class Incident(NamedTuple):
 
     @property
     def counts(self) -> list[str]:
-        own = [self.cause] if self.cause.as_cause and self.consequences else []
+        own = [self.cause] if self.headline == self.cause.as_cause else []
         return list(dict.fromkeys(one.brief or one.what for one in (*own, *self.consequences)))
 
     @property

@@ -369,6 +369,7 @@ def breakers(observed: Observed) -> Iterator[Advice]:
             f"read logs/{service}-*.jsonl and fix the service; its circuit breaker then closes "
             "automatically, and open transactions continue",
             since_ms,
+            effect if sagas else f"steps that need {service} wait",
             f"{service} has been down for {since_s} s",
             disrupts=[_service(service)],
             depends_on=[_STORAGE, _database(service), _service(service)],

@@ -150,7 +150,7 @@ def shop(data: Path, out: Path, rate: int, seconds: int) -> None:
         try:
             # Wait until the service's circuit breaker opens.
             time.sleep(14)
-            page.get_by_text("payment has been down").wait_for()
+            page.get_by_text("payment has been down").first.wait_for(state="attached")
             for name, path in (
                 ("overview", "/"),
                 ("services", "/services"),

@@ -48,6 +48,7 @@ def test_an_outage_is_one_short_line_with_counts_and_no_advice_to_cancel() -> No
     (incident,) = incidents(apply_rules(OUTAGE))
     assert (incident.severity, incident.headline) == ("bad", "payment has been down for 12 s")
     assert incident.counts == [
+        "steps that need payment wait",
         "9 of 40 recent transactions of pay aborted",
         "7 submits refused with E_UNAVAILABLE",
         "1 step failing at payment",
