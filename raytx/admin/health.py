@@ -483,7 +483,7 @@ def aborting(observed: Observed) -> Iterator[Advice]:
             depends_on=[
                 _code(saga.saga, saga.codes[0]),
                 _service(saga.service),
-                *(_delays(observed) if is_outage else ()),
+                *([*_delays(observed), _locks(saga.service)] if is_outage else ()),
             ],
         )
 
@@ -665,12 +665,13 @@ def lock_waits(observed: Observed) -> Iterator[Advice]:
         if observed.now_ms - waiter.since_ms >= LOCK_WAIT_MS_MAX:
             yield warning(
                 f"long lock wait: {waiter.describe(observed.now_ms)}",
-                f"`raytx show {waiter.holder}` says what the holder is waiting for; if it is "
-                "undecided, cancelling it releases its locks"
+                f"`raytx show {waiter.holder}` says what the holder is waiting for; cancel it "
+                "only if it cannot continue, since a queue drains by itself"
                 if waiter.is_held_by_transaction
                 else "find the holder in that database's pg_stat_activity or pg_prepared_xacts",
                 waiter.since_ms,
                 f"{plural(counts[service], 'step')} waiting for locks at {service}",
+                disrupts=[_locks(service)],
                 depends_on=causes if waiter.is_held_by_transaction else (),
             )
 
@@ -874,6 +875,10 @@ def _service(name: str) -> str:
 
 def _database(service: str) -> str:
     return f"database of {service}"
+
+
+def _locks(service: str) -> str:
+    return f"locks at {service}"
 
 
 def _code(saga: str, code: str) -> str:

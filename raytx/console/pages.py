@@ -445,7 +445,8 @@ def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> It
             cause.since_ms,
             counts=one.counts,
             details=one.details,
-            aborted=aborted,
+            # While the release runs, a redrive would only abort the orders again.
+            aborted=aborted if "until" in cause.aborted else "",
         )
 
 

@@ -56,10 +56,11 @@ def test_the_warning_outlasts_the_rollback_and_ends_with_the_redrive(tmp_path, m
         site = ConsoleSite(client.deployment.place, Access(), "")
         site.link.attach(status_of("log"))
         assert "jumped from 0% to 100% after a deploy: BELOW_MINIMUM" in text_of(read(site, "/"))
-        assert "act=redrive&amp;saga=place&amp;code=BELOW_MINIMUM&amp;since=" in read(site, "/")
+        assert "act=redrive" not in read(site, "/")
     with deploy(5) as client:
         (jump,) = advice(client)
         assert jump.do.startswith("if that release was at fault, `raytx redrive --flow place")
+        assert "act=redrive&amp;saga=place&amp;code=BELOW_MINIMUM&amp;since=" in read(site, "/")
         Operator(client).redrive(TransactionQuery(code="BELOW_MINIMUM"), who="ann")
         assert advice(client) == []
         found = site.browser().get("/search?text=20").headers["location"]

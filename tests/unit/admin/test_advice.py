@@ -131,3 +131,10 @@ def test_an_outage_just_after_a_deploy_still_offers_the_rollback() -> None:
     observed = replace(OUTAGE, abort_jumps=[jump], releases=releases, previous_release="a1")
     (incident,) = incidents(apply_rules(observed))
     assert "if the release is at fault, `raytx reload --previous`" in incident.remedy
+
+
+def test_the_queue_that_an_outage_leaves_behind_is_one_problem_too() -> None:
+    wallet = actor("service-wallet", role="wallet", lock_waits=[LOCK_WAIT])
+    timeouts = FailingSaga("pay", 9, 40, ["E_TIMEOUT"], "a", service="wallet")
+    observed = replace(WELL, actors=[wallet], failing_sagas=[timeouts])
+    assert headlines(observed) == ["1 step waiting for locks at wallet"]
