@@ -18,6 +18,7 @@ from raytx import Abort, App, DefiniteError, Flow, Operator, Settings, Transacti
 from raytx.admin import redrive as redrive_module
 from raytx.admin.timeline import timeline
 from raytx.cli.main import cli
+from raytx.orchestrator.core.recovery.redrives import Redrives
 from raytx.orchestrator.storage.formats import DataVersion
 from stored_data import pharmacy
 from stored_data.clinic import assert_audit_passes, settle
@@ -444,3 +445,15 @@ def test_the_manuals_commands_work_as_written(tmp_path, monkeypatch) -> None:
             ran = CliRunner().invoke(cli, shlex.split(line)[2:], input="y\n")
             assert (ran.exit_code, len(Operator(client).acts())) == (0, acts), ran.output
         assert outcome_of(client, "ann").committed
+
+
+@on_sqlite
+def test_a_redrive_gives_up_after_one_unanswered_batch(client, monkeypatch) -> None:
+    monkeypatch.setattr(redrive_module, "BATCH", 2)
+    refuse(client, *"abcde")
+    with monkeypatch.context() as patch:
+        patch.setattr(Redrives, "on_loaded", lambda *_: None)
+        results = Operator(client, timeout_s=0.05).redrive(REFUSED, who="ann")
+    assert [one.done for one in results] == ["unknown"] * 2 + ["refused"] * 3
+    assert "it was not sent" in results[-1].message
+    assert [one.done for one in redrive(client)] == ["done"] * 5

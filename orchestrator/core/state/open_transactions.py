@@ -59,7 +59,7 @@ class OpenTransactions:
         self.by_id[txn.id] = self.by_key[txn.begun.key] = txn
         if txn.begun.origin is not None or txn.begun.start_ms:
             self.unattended.add(txn.id)
-            is_started = txn.begun.origin is not None
+            is_started = txn.begun.origin is not None and not txn.begun.redrive_of
             _set_member(self.started, txn.begun.saga, txn.id, is_member=is_started)
 
     def forget(self, txn: Transaction) -> None:
