@@ -44,7 +44,8 @@ def test_log_readers_agree_across_engines(engine, seed) -> None:
     for one in map(engine, ("postgres", "sqlite")):
         batches = run_log(one, seed, actions=10, purges=False)
         with closing(one.read_log()) as reader:
-            found.append(answers(reader, log_calls(batches)))
+            listed = {"with_values": [(list(reader.iterate()),)]}
+            found.append(answers(reader, log_calls(batches) | listed))
             found[-1] += [reader.watermark_ms, reader.last_record, reader.end]
     same("answers", *found)
 
