@@ -201,15 +201,15 @@ def offered(site, path):
 @pytest.mark.parametrize(
     ("path", "actions"),
     [
-        (f"/transactions/{transaction_id(0)}", set()),
+        (f"/transactions/{transaction_id(0)}", {"redrive"}),
         (f"/transactions/{transaction_id(1)}", set()),
         (f"/transactions/{transaction_id(2)}", {"retry", "resolve"}),
         (f"/transactions/{transaction_id(3)}", {"retry", "cancel"}),
         ("/transactions", set()),
-        ("/transactions?saga=open_books", {"retry", "cancel"}),
+        ("/transactions?saga=open_books", {"retry", "cancel", "redrive"}),
         ("/transactions?state=open", {"retry", "cancel"}),
         ("/transactions?state=aborting", {"retry"}),
-        ("/transactions?state=aborted", set()),
+        ("/transactions?state=aborted", {"redrive"}),
         ("/transactions?key=order-1", set()),
         ("/transactions?parked=yes", {"retry"}),
         ("/parked", {"retry", "resolve"}),

@@ -54,7 +54,7 @@ def test_a_parked_step_gets_the_same_advice_everywhere(directory, code) -> None:
 
 
 def test_an_aborted_transaction_may_be_submitted_with_a_new_key(directory) -> None:
-    assert "Submit with a new key" in text_of(directory, ABORTED)
+    assert "Redrive it, or submit with a new key" in text_of(directory, ABORTED)
 
 
 @pytest.mark.parametrize("code", ErrorCode)
