@@ -20,6 +20,7 @@ if TYPE_CHECKING:
         TooLittle,
     )
     from raytx.actors.sql_service import SqlService
+    from raytx.actors.subflow import Subflow
     from raytx.actors.web_service import Web, WebService
     from raytx.admin.operator import Operator
     from raytx.orchestrator import (
@@ -115,6 +116,7 @@ __all__ = [
     "Step",
     "StepError",
     "StepFailed",
+    "Subflow",
     "TooLittle",
     "TransactionQuery",
     "TransactionSummary",
@@ -150,6 +152,7 @@ _LATER = {
     **dict.fromkeys(("Web", "WebService"), "raytx.actors.web_service"),
     "HttpService": "raytx.actors.http_service",
     "SqlService": "raytx.actors.sql_service",
+    "Subflow": "raytx.actors.subflow",
     "backward_compatible": "raytx.actors.runtime.migrations.state_migrations",
     "Operator": "raytx.admin.operator",
     "TransactionQuery": "raytx.orchestrator.transaction_log.queries",

@@ -39,12 +39,19 @@ from raytx.actors.runtime.service_kinds import queries_of, runner_of
 from raytx.actors.runtime.service_parts import ServiceParts
 from raytx.actors.runtime.stored_state.erasure import erase
 from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.subflows.shard_calls import ShardCalls
 from raytx.actors.runtime.under_test.fault_injection import FaultyService
 from raytx.orchestrator.application.participant import Participant, ParticipantSpec
+from raytx.orchestrator.definitions.flow import flows_run_by
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import BatchingServer
-from raytx.orchestrator.rpc.transport import RemoteOwners, call_until_answered, service_actor
+from raytx.orchestrator.rpc.transport import (
+    MakePort,
+    RemoteOwners,
+    call_until_answered,
+    service_actor,
+)
 from raytx.orchestrator.runtime.actor import Actor
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import STATE_MIGRATIONS
@@ -102,9 +109,7 @@ class ServiceActor(Actor):
         super().__init__(name, spec.deployment, spec.settings, methods, process)
         self._monotonic_s = process.monotonic_s
         self._spec = spec
-        self._owner = owner or RemoteOwners(
-            process.port_maker(spec.deployment, self._settings.transport, self._endpoint.refused)
-        )
+        self._owner = owner or RemoteOwners(self._port_maker())
         self._server: BatchingServer[Reply] = BatchingServer(
             lambda reply: len(reply.result) + len(reply.carried or b""), process.new_id
         )
@@ -276,6 +281,8 @@ class ServiceActor(Actor):
         )
         thread = self._call_thread
         self._service = self._process.load_service(self._spec)
+        if flows_run_by(self._service):
+            thread = ShardCalls(self._process.new_id(), self._settings.shards, self._port_maker())
         self._operations = operations = self._process.load_operations(self._service)
         await self._stand_by(self._spec.data_dir, self._spec.run)
         self._store = await self._open_with_retries(self._open_store)
@@ -323,6 +330,10 @@ class ServiceActor(Actor):
         )
         self._spawn(self._attend_waiting())
         self._inquirer.sweep_after(held)
+
+    def _port_maker(self) -> MakePort:
+        transport, refused = self._settings.transport, self._endpoint.refused
+        return self._process.port_maker(self._spec.deployment, transport, refused)
 
     async def _migrate_state(self) -> None:
         stored = self._store.tables.meta(STATE_MIGRATIONS)

@@ -36,7 +36,7 @@ from raytx.orchestrator.application.schedule import Schedule
 from raytx.orchestrator.core.load.admission import newest
 from raytx.orchestrator.core.locks.locking_steps import lock_plan
 from raytx.orchestrator.definitions.copying import Copyable
-from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.flow import Flow, flows_run_by
 from raytx.orchestrator.definitions.saga import Saga, Step, named
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
@@ -250,10 +250,11 @@ class App(Copyable):
                 f"{where}: {step.service!r} is serializable, so it cannot run a step after the "
                 f"decision: remove {when}=True, or use a Service with a perform_ method",
             )
-        if service.raytx_kind is ServiceKind.DATABASE:
+        if service.raytx_kind is ServiceKind.DATABASE or flows_run_by(service):
+            kind = "Subflow" if flows_run_by(service) else "DatabaseService"
             raise DefiniteError(
                 ErrorCode.SAGA_DEFINITION,
-                f"{where}: {step.service!r} is a DatabaseService, which only flows can use: write "
+                f"{where}: {step.service!r} is a {kind}, which only flows can use: write "
                 "the saga as a Flow",
             )
         if prepares == step.is_performed:
@@ -291,6 +292,8 @@ class App(Copyable):
             deployed = self.by_service.get(service.name)
             if deployed is None:
                 problem = "is not in the app: add it to App(services=...)"
+            elif lacking := {child.name for child in flows_run_by(deployed)} - self.saga_names:
+                problem = f"runs the flow {min(lacking)!r}: add that to App(flows=...)"
             elif deployed.raytx_kind is not service.raytx_kind or any(
                 deployed.operations().get(name) != operation.prepares
                 for name, operation in service.bound.items()

@@ -306,7 +306,7 @@ class Coordinator:
         else:
             identity = self._new_id(partition)
             self._cancelling[identity] = subscriber
-            if self.receipts.may_find_key(self._paused.pauses.closed_losses):
+            if self.receipts.may_find_key:
                 self.receipts.check_key(identity, key, partial(self._on_key_checked, key))
             else:
                 self._call.append(CancelledKey(identity, key, self._call.wall_ms))
@@ -458,6 +458,7 @@ class Coordinator:
             self._paused = admission.Paused(pauses)
             self._delivery.paused = self._paused.services
             self._choose_versions(pauses.pins)
+            self.receipts.closed_losses = pauses.closed_losses
             if self.receipts.loss_ms in pauses.closed_losses:
                 self.receipts.loss_ms = 0
         return effects
@@ -601,12 +602,13 @@ class Coordinator:
             return
         admitted = self._admit(caller, request)
         if isinstance(admitted, Transaction):
-            if request.origin is None:
+            is_own = request.origin is not None or request.called_by is not None
+            if not is_own:
                 admitted.callers.append(caller)
             else:
                 admitted.subscribers.append(_submitter(caller, request))
             self._call.append(admitted.begun)
-            is_plain = request.origin is None and not request.start_ms
+            is_plain = not (is_own or request.start_ms)
             is_allowed = is_plain and self._call.now_ms >= self.early_from_ms
             if is_allowed and admitted.driver.may_start_early(admitted):
                 self._protocol.start_early(admitted)
@@ -627,9 +629,11 @@ class Coordinator:
         partition = partition_of_key(request.key)
         if partition not in self._open.epochs:
             return retry_message(caller.number)
-        if (refused := self._refusal(caller, request.saga)) is not None:
+        # A subflow's parent was admitted, and cannot end or free its slot without its child.
+        is_child = request.called_by is not None
+        if (refused := self._refusal(caller, request.saga, is_child=is_child)) is not None:
             return refused
-        if (overload := self._capacity.overload_for(request)) is not None:
+        if not is_child and (overload := self._capacity.overload_for(request)) is not None:
             return self._reject_overloaded(caller, request, overload)
         try:
             saga, data, business_key, labels = admission.check(self._chosen, request)
@@ -648,13 +652,15 @@ class Coordinator:
         partition = partition_of_key(request.key)
         return saga, self._new_begun(request, saga, business_key, labels, partition)
 
-    def _refusal(self, caller: ReplyTo, saga: str) -> OutcomeMessage | None:
+    def _refusal(
+        self, caller: ReplyTo, saga: str, *, is_child: bool = False
+    ) -> OutcomeMessage | None:
         """Return the refusal for a database outage, drain, open breaker or pause, if any."""
         if self.log_waits_for:
             return database_away(caller.number, self.log_waits_for)
         if self.is_paused:
             return rejection(caller, ErrorCode.PAUSED, _PAUSED, admission.PAUSED_RETRY_MS)
-        if self._call.now_ms < self.drain_until_ms:
+        if self._call.now_ms < self.drain_until_ms and not is_child:
             return draining_rejection(caller)
         limits, needs = self.service_limits, self._capacity.needs.get(saga, admission.NO_NEEDS)
         if limits.open_breakers and (down := limits.find_down(needs.required, self._call.now_ms)):
@@ -701,6 +707,7 @@ class Coordinator:
             labels,
             request.origin,
             request.start_ms,
+            called_by=request.called_by,
         )
 
     def _new_id(self, partition: int) -> str:
@@ -777,6 +784,8 @@ class Coordinator:
         if txn is None or txn.run_state is not _NEW:
             self._redrives.on_begun(record, result)
             return
+        if result.begun is not None:
+            txn.complete_begun(result.begun)
         if result.status is _STORED and not txn.subscribers and not record.start_ms:
             self._protocol.start(txn)
             return

@@ -66,6 +66,7 @@ class Target(NamedTuple):
     part: str
     read_result: Callable[[bytes], BaseModel]
     request: Codec
+    is_subflow: bool = False
 
 
 class FlowStep(msgspec.Struct, eq=False, gc=False):
@@ -336,6 +337,27 @@ class Asked:
         if self.is_replaying:
             step.given = request
         return step
+
+    def check_subflow(self, step: FlowStep) -> None:
+        """Keep a child from waiting for its parent's locks, and an undo from racing the parent."""
+        subject = f"the subflow {step.service!r}"
+        if first := next((earlier for earlier in self.steps if earlier.locking), None):
+            self.refuse(
+                f"{subject} cannot follow step {first.name!r}, whose locks it might need: run it "
+                "before the flow's first transact_ step, or move that step into the subflow"
+            )
+        if self.blocks:
+            block = "tx.gather" if self.gather_depth else "tx.attempt"
+            self.refuse(
+                f"{subject} cannot run inside {block}, because it is undone only if the whole "
+                f"flow aborts: await it before or after the block, or use {block} inside its `do`"
+            )
+        if step.timeout_ms or step.prepare_retry is not PREPARE_RETRY:
+            option = "timeout" if step.timeout_ms else "prepare_retry"
+            self.refuse(
+                f"{subject} takes no `{option}`, because it is undone only if the whole flow "
+                f"aborts: give `{option}` to the steps inside its `do`"
+            )
 
     def count_start(self, key: str) -> int:
         """Count the earlier starts with a key, except those that a block has dropped.

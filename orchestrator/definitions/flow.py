@@ -81,6 +81,8 @@ class Flow(Saga, Copyable, Generic[InputT, ValueT]):
     has_locking_steps: bool = field(init=False, repr=False)
     # The names of the services that have databases of their own.
     databases: frozenset[str] = field(init=False, repr=False)
+    # The `undo` of each `Subflow` among the services, by the service's name.
+    undo_flows: Mapping[str, Flow] = field(init=False, repr=False)
     by_event: Mapping[str, Event[Any]] = field(init=False, repr=False)
     value_type: Any = field(init=False, repr=False)
     # None if `run` has no return annotation, in which case callers get plain data.
@@ -100,6 +102,8 @@ class Flow(Saga, Copyable, Generic[InputT, ValueT]):
                 if service.raytx_kind is ServiceKind.DATABASE
             )
         )
+        pairs = filter(None, map(flows_run_by, self.services))
+        self._set(undo_flows={do.name: undo for do, undo in pairs})
         self._set(value_type=self._return_annotation())
         self._set(value_codec=self._value_codec())
 
@@ -178,6 +182,8 @@ class Flow(Saga, Copyable, Generic[InputT, ValueT]):
                 target = Target(
                     service.name, name, part, operation.read_result, operation.request_codec
                 )
+                if flows_run_by(service):
+                    target = targets[f"{service.name}.prepare"] = target._replace(is_subflow=True)
                 targets[f"{service.name}.{part}_{name}"] = target
                 targets[f"{service.name}.{name}"] = target
         return targets
@@ -217,6 +223,11 @@ class Flow(Saga, Copyable, Generic[InputT, ValueT]):
 
     def _error(self, message: str) -> DefiniteError:
         return DefiniteError(ErrorCode.SAGA_DEFINITION, f"flow {self.name!r}: {message}")
+
+
+def flows_run_by(service: object) -> tuple[Flow, ...]:
+    """Return the `do` and `undo` of a `Subflow`, or nothing for another service."""
+    return getattr(service, "raytx_flows", ())
 
 
 def frees_rows_in_outages(service: object) -> bool:

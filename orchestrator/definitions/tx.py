@@ -530,6 +530,8 @@ class Tx:
     async def _run_step(self, step: FlowStep, target: Target) -> Any:
         if self._asked.awaiting().blocks:
             self._asked.join_blocks(step)
+        if target.is_subflow:
+            self._asked.check_subflow(step)
         if step.is_given_up:
             self._asked.refuse(
                 f"the step {step.name!r} belongs to a tx.attempt that has failed: await it inside "

@@ -79,6 +79,7 @@ from raytx.orchestrator.wire.messages import (
 from raytx.orchestrator.wire.records import Record, encode
 from raytx.orchestrator.wire.runs import is_reload
 from raytx.orchestrator.wire.sends import OWN_SERVICE
+from raytx.orchestrator.wire.subflows import SUBFLOW_PREFIX
 
 if TYPE_CHECKING:
     from raytx.orchestrator.shard.tracing import ShardSpans
@@ -101,6 +102,7 @@ _CLIENT_BATCH = msgspec.msgpack.Decoder(ClientBatch)
 _INQUIRIES = msgspec.msgpack.Decoder(list[Inquiry])
 # Bound to a global for speed, because it is compared with every outcome.
 _REJECTED = OutcomeStatus.REJECTED
+_OWN_PEERS = (RELAY_PREFIX, SUBFLOW_PREFIX)
 # For this long after a crash, the shard stores Begun before it runs a transaction's code. If that
 # code crashes the shard again, the next shard finds the record and can quarantine the transaction.
 BEGUN_FIRST_MS = 60_000
@@ -548,8 +550,8 @@ class Shard(Actor):
         debug = debug_enabled()
         for reply_to, outcome in outcomes:
             by_peer.setdefault(reply_to.peer, []).append(outcome)
-            # A refused start is only delayed, so it does not count as a refusal.
-            if outcome.status is _REJECTED and not reply_to.peer.startswith(RELAY_PREFIX):
+            # A refused start or subflow is only delayed, so it does not count as a refusal.
+            if outcome.status is _REJECTED and not reply_to.peer.startswith(_OWN_PEERS):
                 # Keep a refusal's message only if the refusal is temporary, because other messages
                 # may quote the caller's input.
                 why = outcome.message if outcome.retry_after_ms else ""

@@ -119,6 +119,8 @@ class _Traced:
         )
         if isinstance(begun.origin, Parent):
             self.root.attributes["raytx.parent"] = begun.origin.transaction
+        elif begun.called_by is not None:
+            self.root.attributes["raytx.parent"] = begun.called_by.transaction
         elif isinstance(begun.origin, Tick):
             self.root.attributes["raytx.schedule"] = begun.origin.schedule
         self.steps: dict[str, _Open] = {}

@@ -15,6 +15,7 @@ The rules are applied in memory, without accessing the store:
 - An event that was sent after a wait's timeout never satisfies that wait.
 - After a receive has found no event, none is accepted until the flow waits again.
 - A parent's step or a schedule's tick takes effect once, and a step only while its parent is open.
+- The child of a subflow begins only while its parent's step needs it.
 - A committed transaction that is deferred sleeps too. Its wakes, and a further deferral without
   progress, change only the index, so that a long outage does not grow the log.
 - Later records of a batch see the earlier ones.
@@ -51,6 +52,7 @@ from raytx.orchestrator.storage.tables import (
     OpenTransaction,
 )
 from raytx.orchestrator.storage.vote_rows import StoredVotes, vote_row
+from raytx.orchestrator.transaction_log import subflows
 from raytx.orchestrator.transaction_log.lost_work import Doubt, LastLoss
 from raytx.orchestrator.transaction_log.schedule_states import ScheduleStates
 from raytx.orchestrator.values.notes import same_content
@@ -62,7 +64,7 @@ from raytx.orchestrator.wire.log_messages import (
     AppendStatus,
     ScheduleMove,
 )
-from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Redrive, Tick
+from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Redrive, SubflowCall, Tick
 from raytx.orchestrator.wire.reasons import failed_step_in
 from raytx.orchestrator.wire.records import (
     DEFERRED_STAGE,
@@ -244,6 +246,11 @@ class AppendBatch:
         bound = self._bound.get(record.key)
         if isinstance(record.origin, Redrive):
             return self._redrive(record, record.origin, bound)
+        if record.called_by is not None:
+            return self._child(record, record.called_by, bound)
+        return self._begin(record, bound)
+
+    def _begin(self, record: Begun, bound: str | None) -> AppendResult:
         if bound == record.transaction:
             return STORED if record.origin is None else self._started(bound)
         if record.origin is not None and not self._is_pending(record.origin):
@@ -298,6 +305,22 @@ class AppendBatch:
 
     def _acts_on(self, txn: str) -> list[Act]:
         return [act for act in self._acts if act.transaction == txn]
+
+    def _child(self, record: Begun, call: SubflowCall, bound: str | None) -> AppendResult:
+        """Begin a try of a subflow, and answer with the record as it is stored."""
+        txn = record.transaction
+        if bound is None:
+            parent = self._load(call.transaction) if call.transaction in self._stored else None
+            if parent is None or not subflows.is_awaited(call, parent):
+                return ALREADY_SENT
+            if not self._begins_now(txn):
+                return FENCED
+            if not self._admitting:
+                return FULL
+            self._store_begun(subflows.adopted(record, call, parent, self._loss))
+        elif bound != txn:
+            return self._bound_elsewhere(bound, record.fingerprint)
+        return replace(self._started(txn), begun=self._new.get(txn) or self._stored[txn].begun)
 
     def _dated(self, record: Begun) -> Begun:
         """Set `due_ms` if the transaction is in doubt."""

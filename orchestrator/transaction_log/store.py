@@ -713,6 +713,7 @@ class LogStore:
             if isinstance(record, (Begun, CancelledKey)):
                 keys.append(record.key)
                 begun.add(record.transaction)
+                named.update(_parent_of(record))
                 continue
             if record.transaction not in self._open:
                 named.add(record.transaction)
@@ -770,6 +771,11 @@ class LogStore:
                 transaction.recoveries = (0 if progress else transaction.recoveries) + crashed
                 transaction.taken_sequence = self.last_record
                 changes.recovered.append((transaction.recoveries, transaction.taken_sequence, txn))
+
+
+def _parent_of(record: Begun | CancelledKey) -> tuple[str, ...]:
+    call = record.called_by if isinstance(record, Begun) else None
+    return (call.transaction,) if call else ()
 
 
 def _fitting(request: AppendRequest, bound: dict[str, str], sizes: Counter[str]) -> AppendRequest:

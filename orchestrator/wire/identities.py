@@ -15,6 +15,7 @@ import hashlib
 import msgspec
 
 from raytx.orchestrator.wire.ids import ID_LENGTH, began_ms_of, oldest_id
+from raytx.orchestrator.wire.messages import SubflowCall
 from raytx.orchestrator.wire.sends import StartStep
 
 
@@ -36,6 +37,11 @@ def child_identity(parent_id: str, parent_identity: str, start: StartStep) -> st
 def redrive_identity(aborted_identity: str) -> str:
     """Identify an attempt by the one that it replaces, whose keys would repeat the refusal."""
     return _identity(began_ms_of(aborted_identity), "redrive", aborted_identity)
+
+
+def subflow_identity(parent_identity: str, call: SubflowCall) -> str:
+    place = call.step, call.role, call.number
+    return _identity(began_ms_of(parent_identity), "subflow", parent_identity, *place)
 
 
 def service_identity(deployment: str, service: str) -> str:

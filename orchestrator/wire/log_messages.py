@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 
 from raytx.orchestrator.wire.messages import Wire
-from raytx.orchestrator.wire.records import Act, Decided, Record, StoredTransaction
+from raytx.orchestrator.wire.records import Act, Begun, Decided, Record, StoredTransaction
 
 
 class AppendStatus(IntEnum):
@@ -42,6 +42,8 @@ class AppendResult(Wire, frozen=True):
     redriven_as: str = ""
     # Why a redrive was refused.
     obstacle: str = ""
+    # The record of a subflow's child, as the log has completed it.
+    begun: Begun | None = None
 
 
 class EpochRecord(Wire, frozen=True):

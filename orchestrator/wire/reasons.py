@@ -16,6 +16,8 @@ DEADLOCK: Final = ": a deadlock, because that transaction is waiting for a key t
 SIXTH_CALL: Final = "another try would call its provider a sixth time"
 CURES: Final = "lock those rows before the call, or leave generated ids out of its request"
 
+RESOLVED: Final = "resolved by an operator: a provider had served it before a failover or restore"
+
 _HELD_KEY: Final = re.compile(r"key .(.*). is held by transaction ([0-9a-f]{32})\b")
 _CONFIRMATION: Final = re.compile(r"--served ([\w.]+@[0-9a-f]+)")
 # A step whose handler keeps raising ends with E_SERVICE_UNAVAILABLE, like one that gets no answer.
@@ -42,6 +44,8 @@ class Reason(Enum):
     # A flow has reached one of the lower limits on its calls.
     CHANGING_ROWS = auto()
     SIXTH_CALL = auto()
+    # An abort leaves its effects in place, because an operator has finished the work by hand.
+    RESOLVED = auto()
 
 
 class Raised(NamedTuple):
@@ -60,6 +64,7 @@ def reasons_in(message: str) -> set[Reason]:
         (Reason.PROVIDER_DOWN, PROVIDER_IS_DOWN in message),
         (Reason.CHANGING_ROWS, CURES in message),
         (Reason.SIXTH_CALL, message.startswith(SIXTH_CALL)),
+        (Reason.RESOLVED, message == RESOLVED),
     )
     return {reason for reason, is_true in is_stated if is_true}
 

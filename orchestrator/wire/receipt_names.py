@@ -4,6 +4,7 @@ A receipt is named after the order's key, so it is found again whatever id and i
 after a restore. These names must never change, or an upgrade would miss the existing receipts.
 """
 
+from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import Final, NamedTuple, Self
 
 from raytx.orchestrator.wire.ids import began_ms_of
@@ -30,6 +31,9 @@ class OrderName(NamedTuple):
 
     @classmethod
     def of(cls, begun: Begun) -> Self:
+        if begun.called_by is not None:
+            name = begun.called_by.receipt_name
+            return cls(name, name, begun.fingerprint[:16].hex())
         origin, former = begun.origin, begun.receipt_identity
         # A key that contains the parent's id changes if the parent begins again.
         is_unstable = isinstance(origin, Parent) and origin.transaction in begun.key
@@ -45,6 +49,47 @@ class OrderName(NamedTuple):
 
     def matches(self, identity: str) -> bool:
         return identity.startswith(self.name) or identity == (self.former or self.name)
+
+
+class ChildName(NamedTuple):
+    """The receipt name of a subflow's child, which all its tries share.
+
+    The name derives from the parent's name and not from its id, so a parent that is submitted again
+    after a restore finds the receipts of its lost children. A redriven parent gets new names.
+
+    Attributes:
+        parent: a digest of the parent's name.
+        role: "do" or "undo".
+        key: the key of the outermost parent, for an operator; "" if a restore would change it.
+    """
+
+    parent: str
+    role: str
+    step: str
+    key: str
+
+    @classmethod
+    def of(cls, parent: Begun, step: str, role: str) -> Self:
+        name = OrderName.of(parent).name
+        key = parent.key if name == receipt_prefix(parent.key) else ""
+        if outer := cls.decode(name):
+            key = outer.key
+        return cls(receipt_prefix(f"{name} {_attempt_of(parent)}"), role, step, key)
+
+    @classmethod
+    def decode(cls, identity: str) -> Self | None:
+        """Return None for the identity of any other receipt."""
+        match identity.split(":"):
+            case parent, "do" | "undo" as role, step, key:
+                return cls(parent, role, step, urlsafe_b64decode(key).decode())
+        return None
+
+    def encode(self) -> str:
+        return ":".join((*self[:3], urlsafe_b64encode(self.key.encode()).decode()))
+
+
+def _attempt_of(parent: Begun) -> str:
+    return ""
 
 
 class CommittedVote(NamedTuple):

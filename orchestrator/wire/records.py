@@ -29,6 +29,7 @@ from raytx.orchestrator.wire.messages import (
     FlowWait,
     Parent,
     Redrive,
+    SubflowCall,
     Tick,
     Wire,
 )
@@ -120,11 +121,14 @@ class Begun(Wire, frozen=True, tag="begun"):
     due_ms: int = 0
     # The sagas of the ancestors that cannot have run before that loss, but may have been cancelled.
     doubted_sagas: tuple[str, ...] = ()
+    # Set for the child of a `Subflow` step, which is the child's caller; from data format 24 on.
+    called_by: SubflowCall | None = None
 
     @property
     def identity(self) -> str:
         """The text with which the idempotency keys of the transaction's steps begin."""
-        return (self.origin.identity if self.origin else "") or self.transaction
+        cause = self.origin or self.called_by
+        return (cause.identity if cause else "") or self.transaction
 
     @property
     def receipt_identity(self) -> str:
@@ -149,6 +153,10 @@ class Begun(Wire, frozen=True, tag="begun"):
     def has_no_caller(self) -> bool:
         """Whether nobody would submit the transaction again: it is started, a tick, or delayed."""
         return self.origin is not None or self.start_ms > 0
+
+    @property
+    def is_background(self) -> bool:
+        return self.called_by.is_background if self.called_by else self.has_no_caller
 
     def delay(self) -> Staged:
         """Return stage 0 of a delayed transaction, which the log stores with this record."""

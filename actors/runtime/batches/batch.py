@@ -446,6 +446,8 @@ class BatchRunner:
                 return None
             if isinstance(work.answer, Refused):
                 return ledger.answer(command, Status.NO, work.answer.code, work.answer.message)
+            if isinstance(work.answer, NotYet):
+                return _not_yet(command, work.answer)
         return batch.acknowledge(command, ledger.finished(row, command, batch.now_ms))
 
     def _rollback_asked(self, work: Work, row: Row | None, batch: ServiceBatch) -> Reply | None:

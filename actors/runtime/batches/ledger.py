@@ -276,6 +276,8 @@ def call_of(row: Row, command: Command, kind: Kind = Kind.PREPARE) -> Command:
         command.epoch,
         row.operation,
         row.request,
+        command.traceparent,
+        retried=command.retried,
         identity=command.identity,
     )
 

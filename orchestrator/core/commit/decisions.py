@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
@@ -18,8 +19,10 @@ from raytx.orchestrator.core.policy.loss_rules import Permission, permits
 from raytx.orchestrator.core.policy.verdicts import AbortOrder
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptCheck, ReceiptChecks
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
+from raytx.orchestrator.core.state.step_progress import AnyStep
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode, InvariantViolation
+from raytx.orchestrator.wire.reasons import RESOLVED
 from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
@@ -51,20 +54,15 @@ class Decisions:
             parking := loss_rules.on_commit(txn.lost_run.served, decided)
         ):
             self._call.enforce(txn, parking)
-        elif txn.databases and (
-            self._may_bypass_receipt(txn, decided) or self._may_repeat_call(txn, decided)
-        ):
-            self._receipts.check(txn.begun, partial(self._on_commit_checked, txn, decided))
         else:
-            self._append(txn, decided)
+            self._question_commit(txn, decided, self._receipts.undo_steps(txn, decided))
 
     def decide_cancelled(self, txn: Transaction) -> None:
         self._call.enforce(txn, failures.CANCELLED)
 
     def decide_resolved(self, txn: Transaction) -> None:
         """Propose an ABORT that leaves the transaction's effects at providers in place."""
-        why = "resolved by an operator: a provider had served it before a failover or restore"
-        self.decide(txn, replace(self._abort(txn, ErrorCode.CANCELLED, why), is_resolved=True))
+        self.decide(txn, replace(self._abort(txn, ErrorCode.CANCELLED, RESOLVED), is_resolved=True))
 
     def propose_abort(self, txn: Transaction, verdict: AbortOrder) -> None:
         """Propose ABORT, unless a decision is already stored or on its way to the log."""
@@ -116,6 +114,32 @@ class Decisions:
         self._call.append(chains.guarded(execution, decided))
         chains.pass_tickets(execution, decided)
 
+    def _question_commit(self, txn: Transaction, commit: Decided, steps: list[AnyStep]) -> None:
+        """Store a decision, after any questions to databases. `steps` may have been undone."""
+        if steps:
+            then = partial(self._on_undo_checked, txn, commit, steps)
+            self._receipts.check_undo(txn.begun, steps[0], then)
+        elif txn.databases and (
+            self._may_bypass_receipt(txn, commit) or self._may_repeat_call(txn, commit)
+        ):
+            self._receipts.check(txn.begun, partial(self._on_commit_checked, txn, commit))
+        else:
+            self._append(txn, commit)
+
+    def _on_undo_checked(
+        self, txn: Transaction, commit: Decided, steps: list[AnyStep], check: ReceiptCheck
+    ) -> None:
+        if not self._open.has(txn) or txn.deciding is not commit:
+            return
+        if check.committed:
+            txn.forbid_abort()
+            self._call.enforce(txn, loss_rules.on_undone_subflow(steps[0].name))
+        elif check.problem:
+            ask = partial(self._receipts.check_undo, txn.begun, steps[0])
+            self._await_databases(txn, commit, check.problem, ask)
+        else:
+            self._question_commit(txn, commit, steps[1:])
+
     def _question_abort(self, txn: Transaction, abort: Decided) -> None:
         """Keep an abort from the log, because the order may have committed in a lost run."""
         if txn.driver.awaits_stage(txn):
@@ -157,14 +181,16 @@ class Decisions:
                 "twice: resolve it if that transaction was served, or else retry with --not-served"
             )
         if problem and not (check.committed or txn.lost_run.is_in_doubt):
-            self._await_databases(txn, commit, problem)
+            self._await_databases(txn, commit, problem, partial(self._receipts.check, txn.begun))
         elif problem:
             txn.forbid_abort()
             self._call.enforce(txn, loss_rules.on_doubted_commit(problem))
         else:
             self._append(txn, commit)
 
-    def _await_databases(self, txn: Transaction, commit: Decided, problem: str) -> None:
+    def _await_databases(
+        self, txn: Transaction, commit: Decided, problem: str, ask: Callable[..., None]
+    ) -> None:
         """Park an ordinary order without its locks, until all its databases answer.
 
         An order that a provider may have served does not come here, but stays parked until an
@@ -177,7 +203,7 @@ class Decisions:
 
         self._executions.release_abandoned(txn)
         self._call.enforce(txn, loss_rules.on_silent_database(problem))
-        self._receipts.check(txn.begun, resume, is_patient=True)
+        ask(resume, is_patient=True)
 
     def _on_checked(self, txn: Transaction, abort: Decided, check: ReceiptCheck) -> None:
         """Store an abort, unless a database has committed the order."""

@@ -93,7 +93,8 @@ class Delivery:
                 may_park=txn.woken_ms > 0,
             )
         begun = txn.begun
-        if txn.held.execution or txn.databases or begun.origin or begun.start_ms or txn.woken_ms:
+        has_cause = begun.origin or begun.called_by or begun.start_ms
+        if txn.held.execution or txn.databases or has_cause or txn.woken_ms:
             command = _completed(command, txn, step.service)
             progress.set_unattended(is_unattended=command.has_no_caller)
         if step.service in self._calling_services:
@@ -258,7 +259,9 @@ def _completed(command: Command, txn: Transaction, service: str) -> Command:
         command = replace(command, held=txn.held.execution, unsettled=txn.held.unsettled)
     if (origin := txn.begun.origin) is not None:
         command = replace(command, may_park=True, identity=origin.identity)
-    if not txn.standing.has_caller:
+    elif (call := txn.begun.called_by) is not None:
+        command = replace(command, identity=call.identity)
+    if txn.begun.is_background:
         command = replace(command, has_no_caller=True)
     elif is_woken_by_timer(txn):
         is_brief = txn.woken_ms < txn.begun.deadline_ms

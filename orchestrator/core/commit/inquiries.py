@@ -164,7 +164,8 @@ def _may_roll_back(records: FlowRecords, step: str) -> bool:
 
 def _identified(command: Command, begun: Begun) -> Command:
     """Add the identity, which a commit or rollback at a provider needs for its keys."""
-    return replace(command, identity=begun.origin.identity) if begun.origin else command
+    cause = begun.origin or begun.called_by
+    return replace(command, identity=cause.identity) if cause else command
 
 
 def _release(inquiry: Inquiry, epoch: int, held: Part = NO_PART) -> Command:

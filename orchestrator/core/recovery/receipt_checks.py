@@ -19,10 +19,12 @@ import msgspec
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.policy.loss_rules import Evidence
+from raytx.orchestrator.core.state.step_progress import AnyStep
+from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.wire.messages import RECEIPT, Command, Kind, Reply, Status
-from raytx.orchestrator.wire.receipt_names import CommittedVote, LostPeriod, OrderName
-from raytx.orchestrator.wire.records import Begun, receipt_prefix
+from raytx.orchestrator.wire.receipt_names import ChildName, CommittedVote, LostPeriod, OrderName
+from raytx.orchestrator.wire.records import Begun, Decided, receipt_prefix
 
 # How the step name of each question begins.
 CHECK_STEP: Final = "(receipt "
@@ -80,12 +82,19 @@ class ReceiptChecks:
         external: Collection[tuple[str, str]],
     ) -> None:
         self.lost_since_ms = self.loss_ms = self._count = self._resend_ms = 0
+        self.closed_losses: Collection[int] = ()
         self.asked: dict[str, tuple[ReceiptCheck, str, Command]] = {}
         self._call, self._delivery, self._watermark_ms = call, delivery, watermark_ms
         self._by_saga: dict[tuple[str, int], Collection[str]] = {
             key: getattr(saga, "databases", ()) for key, saga in sagas.items()
         }
         self._all = frozenset[str]().union(*self._by_saga.values())
+        # The databases in which each subflow's undo leaves receipts.
+        self._by_subflow = {
+            service: self._all & undo.databases
+            for saga in sagas.values()
+            for service, undo in getattr(saga, "undo_flows", {}).items()
+        }
         self.provider_calls = {call for call in external if call[0] not in self._all}
 
     @property
@@ -93,9 +102,10 @@ class ReceiptChecks:
         """Whether a key that the log does not know may belong to an order that it has lost."""
         return bool(self._all) and self.loss_ms > min(self.lost_since_ms, self._watermark_ms())
 
-    def may_find_key(self, closed_losses: Collection[int]) -> bool:
+    @property
+    def may_find_key(self) -> bool:
         """Like `may_have_lost_keys`, but closed losses count too, until their keys expire."""
-        is_recent = max(closed_losses, default=0) > max(self._watermark_ms(), 0)
+        is_recent = max(self.closed_losses, default=0) > max(self._watermark_ms(), 0)
         return self.may_have_lost_keys or (is_recent and bool(self._all))
 
     def is_needed(self, begun: Begun, *, is_in_doubt: bool = False) -> bool:
@@ -107,6 +117,25 @@ class ReceiptChecks:
     ) -> None:
         order = begun.transaction, OrderName.of(begun).encode(), self._databases_of(begun)
         self._ask_all(ReceiptCheck(*order, then, self._call.now_ms, is_patient))
+
+    def undo_steps(self, txn: Transaction, commit: Decided) -> list[AnyStep]:
+        """Return the subflow steps of a commit whose undo may have committed in a lost run."""
+        if not (self._by_subflow and self.may_find_key):
+            return []
+        steps = (txn.steps[name].step for name in commit.commits or () if name in txn.steps)
+        return [step for step in steps if self._by_subflow.get(step.service)]
+
+    def check_undo(
+        self,
+        parent: Begun,
+        step: AnyStep,
+        then: Callable[[ReceiptCheck], None],
+        *,
+        is_patient: bool = False,
+    ) -> None:
+        name = ChildName.of(parent, step.name, "undo").encode()
+        undo = parent.transaction, name, self._by_subflow[step.service]
+        self._ask_all(ReceiptCheck(*undo, then, self._call.now_ms, is_patient))
 
     def check_key(self, transaction: str, key: str, then: Callable[[ReceiptCheck], None]) -> None:
         order = transaction, receipt_prefix(key), self._all

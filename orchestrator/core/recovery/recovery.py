@@ -274,7 +274,10 @@ class Recovery:
         found = evidence_of(stored)
         if found in (Evidence.CLEAR, Evidence.SERVED):
             return found
-        return found if self._is_external(self._definition_of(stored)) else Evidence.CLEAR
+        saga = self._definition_of(stored)
+        # An operator has checked the parent, and receipts keep a child from repeating its SQL.
+        safe = getattr(saga, "databases", ()) if stored.begun.called_by else ()
+        return found if self._is_external(saga, safe) else Evidence.CLEAR
 
     def permitted(self, sleeper: StoredTransaction, callers: list[Subscriber]) -> list[Subscriber]:
         """Refuse the cancels that could undo a sleeper's lost run, and return the other callers."""
@@ -315,10 +318,10 @@ class Recovery:
         else:
             self._call.accept(subscriber.caller, begun.transaction)
 
-    def _is_external(self, saga: Saga | None) -> bool:
+    def _is_external(self, saga: Saga | None, safe_services: Collection[str]) -> bool:
         """Whether the saga may have effects that a failover of the database does not undo."""
         return saga is None or any(
-            performs or operation in self._external
+            performs or (operation in self._external and operation[0] not in safe_services)
             for operation, performs in saga.operations().items()
         )
 

@@ -312,6 +312,10 @@ class Transaction(msgspec.Struct, eq=False):
     def renew_deadline(self, from_ms: int) -> None:
         self.deadline_ms = from_ms + self.duration_ms
 
+    def complete_begun(self, begun: Begun) -> None:
+        assert self.run_state is RunState.NEW
+        self.begun = begun
+
     def take_subscribers(self) -> list[Subscriber]:
         subscribers, self.subscribers = self.subscribers, []
         return subscribers

@@ -1,7 +1,7 @@
 """The transaction log's tables in memory, without an index for searches."""
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from math import inf
 from typing import Any, Final
 
@@ -107,11 +107,23 @@ class LogContents(Contents):
 
     def expired(self, watermark_ms: int) -> list[str]:
         end = oldest_id(watermark_ms)
-        return [
+        found = [
             txn
             for txn, stored in self.transactions.items()
             if txn < end and stored.ended_ms < watermark_ms and not _is_held(stored)
         ]
+        related = set(self._related(end)) if found else ()
+        return [txn for txn in found if txn not in related]
+
+    def _related(self, end: str) -> Iterator[str]:
+        """Yield the parents and children of subflows that must be kept; see `CHILD_LINKS`."""
+        for txn, stored in self.transactions.items():
+            call = stored.begun.called_by
+            if call and (parent := self.transactions.get(call.transaction)):
+                if not parent.ended_ms:
+                    yield txn
+                if txn >= end:
+                    yield call.transaction
 
     def opened(self, txn: str) -> OpenTransaction:
         found = OpenTransaction.of(self.transactions[txn], self._last_sequences[txn])

@@ -23,11 +23,21 @@ from raytx.orchestrator.storage.postgres.histories import last_loss
 from raytx.orchestrator.storage.postgres.replica_identity import identify_tables
 from raytx.orchestrator.storage.postgres.schema import LATE_MS, write_meta
 from raytx.orchestrator.storage.postgres.tables import PostgresTables, statements_of
-from raytx.orchestrator.storage.sql_tables import COMMITS, FORGET_ACTS, UNSETTLED, SqlLogTables
+from raytx.orchestrator.storage.sql_tables import (
+    CHILD_LINKS,
+    COMMITS,
+    FORGET_ACTS,
+    HAS_OPEN_PARENT,
+    UNSETTLED,
+    SqlLogTables,
+)
 from raytx.orchestrator.storage.tables import CUTS, LogChanges
+from raytx.orchestrator.wire.ids import oldest_id
 
 CUTS_MAX = 1_000
 _SLEEPERS = "SELECT txn FROM sleepers WHERE txn >= ? AND txn < ?"
+_CHILDREN = f"SELECT txn FROM {CHILD_LINKS} AND txn >= ? AND txn < ? AND {HAS_OPEN_PARENT}"
+_PARENTS = f"SELECT label FROM {CHILD_LINKS} AND label >= ? AND label < ? AND txn >= ?"
 _KEPT = "SELECT txn, key, begun_sequence, decided_sequence, ended_sequence FROM"
 
 
@@ -88,8 +98,10 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
             f"{_KEPT} {partition} WHERE ended_sequence = 0 "
             f"UNION {_KEPT} {partition} WHERE txn = ANY(ARRAY({UNSETTLED})) "
             f"UNION {_KEPT} {partition} WHERE txn = ANY(ARRAY({_SLEEPERS})) "
+            f"UNION {_KEPT} {partition} WHERE txn = ANY(ARRAY({_CHILDREN})) "
+            f"UNION {_KEPT} {partition} WHERE txn = ANY(ARRAY({_PARENTS})) "
             f"UNION {_KEPT} {partition} WHERE ended_ms - began_ms > {LATE_MS} AND ended_ms >= ?",
-            [*bounds_of(day), watermark_ms],
+            [*bounds_of(day) * 3, oldest_id(watermark_ms), watermark_ms],
         )
         ids = [row[0] for row in rows]
         if not self._rewrites.is_due(connection, partition, ids, day, watermark_ms):

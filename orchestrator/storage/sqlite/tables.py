@@ -26,8 +26,10 @@ from raytx.orchestrator.storage.log_rows import (
     other_sequences,
 )
 from raytx.orchestrator.storage.sql_tables import (
+    CHILD_LINKS,
     COMMITS,
     FORGET_ACTS,
+    HAS_OPEN_PARENT,
     SqlLogTables,
     SqlServiceTables,
 )
@@ -65,6 +67,12 @@ _CHUNKS = tuple((width, f" ({','.join('?' * width)})") for width in (256, 16, 1)
 _ROWS_AT_ONCE = 32
 # With FAIL, SQLite does not need a statement journal to undo a single statement.
 _ON_CONFLICT: Final = {"insert": "FAIL", "add": "IGNORE", "upsert": "REPLACE"}
+_IS_UNRELATED = (
+    f"NOT EXISTS (SELECT 1 FROM {CHILD_LINKS} AND link.txn = transactions.txn "
+    f"AND {HAS_OPEN_PARENT}) "
+    f"AND NOT EXISTS (SELECT 1 FROM {CHILD_LINKS} AND link.label = transactions.txn "
+    "AND link.txn >= ?)"
+)
 # The number of rows purged per batch, small enough not to delay the batch.
 PURGE_ROWS_MAX = 256
 _PURGEABLE = (
@@ -304,11 +312,13 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
         already passed are deleted here.
         """
         base: int = self.meta("base_sequence")
+        oldest = oldest_id(watermark_ms)
         rows = self.sql.rows(
             "SELECT txn, key, begun_sequence, decided_sequence, ended_sequence FROM transactions "
             "WHERE txn > ? AND txn < ? AND ended_sequence > 0 AND ended_ms < ? "
-            "AND txn NOT IN (SELECT txn FROM resolutions WHERE awaited > 0) ORDER BY txn LIMIT ?",
-            (self._purged_to, oldest_id(watermark_ms), watermark_ms, limit),
+            "AND txn NOT IN (SELECT txn FROM resolutions WHERE awaited > 0) "
+            f"AND {_IS_UNRELATED} ORDER BY txn LIMIT ?",
+            (self._purged_to, oldest, watermark_ms, oldest, limit),
         )
         self._purged_to = rows[-1][0] if len(rows) == limit else ""
         forgotten = [(txn,) for txn, *_ in rows]

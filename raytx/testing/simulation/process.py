@@ -531,6 +531,7 @@ class SimulatedProcess(Process):
         options = self.cluster.options
         return _settings(
             tuple(self.cluster.service_faults.items()),
+            shards=self.cluster.shards,
             in_doubt_after_ms=options.in_doubt_after_ms,
             retention_ms=max(options.retention_ms, RETENTION_MS_MIN),
             breaker_failures=options.breaker_failures,
@@ -681,7 +682,7 @@ _NO_WATCHDOG = _NoWatchdog()
 def _request_name(call: SimulatedCall, payload: Any) -> str:
     if call.method != "exchange":
         return call.method
-    if call.caller.role.startswith("shard-") and call.role.startswith("shard-"):
+    if call.caller.role != "client" and call.role.startswith("shard-"):
         return "relayed"
     if call.caller.role == "client":
         return "poll" if REQUESTS.decode(payload).empty else "exchange"

@@ -25,6 +25,7 @@ from raytx.actors.runtime.providers.rate_limits import RateLimit, RateLimited
 from raytx.actors.runtime.service_kinds import operations_of
 from raytx.actors.runtime.stored_state.state import State
 from raytx.actors.runtime.stored_state.store import Store
+from raytx.actors.runtime.subflows.operation import SubflowOperation
 from raytx.actors.runtime.under_test.fault_injection import REFUSED_BY_TEST, SIMULATED_FAILURE
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.application.app import App
@@ -114,7 +115,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         has_outage = self.cluster.options.outage_ms or self.cluster.options.call_outage_ms
         for name, inner in operations.items():
             if inner.asks or inner.locks or self.cluster.refusals or has_outage:
-                real = self._with_observed_handlers(inner) if inner.is_async else inner
+                real = self._with_observed_handlers(inner) if _has_provider(inner) else inner
                 operations[name] = _SimulatedOperation(**inner.parts(), inner=real, service=self)
         return operations
 
@@ -649,6 +650,8 @@ class _SimulatedOperation(Operation):
             return refused
         cluster = self.service.cluster
         with self.service.external_call(command):
+            if isinstance(self.inner, SubflowOperation):
+                return await self.inner.call_external(command, request, result)
             if self.is_async:
                 return await _Request(self.service, self.inner, command, request, result).answer
             if cluster.faulty and cluster.rng.hits("hang", cluster.options.hang):
@@ -788,6 +791,10 @@ class _TooManyRequestsError(Exception):
     def __init__(self, delay_s: int) -> None:
         super().__init__("429 Too Many Requests")
         self.headers = {"Retry-After": str(delay_s)}
+
+
+def _has_provider(operation: Operation) -> bool:
+    return operation.is_async and not isinstance(operation, SubflowOperation)
 
 
 def _is_of_limited_tenant(cluster: Network, command: Command) -> bool:

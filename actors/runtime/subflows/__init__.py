@@ -1,0 +1,1 @@
+"""Runs the children of a `Subflow` step, as a client of the shards."""
