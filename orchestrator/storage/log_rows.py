@@ -38,6 +38,7 @@ from raytx.orchestrator.wire.records import (
     TransactionState,
     Woken,
 )
+from raytx.orchestrator.wire.subflows import PARENT_LABEL
 
 # The number of leading digits of a transaction id that give its time in units of 256 ms.
 BUCKET_DIGITS = 10
@@ -67,6 +68,14 @@ LABEL_NAMES = "label_names"
 BRANCHES, EXPIRED_COMMIT = "branches", "expired_commit"
 # The meta value with the pinned sagas, as msgpack.
 PINS = "pins"
+# The rows that link the children of subflows to their parents. An open parent keeps its children,
+# whose outcomes its step may still need. A parent is also kept until its children's ids are below
+# the watermark, or a new order with its key would take their receipts for its own.
+CHILD_LINKS = f"raytx_labels link WHERE link.name = '{PARENT_LABEL}'"
+HAS_OPEN_PARENT = (
+    "EXISTS (SELECT 1 FROM transactions parent "
+    "WHERE parent.txn = link.label AND parent.ended_sequence = 0)"
+)
 
 
 class Envelope(Wire, frozen=True):
@@ -317,6 +326,17 @@ def digest_of_key(key: str) -> bytes:
     digest = _KEY_HASH.copy()
     digest.update(key.encode())
     return digest.digest()
+
+
+def children_of(sql: Sql, parents: Sequence[str]) -> list[str]:
+    """Return the children of these transactions' subflows, oldest first, unless they are erased."""
+    rows = sql.rows_in(f"SELECT txn FROM {CHILD_LINKS} AND label IN", parents)
+    return sorted(txn for (txn,) in rows)
+
+
+def with_open_parent(sql: Sql, transactions: Sequence[str]) -> set[str]:
+    query = f"SELECT txn FROM {CHILD_LINKS} AND {HAS_OPEN_PARENT} AND txn IN"
+    return {txn for (txn,) in sql.rows_in(query, transactions)}
 
 
 def load_labels(sql: Sql, transactions: Sequence[str]) -> dict[str, dict[str, str]]:

@@ -51,18 +51,9 @@ from raytx.orchestrator.wire.records import (
     TransactionState,
     Woken,
 )
-from raytx.orchestrator.wire.subflows import PARENT_LABEL
 
 # This many of the newest records are checked when the log is opened.
 TAIL_RECORDS = 10_000
-# The rows that link the children of subflows to their parents. An open parent keeps its children,
-# whose outcomes its step may still need. A parent is also kept until its children's ids are below
-# the watermark, or a new order with its key would take their receipts for its own.
-CHILD_LINKS: Final = f"raytx_labels link WHERE link.name = '{PARENT_LABEL}'"
-HAS_OPEN_PARENT: Final = (
-    "EXISTS (SELECT 1 FROM transactions parent "
-    "WHERE parent.txn = link.label AND parent.ended_sequence = 0)"
-)
 # Deletes a limited number of operator actions before a given time. The newest action is kept, so
 # that the numbering continues.
 FORGET_ACTS: Final = (

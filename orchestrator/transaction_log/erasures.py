@@ -9,7 +9,7 @@ from collections.abc import Collection
 from typing import Final, NamedTuple, cast
 
 from raytx.orchestrator.storage.erasure import ErasableTables, Rewrites, log_rewrites
-from raytx.orchestrator.storage.log_rows import stored_act
+from raytx.orchestrator.storage.log_rows import stored_act, with_open_parent
 from raytx.orchestrator.storage.tables import LogTables
 from raytx.orchestrator.transaction_log.append import act_row
 from raytx.orchestrator.wire.erasure import ForgetRequest, ForgetStatus
@@ -58,7 +58,7 @@ class Erasures:
         query = "SELECT txn, ended_sequence FROM transactions WHERE txn IN"
         ended: dict[str, int] = dict(sql.rows_in(query, ids))
         acts = sql.rows_in("SELECT number, data FROM acts WHERE txn IN", ids)
-        done = set(_forgotten(acts))
+        done, needed = set(_forgotten(acts)), with_open_parent(sql, ids)
         meta = {STORED: self.stored + 1}
         if request.compacts:
             meta[COMPACTING] = meta[STORED]
@@ -68,6 +68,7 @@ class Erasures:
         statements: Rewrites = {_ADD_ACT: []}
         for txn in ids:
             status = _status_of(ended.get(txn), is_unsettled=txn in unsettled)
+            status = ForgetStatus.PARENT_OPEN if txn in needed else status
             if status is ForgetStatus.STORED and txn not in done:
                 if (rewrites := log_rewrites(sql, txn)) is None:
                     status = ForgetStatus.DAMAGED

@@ -60,6 +60,8 @@ class LastLoss(NamedTuple):
     at_ms: int = 0
     losses: tuple[Loss, ...] = ()
     is_inherited: bool = False
+    # Whether one of the losses spans more than the retention period.
+    is_long: bool = False
 
     @property
     def keys_lost_since_ms(self) -> int:

@@ -22,6 +22,7 @@ from raytx.orchestrator.storage.log_rows import (
     PINS,
     StoredAct,
     bound_to,
+    children_of,
     decode_label_names,
     decode_pins,
     decode_record,
@@ -32,6 +33,7 @@ from raytx.orchestrator.storage.log_rows import (
     load_stored,
     records_of,
     stored_act,
+    with_open_parent,
 )
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.restores import (
@@ -183,6 +185,13 @@ class LogReader:
         while attempt and (found := load_begun(self._sql, [attempt])):
             yield attempt
             attempt = found[0].redrive_of
+
+    def children(self, parents: Sequence[str]) -> list[str]:
+        """The transactions that the subflows of these flows have run, oldest first."""
+        return children_of(self._sql, parents)
+
+    def with_open_parent(self, transactions: Sequence[str]) -> set[str]:
+        return with_open_parent(self._sql, transactions)
 
     def load(self, keys: Sequence[str], transactions: Sequence[str]) -> list[StoredTransaction]:
         """The transactions with these idempotency keys or ids, in no particular order."""

@@ -262,7 +262,8 @@ class LogStore:
         losses = tuple(loss for loss in self.losses if loss.at_ms not in closed)
         if at_ms in closed and not losses:
             return LastLoss()
-        return LastLoss(epoch, at_ms, losses, 0 < at_ms == self._inherited_loss_ms)
+        is_long = any(loss.at_ms - loss.kept_ms > self._retention_ms for loss in losses)
+        return LastLoss(epoch, at_ms, losses, 0 < at_ms == self._inherited_loss_ms, is_long)
 
     def may_be_due(self, now_ms: int) -> bool:
         """False if `due` would find nothing; safe to call from any thread."""
@@ -707,7 +708,7 @@ class LogStore:
     def _look_up(self, requests: list[AppendRequest]) -> tuple[list[AppendRequest], Known]:
         """Shorten the requests as needed, and read the data that the rules need (mostly keys)."""
         records = [item.record for request in requests for item in request.records]
-        keys, begun, named = [], set(), set()
+        keys, begun, named = [], set(), set[str]()
         acted_on = {one.redrive_of for one in records if type(one) is Begun and one.origin} - {""}
         for record in records:
             if isinstance(record, (Begun, CancelledKey)):

@@ -29,6 +29,7 @@ def adopted(child: Begun, call: SubflowCall, parent: StoredTransaction, loss: La
         identity=subflow_identity(begun.identity, call),
         receipt_name=ChildName.of(begun, call.step, call.role).encode(),
         is_background=begun.is_background or bool(wakes and not wakes[-1].by_event),
+        may_lack_receipts=loss.is_long and loss.is_in_doubt(begun),
     )
     labels = tuple(sorted((dict(child.labels) | {PARENT_LABEL: begun.transaction}).items()))
     # A lost run of the parent may have been cancelled at any time, and then have run its undo.

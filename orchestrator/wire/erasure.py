@@ -37,6 +37,8 @@ class ForgetStatus(IntEnum):
     UNSETTLED = 2
     UNKNOWN = 3
     DAMAGED = 4
+    # The step that has run it as a subflow may still need its value.
+    PARENT_OPEN = 5
 
 
 class ForgetRequest(Wire, frozen=True):

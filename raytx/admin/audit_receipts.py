@@ -74,7 +74,7 @@ class ReceiptAudit:
         self._take(None)
         for receipt in self._unknown:
             if not (
-                receipt.identity[:ID_LENGTH] in self._repeated
+                not self._repeated.isdisjoint((receipt.identity, receipt.identity[:ID_LENGTH]))
                 or self._is_accepted(began_ms_of(receipt.transaction))
             ):
                 text = (

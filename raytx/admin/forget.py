@@ -46,6 +46,10 @@ REFUSALS: Final = {
         ErrorCode.STILL_OPEN,
         "a service has not finished its resolved step: repair the service, and then forget it",
     ),
+    ForgetStatus.PARENT_OPEN: (
+        ErrorCode.STILL_OPEN,
+        "it is the subflow of a transaction that has not ended: forget that one once it has",
+    ),
     ForgetStatus.UNKNOWN: (ErrorCode.UNKNOWN, "the log has no such transaction"),
     ForgetStatus.DAMAGED: (ErrorCode.STORE_REFUSED, "its records are damaged: run `raytx audit`"),
 }
@@ -108,6 +112,9 @@ def _links_of(stored: StoredTransaction) -> dict[str, set[str]]:
         "was started or signalled by": {
             origin.transaction for origin in origins if isinstance(origin, Parent)
         },
+        "was run as a subflow by": {call.transaction}
+        if (call := stored.begun.called_by)
+        else set(),
         "started or signalled": {sent.target for sent in flow.sent},
     }
 

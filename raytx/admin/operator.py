@@ -3,7 +3,7 @@
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from functools import partial
 from typing import cast
 
@@ -23,6 +23,7 @@ from raytx.admin.redrive import (
     refuse_older_deployment,
 )
 from raytx.admin.schedules import stuck_tick
+from raytx.admin.subflows import descendants
 from raytx.client.arguments import plain_query
 from raytx.client.array_values import plain
 from raytx.client.client import Client
@@ -301,7 +302,8 @@ class Operator:
 
         The input, requests, results, events, return value, messages, business key and labels are
         erased. The id, key, times, outcome and code stay until the retention period ends.
-        An open transaction is refused with E_STILL_OPEN. See `retry` for the results.
+        An open transaction is refused with E_STILL_OPEN. A flow's subflows are erased with it. See
+        `retry` for the results.
 
         Args:
             selection: a list of ids, or a query. All matches are erased, whatever the query's
@@ -329,8 +331,10 @@ class Operator:
             selected = self._select_all(log, selection, reason)
             # All attempts of a key have the same input.
             selected += select(log, list(other_attempts(log, selected)), ids_max=None)
+            selected = _with_subflows(log, selected)
             notes = notes_on_links(log, ids := [match.transaction for match in selected])
-        done, statuses = ActionStatus.DRY_RUN, list(map(_expected_status, selected))
+            needed = log.with_open_parent(ids)
+        done, statuses = ActionStatus.DRY_RUN, [_expected_status(one, needed) for one in selected]
         if not dry_run:
             erasure = Erasure(partial(self._call, LOG_ACTOR), self._timeout_s, progress)
             request = ForgetRequest(
@@ -733,7 +737,17 @@ def with_defaults(selection: Selection, state: str) -> Selection:
     return msgspec.structs.replace(selection, state=selection.state or state, sleeping=sleeping)
 
 
-def _expected_status(selected: Selected) -> ForgetStatus:
+def _with_subflows(log: LogReader, selected: list[Selected]) -> list[Selected]:
+    known = {one.transaction for one in selected}
+    ended = [one.transaction for one in selected if one.state in ("committed", "aborted")]
+    added = [txn for txn in dict.fromkeys(descendants(log, ended)) if txn not in known]
+    summaries = filter(None, map(log.lookup, added))
+    return [*selected, *(Selected(one.transaction, one.saga, one.state) for one in summaries)]
+
+
+def _expected_status(selected: Selected, with_open_parent: Container[str]) -> ForgetStatus:
+    if selected.transaction in with_open_parent:
+        return ForgetStatus.PARENT_OPEN
     if selected.state == _UNKNOWN_STATE:
         return ForgetStatus.UNKNOWN
     return ForgetStatus.STORED if selected.state in ("committed", "aborted") else ForgetStatus.OPEN

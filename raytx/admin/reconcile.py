@@ -12,9 +12,11 @@ from raytx.admin.deployed import open_log
 from raytx.admin.forget import all_matches
 from raytx.admin.loss_advice import AdvisedCommand, Exposure, OpenCall
 from raytx.admin.number_text import plural
+from raytx.admin.subflows import LostSubflow, lost_subflows, undone_step
 from raytx.deploy.own_databases import ServiceDatabases
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.locks.locking_steps import lock_plan
+from raytx.orchestrator.definitions.flow import flows_run_by
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.place import Loss, Place, lost_period
@@ -68,6 +70,7 @@ class Reconciliation(msgspec.Struct, frozen=True):
     problems: list[str] = []
     # The keys of the other undecided work that may have been served, and is under way.
     retried: list[str] = []
+    subflows: list[LostSubflow] = []
 
 
 def reconciliation(
@@ -85,14 +88,17 @@ def reconciliation(
         )
         listed = {work.transaction for work in (*parked, *sleeping)}
         problems, retried = [], finder.under_way(listed)
-        if app is not None and (parked or sleeping):
+        subflows, has_subflows = [], bool(losses and providers.subflows)
+        if app is not None and (parked or sleeping or has_subflows):
             with ServiceDatabases(place, app) as databases:
+                if has_subflows:
+                    subflows = list(lost_subflows(log, databases, lost_period(losses)))
                 parked = [_with_receipts(work, log, databases) for work in parked]
                 sleeping = [_with_receipts(work, log, databases) for work in sleeping]
             problems = list(databases.problems.values())
     services = {name for names in providers.by_saga.values() for name in names}
     services.update(name for work in parked for name in work.services)
-    return Reconciliation(losses, sorted(services), parked, sleeping, problems, retried)
+    return Reconciliation(losses, sorted(services), parked, sleeping, problems, retried, subflows)
 
 
 def unfinished_work(place: Place, now_ms: int) -> str:
@@ -108,6 +114,12 @@ def unfinished_work(place: Place, now_ms: int) -> str:
 
 def _with_receipts(work: DoubtfulWork, log: LogReader, databases: ServiceDatabases) -> DoubtfulWork:
     stored = log.stored(work.transaction) if databases.reached and not work.step else None
+    if stored and work.if_cancelled and undone_step(log, databases, stored):
+        # The lost run has aborted, so nothing that a provider has served is left to keep.
+        cancel = work.if_cancelled
+        return msgspec.structs.replace(
+            work, if_served=cancel, if_steps_known=None, otherwise=cancel
+        )
     if not (stored and (committed := databases.committed_in(stored.begun, log.watermark_ms))):
         return work
     adapted = partial(loss_advice.if_committed, has_same_keys=work.provider_key is not None)
@@ -132,6 +144,7 @@ class _Providers:
             for name, operation in service.bound.items()
         }
         self.local = {name for name, operation in operations.items() if not operation.asks}
+        self.subflows = {service.name for service in services if flows_run_by(service)}
         self.databases = set(app.databases if app else ())
         self.asking = {name for name, operation in operations.items() if operation.ask is not None}
         self.by_saga: dict[tuple[str, int], list[str]] = {}
@@ -151,7 +164,7 @@ class _Providers:
                 if performs or operation not in self.local
             }
             names.update(self.databases.intersection(operation[0] for operation in used))
-            self.by_saga[key] = sorted(names - {OWN_SERVICE})
+            self.by_saga[key] = sorted(names - {OWN_SERVICE, *self.subflows})
             self.provider_steps[key] = [
                 step.name
                 for step in saga.commit_steps

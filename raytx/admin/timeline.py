@@ -39,6 +39,7 @@ from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.telemetry.event_log import Traceback, iso, newest_tracebacks, web_requests
+from raytx.orchestrator.transaction_log.queries import TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.erasure import ERASED
@@ -128,7 +129,7 @@ class FlowView(msgspec.Struct, frozen=True):
 
 
 class ChildView(msgspec.Struct, frozen=True):
-    """A transaction that a step has started, or will start."""
+    """A transaction that a step has started or will start, or that it has run as a subflow."""
 
     step: str
     key: str
@@ -138,6 +139,8 @@ class ChildView(msgspec.Struct, frozen=True):
     state: str
     code: str = ""
     parked: bool = False
+    # "do" or "undo" for the child of a subflow.
+    role: str = ""
 
 
 class Timeline(msgspec.Struct, frozen=True):
@@ -321,7 +324,8 @@ def join_timeline(
         input=redact(shown_value(begun.input)),
         steps=steps,
         children=[
-            _child(log, step) for step in steps if step.is_send and step.operation == "start"
+            *_subflow_children(log, transaction),
+            *(_child(log, step) for step in steps if step.is_send and step.operation == "start"),
         ],
         events=[
             event for _, event in sorted(events, key=lambda ranked: (ranked[1].at_ms, ranked[0]))
@@ -331,7 +335,7 @@ def join_timeline(
         sampled=bool(place and place.sampled),
         waiting=[_with_step(parked) for parked in stored.waits],
         rules=stored_rules(stored.waits),
-        parent=begun.origin.transaction if isinstance(begun.origin, Parent) else "",
+        parent=_parent_of(begun),
         schedule=begun.origin.schedule if isinstance(begun.origin, Tick) else "",
         start_ms=begun.start_ms,
         redrive_of=begun.redrive_of,
@@ -351,9 +355,25 @@ def _child(log: LogReader, step: StepView) -> ChildView:
     names = step.step, step.request["key"], step.request.get("saga", ""), target
     if (child := log.lookup(target) if target else None) is None:
         return ChildView(*names, "EXPIRED" if step.target else "NOT_STARTED")
+    return replace(_child_view(step.step, step.request["key"], child), saga=names[2])
+
+
+def _subflow_children(log: LogReader, parent: str) -> Iterator[ChildView]:
+    for transaction in log.children([parent]):
+        stored, child = log.stored(transaction), log.lookup(transaction)
+        if child and stored and (call := stored.begun.called_by):
+            yield replace(_child_view(call.step, child.key, child), role=call.role)
+
+
+def _parent_of(begun: Begun) -> str:
+    cause = begun.origin if isinstance(begun.origin, Parent) else begun.called_by
+    return cause.transaction if cause else ""
+
+
+def _child_view(step: str, key: str, child: TransactionSummary) -> ChildView:
     state = "SLEEPING" if child.wait and not child.decided_ms else child.state.upper()
     code = child.parked_steps[0].code if child.parked_steps else child.code
-    return ChildView(*names, state, code, child.parked)
+    return ChildView(step, key, child.saga, child.transaction, state, code, child.parked)
 
 
 def with_live_state(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> Timeline:

@@ -12,6 +12,7 @@ from rich.text import Text
 from raytx.admin.deployed import existing, import_app
 from raytx.admin.number_text import plural
 from raytx.admin.reconcile import DoubtfulWork, Reconciliation, reconciliation
+from raytx.admin.subflows import LostSubflow
 from raytx.cli.operate import Acting, Reason
 from raytx.cli.options import Json, app_path
 from raytx.cli.output import complete_commands, print_note, print_result
@@ -81,6 +82,7 @@ def reconcile(
         "parked": [_plain(work) for work in found.parked],
         "sleeping": [_plain(work) for work in found.sleeping],
         "retried": redact(found.retried),
+        "subflows": [msgspec.to_builtins(one) | {"key": redact(one.key)} for one in found.subflows],
     }
     print_result(result, Group(*_text(found)), as_json=as_json)
 
@@ -121,7 +123,22 @@ def _text(found: Reconciliation) -> Iterator[RenderableType]:
     if retried := found.retried:
         shown = ", ".join(redact(retried[:_SLEEPERS_SHOWN]))
         yield Text(f"\n{plural(len(retried), 'retried transaction')} still undecided: {shown}")
+    yield from _subflow_items(found.subflows)
     yield Text(f"\n{complete_commands(_ADVICE)}")
+
+
+def _subflow_items(subflows: list[LostSubflow]) -> Iterator[Text]:
+    if subflows:
+        yield Text(
+            f"\n{plural(len(subflows), 'lost subflow')} that nothing will undo. Retry each order, "
+            "or submit it again with its key and input; its subflow then writes nothing new. "
+            "Cancel the order once it waits, if you want the subflow undone."
+        )
+    for lost in subflows:
+        yield Text(
+            f"\n  {redact(lost.key) or 'an unknown key'}, step {lost.step}, at {iso(lost.began_ms)}"
+            f"\n    committed in {', '.join(lost.committed_in)} as {lost.transaction}"
+        )
 
 
 def _item(work: DoubtfulWork) -> Text:

@@ -93,6 +93,7 @@ def render(view: Timeline) -> RenderableType:
         *bars,
         *_refusal_lines(view),
         *_lock_lines(view),
+        *_subflow_lines(view),
         *_send_lines(view),
         *(_flow_lines(view.flow, view.decision) if view.flow else ()),
         Text(),
@@ -196,6 +197,13 @@ def _lock_lines(view: Timeline) -> Iterator[Text]:
             held = [f"{describe_lock(key.key)} ({key.change})" for key in step.holds]
             rest = f" and {more:,} more" if (more := step.hold_count - len(held)) else ""
             yield Text(f"step {step.step} holds at {step.service}: {', '.join(held)}{rest}")
+
+
+def _subflow_lines(view: Timeline) -> Iterator[Text]:
+    for child in view.children:
+        if child.role:
+            state = f"{child.state}{' parked' * child.parked} {child.code}".rstrip()
+            yield Text(f"step {child.step}: {child.role} {child.saga}: {child.transaction} {state}")
 
 
 def _send_lines(view: Timeline) -> Iterator[Text]:

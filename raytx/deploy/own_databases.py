@@ -76,14 +76,16 @@ class ServiceDatabases(ExitStack):
 
     def committed_in(self, begun: Begun, watermark_ms: int) -> list[str]:
         """Name the services that have committed an order, perhaps under an id that was lost."""
-        found = self.ask(lambda database: database.receipt_of(OrderName.of(begun).encode()))
+        return self.having(OrderName.of(begun), begun.transaction, watermark_ms)
+
+    def having(self, order: OrderName, transaction: str, watermark_ms: int) -> list[str]:
+        """Name the services with a receipt of this name, unless its key has expired."""
+        found = self.ask(lambda database: database.receipt_of(order.encode()))
         return [
             name
             for name, receipt in found.items()
             if receipt
-            and self._lost.proves(
-                receipt.transaction, begun.transaction, watermark_ms, receipt.sealed_ms
-            )
+            and self._lost.proves(receipt.transaction, transaction, watermark_ms, receipt.sealed_ms)
         ]
 
     @cached_property

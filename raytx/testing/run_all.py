@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any, TypeGuard
+from typing import Any
 
 from rich.console import Group, RenderableType
 from rich.table import Table
@@ -40,6 +40,7 @@ from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.testing.contract.check import check_app, reach_absent_services, services_of
 from raytx.testing.contract.events import bodies_of
 from raytx.testing.contract.report import ContractReport
+from raytx.testing.contract.subflows import family_of
 from raytx.testing.fakes import in_memory, is_rebound, unconfigured, without
 from raytx.testing.simulation.crash_sweep import SweepReport, TrialResult, sweep
 from raytx.testing.simulation.fault_options import forks_of
@@ -233,7 +234,7 @@ def _run_all(
         with results.timed("contract"):
             results.contracts = _check_contracts(plan, app, names, warn, is_in_memory=is_in_memory)
     results.unsimulated = [
-        name for name in names if _uses_databases(app.saga(name)) and not is_in_memory
+        name for name in names if _uses_databases(app, app.saga(name)) and not is_in_memory
     ]
     names = [name for name in names if name not in results.unsimulated]
     if results.unsimulated and not (names or "contract" in plan.parts):
@@ -265,7 +266,7 @@ def _stays_in_memory(plan: CheckPlan, app: App, names: list[str]) -> bool:
     if plan.schema is not None or not (names and absent):
         return False
     sagas = [*map(app.saga, names), *(saga for saga, _ in app.opening_inputs())]
-    if not any(absent & services_of(saga) for saga in sagas):
+    if not any(absent & services_of(app, saga) for saga in sagas):
         return True
     if absent == app.web_services.keys() and not unconfigured(app.web_services):
         return False
@@ -309,8 +310,8 @@ def _shared_schema(plan: CheckPlan, app: App) -> Path | None:
     return plan.schema / "raytx.sql" if app.databases and plan.schema.is_dir() else plan.schema
 
 
-def _uses_databases(saga: Saga) -> TypeGuard[Flow]:
-    return isinstance(saga, Flow) and bool(saga.databases)
+def _uses_databases(app: App, saga: Saga) -> bool:
+    return any(isinstance(one, Flow) and one.databases for one in family_of(app, saga))
 
 
 @lru_cache(maxsize=4)
@@ -323,7 +324,7 @@ def _simulated(app: App, tested: str, *, has_schema: bool) -> App:
         kept = {tested, *(name for name, _ in app.opening)}
         sagas = [
             replace(saga, run=nothing, services=[], example=None)
-            if _uses_databases(saga) and saga.name not in kept
+            if isinstance(saga, Flow) and _uses_databases(app, saga) and saga.name not in kept
             else saga
             for saga in app.sagas
         ]
@@ -334,7 +335,7 @@ def _simulated(app: App, tested: str, *, has_schema: bool) -> App:
 def _check_contracts(
     plan: CheckPlan, app: App, sagas: list[str], warn: Callable[[str], None], *, is_in_memory: bool
 ) -> list[ContractReport]:
-    services = {service for name in sagas for service in services_of(app.saga(name))}
+    services = {service for name in sagas for service in services_of(app, app.saga(name))}
     check = partial(
         check_app,
         app,

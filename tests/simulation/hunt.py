@@ -4,6 +4,7 @@
 
 import sys
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 from typing import Annotated
@@ -27,6 +28,7 @@ from simulation import (
     outages,
     popular_rows,
     purchases,
+    subflow_orders,
     transfers,
     waiters,
 )
@@ -40,6 +42,7 @@ AIMED_EVERY = 16
 AIMED = {
     1: generated_open,
     3: transfers,
+    4: subflow_orders,
     5: popular_rows,
     7: outages,
     9: invoices,
@@ -50,7 +53,7 @@ AIMED = {
 
 
 def report(run: Run, workload: ModuleType = generated, *, on_disk: bool = False) -> str:
-    command = replay_command(run)
+    command = replay_command(run, workload)
     run = _simulator(workload, on_disk=on_disk).shrink(run)
     inputs = {(one.key, one.saga, decode_plain(one.input)["number"]) for one in run.submits}
     plans = [f"{key}, {saga}: {workload.plan_of(saga, n)}" for key, saga, n in sorted(inputs)]
@@ -58,8 +61,10 @@ def report(run: Run, workload: ModuleType = generated, *, on_disk: bool = False)
     return "\n".join([tell(run.trace), *plans, faults, ": ".join(run.violation or ()), command])
 
 
-def replay_command(run: Run) -> str:
+def replay_command(run: Run, workload: ModuleType | None = None) -> str:
     flags = Case.of(run).flags
+    if workload not in (None, _workload_of(run.seed)):
+        flags += f" --only {workload.__name__.rpartition('.')[2]}"
     return f"replay: python -m tests.simulation.hunt {flags} --minutes 0"
 
 
@@ -69,7 +74,9 @@ def _is_on_disk(seed: int) -> bool:
     return seed % ON_DISK_EVERY == ON_DISK_EVERY - 1
 
 
-def _workload_of(seed: int) -> ModuleType:
+def _workload_of(seed: int, only: str = "") -> ModuleType:
+    if only:
+        return import_module(f"simulation.{only}")
     return AIMED.get(seed % AIMED_EVERY, generated_sql if seed % SQL_EVERY == 2 else generated)
 
 
@@ -77,12 +84,13 @@ def _simulator(workload: ModuleType, *, on_disk: bool) -> Simulator:
     return generated.simulator(on_disk=on_disk) if workload is generated else workload.simulator()
 
 
-def run_case(seed: int, variation: str = "") -> Run:
-    return _simulator(_workload_of(seed), on_disk=_is_on_disk(seed)).vary(seed, variation)
+def run_case(seed: int, variation: str = "", only: str = "") -> Run:
+    return _simulator(_workload_of(seed, only), on_disk=_is_on_disk(seed)).vary(seed, variation)
 
 
-def new_search(first: Case) -> Search:
-    return Search(partial(run_cases, run_case), first, generated_sql.app.by_service)
+def new_search(first: Case, only: str = "") -> Search:
+    run = partial(run_cases, partial(run_case, only=only))
+    return Search(run, first, generated_sql.app.by_service)
 
 
 def hunt(
@@ -91,19 +99,20 @@ def hunt(
     schedules: Annotated[int, typer.Option(help="Run this many, however long they take.")] = 0,
     first_seed: int = 0,
     variation: Annotated[str, typer.Option(help="Of the first schedule.")] = "",
+    only: Annotated[str, typer.Option(help="One workload, such as subflow_orders.")] = "",
     workers: Annotated[int, typer.Option(help="Processes; 0 is one for each core.")] = 0,
     keep_going: Annotated[bool, typer.Option(help="Go on after a violation.")] = True,
     shrink: Annotated[bool, typer.Option(help="Shrink and print failing schedules.")] = True,
 ) -> None:
     """Run at least one schedule, and exit with 1 if any fails."""
-    search, told = new_search(Case(first_seed, variation)), 0
+    search, told = new_search(Case(first_seed, variation), only), 0
     is_timed, found = minutes and not schedules, search.explored
     turns = by_time([search], minutes) if is_timed else by_count([search], schedules or 1)
     for _ in run_searches(turns, workers or processor_count()):
         for run in list(search.findings.values())[told:]:
             told += 1
             print(f"seed {run.seed} fails after {found.cpu_s:.0f} CPU s:", ": ".join(run.violation))
-            print(replay_command(run), flush=True)
+            print(replay_command(run, _workload_of(run.seed, only)), flush=True)
         if told and not keep_going:
             break
     print(found.reached)
@@ -117,7 +126,7 @@ def hunt(
         flush=True,
     )
     for run in search.findings.values() if shrink else ():
-        text = report(run, _workload_of(run.seed), on_disk=_is_on_disk(run.seed))
+        text = report(run, _workload_of(run.seed, only), on_disk=_is_on_disk(run.seed))
         print(f"\n{text}", flush=True)
     sys.exit(1 if told else 0)
 

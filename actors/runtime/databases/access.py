@@ -21,7 +21,8 @@ from raytx.orchestrator.application.participant import ServiceAudit
 from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.storage.postgres.app_transaction import Timeouts
 from raytx.orchestrator.storage.postgres.connection import describe
-from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.ids import make_id, oldest_id
+from raytx.orchestrator.wire.receipt_names import CLOCK_SKEW_MS, ChildName, LostPeriod
 
 _TIMEOUTS: Final = Timeouts(10_000, 0)
 _FETCHED_AT_ONCE: Final = 2_000
@@ -76,6 +77,18 @@ class DatabaseAccess:
     def receipt_of(self, identity: str) -> Receipt | None:
         with self._errors():
             return self._connection.find(identity) if self._has_table else None
+
+    def child_receipts(self, lost: LostPeriod) -> list[tuple[ChildName, str]]:
+        """Return the name and id of each subflow's child that has committed since a loss began."""
+        if not self._has_table:
+            return []
+        with self._errors():
+            rows = self._connection.rows(
+                f"SELECT identity, txn FROM raytx_receipts WHERE store = {literal(self._store)} "  # noqa: S608 - quoted literals
+                f"AND txn >= {literal(oldest_id(max(lost.since_ms - CLOCK_SKEW_MS, 0)))} "
+                f"AND identity ~ ':(un)?do:' AND {IS_SEALED} ORDER BY txn"
+            )
+        return [(name, txn) for identity, txn in rows if (name := ChildName.decode(identity))]
 
     def receipts(self) -> Iterator[Receipt]:
         """Take a snapshot at once, and return its receipts in id order, without their steps."""

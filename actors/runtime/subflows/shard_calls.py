@@ -58,10 +58,10 @@ class ShardCalls(CallsOnSameLoop, Channel[ChildRequest, OutcomeMessage]):
         """Send a request under a new number, and wait for its answer."""
         number = next(self._numbers)
         shard = self._shards[partition_of_key(request.key) % len(self._shards)]
-        answer = self._answers[number] = asyncio.get_running_loop().create_future()
+        self._answers[number] = asyncio.get_running_loop().create_future()
         shard.send([msgspec.structs.replace(request, number=number)])
         try:
-            return await answer
+            return await self._answers[number]
         finally:
             del self._answers[number]
             shard.forget(number)

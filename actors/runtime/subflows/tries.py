@@ -12,6 +12,7 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.subflows.shard_calls import SHARD_CALLS
 from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import in_ms
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.wire.messages import (
     CancelRequest,
@@ -49,7 +50,10 @@ class Tries:
     def __init__(self, flow: Flow[Any, Any], command: Command, *, is_undo: bool) -> None:
         self.flow, self.failure = flow, ""
         self._command, self._is_undo = command, is_undo
-        self._shards = SHARD_CALLS.get()
+        if (shards := SHARD_CALLS.get(None)) is None:
+            problem = "a Subflow cannot run alone: test its flow with `given` or `check_app`"
+            raise DefiniteError(ErrorCode.SERVICE_DEFINITION, problem)
+        self._shards = shards
 
     async def run(self, data: BaseModel) -> OutcomeMessage:
         """Return the outcome that ends the tries, after at most one new try.
@@ -103,7 +107,7 @@ class Tries:
     async def _submit(self, number: int, payload: bytes) -> OutcomeMessage:
         command, duration_ms = self._command, 0
         # A child that times out before its parent can say why, and the parent reports that.
-        if 0 < (left_ms := command.left_ms * 9 // 10) < self.flow.deadline_ms:
+        if 0 < (left_ms := command.left_ms * 9 // 10) < in_ms(self.flow.deadline_ms):
             duration_ms = max(left_ms, DURATION_MS_MIN)
         call = self._call(number)
         child = child_key(call), self.flow.name, payload, duration_ms

@@ -274,9 +274,9 @@ class Recovery:
         found = evidence_of(stored)
         if found in (Evidence.CLEAR, Evidence.SERVED):
             return found
-        saga = self._definition_of(stored)
+        saga, call = self._definition_of(stored), stored.begun.called_by
         # An operator has checked the parent, and receipts keep a child from repeating its SQL.
-        safe = getattr(saga, "databases", ()) if stored.begun.called_by else ()
+        safe = getattr(saga, "databases", ()) if call and not call.may_lack_receipts else ()
         return found if self._is_external(saga, safe) else Evidence.CLEAR
 
     def permitted(self, sleeper: StoredTransaction, callers: list[Subscriber]) -> list[Subscriber]:

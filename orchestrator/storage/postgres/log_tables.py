@@ -4,7 +4,9 @@
 
 from raytx.orchestrator.storage.log_rows import (
     BUCKET_DIGITS,
+    CHILD_LINKS,
     EXPIRED_COMMIT,
+    HAS_OPEN_PARENT,
     digest_of_key,
     expired_commit,
     other_sequences,
@@ -23,14 +25,7 @@ from raytx.orchestrator.storage.postgres.histories import last_loss
 from raytx.orchestrator.storage.postgres.replica_identity import identify_tables
 from raytx.orchestrator.storage.postgres.schema import LATE_MS, write_meta
 from raytx.orchestrator.storage.postgres.tables import PostgresTables, statements_of
-from raytx.orchestrator.storage.sql_tables import (
-    CHILD_LINKS,
-    COMMITS,
-    FORGET_ACTS,
-    HAS_OPEN_PARENT,
-    UNSETTLED,
-    SqlLogTables,
-)
+from raytx.orchestrator.storage.sql_tables import COMMITS, FORGET_ACTS, UNSETTLED, SqlLogTables
 from raytx.orchestrator.storage.tables import CUTS, LogChanges
 from raytx.orchestrator.wire.ids import oldest_id
 

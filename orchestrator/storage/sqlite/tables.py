@@ -18,7 +18,9 @@ from raytx.orchestrator.storage.erasure import Rewrites
 from raytx.orchestrator.storage.log_rows import (
     AFTER_HEX,
     BUCKET_DIGITS,
+    CHILD_LINKS,
     EXPIRED_COMMIT,
+    HAS_OPEN_PARENT,
     decode_record,
     digest_of_key,
     expired_commit,
@@ -26,10 +28,8 @@ from raytx.orchestrator.storage.log_rows import (
     other_sequences,
 )
 from raytx.orchestrator.storage.sql_tables import (
-    CHILD_LINKS,
     COMMITS,
     FORGET_ACTS,
-    HAS_OPEN_PARENT,
     SqlLogTables,
     SqlServiceTables,
 )

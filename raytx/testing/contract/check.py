@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 from pydantic import BaseModel
 
 from raytx.actors.runtime.queries.query import NoRequest
@@ -27,7 +28,7 @@ from raytx.orchestrator.application.edition import ignored_settings
 from raytx.orchestrator.application.participant import Participant, refuse_in_memory
 from raytx.orchestrator.core.flows.moves import Commit, Fail, Next
 from raytx.orchestrator.definitions.asked import FlowStep
-from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.flow import Flow, flows_run_by
 from raytx.orchestrator.definitions.saga import (
     AbortReason,
     BuilderError,
@@ -38,7 +39,7 @@ from raytx.orchestrator.definitions.saga import (
 )
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.values.codec import encode_data
-from raytx.orchestrator.wire.messages import NO_FIELDS, UNDO, Kind, Reply, Status
+from raytx.orchestrator.wire.messages import NO_FIELDS, SEAL, UNDO, Kind, Reply, Status, seal_name
 from raytx.orchestrator.wire.records import LoggedStep, Staged, StepAnswer
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 from raytx.testing.contract.flows import FlowCheck
@@ -57,6 +58,7 @@ from raytx.testing.contract.rules import (
     takes_snapshots,
 )
 from raytx.testing.contract.slow_patterns import PreparedStep, SlowPatterns
+from raytx.testing.contract.subflows import SubflowChecks, family_of, merged
 from raytx.testing.fake_limits import NEEDS_FAKE
 from raytx.testing.fakes import in_memory
 
@@ -123,13 +125,15 @@ def check_app(
     entries = run.run_opening()
     checks = run.run_examples(examples)
     if flows is None:
-        flows = [flow.name for flow in checks if not services or services_of(flow) & {*services}]
+        flows = [one.name for one in checks if not services or services_of(app, one) & {*services}]
+    tested = (flow for flow in checks if flow.name in flows)
+    flows = {member.name for flow in tested for member in family_of(app, flow)}
     for flow, check in checks.items():
         if check.needs_fake and flow.name in flows:
             raise DefiniteError(ErrorCode.CONFIG, f"flow {flow.name!r}: {check.needs_fake}")
     reports = []
     for name, service in app.by_service.items():
-        if services and name not in services:
+        if (services and name not in services) or flows_run_by(service):
             continue
         if databases and name in databases:
             reports.append(databases[name].report())
@@ -149,10 +153,13 @@ def reach_absent_services(app: App, flows: Collection[str]) -> bool:
     return any(check.needs_fake for flow, check in checks.items() if flow.name in flows)
 
 
-def services_of(saga: Saga) -> set[str]:
-    """Return the names of the services that a saga or flow may use."""
-    listed = saga.services if isinstance(saga, Flow) else ()
-    return {step.service for step in saga.steps} | {service.name for service in listed}
+def services_of(app: App, saga: Saga) -> set[str]:
+    """Return the names of the services that a saga or flow may use, also through subflows."""
+    names = set()
+    for member in family_of(app, saga):
+        listed = member.services if isinstance(member, Flow) else ()
+        names |= {step.service for step in member.steps} | {service.name for service in listed}
+    return names
 
 
 def check_service(
@@ -376,7 +383,7 @@ class _CleanRun:
         self._databases = databases
         self._app, self._seed, self._database = app, setup.seed, setup.database
         flows = [saga for saga in app.sagas if isinstance(saga, Flow) and saga.example]
-        in_flows = {name for flow in flows for name in services_of(flow)}
+        in_flows = {name for flow in flows for name in services_of(app, flow)}
         self._harnesses = {
             service.name: ContractHarness(service, setup)
             for service in app.services
@@ -393,6 +400,10 @@ class _CleanRun:
         self._prepared: dict[str, PreparedStep] = {}
         self._earlier: dict[str, PreparedStep] = {}
         self._patterns = SlowPatterns()
+        self._subflows = SubflowChecks(app, self, setup.seed, app.web_services)
+        # The steps of the transaction's children, and a step at each database that has no seal yet.
+        self._adopted: list[str] = []
+        self._unsealed: dict[str, FlowStep] = {}
 
     def run_opening(self) -> dict[str, list[Any]]:
         """Run the app's opening transactions, and return each service's journal."""
@@ -430,18 +441,29 @@ class _CleanRun:
                     self._transact(saga, given)
         for name, recorded in self.recorded.items():
             recorded.slow = dict.fromkeys(self._patterns.notes(name))
-        return checks
+        return merged(checks, self._subflows.checks)
+
+    @property
+    def transaction(self) -> str:
+        return transaction_id(self._number)
 
     def begin(self) -> str:
         self._number += 1
+        self._adopted, self._unsealed = [], {}
         self._held, self._prepared, self._earlier, self._has_abandoned = [], {}, {}, False
         for harness in self._harnesses.values():
             harness.sent.clear()
         return transaction_id(self._number)
 
     def prepare(self, step: FlowStep, *, unconditional: bool) -> StepAnswer:
+        if flows_run_by(self._app.by_service.get(step.service)):
+            # A child's locks end with the child, so they cannot slow the parent's later steps.
+            before, self._prepared = self._prepared, {}
+            answer, self._prepared = self._subflows.answer(step), before
+            return answer
         if database := self._databases.get(step.service):
-            return database.answer(transaction_id(self._number), step)
+            self._unsealed[step.service] = step
+            return database.answer(self.transaction, step)
         sample = Sample(step.operation, prepares=True, request=step.request)
         if unconditional:
             self.recorded[step.service].unconditional.add(step.operation)
@@ -475,13 +497,13 @@ class _CleanRun:
         return StepAnswer(step.name, NO_FIELDS)
 
     def on_stage(self, stage: Staged) -> None:
-        self._abandon(stage.abandoned)
+        self.abandon(stage.abandoned)
         if stage.part is not None:
             self._earlier, self._prepared = self._earlier | self._prepared, {}
         if stage.wait is not None:
             self._patterns.waits(self._earlier.values())
 
-    def _abandon(self, steps: Collection[str]) -> None:
+    def abandon(self, steps: Collection[str]) -> None:
         for step, sample, _ in reversed(self._held):
             if step.name in steps:
                 self._send(Kind.ROLLBACK, step, sample)
@@ -489,22 +511,45 @@ class _CleanRun:
                 self._has_abandoned = True
         self._held = [held for held in self._held if held.step.name not in steps]
 
+    def adopt(self, steps: Collection[str], commit: Commit) -> None:
+        self._adopted += steps
+        self._sample_performs(commit, sends=False)
+        for name, service in self._app.web_services.items():
+            # A later call could not follow this write, which the test may not commit.
+            if not service.stays_open and self._unsealed.pop(name, None):
+                self._databases[name].finish(self.transaction, commits=False)
+
+    def discard(self) -> None:
+        self._end_databases(commits=False)
+        self._roll_back()
+
     def end(self, flow: Flow, payload: bytes, last: Next, *, keep: bool) -> None:
-        for database in self._databases.values():
-            database.finish(transaction_id(self._number), commits=isinstance(last, Commit) and keep)
         if isinstance(last, Commit) and keep:
-            self._finish(last.commits)
+            self._end_databases(commits=True)
+            self._finish([*last.commits, *self._adopted])
         else:
-            self._roll_back()
+            self.discard()
         if isinstance(last, Commit):
-            for step in (step for step in last.end.performs if step.service != OWN_SERVICE):
-                sample = Sample(step.operation, prepares=False, request=step.request)
-                self.recorded[step.service].samples.setdefault(sample)
-                if keep:
-                    self._send(Kind.PERFORM, step, sample)
+            self._sample_performs(last, sends=keep)
         elif isinstance(last, Fail):
             reason = AbortReason(last.code, last.message, last.service, last.step)
             self._sample_after_abort(flow, flow.decode_input(payload), reason)
+        self._subflows.end(tries_undos=not keep)
+
+    def _end_databases(self, *, commits: bool) -> None:
+        for name, database in self._databases.items():
+            # Only a child leaves a committing transaction unsealed.
+            if commits and (step := self._unsealed.get(name)) and step.operation != SEAL:
+                seal = replace(step, name=seal_name(name), operation=SEAL, request=NO_FIELDS)
+                database.answer(self.transaction, seal)
+            database.finish(self.transaction, commits=commits)
+
+    def _sample_performs(self, commit: Commit, *, sends: bool) -> None:
+        for step in (step for step in commit.end.performs if step.service != OWN_SERVICE):
+            sample = Sample(step.operation, prepares=False, request=step.request)
+            self.recorded[step.service].samples.setdefault(sample)
+            if sends:
+                self._send(Kind.PERFORM, step, sample)
 
     def _transact(self, saga: Saga, given: BaseModel) -> str:
         """Run one transaction to its end; return the reason for an abort, or "" for a commit."""

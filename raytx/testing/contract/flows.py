@@ -187,6 +187,16 @@ class FlowCheck:
             notes = changing_calls(self._app, self._flow, one.begun, one.records, again.answers)
             self._notes |= dict.fromkeys(notes)
 
+    @property
+    def has_passed(self) -> bool:
+        return not (self._verdicts.found or self.needs_fake)
+
+    def note(self, text: str) -> None:
+        self._notes[text] = None
+
+    def blame_undo(self, problem: str) -> None:
+        self._expect(Rule.UNDOES, problem, self._paths[-1])
+
     def report(self, app: App) -> ContractReport:
         """Return the report. If the flow passed so far, first replay it in other processes."""
         verdicts = self._verdicts

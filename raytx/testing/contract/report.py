@@ -41,6 +41,7 @@ class Rule(Enum):
     # No flow breaks this rule any more, because a rerun replaces its calls.
     RERUNS = "a flow repeats its requests to providers if its SQL steps run again"
     DETERMINISTIC = "a flow asks for the same steps and waits whenever it is replayed"
+    UNDOES = "the `undo` of a subflow commits after its `do`"
     RUNS = "a flow awaits every call, uses no asyncio, and raises nothing but Abort"
 
 

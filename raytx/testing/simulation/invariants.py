@@ -8,6 +8,7 @@ from itertools import chain
 
 from raytx.admin.audit_rules import Found, judge, judge_unknown, plan_of, rows_of
 from raytx.orchestrator.application.participant import LedgerReader, StepState
+from raytx.orchestrator.definitions.flow import flows_run_by
 from raytx.orchestrator.definitions.saga import Context, Step, decode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.log_tables import LogContents
@@ -25,6 +26,7 @@ from raytx.testing.simulation.isolation import anomalies, differences_from_seria
 from raytx.testing.simulation.outside import row_of
 from raytx.testing.simulation.redrives import wrong_attempts
 from raytx.testing.simulation.starts import broken_history, missing_ticks, repeated_effects
+from raytx.testing.simulation.subflows import repeated_dos, wrong_undos
 from raytx.testing.simulation.waits import wrong_events
 from raytx.testing.simulation.workload import Answer, flows_of
 
@@ -77,6 +79,7 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
         yield from _needless_aborts(cluster)
         if flows_of(cluster.app) or cluster.horizon.schedules:
             yield from ((Guarantee.EXACTLY_ONCE, text) for text in _starts(cluster, log))
+        yield from ((Guarantee.EXACTLY_ONCE, text) for text in _subflows(cluster, log))
         if cluster.app.serializable or flows_of(cluster.app) or cluster.snapshots:
             yield from _isolation_and_waits(cluster, log, readers)
         yield from (
@@ -235,6 +238,13 @@ def _starts(cluster: SimulatedCluster, log: LogContents) -> Iterator[str]:
     if len(records) == log.meta["last_record"] and not cluster.options.bad_release:
         for schedule in cluster.horizon.schedules:
             yield from missing_ticks(schedule, records)
+
+
+def _subflows(cluster: SimulatedCluster, log: LogContents) -> Iterator[str]:
+    if subflows := {service.name for service in cluster.app.services if flows_run_by(service)}:
+        history = cluster.ended | log.transactions
+        yield from repeated_dos(history)
+        yield from wrong_undos(history, subflows, cluster.outside.steps_done_by_hand)
 
 
 def _needless_aborts(cluster: SimulatedCluster) -> Iterator[Finding]:

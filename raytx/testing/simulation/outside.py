@@ -38,6 +38,8 @@ class ProviderHold:
     transaction: str
     step: str
     state: HoldState
+    # The transaction and step whose handler has released it.
+    released_by: tuple[str, str] | None = None
 
 
 class ProviderBooks:
@@ -70,7 +72,7 @@ class ProviderBooks:
         """Undo the hold or capture with this name, if there is one."""
         hold = self.holds.get(name)
         if self._admit(idempotency_key) and hold and hold.state is not HoldState.IGNORED:
-            hold.state = HoldState.RELEASED
+            hold.state, hold.released_by = HoldState.RELEASED, hold.released_by or self._step
 
     @contextmanager
     def opened_for(self, transaction: str, step: str) -> Iterator[None]:
@@ -94,7 +96,7 @@ def provider_books() -> ProviderBooks:
     Call its `hold(name, idempotency_key)` when the fake authorizes a payment or makes a
     reservation. Call `capture` with the same name when the fake makes that final, and `release`
     when it undoes it. `raytx test` and `given` compare these records with the transactions'
-    outcomes.
+    outcomes. A later flow that commits may release an earlier flow's hold, as a refund does.
 
     Note:
         Outside those tests, and in an `ask_x` handler, the records are temporary and are not
@@ -203,6 +205,10 @@ class Outside:
         """Note that an operator has carried out this commit or rollback by hand."""
         self._by_hand.add(Effect(service, command.transaction, command.step))
 
+    @property
+    def steps_done_by_hand(self) -> set[tuple[str, str]]:
+        return {(effect.transaction, effect.step) for effect in self._by_hand}
+
     def called(self, service: str, command: Command) -> str:
         """Record an external call; return a description of any problem with the call, or ""."""
         if command.kind is not Kind.PREPARE:
@@ -263,6 +269,8 @@ class Outside:
                 decision = Decision.COMMIT if commits else Decision.ABORT
                 if hold.state is HoldState.IGNORED and decision is not Decision.COMMIT:
                     continue
+                if _is_given_back(hold, decisions, still_open):
+                    continue
                 due = HoldState.CAPTURED if decision is Decision.COMMIT else HoldState.RELEASED
                 effect = Effect(service, hold.transaction, hold.step)
                 if hold.state is not due and effect not in self._by_hand:
@@ -282,6 +290,19 @@ _SETTLED = frozenset({"COMMITTED", "ROLLED_BACK", "REFUSED"})
 def _commits(decided: Decided, step: str) -> bool:
     is_abandoned = decided.commits is not None and step not in decided.commits
     return decided.decision is Decision.COMMIT and not is_abandoned
+
+
+def _is_given_back(
+    hold: ProviderHold, decisions: Mapping[str, Decided], still_open: Container[str]
+) -> bool:
+    """Whether another step has refunded or voided a hold, and that step has committed or may."""
+    if hold.released_by in (None, (hold.transaction, hold.step)):
+        return False
+    transaction, step = hold.released_by
+    if (decided := decisions.get(transaction)) is None:
+        return transaction in still_open
+    performs = decided.flow.performs if decided.flow else ()
+    return _commits(decided, step) or any(one.name == step for one in performs)
 
 
 def _has_request(row: LedgerRow, request: bytes) -> bool:

@@ -29,10 +29,12 @@ from raytx.orchestrator.wire.messages import (
     Reply,
     ReplyBatch,
     Status,
+    SubflowCall,
     epoch_of_execution,
 )
 from raytx.orchestrator.wire.records import (
     UNANSWERED,
+    Begun,
     Decided,
     Parked,
     Record,
@@ -68,6 +70,16 @@ class Probes:
     def _stored(self, records: Iterable[tuple[Record, AppendResult]]) -> None:
         for record, result in records:
             self._note(self._record(record, result.status))
+            if isinstance(record, Begun) and record.called_by:
+                self._note(self._child(record.called_by, result))
+
+    def _child(self, call: SubflowCall, result: AppendResult) -> _Tests:
+        yield Situation.SUBFLOW_LATE, result.status is AppendStatus.ALREADY_SENT
+        if result.begun is not None:
+            yield Situation.SUBFLOW_UNDO if call.is_undo else Situation.SUBFLOW_DO, True
+            yield Situation.SUBFLOW_RETRIED, call.number > 1
+            yield Situation.SUBFLOW_OLD, began_ms_of(call.transaction) < self._watermark_ms
+            yield Situation.SUBFLOW_IN_DOUBT, result.begun.due_ms
 
     def _note(self, tests: _Tests) -> None:
         for situation, is_present in tests:

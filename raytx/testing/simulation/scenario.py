@@ -52,7 +52,7 @@ from raytx.testing.simulation.scripted_cluster import (
     ProviderFault,
     ScriptedCluster,
 )
-from raytx.testing.simulation.simulator import run_opening, tell
+from raytx.testing.simulation.simulator import run_opening, tell, tell_briefly
 from raytx.testing.simulation.workload import Signal, flows_of
 from raytx.testing.simulation.world import ViolationError
 
@@ -359,7 +359,7 @@ class Scenario:
 
         Raises:
             AssertionError: a guarantee was broken, or a fault of the scenario never happened. The
-                message has the errors of the app's code first, and then the trace.
+                message begins with the cause, and ends with a short trace.
 
         Note:
             The scenario also fails if a flow is parked and stays so, and the message shows the
@@ -391,7 +391,7 @@ class Scenario:
         except ViolationError as error:
             cluster.stop()
             _check_fakes(cluster)
-            raise _failure(cluster, str(error), error.guarantee) from None
+            raise _violation(cluster, error) from None
         ended = Ended(cluster, self)
         _check_fakes(cluster)
         if self.lasting_ms:
@@ -611,9 +611,18 @@ def _outcome_of(stored: StoredTransaction) -> OutcomeMessage:
     return FlowProgress(stored.flow).committed(decided, 0, applied=True)
 
 
-def _failure(cluster: ScriptedCluster, text: str, guarantee: str = "") -> AssertionError:
-    story = tell(cluster.lead_up(guarantee) or cluster.trace)
-    return AssertionError(cluster.explained(f"{text}\n{story}"))
+def _failure(cluster: ScriptedCluster, text: str) -> AssertionError:
+    return AssertionError(cluster.explained(f"{text}\n{_story(cluster)}"))
+
+
+def _violation(cluster: ScriptedCluster, error: ViolationError) -> AssertionError:
+    guarantee, text = cluster.verdict(error)
+    return AssertionError(f"{text}\n{_story(cluster, guarantee)}")
+
+
+def _story(cluster: ScriptedCluster, guarantee: str = "") -> str:
+    lead_up = cluster.lead_up(guarantee)
+    return tell(lead_up) if lead_up else tell_briefly(cluster.trace)
 
 
 def _at_milestone(

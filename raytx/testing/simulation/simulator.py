@@ -13,7 +13,7 @@ from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import refuse_in_memory
 from raytx.orchestrator.extras import from_extra
 from raytx.testing.fake_limits import NEEDS_FAKE
-from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.cluster import LEAD_UP_EVENTS, SimulatedCluster
 from raytx.testing.simulation.failure_catalogue import Marks
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.schedule import Run, run_schedule, settle
@@ -283,6 +283,11 @@ def tell(trace: Sequence[tuple[int, str, str]], lines_max: int = LINES_MAX) -> s
     lines = [f"{at_ms:>8} ms  {_line(what, who)}" for at_ms, what, who in trace[-lines_max:]]
     omitted = len(trace) - len(lines)
     return "\n".join(([f"({omitted} earlier events omitted)"] if omitted else []) + lines)
+
+
+def tell_briefly(trace: Sequence[tuple[int, str, str]]) -> str:
+    """Format the last faults, restarts and answers, without the messages between them."""
+    return tell([event for event in trace if event[1] not in _ARRIVALS], LEAD_UP_EVENTS)
 
 
 def _line(what: str, who: str) -> str:

@@ -72,6 +72,14 @@ class Situation(StrEnum):
     REDRIVE_REPEATED = "a redrive that finds its key moved already"
     CANCEL_OVERTAKEN = "a cancel that a redrive has overtaken"
 
+    SUBFLOW_DO = "a subflow's `do`"
+    SUBFLOW_UNDO = "a subflow's `undo`"
+    SUBFLOW_RETRIED = "a further try of either"
+    SUBFLOW_LATE = "a try that the log refuses because its parent has gone on"
+    SUBFLOW_OLD = "a try whose parent is below the watermark"
+    SUBFLOW_IN_DOUBT = "a try whose parent predates a restore"
+    SUBFLOW_RESUBMITTED = "a lost parent of a committed subflow that is submitted again"
+
     SEALED = "a vote in a service's own database"
     SQL_UNDO = "an undo of SQL steps"
     SQL_RERUN = "a flow that has lost its open transaction"

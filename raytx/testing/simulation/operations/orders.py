@@ -2,7 +2,7 @@
 
 import re
 
-from raytx.orchestrator.wire.messages import Parent
+from raytx.orchestrator.wire.messages import Parent, SubflowCall
 from raytx.orchestrator.wire.records import Begun
 from raytx.testing.simulation.cluster import SimulatedCluster
 
@@ -21,6 +21,8 @@ def key_of(cluster: SimulatedCluster, transaction: str) -> str:
     begun = begun_of(cluster, transaction)
     if begun.redrive_of:
         return key_of(cluster, begun.redrive_of)
+    if call := begun.called_by:
+        return f"{key_of(cluster, call.transaction)}{_place_of(cluster, call)}"
     if isinstance(parent := begun.origin, Parent) and parent.transaction in begun.key:
         return begun.key.replace(parent.transaction, lineage_of(cluster, parent.transaction))
     return begun.key
@@ -31,6 +33,8 @@ def lineage_of(cluster: SimulatedCluster, transaction: str) -> str:
     begun = begun_of(cluster, transaction)
     if begun.redrive_of:
         return lineage_of(cluster, begun.redrive_of) + NEXT_ATTEMPT
+    if call := begun.called_by:
+        return f"{lineage_of(cluster, call.transaction)}{_place_of(cluster, call)}"
     if isinstance(parent := begun.origin, Parent):
         key = begun.key.replace(parent.transaction, "")
         return f"{lineage_of(cluster, parent.transaction)}/{key}"
@@ -41,6 +45,16 @@ def lineage_of(cluster: SimulatedCluster, transaction: str) -> str:
 def order_of(lineage: str) -> str:
     """Name the customer's order, which is the same for all attempts."""
     return lineage.replace(NEXT_ATTEMPT, "")
+
+
+def root_of(cluster: SimulatedCluster, transaction: str) -> str:
+    """Return the transaction itself, or the outermost one that has run it as a subflow."""
+    call = begun_of(cluster, transaction).called_by
+    return root_of(cluster, call.transaction) if call else transaction
+
+
+def _place_of(cluster: SimulatedCluster, call: SubflowCall) -> str:
+    return f"/{call.step}/{call.role}"
 
 
 def purchase_of(step: str) -> str:

@@ -1,0 +1,177 @@
+"""Runs the children of `Subflow` steps for the contract check.
+
+The check explores many paths from one state, so a child must not really commit. Its steps join the
+parent's transaction under other names instead, where the parent's later steps can see them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from itertools import count
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.core.flows.moves import Commit, Fail, Next
+from raytx.orchestrator.definitions.asked import FlowStep
+from raytx.orchestrator.definitions.flow import Flow, flows_run_by
+from raytx.orchestrator.definitions.saga import Saga, decode_plain, encode_plain
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.messages import NO_FIELDS, SEAL, UNDO
+from raytx.orchestrator.wire.records import Staged, StepAnswer
+from raytx.testing.contract.flows import FlowCheck, Services
+from raytx.testing.fake_limits import NEEDS_FAKE
+
+
+class Host(Services, Protocol):
+    """The services, in the parent's transaction."""
+
+    @property
+    def transaction(self) -> str: ...
+
+    def abandon(self, steps: Collection[str]) -> None:
+        """Roll back compensating steps."""
+
+    def adopt(self, steps: Collection[str], commit: Commit) -> None:
+        """Let a child's steps commit with the transaction."""
+
+    def discard(self) -> None:
+        """End the transaction with a rollback."""
+
+
+def family_of(app: App, saga: Saga) -> list[Saga]:
+    """Return a saga and the flows that its subflows run, directly or not."""
+    family = [saga]
+    # The list grows during the loop.
+    for member in family:
+        services = member.services if isinstance(member, Flow) else ()
+        children = (app.saga(child.name) for one in services for child in flows_run_by(one))
+        family += [child for child in dict.fromkeys(children) if child not in family]
+    return family
+
+
+class SubflowChecks:
+    """Answers the steps at subflows, and tries each `undo` on the changes of its `do`."""
+
+    def __init__(self, app: App, host: Host, seed: int, web_services: Collection[str]) -> None:
+        self.checks: dict[Flow, FlowCheck] = {}
+        self._app, self._host, self._seed, self._web_services = app, host, seed, web_services
+        self._children = _Children(host)
+        self._done: list[FlowStep] = []
+        self._tried: set[tuple[tuple[str, bytes], ...]] = set()
+
+    def answer(self, step: FlowStep) -> StepAnswer:
+        do, undo = flows_run_by(self._app.by_service[step.service])
+        last = self._run(do, step.request)
+        if isinstance(last, Commit):
+            if not self._children.is_running:
+                self._done.append(step)
+            value = do.read_value(last.end.value)
+            return StepAnswer(step.name, undo.encode_input(value))
+        # A deployment would retry a child that has a bug, until its parent's deadline.
+        if isinstance(last, Fail) and not last.is_fault:
+            return StepAnswer(step.name, b"", last.code, last.message)
+        return StepAnswer(step.name, b"", ErrorCode.TIMEOUT, f"flow {do.name!r} has not ended")
+
+    def end(self, *, tries_undos: bool) -> None:
+        """Repeat the ended transaction's subflows in a new one, and undo them in reverse order."""
+        steps, self._done = self._done, []
+        path = tuple((step.service, step.request) for step in steps)
+        if not (tries_undos and steps) or path in self._tried:
+            return
+        self._tried.add(path)
+        self._host.begin()
+        answers = [self.answer(step) for step in steps]
+        for step, answer in reversed([*zip(steps, answers, strict=True)]):
+            if not answer.code:
+                do, undo = flows_run_by(self._app.by_service[step.service])
+                self._judge_undo(do, undo, answer.result)
+        self._done = []
+        self._host.discard()
+
+    def _judge_undo(self, do: Flow, undo: Flow, value: bytes) -> None:
+        last = self._run(undo, value)
+        if not isinstance(last, Fail) or last.is_fault or last.code == NEEDS_FAKE:
+            return
+        problem = f"it aborts with {last.code} right after {do.name!r}, which would park the parent"
+        service = self._app.by_service.get(last.service)
+        if service and (service.name in self._web_services or not service.raytx_kind.locks):
+            reason = f"the test has not committed the steps of {do.name!r} at {service.name!r}"
+            self._check_of(undo).note(f"{problem}, but perhaps only because {reason}")
+        else:
+            self._check_of(undo).blame_undo(problem)
+
+    def _run(self, flow: Flow, payload: bytes) -> Next:
+        return self._check_of(flow).transact(payload)
+
+    def _check_of(self, flow: Flow) -> FlowCheck:
+        newest = self._app.saga(flow.name)
+        assert isinstance(newest, Flow)
+        if newest not in self.checks:
+            self.checks[newest] = FlowCheck(self._app, newest, self._children, self._seed)
+        return self.checks[newest]
+
+
+def merged(
+    own: Mapping[Flow, FlowCheck], as_children: Mapping[Flow, FlowCheck]
+) -> dict[Flow, FlowCheck]:
+    """Keep one check for each flow. Its own examples count, unless it has failed as a child."""
+    failed = {flow: check for flow, check in as_children.items() if not check.has_passed}
+    return {**as_children, **own, **failed}
+
+
+class _Children:
+    """The `Services` of the children that are running, of which each is inside the one before."""
+
+    def __init__(self, host: Host) -> None:
+        self._host, self._numbers = host, count(1)
+        # The number of each child, and its steps that the services have accepted.
+        self._running: list[tuple[int, list[FlowStep]]] = []
+
+    @property
+    def is_running(self) -> bool:
+        return bool(self._running)
+
+    def begin(self) -> str:
+        self._running.append((next(self._numbers), []))
+        return self._host.transaction
+
+    def prepare(self, step: FlowStep, *, unconditional: bool) -> StepAnswer:  # noqa: ARG002 - it depends on the parent
+        answer = self._host.prepare(renamed := self._renamed(step), unconditional=False)
+        if not answer.code:
+            self._running[-1][1].append(renamed)
+        return replace(answer, step=step.name)
+
+    def note_refusal(self, step: FlowStep) -> None:
+        self._host.note_refusal(self._renamed(step))
+
+    def run_built_in(self, step: FlowStep) -> StepAnswer:
+        if step.operation == SEAL:
+            return StepAnswer(step.name, NO_FIELDS)
+        if step.operation == UNDO:
+            step = replace(step, request=encode_plain(self._names(decode_plain(step.request))))
+        return replace(self._host.run_built_in(self._renamed(step)), step=step.name)
+
+    def on_stage(self, stage: Staged) -> None:
+        self._host.abandon(self._names(stage.abandoned))
+
+    def end(self, flow: Flow, payload: bytes, last: Next, *, keep: bool) -> None:  # noqa: ARG002 - see `Services`
+        if isinstance(last, Commit):
+            self._host.adopt(self._names(last.commits), last)
+        else:
+            self._take_back(self._running[-1][1])
+        self._running.pop()
+
+    def _take_back(self, steps: list[FlowStep]) -> None:
+        self._host.abandon([step.name for step in steps if not step.locking])
+        for first in {step.service: step for step in reversed(steps) if step.locking}.values():
+            names = encode_plain([step.name for step in steps if step.service == first.service])
+            undo = replace(first, name=f"{first.name}_undo", operation=UNDO, request=names)
+            self._host.run_built_in(undo)
+
+    def _renamed(self, step: FlowStep) -> FlowStep:
+        return replace(step, name=self._names([step.name])[0])
+
+    def _names(self, steps: Iterable[str]) -> list[str]:
+        return [f"child_{self._running[-1][0]}_{step}" for step in steps]
