@@ -52,7 +52,7 @@ class SubflowOperation(Operation):
             raise DefiniteError(
                 ErrorCode.SERVICE_ERROR,
                 f"flow {self.do.name!r} has no value, because an operator has resolved "
-                f"{commit.transaction}: finish or undo its parent by hand, and resolve that too",
+                f"{commit.transaction}: cancel its parent, undo it by hand, and resolve this step",
             )
         value: BaseModel = self.do.read_value(commit.value)
         return value
