@@ -74,7 +74,8 @@ class ChildName(NamedTuple):
         key = parent.key if name == receipt_prefix(parent.key) else ""
         if outer := cls.decode(name):
             key = outer.key
-        return cls(receipt_prefix(f"{name} {_attempt_of(parent)}"), role, step, key)
+        attempt = parent.identity if parent.redrive_of else ""
+        return cls(receipt_prefix(f"{name} {attempt}"), role, step, key)
 
     @classmethod
     def decode(cls, identity: str) -> Self | None:
@@ -86,10 +87,6 @@ class ChildName(NamedTuple):
 
     def encode(self) -> str:
         return ":".join((*self[:3], urlsafe_b64encode(self.key.encode()).decode()))
-
-
-def _attempt_of(parent: Begun) -> str:
-    return ""
 
 
 class CommittedVote(NamedTuple):

@@ -22,6 +22,7 @@ from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQue
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.messages import ActKind
 from raytx.orchestrator.wire.records import StoredTransaction, TransactionState
+from raytx.orchestrator.wire.subflows import PARENT_LABEL
 
 FIRST_FORMAT: Final = 24
 BATCH: Final = 500
@@ -74,14 +75,14 @@ def refuse_missing_filter(query: TransactionQuery) -> None:
 
 
 def newest_matches(log: LogReader, query: TransactionQuery) -> list[Selected]:
-    """Return all matches that still have their key, oldest first."""
+    """Return all matches that still have their key, oldest first, except subflows' children."""
     matches, found = all_matches(log, replace(query, limit=LIMIT_MAX)), list[Selected]()
     while page := list(islice(matches, BATCH)):
         bound = log.bound_to([match.key for match in page])
         found += [
             Selected(match.transaction, match.saga, match.state)
             for match in page
-            if bound.get(match.key) == match.transaction
+            if bound.get(match.key) == match.transaction and PARENT_LABEL not in match.labels
         ]
     return found[::-1]
 

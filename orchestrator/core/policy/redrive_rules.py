@@ -62,6 +62,12 @@ def _cautions(old: StoredTransaction, acts: Iterable[Act], times: LogTimes) -> d
 
 def final_obstacle(old: StoredTransaction) -> str:
     """Return the obstacle that no operator can waive."""
+    if call := old.begun.called_by:
+        return f"it is a subflow of {call.transaction}: redrive that transaction instead"
+    return _outcome_obstacle(old)
+
+
+def _outcome_obstacle(old: StoredTransaction) -> str:
     if old.state is TransactionState.ABORTING:
         return "its rollback has not finished: redrive it once it has"
     if old.decided is None or old.state is not TransactionState.ABORTED:

@@ -54,7 +54,8 @@ def root_of(cluster: SimulatedCluster, transaction: str) -> str:
 
 
 def _place_of(cluster: SimulatedCluster, call: SubflowCall) -> str:
-    return f"/{call.step}/{call.role}"
+    """A redrive runs its subflows afresh, so they are named after the attempt that it replaces."""
+    return f"/{begun_of(cluster, call.transaction).redrive_of}/{call.step}/{call.role}"
 
 
 def purchase_of(step: str) -> str:
