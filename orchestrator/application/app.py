@@ -287,6 +287,9 @@ class App(Copyable):
                     "before or after all steps at serializable services",
                 )
 
+    def _children(self) -> set[str]:
+        return {child.name for service in self.services for child in flows_run_by(service)}
+
     def _check_flow(self, flow: Flow) -> None:
         for service in flow.services:
             deployed = self.by_service.get(service.name)
@@ -294,6 +297,11 @@ class App(Copyable):
                 problem = "is not in the app: add it to App(services=...)"
             elif lacking := {child.name for child in flows_run_by(deployed)} - self.saga_names:
                 problem = f"runs the flow {min(lacking)!r}: add that to App(flows=...)"
+            elif flows_run_by(deployed) and flow.name in self._children():
+                problem = (
+                    "is a Subflow, which the `do` or `undo` of a subflow cannot use: call its "
+                    "function directly, or run the two subflows one after the other"
+                )
             elif deployed.raytx_kind is not service.raytx_kind or any(
                 deployed.operations().get(name) != operation.prepares
                 for name, operation in service.bound.items()

@@ -29,9 +29,10 @@ def adopted(child: Begun, call: SubflowCall, parent: StoredTransaction, loss: La
         identity=subflow_identity(begun.identity, call),
         receipt_name=ChildName.of(begun, call.step, call.role).encode(),
         is_background=begun.is_background or bool(wakes and not wakes[-1].by_event),
-        may_lack_receipts=loss.is_long and loss.is_in_doubt(begun),
     )
     labels = tuple(sorted((dict(child.labels) | {PARENT_LABEL: begun.transaction}).items()))
     # A lost run of the parent may have been cancelled at any time, and then have run its undo.
-    due_ms = min(loss.earliest_ms(parent), loss.at_ms - 1) if loss.is_in_doubt(begun) else 0
+    # Receipts keep a child from repeating its SQL, unless they have expired in the lost period.
+    is_in_doubt = loss.is_in_doubt(begun) and (call.calls_providers or loss.is_long)
+    due_ms = min(loss.earliest_ms(parent), loss.at_ms - 1) if is_in_doubt else 0
     return replace(child, called_by=call, labels=labels, due_ms=due_ms)

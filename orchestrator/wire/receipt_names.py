@@ -60,7 +60,7 @@ class ChildName(NamedTuple):
     Attributes:
         parent: a digest of the parent's name.
         role: "do" or "undo".
-        key: the key of the outermost parent, for an operator; "" if a restore would change it.
+        key: the key of the parent, for an operator; "" if a restore would change it.
     """
 
     parent: str
@@ -72,8 +72,6 @@ class ChildName(NamedTuple):
     def of(cls, parent: Begun, step: str, role: str) -> Self:
         name = OrderName.of(parent).name
         key = parent.key if name == receipt_prefix(parent.key) else ""
-        if outer := cls.decode(name):
-            key = outer.key
         attempt = parent.identity if parent.redrive_of else ""
         return cls(receipt_prefix(f"{name} {attempt}"), role, step, key)
 

@@ -23,7 +23,6 @@ from raytx.admin.redrive import (
     refuse_older_deployment,
 )
 from raytx.admin.schedules import stuck_tick
-from raytx.admin.subflows import descendants
 from raytx.client.arguments import plain_query
 from raytx.client.array_values import plain
 from raytx.client.client import Client
@@ -740,7 +739,7 @@ def with_defaults(selection: Selection, state: str) -> Selection:
 def _with_subflows(log: LogReader, selected: list[Selected]) -> list[Selected]:
     known = {one.transaction for one in selected}
     ended = [one.transaction for one in selected if one.state in ("committed", "aborted")]
-    added = [txn for txn in dict.fromkeys(descendants(log, ended)) if txn not in known]
+    added = [txn for txn in log.children(ended) if txn not in known]
     summaries = filter(None, map(log.lookup, added))
     return [*selected, *(Selected(one.transaction, one.saga, one.state) for one in summaries)]
 

@@ -24,14 +24,6 @@ class LostSubflow(msgspec.Struct, frozen=True):
     committed_in: list[str]
 
 
-def descendants(log: LogReader, parents: list[str]) -> list[str]:
-    """Return the children of these transactions' subflows, and their children in turn."""
-    found = []
-    while parents := log.children(parents):
-        found += parents
-    return found
-
-
 def lost_subflows(
     log: LogReader, databases: ServiceDatabases, lost: LostPeriod
 ) -> Iterator[LostSubflow]:
@@ -66,7 +58,7 @@ def _has_owner(log: LogReader, databases: ServiceDatabases, name: ChildName) -> 
     parent = log.by_key(name.key)
     if parent is None:
         return bool(databases.having(OrderName(receipt_prefix(name.key)), "", log.watermark_ms))
-    children = log.load([], descendants(log, [parent.begun.transaction]))
+    children = log.load([], log.children([parent.begun.transaction]))
     return any(
         OrderName.of(child.begun).name == name.encode() and child.decided and not child.decided.code
         for child in children

@@ -1,7 +1,7 @@
 """Orders that commit one or two subflows, hold a payment, wait, and then commit or abort.
 
 The subflows write to a database, a web service and state in raytx. One of them also calls a
-provider, and may run the other as a subflow of its own.
+provider.
 """
 
 import random
@@ -30,7 +30,7 @@ class OrderPlan(NamedTuple):
     places: tuple[str, ...]
     may_refuse: bool
     catches: bool
-    # "", "plain", "paid" or "nested".
+    # "", "plain" or "paid".
     extra: str
     pays: bool
     wait_ms: int
@@ -45,7 +45,7 @@ def plan_of(_saga: str, number: int) -> OrderPlan:
         places=draw.choice(_PLACES),
         may_refuse=draw.random() < 0.2,
         catches=draw.random() < 0.5,
-        extra=draw.choice(("", "", "", "", "plain", "paid", "nested")),
+        extra=draw.choice(("", "", "", "", "plain", "plain", "paid")),
         pays=draw.random() < 0.4,
         wait_ms=draw.choice((0, 20, 20, 600, 3 * DAY_MS)),
         accepts_in=draw.choice(("", "north", "south", "left")),
@@ -72,10 +72,7 @@ async def cancel_order(tx: Tx, data: Input) -> None:
 
 
 async def add_extra(tx: Tx, data: Input) -> Input:
-    extra = plan_of("", data.number).extra
-    if extra == "nested":
-        await tx.step(opening.prepare, data)
-    elif extra == "paid":
+    if plan_of("", data.number).extra == "paid":
         await tx.step("carrier.run", Program(salt=data.number), name="extra")
     await tx.step("north.run", _write("north", data.number))
     return data
@@ -118,9 +115,7 @@ def _example(number: int) -> Input:
 _STORES = Tables("north"), WebTables("south"), Machine("left")
 _CARRIER = Carrier()
 opening = Subflow(do=_flow(open_order, *_STORES), undo=_flow(cancel_order, *_STORES))
-extending = Subflow(
-    do=_flow(add_extra, _STORES[0], _CARRIER, opening), undo=_flow(drop_extra, _STORES[0])
-)
+extending = Subflow(do=_flow(add_extra, _STORES[0], _CARRIER), undo=_flow(drop_extra, _STORES[0]))
 _SERVICES = *_STORES, _CARRIER, opening, extending
 _ORDER = _flow(order, *_SERVICES, events=[VERDICT], example=_example)
 app = App(

@@ -7,7 +7,7 @@ from typing import Any, Final
 from pydantic import BaseModel
 
 from raytx.actors.runtime.handlers.operation import NotYet, Operation, Refused
-from raytx.actors.runtime.subflows.tries import Tries, UnfinishedError
+from raytx.actors.runtime.subflows.tries import Tries, UnfinishedError, stands
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import clipped
@@ -34,7 +34,7 @@ class SubflowOperation(Operation):
             async with asyncio.timeout(WAIT_MS_MAX / 1_000):
                 if command.kind is Kind.PREPARE:
                     end = await do.run(request)
-                    return Refused(end.code, end.message) if end.code else self._value_of(end)
+                    return self._value_of(end) if stands(end) else Refused(end.code, end.message)
                 if result is None and (committed := await do.stop()):
                     result = self._value_of(committed)
                 if result is not None:
@@ -50,9 +50,9 @@ class SubflowOperation(Operation):
     def _value_of(self, commit: OutcomeMessage) -> BaseModel:
         if not commit.value:
             raise DefiniteError(
-                ErrorCode.SERVICE_ERROR,
+                ErrorCode.FAILOVER,
                 f"flow {self.do.name!r} has no value, because an operator has resolved "
-                f"{commit.transaction}: cancel its parent, undo it by hand, and resolve this step",
+                f"{commit.transaction}: finish or undo its parent by hand, and resolve that too",
             )
         value: BaseModel = self.do.read_value(commit.value)
         return value

@@ -77,19 +77,17 @@ class Tries:
         return end
 
     async def stop(self) -> OutcomeMessage | None:
-        """Cancel the latest try, and return its outcome if it has committed nevertheless."""
+        """Cancel the latest try, and return its outcome if it `stands` nevertheless."""
         if not (number := await self._count()):
             return None
         end = _ended(await self._shards.ask(CancelRequest(0, self._key(number))))
         if end.status is OutcomeStatus.REJECTED:
             raise UnfinishedError(end.message)
-        return end if end.status is OutcomeStatus.COMMITTED else None
+        return end if stands(end) else None
 
     def _is_final(self, end: OutcomeMessage) -> bool:
-        if end.status is not OutcomeStatus.ABORTED:
-            return end.status is OutcomeStatus.COMMITTED
-        if self._is_undo:
-            return Reason.RESOLVED in reasons_in(end.message)
+        if stands(end) or self._is_undo or end.status is not OutcomeStatus.ABORTED:
+            return stands(end)
         # Only a caller prefers a refusal to a wait for another flow's hold.
         is_held = end.code == ErrorCode.HELD and not self._command.has_no_caller
         return is_held or end.code not in _TROUBLES
@@ -142,6 +140,11 @@ class Tries:
             else "was refused"
         )
         return f"flow {self.flow.name!r} {how} with {end.code}: {end.message}"
+
+
+def stands(end: OutcomeMessage) -> bool:
+    """Whether a try has committed, or an operator has resolved it because its effects remain."""
+    return end.status is OutcomeStatus.COMMITTED or Reason.RESOLVED in reasons_in(end.message)
 
 
 def _ended(answer: OutcomeMessage) -> OutcomeMessage:

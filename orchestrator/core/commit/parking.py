@@ -49,6 +49,8 @@ class Parking:
         ends, blamed = ends_of(verdict.code), verdict.blamed
         assert End.RETRY in ends, verdict.code
         assert not txn.driver.awaits_stage(txn), "the stage may turn the locks into holds"
+        if verdict.code == ErrorCode.FAILOVER and not txn.lost_run.is_in_doubt:
+            txn.forbid_abort()
         txn.stop_for_parking()
         self._executions.release_idle(txn)
         self._attempts.review_waits(txn)

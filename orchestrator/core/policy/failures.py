@@ -71,6 +71,8 @@ def on_error(
     `has_locks` says whether a locking step has voted, and `asked_ms` is the delay that the service
     asks for.
     """
+    if step.error_code == ErrorCode.FAILOVER and not step.is_locking:
+        return loss_rules.on_resolved_subflow(step)
     if step.is_exhausted and not is_poll:
         return _out_of_attempts(step)
     if has_locks and _is_long_outage(order, step):

@@ -138,6 +138,10 @@ def on_undone_subflow(step: str) -> ParkOrder:
     return on_doubted_commit(f"a lost run has aborted, and has undone step {step!r}: cancel it")
 
 
+def on_resolved_subflow(step: StepFacts) -> ParkOrder:
+    return _park(f"; step {step.name!r} cannot finish: {step.error_message}")
+
+
 def on_silent_database(problem: str) -> ParkOrder:
     """Park an ordinary order, without its locks, until all its databases answer."""
     why = f"until the loss is closed, every database must be asked for a receipt, but {problem}"

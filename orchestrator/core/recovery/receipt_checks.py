@@ -108,6 +108,10 @@ class ReceiptChecks:
         is_recent = max(self.closed_losses, default=0) > max(self._watermark_ms(), 0)
         return self.may_have_lost_keys or (is_recent and bool(self._all))
 
+    def calls_providers(self, saga: Saga) -> bool:
+        operations = saga.operations().items()
+        return any(performs or call in self.provider_calls for call, performs in operations)
+
     def is_needed(self, begun: Begun, *, is_in_doubt: bool = False) -> bool:
         is_in_doubt = is_in_doubt or (begun.due_ms or begun.began_ms) <= self.loss_ms
         return (is_in_doubt or self.may_have_lost_keys) and bool(self._databases_of(begun))

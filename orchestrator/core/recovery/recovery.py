@@ -274,10 +274,7 @@ class Recovery:
         found = evidence_of(stored)
         if found in (Evidence.CLEAR, Evidence.SERVED):
             return found
-        saga, call = self._definition_of(stored), stored.begun.called_by
-        # An operator has checked the parent, and receipts keep a child from repeating its SQL.
-        safe = getattr(saga, "databases", ()) if call and not call.may_lack_receipts else ()
-        return found if self._is_external(saga, safe) else Evidence.CLEAR
+        return found if self._is_external(self._definition_of(stored)) else Evidence.CLEAR
 
     def permitted(self, sleeper: StoredTransaction, callers: list[Subscriber]) -> list[Subscriber]:
         """Refuse the cancels that could undo a sleeper's lost run, and return the other callers."""
@@ -318,10 +315,10 @@ class Recovery:
         else:
             self._call.accept(subscriber.caller, begun.transaction)
 
-    def _is_external(self, saga: Saga | None, safe_services: Collection[str]) -> bool:
+    def _is_external(self, saga: Saga | None) -> bool:
         """Whether the saga may have effects that a failover of the database does not undo."""
         return saga is None or any(
-            performs or (operation in self._external and operation[0] not in safe_services)
+            performs or operation in self._external
             for operation, performs in saga.operations().items()
         )
 

@@ -7,7 +7,6 @@ parent's transaction under other names instead, where the parent's later steps c
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from itertools import count
 from typing import Protocol
 
 from msgspec.structs import replace
@@ -41,14 +40,9 @@ class Host(Services, Protocol):
 
 
 def family_of(app: App, saga: Saga) -> list[Saga]:
-    """Return a saga and the flows that its subflows run, directly or not."""
-    family = [saga]
-    # The list grows during the loop.
-    for member in family:
-        services = member.services if isinstance(member, Flow) else ()
-        children = (app.saga(child.name) for one in services for child in flows_run_by(one))
-        family += [child for child in dict.fromkeys(children) if child not in family]
-    return family
+    """Return a saga and the flows that its subflows run."""
+    services = saga.services if isinstance(saga, Flow) else ()
+    return [saga, *(app.saga(child.name) for one in services for child in flows_run_by(one))]
 
 
 class SubflowChecks:
@@ -65,8 +59,7 @@ class SubflowChecks:
         do, undo = flows_run_by(self._app.by_service[step.service])
         last = self._run(do, step.request)
         if isinstance(last, Commit):
-            if not self._children.is_running:
-                self._done.append(step)
+            self._done.append(step)
             value = do.read_value(last.end.value)
             return StepAnswer(step.name, undo.encode_input(value))
         # A deployment would retry a child that has a bug, until its parent's deadline.
@@ -122,25 +115,20 @@ def merged(
 
 
 class _Children:
-    """The `Services` of the children that are running, of which each is inside the one before."""
+    """The `Services` of the child that is running."""
 
     def __init__(self, host: Host) -> None:
-        self._host, self._numbers = host, count(1)
-        # The number of each child, and its steps that the services have accepted.
-        self._running: list[tuple[int, list[FlowStep]]] = []
-
-    @property
-    def is_running(self) -> bool:
-        return bool(self._running)
+        self._host, self._number = host, 0
+        self._accepted: list[FlowStep] = []
 
     def begin(self) -> str:
-        self._running.append((next(self._numbers), []))
+        self._number, self._accepted = self._number + 1, []
         return self._host.transaction
 
     def prepare(self, step: FlowStep, *, unconditional: bool) -> StepAnswer:  # noqa: ARG002 - it depends on the parent
         answer = self._host.prepare(renamed := self._renamed(step), unconditional=False)
         if not answer.code:
-            self._running[-1][1].append(renamed)
+            self._accepted.append(renamed)
         return replace(answer, step=step.name)
 
     def note_refusal(self, step: FlowStep) -> None:
@@ -160,8 +148,7 @@ class _Children:
         if isinstance(last, Commit):
             self._host.adopt(self._names(last.commits), last)
         else:
-            self._take_back(self._running[-1][1])
-        self._running.pop()
+            self._take_back(self._accepted)
 
     def _take_back(self, steps: list[FlowStep]) -> None:
         self._host.abandon([step.name for step in steps if not step.locking])
@@ -174,4 +161,4 @@ class _Children:
         return replace(step, name=self._names([step.name])[0])
 
     def _names(self, steps: Iterable[str]) -> list[str]:
-        return [f"child_{self._running[-1][0]}_{step}" for step in steps]
+        return [f"child_{self._number}_{step}" for step in steps]

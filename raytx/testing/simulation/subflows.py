@@ -44,6 +44,6 @@ def _commits(history: History, *, is_undo: bool) -> Counter[tuple[str, str]]:
     for stored in history.values():
         call, decided = stored.begun.called_by, stored.decided
         if call and decided and call.is_undo is is_undo:
-            is_done = decided.decision is Decision.COMMIT or (is_undo and decided.is_resolved)
+            is_done = decided.decision is Decision.COMMIT or decided.is_resolved
             found[call.transaction, call.step] += is_done
     return found

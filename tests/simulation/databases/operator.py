@@ -41,9 +41,7 @@ def _look(cluster: SimulatedCluster) -> None:
             # A flow that has waited is parked if it violates a constraint.
             is_planned = SIMULATED_FAILURE in one.message
             has_failed = one.code == ErrorCode.SERVICE_ERROR and not one.step and is_planned
-            if "has no value, because an operator has resolved" in one.message:
-                _act(cluster, ActKind.RESOLVE if one.step else ActKind.CANCEL, txn, one.step)
-            elif one.code == ErrorCode.VIOLATION and txn in lost:
+            if one.code == ErrorCode.VIOLATION and txn in lost:
                 _act(cluster, ActKind.RESOLVE, txn, one.step)
             elif has_failed or any(text in one.message for text in _PLANNED_MISTAKES):
                 _act(cluster, ActKind.CANCEL, txn, "")

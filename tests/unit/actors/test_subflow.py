@@ -10,6 +10,7 @@ from raytx import (
     Abort,
     App,
     DefiniteError,
+    Flow,
     RetryPolicy,
     RollbackOrder,
     Saga,
@@ -200,6 +201,12 @@ def test_an_app_must_have_both_flows_and_use_the_subflow_in_a_flow():
     step = Step(name="s", service="open_ticket", operation="open_ticket", request=lambda _: {})
     with pytest.raises(DefiniteError, match="is a Subflow, which only flows can use"):
         App(app.services, [DO, UNDO, Saga(name="old", input=Meal, steps=[step])])
+
+
+def test_a_child_cannot_run_a_subflow():
+    nested = Flow(name="cancel_ticket", input=Ticket, run=cancel_ticket, services=app.services)
+    with pytest.raises(DefiniteError, match="which the `do` or `undo` of a subflow cannot use"):
+        App(app.services, [DO, nested])
 
 
 def findings(checked: App) -> dict[str, list[str]]:

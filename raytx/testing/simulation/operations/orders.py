@@ -47,10 +47,10 @@ def order_of(lineage: str) -> str:
     return lineage.replace(NEXT_ATTEMPT, "")
 
 
-def root_of(cluster: SimulatedCluster, transaction: str) -> str:
-    """Return the transaction itself, or the outermost one that has run it as a subflow."""
+def parent_or_self(cluster: SimulatedCluster, transaction: str) -> str:
+    """Return the transaction itself, or the one that has run it as a subflow."""
     call = begun_of(cluster, transaction).called_by
-    return root_of(cluster, call.transaction) if call else transaction
+    return call.transaction if call else transaction
 
 
 def _place_of(cluster: SimulatedCluster, call: SubflowCall) -> str:

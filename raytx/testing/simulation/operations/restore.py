@@ -28,7 +28,7 @@ from raytx.testing.simulation.aimed_cluster import AimedCluster
 from raytx.testing.simulation.cluster import BOOT_MS, SimulatedCluster
 from raytx.testing.simulation.database_model import Moment
 from raytx.testing.simulation.guarantees import Guarantee
-from raytx.testing.simulation.operations.orders import key_of, lineage_of, root_of
+from raytx.testing.simulation.operations.orders import key_of, lineage_of, parent_or_self
 from raytx.testing.simulation.operations.payments import Payments, ProviderRequest, request_of
 from raytx.testing.simulation.operations.releases import with_flaw
 from raytx.testing.simulation.operator import WHO, WHY
@@ -348,15 +348,17 @@ def _resubmit_committed(
     committed = {vote.transaction for server in servers for vote in server.contents.unlogged}
     unsafe = {vote.transaction for server in servers for vote in server.contents.expired}
     paid = {request.call.transaction for request in requests if request.kind is Kind.COMMIT}
-    unsafe |= {txn for txn in paid if txn not in committed or root_of(lost, txn) != txn}
-    roots = {root_of(lost, txn) for txn in committed} - {root_of(lost, txn) for txn in unsafe}
+    unsafe |= {txn for txn in paid if txn not in committed or parent_or_self(lost, txn) != txn}
+    roots = {parent_or_self(lost, txn) for txn in committed} - {
+        parent_or_self(lost, txn) for txn in unsafe
+    }
     for txn in sorted(roots):
         stored = lost.ended[txn]
         # A child's key may contain the order's id, and would then name a new order.
         is_safe = stored.begun.origin is None and not stored.sent_steps
         if is_safe and not cluster.stores.read_log().by_key(stored.begun.key):
             cluster.plan(0, partial(cluster.resubmit, stored.begun))
-            if any(child != txn and root_of(lost, child) == txn for child in committed):
+            if any(child != txn and parent_or_self(lost, child) == txn for child in committed):
                 cluster.reach(Situation.SUBFLOW_RESUBMITTED)
 
 
