@@ -36,7 +36,8 @@ ADVANCED_INTRODUCTION: Final = "Python's `help` shows the arguments and attribut
 SECTIONS: Final = {
     "Clients": """connect Client Handle Outcome OutcomeKind AnswerHandle QueryHandle Waiting
         Snapshot Change Changes""",
-    "Flows": "Flow Tx Event ReceivedEvent Abort StepError StepFailed WaitTimeout RetryPolicy",
+    "Flows": """Flow Tx Subflow Event ReceivedEvent Abort StepError StepFailed WaitTimeout
+        RetryPolicy""",
     "Services": """SerializableService State Refused TooLittle Hold DatabaseService DjangoService
         WebService Web Service Call NotYet RateLimit RateLimited
         HttpService backward_compatible ServiceAudit""",

@@ -687,7 +687,7 @@ class Coordinator:
     def _new_begun(
         self, request: SubmitRequest, saga: Saga, business_key: str, labels: Labels, partition: int
     ) -> Begun:
-        wall_ms = self._call.wall_ms
+        wall_ms, call = self._call.wall_ms, request.called_by
         duration_ms = request.duration_ms or saga.deadline_ms
         logged = saga.steps if self._drivers.of(saga).logs_steps else ()
         return Begun(
@@ -707,7 +707,7 @@ class Coordinator:
             labels,
             request.origin,
             request.start_ms,
-            called_by=request.called_by,
+            called_by=call and replace(call, calls_providers=self.receipts.calls_providers(saga)),
         )
 
     def _new_id(self, partition: int) -> str:

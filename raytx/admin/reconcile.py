@@ -132,6 +132,16 @@ def _with_receipts(work: DoubtfulWork, log: LogReader, databases: ServiceDatabas
     )
 
 
+def _by_hand(work: DoubtfulWork) -> DoubtfulWork:
+    """Give the only advice for a flow whose subflow an operator has resolved."""
+    command = " ".join(filter(None, ("raytx resolve", work.transaction, work.step)))
+    first = "undo its subflow by hand" if work.step else "finish or undo the order by hand"
+    advice = AdvisedCommand(f"{command} --reason served", "nothing", first)
+    return msgspec.structs.replace(
+        work, if_served=advice, if_cancelled=None, otherwise=advice, if_steps_known=None
+    )
+
+
 class _Providers:
     """How an app's sagas use other systems. The sagas are keyed by name and version."""
 
@@ -197,7 +207,8 @@ class _Finder:
         for summary, stored in self._matches(query):
             for parked in stored.parked:
                 if parked.code == ErrorCode.FAILOVER:
-                    yield self._work(summary, stored, parked.step, parked.service)
+                    work = self._work(summary, stored, parked.step, parked.service)
+                    yield _by_hand(work) if parked.service in self._providers.subflows else work
 
     def sleeping(self) -> Iterator[DoubtfulWork]:
         at_ms = self._loss.at_ms

@@ -130,9 +130,9 @@ def _text(found: Reconciliation) -> Iterator[RenderableType]:
 def _subflow_items(subflows: list[LostSubflow]) -> Iterator[Text]:
     if subflows:
         yield Text(
-            f"\n{plural(len(subflows), 'lost subflow')} that nothing will undo. Retry each order, "
-            "or submit it again with its key and input; its subflow then writes nothing new. "
-            "Cancel the order once it waits, if you want the subflow undone."
+            f"\n{plural(len(subflows), 'lost subflow')} that nothing will undo. If you retry the "
+            "order, or submit it again with its key and input, it takes the subflow over. "
+            "Otherwise submit the subflow's `undo` flow yourself."
         )
     for lost in subflows:
         yield Text(

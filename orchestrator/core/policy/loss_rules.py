@@ -139,7 +139,7 @@ def on_undone_subflow(step: str) -> ParkOrder:
 
 
 def on_resolved_subflow(step: StepFacts) -> ParkOrder:
-    return _park(f"; step {step.name!r} cannot finish: {step.error_message}")
+    return replace(_park(f"; step {step.name!r} cannot finish: {step.error_message}"), blamed=step)
 
 
 def on_silent_database(problem: str) -> ParkOrder:

@@ -11,15 +11,21 @@ from manual import write_examples
 
 MISTAKES = """
 from cards import Charge, cards
-from raytx import Client, State, Tx
+from ordering import do, opening
+from raytx import Client, State, Subflow, Tx
+from restaurant import NewOrder
 from trips import Trip, app, trip
+
+Subflow(do=do, undo=do)  # wrong
 
 def query_count(state: State) -> int:
     return len(app.flows)
 
-async def run(tx: Tx, client: Client, charge: Charge, given: Trip) -> None:
+async def run(tx: Tx, client: Client, charge: Charge, given: Trip, new: NewOrder) -> None:
     (await tx.step(cards.prepare_charge, charge)).id.upper()
     (await tx.step(cards.prepare_charge, charge)).code.upper()  # wrong
+    (await tx.step(opening.prepare, new)).cents.bit_length()
+    (await tx.step(opening.prepare, new)).cents.upper()  # wrong
     tx.start(trip, given, key="a")
     tx.start(trip, {}, key="b")
     tx.start(trip, charge, key="c")  # wrong

@@ -10,6 +10,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from unittest.mock import AsyncMock
@@ -20,12 +21,12 @@ from typer.testing import CliRunner
 from manual import EXAMPLES, ROOT, blocks, patched, write_examples
 from raytx import Call, NotYet, connect
 from raytx.cli.main import cli
-from raytx.testing import ServiceBench, check_app, check_service, given
+from raytx.testing import ServiceBench, check_app, check_service, given, with_fakes
 
 APPS = ["wallets", "cards", "transfers", "bills", "sponsors", "approvals", "checkout"]
 RUN_HERE = {*APPS, "airline", "trips", "patient", "dues", "statements", "spans", "shop_on_ray"}
 RUN_HERE |= {"memberships", "refunds", "nightly", "parties", "flexible", "payments"}
-RUN_HERE |= {"shipments", "ordering"}
+RUN_HERE |= {"restaurant", "ordering", "revising"}
 TEST_MODULES = {
     "test_memberships",
     "test_ordering",
@@ -67,6 +68,7 @@ RUN_ELSEWHERE = {
         "site_settings",
     },
     "web_services/test_web_checks.py": {"web_stock"},
+    "web_services/test_food_guide.py": {"lunch"},
     "system/docs/test_charge_and_refund.py": {"instant_cards"},
     "system/docs/test_queues.py": {"intake", "from_redis", "feed_to_redis"},
     "integration/queues_story.py": {
@@ -384,15 +386,34 @@ def test_the_party_recipe_needs_three_friends_and_no_withdrawal(examples: Path) 
     withdrawn.expect("ABORTED", "WITHDRAWN", debit="ROLLED_BACK")
 
 
-def test_an_orders_status_follows_its_shipments(examples: Path, raytx_connect) -> None:
-    client = raytx_connect("test_ordering:app", opening=True)
-    ordering = importlib.import_module("ordering")
-    client.submit("place", ordering.example(1), key="o1").outcome()
-    client.signal(ordering.packed, key="o1/1", wait_ms=60_000).answer()
-    client.lookup(key="o1/1").applied().answer()
-    status = client.query(ordering.shipments.query_status, "o1").answer()
-    assert status == {"o1/1": "shipped", "o1/2": "open"}
-    assert client.submit("cancel", {"id": "o1/1"}).outcome().code == "NOT_OPEN"
+def revisable_order():
+    ordering, revising = map(importlib.import_module, ("ordering", "revising"))
+    faked = importlib.import_module("test_ordering").app
+    flow = replace(
+        ordering.flow, run=revising.create_order, events=[ordering.verdict, revising.revision]
+    )
+    app = with_fakes(
+        replace(ordering.app, sagas=[flow, ordering.do, ordering.undo]), *faked.services[:2]
+    )
+    return given(app).submitted("create_order", ordering.example(1), key="o1")
+
+
+def test_a_revision_replaces_the_hold_and_needs_a_verdict_of_its_own(examples: Path) -> None:
+    revised = revisable_order().signalled("revision", ["soup", "pie"], item="a")
+    outdated = revised.signalled("verdict", True, item="1", after=timedelta(minutes=1))
+    ended = outdated.expect("ABORTED", "E_WAIT_TIMEOUT", **{"charge.2": "ROLLED_BACK"})
+    assert ended.stored("orders") == {"o1": "CANCELLED"}
+    accepted = outdated.signalled("verdict", True, item="2", after=timedelta(minutes=2))
+    accepted.expect("COMMITTED", charge="ROLLED_BACK", **{"charge.2": "COMMITTED"})
+
+
+def test_a_revision_just_after_the_verdict_is_never_accepted_and_ignored(examples: Path) -> None:
+    accepted, found = revisable_order().signalled("verdict", True, item="1"), set()
+    for after_ms in range(0, 24, 2):
+        after = timedelta(milliseconds=after_ms)
+        ended = accepted.signalled("revision", ["pie"], item="a", after=after).run()
+        found.add((ended.outcome(), *sorted(ended.signals)))
+    assert found == {("ABORTED", "ACCEPTED", "ACCEPTED"), ("COMMITTED", "ACCEPTED", "E_TOO_LATE")}
 
 
 @pytest.mark.slow
@@ -400,4 +421,4 @@ def test_the_order_passes_the_simulator_with_its_fake(examples: Path) -> None:
     options = ["--seeds=5", "--only=contract,simulator", "--workers=1", "--json"]
     ended = CliRunner().invoke(cli, ["test", "test_ordering:app", *options])
     assert ended.exit_code == 0, ended.output
-    assert json.loads(ended.stdout)["simulator"]["place"]["ok"]
+    assert json.loads(ended.stdout)["simulator"]["create_order"]["ok"]
