@@ -121,7 +121,11 @@ def food_app(cards: Service, *, has_subflow: bool) -> App:
     else:
         order = Flow(name="order", input=FoodOrder, run=in_a_chain, services=services)
         second = Flow(
-            name="acceptance", input=PricedOrder, run=acceptance, services=services, events=[verdict]
+            name="acceptance",
+            input=PricedOrder,
+            run=acceptance,
+            services=services,
+            events=[verdict],
         )
         flows = [order, second]
     return App(services=services, flows=flows, edition=2027)

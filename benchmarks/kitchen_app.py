@@ -8,7 +8,7 @@ from sqlalchemy import create_engine, text
 
 from raytx_web import Join
 
-SCHEMA: Final = "CREATE TABLE tickets (id text PRIMARY KEY, state text NOT NULL)"
+SCHEMA: Final = ("CREATE TABLE tickets (id text PRIMARY KEY, state text NOT NULL)",)
 DISH_CENTS: Final = 700
 
 engine = create_engine(os.environ.get("DATABASE_URL", "postgresql+psycopg://"), pool_size=16)

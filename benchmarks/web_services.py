@@ -18,6 +18,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import count, islice
 from tempfile import TemporaryDirectory
+from types import ModuleType
 from typing import Any, Final
 
 import httpx2
@@ -57,8 +58,8 @@ app = App(services, [Flow(name="order", input=Order, run=count_twice, services=s
 
 
 @contextmanager
-def served(name: str, postgres: PostgresServer) -> Iterator[str]:
-    for statement in web_app.SCHEMA:
+def served(name: str, postgres: PostgresServer, module: ModuleType = web_app) -> Iterator[str]:
+    for statement in module.SCHEMA:
         postgres.sql(statement)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url, fd = f"http://127.0.0.1:{listener.getsockname()[1]}", listener.fileno()
@@ -66,7 +67,7 @@ def served(name: str, postgres: PostgresServer) -> Iterator[str]:
         os.environ.update({f"RAYTX_{name.upper()}_{key}": text for key, text in values.items()})
         own = {"DATABASE_URL": postgres.url.replace("://", "+psycopg://"), "RAYTX_SECRET": SECRET}
         options = f"--log-level warning --threads {IN_FLIGHT} --bind fd://{fd}".split()
-        command = [sys.executable, "-m", "gunicorn", *options, "benchmarks.web_app:joined()"]
+        command = [sys.executable, "-m", "gunicorn", *options, f"{module.__name__}:joined()"]
         with subprocess.Popen(command, env=os.environ | own, pass_fds=[fd]) as server:  # noqa: S603
             try:
                 yield url

@@ -243,6 +243,7 @@ class ServiceActor(Actor):
             breakers={name: report._asdict() for name, report in self._provider.report().items()},
             rate_limit=self._async_calls.rate_report() if opened else {},
             warnings=self._process.warnings,
+            external_calls=len(self._async_calls) if opened else 0,
         )
 
     def _metrics(self) -> dict[str, Any]:

@@ -74,7 +74,7 @@ PINS = "pins"
 CHILD_LINKS = f"raytx_labels link WHERE link.name = '{PARENT_LABEL}'"
 HAS_OPEN_PARENT = (
     "EXISTS (SELECT 1 FROM transactions parent "
-    "WHERE parent.txn = link.label AND parent.ended_sequence = 0)"
+    "WHERE parent.txn = link.label AND parent.ended_sequence <= 0)"
 )
 
 

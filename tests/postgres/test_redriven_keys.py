@@ -2,26 +2,15 @@
 
 from contextlib import closing
 
-import pytest
 from msgspec.structs import replace
 
-from postgres.postgres_log import PostgresLog
-from raytx.orchestrator.storage.engines import place_at
+from postgres.log_of_both_engines import log  # noqa: F401 - a fixture
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.messages import ActKind, Redrive
 from raytx.orchestrator.wire.records import Act, Begun, Decided, Ended, Parked, Resolved
 from unit.orchestrator.transaction_log.log_bench import ABORT, DAY, NOW, begun, only, statuses
 
-
-@pytest.fixture(params=["sqlite", "postgres"])
-def log(request, tmp_path):
-    is_shared = request.param == "postgres"
-    place = place_at(request.getfixturevalue("postgres_url") if is_shared else tmp_path)
-    place.create_stores([])
-    made = PostgresLog(place, retention_ms=2 * DAY)
-    made.take()
-    yield made
-    made.store.close()
+# ruff: noqa: F811 - the fixture
 
 
 def aborted(log, key: str = "order", **more) -> str:

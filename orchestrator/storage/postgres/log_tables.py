@@ -6,7 +6,6 @@ from raytx.orchestrator.storage.log_rows import (
     BUCKET_DIGITS,
     CHILD_LINKS,
     EXPIRED_COMMIT,
-    HAS_OPEN_PARENT,
     digest_of_key,
     expired_commit,
     other_sequences,
@@ -31,7 +30,9 @@ from raytx.orchestrator.wire.ids import oldest_id
 
 CUTS_MAX = 1_000
 _SLEEPERS = "SELECT txn FROM sleepers WHERE txn >= ? AND txn < ?"
-_CHILDREN = f"SELECT txn FROM {CHILD_LINKS} AND txn >= ? AND txn < ? AND {HAS_OPEN_PARENT}"
+# Unlike `HAS_OPEN_PARENT`, this needs no lookup for each of the day's children.
+_OPEN = "SELECT txn FROM transactions WHERE ended_sequence = 0 UNION ALL SELECT txn FROM sleepers"
+_CHILDREN = f"SELECT txn FROM {CHILD_LINKS} AND txn >= ? AND txn < ? AND label IN ({_OPEN})"
 _PARENTS = f"SELECT label FROM {CHILD_LINKS} AND label >= ? AND label < ? AND txn >= ?"
 _KEPT = "SELECT txn, key, begun_sequence, decided_sequence, ended_sequence FROM"
 

@@ -7,8 +7,17 @@ import pickle
 import msgspec
 
 from raytx.client.handle import from_message
+from raytx.orchestrator.core.effects import ReplyTo
+from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.errors import RefusedForNowError
-from raytx.orchestrator.wire.messages import Kind, OutcomeMessage, OutcomeStatus, Status
+from raytx.orchestrator.wire.messages import (
+    Kind,
+    OutcomeMessage,
+    OutcomeStatus,
+    Status,
+    SubflowCall,
+    SubmitRequest,
+)
 from raytx.orchestrator.wire.records import Decision
 from unit.orchestrator.core.coordinator_bench import (
     CoreBench,
@@ -80,3 +89,10 @@ def test_the_client_raises_an_error_with_a_retry_delay() -> None:
         "about to stop",
         1_000,
     )
+
+
+def test_the_child_of_a_subflow_is_admitted() -> None:
+    bench, call = draining(), SubflowCall("0" * 32, "open", is_undo=False, number=1)
+    request = SubmitRequest(1, "child", "sample", encode_plain({}), 0, called_by=call)
+    (record,) = bench.core.submit([(ReplyTo("subflow", 1), request)], bench.now_ms).records
+    assert record.called_by.transaction == call.transaction

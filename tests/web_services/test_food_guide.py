@@ -1,0 +1,42 @@
+"""The guide's food order runs on a real database and web app, and passes `raytx test` there."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from benchmarks import kitchen_app
+from benchmarks.web_services import served
+from manual import EXAMPLES, write_examples
+from raytx.testing.postgres_server import PostgresServer
+
+ORDERS = EXAMPLES["restaurant"].partition("  # CREATE")[2].partition("\n")[0]
+
+
+@pytest.mark.slow
+def test_the_food_order_is_checked_and_accepted(postgres_installed, tmp_path, monkeypatch):
+    def run(*command: str) -> str:
+        ended = subprocess.run(
+            [sys.executable, *command], cwd=tmp_path, capture_output=True, text=True, check=False
+        )
+        assert ended.returncode == 0, ended.stdout + ended.stderr
+        return " ".join(ended.stdout.split())
+
+    write_examples(tmp_path)
+    (tmp_path / "orders.sql").write_text(f"CREATE{ORDERS}")
+    for name in ("ORDERS_URL", "KITCHEN_URL", "KITCHEN_BASE_URL", "KITCHEN_SECRET"):
+        # These are removed again after the test.
+        monkeypatch.setenv(f"RAYTX_{name}", "")
+    with (
+        PostgresServer(max_prepared_transactions="32", fsync="off") as orders,
+        PostgresServer(max_prepared_transactions="32", fsync="off") as tickets,
+        served("kitchen", tickets, kitchen_app),
+    ):
+        orders.sql(f"CREATE{ORDERS}")
+        os.environ["RAYTX_ORDERS_URL"] = orders.url
+        options = "--postgres", orders.url, "--schema", "orders.sql"
+        assert "cancel_order" in run("-m", "raytx.cli.main", "test", "ordering:flow", *options)
+        assert run("lunch.py").endswith("'cents': 700} COMMITTED")
+        assert orders.sql("SELECT state FROM orders") == "ACCEPTED"
+        assert tickets.sql("SELECT state FROM tickets") == "PENDING ACCEPTED"
