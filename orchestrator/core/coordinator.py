@@ -784,8 +784,7 @@ class Coordinator:
         if txn is None or txn.run_state is not _NEW:
             self._redrives.on_begun(record, result)
             return
-        if result.begun is not None:
-            txn.complete_begun(result.begun)
+        txn.complete_begun(result.begun)
         if result.status is _STORED and not txn.subscribers and not record.start_ms:
             self._protocol.start(txn)
             return

@@ -248,12 +248,14 @@ class AppendBatch:
             return self._redrive(record, record.origin, bound)
         if record.called_by is not None:
             return self._child(record, record.called_by, bound)
-        return self._begin(record, bound)
+        return self._begin(record, record.origin, bound)
 
-    def _begin(self, record: Begun, bound: str | None) -> AppendResult:
+    def _begin(
+        self, record: Begun, origin: Parent | Tick | None, bound: str | None
+    ) -> AppendResult:
         if bound == record.transaction:
-            return STORED if record.origin is None else self._started(bound)
-        if record.origin is not None and not self._is_pending(record.origin):
+            return STORED if origin is None else self._started(bound)
+        if origin is not None and not self._is_pending(origin):
             return ALREADY_SENT
         if bound is not None:
             return self._bound_elsewhere(bound, record.fingerprint)
@@ -262,9 +264,9 @@ class AppendBatch:
         self._store_begun(self._dated(record) if self._loss.at_ms else record)
         if record.start_ms:
             self._stage(record.delay())
-        if record.origin is not None:
-            self._note_effect(record.origin, record.transaction, record.began_ms)
-        return STORED if record.origin is None else self._started(record.transaction)
+        if origin is not None:
+            self._note_effect(origin, record.transaction, record.began_ms)
+        return STORED if origin is None else self._started(record.transaction)
 
     def _redrive(self, record: Begun, origin: Redrive, bound: str | None) -> AppendResult:
         """Move a key from an aborted attempt to a new one, unless it has moved already."""

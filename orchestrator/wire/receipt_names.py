@@ -4,7 +4,6 @@ A receipt is named after the order's key, so it is found again whatever id and i
 after a restore. These names must never change, or an upgrade would miss the existing receipts.
 """
 
-from base64 import urlsafe_b64decode, urlsafe_b64encode
 from typing import Final, NamedTuple, Self
 
 from raytx.orchestrator.wire.ids import began_ms_of
@@ -80,11 +79,11 @@ class ChildName(NamedTuple):
         """Return None for the identity of any other receipt."""
         match identity.split(":"):
             case parent, "do" | "undo" as role, step, key:
-                return cls(parent, role, step, urlsafe_b64decode(key).decode())
+                return cls(parent, role, step, bytes.fromhex(key).decode())
         return None
 
     def encode(self) -> str:
-        return ":".join((*self[:3], urlsafe_b64encode(self.key.encode()).decode()))
+        return ":".join((*self[:3], self.key.encode().hex()))
 
 
 class CommittedVote(NamedTuple):

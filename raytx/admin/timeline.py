@@ -324,7 +324,7 @@ def join_timeline(
         input=redact(shown_value(begun.input)),
         steps=steps,
         children=[
-            *_subflow_children(log, transaction),
+            *(_subflow_children(log, transaction) if stored.flow else ()),
             *(_child(log, step) for step in steps if step.is_send and step.operation == "start"),
         ],
         events=[

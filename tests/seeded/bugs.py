@@ -6,6 +6,7 @@ from seeded.bugs_of_core import CORE
 from seeded.bugs_of_log import LOG
 from seeded.bugs_of_services import SERVICES
 from seeded.bugs_of_shards import SHARDS
+from seeded.bugs_of_subflows import SUBFLOWS
 from seeded.bugs_of_syncs import SYNCS
 
-BUGS: Final = (*CORE, *SHARDS, *LOG, *SERVICES, *SYNCS)
+BUGS: Final = (*CORE, *SHARDS, *LOG, *SERVICES, *SYNCS, *SUBFLOWS)

@@ -17,7 +17,7 @@ from conformance.log_batches import run_log
 from raytx.orchestrator.application.app import load_app
 from raytx.testing import Options, Scenario, Simulator, Workload, given
 from seeded.patching import Bug
-from simulation import generated
+from simulation import generated, subflow_orders
 
 LOG_SEEDS_MAX = 50
 # The number of further seeds to try, with the same options, if the known seed no longer catches a
@@ -34,7 +34,8 @@ _SAGAS = {
     "purchase": ("simulation.checkout:app", "buy"),
     "providers": ("simulation.shop_with_providers:app", "place_order"),
 }
-SCHEDULES = (*_SAGAS, "generated")
+_GENERATED = {"generated": generated, "subflows": subflow_orders}
+SCHEDULES = (*_SAGAS, *_GENERATED)
 Schedule = tuple[int, Options]
 
 
@@ -59,8 +60,8 @@ class Caught:
 @cache
 def simulator(workload: str) -> Simulator:
     """The simulator of a workload; the unchanged product creates its seed data."""
-    if workload == "generated":
-        return generated.simulator()
+    if workload in _GENERATED:
+        return _GENERATED[workload].simulator()
     app, saga = _SAGAS[workload]
     return Simulator(Workload(load_app(app), saga))
 

@@ -145,7 +145,6 @@ class SubflowWorkload(Workload):
             mix=rng.pick("other orders", (0.0, 0.7)),
             decline=options.decline / 4,
             transient=options.transient / 2,
-            redrives=rng.pick("redrives", (0.0, 0.5)),
             connections_max=rng.pick("connections", (2, 0, 0)),
             database_faults=rng.pick("database faults", (0, 0, 0, 1)),
         )

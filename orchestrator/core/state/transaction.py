@@ -312,9 +312,9 @@ class Transaction(msgspec.Struct, eq=False):
     def renew_deadline(self, from_ms: int) -> None:
         self.deadline_ms = from_ms + self.duration_ms
 
-    def complete_begun(self, begun: Begun) -> None:
-        assert self.run_state is RunState.NEW
-        self.begun = begun
+    def complete_begun(self, stored: Begun | None) -> None:
+        """Take over the record of a subflow's child, to which the log has added some fields."""
+        self.begun = stored or self.begun
 
     def take_subscribers(self) -> list[Subscriber]:
         subscribers, self.subscribers = self.subscribers, []

@@ -516,7 +516,8 @@ class _CleanRun:
         self._sample_performs(commit, sends=False)
         for name, service in self._app.web_services.items():
             # A later call could not follow this write, which the test may not commit.
-            if not service.stays_open and self._unsealed.pop(name, None):
+            if not service.stays_open and name in self._unsealed:
+                del self._unsealed[name]
                 self._databases[name].finish(self.transaction, commits=False)
 
     def discard(self) -> None:
