@@ -1,4 +1,4 @@
-"""Redrives and late cancels last in data formats 24 and 25, and earlier formats migrate to them."""
+"""Redrives, late cancels and subflows last in data formats 24 and 25, and earlier formats migrate to them."""
 
 from contextlib import closing
 from pathlib import Path
@@ -10,7 +10,8 @@ from raytx.admin.redrive import refuse_older_deployment
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import data_version
 from raytx.orchestrator.transaction_log.reader import LogReader
-from release import dispensary, swapping
+from polling import until
+from release import cafeteria, dispensary, swapping
 from release.postgres_dumps import restore
 from release.reading import raytx, unpack
 from release.stored_formats import WAIT_S
@@ -42,6 +43,17 @@ def test_keys_stay_with_their_newest_attempts_and_a_cancel_is_remembered(sample:
             assert (outcome.value, client.lookup(transaction=outcome.redrive_of).outcome(WAIT_S).code) == (1, "WRONG_RULE")
             (repeat,) = Operator(client).redrive([outcome.redrive_of], who="bob")
             assert repeat.redriven_as == outcome.transaction
+    assert raytx(data, "audit")["ok"]
+
+
+@pytest.mark.parametrize("sample", [("cafeteria", 24), ("cafeteria", 25)], indirect=True)
+def test_a_waiting_parent_keeps_its_subflow_or_undoes_it(sample: tuple[int, Path]) -> None:
+    _, data = sample
+    with connect(data, app=cafeteria.app, in_process=True) as client:
+        for key, status in (("kept", "COMMITTED"), ("returned", "ABORTED")):
+            client.signal(cafeteria.tasted, key == "kept", key=key).answer(WAIT_S)
+            assert client.lookup(key=key).outcome(WAIT_S).status.name == status
+        until(lambda: client.query(cafeteria.counter.query_moves).answer(), {"kept": [1], "returned": [1, -1]})
     assert raytx(data, "audit")["ok"]
 
 

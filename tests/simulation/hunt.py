@@ -121,7 +121,12 @@ def hunt(
         f"{found.schedules + found.idle:,} schedules in {found.cpu_s:.0f} CPU s: "
         f"{found.committed:,} committed, {found.aborted:,} aborted, {found.faults:,} faults, "
         f"{situations[Situation.REDRIVEN]:,} redrives "
-        f"({situations[Situation.REDRIVEN_IN_DOUBT]:,} in doubt after a restore); "
+        f"({situations[Situation.REDRIVEN_IN_DOUBT]:,} in doubt after a restore), "
+        f"{situations[Situation.SUBFLOW_DO]:,} tries of a subflow's do and "
+        f"{situations[Situation.SUBFLOW_UNDO]:,} of its undo "
+        f"({situations[Situation.SUBFLOW_OLD]:,} beyond the retention, "
+        f"{situations[Situation.SUBFLOW_REDRIVEN]:,} in redrives, "
+        f"{situations[Situation.SUBFLOW_RESUBMITTED]:,} lost parents submitted again); "
         f"{search.failures} failed, with {told} distinct violations",
         flush=True,
     )

@@ -18,7 +18,7 @@ from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.databases.faults import ROWS
 from simulation.databases.model import with_empty_databases
-from simulation.generated import DAY_MS, VERDICT, Input
+from simulation.generated import DAY_MS, VERDICT, Input, with_redrives
 from simulation.generated_sql import Tables
 from simulation.generated_web import WebTables
 from simulation.programs import Carrier, Machine, Op, Program
@@ -137,6 +137,9 @@ class SubflowWorkload(Workload):
         super().__init__(app, "order")
 
     def draw(self, rng: SeededRandom) -> Options:
+        return with_redrives(self._draw_without_redrives(rng), rng)
+
+    def _draw_without_redrives(self, rng: SeededRandom) -> Options:
         options = super().draw(rng)
         options = replace(
             options,

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from raytx import Abort, App, DefiniteError, Schedule, Tx
-from raytx.orchestrator.wire.messages import Redrive
+from raytx.orchestrator.wire.messages import Redrive, SubflowCall
 from raytx.orchestrator.wire.records import (
     Begun,
     Decided,
@@ -89,6 +89,9 @@ def test_the_check_finds_each_kind_of_broken_history() -> None:
     assert findings(attempt("a", "ABORTING"), second) == ["b replaces a, which is ABORTING"]
     assert "several attempts" in findings(aborted, second, attempt("c", "ABORTED", "a"))[0]
     assert "a cancel was confirmed" in findings(aborted, second, withdrawn="a")[0]
+    call = SubflowCall("parent", "open", is_undo=False, number=1)
+    child = replace(aborted, begun=replace(aborted.begun, called_by=call))
+    assert findings(child, second) == ["b replaces a, which only its parent may run"]
 
 
 BUGS = {

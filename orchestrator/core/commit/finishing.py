@@ -267,10 +267,13 @@ class Finishing:
             self._retry_finish(txn, progress, reply)
 
     def _retry_finish(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
-        is_refused = reply.status is Status.NO
+        # Retries cannot help the rollback of a subflow whose child an operator has resolved.
+        needs_operator = progress.kind is _ROLLBACK and reply.code == ErrorCode.FAILOVER
+        is_refused = reply.status is Status.NO or needs_operator
         is_new_code = progress.parked and reply.code != progress.error_code
         is_own = progress.step.service == OWN_SERVICE
-        if is_new_code and is_own and (is_refused or reply.code == ErrorCode.UNKNOWN):
+        is_final = is_own and (is_refused or reply.code == ErrorCode.UNKNOWN)
+        if is_new_code and (is_final or needs_operator):
             # Park the step afresh, so that the operator sees why its target refuses it now.
             progress.set_parked(parked=False)
             is_refused = True

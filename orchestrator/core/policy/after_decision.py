@@ -18,7 +18,9 @@ MANUAL_CODES: Final = (ErrorCode.KEY_ABORTED, ErrorCode.FAILOVER)
 def on_error(step: StepFacts, wall_ms: int, *, is_refused: bool) -> ParkStep | None:
     """An attempt has failed. Only a provider or an after-commit step can refuse at this point."""
     if is_refused or step.is_exhausted:
-        return ParkStep(RuleName.FINISH_FAILED, step.error_code, step.error_message)
+        # `NotYet` has no code, and the log would take a record without one for an unparking.
+        code = step.error_code or ErrorCode.TIMEOUT
+        return ParkStep(RuleName.FINISH_FAILED, code, step.error_message)
     # The step has no deadline, and waiting forever would block the log's retention.
     if step.waits_since_ms is not None and wall_ms - step.waits_since_ms >= WAIT_MS_MAX:
         message = f"the step has waited for a day: {step.error_message}"

@@ -47,6 +47,9 @@ class RedrivingOperator:
         if txn in self._seen or decided.decision is Decision.COMMIT or has_bug:
             return
         self._seen.add(txn)
+        # Most aborts of subflows are left alone, or refusals would use up the limit.
+        if begun.called_by and not rng.hits("redrive of a child", 0.2):
+            return
         if not (self._left and rng.hits("redrive", cluster.options.redrive)):
             return
         self._left -= 1
@@ -111,6 +114,8 @@ def wrong_attempts(
     for txn, stored in history.items():
         if isinstance(origin := stored.begun.origin, Redrive):
             old = history.get(origin.transaction)
+            if old is not None and old.begun.called_by:
+                yield f"{txn} replaces {origin.transaction}, which only its parent may run"
             if old is not None and old.state is not TransactionState.ABORTED:
                 yield f"{txn} replaces {origin.transaction}, which is {old.state.name}"
             if replaced[origin.transaction] > 1:

@@ -78,6 +78,7 @@ class Situation(StrEnum):
     SUBFLOW_LATE = "a try that the log refuses because its parent has gone on"
     SUBFLOW_OLD = "a try whose parent is below the watermark"
     SUBFLOW_IN_DOUBT = "a try whose parent predates a restore"
+    SUBFLOW_REDRIVEN = "a try whose parent is a redrive"
     SUBFLOW_RESUBMITTED = "a lost parent of a committed subflow that is submitted again"
 
     SEALED = "a vote in a service's own database"

@@ -114,6 +114,23 @@ def test_a_refusing_undo_parks_its_parent_and_slows_down_until_the_cause_is_gone
     assert 20 < len(children(ended, "undo")) < 30
 
 
+def test_a_slow_undo_parks_its_parents_step_until_it_ends():
+    async def slowly(tx: Tx, ticket: Ticket) -> None:
+        await tx.sleep(timedelta(minutes=3))
+        await cancel_ticket(tx, ticket)
+
+    scenario = given(diner(undo=slowly)).submitted("dine", {}).signalled(verdict, False)
+    ended = scenario.expect("ABORTED", open_ticket="ROLLED_BACK")
+    assert [step for _, step in ended._cluster.parked] == ["open_ticket"]
+
+
+def test_a_redriven_parent_runs_do_again():
+    cancelled = MEAL.cancelled("meal", after=HOUR)
+    redriven = cancelled.redriven("meal", include=["cancelled"])
+    ended = redriven.lasting(3 * HOUR).run()
+    assert events(ended) == ["m1 open", "m1 cancelled", "m1 open"]
+
+
 async def buggy(tx: Tx, meal: Meal) -> Ticket:
     raise KeyError("no such dish")
 
