@@ -82,7 +82,7 @@ def test_a_fault_that_never_happens_is_an_error() -> None:
 
 def test_an_unexpected_outcome_is_reported_with_the_trace() -> None:
     with pytest.raises(
-        AssertionError, match=r"transaction-0: COMMITTED .*expected ABORTED(.|\n)*gets commands"
+        AssertionError, match=r"transaction-0: COMMITTED .*expected ABORTED(.|\n)*answered: "
     ):
         given(app).submitted("book_trip", TRIP).expect("ABORTED")
 

@@ -80,7 +80,8 @@ class Probes:
             yield Situation.SUBFLOW_RETRIED, call.number > 1
             yield Situation.SUBFLOW_OLD, began_ms_of(call.transaction) < self._watermark_ms
             yield Situation.SUBFLOW_IN_DOUBT, result.begun.due_ms
-            parent = self._cluster.log.contents.transactions.get(call.transaction)
+            log = self._cluster.served_log()
+            parent = log and log.transactions.get(call.transaction)
             yield Situation.SUBFLOW_REDRIVEN, parent and parent.begun.redrive_of
 
     def _note(self, tests: _Tests) -> None:

@@ -77,9 +77,13 @@ class RedrivingOperator:
             elif isinstance(record, Act) and result.redriven_as:
                 cluster.reach(Situation.CANCEL_OVERTAKEN)
             elif isinstance(record, Decided) and result.decided and cluster.faulty:
-                stored = cluster.log.contents.transactions.get(record.transaction)
+                stored = self._find(record.transaction)
                 if stored is not None:
                     self.consider(stored.begun, result.decided)
+
+    def _find(self, transaction: str) -> StoredTransaction | None:
+        log = self._cluster.served_log()
+        return log.transactions.get(transaction) if log else None
 
     def _count(self, attempt: str, result: AppendResult) -> None:
         cluster = self._cluster
@@ -88,7 +92,7 @@ class RedrivingOperator:
         elif result.status is AppendStatus.STORED and attempt not in self._stored_attempts:
             self._stored_attempts.add(attempt)
             cluster.reach(Situation.REDRIVEN)
-            stored = cluster.log.contents.transactions.get(attempt)
+            stored = self._find(attempt)
             if stored and stored.begun.due_ms:
                 cluster.reach(Situation.REDRIVEN_IN_DOUBT)
 
