@@ -7,6 +7,7 @@ import os
 import time
 from collections import Counter
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from itertools import cycle
 
 import psutil
@@ -69,10 +70,12 @@ class FoodRun(ExitStack):
         return keys
 
     def decide(self, keys):
+        """Send the verdicts and cancels, and return functions that wait for their answers."""
+        cancel, signal = self.client.cancel, partial(self.client.signal, food_orders.verdict)
         return [
-            self.client.cancel(key=key)
+            cancel(key=key).outcome
             if self.fates[key] == "cancel"
-            else self.client.signal(food_orders.verdict, self.fates[key] == "accept", key=key)
+            else signal(self.fates[key] == "accept", key=key).answer
             for key in keys
             if self.fates[key] != "expire"
         ]
@@ -139,7 +142,7 @@ def test_rows_and_holds_match_the_outcomes(postgres_installed, tmp_path, monkeyp
             else:
                 run.kill(fault)
             for answer in answers:
-                answer.answer(PATIENCE_S)
+                answer(PATIENCE_S)
             say(f"round {number + 1}: {fault}")
             run.check_waiting(waiting := placed)
         run.decide(waiting)

@@ -143,6 +143,7 @@ def _compiled(function: FunctionType, text: str) -> CodeType:
     if isinstance(changed, property):
         assert changed.fget is not None
         changed = changed.fget
+    changed = inspect.unwrap(changed)
     assert isinstance(changed, FunctionType)
     _check_names(function, changed.__code__)
     return changed.__code__
