@@ -107,6 +107,7 @@ from raytx.orchestrator.wire.records import (
     TransactionState,
     Woken,
 )
+from raytx.orchestrator.wire.subflows import check_free_key
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _STORED, _FENCED, _NEW = AppendStatus.STORED, AppendStatus.FENCED, RunState.NEW
@@ -624,13 +625,13 @@ class Coordinator:
 
         The input is decoded last, so that a refusal for lack of capacity costs little.
         """
-        if (problem := check_key(request.key)) is not None:
+        is_child = request.called_by is not None
+        if problem := check_key(request.key) or (None if is_child else check_free_key(request.key)):
             return rejection(caller, ErrorCode.INVALID_KEY, problem)
         partition = partition_of_key(request.key)
         if partition not in self._open.epochs:
             return retry_message(caller.number)
         # A subflow's parent was admitted, and cannot end or free its slot without its child.
-        is_child = request.called_by is not None
         if (refused := self._refusal(caller, request.saga, is_child=is_child)) is not None:
             return refused
         if not is_child and (overload := self._capacity.overload_for(request)) is not None:

@@ -131,6 +131,11 @@ def test_a_redriven_parent_runs_do_again():
     assert events(ended) == ["m1 open", "m1 cancelled", "m1 open"]
 
 
+def test_a_caller_cannot_take_the_key_of_a_child():
+    scenario = given(app).submitted("jam", {}, key=f"{'0' * 32}-open_ticket/undo.1")
+    scenario.expect("REJECTED", "E_INVALID_KEY")
+
+
 async def buggy(tx: Tx, meal: Meal) -> Ticket:
     raise KeyError("no such dish")
 
