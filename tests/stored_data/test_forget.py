@@ -372,7 +372,7 @@ KEPT = {
     *("name", "step", "service", "operation", "abandoned", "released", "event", "who"),
     *("any_of", "schedule", "target", "relies_on", "lane", "undone", "unsettled", "stale_at"),
     # These are derived from keys, and from the names of sagas and fields.
-    *("identity", "doubted_sagas", "served", "marks"),
+    *("identity", "receipt_name", "doubted_sagas", "served", "marks"),
     # A redrive's fixed words, and the id of its new attempt.
     *("include", "redriven_as"),
     # The log removes carried votes from a decision before it stores the record.
