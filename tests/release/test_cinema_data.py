@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from contextlib import nullcontext, suppress
+from copy import deepcopy
 from pathlib import Path
 
 import httpx2
@@ -67,11 +68,27 @@ def data(name: str, postgres, tmp_path: Path):
     postgres.sql(f"DROP SCHEMA IF EXISTS {name} CASCADE")
 
 
+def corrected(found: dict) -> dict:
+    """Apply the two corrections of 0.7.0 to what `raytx show` printed. Everything else must be unchanged.
+
+    An SQL step was given the times of the transaction's decision and end, and the wait before a start was called a timer.
+    """
+    found = deepcopy(found)
+    for shown in found["shown"]:
+        for step in shown["steps"]:
+            if step["service"] == "till" and (step["prepared_ms"], step["finished_ms"]) == (shown["decided_ms"], shown["ended_ms"]):
+                step.update(prepared_ms=0, finished_ms=0)
+        if shown["start_ms"]:
+            for before, now in (("stage 0: wait for a timer", "queued"), ("woken without an event", "left the queue")):
+                next((event for event in shown["events"] if event["what"] == before), {})["what"] = now
+    return found
+
+
 def test_stored_data_reads_the_same_and_can_be_settled(name: str, app: str, data: Path, till: str) -> None:
     place = place_at(data)
     version, first_format, workers = WRITTEN_BY[name.removeprefix("sql_")]
     assert (data_version(place), place.record().workers) == ((version, first_format + place.is_shared), workers)
-    assert lost(expected(name)["found"], contents(data, every=True)) == []
+    assert lost(corrected(expected(name)["found"]), contents(data, every=True)) == []
     assert changes(data, app) == expected(name)["changes"]
     raytx(data, "settle")
     assert (sql(till, PREPARED), sql(till, SALES)) == (0, "ann 950, dan 2750")
