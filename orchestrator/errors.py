@@ -511,10 +511,11 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.KEY_ABORTED: CatalogueEntry(
         "a `tx.start` or `client.start` started nothing, because its key belongs to a transaction "
         "that was cancelled or aborted",
-        "see `raytx show` for the reason; if the work should still run, use `raytx redrive`",
+        "see `raytx show` for the reason; if the work should still run, use `raytx redrive`, or "
+        "start it under an unused key",
         parked_remedy="the child's key has aborted, so nothing was started: if the child should "
-        "still run, `raytx redrive` its key and retry the parent; otherwise run `raytx resolve ID "
-        "STEP`",
+        "still run, `raytx redrive` its key and retry the parent. Otherwise, or once you have "
+        "submitted it under another key, run `raytx resolve ID STEP`",
     ),
     ErrorCode.NOT_REDRIVABLE: CatalogueEntry(
         "a redrive was refused, and nothing was started",

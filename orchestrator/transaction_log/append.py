@@ -121,7 +121,7 @@ class Known(NamedTuple):
     `bound` maps keys to ids. `stored` has three groups of transactions: those bound to the keys,
     those that the batch names but that are not open, and the flows for which the batch has a wait,
     a wake or an event. `acts` has the earlier operator actions on each transaction that gets a new
-    action, or is redriven.
+    action or a late event, or is redriven.
     """
 
     bound: dict[str, str]
@@ -660,7 +660,16 @@ class AppendBatch:
         result = self._store_event(record)
         if record.origin is not None and result is STORED:
             self._note_effect(record.origin, record.transaction, record.at_ms)
+        if result.decided is not None and result.decided.decision is Decision.ABORT:
+            return replace(result, redriven_as=self._late_event(record))
         return result
+
+    def _late_event(self, record: Signalled) -> str:
+        """Remember that an aborted flow has refused an event; return its successor, or ""."""
+        acts = self._acts_on(record.transaction)
+        if all(act.kind not in (ActKind.LATE_EVENT, ActKind.REDRIVE) for act in acts):
+            self._store_act(Act(record.transaction, ActKind.LATE_EVENT, "", "", record.at_ms))
+        return successor(acts)
 
     def _store_event(self, record: Signalled) -> AppendResult:
         txn = record.transaction

@@ -15,7 +15,7 @@ from typing import NamedTuple, Self
 
 import msgspec
 
-from raytx.orchestrator.core.policy.redrive_rules import LogTimes
+from raytx.orchestrator.core.policy.redrive_rules import UNLISTED, LogTimes
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.storage.log_rows import (
     LABEL_NAMES,
@@ -66,7 +66,6 @@ from raytx.orchestrator.transaction_log.verify import problems
 from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.ids import is_id
 from raytx.orchestrator.wire.log_messages import Pauses
-from raytx.orchestrator.wire.messages import ActKind
 from raytx.orchestrator.wire.records import Act, Begun, Decided, Record, Resolved, StoredTransaction
 
 __all__ = ["LogReader", "StoredRecord", "TransactionQuery", "TransactionSummary"]
@@ -233,11 +232,11 @@ class LogReader:
         where, values = ("", []) if transaction is None else ("WHERE txn = ? ", [transaction])
         query = f"SELECT number, data FROM acts {where}ORDER BY number DESC"  # noqa: S608 - constant terms
         acts = starmap(stored_act, self._sql.stream(query, values))
-        listed = (stored for stored in acts if stored.act.kind is not ActKind.LATE_CANCEL)
+        listed = (stored for stored in acts if stored.act.kind not in UNLISTED)
         return list(islice(listed, None if limit < 0 else limit))
 
     def all_acts(self, transaction: str) -> list[Act]:
-        """The actions on a transaction, including the late cancels that `acts` leaves out."""
+        """The actions on a transaction, including those that `acts` leaves out."""
         return acts_on(self._sql, transaction)
 
     @property

@@ -710,6 +710,7 @@ class LogStore:
         records = [item.record for request in requests for item in request.records]
         keys, begun, named = [], set(), set[str]()
         acted_on = {one.redrive_of for one in records if type(one) is Begun and one.origin} - {""}
+        acted_on.update(one.transaction for one in records if self._is_late_event(one))
         for record in records:
             if isinstance(record, (Begun, CancelledKey)):
                 keys.append(record.key)
@@ -736,6 +737,11 @@ class LogStore:
         stored = self.tables.stored(wanted) if wanted else []
         acts = self.tables.acts_of(sorted(acted_on)) if acted_on else []
         return requests, Known(bound, {txn.begun.transaction: txn for txn in stored}, acts)
+
+    def _is_late_event(self, record: object) -> bool:
+        if type(record) is not Signalled:
+            return False
+        return (flow := self._open.get(record.transaction)) is None or flow.decided is not None
 
     def _count_take(self, request: TakeRequest, changes: LogChanges) -> int:
         """Count a shard's incarnations that took partitions in this run; return its restarts."""

@@ -38,7 +38,7 @@ class AppendResult(Wire, frozen=True):
     status: AppendStatus
     decided: Decided | None = None
     stored: StoredTransaction | None = None
-    # For a redrive or a late cancel, the attempt that has already replaced the transaction.
+    # For a redrive, late cancel or late event, the attempt that has replaced the transaction.
     redriven_as: str = ""
     # Why a redrive was refused.
     obstacle: str = ""

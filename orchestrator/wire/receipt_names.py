@@ -7,7 +7,7 @@ after a restore. These names must never change, or an upgrade would miss the exi
 from typing import Final, NamedTuple, Self
 
 from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.messages import Parent
+from raytx.orchestrator.wire.messages import Parent, Redrive
 from raytx.orchestrator.wire.records import Begun, receipt_prefix
 
 # How far the clocks of a database server and the deployment may differ.
@@ -37,6 +37,8 @@ class OrderName(NamedTuple):
         # A key that contains the parent's id changes if the parent begins again.
         is_unstable = isinstance(origin, Parent) and origin.transaction in begun.key
         name = former if is_unstable else receipt_prefix(begun.key)
+        if isinstance(origin, Redrive):
+            name = origin.receipt_name or name
         return cls(name, former, begun.fingerprint[:16].hex())
 
     @classmethod

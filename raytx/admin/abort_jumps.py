@@ -13,6 +13,7 @@ from math import sqrt
 from typing import Final, NamedTuple
 
 from raytx.admin.abort_kinds import AbortKind, abort_kind
+from raytx.orchestrator.core.policy.redrive_rules import has_cancel
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.place import DeployedRelease
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
@@ -149,7 +150,7 @@ class _Decisions:
 
 
 def _has_orders_left(log: LogReader, jump: AbortJump) -> bool:
-    """Whether some of the aborts still have their key. A redrive reaches the newest ones last."""
+    """Whether some aborts are neither redriven nor withdrawn. A redrive takes the newest last."""
     query = TransactionQuery(
         saga=jump.saga,
         code=jump.example.code,
@@ -159,7 +160,11 @@ def _has_orders_left(log: LogReader, jump: AbortJump) -> bool:
     )
     aborts = log.find(query)
     bound = log.bound_to([one.key for one in aborts])
-    return any(bound.get(one.key) == one.transaction for one in aborts)
+    return any(
+        bound.get(one.key) == one.transaction
+        and not (jump.until_ms and has_cancel(log.all_acts(one.transaction)))
+        for one in aborts
+    )
 
 
 def _blamed(sample: Sample, deployed_ms: int) -> Sample:

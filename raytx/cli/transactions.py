@@ -79,7 +79,9 @@ def list_transactions(
         if not found:
             print_note(unknown_code_hint(query.code, log))
             print_note(unknown_label(query, log, lambda: deployed_app(place), is_hint=True))
-    plain = [_summary_json(one) | {"value": values.get(one.transaction)} for one in found]
+    # JSON has no NaN or infinity, so these become null, as they do over HTTP.
+    finite = msgspec.json.decode(msgspec.json.encode(values))
+    plain = [_summary_json(one) | {"value": finite.get(one.transaction)} for one in found]
     table = transactions_table(found, time.time_ns() // 1_000_000, output.console().width, values)
     reasons = [] if as_json else [*_parked_messages(found), *_failing_messages(place, found)]
     shown = Group(table, *reasons) if found else "no matching transactions"

@@ -102,7 +102,7 @@ class Start:
                 ErrorCode.KEY_ABORTED,
                 f"key: nothing was started, because a submit or a cancel has used this key, and "
                 f"its transaction {transaction} has aborted with {outcome.code}: if the work "
-                "should still be done, run it again with `raytx redrive`",
+                "should still be done, start it with a new key, or let an operator redrive it",
                 field="key",
             )
 

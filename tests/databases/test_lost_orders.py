@@ -9,7 +9,7 @@ from psycopg.errors import LockNotAvailable
 from databases.banks import PATIENCE_S, Script, sql, transfer
 from databases.incidents import NOWHERE, purchase
 from polling import until
-from raytx import DefiniteError, Settings, connect
+from raytx import Abort, DefiniteError, Settings, connect
 from raytx.actors.runtime.databases import actor, entries
 from raytx.actors.runtime.databases.connection import DatabaseConnection
 from raytx.actors.runtime.databases.jobs import Receipt, Vote
@@ -132,6 +132,43 @@ def test_a_child_that_begins_again_finds_its_receipt(rig, ops, monkeypatch, is_o
     ops.await_parking()
     ops.operator.retry(["order"], who="me", served=[])
     until(lambda: (child := ops.stored(key)) and child.parked)
+    ops.operator.retry([key], who="me", served=[])
+    assert rig.client.lookup(key=key).applied().answer(PATIENCE_S).committed
+    assert (rig.balances(), ops.violations()) == ([90, 110], [])
+
+
+@pytest.mark.parametrize("has_id", [False, True])
+def test_a_child_that_begins_again_finds_the_receipt_of_its_lost_redrive(
+    rig, ops, monkeypatch, has_id
+):
+    async def parent(tx):
+        tx.start("run", Script(name="child"), key=f"child/{tx.transaction * has_id}")
+
+    async def child(tx):
+        if is_faulty:
+            raise Abort("WRONG_RULE")
+        await transfer(tx, 10)
+
+    def back_up_and_commit(*given):
+        patch.undo()
+        ops.back_up()
+        FlowDriver._commit(*given)
+
+    rig.functions["child"] = child
+    with monkeypatch.context() as patch:
+        patch.setattr(FlowDriver, "_commit", back_up_and_commit)
+        is_faulty = True
+        key = f"child/{rig.run(parent, key='order').transaction * has_id}"
+    for is_last in (False, True):
+        until(lambda: (found := ops.stored(key)) and found.ended_ms)
+        is_faulty = not is_last
+        assert ops.operator.redrive([key], who="me")[0].done == "done"
+        rig.client.lookup(key=key).applied().answer(PATIENCE_S)
+    assert rig.balances() == [90, 110]
+    ops.restore()
+    ops.await_parking()
+    ops.operator.retry(["order"], who="me", served=[])
+    until(lambda: (found := ops.stored(key)) and found.parked)
     ops.operator.retry([key], who="me", served=[])
     assert rig.client.lookup(key=key).applied().answer(PATIENCE_S).committed
     assert (rig.balances(), ops.violations()) == ([90, 110], [])

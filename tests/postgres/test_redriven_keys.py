@@ -7,7 +7,16 @@ from msgspec.structs import replace
 from postgres.log_of_both_engines import log  # noqa: F401 - a fixture
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.messages import ActKind, Redrive
-from raytx.orchestrator.wire.records import Act, Begun, Decided, Ended, Parked, Resolved
+from raytx.orchestrator.wire.records import (
+    Act,
+    Begun,
+    Decided,
+    Decision,
+    Ended,
+    Parked,
+    Resolved,
+    Signalled,
+)
 from unit.orchestrator.transaction_log.log_bench import ABORT, DAY, NOW, begun, only, statuses
 
 # ruff: noqa: F811 - the fixture
@@ -47,6 +56,17 @@ def test_the_log_orders_a_late_cancel_and_a_redrive(log) -> None:
     assert statuses(results) == ["STORED", "REFUSED", "STORED", "REFUSED"]
     assert "--include cancelled" in results[1].obstacle
     assert results[3].redriven_as == new.transaction
+
+
+def test_late_events_leave_one_record_and_only_after_an_abort(log) -> None:
+    ended, aborting, committed = aborted(log), log.begin("aborting"), log.begin("committed")
+    log.append(Decided(aborting, ABORT, NOW, "WRONG"), Decided(committed, Decision.COMMIT, NOW))
+    orders = ended, aborting, committed
+    late = [Signalled(txn, event, "", b"", "", NOW) for txn in orders for event in "ab"]
+    for _ in range(2):
+        assert set(statuses(log.append(*late))) == {"REFUSED"}
+    with closing(LogReader(log.path.read_log())) as reader:
+        assert [len(reader.all_acts(txn)) for txn in orders] == [1, 1, 0]
 
 
 def test_only_an_abort_that_has_ended_loses_its_key(log) -> None:

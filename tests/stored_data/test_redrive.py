@@ -16,8 +16,10 @@ from manual import ROOT, blocks
 from polling import until
 from raytx import Abort, App, DefiniteError, Flow, Operator, Settings, TransactionQuery, Tx, connect
 from raytx.admin import redrive as redrive_module
+from raytx.admin.deployed import open_log
 from raytx.admin.timeline import timeline
 from raytx.cli.main import cli
+from raytx.orchestrator.core.flows.signals import Signals
 from raytx.orchestrator.core.recovery.redrives import Redrives
 from raytx.orchestrator.storage.formats import DataVersion
 from stored_data import pharmacy
@@ -162,6 +164,37 @@ def test_events_are_not_copied(client) -> None:
     assert (signal.answer(30), outcome_of(client, "ann").committed) == (result.redriven_as, True)
 
 
+def test_an_event_that_came_after_the_abort_needs_the_word_signalled(client) -> None:
+    """The event may be the customer's withdrawal, or a payment that the new attempt would await."""
+    (old,) = refuse(client, "ann")
+    with pytest.raises(DefiniteError, match="E_TOO_LATE"):
+        client.signal("approved", {"patient": "ann"}, key="ann").answer(30)
+    assert Operator(client).acts() == []
+    assert "--include signalled" in refusal(client, "ann")
+    (result,) = redrive(client, include=["signalled"])
+    with pytest.raises(DefiniteError, match=f"E_TOO_LATE.*redriven as {result.redriven_as}"):
+        client.signal("approved", {"patient": "ann"}, transaction=old).answer(30)
+
+
+@on_sqlite
+def test_an_event_that_races_the_redrive_reaches_the_new_attempt(client, monkeypatch) -> None:
+    old = client.start("approve", {"patient": "ann"}, key="ann").answer(30)
+    client.cancel(key="ann").outcome(30)
+    settle(client)
+    Insurer.minimum = 0
+    with open_log(client.deployment.place) as log:
+        stale = [log.stored(old)]
+    (result,) = redrive(client, ["ann"], include=["cancelled"])
+    signal = Signals.signal
+
+    def with_stale_lookup(signals, caller, request, stored, **more) -> None:
+        signal(signals, caller, request, stale.pop() if stale else stored, **more)
+
+    monkeypatch.setattr(Signals, "signal", with_stale_lookup)
+    assert client.signal("approved", {"patient": "ann"}, key="ann").answer(30) == result.redriven_as
+    assert (stale, outcome_of(client, "ann").committed) == ([], True)
+
+
 @on_sqlite
 def test_a_redrive_never_runs_before_the_original_start_time(client) -> None:
     at = datetime.now(UTC).replace(microsecond=0) + timedelta(days=3)
@@ -221,6 +254,8 @@ def test_forgetting_one_attempt_erases_all_and_prevents_a_redrive(client) -> Non
 def test_a_key_that_was_never_submitted_has_nothing_to_run(client) -> None:
     client.cancel(key="ann").outcome(30)
     assert "before anything was submitted" in refusal(client, "ann", include=["cancelled"])
+    with pytest.raises(DefiniteError, match=r"E_KEY_ABORTED.*with a new key"):
+        client.start("fill", {"patient": "ann"}, key="ann").answer(30)
 
 
 @on_sqlite

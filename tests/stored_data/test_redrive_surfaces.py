@@ -1,21 +1,29 @@
 """Redrives over HTTP and in the console, on a running deployment."""
 
+# ruff: noqa: F811 - the tests take an imported fixture
+
+import asyncio
+import json
+import math
 import re
 from html import unescape
 from urllib.parse import urlencode
 
 import pytest
 from starlette.testclient import TestClient
+from typer.testing import CliRunner
 
-from polling import until
-from raytx import Operator, connect
+from polling import async_until, until
+from raytx import App, Operator, connect
+from raytx.cli.main import cli
 from raytx.console.connection import ConnectionState, ConsoleConnection
 from raytx.console.queries import Queries
 from raytx.console.security import Access
 from raytx.console.site import build_site
-from raytx.serve import Token, create_app
+from raytx.serve import Token, create_app, webhooks
 from stored_data import pharmacy
 from stored_data.pharmacy import outcome_of, refuse
+from system.serve.webhook_receiver import SECRET, receiver  # noqa: F401 - a fixture
 
 APP = "stored_data.pharmacy:app"
 SECRETS = {name: name.ljust(32, "-") for name in ("all", "desk", "other", "shop")}
@@ -80,6 +88,29 @@ def test_http_refusals_say_what_to_do(client, call) -> None:
     assert "202" in described["/v1/transactions/{transaction}/redrive"]["post"]["responses"]
 
 
+async def test_a_receiver_gets_the_abort_and_then_the_commit_that_replaces_it(
+    client, receiver, monkeypatch
+) -> None:
+    monkeypatch.setattr(webhooks, "POLL_S", 0.005)
+    async with webhooks.Webhooks(client, {"fill": receiver.url}, SECRET):
+        await async_until(client.deployment.place.webhooks_path.exists)
+        await asyncio.to_thread(refuse, client, "ann")
+        for count, minimum in enumerate((5, 0), 1):
+            await receiver.wait_for(count)
+            pharmacy.Insurer.minimum = minimum
+            await asyncio.to_thread(Operator(client).redrive, ["ann"], who="bob")
+        await receiver.wait_for(3)
+    first, second, _ = receiver.transactions()
+    sent = [json.loads(body)["data"] for _, _, body in receiver.got]
+    assert [(one["key"], one["status"], one.get("redrive_of")) for one in sent] == [
+        ("ann", "ABORTED", None),
+        ("ann", "ABORTED", first),
+        ("ann", "COMMITTED", second),
+    ]
+    # A receiver drops a webhook whose id it has seen.
+    assert len({headers["webhook-id"] for _, headers, _ in receiver.got}) == 3
+
+
 @pytest.fixture
 def browser(client):
     place = client.deployment.place
@@ -132,3 +163,14 @@ def test_the_bulk_action_covers_what_was_shown_and_what_was_included(client, bro
     assert "all have been redriven" in browser.get(address).text
     for wrong in ("", "&code=", "&id=ann", "&saga=fill&include=all"):
         assert browser.get(f"/acts/new?act=redrive{wrong}").status_code == 400
+
+
+def test_a_returned_nan_does_not_spoil_the_json_of_a_list(tmp_path) -> None:
+    async def average(tx, refill) -> dict[str, float]:
+        return {"mean": math.nan}
+
+    app = App(pharmacy.services, [pharmacy.flow("average", average)])
+    with connect(tmp_path, app=app, in_process=True) as client:
+        assert client.submit("average", {"patient": "ann"}).outcome(30).committed
+    listed = CliRunner().invoke(cli, ["list", "--json", "--data", str(tmp_path)]).stdout
+    assert json.loads(listed)["transactions"][0]["value"] == {"mean": None}

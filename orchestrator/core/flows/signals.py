@@ -48,6 +48,7 @@ class _Sender(NamedTuple):
     caller: ReplyTo
     # Set if the event has not been compared with the flow's records.
     unchecked: SignalRequest | None
+    is_by_key: bool
 
 
 class Signals:
@@ -97,7 +98,7 @@ class Signals:
         senders = self._senders.setdefault(record, [])
         if not senders:
             self._call.append(record)
-        senders.append(_Sender(caller, request if is_brief else None))
+        senders.append(_Sender(caller, request if is_brief else None, not request.transaction))
 
     def signal_open(self, caller: ReplyTo, request: SignalRequest, txn: Transaction) -> None:
         records = txn.flow.records if txn.flow else None
@@ -115,11 +116,13 @@ class Signals:
                 until_ms = self._call.now_ms + PENDING_MS_MAX
                 self.held.setdefault(record.transaction, []).append((record, until_ms))
             return
-        for caller, unchecked in self._senders.pop(record, []):
+        for caller, unchecked, is_by_key in self._senders.pop(record, []):
             if result.status in (AppendStatus.STORED, AppendStatus.ALREADY_SENT):
                 self._call.accept(caller, record.transaction)
             elif result.status is AppendStatus.CONFLICT and unchecked is not None:
                 self.look_up(caller, unchecked, is_brief=False)
+            elif result.redriven_as and is_by_key:
+                self._call.ask_to_retry(caller, "the key has moved to a new attempt")
             else:
                 self._call.reject(caller, *_refusal(record, result))
 
@@ -225,6 +228,8 @@ def _refusal(record: Signalled, result: AppendResult) -> tuple[ErrorCode, str]:
     if result.decided is not None:
         # A flow stores this refusal in its own records, which an erasure of the target would miss.
         why = _outcome_text(result.decided, with_message=record.origin is None)
+    if result.redriven_as:
+        why += f". It was redriven as {result.redriven_as}: send the event to that id, or the key"
     return ErrorCode.TOO_LATE, f"{event} came too late: {why}"
 
 

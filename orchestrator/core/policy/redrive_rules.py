@@ -17,11 +17,13 @@ CAUTIONS: Final = {
     "submitted": "its caller was told that it aborted",
     "cancelled": "somebody has cancelled it",
     "notified": "its after-abort steps have run",
-    "signalled": "it had accepted events, which must be sent again",
+    "signalled": "it was sent events, which the new attempt does not get",
     "restored": "it may have been redriven in a period that a restore or failover has lost",
 }
 _UNRECORDED: Final = "it aborted before the upgrade, so a later cancel would have left no record"
 _CANCELS: Final = (ActKind.CANCEL, ActKind.LATE_CANCEL)
+# The log stores these only for the rules here, so they are not listed among operators' actions.
+UNLISTED: Final = (ActKind.LATE_CANCEL, ActKind.LATE_EVENT)
 
 
 class LogTimes(NamedTuple):
@@ -34,7 +36,7 @@ class LogTimes(NamedTuple):
 
 
 def obstacle(
-    old: StoredTransaction, acts: Iterable[Act], times: LogTimes, include: Collection[str]
+    old: StoredTransaction, acts: Collection[Act], times: LogTimes, include: Collection[str]
 ) -> str:
     """Judge an attempt that still has its key. `acts` are the actions on that attempt."""
     if problem := final_obstacle(old):
@@ -45,15 +47,16 @@ def obstacle(
     return "; ".join(caution(word, text) for word, text in found.items() if word not in include)
 
 
-def _cautions(old: StoredTransaction, acts: Iterable[Act], times: LogTimes) -> dict[str, str]:
+def _cautions(old: StoredTransaction, acts: Collection[Act], times: LogTimes) -> dict[str, str]:
     begun, decided = old.begun, old.decided
     assert decided is not None
-    is_cancelled = decided.code == ErrorCode.CANCELLED or any(act.kind in _CANCELS for act in acts)
+    is_cancelled = decided.code == ErrorCode.CANCELLED or has_cancel(acts)
+    has_late_event = any(act.kind is ActKind.LATE_EVENT for act in acts)
     applies = {
         "submitted": was_submitted(begun),
         "cancelled": is_cancelled or decided.at_ms < times.late_cancels_ms,
         "notified": bool(begun.after_abort),
-        "signalled": bool(old.flow and old.flow.events),
+        "signalled": bool(old.flow and old.flow.events) or has_late_event,
         "restored": (begun.due_ms or begun.began_ms) < max(times.closed_losses, default=0),
     }
     texts = CAUTIONS if is_cancelled else CAUTIONS | {"cancelled": _UNRECORDED}
@@ -81,6 +84,10 @@ def _outcome_obstacle(old: StoredTransaction) -> str:
 
 def caution(word: str, text: str = "") -> str:
     return f"{text or CAUTIONS[word]} (--include {word})"
+
+
+def has_cancel(acts: Iterable[Act]) -> bool:
+    return any(act.kind in _CANCELS for act in acts)
 
 
 def successor(acts: Iterable[Act]) -> str:

@@ -41,6 +41,7 @@ from raytx.orchestrator.wire.messages import (
     Redrive,
     SubmitRequest,
 )
+from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.orchestrator.wire.records import Act, Begun, StoredTransaction, TransactionState
 
 # A caller can learn of an abort shortly before it has ended. A redrive waits this long for the end.
@@ -156,6 +157,7 @@ class Redrives:
             act.reason,
             act.include,
             redrive_rules.was_submitted(old),
+            OrderName.of(old).name,
         )
         start_ms = max(self._call.wall_ms, old.start_ms)
         saga, begun = self._begin(

@@ -61,6 +61,8 @@ def test_the_warning_outlasts_the_rollback_and_ends_with_the_redrive(tmp_path, m
         (jump,) = advice(client)
         assert jump.do.startswith("if that release was at fault, `raytx redrive --flow place")
         assert "act=redrive&amp;saga=place&amp;code=BELOW_MINIMUM&amp;since=" in read(site, "/")
+        # An order that its customer has withdrawn is not left to redrive.
+        client.cancel(key="o29").outcome(30)
         Operator(client).redrive(TransactionQuery(code="BELOW_MINIMUM"), who="ann")
         assert advice(client) == []
         found = site.browser().get("/search?text=20").headers["location"]
