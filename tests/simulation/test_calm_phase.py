@@ -23,7 +23,8 @@ from raytx.orchestrator.wire.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.records import Decided, Decision, Parked, encode
+from raytx.orchestrator.wire.records import Decided, Decision, Parked, Staged, encode
+from raytx.orchestrator.wire.replacements import Replacement
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation import schedule
 from raytx.testing.simulation.calm_phase import CalmPhase, Deadlocks
@@ -51,6 +52,12 @@ DECIDED = (
     encode(AppendRequest(1, 0, "", 1, [EpochRecord(1, Decided("t", Decision.COMMIT, 0))])),
 )
 COMMIT, POLL, INQUIRY = command(1, Kind.COMMIT), ("poll", b""), ("owner", b"")
+ROLLBACK = command(1, Kind.ROLLBACK)
+
+
+def replaced(number: int, step: str, transaction: str = "t") -> Sent:
+    stage = Staged(transaction, number, 0, [], [], abandoned=[step], replaces=Replacement(0, False))
+    return "append", encode(AppendRequest(1, 0, "", 1, [EpochRecord(1, stage)]))
 
 
 def reported(history: list[Sent | Command | int | str]) -> str:
@@ -78,6 +85,9 @@ def reported(history: list[Sent | Command | int | str]) -> str:
         ([command(1), command(2)], "('PREPARE', 't', 's', 0) was sent twice"),
         ([command(1), reply(Status.NOT_YET), command(2), command(2)], "2) was sent twice"),
         ([submit(), COMMIT, COMMIT], "('COMMIT', 't', 's', 0) was sent twice"),
+        ([replaced(0, "s"), ROLLBACK, ROLLBACK], "was sent twice"),
+        ([replaced(0, "s"), ROLLBACK, replaced(0, "s", "other"), ROLLBACK], "was sent twice"),
+        ([replaced(0, "s"), ROLLBACK, replaced(1, "s.r1"), ROLLBACK, ROLLBACK], "was sent twice"),
         (["asked", 101, submit()], "undone for 101 ms, until exchange"),
         (["asked", OUTCOME, 500, "answered"], "until a caller's answer"),
         ([DECIDED, 1_000, COMMIT], "undone for 1000 ms"),
@@ -98,6 +108,7 @@ def test_a_needless_message_or_wait_is_reported(history: list, text: str) -> Non
         ["asked", command(1), reply(Status.NOT_YET), 900, INQUIRY, command(2)],
         ["asked", command(1), reply(Status.ERROR), 900, command(2)],
         [submit(1), COMMIT, submit(2), COMMIT],
+        [replaced(0, "s"), ROLLBACK, replaced(1, "s.r1"), ROLLBACK],
     ],
 )
 def test_a_justified_retry_or_wait_is_not_reported(history: list) -> None:

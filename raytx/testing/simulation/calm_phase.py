@@ -85,6 +85,9 @@ class CalmPhase:
         # The latest execution of each transaction that has been parked. Each execution of a saga
         # sends its providers' prepares again, to learn whether the requests have changed.
         self._reruns: dict[str, int] = {}
+        # For each step that a saga has replaced, the number of its later replacements. A saga keeps
+        # no record of finished rollbacks, so it sends them again after each one.
+        self._replaced: dict[Step, int] = {}
         self._progress_ms = now_ms()
         # When the coordinator last queued a command for each step.
         self._queued_ms: dict[Step, int] = {}
@@ -167,6 +170,13 @@ class CalmPhase:
                 # The flow is falling asleep, so its callers are allowed to poll from now on.
                 self._waiting.add((record.transaction, ""))
                 self._slow.add((record.transaction, ""))
+            elif isinstance(record, Staged) and record.replaces and not record.steps:
+                self._note_replacement(record)
+
+    def _note_replacement(self, record: Staged) -> None:
+        for step in self._replaced:
+            self._replaced[step] += step[0] == record.transaction
+        self._replaced |= {(record.transaction, name): 0 for name in record.abandoned}
 
     def _commands(self, body: bytes) -> None:
         for command in COMMANDS.decode(body).commands:
@@ -183,6 +193,7 @@ class CalmPhase:
                 continue
             attempt = command.attempt if step in self._slow else 0
             more = self._rereads if command.kind is not Kind.PREPARE else 0
+            more += self._replaced.get(step, 0) if command.kind is Kind.ROLLBACK else 0
             execution = (number, command.ticket * (step[0] in self._held)) if number else ()
             repeat = ("repeat",) if step in self._applied else ()
             self._once((command.kind.name, *step, attempt, *execution, *repeat), more)

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, islice
 
+from raytx.actors.runtime.under_test.fault_injection import SIMULATED_FAILURE
+from raytx.orchestrator.core.policy.parking import FAULT_RETRY
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.rpc.batching import LONG_POLL_S
 from raytx.orchestrator.storage.memory.log_tables import LogContents
@@ -55,6 +57,9 @@ from raytx.testing.simulation.world import ViolationError
 HEAL_MS = 400_000
 # One that has replaced calls also gets this many of the pauses between its retries.
 HEAL_PAUSES = 3
+# Handlers go on failing at random after the other faults have ended. The pauses that these failures
+# cause do not count either, up to this total.
+UNLUCKY_MS_MAX = HEAL_MS
 SLICE_MS = 500
 # The approximate number of sequential messages needed to decide a transaction.
 HOPS = 12
@@ -243,7 +248,7 @@ def settle(cluster: SimulatedCluster) -> None:
 
 def _run_until_rest(cluster: SimulatedCluster) -> None:
     end_ms, asleep_ms = cluster.now_ms - cluster.idle_ms + HEAL_MS, 0
-    pause_ms = 0
+    pause_ms = unlucky_ms = 0
     while not at_rest(cluster):
         asleep_ms = asleep_ms + SLICE_MS if _only_sleepers(cluster) else 0
         if asleep_ms > SLICE_MS + cluster.options.linger_ms:
@@ -257,7 +262,9 @@ def _run_until_rest(cluster: SimulatedCluster) -> None:
         if cluster.set_back_ms:
             _let_clock_catch_up(cluster)
         pause_ms = max(pause_ms, _longest_pause_ms(cluster))
-        if cluster.now_ms - cluster.idle_ms >= end_ms + HEAL_PAUSES * pause_ms:
+        if _pauses_after_injected_failure(cluster):
+            unlucky_ms = min(unlucky_ms + SLICE_MS, UNLUCKY_MS_MAX)
+        if cluster.now_ms - cluster.idle_ms >= end_ms + HEAL_PAUSES * pause_ms + unlucky_ms:
             cluster.violation(
                 Guarantee.LIVE,
                 f"not at rest {HEAL_MS} ms after the last fault: {_unfinished(cluster)}",
@@ -269,6 +276,25 @@ def _longest_pause_ms(cluster: SimulatedCluster) -> int:
     shards = (role for role in cluster.roles.values() if isinstance(role, SimulatedShard))
     undecided = (txn for shard in shards for txn in shard.open if txn.is_undecided)
     return max((txn.call_budget.pause_ms for txn in undecided), default=0)
+
+
+def _pauses_after_injected_failure(cluster: SimulatedCluster) -> bool:
+    """Whether a transaction that a simulated failure has parked is waiting for its next retry."""
+    shards = (role for role in cluster.roles.values() if isinstance(role, SimulatedShard))
+    pausing = {
+        txn.id
+        for shard in shards
+        for txn in shard.open
+        if txn.fault and txn.fault.retry_ms < NEVER_MS
+        # `HEAL_PAUSES` limits the longer pauses after replaced calls.
+        if txn.call_budget.pause_ms <= FAULT_RETRY.backoff_ms_max
+    }
+    return bool(pausing) and any(
+        SIMULATED_FAILURE in parked.message
+        for stored in _held(cluster)
+        if stored.begun.transaction in pausing
+        for parked in stored.parked
+    )
 
 
 def at_rest(cluster: SimulatedCluster) -> bool:
