@@ -108,11 +108,14 @@ class EngineLink(Link):
         return call_on(self._loop, function) if self._loop else function()
 
     def can_call(self) -> bool:
-        return not (self._loop and is_on(self._loop)) or in_greenlet()
+        return not self.is_on_loop() or in_greenlet()
+
+    def is_on_loop(self) -> bool:
+        return bool(self._loop and is_on(self._loop))
 
     @contextmanager
     def turn(self) -> Iterator[None]:
-        if not (self._loop and is_on(self._loop)):
+        if not self.is_on_loop():
             with self._lock:
                 yield
             return

@@ -68,6 +68,10 @@ class Link(ABC):
         """Whether the running code can wait for the connection."""
         return True
 
+    def is_on_loop(self) -> bool:
+        """Whether the running code is on the event loop of an asynchronous driver."""
+        return False
+
     @contextmanager
     def turn(self) -> Iterator[None]:
         """Keep a handler's other threads and tasks from sending statements."""

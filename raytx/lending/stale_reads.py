@@ -10,10 +10,13 @@ import json
 import re
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import closing
+from contextvars import Context
 from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any, Final, TypeVar
+from weakref import WeakSet
 
 from .driver_errors import database_error, may_pass
 from .hazards import Hazard
@@ -44,7 +47,11 @@ _STALE: Final = (
     "a handler reads the table {} on a connection that cannot see the flow's writes to it: read "
     "through `db` or the service's `engine`, and in the handler's own thread"
 )
+_VOLATILE: Final = "SELECT 1 FROM pg_proc WHERE provolatile = 'v' AND lower(proname) IN ({})"
 _BUSY_S_MAX: Final = 1.0
+_LOCK_MS_MAX: Final = 100
+# The loans and links whose threads are no longer checked, because one has waited in vain.
+_BLOCKED: Final[WeakSet[object]] = WeakSet()
 _READ_ONLY_TRANSACTION: Final = "25006"
 _ORDER_BY: Final = re.compile(r"\border\s+by\b", re.IGNORECASE)
 
@@ -137,38 +144,100 @@ class OutsideRead:
         return {(row[2], row[3]) for row in same} & {(row[2], row[3]) for row in written}
 
 
-class _ReadBesideHandler(OutsideRead):
-    """A read in another thread. The handler may be using its connection, even outside its turns."""
+class _ReadOfHandler(OutsideRead):
+    """A read in the thread of a service's handler. Checking it must not disturb the handler."""
+
+    @cached_property
+    def has_same_rows(self) -> bool | None:
+        names = ", ".join(map(literal, calls_in(self.text)))
+        if names and self.rows(_VOLATILE.format(names)):
+            return None
+        try:
+            return super().has_same_rows
+        except Exception:  # noqa: BLE001 - any driver's error
+            return None
+
+    def rows(self, text: str, parameters: Any = None) -> list[list[Any]]:
+        """An error in the app's query would otherwise spoil the app's transaction."""
+        if self.text.rstrip("; \n") not in text or self.connection.autocommit is True:
+            return super().rows(text, parameters)
+        with closing(self.connection.cursor()) as cursor:
+            cursor.execute("SAVEPOINT raytx_check")
+            try:
+                return super().rows(text, parameters)
+            finally:
+                cursor.execute("ROLLBACK TO raytx_check")
+                cursor.execute("RELEASE raytx_check")
+
+    def try_on_lent(self, query: Callable[[Any], T]) -> T | None:
+        def without_waiting(connection: Any) -> T:
+            # The other connection may hold the lock itself.
+            self.loan.link.rows(f"SET LOCAL lock_timeout = {_LOCK_MS_MAX}")
+            return query(connection)
+
+        return super().try_on_lent(without_waiting)
+
+
+class _ReadBesideHandler(_ReadOfHandler):
+    """A read in another thread. The handler may wait for it while it blocks the lent connection."""
 
     has_same_rows = None
 
     def in_flow(self, ask: Callable[[], T]) -> T | None:
-        def unless_busy() -> T | None:
-            if (driver := self.loan.link.driver) is None:
-                return ask()
-            if not driver.lock.acquire(timeout=_BUSY_S_MAX):
+        loan, answer, has_begun = self.loan, Future[T | None](), threading.Event()
+        # Without an edition, only one step on each connection is delayed.
+        owner = loan if loan.lender.rules.refuses(Hazard.STALE_READ) else loan.link
+        in_turn = super().in_flow
+
+        def unless_given_up() -> T | None:
+            driver = loan.link.driver
+            if driver and not driver.lock.acquire(timeout=_BUSY_S_MAX):
+                _BLOCKED.add(owner)
                 return None
             try:
-                return None if driver.pgconn.pipeline_status else ask()
+                has_begun.set()
+                is_free = not (owner in _BLOCKED or (driver and driver.pgconn.pipeline_status))
+                return ask() if is_free else None
             finally:
-                driver.lock.release()
+                if driver:
+                    driver.lock.release()
 
-        return super().in_flow(unless_busy)
+        def wait_for_turn() -> None:
+            try:
+                answer.set_result(in_turn(unless_given_up))
+            except Exception as error:  # noqa: BLE001 - the reader raises it
+                answer.set_exception(error)
+            has_begun.set()
+
+        if owner in _BLOCKED:
+            return None
+        Context().run(threading.Thread(target=wait_for_turn, daemon=True).start)
+        if not has_begun.wait(_BUSY_S_MAX):
+            _BLOCKED.add(owner)
+        return answer.result() if has_begun.is_set() else None
 
 
 def check_read(loan: Loan, connection: Any, text: str, parameters: Any) -> None:
     """Report a query of a service's handler that may have missed the flow's writes."""
     if not loan.lender.checks_reads or Hazard.STALE_READ in loan.lender.rules.allowed:
         return
-    is_beside = threading.current_thread() is not loan.thread
-    read = (_ReadBesideHandler if is_beside else OutsideRead)(loan, connection, text, parameters)
-    if read.written_tables and not read.has_same_rows:
+    is_beside = not (threading.current_thread() is loan.thread or loan.link.is_on_loop())
+    read = (_ReadBesideHandler if is_beside else _ReadOfHandler)(loan, connection, text, parameters)
+    try:
+        is_stale = read.written_tables and not read.has_same_rows
+    except Exception:
+        # Without an edition, a check that fails must not fail the handler.
+        if loan.lender.rules.refuses(Hazard.STALE_READ):
+            raise
+        return
+    if is_stale:
         loan.meet(Hazard.STALE_READ, _STALE.format(read.written_tables[0]))
 
 
 def _rows(connection: Any, text: str, parameters: Any = None) -> list[list[Any]]:
     with closing(connection.cursor()) as cursor:
-        cursor.execute(text, parameters)
+        # pg8000 does not accept None.
+        cursor.execute(*([text] if parameters is None else [text, parameters]))
         return [list(row) for row in cursor.fetchall()]
 
 

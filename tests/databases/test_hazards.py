@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 
+import psycopg
 import pytest
 import sqlalchemy as sa
 from django.db import connections, transaction
@@ -17,6 +18,7 @@ from django_setup import set_up_django
 from hazard_modes import EditionMode, check_refusal
 from raytx import DjangoService
 from raytx.actors.runtime.databases import jobs
+from raytx.lending import stale_reads
 from raytx_web import after_commit
 
 pytestmark = pytest.mark.parametrize("mode", EditionMode, ids=lambda mode: mode.name)
@@ -231,6 +233,13 @@ def test_a_read_that_misses_nothing_is_harmless(url, is_harmless, query):
     is_harmless(Plain(url), lambda db: (db.execute(ADD), on(engine, query)), ["a"])
 
 
+@pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
+def test_an_asynchronous_read_that_misses_nothing_is_harmless(url, is_harmless, driver):
+    engine, second = new_engine(url, driver), new_engine(url, driver)
+    query = f"{COUNT} WHERE name = 'b'"
+    is_harmless(service_on(engine), lambda _: (on(engine, ADD), on(second, query)), ["a"])
+
+
 def test_a_thread_may_read_while_its_handler_streams(url, is_harmless):
     def work(db):
         db.execute(ADD)
@@ -240,6 +249,66 @@ def test_a_thread_may_read_while_its_handler_streams(url, is_harmless):
     engine, found = new_engine(url, "psycopg"), []
     is_harmless(Plain(url), work, ["a"])
     assert found == [1, 1]
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
+def test_a_thread_may_read_while_its_handler_blocks_the_connection(
+    url, is_harmless, monkeypatch, driver
+):
+    def rows():
+        for name in "ab":
+            yield [pool.submit(lambda q: on(second, q).scalar(), f"SELECT '{name}'").result(30)]
+
+    def work(db):
+        if engine.dialect.is_async:
+            db.add_all(Note(name=name) for (name,) in rows())
+        else:
+            db.connection().connection.cursor().executemany("INSERT INTO notes VALUES (%s)", rows())
+
+    monkeypatch.setattr(stale_reads, "_BUSY_S_MAX", 0.01)
+    engine, second = new_engine(url, driver), new_engine(url, "psycopg")
+    with ThreadPoolExecutor(1) as pool:
+        is_harmless(service_on(engine), work, ["a", "b"])
+
+
+def test_the_check_of_a_read_repeats_no_volatile_function(url, meets):
+    def work(db):
+        db.execute(ADD)
+        with engine.connect() as own:
+            drawn = []
+            for query in ("SELECT random()", f"SELECT random(), ({COUNT})"):
+                own.exec_driver_sql("SELECT setseed(0)")
+                drawn.append([own.exec_driver_sql(query).scalar() for _ in range(2)])
+        assert drawn[0] == drawn[1]
+
+    engine = new_engine(url, "psycopg")
+    meets("stale_read", Plain(url), work, "table notes", kept=["a"])
+
+
+@pytest.mark.parametrize("failing", ["flow's connection", "own connection"])
+def test_a_check_that_fails_does_not_fail_the_read(url, meets, failing):
+    def work(db):
+        db.execute(ADD)
+        with engine.connect() as own:
+            own.exec_driver_sql("LOCK others" if failing == "flow's connection" else "SELECT")
+            streaming = own.execution_options(stream_results=True, max_row_buffer=1)
+            assert streaming.exec_driver_sql(query).first() == (1,)
+            assert own.exec_driver_sql("SELECT 1").scalar() == 1
+
+    # Only the last row of the other connection divides by zero.
+    query = f"SELECT 1 / (n / 9 - 1 + 2 * ({COUNT})) * -1 FROM others"
+    sql(url, "CREATE TABLE others AS SELECT generate_series(1, 9) n")
+    engine = new_engine(url, "psycopg")
+    meets("stale_read", Plain(url), work, "table notes", kept=["a"])
+
+
+def test_a_read_with_a_driver_that_takes_no_none_for_its_parameters(url, meets):
+    class Strict(psycopg.Cursor):
+        def execute(self, query, params=()):
+            return super().execute(query, params if len(params) else None)
+
+    engine = new_engine(url, "psycopg", connect_args={"cursor_factory": Strict})
+    meets("stale_read", Plain(url), lambda db: (db.execute(ADD), on(engine, COUNT)), kept=["a"])
 
 
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
