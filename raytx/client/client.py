@@ -47,7 +47,6 @@ from raytx.client.starts import Start, blaming_the_code, is_only_deployed
 from raytx.deploy.app_outline import AppOutline
 from raytx.deploy.attachment import Deployment
 from raytx.lending.hazards import NO_EDITION, HazardRules
-from raytx.old_names import current_name
 from raytx.orchestrator.app_code.user_code import with_decimal_context
 from raytx.orchestrator.application.app import decimals_of, rules_of
 from raytx.orchestrator.application.input_shape import FieldCheck, Shape
@@ -886,8 +885,9 @@ class Client:
 
     def _rules(self) -> HazardRules:
         # The example shop declares an edition, but the released scripts for it have not.
-        module = current_name(self.deployment.app_path.partition(":")[0])
-        return NO_EDITION if module.startswith(_SHOP) else rules_of(self.deployment.app)
+        app = self.deployment.app
+        is_shop = all(saga.input.__module__.startswith(_SHOP) for saga in app.sagas)
+        return NO_EDITION if is_shop else rules_of(app)
 
     def _hand_over(self, timeout_s: float | None) -> None:
         if self._hands_over and (connection := self._opened()):

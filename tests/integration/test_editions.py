@@ -28,7 +28,7 @@ from raytx import (
 )
 from raytx.actors import shop
 from raytx.cli.main import cli
-from raytx.testing import Rule, check_app, given
+from raytx.testing import Rule, check_app, given, with_fakes
 
 HERE = "test_editions.py, line"
 modes = pytest.mark.parametrize("mode", EditionMode, ids=lambda mode: mode.name)
@@ -178,9 +178,10 @@ def test_an_unread_refusal_is_raised_at_the_end_of_the_block(tmp_path, caplog, m
     assert "E_TOO_LATE" in caplog.text
 
 
-def test_a_released_script_for_the_example_shop_has_not_opted_in(tmp_path, caplog):
+@pytest.mark.parametrize("app", [shop.app, with_fakes(shop.app)], ids=["itself", "copy"])
+def test_a_released_script_for_the_example_shop_has_not_opted_in(tmp_path, caplog, app):
     assert shop.app.edition == 2027
-    with connect(tmp_path, app=shop.app, in_process=True) as client:
+    with connect(tmp_path, app=app, in_process=True) as client:
         client.submit("place_order", shop.place_order.sample(0), key="k").outcome()
         client.submit("place_order", shop.place_order.sample(1), key="k")
     assert "E_KEY_CONFLICT" in caplog.text

@@ -11,6 +11,9 @@ import pytest
 import uvicorn
 
 from databases.banks import BanksRig
+from polling import until
+from raytx.actors.runtime.web_services import open_transaction
+from raytx_web import mailbox
 from web_middleware.coordinator import SECRET
 from web_middleware.sites import STACKS, note
 from web_services.web_banks import WebBank, WebBanksRig
@@ -68,6 +71,23 @@ def test_writes_reads_and_a_failure_share_a_transaction(site_of, call, stack, le
     site = site_of(stack, {"isolation_level": level})
     statements = note("a"), note("read", "'a'"), note("b", "'a'")
     site.works = [lambda _, one=one: site.execute(one) for one in statements]
+    assert (call(site, script).message, site.take_notes()) == ("", ["a", "b"])
+
+
+@pytest.mark.parametrize("stack", ["flask psycopg2", "fastapi asyncpg", "django asgi"])
+def test_heartbeats_leave_the_transaction_whole(site_of, call, monkeypatch, stack):
+    def after(self, last, beat, own=mailbox.Mailbox.after):
+        return own(self, last, lambda: (beat(), beats.append(1)))
+
+    def script(web):
+        web.post("/jobs/0")
+        until(lambda: len(beats) > 1)
+        web.post("/jobs/1")
+
+    monkeypatch.setattr(open_transaction, "HEARTBEAT_MS", 20)
+    monkeypatch.setattr(mailbox.Mailbox, "after", after)
+    site, beats = site_of(stack), []
+    site.works = [lambda _, one=one: site.execute(one) for one in (note("a"), note("b", "'a'"))]
     assert (call(site, script).message, site.take_notes()) == ("", ["a", "b"])
 
 

@@ -48,6 +48,7 @@ def test_the_database_and_temporary_files_are_no_effects(site_of, stack):
 def test_files_are_listed(site_of, tmp_path, stack):
     def work():
         (tmp_path / "old").unlink()
+        (tmp_path / "talk.pycon").unlink()
         (tmp_path / "kept").write_text("changed")
         (tmp_path / "draft").write_text("new")
         (tmp_path / "draft").rename(tmp_path / "new")
@@ -55,10 +56,11 @@ def test_files_are_listed(site_of, tmp_path, stack):
         sqlite3.connect(tmp_path / "jobs.db").close()
 
     (tmp_path / "folder").mkdir()
-    for name in ("old", "kept", "folder/inner"):
+    for name in ("old", "talk.pycon", "kept", "folder/inner"):
         (tmp_path / name).touch()
     assert [line.replace(f"{tmp_path}/", "") for line in effects_of(site_of(stack), work)] == [
-        *("deletes the file old", "changes the file kept", "creates the file new"),
+        *("deletes the file old", "deletes the file talk.pycon"),
+        *("changes the file kept", "creates the file new"),
         *("deletes the folder folder", "opens the SQLite database jobs.db"),
     ]
 

@@ -2,6 +2,7 @@
 
 import json
 from contextlib import suppress
+from string import ascii_lowercase
 
 import flask
 import httpx2
@@ -11,7 +12,7 @@ from hazard_modes import EditionMode, check_refusal
 from polling import until
 from raytx import StepError
 from raytx.actors.runtime.web_services import open_transaction, setup_check
-from raytx_web import mailbox
+from raytx_web import after_commit, mailbox
 
 HERE = "test_web_hazards.py, line"
 modes = pytest.mark.parametrize("mode", EditionMode, ids=lambda mode: mode.name)
@@ -91,6 +92,37 @@ def test_a_redirect_that_has_written_nothing_may_be_caught(rig):
     assert rig.call(script).committed
 
 
+@pytest.mark.usefixtures("forms")
+@pytest.mark.parametrize("is_first", [True, False])
+@pytest.mark.parametrize("path", ["/private", "/form", "/contact"])
+def test_a_caught_redirect_is_judged_by_its_own_writes_and_callbacks(rig, path, is_first):
+    def script(web):
+        if not is_first:
+            add(web)
+            web.post("/subscribe")
+        with suppress(httpx2.HTTPStatusError):
+            web.post(path)
+        add(web)
+
+    post = rig.site.plain.post
+    post("/contact", endpoint="contact")(lambda: after_commit(list) or flask.redirect("/thanks"))
+    post("/subscribe", endpoint="subscribe")(lambda: after_commit(list) or "done")
+    rig.east.stays_open, rig.app_options = True, {"edition": 2027}
+    if path == "/private":
+        assert rig.call(script).committed
+    else:
+        check_refusal("east.caught_redirect", rig.call(script).message)
+
+
+@modes
+def test_a_handler_that_writes_through_an_engine(rig, meets):
+    def script(web):
+        with suppress(Exception), rig.site.engine.begin() as db:
+            db.exec_driver_sql("UPDATE accounts SET balance = balance + 1 WHERE id = 0")
+
+    meets("east.outside_write", script, HERE, amount=1)
+
+
 @modes
 def test_an_old_middleware(rig, meets):
     rig.site.faults += [as_in_060] * 2
@@ -164,6 +196,21 @@ def test_a_write_without_the_database_causes_one_warning(rig, caplog, allows):
     logged = [one.getMessage() for one in caplog.records if one.name == "raytx"]
     assert sum("POST /files/a/1 has used no database" in text for text in logged) == (not allows)
     assert "/files/a/2 has" not in caplog.text
+
+
+def test_paths_with_ids_do_not_crowd_other_warnings_out(rig, caplog):
+    def script(web):
+        for name in (*range(30), *ascii_lowercase):
+            web.post(["files", name])
+            add(web)
+        add(web, headers={"Idempotency-Key": "k"})
+
+    rig.site.plain.post("/files/<name>")(lambda name: "stored")
+    rig.east.stays_open = True
+    assert rig.call(script).committed
+    assert "[idempotency_key, refused from" in caplog.text
+    assert "/files/0 has" in caplog.text
+    assert "/files/1 has" not in caplog.text
 
 
 def test_a_silent_stream_gets_heartbeats(rig, monkeypatch):

@@ -9,6 +9,8 @@ from .lending.link import Link
 _OWN_LOCKS: Final = """
 SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid() AND locktype IN ('advisory', 'relation')
 AND mode NOT IN ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock', 'SIReadLock')"""
+_OWN_IDS: Final = """
+SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid'"""
 _TABLES_WRITTEN: Final = """
 SELECT lower(relname) FROM pg_locks JOIN pg_class ON oid = relation
 WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock'"""
@@ -48,6 +50,11 @@ def rows_written(link: Link) -> str:
 
 def tables_written(link: Link) -> set[str]:
     return {name for (name,) in link.rows(_TABLES_WRITTEN)}
+
+
+def writing_levels(link: Link) -> int:
+    """Count the transaction and its open savepoints, as far as they have written."""
+    return len(link.rows(_OWN_IDS))
 
 
 def has_locks(link: Link) -> bool:

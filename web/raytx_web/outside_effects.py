@@ -5,6 +5,7 @@ production never has them.
 """
 
 import os
+import re
 import socket
 import ssl
 import sys
@@ -41,6 +42,7 @@ _OF_FILES: Final[dict[str, dict[int, int | None]]] = {
 _OF_PROGRAMS: Final = ("subprocess.Popen", "os.system", "os.posix_spawn", "os.exec", "os.fork")
 _OF_SOCKETS: Final = ("socket.sendto", "socket.sendmsg")
 _LIBRARIES: Final = ("/site-packages/", "/dist-packages/", f"{sysconfig.get_path('stdlib')}/")
+_BYTECODE: Final = re.compile(r"/__pycache__\b|\.pyc\b")
 _RUNNING: Final[WeakKeyDictionary[Loan, "_Recording"]] = WeakKeyDictionary()
 
 
@@ -76,7 +78,7 @@ class _Recording:
         self._others[OutsideEffect(self._request, action, target, _place(stack))] = None
 
     def touch(self, path: str) -> None:
-        is_ignored = "__pycache__" in path or ".pyc" in path or path.startswith(("/dev/", "/proc/"))
+        is_ignored = _BYTECODE.search(path) or path.startswith(("/dev/", "/proc/"))
         if not (is_ignored or path in self._files or path.startswith(sys.pycache_prefix or "\0")):
             self._files[path] = _kind_of(path), _place(whole_stack())
 

@@ -12,6 +12,8 @@ from .lending.hazards import Hazard, tagged
 LOGGER: Final = logging.getLogger("raytx_web")
 WARNINGS_MAX: Final = 20
 _PLACES_MAX: Final = 1_000
+# A hazard's further places are only logged, so that the answers have room for other warnings.
+_REPEATED_PLACES_MAX: Final = 4
 _NOT_THE_APP: Final = ("<", f"{Path(__file__).parent}/", f"{sysconfig.get_path('stdlib')}/")
 _INSTALLED: Final = ("/site-packages/", "/dist-packages/", "/raytx/lending/")
 
@@ -39,7 +41,10 @@ class Warnings:
         """Warn once for each place, because the text names a request, whose path may vary."""
         if (hazard, place) not in self._places and len(self._places) < _PLACES_MAX:
             self._places.add((hazard, place))
-            self.add(tagged(hazard, text))
+            is_repeated = (
+                sum(one == hazard for one, _ in self._places.copy()) <= _REPEATED_PLACES_MAX
+            )
+            (self.add if is_repeated else warn_once)(tagged(hazard, text))
 
     def add(self, text: str) -> None:
         warn_once(text)

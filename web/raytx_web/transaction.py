@@ -1,5 +1,6 @@
 """Runs the requests of envelopes through the app, in one database transaction."""
 
+import re
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
@@ -35,6 +36,7 @@ Call = Callable[[Request, Budget, Loan], Response]
 
 _SERVER_ERROR: Final = 500
 _PLACE_SEGMENTS: Final = 3
+_ID: Final = re.compile(r"/[^/\d]*\d[^/]*")
 _UNUSED: Final = (
     "{} has succeeded without using the database that Join has received, so an abort could not "
     "undo it: call this endpoint from an HttpService or, if it does use a database, check Join's "
@@ -66,7 +68,7 @@ class Transaction:
 
     def run(self, envelope: Envelope, budget: Budget) -> Answer:
         """Unless the outcome is `open`, the caller must undo the requests."""
-        link, responses = self._connection.link, list[Response]()
+        responses: list[Response] = []
         try:
             self._run_all(envelope, budget, responses)
         except ConflictError as error:
@@ -78,7 +80,7 @@ class Transaction:
         if envelope.prepare is None:
             return Answer(Outcome.ROLLED_BACK, responses=responses)
         if not all(one.is_success for one in responses):
-            has_written = link.status() is TransactionStatus.INTRANS and footprint.has_written(link)
+            has_written = self._has_written_since(envelope.kept)
             return Answer(Outcome.ROLLED_BACK, responses=responses, has_written=has_written)
         is_read = bool(responses) and not (envelope.kept or self._leaves_something())
         return Answer(Outcome.OPEN, responses=responses, is_read=is_read)
@@ -89,6 +91,17 @@ class Transaction:
         self.missed_work.undo(count)
         if self._keys:
             self._keys.undo(count)
+
+    def _has_written_since(self, kept: int) -> bool:
+        """Whether the later requests have written or have left callbacks. This may undo them."""
+        connection, link = self._connection, self._connection.link
+        if link.status() is not TransactionStatus.INTRANS:
+            return False
+        if not kept:
+            return bool(connection.callbacks) or footprint.has_written(link)
+        before = len(connection.callbacks), footprint.writing_levels(link)
+        self.keep_only(kept)
+        return before != (len(connection.callbacks), footprint.writing_levels(link))
 
     def _leaves_something(self) -> bool:
         link, callbacks = self._connection.link, self._connection.callbacks
@@ -135,8 +148,8 @@ class Transaction:
             discarded.report(request, loan, self._warnings)
         is_unused = response.is_success and not (request.is_read or loan.is_used or loan.callbacks)
         if is_unused and envelope.open and Hazard.UNUSED_DATABASE not in allowed:
-            # The later segments of a path may be ids.
-            place = "/".join(str(request).split("/")[:_PLACE_SEGMENTS])
+            # The later segments of a path may be ids, and so may those with a digit.
+            place = _ID.sub("", "/".join(str(request).split("/")[:_PLACE_SEGMENTS]))
             self._warnings.add_hazard(Hazard.UNUSED_DATABASE, place, _ALSO_UNUSED.format(request))
         return response
 

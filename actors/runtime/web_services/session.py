@@ -17,6 +17,7 @@ from psycopg.pq import TransactionStatus
 from raytx.actors.runtime.databases.connection import DatabaseConnection, answers_row, literal
 from raytx.actors.runtime.databases.jobs import Began, Receipt, Run, Seal, StepFailedError, Vote
 from raytx.actors.runtime.handlers.operation import Refused
+from raytx.actors.runtime.sql.handler_watch import HandlerWatch
 from raytx.actors.runtime.web_services.client import MissingFieldError, StatusError, Web
 from raytx.actors.runtime.web_services.cookies import decode_cookies, encode_cookies
 from raytx.actors.runtime.web_services.early_vote import EarlyVote, EarlyWrite
@@ -100,6 +101,7 @@ class WebSession:
         rules: HazardRules = NO_EDITION,
     ) -> None:
         self._warn, self._hazards = warn, WebHazards(rules, warn)
+        self._watch = HandlerWatch(rules, warn)
         checks_keys = rules.warns_of(Hazard.IDEMPOTENCY_KEY)
         self._options = options_of(service, rules) | {"checks_keys": checks_keys}
         self.connection, self._service = connection, service
@@ -143,7 +145,7 @@ class WebSession:
             with Web(endpoint.base_url, self._exchange, redirects_succeed=accepts) as web:
                 if self._cookies:
                     web.cookies = self._cookies[max(self._cookies)]
-                result = handler(web)
+                result: T = self._watch.call(self.connection.link, handler, web)
                 if self._stays_open:
                     self._cookies[self._run.command.position] = web.cookies
         except StatusError as error:
