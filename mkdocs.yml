@@ -41,6 +41,7 @@ nav:
           - how-to/write-a-service.md
           - how-to/web-services.md
           - how-to/own-databases.md
+          - how-to/mysql.md
           - how-to/call-a-provider.md
           - how-to/charge-and-refund.md
           - how-to/http-service.md

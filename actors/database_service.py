@@ -1,4 +1,4 @@
-"""`DatabaseService` and `DjangoService`: services in PostgreSQL databases of their own."""
+"""`DatabaseService` and `DjangoService`: services in databases of their own."""
 
 # ruff: noqa: PLC0415 - psycopg and Django are optional
 
@@ -9,6 +9,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raytx.actors.runtime.databases.actor import DatabaseActor
 from raytx.actors.runtime.databases.attributes import ignored_attributes, value_of
+from raytx.actors.runtime.databases.dialect import (
+    dialect_named,
+    dialect_of,
+    dialect_of_options,
+    name_in_options,
+    name_in_url,
+)
 from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.actors.runtime.sql.sql_methods import adapt_to_sqlalchemy, check_limit, check_timeouts
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
@@ -23,14 +30,13 @@ from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.storage.tables import StoreSnapshot
 
 if TYPE_CHECKING:
-    from raytx.actors.runtime.databases.connection import DatabaseConnection
     from raytx.actors.runtime.databases.lane import LaneSession
 
 CONNECTIONS_MAX: Final = 1_000
 
 
 class DatabaseService(Service):
-    """Base class of services that run SQL or ORM code in a PostgreSQL database of their own.
+    """Base class of services that run SQL or ORM code in a database of their own.
 
     A subclass has a `name` and one method for each operation x: `transact_x(db, request)`, which
     returns a result or `Refused`. `db` is a psycopg connection, or the SQLAlchemy `Session` or
@@ -38,6 +44,9 @@ class DatabaseService(Service):
     `AsyncConnection`. There is no commit and no rollback to write: the steps of a flow
     share one database transaction, which commits if and only if the flow does. raytx's own data
     need not be in PostgreSQL for this, and can stay in a data directory.
+
+    The database is PostgreSQL or MySQL. On MySQL, a plain `db` is a PyMySQL connection, and there
+    is neither an `engine` nor an `async def` handler.
 
     Rows stay locked until the flow's decision, so a flow cannot wait after such a step. If the flow
     aborts, raytx cancels its running statement without waiting for `statement_timeout_ms`. Handlers
@@ -64,6 +73,7 @@ class DatabaseService(Service):
             the step is refused with that code.
         transaction_isolation: "READ COMMITTED", "REPEATABLE READ" or "SERIALIZABLE". By default,
             raytx keeps the level that you have configured in SQLAlchemy, Django or PostgreSQL.
+            MySQL's "REPEATABLE READ" is refused, so a service there usually needs this attribute.
         settings_outlast_commits: if True, a `SET LOCAL` on `db` or in Django lasts until the
             handler returns. Otherwise it ends at your code's next commit.
         connections_max: how many flows may use the database at once; 16 by default. The service
@@ -124,7 +134,7 @@ class DatabaseService(Service):
         return ServiceAudit({}, [])
 
     def connection_options(self) -> Mapping[str, Any]:
-        """Return libpq's options for a new connection, including the password.
+        """Return the options for a new connection, including the password; libpq's on PostgreSQL.
 
         raytx never stores the password, unless it is written in a source file, which raytx copies.
 
@@ -132,8 +142,9 @@ class DatabaseService(Service):
             DefiniteError: E_CONFIG if the URL is missing or invalid.
         """
         with from_extra("postgres", f"service {self.name!r}"):
-            from raytx.actors.runtime.databases.connection import options_of, options_of_parts
-            from raytx.actors.runtime.databases.connector import engine_of, has_engine, url_variable
+            from raytx.actors.runtime.databases.connector import has_engine, url_variable
+            from raytx.actors.runtime.databases.postgres.connection import options_of_parts
+            from raytx.actors.runtime.databases.postgres.engines import engine_of
 
         variable = url_variable(self)
         url: Any = os.environ.get(variable) if self.url is None else self._own_url()
@@ -152,21 +163,19 @@ class DatabaseService(Service):
         if not (url and url.strip()):
             remedy = f"set {variable} or `url`" if self.url is None else "set its `url`"
             message = (
-                f"service {self.name!r} has no database: {remedy} to postgresql://USER@HOST/NAME"
+                f"service {self.name!r} has no database: {remedy} to postgresql://USER@HOST/NAME "
+                "or mysql://USER@HOST/NAME"
             )
             raise config_error(message, "url")
-        return options_of(self.name, url)
+        return dialect_named(name_in_url(url)).options_of(self.name, url)
 
     def isolation_level(self) -> str:
         """Return the isolation level of the steps in lower case, or "" for the role's default."""
         return ""
 
     def check_database(self) -> None:
-        """Raise E_CONFIG if the URL is wrong, or the server lacks prepared transactions."""
-        self.connection_options()
-        from raytx.actors.runtime.databases.requirements import check_database
-
-        check_database(self)
+        """Raise E_CONFIG if the URL is wrong, or the server cannot take part."""
+        dialect_of_options(self.connection_options()).check_database(self)
 
     def external_operations(self) -> set[str]:
         """All operations, because a restore of the deployment does not undo them."""
@@ -181,12 +190,9 @@ class DatabaseService(Service):
         return StoreReader(snapshot)
 
     def _raytx_session(
-        self, connection: "DatabaseConnection", warn: Callable[[str], None], rules: HazardRules, /
+        self, connection: Any, warn: Callable[[str], None], rules: HazardRules, /
     ) -> "LaneSession":
-        from raytx.actors.runtime.databases.lender import lender_of
-        from raytx.actors.runtime.databases.session import AppSession
-
-        return AppSession(connection, warn, lender_of(self, rules))
+        return dialect_of(connection).session_on(connection, self, warn, rules)
 
     def _raytx_ignored_settings(self) -> list[str]:
         return [*super()._raytx_ignored_settings(), *ignored_attributes(self)]
@@ -213,7 +219,7 @@ class DjangoService(DatabaseService):
     the alias's database.
 
     Attributes:
-        alias: the name of a PostgreSQL database in Django's `DATABASES` setting.
+        alias: the name of a PostgreSQL or MySQL database in Django's `DATABASES` setting.
     """
 
     uses_django = True
@@ -229,12 +235,19 @@ class DjangoService(DatabaseService):
         super().__init__(url)
 
     def connection_options(self) -> Mapping[str, Any]:
-        """Return libpq's options from the service's URL, or else from Django's settings."""
+        """Return the options from the service's URL, or else from Django's settings."""
         from raytx.actors.runtime.databases.connector import has_url
         from raytx.actors.runtime.databases.django_adapter import options_of_alias
 
         options = options_of_alias(self.name, self.alias)
-        return super().connection_options() if has_url(self) else options
+        own = super().connection_options() if has_url(self) else options
+        if name_in_options(own) != name_in_options(options):
+            message = (
+                f"service {self.name!r}: its URL names another kind of database than the ENGINE of "
+                f"its alias {self.alias!r}: correct one of them"
+            )
+            raise config_error(message, "url")
+        return own
 
     def isolation_level(self) -> str:
         """Return the isolation level in the alias's `OPTIONS`, if it has one."""

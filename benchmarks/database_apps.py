@@ -11,8 +11,8 @@ SCHEMA: Final = f"""DROP TABLE IF EXISTS stock, orders, wallets, raytx_receipts;
 CREATE TABLE stock (id int PRIMARY KEY, sold bigint DEFAULT 0);
 CREATE TABLE wallets (id int PRIMARY KEY, spent bigint DEFAULT 0);
 CREATE TABLE orders (id int PRIMARY KEY, item int);
-INSERT INTO stock SELECT generate_series(0, {ROWS});
-INSERT INTO wallets SELECT generate_series(0, {ROWS})"""
+INSERT INTO stock (id) VALUES {", ".join(f"({row})" for row in range(ROWS + 1))};
+INSERT INTO wallets (id) SELECT id FROM stock"""  # noqa: S608 - only numbers
 
 
 class Order(BaseModel):
@@ -26,7 +26,8 @@ def sell(db: Any, order: Order) -> None:
 
 
 def pay(db: Any, order: Order, amount: int = 1) -> None:
-    db.execute("UPDATE wallets SET spent = spent + %s WHERE id = %s", [amount, order.number % ROWS])
+    spend = "UPDATE wallets SET spent = spent + %s WHERE id = %s"
+    db.cursor().execute(spend, [amount, order.number % ROWS])
 
 
 class Stock(DatabaseService):
@@ -37,7 +38,7 @@ class Stock(DatabaseService):
 
 
 class Wallets(DatabaseService):
-    name = "wallets"
+    name, transaction_isolation = "wallets", "READ COMMITTED"
 
     def transact_pay(self, db: Any, order: Order) -> None:
         pay(db, order)

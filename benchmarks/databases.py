@@ -1,8 +1,9 @@
-"""Measure an order across two PostgreSQL servers: `python -m benchmarks.databases`.
+"""Measure an order across two database servers: `python -m benchmarks.databases`.
 
 `DatabaseService` is compared with `SqlService`, whose tables must all be on one server, and with a
-bare psycopg script that runs the same two-phase commit without any log. Both deployments keep their
-own data on the first server.
+bare script that runs the same two-phase commit without any log. Both deployments keep their
+own data on the first server. With `--mysql`, the comparison is instead with a pair whose second
+server is MySQL, both under raytx and bare.
 """
 
 import os
@@ -10,7 +11,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from itertools import count, islice
 from queue import SimpleQueue
@@ -24,6 +25,7 @@ from benchmarks.database_apps import ROWS, SCHEMA, Order, pay, sell
 from benchmarks.orders import place_all
 from benchmarks.paired_runs import compare, parser_for
 from raytx import connect
+from raytx.actors.runtime.databases.dialect import POSTGRES, name_in_url
 from raytx.loadgen.workloads.workload import Work
 from raytx.orchestrator.storage.engines import place_at
 from raytx.testing.postgres_server import PostgresServer
@@ -68,14 +70,22 @@ def bare(urls: list[str]) -> Iterator[Place]:
             took_s = list(threads.map(transact, orders))
         return len(orders) / (time.perf_counter() - began_s), median(took_s) * 1_000
 
-    pairs: SimpleQueue[list[psycopg.Connection[Any]]] = SimpleQueue()
+    pairs: SimpleQueue[list[Any]] = SimpleQueue()
     with ExitStack() as stack:
         for _ in range(IN_FLIGHT):
-            pairs.put([stack.enter_context(psycopg.connect(url)) for url in urls])
+            pairs.put([stack.enter_context(closing(_connect(url))) for url in urls])
         yield place
 
 
-def measure(system: Any, servers: list[PostgresServer], size: int) -> dict[str, float]:
+def _connect(url: str) -> Any:
+    if name_in_url(url) == POSTGRES:
+        return psycopg.connect(url)
+    from benchmarks.bare_mysql import BareMysql  # noqa: PLC0415 - PyMySQL is an extra
+
+    return BareMysql(url)
+
+
+def measure(system: Any, servers: list[Any], size: int) -> dict[str, float]:
     def orders(how_many: int, rows: int = ROWS) -> list[Order]:
         return [Order(number=n, item=n % rows) for n in islice(numbers, how_many)]
 
@@ -100,17 +110,27 @@ def main() -> None:
     parser = parser_for(__doc__)
     parser.add_argument("--orders", type=int, default=1_500)
     parser.add_argument("--in-process", action="store_true", help="run raytx without Ray")
+    parser.add_argument("--mysql", action="store_true", help="compare with a mixed pair")
     parser.set_defaults(dir="")
     options = parser.parse_args()
-    systems = {
-        "DatabaseService": partial(on_raytx, "database_app", in_process=options.in_process),
-        "SqlService": partial(on_raytx, "sql_app", in_process=options.in_process),
-        "bare psycopg": bare,
-    }
-    server = partial(PostgresServer, options.dir, max_prepared_transactions="64")
-    with server() as first, server() as second:
-        run = partial(measure, servers=[first, second], size=options.orders)
-        compare({name: partial(run, system) for name, system in systems.items()}, options.pairs)
+    raytx = partial(on_raytx, in_process=options.in_process)
+    with ExitStack() as stack:
+        server = partial(PostgresServer, options.dir, max_prepared_transactions="64")
+        pair = [stack.enter_context(server()) for _ in range(2)]
+        systems: dict[str, tuple[Any, list[Any]]] = {
+            "DatabaseService": (partial(raytx, "database_app"), pair)
+        }
+        if options.mysql:
+            from raytx.testing.mysql_server import MysqlServer  # noqa: PLC0415 - PyMySQL is an extra
+
+            mixed = [pair[0], stack.enter_context(MysqlServer(options.dir))]
+            systems["with MySQL"] = partial(raytx, "database_app"), mixed
+            systems["bare with MySQL"] = bare, mixed
+        else:
+            systems["SqlService"] = partial(raytx, "sql_app"), pair
+        systems["bare psycopg"] = bare, pair
+        runs = {name: partial(measure, *one, options.orders) for name, one in systems.items()}
+        compare(runs, options.pairs)
 
 
 if __name__ == "__main__":

@@ -3,6 +3,6 @@
 from raytx.orchestrator.extras import from_extra
 
 with from_extra("django", "raytx.django_orm"):
-    from raytx.actors.runtime.databases.django_adapter import django_on
+    from raytx.actors.runtime.databases.postgres.django_connection import django_on
 
 __all__ = ["django_on"]

@@ -119,6 +119,11 @@ MOVED = {
     "orchestrator.deploy": "deploy",
     "orchestrator.storage.postgres.app_savepoints": "lending.app_savepoints",
     "orchestrator.storage.postgres.link": "lending.link",
+    # These modules moved after commit 417db3c4.
+    **{
+        f"actors.runtime.databases.{name}": f"actors.runtime.databases.postgres.{name}"
+        for name in ("connection", "session")
+    },
     **{
         f"orchestrator.runtime.{name}": f"orchestrator.application.{name}"
         for name in _APPLICATION.split()

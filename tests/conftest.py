@@ -21,6 +21,7 @@ from distribution import (  # noqa: F401 - hooks
     pytest_itemcollected,
     pytest_xdist_auto_num_workers,
 )
+from mysql_fixtures import mysql, new_mysql  # noqa: F401 - fixtures
 from postgres_fixtures import postgres, postgres_installed, postgres_url  # noqa: F401 - fixtures
 from raytx.orchestrator.definitions.settings import LogLevel
 from raytx.orchestrator.telemetry.event_log import configure_logging

@@ -25,6 +25,7 @@ jobs:
         with:
           path: ~/.cache/uv
           key: uv-${{ hashFiles('.ci/constraints.txt') }}
+      - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run ${{ matrix.phase }}
         env:
           PYTHON: python

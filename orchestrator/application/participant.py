@@ -204,6 +204,8 @@ def why_not_in_memory(service: Participant) -> str:
     )
     if getattr(service, "raytx_prepares_early", False):
         kind, command = "WebService", "`raytx test MODULE:FLOW`"
+    elif service.raytx_kind is ServiceKind.DATABASE:
+        command += " (`--mysql URL` for MySQL)"
     is_sql = service.raytx_kind is ServiceKind.SQL
     tool = "raytx.testing.SqlServiceBench(service, url)" if is_sql else "the raytx_client fixture"
     return (

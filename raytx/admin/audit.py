@@ -226,6 +226,7 @@ def _read_database(place: Place, service: Any, stack: ExitStack) -> DatabaseSnap
         database.accepted_ms(),
         purged_ms,
         place.open_losses(),
+        database.words.rollback,
     )
 
 

@@ -28,6 +28,7 @@ class DatabaseSnapshot(NamedTuple):
         accepted_ms: when an operator last accepted a loss, in Unix ms.
         purged_ms: how far the watermark may have risen in commits that the log has lost.
         losses: the log's open losses.
+        rollback: the statement with which somebody may have ended a vote.
     """
 
     votes: Collection[Vote]
@@ -36,6 +37,7 @@ class DatabaseSnapshot(NamedTuple):
     accepted_ms: int = 0
     purged_ms: int = 0
     losses: Collection[Loss] = ()
+    rollback: str = "a rollback"
 
 
 class ReceiptAudit:
@@ -132,7 +134,7 @@ class ReceiptAudit:
             return
         text = (
             f"it has committed, but {self._subject} has no receipt for it: that database was "
-            "restored, or somebody ran ROLLBACK PREPARED"
+            f"restored, or somebody ran {self._database.rollback}"
         )
         yield Violation(Check.ATOMICITY, transaction, text)
 

@@ -668,7 +668,7 @@ def lock_waits(observed: Observed) -> Iterator[Advice]:
                 f"`raytx show {waiter.holder}` says what the holder is waiting for; cancel it "
                 "only if it cannot continue, since a queue drains by itself"
                 if waiter.is_held_by_transaction
-                else "find the holder in that database's pg_stat_activity or pg_prepared_xacts",
+                else "find the holder among that database's sessions or prepared transactions",
                 waiter.since_ms,
                 f"{plural(counts[service], 'step')} waiting for locks at {service}",
                 disrupts=[_locks(service)],

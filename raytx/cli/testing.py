@@ -90,12 +90,16 @@ class Setup:
     postgres: Annotated[
         str | None, option("URL", "Run sweep and schedules in a scratch schema of this database.")
     ] = None
+    mysql: Annotated[
+        str, option("URL", "Server for the scratch databases of services that use MySQL.")
+    ] = ""
     schema: Annotated[
         Path | None,
         option(
             "FILE",
             "SQL that creates and fills the app's tables; runs in scratch databases on the "
-            "--postgres server. May be a folder with SERVICE.sql for each DatabaseService.",
+            "--postgres or --mysql server. May be a folder with SERVICE.sql for each "
+            "DatabaseService.",
         ),
     ] = None
     ignore_key: Annotated[
@@ -132,6 +136,7 @@ def prove(target: Target, *, effort: Effort, setup: Setup, as_json: Json = False
         setup.ignore_attribute or (),
         setup.schema,
         effort.variation,
+        setup.mysql,
     )
     results = _run(plan)
     if as_json:

@@ -16,6 +16,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import quote
 
+from raytx.actors.runtime.databases.dialect import name_of
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, invalid_input
 from raytx.orchestrator.extras import from_extra
@@ -138,16 +139,16 @@ def refuse_connected_original(place: Place, app: App, *, is_takeover: bool = Fal
         return set()
 
     with ServiceDatabases(place, app) as databases:
-        found = databases.ask(lambda database: (database.name, sessions_in(database)))
-    for service, (address, pids) in found.items():
+        found = databases.ask(lambda database: (database, sessions_in(database)))
+    for service, (database, pids) in found.items():
         if pids:
+            ending = database.words.end_sessions.format(", ".join(map(str, sorted(pids))))
             raise DefiniteError(
                 ErrorCode.DATA_DIR_IN_USE,
                 f"this data is a copy of a deployment whose service {service!r} is still "
-                f"connected to {address}: point the service's URL at a copy of that database. If "
-                "this data is to replace that deployment, stop it first. Only if it is gone, end "
-                "its sessions with pg_terminate_backend (PostgreSQL processes "
-                f"{', '.join(map(str, sorted(pids)))})",
+                f"connected to {database.name}: point the service's URL at a copy of that "
+                "database. If this data is to replace that deployment, stop it first. Only if it "
+                f"is gone, end its sessions with {ending}",
             )
 
 
@@ -185,8 +186,6 @@ def address_of(service: Any) -> str:
         options = service.connection_options()
     except DefiniteError:
         return ""
-    from raytx.actors.runtime.databases.connection import name_of
-
     return name_of(options)
 
 

@@ -2,17 +2,14 @@
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
 
+from raytx.actors.runtime.databases.dialect import DatabaseServer
 from raytx.doctor import Diagnosis, Health, graded
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.extras import from_extra
 
-if TYPE_CHECKING:
-    from raytx.actors.runtime.databases.requirements import DatabaseServer
-
-SLOTS = "prepared slots"
+SLOTS, DURABILITY = "prepared slots", "database durability"
 
 
 def examine_servers(app: App) -> list[Diagnosis]:
@@ -22,7 +19,7 @@ def examine_servers(app: App) -> list[Diagnosis]:
     for name, service in app.databases.items():
         try:
             with from_extra("postgres", f"service {name!r}"):
-                from raytx.actors.runtime.databases.requirements import server_of  # noqa: PLC0415 - psycopg is an extra
+                from raytx.actors.runtime.databases.connector import server_of  # noqa: PLC0415 - psycopg is an extra
             server = server_of(service)
             servers[server.identity][name] = server
             service.check_database()
@@ -31,13 +28,18 @@ def examine_servers(app: App) -> list[Diagnosis]:
             do = "see docs/how-to/own-databases.md"
             diagnosis = Diagnosis(f"database {name}", Health.BAD, error.message, do)
         found += [diagnosis] * (name not in app.web_services)
-    return [*found, *_slots(app, list(servers.values()))]
+    return [*found, *_of_servers(app, list(servers.values()))]
 
 
-def _slots(app: App, servers: Sequence[Mapping[str, "DatabaseServer"]]) -> Iterator[Diagnosis]:
+def _of_servers(app: App, servers: Sequence[Mapping[str, DatabaseServer]]) -> Iterator[Diagnosis]:
     for users in servers:
         needs = {name: app.databases[name].connections_max for name in users}
         server, needed = next(iter(users.values())), sum(needs.values())
+        for risk, remedy in server.risks:
+            text = f"the server of {server.database} {risk}"
+            yield Diagnosis(DURABILITY, Health.WARN, text, remedy)
+        if server.votes_max is None:
+            continue
         shares = " + ".join(f"{count} for {name}" for name, count in needs.items())
         yield graded(
             SLOTS,

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from raytx.deploy.open_votes import open_votes
 from raytx.deploy.own_databases import ServiceDatabases, deployed_databases
 from raytx.doctor import Diagnosis, Health
-from raytx.doctor.database_servers import SLOTS, examine_servers
+from raytx.doctor.database_servers import DURABILITY, SLOTS, examine_servers
 from raytx.doctor.web_services import examine_web_services
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import RaytxError
@@ -39,8 +39,8 @@ def examine_own_databases(
         found = list(_examine(app, databases))
     if not with_set_up:
         return found
-    slots = [one for one in examine_servers(app) if one.check == SLOTS]
-    return [*found, *slots, *examine_web_services(app)]
+    servers = [one for one in examine_servers(app) if one.check in (SLOTS, DURABILITY)]
+    return [*found, *servers, *examine_web_services(app)]
 
 
 def _examine(app: App, databases: ServiceDatabases) -> Iterator[Diagnosis]:

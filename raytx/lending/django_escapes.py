@@ -59,6 +59,9 @@ def watch_other_connections() -> None:
         loan, used = WATCHED.get(), cursor.db.connection
         if not loan or used is loan.link.driver or hasattr(used, "borrower"):
             return own(cursor, sql, params, *values, **options)
+        if judge := loan.lender.judge_outside:
+            judge(loan, cursor.db.vendor, cursor.db.settings_dict["NAME"], text_of(sql))
+            return own(cursor, sql, params, *values, **options)
         is_checked = _check(loan, cursor.db.alias, text_of(sql))
         if is_checked and cursor.db.vendor == "postgresql" and not options.get("many"):
             # The app's own wrappers may still rewrite the statement.

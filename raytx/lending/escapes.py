@@ -18,7 +18,7 @@ from .stale_reads import OutsideRead, check_read
 from .watched_threads import LISTENER, WATCHED, refuse_abandoned_work
 
 # Only PostgreSQL says whether a transaction has written, and it cannot do so in autocommit mode.
-_WRITE: Final = re.compile(
+WRITE: Final = re.compile(
     r"(?:^|[;()]|\*/)\s*(?:insert|update|delete|merge|replace|truncate|create|alter|drop|call|do)\s"
     r"|^\s*copy\s+[^(\s].*\sfrom\s",
     re.IGNORECASE | re.MULTILINE,
@@ -84,8 +84,11 @@ def _before_statement(connection: Any, _cursor: Any, statement: str, *_: Any) ->
         listener(statement)
     if (loan := _bypassed_loan(connection)) is None:
         return
+    if judge := loan.lender.judge_outside:
+        judge(loan, connection.dialect.name, connection.engine.url.database, statement)
+        return
     commits = _COMMIT.search(statement)
-    if _WRITE.search(statement):
+    if WRITE.search(statement):
         if commits or getattr(connection.connection, "autocommit", False) is True:
             _report(loan, connection)
         _WRITERS.add(connection)
@@ -99,6 +102,8 @@ def _after_statement(conn: Any, statement: str, parameters: Any, **details: Any)
         return
     if getattr(details["context"], "no_parameters", False):
         parameters = parameters or None
+    if loan.lender.judge_outside:
+        return
     if not loan.lender.confines_handler:
         check_read(loan, conn.connection, statement, parameters)
     elif (read := OutsideRead(loan, conn.connection, statement, parameters)).written_tables:
@@ -125,7 +130,8 @@ def _before_prepare(connection: Any, _xid: object) -> None:
 
 
 def _before_commit(connection: Any) -> None:
-    if (loan := _bypassed_loan(connection)) and _has_written(connection):
+    loan = _bypassed_loan(connection)
+    if loan and not loan.lender.judge_outside and _has_written(connection):
         _WRITERS.discard(connection)
         _report(loan, connection)
 

@@ -192,6 +192,11 @@ class HazardRules:
         refused = frozenset(one for one, entry in HAZARDS.items() if entry.edition in years)
         return cls(refused - allowed, allowed, owner)
 
+    def at_least_first_edition(self) -> "HazardRules":
+        """Return the rules for a feature that no program has used without an edition."""
+        first = HazardRules.of(EDITIONS[0], self.allowed).refused
+        return HazardRules(self.refused | first, self.allowed, self.owner)
+
     def refuses(self, hazard: Hazard) -> bool:
         return hazard in self.refused
 

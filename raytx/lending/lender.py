@@ -45,6 +45,8 @@ class Lender:
         confines_handler: whether all of a handler's threads and connections must stay within the
             transaction. Services of release 0.4.0 may write outside it on purpose.
         checks_reads: whether to look for queries on other connections that miss the flow's writes.
+        judge_outside: replaces the checks of a statement that an ORM is about to send on another
+            connection. It gets the loan, the ORM's name for the server, the database and the text.
         rules: the hazards that fail the handler, and those that cause no warning.
     """
 
@@ -63,4 +65,5 @@ class Lender:
     refuses_late_locks: bool = False
     confines_handler: bool = False
     checks_reads: bool = True
+    judge_outside: Callable[..., None] | None = None
     rules: HazardRules = NO_EDITION

@@ -56,7 +56,7 @@ def with_fakes(app: App, *fakes: Service) -> App:
 
 @lru_cache(maxsize=16)
 def in_memory(app: App) -> App:
-    """Leave out the services that need PostgreSQL."""
+    """Leave out the services that need a database server."""
     absent = (service for service in app.services if service.raytx_kind.uses_sql)
     return without(app, {service.name: why_not_in_memory(service) for service in absent})
 

@@ -42,6 +42,7 @@ from raytx.testing.contract.events import bodies_of
 from raytx.testing.contract.report import ContractReport
 from raytx.testing.contract.subflows import family_of
 from raytx.testing.fakes import in_memory, is_rebound, unconfigured, without
+from raytx.testing.scratch_servers import server_for
 from raytx.testing.simulation.crash_sweep import SweepReport, TrialResult, sweep
 from raytx.testing.simulation.fault_options import forks_of
 from raytx.testing.simulation.guarantees import Guarantee
@@ -103,6 +104,7 @@ class CheckPlan:
     ignore_attributes: Sequence[str] = ()
     schema: Path | None = None
     variation: str = ""
+    mysql: str = ""
 
 
 @dataclass(slots=True)
@@ -275,16 +277,20 @@ def _stays_in_memory(plan: CheckPlan, app: App, names: list[str]) -> bool:
 
 
 def _check_database_options(plan: CheckPlan, app: App) -> None:
-    if plan.postgres is None or plan.schema is None:
-        options = {"--postgres URL": plan.postgres, "--schema FILE": plan.schema}
-        missing = " and ".join(name for name, value in options.items() if value is None)
-        remedy = (
+    def remedy_for(server: str) -> str:
+        options = {f"--{server} URL": getattr(plan, server), "--schema FILE": plan.schema}
+        missing = " and ".join(name for name, value in options.items() if not value)
+        return missing and (
             f"add {missing}: FILE is the SQL that creates and fills these tables, and the test "
-            "runs that SQL in a scratch database on the --postgres server. Or replace the service "
+            f"runs that SQL in a scratch database on the --{server} server. Or replace the service "
             "with raytx.testing.with_fakes"
         )
+
+    if remedy := remedy_for("postgres"):
         refuse_own_tables(app.services, remedy)
-        for name in _with_scratch_databases(app):
+    for name, service in _with_scratch_databases(app).items():
+        server = server_for(service, has_postgres=bool(plan.postgres), has_mysql=bool(plan.mysql))
+        if remedy := remedy_for(server):
             raise config_error(
                 f"service {name!r} has tables in its own database, so {remedy}. If the services "
                 "need different tables, name a folder with a SERVICE.sql for each"
@@ -344,7 +350,7 @@ def _check_contracts(
         ignore_keys=plan.ignore_keys,
         ignore_attributes=plan.ignore_attributes,
     )
-    has_schema = plan.postgres is not None and plan.schema is not None
+    has_schema = bool(plan.postgres or plan.mysql) and plan.schema is not None
     if is_in_memory or not (has_schema or app.web_services):
         return check()
     with from_extra("postgres", "a test on PostgreSQL"):
@@ -353,11 +359,11 @@ def _check_contracts(
 
     with ExitStack() as stack:
         database, databases, rules = None, dict[str, Any](), partial(rules_of, app)
-        if plan.postgres is not None and plan.schema is not None:
-            if shared := _shared_schema(plan, app):
+        if has_schema and plan.schema is not None:
+            if plan.postgres and (shared := _shared_schema(plan, app)):
                 database = stack.enter_context(scratch_database(plan.postgres, shared))
             scratch = _with_scratch_databases(app).values()
-            harnesses = database_harnesses(scratch, plan.postgres, plan.schema, rules)
+            harnesses = database_harnesses(scratch, plan.postgres, plan.schema, rules, plan.mysql)
             databases |= stack.enter_context(harnesses)
         if app.web_services:
             from raytx.testing.contract.web_harness import web_harnesses  # noqa: PLC0415 - httpx2 is an extra
@@ -587,5 +593,6 @@ def _failure(run: Run | TrialResult) -> str:
 def _replay(plan: CheckPlan, options: str) -> str:
     app = f" --app {plan.app}" if plan.app else ""
     postgres = f" --postgres {shlex.quote(plan.postgres.text)}" if plan.postgres else ""
+    mysql = f" --mysql {shlex.quote(plan.mysql)}" if plan.mysql else ""
     schema = f" --schema {shlex.quote(str(plan.schema))}" if plan.schema else ""
-    return f"replay: raytx test {plan.target}{app} {options}{postgres}{schema}"
+    return f"replay: raytx test {plan.target}{app} {options}{postgres}{mysql}{schema}"

@@ -143,7 +143,7 @@ def scratch_database(server: DatabaseUrl, schema: Path) -> Iterator[ScratchDatab
 @contextmanager
 def filled_database(server: DatabaseUrl, schema: Path) -> Iterator[str]:
     """Like `scratch_database`, but yield only the database's name."""
-    script, name = _read_script(schema), PREFIX + secrets.token_hex(8)
+    script, name = read_script(schema), PREFIX + secrets.token_hex(8)
     try:
         with _created(server, name):
             with closing(PostgresConnection(server, "test", dbname=name)) as connection:
@@ -203,9 +203,7 @@ class ScratchDatabase(PostgresConnection):
         """Find the app's tables and sequences. Call this before raytx creates its own tables."""
         self._tables = {oid: _Table(*rest) for oid, *rest in self._query(_TABLES)}
         if not self._tables:
-            raise _schema_error(
-                schema, "it creates no table: add the app's CREATE TABLE statements"
-            )
+            raise schema_error(schema, "it creates no table: add the app's CREATE TABLE statements")
         self._sequences = [name for (name,) in self._query(_SEQUENCES)]
         self._sources: dict[_Column, _Column] = {
             (table, column): (source, name)
@@ -363,13 +361,13 @@ def _roll_back_votes(server: DatabaseUrl, name: str) -> None:
             db.script(f"ROLLBACK PREPARED {gid}")
 
 
-def _read_script(schema: Path) -> str:
+def read_script(schema: Path) -> str:
     try:
         return _RESTRICT.sub("", schema.read_text("utf-8-sig"))
     except OSError as error:
-        raise _schema_error(schema, f"the file cannot be read: {error.strerror}") from None
+        raise schema_error(schema, f"the file cannot be read: {error.strerror}") from None
     except UnicodeDecodeError:
-        raise _schema_error(
+        raise schema_error(
             schema, "the file is not UTF-8 text: name a file of SQL statements"
         ) from None
 
@@ -393,7 +391,7 @@ def _run_script(connection: PostgresConnection, script: str, schema: Path) -> No
             problem = f"line {line}: {problem}"
         if re.search(r"^\\", script, re.MULTILINE):
             problem += "; psql commands and COPY data are not supported: use pg_dump --inserts"
-        raise _schema_error(schema, problem) from None
+        raise schema_error(schema, problem) from None
 
 
 def _without_missing_role(script: str, error: psycopg.Error) -> str:
@@ -407,7 +405,7 @@ def _without_missing_role(script: str, error: psycopg.Error) -> str:
     return _POLICY.sub(lambda line: line[1] + role.sub("pg_signal_backend", line[2]), script)
 
 
-def _schema_error(schema: Path, problem: str) -> DefiniteError:
+def schema_error(schema: Path, problem: str) -> DefiniteError:
     return config_error(f"--schema {schema}: {problem}")
 
 

@@ -1,11 +1,14 @@
 """Two banks in databases of their own, a card provider, and a flow that each test supplies."""
 
 from contextlib import ExitStack
-from uuid import uuid4
 
 import psycopg
+import pymysql
 from pydantic import BaseModel
 
+from databases.dialects import OnMysql, OnPostgres, on
+from databases.dialects import new_database as new_database
+from databases.dialects import sql as sql
 from raytx import (
     App,
     Call,
@@ -20,27 +23,10 @@ from raytx import (
     connect,
 )
 
-SCHEMA = """
-CREATE TABLE accounts (id int PRIMARY KEY, balance int NOT NULL);
-INSERT INTO accounts SELECT id, 100 FROM generate_series(0, 9) id;
-CREATE TABLE entries (id serial PRIMARY KEY, account int REFERENCES accounts INITIALLY DEFERRED)"""
+SCHEMA = OnPostgres.SCHEMA
 PATIENCE_S = 120
 # With the default attempt timeout, a pause of one second would use up the only attempt.
 ONCE = RetryPolicy(attempts_max=1, attempt_timeout_ms=PATIENCE_S * 1_000)
-
-
-def sql(url: str, statement: str):
-    """Run a statement, and return its first value."""
-    with psycopg.connect(url, autocommit=True) as db:
-        cursor = db.execute(statement)
-        return (cursor.fetchone() or [None])[0] if cursor.description else None
-
-
-def new_database(server, schema: str = SCHEMA) -> str:
-    server.sql(f"CREATE DATABASE {(name := f'db_{uuid4().hex}')}")
-    url = server.url.replace("/postgres?", f"/{name}?")
-    sql(url, schema)
-    return url
 
 
 class Bank(DatabaseService):
@@ -59,6 +45,27 @@ class Bank(DatabaseService):
         return str(cursors[-1].fetchone()[0]) if cursors[-1].description else ""
 
     def query_run(self, db: psycopg.Connection, statement: str) -> str:
+        return self.transact_run(db, [statement])
+
+
+class MysqlBank(Bank):
+    transaction_isolation = "READ COMMITTED"
+
+    def transact_add(self, db: pymysql.Connection, request: tuple[int, int]) -> int | Refused:
+        self.calls += 1
+        cursor = db.cursor()
+        cursor.execute("UPDATE accounts SET balance = balance + %s WHERE id = %s", request[::-1])
+        cursor.execute("SELECT balance FROM accounts WHERE id = %s", request[:1])
+        (left,) = cursor.fetchone()
+        return left if left >= 0 else Refused("NO_FUNDS")
+
+    def transact_run(self, db: pymysql.Connection, statements: list[str]) -> str:
+        cursor = db.cursor()
+        for statement in statements:
+            cursor.execute(statement)
+        return str(cursor.fetchone()[0]) if cursor.description else ""
+
+    def query_run(self, db: pymysql.Connection, statement: str) -> str:
         return self.transact_run(db, [statement])
 
 
@@ -106,7 +113,9 @@ class BanksRig(ExitStack):
         super().__init__()
         self.server, self.data, self.settings, self._client = server, data, None, None
         self.urls = [new_database(server), new_database(server)]
-        self.east, self.west = Bank("east", self.urls[0]), Bank("west", self.urls[1])
+        self.dialect = on(server.url)
+        kind = MysqlBank if isinstance(self.dialect, OnMysql) else Bank
+        self.east, self.west = kind("east", self.urls[0]), kind("west", self.urls[1])
         self.cards, self.points, self.functions = Cards(), Points(), {}
         self.deadline_ms, self.app_options = 100_000, {}
         self.callback(self.stop)
@@ -146,8 +155,7 @@ class BanksRig(ExitStack):
         return [sql(url, f"SELECT balance FROM accounts WHERE id = {account}") for url in self.urls]
 
     def prepared(self) -> list[int]:
-        query = "SELECT count(*) FROM pg_prepared_xacts WHERE database = current_database()"
-        return [sql(url, query) for url in self.urls]
+        return [len(on(url).prepared(url)) for url in self.urls]
 
 
 async def transfer(tx: Tx, amount: int, account: int = 0) -> list[int]:

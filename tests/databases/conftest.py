@@ -1,8 +1,6 @@
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
-import psycopg
 import pytest
-from psycopg.conninfo import conninfo_to_dict
 
 from databases.banks import BanksRig, new_database, sql
 from databases.incidents import Incidents
@@ -17,15 +15,22 @@ def server(postgres_installed):
         yield started
 
 
+def pytest_generate_tests(metafunc):
+    """The gate leaves out the MySQL half of the shared tests, unless they are marked `gate`."""
+    marks = {mark.name for mark in metafunc.definition.iter_markers()}
+    if "each_dialect" in marks and "postgres_only" not in marks:
+        servers = ["server", pytest.param("mysql", marks=pytest.mark.slow)]
+        metafunc.parametrize("rig", servers, ids=["postgres", "mysql"], indirect=True)
+
+
 @pytest.fixture
-def rig(server, tmp_path):
+def rig(request, tmp_path):
+    server = request.getfixturevalue(getattr(request, "param", "server"))
     with BanksRig(server, tmp_path / "data") as banks:
         yield banks
     # Deleting all of these files at the end, once they have reached the disk, can take minutes.
     for url in banks.urls:
-        # A database stays if its test has left a prepared transaction.
-        with suppress(psycopg.Error):
-            server.sql(f"DROP DATABASE {conninfo_to_dict(url)['dbname']} (FORCE)")
+        banks.dialect.drop(server, url)
 
 
 @pytest.fixture

@@ -7,6 +7,7 @@ from starlette.testclient import TestClient
 from typer.testing import CliRunner
 
 from databases.banks import sql, transfer
+from databases.dialects import OnPostgres, on
 from polling import until
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.admin.audit import audit
@@ -22,7 +23,7 @@ from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.storage.engines import place_at
 from unit.console.site import FakeConnection
 
-NOWHERE = "postgresql://shop@/shop?host=/nonexistent"
+NOWHERE = OnPostgres.NOWHERE
 
 
 async def purchase(tx):
@@ -101,8 +102,7 @@ class Incidents:
             yield self.stored().begun.transaction
 
     def roll_back_by_hand(self, url):
-        gid = sql(url, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()")
-        sql(url, f"ROLLBACK PREPARED '{gid}'")
+        sql(url, f"{on(url).ROLLBACK} {on(url).prepared(url)[0]}")
 
     def lose_decision(self, *services):
         """Restore a backup from the middle of a purchase whose commit these services missed."""

@@ -11,9 +11,10 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from sqlalchemy.util import greenlet_spawn
 
+from databases.dialects import on
 from raytx import DatabaseService
 from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.lane import PostgresLane, Shared
+from raytx.actors.runtime.databases.lane import DatabaseLane, Shared
 from raytx.lending.hazards import NO_EDITION
 from raytx.orchestrator.values.codec import encode_plain
 from raytx.orchestrator.wire.ids import make_id
@@ -75,11 +76,11 @@ class Steps(ExitStack):
     def __init__(self, service: DatabaseService, url: str, rules=NO_EDITION) -> None:
         super().__init__()
         self.service, self.shared = service, Shared(service, uuid4().hex, service.bound, rules)
-        self._lane, self._numbers, self._position = PostgresLane(self.shared), count(1), 0
+        self._lane, self._numbers, self._position = DatabaseLane(self.shared), count(1), 0
         self._reruns = False
         self.callback(self._lane.close)
         self._do(jobs.Survey())
-        self.other = self.enter_context(psycopg.connect(url, autocommit=True))
+        self.other = self.enter_context(on(url).transaction(url, autocommit=True))
 
     def attempt(self, work) -> jobs.Answer | jobs.Failure:
         if not self._position:
@@ -87,7 +88,7 @@ class Steps(ExitStack):
             self._reruns = False
             self._do(jobs.Begin(1, self._id))
         self.service.work, step = work, (self._id, "work", Kind.PREPARE, 1, 1, "work")
-        command = Command(*step, encode_plain(0), position=self._position)
+        command = Command(*step, encode_plain(0), execution=1, position=self._position)
         self._position += 1
         return self._lane.do(jobs.Run(command))
 
@@ -113,7 +114,11 @@ class Steps(ExitStack):
         self._reruns = True
 
     def take_notes(self) -> list[str]:
-        return sorted(name for (name,) in self.other.execute("DELETE FROM notes RETURNING name"))
+        found = self.other.execute("SELECT name FROM notes")
+        # PyMySQL's cursor returns a count, and has the rows itself.
+        names = sorted(name for (name,) in (self.other if isinstance(found, int) else found))
+        self.other.execute("DELETE FROM notes")
+        return names
 
     def _finish(self, **how) -> list[str]:
         self._position = 0

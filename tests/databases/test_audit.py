@@ -3,19 +3,20 @@
 import pytest
 
 from databases.banks import PATIENCE_S, sql, transfer
-from databases.incidents import NOWHERE, purchase
+from databases.incidents import purchase
 from polling import until
 from raytx import IndefiniteError, ServiceAudit
 from raytx.admin.backup import copy_deployment
 from raytx.orchestrator.storage.engines import place_at
 
+pytestmark = pytest.mark.each_dialect
+
 
 def test_the_audit_passes_under_load_and_runs_the_services_own_checks(rig, ops):
     def total(db, rows, *, purged):
         assert (list(rows), purged) == ([], True)
-        return ServiceAudit(
-            {"sum": db.execute("SELECT sum(balance) FROM accounts").fetchone()[0]}, []
-        )
+        found = rig.east.query_run(db, "SELECT sum(balance) FROM accounts")
+        return ServiceAudit({"sum": int(found)}, [])
 
     rig.east.audit = rig.west.audit = total
     for handle in [rig.submit(transfer, 40, number % 3) for number in range(12)]:
@@ -24,7 +25,7 @@ def test_the_audit_passes_under_load_and_runs_the_services_own_checks(rig, ops):
     rig.stop()
     report = ops.audit()
     assert (report.ok, report.committed, report.totals["sum"]) == (True, 6, 2_000)
-    rig.east.audit = lambda db, *_, **__: db.execute("DELETE FROM accounts")
+    rig.east.audit = lambda db, *_, **__: db.cursor().execute("DELETE FROM accounts")
     assert "read-only" in ops.audit().first_violation.text
 
 
@@ -52,7 +53,7 @@ def test_work_that_the_log_has_lost_is_reported_once_its_backup_has_started(rig,
 def test_a_copy_needs_no_database_and_keeps_its_receipts(rig, ops, postgres_url):
     rig.run(purchase)
     rig.stop()
-    rig.west.url = NOWHERE
+    rig.west.url = rig.dialect.NOWHERE
     with pytest.raises(IndefiniteError, match="'west' cannot use shop on /nonexistent"):
         ops.audit()
     made = copy_deployment(ops.place, place_at(postgres_url), rig.app, lambda _: None)

@@ -1,8 +1,12 @@
 """A step that ends its service's process is quarantined, and the other orders commit."""
 
+import pytest
+
 from databases.banks import PATIENCE_S, transfer
-from raytx.actors.runtime.databases.lane import PostgresLane
+from raytx.actors.runtime.databases.lane import DatabaseLane
 from raytx.actors.runtime.handlers.suspects import CRASHES_MAX
+
+pytestmark = pytest.mark.each_dialect
 
 
 def test_only_the_guilty_step_is_refused(rig, monkeypatch):
@@ -17,8 +21,8 @@ def test_only_the_guilty_step_is_refused(rig, monkeypatch):
         await tx.step("east.add", (9, 1))
         await tx.step("east.run", ["SELECT 1"])
 
-    crashes, run = [], PostgresLane._run
-    monkeypatch.setattr(PostgresLane, "_run", crash_in_run)
+    crashes, run = [], DatabaseLane._run
+    monkeypatch.setattr(DatabaseLane, "_run", crash_in_run)
     handles = [rig.submit(bad), *(rig.submit(transfer, 1, account) for account in range(4))]
     codes = [handle.outcome(PATIENCE_S).code for handle in handles]
     assert codes == ["E_QUARANTINED", "", "", "", ""]

@@ -10,6 +10,8 @@ from databases.incidents import NOWHERE
 from polling import until
 from raytx.cli.main import cli
 
+pytestmark = pytest.mark.each_dialect
+
 
 @pytest.fixture
 def doctor(rig, monkeypatch):
@@ -24,6 +26,7 @@ def doctor(rig, monkeypatch):
     return run
 
 
+@pytest.mark.postgres_only
 def test_every_database_is_checked_before_the_first_deploy_and_left_unchanged(rig, doctor):
     assert [health for health, _ in doctor("database east") + doctor("database west")] == ["ok"] * 2
     assert sql(rig.urls[0], "SELECT to_regclass('raytx_receipts')") is None
@@ -36,6 +39,7 @@ def test_every_database_is_checked_before_the_first_deploy_and_left_unchanged(ri
 
 
 @pytest.mark.parametrize(("each", "health"), [(32, "ok"), (33, "warn")])
+@pytest.mark.postgres_only
 def test_the_slots_of_one_server_are_added_up(rig, doctor, each, health):
     rig.east.connections_max = rig.west.connections_max = each
     ((found, text),) = doctor("prepared slots")
@@ -63,6 +67,7 @@ def test_a_dropped_table_of_receipts_is_named_with_the_way_back(rig, ops, doctor
     assert (rig.run(transfer, 1).value, ops.violations()) == ([102, 98], [])
 
 
+@pytest.mark.postgres_only
 def test_a_table_that_lacks_only_its_latest_receipts_has_lost_commits(rig, ops):
     rig.run(transfer, 1)
     rig.run(transfer, 1)

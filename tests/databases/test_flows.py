@@ -3,25 +3,23 @@
 from contextlib import suppress
 from datetime import timedelta
 
-import psycopg
 import pytest
 
 from databases.banks import ONCE, PATIENCE_S, sql, transfer
 from polling import until
 from raytx import DefiniteError, StepError
 
-END_SESSIONS = (
-    "SELECT count(pg_terminate_backend(pid, 60000)) FROM pg_stat_activity "
-    "WHERE datname = current_database() AND pid <> pg_backend_pid()"
-)
+pytestmark = pytest.mark.each_dialect
 
 
+@pytest.mark.gate
 def test_both_databases_commit_or_neither(rig):
     assert rig.run(transfer, 30).value == [130, 70]
     assert rig.run(transfer, 71).code == "NO_FUNDS"
     assert (rig.balances(), rig.prepared()) == ([70, 130], [0, 0])
 
 
+@pytest.mark.postgres_only
 def test_the_log_may_be_in_postgresql_too(rig, postgres_url):
     rig.data = postgres_url
     for left in (99, 98):
@@ -111,7 +109,7 @@ def test_deadlocks_across_databases_need_no_lock_timeout(rig, connections):
 def test_a_flow_runs_again_until_another_program_releases_its_row(rig):
     # Without a statement timeout, only the lock timeout can end the wait.
     rig.east.lock_timeout_ms, rig.east.statement_timeout_ms = 20, 0
-    with psycopg.connect(rig.urls[0]) as other:
+    with rig.dialect.transaction(rig.urls[0]) as other:
         other.execute("UPDATE accounts SET balance = 50")
         handle = rig.submit(transfer, 5)
         until(lambda: rig.west.calls > 2)
@@ -122,13 +120,14 @@ def test_a_flow_runs_again_until_another_program_releases_its_row(rig):
     ("sends_id", "calls"),
     [(0, "prepare visa, commit visa"), (1, "prepare 1, rollback 1, prepare 2, commit 2")],
 )
+@pytest.mark.postgres_only
 def test_after_a_lost_connection_the_result_belongs_to_the_committed_row(rig, sends_id, calls):
     async def order(tx):
         number = await tx.step("east.run", ["INSERT INTO entries DEFAULT VALUES RETURNING id"])
         await tx.step("cards.charge", number if sends_id else "visa")
         return int(number)
 
-    rig.cards.during = lambda: len(rig.cards.calls) == 1 and sql(rig.urls[0], END_SESSIONS)
+    rig.cards.during = lambda: len(rig.cards.calls) == 1 and rig.dialect.end_sessions(rig.urls[0])
     assert rig.run(order).value == sql(rig.urls[0], "SELECT sum(id) FROM entries") == 2
     assert ", ".join(rig.cards.calls) == calls
 
@@ -144,6 +143,7 @@ def test_after_a_lost_connection_the_result_belongs_to_the_committed_row(rig, se
         (["SELECT 'hunter2'::int"], "SQLSTATE 22P02"),
     ],
 )
+@pytest.mark.postgres_only
 def test_a_statement_that_cannot_take_part_changes_nothing(rig, statements, words):
     async def order(tx):
         await transfer(tx, 1)
@@ -155,6 +155,7 @@ def test_a_statement_that_cannot_take_part_changes_nothing(rig, statements, word
     assert (rig.balances(), rig.prepared()) == ([100, 100], [0, 0])
 
 
+@pytest.mark.postgres_only
 def test_a_flow_can_catch_the_violation_of_a_deferred_foreign_key(rig):
     async def order(tx):
         await transfer(tx, 1)
@@ -172,6 +173,7 @@ def test_a_flow_can_catch_the_violation_of_a_deferred_foreign_key(rig):
     assert rig.balances() == [99, 101]
 
 
+@pytest.mark.postgres_only
 def test_a_step_keeps_counting_its_failures_across_lock_waits_and_reruns(rig):
     wait_in_turn = "SELECT pg_advisory_xact_lock(nextval('entries_id_seq') % 2)"
 
@@ -179,11 +181,12 @@ def test_a_step_keeps_counting_its_failures_across_lock_waits_and_reruns(rig):
         await tx.step("east.run", [wait_in_turn, "UPDATE accounts SET balance = NULL"])
 
     rig.east.lock_timeout_ms = 300
-    with psycopg.connect(rig.urls[0]) as other:
+    with rig.dialect.transaction(rig.urls[0]) as other:
         other.execute("SELECT pg_advisory_lock(0)")
         assert rig.run(order).code == "E_SERVICE_ERROR"
 
 
+@pytest.mark.postgres_only
 def test_no_step_sees_the_session_of_an_earlier_one(rig):
     dirty = ["SET search_path = ''", "PREPARE mine AS SELECT 1", "SELECT pg_advisory_lock(7)"]
 
@@ -196,6 +199,7 @@ def test_no_step_sees_the_session_of_an_earlier_one(rig):
     assert sql(rig.urls[0], "SELECT pg_try_advisory_lock(7)")
 
 
+@pytest.mark.postgres_only
 def test_a_database_whose_default_is_serializable_stays_so(rig):
     async def order(tx):
         return await tx.step("east.run", ["SHOW transaction_isolation"])
@@ -213,14 +217,13 @@ def test_queries_read_committed_rows_and_cannot_write(rig):
         ask("DELETE FROM accounts")
     for _ in range(2):
         assert ask("SELECT balance FROM accounts WHERE id = 0") == "95"
-        sql(rig.urls[0], END_SESSIONS)
+        rig.dialect.end_sessions(rig.urls[0])
 
 
 def test_a_stopped_deployment_keeps_no_connection(rig):
     rig.run(transfer, 1)
     rig.stop()
-    count = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()"
-    until(lambda: sql(rig.urls[0], count) == 1)
+    until(lambda: rig.dialect.sessions(rig.urls[0]) == 1)
 
 
 def test_an_outage_of_a_database_is_logged_with_its_end(rig, caplog):
@@ -244,17 +247,19 @@ def test_a_deployment_starts_and_recovers_while_a_server_is_down(rig):
 
 
 @pytest.mark.parametrize("statement", ["SELECT 1", "DEALLOCATE ALL"])
+@pytest.mark.postgres_only
 def test_the_planned_look_up_is_renewed_and_survives_a_handler(rig, monkeypatch, statement):
     async def order(tx):
         return await tx.step("east.run", [statement, "SELECT pg_backend_pid()"])
 
-    monkeypatch.setattr("raytx.actors.runtime.databases.connection.PLAN_USES_MAX", 2)
+    monkeypatch.setattr("raytx.actors.runtime.databases.postgres.connection.PLAN_USES_MAX", 2)
     rig.east.connections_max = 1
     outcomes = [rig.run(order) for _ in range(4)]
     assert [one.code for one in outcomes] == [""] * 4
     assert len({one.value for one in outcomes}) == 1
 
 
+@pytest.mark.postgres_only
 def test_a_flow_runs_again_if_a_step_fires_the_triggers_of_another_tenant(rig):
     async def order(tx):
         for tenant, last in (("a", "SELECT 1"), ("b", "SET CONSTRAINTS note IMMEDIATE")):

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from databases.banks import new_database, sql
+from databases.banks import BanksRig, new_database, sql
 from integration.user_programs import run
 from manual import ROOT, blocks, write_examples
 
@@ -72,6 +72,21 @@ def test_the_example(server, tmp_path, monkeypatch):
     )
     words = test.replace("postgresql:///postgres", server.url).split()[2:]
     assert "runs of the flow" in "".join(run(tmp_path, "-m", "raytx.cli.main", *words))
+
+
+def test_the_wallet_on_mysql_needs_only_the_listed_privileges(mysql, tmp_path, monkeypatch):
+    async def pay(tx):
+        await tx.step("wallet.debit", ("ann", 60))
+
+    write_examples(tmp_path)
+    (grants,) = blocks("sql", (ROOT / "docs/how-to/mysql.md").read_text())
+    purses = "purses (owner char(3), balance int); INSERT INTO purses VALUES ('ann', 100)"
+    sql(mysql.url, f"CREATE DATABASE wallet; USE wallet; CREATE TABLE {purses}")
+    sql(mysql.url, f"CREATE USER shop; GRANT SELECT, UPDATE ON wallet.purses TO shop; {grants}")
+    monkeypatch.setenv("RAYTX_WALLET_URL", f"mysql://shop@/wallet?unix_socket={mysql.socket}")
+    with BanksRig(mysql, tmp_path / "data") as rig:
+        rig.east = run_path(str(tmp_path / "wallet.py"))["Wallet"]()
+        assert [rig.run(pay).code for _ in range(2)] == ["", "NO_FUNDS"]
 
 
 def test_the_lines_for_alembic_exclude_only_the_tables_of_raytx():

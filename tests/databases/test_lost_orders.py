@@ -7,12 +7,12 @@ import pytest
 from psycopg.errors import LockNotAvailable
 
 from databases.banks import PATIENCE_S, Script, sql, transfer
-from databases.incidents import NOWHERE, purchase
+from databases.incidents import purchase
 from polling import until
 from raytx import Abort, DefiniteError, Settings, connect
 from raytx.actors.runtime.databases import actor, entries
-from raytx.actors.runtime.databases.connection import DatabaseConnection
 from raytx.actors.runtime.databases.jobs import Receipt, Vote
+from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
 from raytx.admin.deployed import open_log
 from raytx.deploy import own_databases
 from raytx.orchestrator.core.flows.driver import FlowDriver
@@ -20,6 +20,8 @@ from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.wire.ids import began_ms_of, oldest_id
 from raytx.orchestrator.wire.receipt_names import OrderName
+
+pytestmark = pytest.mark.each_dialect
 
 
 async def noted_transfer(tx, cents, _note):
@@ -100,6 +102,7 @@ def release_0_3(monkeypatch):
 
 
 @pytest.mark.parametrize("note", [1, 2])
+@pytest.mark.postgres_only
 def test_a_receipt_of_release_0_3_is_found_by_key(rig, ops, monkeypatch, note):
     with release_0_3(monkeypatch):
         lose_order(rig, ops)
@@ -113,6 +116,7 @@ def test_a_receipt_of_release_0_3_is_found_by_key(rig, ops, monkeypatch, note):
 
 @pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize("has_id", [False, True])
+@pytest.mark.postgres_only
 def test_a_child_that_begins_again_finds_its_receipt(rig, ops, monkeypatch, is_old, has_id):
     async def parent(tx):
         child = Script(name="transfer", arguments=[10])
@@ -174,6 +178,7 @@ def test_a_child_that_begins_again_finds_the_receipt_of_its_lost_redrive(
     assert (rig.balances(), ops.violations()) == ([90, 110], [])
 
 
+@pytest.mark.postgres_only
 def test_a_vote_of_release_0_3_keeps_its_order_from_being_prepared_again(rig):
     rig.run(transfer, 1)
     old = Receipt("key+input", "a" * 32, 1, 1, b"")
@@ -209,7 +214,7 @@ def test_a_new_order_waits_for_an_unused_database_without_its_locks(rig, ops, mo
     assert rig.client
     ops.back_up()
     ops.restore()
-    rig.west.url = NOWHERE
+    rig.west.url = rig.dialect.NOWHERE
     handle = rig.submit(only_east, key="order")
     assert ops.await_parking().code == "E_SERVICE_UNAVAILABLE"
     until(rig.prepared, [0, 0])
@@ -242,6 +247,7 @@ def test_a_lost_receipt_lasts_until_the_loss_is_closed(rig, ops, monkeypatch):
 
 
 @pytest.mark.parametrize(("sealed", "is_lost"), [("0", True), ("-1 h", False), ("1 h", False)])
+@pytest.mark.postgres_only
 def test_a_key_with_an_old_id_is_kept_if_it_was_sealed_during_the_loss(rig, ops, sealed, is_lost):
     def watermark():
         rig.run(only_points)
@@ -285,6 +291,7 @@ def test_a_backup_leaves_the_votes_of_its_running_original_alone(rig, ops, tmp_p
     until(rig.prepared, [0, 0])
 
 
+@pytest.mark.postgres_only
 def test_a_backup_sees_an_idle_original_that_has_another_login(rig, ops, tmp_path):
     def log_in(login):
         rig.server.sql(f"CREATE ROLE {login} LOGIN IN ROLE clerks")
@@ -302,6 +309,7 @@ def test_a_backup_sees_an_idle_original_that_has_another_login(rig, ops, tmp_pat
         connect(tmp_path / "backup", app=rig.app, in_process=True).close()
 
 
+@pytest.mark.postgres_only
 def test_the_start_after_a_failover_outlasts_the_sessions_of_a_dead_machine(rig, ops, monkeypatch):
     rig.run(transfer, 1)
     rig.stop()

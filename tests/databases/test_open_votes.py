@@ -1,6 +1,5 @@
 """Stops and deploys leave no vote behind, and every view names the votes that remain."""
 
-import psycopg
 import pytest
 
 from databases.banks import PATIENCE_S, new_database, transfer
@@ -10,6 +9,8 @@ from raytx import App, DefiniteError, connect
 from raytx.admin.waits import lock_waiters
 from raytx.deploy.open_votes import finish_votes
 from raytx.doctor.own_databases import examine_own_databases
+
+pytestmark = pytest.mark.each_dialect
 
 
 @pytest.fixture
@@ -40,8 +41,8 @@ def test_a_flow_that_returns_during_a_stop_is_not_sealed(rig, ops, impatient):
     async def late(tx):
         returned.append(await transfer(tx, 1))
 
-    with psycopg.connect(rig.urls[0]) as other:
-        other.execute("SELECT FROM accounts FOR UPDATE")
+    with rig.dialect.transaction(rig.urls[0]) as other:
+        other.execute("SELECT 1 FROM accounts FOR UPDATE")
         handle = rig.submit(late, key="order")
         until(lambda: lock_waiters(rig.client.deployment.statuses()))
         for view in (["status"], ["show", "order"]):
@@ -75,6 +76,7 @@ def test_an_old_vote_is_named_everywhere(rig, ops, impatient, caplog, monkeypatc
         assert status["databases"]["west"]["name"] in text
 
 
+@pytest.mark.postgres_only
 def test_a_service_with_votes_may_move_only_together_with_its_database(rig, ops):
     async def charge_last(tx):
         await transfer(tx, 10)

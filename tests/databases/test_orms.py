@@ -12,15 +12,17 @@ from django.db import IntegrityError, close_old_connections, connections, models
 from django.db.models.signals import post_save
 from django.utils.functional import lazy
 from django.utils.safestring import mark_safe
-from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy import make_url, text
 from sqlalchemy.orm import Session
 
 from databases.banks import ONCE, PATIENCE_S, sql, transfer
+from databases.dialects import OnMysql, OnPostgres
 from django_setup import model_of
 from polling import until
 from raytx import Abort, DatabaseService, DefiniteError, DjangoService, Refused, StepError
-from raytx.actors.runtime.databases.connection import DatabaseConnection
+from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
+
+pytestmark = pytest.mark.each_dialect
 
 
 @cache
@@ -53,14 +55,19 @@ class DjangoBank(DjangoService):
 
 
 @pytest.fixture
-def shop(rig):
+def shop(rig, monkeypatch):
     account_model()
     for alias, url in zip(("east", "west"), rig.urls, strict=True):
-        connections.settings[alias]["OPTIONS"] = conninfo_to_dict(url)
+        for name, value in rig.dialect.django_settings(url).items():
+            monkeypatch.setitem(connections.settings[alias], name, value)
+        # This thread's wrapper is of the class that an earlier test has configured.
+        rig.callback(connections.__setitem__, alias, connections[alias])
+        connections[alias] = connections.create_connection(alias)
     rig.east, rig.west = DjangoBank("east"), DjangoBank("west")
     return rig
 
 
+@pytest.mark.gate
 def test_two_aliases_commit_together_under_contention(shop):
     handles = [shop.submit(transfer, 15).applied() for _ in range(8)]
     assert sorted(one.answer(PATIENCE_S).code for one in handles) == [""] * 6 + ["NO_FUNDS"] * 2
@@ -91,6 +98,7 @@ def test_on_commit_runs_after_the_commit_and_only_for_the_steps_that_stay(shop):
     assert seen == [(1, 103), (2, 103)]
 
 
+@pytest.mark.postgres_only
 def test_a_callback_that_waits_for_a_prepared_row_does_not_block_that_commit(shop, monkeypatch):
     finish, failed = DatabaseConnection.finish, set()
 
@@ -112,6 +120,26 @@ def test_a_callback_that_waits_for_a_prepared_row_does_not_block_that_commit(sho
     handles = [shop.submit(order, account).applied() for account in (0, 1)]
     assert all(one.answer(PATIENCE_S).committed for one in handles)
     until(lambda: sql(shop.urls[0], "SELECT sum(balance) FROM accounts") == 1_021)
+
+
+def test_a_failing_callback_stops_only_the_later_ones_of_its_block(shop):
+    seen = []
+
+    def register(_):
+        for robust in (False, True):
+            with transaction.atomic("east"):
+                with transaction.atomic("east"):
+                    transaction.on_commit(lambda: 1 / 0, "east", robust)
+                transaction.on_commit(lambda robust=robust: seen.append(robust), "east")
+
+    shop.east.also = register
+    assert (shop.run(transfer, 1).code, seen) == ("", [True])
+
+
+def test_a_url_must_be_for_the_engine_of_the_alias(shop):
+    shop.east.url = ({OnPostgres.NOWHERE, OnMysql.NOWHERE} - {shop.dialect.NOWHERE}).pop()
+    with pytest.raises(DefiniteError, match="another kind of database"):
+        shop.run(transfer, 1)
 
 
 def test_signals_and_inner_blocks_belong_to_the_step(shop):
@@ -155,7 +183,7 @@ def swallow_error():
         (lambda: transaction.commit("east"), "forbidden"),
         (lambda: transaction.set_rollback(True, "east"), "return Refused"),
         (swallow_error, "caught a database error"),
-        (lambda: accounts().create(id=31337, balance=None), "not-null"),
+        (lambda: accounts().create(id=31337, balance=None), "null"),
     ],
 )
 def test_a_misuse_of_django_fails_its_step_and_changes_nothing(shop, caplog, misuse, words):
@@ -175,6 +203,7 @@ def test_an_unknown_alias_is_refused_at_the_start(shop):
         shop.run(transfer, 1)
 
 
+@pytest.mark.postgres_only
 def test_a_django_handler_cannot_ask_for_sqlalchemy():
     class MixedBank(DjangoBank):
         def transact_reset(self, db: Session, balance: int) -> int:
@@ -240,6 +269,7 @@ class AlchemyBank(DatabaseService):
         return left if left >= 0 else Refused("NO_FUNDS")
 
 
+@pytest.mark.postgres_only
 def test_the_commits_and_rollbacks_of_sqlalchemy_stay_within_their_step(rig):
     async def order(tx):
         for amount in (-500, 1, -500, 2, 4):

@@ -5,9 +5,11 @@ from datetime import timedelta
 import pytest
 
 from databases.banks import PATIENCE_S, sql, transfer
-from databases.incidents import NOWHERE, purchase
+from databases.incidents import purchase
 from polling import until
 from raytx import App, DefiniteError, Settings, connect
+
+pytestmark = pytest.mark.each_dialect
 
 RECEIPTS = "SELECT count(*) FROM raytx_receipts"
 
@@ -32,12 +34,8 @@ def test_a_half_committed_order_cannot_be_cancelled_and_its_retry_runs_no_handle
 def test_an_order_that_no_database_has_committed_is_cancelled_once_all_have_said_so(rig, ops):
     ops.lose_decision("east", "west")
     ops.await_parking()
-    rig.west.url = NOWHERE
-    sql(
-        rig.urls[1],
-        "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity "
-        "WHERE datname = current_database() AND pid <> pg_backend_pid()",
-    )
+    rig.west.url = rig.dialect.NOWHERE
+    rig.dialect.end_sessions(rig.urls[1])
     assert ops.operator.cancel(["order"], who="me")[0].code == "E_UNAVAILABLE"
     assert rig.prepared() == [1, 1]
     rig.west.url = rig.urls[1]
@@ -117,6 +115,7 @@ def test_a_backup_from_before_the_services_existed_finds_their_receipts_and_vote
     assert ops.violations() == []
 
 
+@pytest.mark.postgres_only
 def test_a_restored_sleeper_is_cancelled_only_if_it_has_not_committed(rig, ops):
     async def later(tx):
         await tx.step("points.earn", 5)

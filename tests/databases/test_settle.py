@@ -7,10 +7,12 @@ import psycopg
 import pytest
 
 from databases.banks import PATIENCE_S, new_database, sql, transfer
-from databases.incidents import NOWHERE, purchase
+from databases.incidents import purchase
 from polling import until
 from raytx.orchestrator.core.locks.locking_steps import EXECUTIONS_PER_WAKE
 from raytx.orchestrator.wire.messages import first_execution
+
+pytestmark = pytest.mark.each_dialect
 
 
 def fates(result):
@@ -45,7 +47,7 @@ def test_settling_does_not_disturb_a_busy_deployment(rig, ops):
 def test_an_unavailable_or_wrong_database_keeps_no_other_one_locked(rig, ops):
     with ops.stalled("east", "west"):
         ops.kill()
-    for url in (NOWHERE, new_database(rig.server)):
+    for url in (rig.dialect.NOWHERE, new_database(rig.server)):
         rig.east.url = url
         assert list(ops.command("settle", exit_code=1)["problems"]) == ["east"]
         assert rig.prepared() == [1, 0]
@@ -55,6 +57,7 @@ def test_an_unavailable_or_wrong_database_keeps_no_other_one_locked(rig, ops):
     assert ops.violations() == []
 
 
+@pytest.mark.postgres_only
 def test_the_sessions_of_a_frozen_process_are_ended(rig, ops):
     rig.run(purchase)
     rig.stop()
@@ -88,6 +91,7 @@ def test_a_lost_decision_without_a_receipt_needs_a_choice(rig, ops):
     assert ops.operator.cancel(["order"], who="me")[0].code == "E_TOO_LATE"
 
 
+@pytest.mark.postgres_only
 def test_the_vote_of_a_restored_sleeper_needs_a_choice(rig, ops):
     async def later(tx):
         await tx.sleep(timedelta(days=1))
@@ -143,7 +147,7 @@ def test_a_vote_that_was_rolled_back_by_hand_parks_its_seal_until_it_is_resolved
         ops.kill()
     ops.roll_back_by_hand(rig.urls[1])
     assert (ops.await_parking().step, ops.violations()) == ("(seal west)", ["atomicity"])
-    assert "ROLLBACK PREPARED" in ops.command("show", "order", as_json=False)
+    assert rig.dialect.ROLLBACK in ops.command("show", "order", as_json=False)
     ops.command("resolve", "order", "(seal west)", "--reason", "entered by hand")
     until(lambda: ops.stored().ended_ms)
     assert rig.submit(purchase, key="order").outcome(PATIENCE_S).committed
@@ -152,7 +156,7 @@ def test_a_vote_that_was_rolled_back_by_hand_parks_its_seal_until_it_is_resolved
 
 def test_no_vote_is_rolled_back_while_a_database_that_may_have_its_receipt_is_down(rig, ops):
     transaction = ops.lose_decision("west")
-    rig.east.url = NOWHERE
+    rig.east.url = rig.dialect.NOWHERE
     refusal = ops.command("settle", "--roll-back", transaction, exit_code=2, as_json=False)
     assert "'east' may have committed it" in refusal
     assert "no receipt was found" not in ops.command("settle", exit_code=1, as_json=False)
@@ -171,6 +175,7 @@ def test_a_vote_can_be_rolled_back_once_the_loss_of_the_other_database_is_accept
     assert rig.prepared() == [0, 0]
 
 
+@pytest.mark.postgres_only
 def test_a_commit_that_has_failed_does_not_read_like_a_dry_run(rig, ops):
     with ops.stalled("west"):
         ops.kill()

@@ -17,6 +17,8 @@ from raytx.lending.loan import LOAN
 from raytx.orchestrator.app_code import cpu_limit
 from raytx.orchestrator.storage.engines import place_at
 
+pytestmark = pytest.mark.each_dialect
+
 
 async def deposit(tx, account):
     return await tx.step("east.add", (account, 1))
@@ -24,14 +26,15 @@ async def deposit(tx, account):
 
 def test_the_orders_for_a_locked_row_leave_connections_to_the_others(rig):
     rig.east.connections_max, rig.east.lock_timeout_ms, rig.east.statement_timeout_ms = 3, 0, 0
-    with psycopg.connect(rig.urls[0]) as other:
-        other.execute("SELECT FROM accounts WHERE id = 0 FOR UPDATE")
+    with rig.dialect.transaction(rig.urls[0]) as other:
+        other.execute("SELECT 1 FROM accounts WHERE id = 0 FOR UPDATE")
         blocked = [rig.submit(deposit, 0) for _ in range(6)]
         until(lambda: rig.east.calls >= 3)
         assert rig.run(deposit, 1).value == 101
     assert sorted(handle.outcome(PATIENCE_S).value for handle in blocked) == list(range(101, 107))
 
 
+@pytest.mark.postgres_only
 def test_a_flow_can_catch_an_error_that_cannot_pass(rig):
     async def order(tx):
         try:
@@ -42,6 +45,7 @@ def test_a_flow_can_catch_an_error_that_cannot_pass(rig):
     assert rig.run(order).value == ["E_SERVICE_ERROR", 101, 99]
 
 
+@pytest.mark.postgres_only
 def test_a_timeout_says_why_the_flow_kept_running_again(rig):
     async def order(tx):
         await deposit(tx, 0)
@@ -56,6 +60,7 @@ def test_a_timeout_says_why_the_flow_kept_running_again(rig):
     assert "crowded" in until(after_a_rerun)
 
 
+@pytest.mark.postgres_only
 def test_queries_run_side_by_side_up_to_their_limit(rig):
     class Reports(Bank):
         queries_max = 2
@@ -72,6 +77,7 @@ def test_queries_run_side_by_side_up_to_their_limit(rig):
     assert rig.client.query(rig.east.query_run, "SHOW statement_timeout").answer() == "1min"
 
 
+@pytest.mark.postgres_only
 def test_a_running_callback_locks_nothing_and_is_waited_for(rig):
     class Mailer(Bank):
         def transact_add(self, db, request: tuple[int, int]) -> None:
@@ -89,11 +95,11 @@ def test_a_running_callback_locks_nothing_and_is_waited_for(rig):
 
 def test_several_locked_rows_leave_a_connection_too(rig):
     rig.east.connections_max, rig.east.lock_timeout_ms, rig.east.statement_timeout_ms = 4, 0, 0
-    sql(rig.urls[0], "INSERT INTO accounts SELECT generate_series(1000, 1003), 0")
+    sql(rig.urls[0], "INSERT INTO accounts SELECT id + 1000, 0 FROM accounts WHERE id < 4")
     with ExitStack() as holders:
         for account in range(1000, 1004):
-            other = holders.enter_context(psycopg.connect(rig.urls[0]))
-            other.execute("SELECT FROM accounts WHERE id = %s FOR UPDATE", [account])
+            other = holders.enter_context(rig.dialect.transaction(rig.urls[0]))
+            other.execute("SELECT 1 FROM accounts WHERE id = %s FOR UPDATE", [account])
         blocked = [rig.submit(deposit, account) for account in range(1000, 1004)]
         until(lambda: rig.east.calls >= 4)
         assert rig.run(deposit, 1).value == 101
@@ -101,6 +107,7 @@ def test_several_locked_rows_leave_a_connection_too(rig):
 
 
 @pytest.mark.parametrize("way", ["spin", "poll"])
+@pytest.mark.postgres_only
 def test_an_endless_async_query_is_stopped(rig, monkeypatch, way):
     class Reports(Bank):
         queries_max = 1

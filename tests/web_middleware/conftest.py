@@ -9,7 +9,7 @@ from psycopg.conninfo import conninfo_to_dict
 from databases.banks import sql
 from databases.stacks import NOTES
 from django_setup import set_up_django
-from raytx.actors.runtime.databases.connection import RECEIPTS_TABLE
+from raytx.actors.runtime.databases.postgres.connection import RECEIPTS_TABLE
 from raytx.testing.postgres_server import PostgresServer
 from web_middleware.sites import Site
 

@@ -27,8 +27,8 @@ from databases.banks import new_database, sql
 from manual import EXAMPLES, block_with
 from providers.loyalty import BUNDLED_NODE
 from raytx import Abort, App, Flow, Tx, Web, WebService, connect
-from raytx.actors.runtime.databases.connection import RECEIPTS_TABLE
 from raytx.actors.runtime.databases.lane import Shared
+from raytx.actors.runtime.databases.postgres.connection import RECEIPTS_TABLE
 from raytx.actors.runtime.web_services.envelope import WebRequest
 from raytx.actors.runtime.web_services.probe import Probe
 from raytx.cli.main import cli

@@ -13,8 +13,8 @@ from databases.banks import ONCE, PATIENCE_S, sql, transfer
 from polling import until
 from raytx import Abort, RetryPolicy, StepError
 from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.connection import DatabaseConnection
-from raytx.actors.runtime.databases.lane import PostgresLane, Shared
+from raytx.actors.runtime.databases.lane import DatabaseLane, Shared
+from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.values.codec import encode_plain
 from raytx.orchestrator.wire.messages import Command, Kind
@@ -165,7 +165,7 @@ def test_a_successor_leaves_the_vote_of_its_predecessor_alone(rig):
     step = Command(vote.transaction, "s", Kind.PREPARE, 1, 1, "add", request, execution=1)
     rig.east.lock_timeout_ms, results = 30, []
     for ticket in (1, 2):
-        with closing(PostgresLane(shared)) as lane:
+        with closing(DatabaseLane(shared)) as lane:
             lane.do(jobs.Survey())
             lane.do(jobs.Begin(ticket, "order"))
             results.append(lane.do(jobs.Run(replace(step, identity="order"))))

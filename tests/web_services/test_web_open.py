@@ -15,7 +15,7 @@ from databases.banks import ONCE, PATIENCE_S, sql
 from polling import until
 from postgres.pgbouncer import pgbouncer
 from raytx import Abort, DefiniteError, Refused, StepError
-from raytx.actors.runtime.databases.connection import DatabaseConnection
+from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
 from raytx.actors.runtime.web_services import open_transaction, setup_check
 from raytx.actors.runtime.web_services.envelope import WebEndpoint
 from raytx.orchestrator.rpc.http_connections import Signer

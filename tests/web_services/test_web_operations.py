@@ -11,7 +11,7 @@ from psycopg.conninfo import conninfo_to_dict
 from databases.banks import PATIENCE_S, sql, transfer
 from polling import until
 from raytx import Settings
-from raytx.actors.runtime.databases.connection import DatabaseConnection
+from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
 from raytx.actors.runtime.stored_state.store import Retention
 from raytx.orchestrator.wire.ids import began_ms_of
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from raytx.actors.runtime.databases.jobs import Answer
-from raytx.actors.runtime.databases.session import AppSession
+from raytx.actors.runtime.databases.postgres.session import AppSession
 from raytx.lending.driver_errors import database_error, may_pass
 from raytx.lending.lender import KeyChecks, Lender
 

@@ -7,16 +7,11 @@ from typing import Any, Final
 
 import psycopg
 
-from raytx.actors.runtime.databases.connection import (
-    IS_SEALED,
-    DatabaseConnection,
-    literal,
-    name_of,
-)
 from raytx.actors.runtime.databases.connector import Connector
+from raytx.actors.runtime.databases.dialect import dialect_of, name_of
 from raytx.actors.runtime.databases.jobs import Receipt, Vote
 from raytx.actors.runtime.databases.lost_receipts import describe_lost_receipts
-from raytx.actors.runtime.databases.session import AppSession
+from raytx.lending.hazards import NO_EDITION
 from raytx.orchestrator.application.participant import ServiceAudit
 from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.storage.postgres.app_transaction import Timeouts
@@ -25,7 +20,6 @@ from raytx.orchestrator.wire.ids import make_id, oldest_id
 from raytx.orchestrator.wire.receipt_names import CLOCK_SKEW_MS, ChildName, LostPeriod
 
 _TIMEOUTS: Final = Timeouts(10_000, 0)
-_FETCHED_AT_ONCE: Final = 2_000
 _END_POLLS, _END_POLL_S = 500, 0.02
 # The stored mark lags behind that of a running service, but by far fewer receipts than this.
 _MARK_LAG_MAX: Final = 1 << 32
@@ -43,8 +37,9 @@ class DatabaseAccess:
         options = service.connection_options()
         self.name = name_of(options)
         with self._errors():
-            self._connection = DatabaseConnection(Connector(service).open(), store)
+            self._connection = Connector(service).connect(store)
             self._has_table = self._connection.has_table()
+        self.words = self._connection.words
 
     def close(self) -> None:
         self._connection.close()
@@ -83,11 +78,7 @@ class DatabaseAccess:
         if not self._has_table:
             return []
         with self._errors():
-            rows = self._connection.rows(
-                f"SELECT identity, txn FROM raytx_receipts WHERE store = {literal(self._store)} "  # noqa: S608 - quoted literals
-                f"AND txn >= {literal(oldest_id(max(lost.since_ms - CLOCK_SKEW_MS, 0)))} "
-                f"AND identity ~ ':(un)?do:' AND {IS_SEALED} ORDER BY txn"
-            )
+            rows = self._connection.children(oldest_id(max(lost.since_ms - CLOCK_SKEW_MS, 0)))
         return [(name, txn) for identity, txn in rows if (name := ChildName.decode(identity))]
 
     def receipts(self) -> Iterator[Receipt]:
@@ -95,14 +86,7 @@ class DatabaseAccess:
         if not self._has_table:
             return iter(())
         with self._errors():
-            self._connection.rows(
-                "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; "  # noqa: S608 - a quoted literal
-                "SET LOCAL idle_in_transaction_session_timeout = 0; DECLARE receipts CURSOR FOR "
-                "SELECT identity, txn, execution, number FROM raytx_receipts "
-                f"WHERE store = {literal(self._store)} AND execution > 0 "
-                f"AND {IS_SEALED} ORDER BY txn"
-            )
-        return self._fetched()
+            return self._fetched(self._connection.receipts())
 
     def accepted_ms(self) -> int:
         marker = self.receipt_of(_LOSS)
@@ -110,10 +94,11 @@ class DatabaseAccess:
 
     def own_audit(self) -> ServiceAudit:
         with self._errors():
-            connection = DatabaseConnection(Connector(self._service).open(), self._store)
+            connection = Connector(self._service).connect(self._store)
         audit: Callable[..., ServiceAudit] = self._service.audit
         with closing(connection):
-            return AppSession(connection).read(_TIMEOUTS, lambda db: audit(db, (), purged=True))
+            session = dialect_of(connection).session_on(connection, self._service, None, NO_EDITION)
+            return session.read(_TIMEOUTS, lambda db: audit(db, (), purged=True))
 
     def finish(self, vote: Vote, *, commits: bool) -> bool:
         with self._errors():
@@ -149,13 +134,11 @@ class DatabaseAccess:
         with self._errors():
             self._connection.create_table()
             self._has_table = True
-            self._connection.rows(self._connection.insertion(marker))
+            self._connection.insert(marker)
 
-    def _fetched(self) -> Iterator[Receipt]:
+    def _fetched(self, receipts: Iterator[Receipt]) -> Iterator[Receipt]:
         with self._errors():
-            while rows := self._connection.rows(f"FETCH {_FETCHED_AT_ONCE} FROM receipts"):
-                for identity, transaction, execution, number in rows:
-                    yield Receipt(identity, transaction, int(execution), int(number), b"")
+            yield from receipts
 
     @contextmanager
     def _errors(self) -> Iterator[None]:

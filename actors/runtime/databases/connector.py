@@ -1,43 +1,24 @@
-"""Decides how a service connects: through the app's engine if it names one, or else by its URL.
-
-A subclass with a URL may have an attribute `engine` for a purpose of its own, such as a second
-database, a replica or an audit log. Its engine is therefore used only if it is a class attribute,
-and can take the place of the URL.
-"""
-
-# ruff: noqa: PLC0415 - SQLAlchemy is an extra
+"""Opens a service's connections, and reads the attributes that say where they lead."""
 
 import os
 import re
-import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
-from functools import partial
-from typing import Any, Final
+from typing import Any
 
 import psycopg
 
-from raytx.actors.runtime.databases.attributes import value_of
-from raytx.actors.runtime.databases.connection import link_to, name_of, options_of_parts
-from raytx.actors.runtime.databases.handler_loop import handler_loop
-from raytx.actors.runtime.handlers.binding import definition_error
-from raytx.actors.runtime.sql.sql_methods import (
-    check_sqlalchemy,
-    class_of_connection,
-    is_async,
-    methods_with_connection,
+from raytx.actors.runtime.databases.dialect import (
+    DatabaseServer,
+    ServerConnection,
+    dialect_of,
+    dialect_of_options,
+    name_of,
 )
-from raytx.lending.driver_errors import ReadOnlySessionError
-from raytx.lending.link import Link
-from raytx.orchestrator.app_code.user_code import describe_failure, location_of
-from raytx.orchestrator.errors import DefiniteError, config_error
-from raytx.orchestrator.storage.postgres.connection import with_defaults
-
-_DRIVERS: Final = ("psycopg", "psycopg2", "asyncpg")
-_IDENTITY: Final = (
-    "SELECT current_database(), session_user, extract(epoch FROM pg_postmaster_start_time())::text"
-)
+from raytx.actors.runtime.sql.sql_methods import class_of_connection, methods_with_connection
+from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.storage.postgres.connection import describe
 
 
 class Connector:
@@ -49,80 +30,31 @@ class Connector:
     """
 
     def __init__(self, service: Any) -> None:
-        self._service, self.name, self.unused = service, "", ""
-        self._open: Callable[[], Link] | None = None
+        self.service, self.name, self.unused = service, "", ""
+        self._open: Callable[[str], ServerConnection] | None = None
         self._choosing = threading.Lock()
 
-    def open(self) -> Link:
+    def connect(self, store: str = "") -> ServerConnection:
         """Raises `psycopg.Error`, or `DefiniteError` if the service's settings are wrong."""
         with self._choosing:
-            self._open = self._open or self._choose()
-        return self._open()
+            self._open = self._open or dialect_of_options(self.options()).opener_for(self)
+        return self._open(store)
 
-    def _choose(self) -> Callable[[], Link]:
-        service = self._service
-        if (engine := self._engine()) is not None:
-            return _opener(engine, is_named=True)
-        if not any(is_async(type(service), name) for name, _ in _handlers(service)):
-            return lambda: link_to(self._options())
-        from sqlalchemy.ext.asyncio import create_async_engine
-
-        async def connect() -> psycopg.AsyncConnection[Any]:
-            return await psycopg.AsyncConnection.connect(
-                **with_defaults("service", self._options()), context=adapters
-            )
-
-        own = create_async_engine("postgresql+psycopg://", async_creator=connect)
-        adapters = own.dialect.create_connect_args(own.url)[1].get("context")
-        return _opener(own.sync_engine, is_named=False)
-
-    def _engine(self) -> Any:
-        service = self._service
-        if not has_engine(service):
-            return None
-        try:
-            engine = usable_engine(service)
-        except DefiniteError as error:
-            if not has_url(service):
-                raise
-            self.unused = error.message
-            return None
-        self.name = name_of(options := options_of_parts(engine.url))
-        if has_url(service):
-            self.unused = self._difference_from_url(engine, options)
-            if self.unused:
-                return None
-        for name, _ in _handlers(service):
-            if is_async(type(service), name) and not engine.dialect.is_async:
-                problem = "is `async def`, so `engine` must be an AsyncEngine"
-                raise definition_error(type(service), name, problem)
-        return engine
-
-    def _difference_from_url(self, engine: Any, options: Mapping[str, Any]) -> str:
-        own = self._options()
-        elsewhere = f"its `engine` uses {name_of(options)}, but its URL names {self.name}"
-        with closing(link_to(own)) as link:
-            ((database, role, server),) = link.rows(_IDENTITY)
-            is_read_only = link.rows("SHOW transaction_read_only") == [["on"]]
-        try:
-            with closing(_opener(engine, is_named=True)()) as link:
-                ((its_database, its_role, its_server),) = link.rows(_IDENTITY)
-        except psycopg.Error as error:
-            if isinstance(error, ReadOnlySessionError) and not is_read_only:
-                return "its `engine` is read-only"
-            if options.get("dbname") in (None, own.get("dbname"), database):
-                raise
-            return elsewhere
-        # The server may have restarted between the two questions.
-        is_same_server = its_server == server or name_of(options) == self.name
-        if its_database != database or not is_same_server:
-            return elsewhere
-        return "" if its_role == role else f"its `engine` logs in as {its_role}, not as {role}"
-
-    def _options(self) -> Mapping[str, Any]:
-        options: Mapping[str, Any] = self._service.connection_options()
+    def options(self) -> Mapping[str, Any]:
+        options: Mapping[str, Any] = self.service.connection_options()
         self.name = name_of(options)
         return options
+
+
+def server_of(service: Any) -> DatabaseServer:
+    """Describe the server of a service's database, or raise E_CONFIG. This changes nothing."""
+    name = name_of(service.connection_options())
+    try:
+        with closing(Connector(service).connect()) as connection:
+            return dialect_of(connection).server_of(connection, name)
+    except psycopg.Error as error:
+        problem = f"service {service.name!r} cannot use {name}: {describe(error)}"
+        raise config_error(f"{problem}; check its `url`", "url") from None
 
 
 def url_variable(service: Any) -> str:
@@ -139,66 +71,10 @@ def has_engine(service: Any) -> bool:
     return given is not None and not service.uses_django
 
 
-def engine_of(service: Any) -> Any:
-    """Return the synchronous form of a service's `engine`, or raise E_CONFIG."""
-    given = None
-    try:
-        engine = value_of(given := service.engine)
-    except Exception as error:  # noqa: BLE001 - its text may contain the password
-        problem = f"function raised {type(error).__name__}{location_of(given)}"
-    else:
-        engine, module = getattr(engine, "sync_engine", engine), sys.modules.get("sqlalchemy")
-        if module is None or not isinstance(engine, module.engine.Engine):
-            problem = f"must be a SQLAlchemy Engine or AsyncEngine, not a {type(engine).__name__}"
-        elif engine.dialect.name != "postgresql":
-            problem = f"is for {engine.dialect.name}, but only PostgreSQL can take part"
-        else:
-            return engine
-    raise config_error(f"service {service.name!r}: its `engine` {problem}", "engine")
-
-
-def usable_engine(service: Any) -> Any:
-    """Like `engine_of`, but also raise `DefiniteError` if the steps cannot run on the engine."""
-    if has_url(service) and getattr(type(service), "engine", None) is None:
-        problem = "must be a class attribute if the service also has a URL"
-        raise definition_error(type(service), "engine", problem)
-    _check_handlers(service, engine := engine_of(service))
-    _check_driver(service, engine)
-    return engine
-
-
-def _check_driver(service: Any, engine: Any) -> None:
-    check_sqlalchemy(service, "engine")
-    if (driver := engine.dialect.driver) not in _DRIVERS:
-        problem = f"uses the driver {driver}: choose one of {', '.join(_DRIVERS)}"
-        raise definition_error(type(service), "engine", problem)
-    if driver == "asyncpg" and not hasattr(sys.modules[driver].Connection, "query_logger"):
-        raise definition_error(type(service), "engine", "needs asyncpg 0.29 or later")
-
-
-def _check_handlers(service: Any, engine: Any) -> None:
-    for name, kind in _handlers(service):
-        if issubclass(kind, psycopg.Connection) and engine.dialect.driver != "psycopg":
-            problem = (
-                f"takes a psycopg connection, but `engine` uses {engine.dialect.driver}: annotate "
-                "`db` as SQLAlchemy's Session or Connection"
-            )
-            raise definition_error(type(service), name, problem)
-
-
-def _handlers(service: Any) -> Iterator[tuple[str, type]]:
+def handlers_of(service: Any) -> Iterator[tuple[str, type]]:
     """Yield each method with the class of its `db`, but no helper that is named like a query."""
     for name, method in methods_with_connection(service):
         kind = class_of_connection(method)
         modules = " ".join(base.__module__ for base in kind.__mro__)
-        if name.startswith("transact_") or re.search("psycopg|sqlalchemy", modules):
+        if name.startswith("transact_") or re.search("psycopg|pymysql|sqlalchemy", modules):
             yield name, kind
-
-
-def _opener(engine: Any, *, is_named: bool) -> Callable[[], Link]:
-    from raytx.actors.runtime.sql.sqlalchemy_adapter import install_hooks
-    from raytx.lending.engine_links import open_engine_link
-
-    install_hooks()
-    loop = handler_loop() if engine.dialect.is_async else None
-    return partial(open_engine_link, engine, loop, describe_failure, is_named=is_named)

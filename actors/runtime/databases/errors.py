@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from traceback import clear_frames
 from typing import Any, Final
 
 import psycopg
@@ -38,6 +39,13 @@ def without_values() -> Iterator[None]:
             if package_of(error) in (*OTHER_DRIVERS, "sqlalchemy"):
                 _strip(error)
         raise
+
+
+def drop_locals(error: BaseException | None) -> None:
+    """Close a failed handler's generators now, or they would close their cursors in later steps."""
+    while error is not None:
+        clear_frames(error.__traceback__)
+        error = error.__context__
 
 
 def _strip(error: Any) -> None:

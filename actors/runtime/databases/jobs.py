@@ -89,6 +89,14 @@ class Failure(NamedTuple):
     retry_after_ms: int = 0
 
 
+def without_votes(service: str, connections_max: int) -> str:
+    return (
+        f"service {service!r} needs prepared transactions, but its database server has "
+        f"max_prepared_transactions = 0: set it to at least {connections_max} on the standbys and "
+        "then on the primary, and restart them"
+    )
+
+
 def without_slot(text: str) -> Failure:
     """Describe a failed PREPARE. The flow runs again, which frees its slots in other databases."""
     message = (
@@ -184,9 +192,13 @@ class Finish(Wire, frozen=True, tag=True):
 
 
 class Finished(NamedTuple):
-    """`number` is that of the receipt of the execution to commit, or 0 if there is no receipt."""
+    """`number` is that of the receipt of the execution to commit, or 0 if there is no receipt.
+
+    In that case, `rollback` names the statement with which somebody may have ended the vote.
+    """
 
     number: int
+    rollback: str = ""
 
 
 class FindReceipt(NamedTuple):

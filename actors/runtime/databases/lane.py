@@ -1,4 +1,4 @@
-"""Runs the jobs of one lane on PostgreSQL, and turns every error into a `Failure`."""
+"""Runs the jobs of one lane, and turns every error into a `Failure`."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from raytx.actors.runtime.batches.work import UNASKED
 from raytx.actors.runtime.compatibility.second_runs import with_second_run
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.attributes import ignored_attributes, isolation_of, refusal_for
-from raytx.actors.runtime.databases.connection import DatabaseConnection
 from raytx.actors.runtime.databases.connector import Connector
+from raytx.actors.runtime.databases.dialect import ServerConnection
 from raytx.actors.runtime.databases.errors import is_nowait
 from raytx.actors.runtime.databases.jobs import (
     NO_SLOT,
@@ -28,9 +28,9 @@ from raytx.actors.runtime.databases.jobs import (
     FailureCause,
     Vote,
     without_slot,
+    without_votes,
 )
-from raytx.actors.runtime.databases.requirements import without_votes
-from raytx.actors.runtime.databases.session import AppSession
+from raytx.actors.runtime.databases.postgres.session import AppSession
 from raytx.actors.runtime.handlers.invocation import (
     RefusedRequest,
     encode_result,
@@ -71,10 +71,6 @@ _FIRES_EARLY: Final = (
     "ALL IMMEDIATE of its own"
 )
 _OF_TRIGGERS: Final = (FailureCause.MISFIT, FailureCause.INVALID, FailureCause.CONSTRAINT)
-_UNPREPARABLE: Final = (
-    ". A prepared transaction cannot use NOTIFY, LISTEN or temporary tables, not even in a "
-    "trigger: move that work into a tx.after_commit step"
-)
 
 
 class LaneSession(Protocol):
@@ -83,8 +79,10 @@ class LaneSession(Protocol):
     Methods may raise `psycopg.Error` and `TransactionLostError`.
     """
 
-    connection: DatabaseConnection
     deferrables: Deferrables
+
+    @property
+    def connection(self) -> ServerConnection: ...
 
     def begin(
         self, ticket: int, identity: str, timeouts: app.Timeouts, isolation: str, /
@@ -135,7 +133,7 @@ class DatabaseSettings(Protocol):
     raytx_prepares_early: bool
 
     def _raytx_session(
-        self, connection: DatabaseConnection, warn: Callable[[str], None], rules: HazardRules, /
+        self, connection: Any, warn: Callable[[str], None], rules: HazardRules, /
     ) -> LaneSession: ...
 
     def connection_options(self) -> Mapping[str, Any]: ...
@@ -200,7 +198,7 @@ class _UnreachableError(Exception):
     """No connection could be opened. The argument says why."""
 
 
-class PostgresLane:
+class DatabaseLane:
     """One connection, which is opened when it is needed; used from one thread.
 
     `is_common` says that the lane finishes the votes of all flows, so it must not wait for the app.
@@ -303,7 +301,7 @@ class PostgresLane:
                     raise _UnreachableError(without_votes(service.name, service.connections_max))
                 connection.announce()
                 _create_receipts(connection)
-                self._shared.deferrables = Deferrables.of(connection.link)
+                self._shared.deferrables = connection.deferrables()
                 votes, tickets = connection.votes(), connection.tickets()
                 may_interrupt = not service.raytx_prepares_early or connection.may_signal()
                 return jobs.Surveyed(
@@ -437,7 +435,8 @@ class PostgresLane:
                 may_pass(error) and not is_trial
             ):
                 raise
-            advice = _UNPREPARABLE if isinstance(error, psycopg.NotSupportedError) else advice
+            if isinstance(error, psycopg.NotSupportedError):
+                advice = self._current().connection.words.unpreparable
             message = (
                 f"the database of {self._service.name!r} refused to prepare the transaction: "
                 f"{app.text_of(error)}{advice}"
@@ -457,9 +456,10 @@ class PostgresLane:
             self._is_open = False
         for execution in end.rollbacks:
             self._finish(Vote(end.transaction, execution), commits=False)
-        return jobs.Finished(
-            end.commit and self._finish(Vote(end.transaction, end.commit), commits=True)
-        )
+        number = end.commit and self._finish(Vote(end.transaction, end.commit), commits=True)
+        if end.commit and not number:
+            return jobs.Finished(0, self._current().connection.words.rollback)
+        return jobs.Finished(number)
 
     def _finish(self, vote: Vote, *, commits: bool) -> int:
         """Finish a vote, and return the number of its receipt if it has committed."""
@@ -539,7 +539,7 @@ class PostgresLane:
     def _connect(self) -> LaneSession:
         shared = self._shared
         try:
-            connection = DatabaseConnection(shared.connector.open(), shared.store)
+            connection = shared.connector.connect(shared.store)
             return self._service._raytx_session(connection, shared.warn, shared.rules)  # noqa: SLF001 - hidden from the app's subclasses
         except DefiniteError as error:
             raise _UnreachableError(error.message) from None
@@ -547,7 +547,7 @@ class PostgresLane:
             raise _UnreachableError(f"cannot reach {shared.name}: {describe(error)}") from None
 
 
-def _create_receipts(connection: DatabaseConnection) -> None:
+def _create_receipts(connection: ServerConnection) -> None:
     try:
         connection.create_table()
     except psycopg.errors.InsufficientPrivilege:

@@ -17,7 +17,7 @@ from raytx.actors.runtime.databases.jobs import (
     Job,
     Run,
 )
-from raytx.actors.runtime.databases.lane import PostgresLane, Shared
+from raytx.actors.runtime.databases.lane import DatabaseLane, Shared
 from raytx.actors.runtime.handlers.quarantine import CrashMarks
 from raytx.actors.runtime.handlers.suspects import mark_of
 from raytx.lending.constraints import Deferrables
@@ -39,7 +39,7 @@ class ThreadedDatabase:
         self._queues: dict[int, _Queue] = {}
         self._is_closed, self.shortages = False, 0
         # The lanes for queries that are not in use.
-        self._readers: list[PostgresLane] = []
+        self._readers: list[DatabaseLane] = []
         self._marks: tuple[CrashMarks, range] | None = None
 
     @property
@@ -59,11 +59,11 @@ class ThreadedDatabase:
             (self._queues.get(lane) or self._start(lane)).put((job, done))
 
     def read(self, *arguments: Any) -> Any:
-        """See `PostgresLane.read`."""
+        """See `DatabaseLane.read`."""
         try:
             reader = self._readers.pop()
         except IndexError:
-            reader = PostgresLane(self._shared)
+            reader = DatabaseLane(self._shared)
         try:
             return reader.read(*arguments)
         except TransactionLostError:
@@ -104,7 +104,7 @@ class ThreadedDatabase:
 
     def _start(self, number: int) -> _Queue:
         queue = self._queues[number] = _Queue()
-        lane, jobs = PostgresLane(self._shared, is_common=number == FINISH_LANE), ProgressCounter()
+        lane, jobs = DatabaseLane(self._shared, is_common=number == FINISH_LANE), ProgressCounter()
         name = f"database-{self._shared.service.name}-{number}"
         arguments = self._work, number, lane, queue, jobs
         thread = threading.Thread(target=copy_context().run, args=arguments, name=name, daemon=True)
@@ -116,7 +116,7 @@ class ThreadedDatabase:
         )
         return queue
 
-    def _work(self, number: int, lane: PostgresLane, queue: _Queue, jobs: ProgressCounter) -> None:
+    def _work(self, number: int, lane: DatabaseLane, queue: _Queue, jobs: ProgressCounter) -> None:
         job = None
         while (queued := queue.get()) is not None and not self._is_closed:
             if queued == "spare":
@@ -134,7 +134,7 @@ class ThreadedDatabase:
                 self._loop.call_soon_threadsafe(self._deliver, done, result)
         lane.close()
 
-    def _do(self, number: int, lane: PostgresLane, job: Job) -> Any:
+    def _do(self, number: int, lane: DatabaseLane, job: Job) -> Any:
         if isinstance(job, Run) and self._marks is not None:
             marks, slots = self._marks
             marks.set(slots[number], mark_of(job.command))

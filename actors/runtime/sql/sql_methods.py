@@ -1,18 +1,16 @@
 """Checks and adapts the definition of a service whose methods receive a database connection."""
 
-# ruff: noqa: PLC0415 - SQLAlchemy is an extra
-
 import inspect
 import re
 import sys
 from collections.abc import Callable, Iterator
-from functools import cache, wraps
+from functools import wraps
 from types import MethodType
 from typing import Any, Final
 
+from raytx.actors.runtime.databases.dialect import dialect_of
 from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.orchestrator.definitions.service_kind import ServiceKind
-from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.values.annotations import resolved, without_aliases
 
 TIMEOUT_MS_MAX: Final = 3_600_000
@@ -68,34 +66,17 @@ def is_async(cls: type, name: str) -> bool:
 
 
 def _with_sqlalchemy(method: Callable[..., Any], kind: type | None) -> Callable[..., Any]:
-    """Without a `kind`, the method gets a session only if there is no psycopg connection."""
-
     @wraps(method)
     def call(service: object, /, *arguments: Any, **options: Any) -> Any:
-        link, connection = _connection_classes()
-        replaced = (link, connection) if kind else link
+        if not arguments:
+            return method(service, **options)
         # One handler may call another, and pass on what it has received.
-        if not (arguments and isinstance(arguments[0], replaced)):
-            return method(service, *arguments, **options)
-        from sqlalchemy.orm import Session
-
-        from raytx.actors.runtime.sql.sqlalchemy_adapter import call_with
-
         db, *rest = arguments
-        return call_with(kind or Session, db, lambda lent: method(service, lent, *rest, **options))
+        return dialect_of(db).with_sqlalchemy(
+            kind, db, lambda lent: method(service, lent, *rest, **options)
+        )
 
     return call
-
-
-@cache
-def _connection_classes() -> tuple[type[Any], type[Any]]:
-    """Import psycopg at the first call, since a client may import the app without that extra."""
-    with from_extra("postgres", "a handler with a database"):
-        from psycopg import Connection
-
-        from raytx.lending.link import Link
-
-    return Link, Connection
 
 
 def class_of_connection(method: Callable[..., Any]) -> type:

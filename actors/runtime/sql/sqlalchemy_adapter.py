@@ -127,7 +127,7 @@ class StepSessions(JoinedSessions):
                     vars(session)["close"] = partial(self._close_bound, ref(session))
 
     def finish(self, result: object) -> None:
-        _load(result)
+        load_objects(result)
         super().finish(result)
 
     def _used(self) -> list[Session | Connection]:
@@ -140,7 +140,7 @@ class StepSessions(JoinedSessions):
             self._loan.settings.prolong()
         # Unlike a flush, a commit fails if an earlier flush has discarded the writes.
         db.commit()
-        _load(result)
+        load_objects(result)
 
     def _close_bound(self, weak: "ref[Session]") -> None:
         """Report discarded writes, because the code may expect `db` to commit them."""
@@ -211,7 +211,7 @@ def _is_kept(result: object) -> bool:
     return not isinstance(result, Refused | NotYet)
 
 
-def _load(result: object) -> None:
+def load_objects(result: object) -> None:
     """Read the fields of ORM objects. SQLModel would encode the default of an unloaded field."""
     list(_objects_in(result, set()))
 

@@ -5,7 +5,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from raytx.actors.runtime.databases.connection import name_of, options_of
+from raytx.actors.runtime.databases.dialect import name_of
+from raytx.actors.runtime.databases.postgres.connection import options_of
 from raytx.actors.runtime.web_services.definition import base_url_of
 from raytx.orchestrator.errors import DefiniteError
 

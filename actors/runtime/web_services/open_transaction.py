@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import msgspec
 
-from raytx.actors.runtime.databases.connection import DatabaseConnection, literal
 from raytx.actors.runtime.databases.jobs import Failure, FailureCause, Receipt, StepFailedError
+from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection, literal
 from raytx.actors.runtime.web_services.envelope import (
     EndpointError,
     Open,

@@ -3,13 +3,13 @@
 import secrets
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import psycopg
 from msgspec.structs import replace
 
-from raytx.actors.runtime.databases.connection import DatabaseConnection, literal
 from raytx.actors.runtime.databases.connector import Connector
+from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection, literal
 from raytx.actors.runtime.web_services.envelope import (
     EndpointError,
     Prepare,
@@ -47,7 +47,7 @@ class Probe:
     def __init__(self, service: Any, rules: HazardRules = NO_EDITION) -> None:
         self.rules, self._options = rules, options_of(service, rules)
         self.store, self.endpoint = f"{_STORE}{secrets.token_hex(8)}", service.endpoint()
-        self.connection = DatabaseConnection(Connector(service).open(), self.store)
+        self.connection = cast("DatabaseConnection", Connector(service).connect(self.store))
         ((self.role, self.schema),) = self.connection.rows(_LOGIN)
 
     def close(self) -> None:

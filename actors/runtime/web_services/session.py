@@ -14,8 +14,12 @@ import psycopg
 from msgspec.structs import replace
 from psycopg.pq import TransactionStatus
 
-from raytx.actors.runtime.databases.connection import DatabaseConnection, answers_row, literal
 from raytx.actors.runtime.databases.jobs import Began, Receipt, Run, Seal, StepFailedError, Vote
+from raytx.actors.runtime.databases.postgres.connection import (
+    DatabaseConnection,
+    answers_row,
+    literal,
+)
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.actors.runtime.sql.handler_watch import HandlerWatch
 from raytx.actors.runtime.web_services.client import MissingFieldError, StatusError, Web

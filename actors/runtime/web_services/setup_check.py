@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from psycopg.sql import Identifier
 
 from raytx.actors.runtime.databases.jobs import StepFailedError
-from raytx.actors.runtime.databases.requirements import may_use_receipts
+from raytx.actors.runtime.databases.postgres.requirements import may_use_receipts
 from raytx.actors.runtime.web_services.definition import base_url_of, signer_of
 from raytx.actors.runtime.web_services.envelope import (
     REDIRECTS,

@@ -1,60 +1,79 @@
 """Drives a `DatabaseService` on a scratch database, with its production core and connections.
 
-Its transactions are really prepared, so `raytx test` also reports statements that PostgreSQL does
-not allow in a prepared transaction, such as `NOTIFY`.
+Its transactions are really prepared, so `raytx test` also reports statements that the server does
+not allow in a prepared transaction, such as PostgreSQL's `NOTIFY`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager, suppress
-from copy import copy
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
-
-import psycopg
-from psycopg.conninfo import conninfo_to_dict
+from typing import Any, Protocol
 
 from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.connection import link_to
-from raytx.actors.runtime.databases.connector import has_engine, has_url, usable_engine
 from raytx.actors.runtime.databases.core import DatabaseCore
+from raytx.actors.runtime.databases.dialect import POSTGRES
 from raytx.actors.runtime.databases.lane import Shared
-from raytx.actors.runtime.databases.requirements import check_database
 from raytx.actors.runtime.queries.query import NoRequest
 from raytx.actors.runtime.service_kinds import queries_of
 from raytx.actors.runtime.sql.dropped_writes import dropped_writes
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process
 from raytx.lending.hazards import NO_EDITION, HazardRules
-from raytx.lending.loan import LOAN
+from raytx.lending.watched_threads import WATCHED
 from raytx.orchestrator.definitions.asked import FlowStep
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.wire.records import StepAnswer
-from raytx.testing.contract.escaped_writes import redirected, table_digests
 from raytx.testing.contract.lane_harness import LaneHarness
+from raytx.testing.contract.postgres_scratch import postgres_scratch
 from raytx.testing.contract.report import ContractReport, Rule
 from raytx.testing.contract.rules import sample_queries
-from raytx.testing.scratch_database import filled_database
+from raytx.testing.scratch_servers import server_for
+
+
+class Scratch(Protocol):
+    """A temporary database. `settings` is a copy of the service that connects to it."""
+
+    name: str
+    settings: Any
+
+    def check(self) -> None:
+        """Make the checks of a deploy."""
+
+    def confining(self) -> AbstractContextManager[None]:
+        """Keep the app's other connections away from its real databases."""
+
+    def digests(self) -> dict[str, str] | None:
+        """Summarize each table's committed rows, if they can and need to be compared."""
 
 
 @contextmanager
 def database_harnesses(
     services: Iterable[Any],
-    server: DatabaseUrl,
+    server: DatabaseUrl | None,
     schema: Path,
     rules_of: Callable[[str], HazardRules] = lambda _name: NO_EDITION,
+    mysql: str = "",
 ) -> Iterator[dict[str, DatabaseHarness]]:
     """Give each service a scratch database, from `schema` or from its file in that folder."""
+
+    def scratch_for(service: Any, script: Path) -> AbstractContextManager[Scratch]:
+        if server and server_for(service, has_postgres=True, has_mysql=bool(mysql)) == POSTGRES:
+            return postgres_scratch(service, server, script)
+        with from_extra("mysql", "a test on MySQL"):
+            from raytx.testing.contract.mysql_scratch import mysql_scratch  # noqa: PLC0415 - PyMySQL is an extra
+        return mysql_scratch(service, mysql, script)
+
     with ExitStack() as stack:
         found = {}
         for service in services:
             script = schema / f"{service.name}.sql" if schema.is_dir() else schema
-            name = stack.enter_context(filled_database(server, script))
-            options = conninfo_to_dict(server.conninfo) | server.secrets() | {"dbname": name}
-            harness = DatabaseHarness(service, options, rules_of(service.name))
+            scratch = stack.enter_context(scratch_for(service, script))
+            harness = DatabaseHarness(service, scratch, rules_of(service.name))
             found[service.name] = stack.enter_context(closing(harness))
         yield found
 
@@ -62,32 +81,21 @@ def database_harnesses(
 class DatabaseHarness(LaneHarness):
     """Never connects to the service's own `url`."""
 
-    def __init__(
-        self, service: Any, options: Mapping[str, Any], rules: HazardRules = NO_EDITION
-    ) -> None:
-        options = _with_own_settings(service, options)
-        self._options, settings = options, _with_scratch_database(service, options)
+    def __init__(self, service: Any, scratch: Scratch, rules: HazardRules = NO_EDITION) -> None:
         operations = {
             name: replace(operation, run=partial(self._confined, name, operation.run))
             for name, operation in service.bound.items()
         }
-        shared = Shared(settings, options["dbname"], operations, rules)
-        with redirected(options):
-            check_database(settings)
-            with closing(shared.connector.open()) as link:
-                if link.rows("SELECT current_database()") != [[options["dbname"]]]:
-                    problem = (
-                        "its `engine` cannot be led to a scratch database: test with a plain one"
-                    )
-                    raise config_error(f"service {service.name!r}: {problem}", "engine")
+        scratch.check()
         # The tables before the current flow.
         self._digests: dict[str, str] | None = None
-        self._isolation, self._observer = "", link_to(options)
+        self._scratch, self._isolation = scratch, ""
+        shared = Shared(scratch.settings, scratch.name, operations, rules)
         super().__init__(service, shared, DatabaseCore(service.name, 1, 1, 0))
 
     def answer(self, transaction: str, step: FlowStep) -> StepAnswer:
         if not self._called:
-            self._digests = table_digests(self._observer)
+            self._digests = self._scratch.digests()
         return super().answer(transaction, step)
 
     def finish(self, transaction: str, *, commits: bool) -> None:
@@ -99,7 +107,7 @@ class DatabaseHarness(LaneHarness):
             self._check_nothing_committed(operations)
 
     def read(self, timeouts: Any, query: Any, request: Any) -> Any:
-        with redirected(self._options):
+        with self._scratch.confining():
             lane = self._lanes[jobs.FINISH_LANE]
             return lane.read(timeouts, partial(self._confined, "a query", query), request)
 
@@ -120,17 +128,13 @@ class DatabaseHarness(LaneHarness):
         notes += tuple(self._shared.warnings)
         return self._verdicts.report(self._service.name, 0, answers={}, notes=notes)
 
-    def close(self) -> None:
-        self._observer.close()
-        super().close()
-
     def _do(self, lane: int, job: Any) -> Any:
-        with redirected(self._options):
+        with self._scratch.confining():
             return super()._do(lane, job)
 
     def _confined(self, name: str, handler: Any, db: Any, request: Any) -> Any:
         """Call a handler without the network. Its `on_commit` callbacks would use real systems."""
-        loan = LOAN.get()
+        loan = WATCHED.get()
         assert loan is not None
         loan.callbacks, self._isolation = [], self._isolation or loan.isolation
         with blocked_in_process(), dropped_writes() as dropped:
@@ -140,7 +144,7 @@ class DatabaseHarness(LaneHarness):
 
     def _check_nothing_committed(self, operations: list[str]) -> None:
         before = self._digests
-        if not operations or before is None or (now := table_digests(self._observer)) is None:
+        if not operations or before is None or (now := self._scratch.digests()) is None:
             return
         changed = sorted({table for table, _ in before.items() ^ now.items()})
         problem = (
@@ -149,36 +153,6 @@ class DatabaseHarness(LaneHarness):
             "not in a thread of your own"
         )
         self._verdicts.expect(Rule.CONFINED, not changed, " or ".join(operations), problem)
-
-
-def _with_own_settings(service: Any, options: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Add the settings from the service's address, such as a search path, if they work here."""
-    # A function for the URL may fetch a secret.
-    if callable(service.url):
-        return options
-    with suppress(DefiniteError, KeyError, psycopg.OperationalError):
-        own = {**options, "options": service.connection_options()["options"]}
-        with closing(link_to(own)) as link:
-            if link.rows("SELECT current_schema()") != [[""]]:
-                return own
-    return options
-
-
-def _with_scratch_database(service: Any, options: Mapping[str, Any]) -> Any:
-    settings = copy(service)
-    vars(settings).update(url="scratch", connection_options=lambda: options)
-    with suppress(DefiniteError):
-        if has_engine(service):
-            its = usable_engine(service).url
-            if not has_url(service):
-                vars(settings)["url"] = None
-                return settings
-            own = service.connection_options()
-            roles = {its.username, own.get("user")} - {None}
-            if its.database not in (own.get("dbname"), None) or len(roles) > 1:
-                # That engine is for another database or role, so it does not join the steps.
-                vars(settings)["engine"] = None
-    return settings
 
 
 def _problem_of(query: Any, request: bytes) -> str:

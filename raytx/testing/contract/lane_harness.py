@@ -10,7 +10,7 @@ from typing import Any
 from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.core import CONSTRAINT_ATTEMPTS, DatabaseCore
-from raytx.actors.runtime.databases.lane import PostgresLane, Shared
+from raytx.actors.runtime.databases.lane import DatabaseLane, Shared
 from raytx.actors.runtime.databases.sweeper import Sweeper
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.saga import decode_plain
@@ -28,7 +28,7 @@ class LaneHarness(ABC):
     def __init__(self, service: Any, shared: Shared, core: DatabaseCore) -> None:
         self._service, self._shared, self._core = service, shared, core
         self._verdicts, self._is_invalid = Verdicts(0), False
-        self._lanes: dict[int, PostgresLane] = defaultdict(partial(PostgresLane, shared))
+        self._lanes: dict[int, DatabaseLane] = defaultdict(partial(DatabaseLane, shared))
         # The operations that the current flow has called, and all that have accepted a request.
         self._called: dict[str, None] = {}
         self._accepted: set[str] = set()

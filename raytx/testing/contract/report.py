@@ -34,7 +34,7 @@ class Rule(Enum):
     CODEC = "requests and results are the same after encoding and decoding"
     QUERIES = "a query answers without writing, and gives the same answer until something changes"
     LATE_ANSWER = "an asynchronous part that answers after the rollback changes nothing"
-    PREPARES = "PostgreSQL can prepare the transaction that a flow's SQL steps share"
+    PREPARES = "the database can prepare the transaction that a flow's SQL steps share"
     CONFINED = "an SQL step writes only in its flow's database transaction"
     CONFORMS = "a web service's middleware follows the protocol"
     ENDS_SESSIONS = "a bound session commits or rolls back its writes before it is closed"

@@ -10,9 +10,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raytx.actors.runtime.databases.connection import literal
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.lane import Shared
+from raytx.actors.runtime.databases.postgres.connection import literal
 from raytx.actors.runtime.web_services.addresses import ignored_variables
 from raytx.actors.runtime.web_services.envelope import (
     Replies,

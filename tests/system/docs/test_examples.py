@@ -66,6 +66,7 @@ RUN_ELSEWHERE = {
         "members_service",
         "django_staff",
         "site_settings",
+        "wallet",
     },
     "web_services/test_web_checks.py": {"web_stock"},
     "web_services/test_food_guide.py": {"lunch"},

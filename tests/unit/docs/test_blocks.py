@@ -57,6 +57,7 @@ RUN_BY = {
     "databases/test_guide.py": [
         "def include_name",
         "-- shelves.sql",
+        "XA_RECOVER_ADMIN",
         "-- purses.sql",
         "python two_databases.py",
         "two_databases:flow",

@@ -2,14 +2,17 @@
 
 from collections.abc import Mapping
 from contextlib import closing
-from typing import Any, NamedTuple
+from typing import Any
 
 import psycopg
 from psycopg import pq
 from psycopg.conninfo import make_conninfo
 
-from raytx.actors.runtime.databases.connection import DatabaseConnection, name_of
 from raytx.actors.runtime.databases.connector import Connector
+from raytx.actors.runtime.databases.dialect import name_of
+from raytx.actors.runtime.databases.jobs import without_votes
+from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
+from raytx.actors.runtime.databases.postgres.engines import link_opener
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.postgres.connection import describe, may_pass
 
@@ -19,34 +22,11 @@ SELECT coalesce(bool_and(has_table_privilege(to_regclass('raytx_receipts'), one)
 FROM unnest('{SELECT, INSERT, UPDATE, DELETE}'::text[]) one"""
 
 
-class DatabaseServer(NamedTuple):
-    # The same for all databases of one server, whichever address leads to it.
-    identity: str
-    votes_max: int
-    database: str
-
-
-def server_of(service: Any) -> DatabaseServer:
-    """Describe the server of a service's database, or raise E_CONFIG. This changes nothing."""
-    name = name_of(service.connection_options())
-    try:
-        with closing(DatabaseConnection(Connector(service).open(), "")) as connection:
-            started = connection.rows("SELECT extract(epoch FROM pg_postmaster_start_time())")
-            return DatabaseServer(started[0][0], connection.votes_max(), name)
-    except psycopg.Error as error:
-        problem = f"service {service.name!r} cannot use {name}: {describe(error)}"
-        raise config_error(f"{problem}; check its `url`", "url") from None
-
-
 def check_database(service: Any) -> None:
-    """Raise E_CONFIG if the server answers, but cannot be used. This changes nothing.
-
-    A server that is down passes, because the other databases may have votes to finish.
-    """
     options = service.connection_options()
     where = f"service {service.name!r} cannot use {name_of(options)}"
     try:
-        with closing(DatabaseConnection(Connector(service).open(), "")) as connection:
+        with closing(DatabaseConnection(link_opener(Connector(service))(), "")) as connection:
             if not connection.votes_max():
                 raise config_error(without_votes(service.name, service.connections_max))
             if not may_use_receipts(connection):
@@ -62,14 +42,6 @@ def check_database(service: Any) -> None:
 def may_use_receipts(connection: DatabaseConnection) -> bool:
     """Whether the role may use the table of receipts, or create it if there is none."""
     return connection.rows(_MAY_USE_TABLE) == [["t"]]
-
-
-def without_votes(service: str, connections_max: int) -> str:
-    return (
-        f"service {service!r} needs prepared transactions, but its database server has "
-        f"max_prepared_transactions = 0: set it to at least {connections_max} on the standbys and "
-        "then on the primary, and restart them"
-    )
 
 
 def _is_login_refused(error: psycopg.Error, options: Mapping[str, Any]) -> bool:

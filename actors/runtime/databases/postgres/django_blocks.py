@@ -11,6 +11,7 @@ from typing import Any, SupportsIndex
 from psycopg import IntegrityError
 from psycopg.pq import TransactionStatus
 
+from raytx.actors.runtime.databases.django_adapter import CLOSES_IN_BLOCK
 from raytx.lending.app_savepoints import Borrower
 from raytx.lending.lender import KeyChecks
 from raytx.lending.loan import Loan
@@ -90,7 +91,4 @@ class OutermostBlocks(list[Any]):
 
     def _close(self) -> None:
         if len(self) > 1 and not self._loan.has_ended:
-            self._loan.refuse(
-                "connection.close() inside atomic() cannot discard that block in a step: raise an "
-                "exception, or call transaction.set_rollback(True)"
-            )
+            self._loan.refuse(CLOSES_IN_BLOCK)

@@ -1,16 +1,12 @@
-"""A connection to a service's own database, and the SQL for its votes and receipts.
+"""The `ServerConnection` for PostgreSQL, with the SQL for its votes and receipts.
 
-Nothing here changes the session for longer than a transaction, so a pooler may share it. Commands
-such as `raytx settle` use this module too. Every method may raise `psycopg.Error`.
-
-A purge keeps the service's newest receipt, which shows whether the database has lost commits, and
-the receipts from the lost window of each open loss.
+Nothing here changes the session for longer than a transaction, so a pooler may share it.
 """
 
 # ruff: noqa: S608 - the statements contain only numbers and quoted literals
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import unquote
@@ -19,8 +15,10 @@ import psycopg
 from psycopg import pq
 from psycopg.conninfo import conninfo_to_dict
 
+from raytx.actors.runtime.databases.dialect import FETCHED_AT_ONCE, PURGED_MAX, ServerWords
 from raytx.actors.runtime.databases.jobs import Blocker, Receipt, Vote, Waits
 from raytx.actors.runtime.stored_state.store import Retention
+from raytx.lending.constraints import Deferrables
 from raytx.lending.link import Link, PsycopgLink
 from raytx.lending.own_sql import literal as literal
 from raytx.orchestrator.errors import DefiniteError, config_error
@@ -51,7 +49,6 @@ IS_SEALED: Final = (
     "AND answers.txn = raytx_receipts.txn || ':' || raytx_receipts.execution))"
 )
 _SEALED_MS: Final = "(date_part('epoch', sealed_at) * 1000)::bigint"
-PURGED_MAX: Final = 5_000
 _LOOK_UP: Final = "raytx_look_up"
 DROP_LOOK_UP: Final = f"DEALLOCATE {_LOOK_UP}"
 # A plan that was made for a small table scans it, and must not be kept while the table grows.
@@ -77,6 +74,13 @@ _URL: Final = re.compile(r"\s*postgres(ql)?(\+\w+)?://")
 class DatabaseConnection:
     """`to` is a link or libpq's options, and `store` is the result of `service_identity`."""
 
+    words = ServerWords(
+        "ROLLBACK PREPARED",
+        "pg_terminate_backend (PostgreSQL processes {})",
+        ". A prepared transaction cannot use NOTIFY, LISTEN or temporary tables, not even in a "
+        "trigger: move that work into a tx.after_commit step",
+    )
+
     def __init__(self, to: Link | Mapping[str, Any], store: str) -> None:
         self.link = to if isinstance(to, Link) else link_to(to)
         self.store = store
@@ -99,16 +103,17 @@ class DatabaseConnection:
         return bool(self.rows("SELECT to_regclass('raytx_receipts')")[0][0])
 
     def create_table(self) -> None:
-        """Create the table of receipts. A role that may not do so can use an existing one."""
         if not self.has_table():
             self.rows(f"SELECT pg_advisory_xact_lock(hashtext('raytx_receipts')); {RECEIPTS_TABLE}")
+
+    def deferrables(self) -> Deferrables:
+        return Deferrables.of(self.link)
 
     def gid(self, vote: Vote) -> str:
         """Return the name of a vote in `pg_prepared_xacts`."""
         return f"{self._prefix}{vote.transaction}:{vote.execution}"
 
     def votes(self) -> dict[Vote, int]:
-        """Return the service's prepared transactions, with their ages in ms."""
         rows = self.rows(
             "SELECT gid, (extract(epoch FROM clock_timestamp() - prepared) * 1000)::bigint "
             "FROM pg_prepared_xacts WHERE database = current_database() ORDER BY prepared"
@@ -116,7 +121,6 @@ class DatabaseConnection:
         return {vote: max(int(age), 0) for gid, age in rows if (vote := self._vote_of(gid))}
 
     def finish(self, vote: Vote, *, commits: bool) -> bool:
-        """Commit or roll back a vote, and return False if this database does not have it."""
         # The second error means that another database on the same server has the vote.
         with suppress(psycopg.errors.UndefinedObject, psycopg.errors.FeatureNotSupported):
             self.rows(f"{'COMMIT' if commits else 'ROLLBACK'} PREPARED {literal(self.gid(vote))}")
@@ -124,11 +128,9 @@ class DatabaseConnection:
         return False
 
     def top(self) -> int:
-        """Return the highest number of a receipt, or 0."""
         return int(self.rows(self._top)[0][0])
 
     def number_of(self, vote: Vote, *, needs_seal: bool = False) -> int:
-        """Return the number of the receipt that a vote has committed, or 0."""
         mine = f"txn = {literal(vote.transaction)} AND execution = {vote.execution:d}"
         if needs_seal:
             # This is `IS_SEALED` with a constant, which is quicker to plan.
@@ -165,7 +167,6 @@ class DatabaseConnection:
         self.has_look_up, self._plan_uses = True, 0
 
     def find(self, prefix: str) -> Receipt | None:
-        """Return the latest receipt with this prefix or encoded `OrderName`, without its steps."""
         rows = self.rows(
             f"SELECT identity, txn, execution, number, {_SEALED_MS} "
             f"FROM {self._own} AND {_is_receipt_of(prefix)}"
@@ -193,6 +194,28 @@ class DatabaseConnection:
             return insert
         same = f"identity = {literal(old.identity)} AND number = {old.number:d}"
         return f"DELETE FROM {self._own} AND {same}; {insert}"
+
+    def insert(self, receipt: Receipt) -> None:
+        self.rows(self.insertion(receipt))
+
+    def receipts(self) -> Iterator[Receipt]:
+        self.rows(
+            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; "
+            "SET LOCAL idle_in_transaction_session_timeout = 0; DECLARE receipts CURSOR FOR "
+            f"SELECT identity, txn, execution, number FROM {self._own} AND execution > 0 "
+            f"AND {IS_SEALED} ORDER BY txn"
+        )
+        return (
+            Receipt(identity, transaction, int(execution), int(number), b"")
+            for rows in iter(lambda: self.rows(f"FETCH {FETCHED_AT_ONCE} FROM receipts"), [])
+            for identity, transaction, execution, number in rows
+        )
+
+    def children(self, first: str) -> list[list[str]]:
+        return self.rows(
+            f"SELECT identity, txn FROM {self._own} AND txn >= {literal(first)} "
+            f"AND identity ~ ':(un)?do:' AND {IS_SEALED} ORDER BY txn"
+        )
 
     def retire(self, expired: Receipt) -> None:
         """Free the identity of a receipt whose key has expired. The row may be the highest one."""
@@ -231,11 +254,10 @@ class DatabaseConnection:
         return literal(self.session_of(ticket))
 
     def announce(self) -> None:
-        """Show that the service is running. Any role can see the name of a session."""
+        """Any role can see the name of a session."""
         self.rows(f"SET application_name = {self._watcher}")
 
     def is_watched(self, silent_s_max: int) -> bool:
-        """Whether a session that this role can see has just called `announce`."""
         return bool(
             self.rows(
                 "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() "
@@ -245,11 +267,10 @@ class DatabaseConnection:
         )
 
     def watchers(self, silent_s_max: int) -> set[int]:
-        """Return the server's processes that show the service to be running.
+        """Release 0.3.0 does not `announce` itself, and is recognised by its latest statement.
 
-        Release 0.3.0 does not `announce` itself, and is recognised by its latest statement. That
-        names the table without a schema, unlike those of a web app's middleware. A dead machine or
-        a pooler leaves silent sessions behind.
+        That names the table without a schema, unlike those of a web app's middleware. A dead
+        machine or a pooler leaves silent sessions behind.
         """
         rows = self.rows(
             f"SELECT pid FROM pg_stat_activity WHERE datname = current_database() "
@@ -262,7 +283,6 @@ class DatabaseConnection:
         return {int(pid) for (pid,) in rows}
 
     def tickets(self) -> list[int]:
-        """Return the tickets of the open transactions of all of the service's processes."""
         rows = self.rows(
             "SELECT application_name FROM pg_stat_activity WHERE datname = current_database()"
         )
@@ -391,10 +411,3 @@ def _hosts(addresses: Iterable[str], port: object) -> dict[str, str]:
     ]
     hosts, ports = (",".join(str(pair[at]) for pair in pairs) for at in (0, 1))
     return {name: text for name, text in (("host", hosts), ("port", ports)) if text.strip(",")}
-
-
-def name_of(options: Mapping[str, Any]) -> str:
-    """Name a database for operators, without any secret."""
-    host = options.get("host") or options.get("hostaddr") or options.get("service") or "localhost"
-    port = f":{options['port']}" if options.get("port") else ""
-    return f"{options.get('dbname') or 'the default database'} on {host}{port}"

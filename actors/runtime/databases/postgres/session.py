@@ -6,25 +6,21 @@ neither commit nor write outside the transaction.
 
 from collections.abc import Callable
 from functools import partial
-from traceback import clear_frames
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
-from raytx.actors.runtime.databases.connection import DROP_LOOK_UP, DatabaseConnection
-from raytx.actors.runtime.databases.errors import without_values
+from raytx.actors.runtime.databases.dialect import IDLE_MS_MAX
+from raytx.actors.runtime.databases.errors import drop_locals, without_values
 from raytx.actors.runtime.databases.jobs import Began, Run, Seal, Vote
 from raytx.actors.runtime.databases.lender import SERVICE, watch_connections
-from raytx.actors.runtime.databases.plain_connection import PlainConnection
+from raytx.actors.runtime.databases.postgres.connection import DROP_LOOK_UP, DatabaseConnection
+from raytx.actors.runtime.databases.postgres.plain_connection import PlainConnection
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.lending.lender import KeyChecks, Lender
 from raytx.lending.session import LentSession
 from raytx.lending.watched_threads import watching
-from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.storage.postgres import app_transaction as app
 
 T = TypeVar("T")
-
-# The server frees the rows of a frozen process soon after a shard would have given up.
-IDLE_MS_MAX: Final = LOCK_MS_MAX + 5_000
 
 
 class AppSession(LentSession):
@@ -83,7 +79,7 @@ class AppSession(LentSession):
                 watched: Callable[[], T] = partial(watching, loan, handler, db)
                 return loan.run(watched, lambda found: not isinstance(found, Refused))
             except BaseException as error:
-                _drop_locals(error)
+                drop_locals(error)
                 raise
             finally:
                 self.has_overlapped = bool(loan.turns and loan.turns.has_overtaken)
@@ -133,13 +129,6 @@ class AppSession(LentSession):
         # A handler may have run DEALLOCATE ALL.
         self.connection.has_look_up &= [DROP_LOOK_UP] in statements
         super()._deallocate([row for row in statements if row != [DROP_LOOK_UP]])
-
-
-def _drop_locals(error: BaseException | None) -> None:
-    """Close a failed handler's generators now, or they would close their cursors in later steps."""
-    while error is not None:
-        clear_frames(error.__traceback__)
-        error = error.__context__
 
 
 def _local(timeouts: app.Timeouts) -> str:

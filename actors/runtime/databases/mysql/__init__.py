@@ -1,0 +1,1 @@
+"""A `DatabaseService` on MySQL, whose votes are XA transactions."""

@@ -1,0 +1,257 @@
+"""The `ServerConnection` for MySQL, with the SQL for its votes and receipts.
+
+A MySQL session has no name, so it holds a named lock instead. Votes and named locks belong to the
+whole server, which may also have a copy of the database, so their names include a digest of the
+database's name.
+"""
+
+# ruff: noqa: S608 - the statements contain only numbers and quoted literals
+
+import re
+import sys
+import zlib
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Final
+
+from psycopg import errors
+
+from raytx.actors.runtime.databases.dialect import FETCHED_AT_ONCE, MYSQL, PURGED_MAX, ServerWords
+from raytx.actors.runtime.databases.jobs import Blocker, Receipt, Vote, Waits
+from raytx.actors.runtime.databases.mysql.link import MysqlLink, literal
+from raytx.actors.runtime.stored_state.store import Retention
+from raytx.lending.constraints import Deferrables
+from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.wire.ids import oldest_id
+from raytx.orchestrator.wire.receipt_names import CLOCK_SKEW_MS, OrderName
+
+# The identity of a subflow's child contains its parent's key in hexadecimal.
+RECEIPTS_TABLE: Final = """CREATE TABLE IF NOT EXISTS raytx_receipts (
+    store varbinary(64),
+    identity varbinary(2900),
+    txn varbinary(64) NOT NULL,
+    execution bigint NOT NULL,
+    number bigint NOT NULL,
+    steps longblob NOT NULL,
+    sealed_ms bigint NOT NULL,
+    PRIMARY KEY (store, identity),
+    UNIQUE (store, txn),
+    KEY (store, number)
+) ENGINE = InnoDB ROW_FORMAT = DYNAMIC"""
+LIST_VOTES: Final = "XA RECOVER CONVERT XID"
+# The lock on an inserted row names the thread of its first waiter, but a table's lock is right. A
+# vote's locks name a thread that has moved on, so a vote is known by its lock on the receipts.
+WAITS: Final = """SELECT requesting_thread_id, min(thread_id), max(object_name = 'raytx_receipts')
+FROM performance_schema.data_lock_waits JOIN performance_schema.data_locks
+ON engine_transaction_id = blocking_engine_transaction_id AND lock_type = 'TABLE'
+GROUP BY requesting_thread_id, engine_transaction_id"""
+_SESSIONS: Final = """SELECT thread_id, processlist_id, processlist_time, object_name
+FROM performance_schema.threads LEFT JOIN performance_schema.metadata_locks
+ON owner_thread_id = thread_id AND object_type = 'USER LEVEL LOCK' AND lock_status = 'GRANTED'
+WHERE processlist_id IS NOT NULL"""
+_NOW_MS: Final = "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(3)) DIV 1000"
+_COLUMNS: Final = "identity, txn, execution, number, sealed_ms"
+_A_VOTE: Final = "a prepared transaction (see XA RECOVER)"
+
+
+class MysqlConnection:
+    """`store` is the result of `service_identity`."""
+
+    raytx_dialect = MYSQL
+    words = ServerWords("XA ROLLBACK", "KILL (MySQL connections {})")
+
+    def __init__(self, link: MysqlLink, store: str) -> None:
+        self.link, self.rows = link, link.rows
+        self._scope = f"{store}.{zlib.crc32(link.database.encode()):08x}"
+        # A handler may have chosen another database.
+        self._table = f"`{link.database.replace('`', '``')}`.raytx_receipts"
+        self._store = literal(store)
+        self._own = f"{self._table} WHERE store = {self._store}"
+        self._top = f"SELECT coalesce(max(number), 0) FROM {self._own}"
+
+    def close(self) -> None:
+        self.link.close()
+
+    def votes_max(self) -> int:
+        return sys.maxsize
+
+    def has_table(self) -> bool:
+        return bool(self.rows("SHOW TABLES LIKE 'raytx_receipts'"))
+
+    def create_table(self) -> None:
+        if not self.has_table():
+            self.rows(RECEIPTS_TABLE)
+
+    def deferrables(self) -> Deferrables:
+        return Deferrables()
+
+    def xid(self, vote: Vote) -> str:
+        """Return the name of a vote, as the XA statements need it."""
+        return f"'raytx:{vote.transaction}:{vote.execution:d}', '{self._scope}'"
+
+    def votes(self) -> dict[Vote, int]:
+        """XA RECOVER has no times, so the ages come from the votes' uncommitted receipts."""
+        if not (votes := self._prepared()):
+            return {}
+        ids = ", ".join(literal(vote.transaction) for vote in votes)
+        self.rows("SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED")
+        rows = self.rows(f"SELECT txn, {_NOW_MS} - sealed_ms FROM {self._own} AND txn IN ({ids})")
+        ages = {transaction: max(int(age), 0) for transaction, age in rows}
+        votes.sort(key=lambda vote: -ages.get(vote.transaction, 0))
+        return {vote: ages.get(vote.transaction, 0) for vote in votes}
+
+    def finish(self, vote: Vote, *, commits: bool) -> bool:
+        with suppress(errors.UndefinedObject):
+            self.rows(f"XA {'COMMIT' if commits else 'ROLLBACK'} {self.xid(vote)}")
+            return True
+        # MySQL also calls a vote unknown while another session has it.
+        if vote in self._prepared():
+            raise errors.ObjectNotInPrerequisiteState("another session is finishing the vote")
+        self.link.check_writable()
+        return False
+
+    def top(self) -> int:
+        return int(self.rows(self._top)[0][0])
+
+    def number_of(self, vote: Vote, *, needs_seal: bool = False) -> int:  # noqa: ARG002 - every receipt here is sealed
+        mine = f"txn = {literal(vote.transaction)} AND execution = {vote.execution:d}"
+        return next((receipt.number for receipt in self._select(mine)), 0)
+
+    def look_up(self, identity: str, extra: str) -> tuple[Receipt | None, int, str]:
+        """Return an order's receipt together with `top`, and the value of an expression."""
+        rows = self.rows(
+            f"SELECT top, {extra}, hex(steps), {_COLUMNS} FROM ({self._top}) highest(top) "
+            f"LEFT JOIN {self._table} ON store = {self._store} AND {_is_receipt_of(identity)}"
+        )
+        top, value, steps, *row = max(rows, key=lambda row: int(row[-2] or 0))
+        found = _receipt_of(row)._replace(steps=bytes.fromhex(steps)) if row[0] else None
+        return found, int(top), value
+
+    def find(self, prefix: str) -> Receipt | None:
+        found = self._select(_is_receipt_of(prefix))
+        return max(found, key=lambda receipt: receipt.number, default=None)
+
+    def insert(self, receipt: Receipt, old: Receipt | None = None) -> None:
+        if old:
+            same = f"identity = {literal(old.identity)} AND number = {old.number:d}"
+            self.rows(f"DELETE FROM {self._own} AND {same}")
+        self.rows(
+            f"INSERT INTO {self._table} VALUES ({self._store}, {literal(receipt.identity)}, "
+            f"{literal(receipt.transaction)}, {receipt.execution:d}, {receipt.number:d}, "
+            f"X'{receipt.steps.hex()}', {_NOW_MS})"
+        )
+
+    def begin_snapshot(self) -> None:
+        self.rows("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        self.rows("START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY")
+
+    def receipts(self) -> Iterator[Receipt]:
+        def pages(after: str = "") -> Iterator[Receipt]:
+            order = f"ORDER BY txn LIMIT {FETCHED_AT_ONCE}"
+            while page := self._select(f"execution > 0 AND txn > {literal(after)} {order}"):
+                yield from page
+                after = page[-1].transaction
+            self.rows("ROLLBACK")
+
+        self.begin_snapshot()
+        return pages()
+
+    def children(self, first: str) -> list[list[str]]:
+        return self.rows(
+            f"SELECT identity, txn FROM {self._own} AND txn >= {literal(first)} "
+            "AND identity LIKE '%do:%' ORDER BY txn"
+        )
+
+    def purge(self, retention: Retention, losses: Iterable[Loss]) -> None:
+        spared = "".join(
+            f"AND sealed_ms NOT BETWEEN {loss.kept_ms - CLOCK_SKEW_MS:d} "
+            f"AND {loss.at_ms + CLOCK_SKEW_MS:d} "
+            for loss in losses
+        )
+        expired = (
+            f"{self._own} AND txn < '{oldest_id(retention.watermark_ms)}' "
+            f"AND sealed_ms < {retention.watermark_ms:d} AND number < {self.top()} {spared}"
+            f"AND txn NOT IN ({', '.join(map(literal, ['', *retention.exempt]))})"
+        )
+        self.rows("BEGIN")
+        found = self.rows(
+            f"SELECT identity FROM {expired} LIMIT {PURGED_MAX} FOR UPDATE SKIP LOCKED"
+        )
+        if names := ", ".join(f"ROW({literal(name)})" for (name,) in found):
+            # A DELETE that scans would wait for the receipts of votes, so each row goes by its key.
+            self.rows(
+                f"DELETE receipt FROM (VALUES {names}) expired(name) STRAIGHT_JOIN {self._table} "
+                f"receipt FORCE INDEX (PRIMARY) ON store = {self._store} AND identity = name"
+            )
+        self.rows("COMMIT")
+
+    def naming(self, ticket: int) -> str:
+        """Return an expression that names the session after a ticket, until its next reset."""
+        return f"GET_LOCK('{self._scope}:{ticket:x}', 0)"
+
+    def announce(self) -> None:
+        self.link.check_writable()
+        name = f"'{self._scope}/{self.link.pid:x}'"
+        self.rows(f"DO IS_USED_LOCK({name}) IS NOT NULL OR GET_LOCK({name}, 0)")
+
+    def is_watched(self, silent_s_max: int) -> bool:
+        return bool(self.watchers(silent_s_max))
+
+    def watchers(self, silent_s_max: int) -> set[int]:
+        return {
+            int(pid)
+            for _, pid, silent_s, name in self.rows(_SESSIONS)
+            if name.startswith(f"{self._scope}/") and int(silent_s or 0) <= silent_s_max
+        }
+
+    def tickets(self) -> list[int]:
+        return [ticket for *_, name in self.rows(_SESSIONS) if (ticket := self._ticket_of(name))]
+
+    def interrupt(self, tickets: Iterable[int], *, ends: bool) -> None:
+        kind = "CONNECTION" if ends else "QUERY"
+        for ticket in tickets:
+            # The session may have ended. That of another user ends with its time limits.
+            with suppress(errors.UndefinedObject, errors.InsufficientPrivilege):
+                self.rows(f"KILL {kind} IS_USED_LOCK('{self._scope}:{ticket:x}')")
+
+    def may_signal(self) -> bool:
+        return False
+
+    def waits(self) -> Waits:
+        # Most slow steps wait for no lock, and the full query reads every lock of the server.
+        if not self.rows("SELECT 1 FROM performance_schema.data_lock_waits LIMIT 1"):
+            return {}
+        waits, sessions = self.rows(WAITS), dict[str, Blocker]()
+        for thread, pid, _, name in self.rows(_SESSIONS):
+            sessions[thread] = self._ticket_of(name) or f"another program (MySQL connection {pid})"
+        found: Waits = {}
+        for waiter, holder, is_vote in waits:
+            if waiter in sessions:
+                blocker = _A_VOTE if is_vote == "1" else sessions.get(holder, _A_VOTE)
+                found.setdefault(sessions[waiter], []).append(blocker)
+        return found
+
+    def _ticket_of(self, name: str) -> int:
+        found = re.fullmatch(rf"{re.escape(self._scope)}:([0-9a-f]+)", name)
+        return int(found[1], 16) if found else 0
+
+    def _prepared(self) -> list[Vote]:
+        pattern = re.compile(rf"raytx:([0-9a-f]{{32}}):([0-9]+){re.escape(self._scope)}")
+        # Another program's name need not be valid text.
+        names = (bytes.fromhex(row[3][2:]).decode("latin-1") for row in self.rows(LIST_VOTES))
+        return [Vote(found[1], int(found[2])) for found in map(pattern.fullmatch, names) if found]
+
+    def _select(self, condition: str) -> list[Receipt]:
+        rows = self.rows(f"SELECT {_COLUMNS} FROM {self._own} AND {condition}")
+        return list(map(_receipt_of, rows))
+
+
+def _receipt_of(row: list[str]) -> Receipt:
+    identity, transaction, execution, number, sealed_ms = row
+    return Receipt(identity, transaction, int(execution), int(number), b"", "", int(sealed_ms))
+
+
+def _is_receipt_of(identity: str) -> str:
+    """Return `OrderName.matches` as an SQL condition. MySQL has no receipts of release 0.3.0."""
+    name = OrderName.decode(identity).name
+    return f"identity >= {literal(name)} AND identity < {literal(name + '~')}"

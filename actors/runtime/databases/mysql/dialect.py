@@ -1,0 +1,53 @@
+"""The `Dialect` of MySQL."""
+
+# ruff: noqa: PLC0415 - the ORMs are extras
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from raytx.actors.runtime.databases.connector import Connector
+from raytx.actors.runtime.databases.dialect import Handler
+from raytx.actors.runtime.databases.mysql.connection import MysqlConnection
+from raytx.actors.runtime.databases.mysql.link import MysqlLink
+from raytx.actors.runtime.databases.mysql.options import options_of as options_of
+from raytx.actors.runtime.databases.mysql.options import options_of_django as options_of_django
+from raytx.actors.runtime.databases.mysql.requirements import NO_WEB_SERVICE
+from raytx.actors.runtime.databases.mysql.requirements import check_database as check_database
+from raytx.actors.runtime.databases.mysql.requirements import server_of as server_of
+from raytx.actors.runtime.databases.mysql.session import MysqlSession
+from raytx.lending.hazards import HazardRules
+from raytx.orchestrator.errors import config_error
+
+
+def isolation_of_django(options: Mapping[str, Any]) -> str:
+    """Django has a default of its own. With None, it keeps the server's."""
+    return str(options.get("isolation_level", "read committed") or "").lower()
+
+
+def opener_for(connector: Connector) -> Callable[[str], MysqlConnection]:
+    if connector.service.raytx_prepares_early:
+        raise config_error(f"service {connector.service.name!r}: {NO_WEB_SERVICE}")
+    return lambda store: MysqlConnection(MysqlLink(connector.options()), store)
+
+
+def session_on(
+    connection: MysqlConnection,
+    _service: Any,
+    warn: Callable[[str], None] | None,
+    rules: HazardRules,
+) -> MysqlSession:
+    return MysqlSession(connection, warn, rules)
+
+
+def with_sqlalchemy(kind: type | None, db: Any, handler: Handler) -> Any:
+    if kind is None:
+        return handler(db)
+    from raytx.actors.runtime.databases.mysql.sqlalchemy_connection import lend_to_sqlalchemy
+
+    return lend_to_sqlalchemy(kind, db, handler)
+
+
+def with_django(service: Any, db: Any, handler: Handler) -> Any:
+    from raytx.actors.runtime.databases.mysql.django_connection import lend_to_django
+
+    return lend_to_django(service, db, handler)

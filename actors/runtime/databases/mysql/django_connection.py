@@ -1,0 +1,98 @@
+"""Lends a step's MySQL connection to Django, which then behaves as it does inside `atomic()`."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Final
+
+from django.db import connections
+from django.db.backends.signals import connection_created
+from django.db.backends.utils import typecast_time
+from django.db.transaction import atomic
+from pymysql.constants import FIELD_TYPE
+
+from raytx.actors.runtime.databases.dialect import Handler
+from raytx.actors.runtime.databases.django_adapter import (
+    CLOSES_IN_BLOCK,
+    CallbackBlock,
+    checked_call,
+    refuse_after_return,
+    without_other_aliases,
+)
+from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
+from raytx.actors.runtime.databases.mysql.options import driver_options
+from raytx.lending.django_caches import without_query_cache
+from raytx.lending.own_sql import MUST_NOT_END
+
+_ENDING: Final = ("begin", "commit", "rollback", "close")
+_DISABLED: Final = ("close_if_unusable_or_obsolete", "_set_autocommit", "_commit", "_rollback")
+
+
+def lend_to_django(service: Any, db: MysqlDriver, handler: Handler) -> Any:
+    loan = db.current()
+    with (
+        without_query_cache(loan, service.alias),
+        without_other_aliases(service),
+        _attached(service.alias, db) as wrapper,
+    ):
+        blocks = defaultdict[object, CallbackBlock](lambda: CallbackBlock(partial(_call, service)))
+        wrapper.on_commit = partial(_on_commit, wrapper, wrapper.on_commit, blocks)
+        result = checked_call(wrapper, loan, partial(handler, db))
+        loan.callbacks += [entry[1] for entry in wrapper.run_on_commit]
+        return result
+
+
+@contextmanager
+def _attached(alias: str, db: MysqlDriver) -> Iterator[Any]:
+    loan, before, wrapper = db.current(), connections[alias], connections.create_connection(alias)
+
+    def close() -> None:
+        if len(wrapper.atomic_blocks) > 1 and not loan.has_ended:
+            loan.refuse(CLOSES_IN_BLOCK)
+
+    # Code such as `close_old_connections` must not end the step's transaction.
+    vars(wrapper).update(dict.fromkeys(_DISABLED, lambda *_: None), close=close)
+    vars(wrapper).update(connection=db, connect=refuse_after_return, isolation_level=None)
+    vars(wrapper).update(db.kept.get("django", {}))
+    vars(db).update(dict.fromkeys(_ENDING, partial(loan.refuse, f"an atomic block {MUST_NOT_END}")))
+    connections[alias], db.decoders[FIELD_TYPE.TIME] = wrapper, typecast_time
+    try:
+        with atomic(alias, savepoint=False):
+            # As in Django's own tests, a durable block may then run inside this one.
+            wrapper.atomic_blocks[0]._from_testcase = True  # noqa: SLF001
+            wrapper.init_connection_state()
+            db.kept["django"] = {"mysql_server_data": wrapper.mysql_server_data}
+            connection_created.send(type(wrapper), connection=wrapper)
+            yield wrapper
+    finally:
+        connections[alias], wrapper.connection = before, None
+        for name in _ENDING:
+            del vars(db)[name]
+
+
+def _on_commit(
+    wrapper: Any,
+    register: Callable[..., None],
+    blocks: dict[object, CallbackBlock],
+    func: Callable[[], object],
+    robust: bool = False,  # noqa: FBT001, FBT002 - Django's signature
+) -> None:
+    """Register a callback as a part of the app's outermost block, which follows raytx's own."""
+    own = wrapper.atomic_blocks[1:]
+    block = (wrapper.savepoint_ids[1] or own[0]) if own else object()
+    register(partial(blocks[block].run, func, is_robust=robust) if callable(func) else func)
+
+
+def _call(service: Any, callback: Callable[[], object]) -> None:
+    """Let a callback use the service's database, which need not be that of its alias."""
+    before, wrapper = connections[service.alias], connections.create_connection(service.alias)
+    options = driver_options(service.connection_options())
+    options["conv"] = wrapper.get_connection_params()["conv"]
+    wrapper.get_connection_params, connections[service.alias] = options.copy, wrapper
+    try:
+        callback()
+    finally:
+        # No request ever ends in this thread, so Django would never close them.
+        connections.close_all()
+        connections[service.alias] = before

@@ -1,0 +1,171 @@
+"""PyMySQL's connection as a handler receives it."""
+
+import re
+import socket
+import sys
+from typing import Any, Final
+
+import psycopg
+import pymysql
+from pymysql.constants import CR
+
+from raytx.actors.runtime.databases.dialect import MYSQL
+from raytx.actors.runtime.databases.mysql import errors
+from raytx.lending.hazards import Hazard
+from raytx.lending.loan import HAS_RETURNED, Loan
+
+NAMED_LOCK: Final = "a lock from GET_LOCK would end before the flow commits: lock a row instead"
+_REFUSED: Final = {
+    errors.NOT_IN_XA: (
+        "a handler must not end the transaction, which MySQL also does for BEGIN, LOCK TABLES, "
+        "TRUNCATE and DDL, even in a procedure: return to keep the changes, raise to undo them"
+    ),
+    errors.TEMPORARY_TABLE: (
+        "MySQL cannot prepare a transaction that uses a temporary table: use WITH instead"
+    ),
+}
+_OTHER_LEVEL: Final = (
+    "a step cannot change its isolation level to {}: set the service's transaction_isolation"
+)
+_DROPPED: Final = (
+    "a handler closes `db`, as `with db:` does, and so discards its writes: leave `db` open, or "
+    "call its commit() or rollback() first"
+)
+_GETS_LOCK: Final = re.compile(
+    r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|\b(get_lock)\s*\(""", re.IGNORECASE | re.DOTALL
+)
+_SETS_LEVEL: Final = re.compile(
+    r"\s*set\b.*?transaction[ _]isolation(?:\s+level)?\W+(\w+(?:[- ](?:\w*committed|read))?)",
+    re.IGNORECASE,
+)
+_CALLS: Final = re.compile(r"\s*call\b", re.IGNORECASE)
+
+
+class MysqlDriver(pymysql.Connection):
+    """The handler's `db`, whose commits and rollbacks act on a savepoint.
+
+    Attributes:
+        loan: None unless a handler is running.
+        mark: the savepoint of the latest commit, or of the step's start.
+        is_orms: whether SQLAlchemy has borrowed the connection from the handler.
+        has_written: whether the flow has changed a row.
+        has_changes: whether the handler has done so since `mark`.
+        doom: the error with which the server has rolled the whole transaction back.
+        kept: what the ORMs have learned about the server.
+    """
+
+    raytx_dialect = MYSQL
+    # The checks for writes outside a step know a lent connection by this attribute.
+    borrower = None
+
+    def __init__(self, **options: Any) -> None:
+        self.loan: Loan | None = None
+        self.doom: psycopg.Error | None = None
+        self.kept: dict[str, Any] = {}
+        self.mark, self._is_set_up = "", False
+        self.is_orms = self.has_written = self.has_changes = self.is_waiting = False
+        super().__init__(**options)
+        self._is_set_up = True
+
+    def query(self, sql: Any, unbuffered: bool = False) -> Any:  # noqa: FBT001, FBT002 - PyMySQL's signature
+        if not self._is_set_up:
+            return self.send(sql)
+        loan, text = self.current(), sql if isinstance(sql, str) else bytes(sql).decode("latin-1")
+        _check_statement(loan, text)
+        try:
+            count = self.send(sql, unbuffered=unbuffered)
+        except pymysql.Error as error:
+            self._note_error(loan, error)
+            raise
+        if (count and self.result.description is None) or _CALLS.match(text):
+            self.has_written = self.has_changes = True
+        return count
+
+    def send(self, sql: Any, *, unbuffered: bool = False) -> Any:
+        """Send a statement without any check."""
+        self.is_waiting = True
+        try:
+            return super().query(sql, unbuffered)
+        except pymysql.Error as error:
+            if errors.number_of(error) in errors.ENDS_SESSION:
+                self.disconnect()
+            raise
+        finally:
+            self.is_waiting = False
+
+    @property
+    def result(self) -> Any:
+        return vars(self)["_result"]
+
+    def current(self) -> Loan:
+        if self.loan is None:
+            raise RuntimeError(HAS_RETURNED)
+        return self.loan
+
+    def commit(self) -> None:
+        mark = "raytx_orm_commit" if self.is_orms else "raytx_commit"
+        self.query(f"SAVEPOINT {mark}")
+        self.mark, self.has_changes = mark, False
+
+    def begin(self) -> None:
+        """As in MySQL, this commits the earlier statements."""
+        self.commit()
+
+    def rollback(self) -> None:
+        if self.loan and self.open and not self.doom:
+            self.query(f"ROLLBACK TO {self.mark}")
+            self.has_changes = False
+
+    def close(self) -> None:
+        if self.loan and self.has_changes and not (self.is_orms or sys.exception()):
+            self.loan.meet(Hazard.DROPPED_WRITE, _DROPPED)
+        self.rollback()
+
+    def disconnect(self) -> None:
+        if self.open:
+            super().close()
+
+    def autocommit(self, value: Any) -> None:
+        if not self._is_set_up:
+            super().autocommit(value)
+        elif value:
+            self.current().refuse("a step cannot switch autocommit on: call commit() instead")
+
+    def connect(self, sock: Any = None) -> None:
+        if self._is_set_up:
+            # After `ping(reconnect=True)`, the handler's next statements would commit at once.
+            raise pymysql.OperationalError(CR.CR_SERVER_GONE_ERROR, "a step cannot reconnect")
+        super().connect(self._open_socket() if self.unix_socket else sock)
+
+    def _open_socket(self) -> socket.socket:
+        """PyMySQL would leave a Unix socket open if it cannot connect."""
+        opened = socket.socket(socket.AF_UNIX)
+        opened.settimeout(self.connect_timeout)
+        try:
+            opened.connect(str(self.unix_socket))
+        except OSError as error:
+            opened.close()
+            raise pymysql.OperationalError(CR.CR_CONNECTION_ERROR, str(error)) from None
+        # The login may then send its password without a key.
+        vars(self)["_secure"] = True
+        return opened
+
+    def _note_error(self, loan: Loan, error: pymysql.Error) -> None:
+        """Fail the step after an error that the handler must not get over by catching it."""
+        found, number = errors.translated(error), errors.number_of(error)
+        if found.sqlstate == errors.ROLLED_BACK:
+            loan.failure = self.doom = self.doom or found
+        elif number == errors.INTERRUPTED:
+            loan.failure = loan.failure or found
+        elif number in _REFUSED:
+            loan.refuse(_REFUSED[number])
+
+
+def _check_statement(loan: Loan, text: str) -> None:
+    if "get_lock" in text.lower() and any(_GETS_LOCK.findall(text)):
+        loan.refuse(NAMED_LOCK)
+    # MySQL would accept the statement, but apply it only to later transactions.
+    if (found := _SETS_LEVEL.match(text)) and not loan.is_query:
+        level = found[1].lower().replace("-", " ")
+        if level != loan.isolation:
+            loan.refuse(_OTHER_LEVEL.format(level.upper()))

@@ -1,0 +1,141 @@
+"""Checks that a service, its MySQL server and its database can take part in transactions."""
+
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any, Final
+
+import psycopg
+
+from raytx.actors.runtime.databases.attributes import ignored_attributes, isolation_of
+from raytx.actors.runtime.databases.connector import handlers_of, has_engine
+from raytx.actors.runtime.databases.dialect import DatabaseServer, name_of
+from raytx.actors.runtime.databases.mysql.connection import (
+    LIST_VOTES,
+    RECEIPTS_TABLE,
+    WAITS,
+    MysqlConnection,
+)
+from raytx.actors.runtime.databases.mysql.link import MysqlLink
+from raytx.actors.runtime.sql.sql_methods import is_async
+from raytx.lending.driver_errors import may_pass
+from raytx.orchestrator.errors import config_error
+
+NO_WEB_SERVICE: Final = (
+    "a WebService needs PostgreSQL, because MySQL cannot lend one transaction to the sessions of a "
+    "web app: call the app's code from a DatabaseService or a DjangoService instead"
+)
+_LEVELS: Final = ("read committed", "serializable")
+_CHOOSE_LEVEL: Final = 'set transaction_isolation to "READ COMMITTED" or "SERIALIZABLE"'
+_SETTINGS: Final = {"xa_detach_on_prepare": "1", "performance_schema": "1", "binlog_format": "ROW"}
+_OTHER_ENGINES: Final = """SELECT table_name FROM information_schema.tables
+WHERE table_schema = DATABASE() AND engine <> 'InnoDB' ORDER BY 1"""
+_USES_RECEIPTS: Final = (
+    "SELECT 1 FROM raytx_receipts FOR UPDATE",
+    "INSERT INTO raytx_receipts VALUES ()",
+    "DELETE FROM raytx_receipts",
+)
+
+
+def check_database(service: Any) -> None:
+    options = service.connection_options()
+    problems = list(_service_problems(service))
+    isolation = isolation_of(service) or service.isolation_level()
+    try:
+        with closing(MysqlConnection(MysqlLink(options), "")) as connection:
+            problems += [*server_problems(connection, isolation)] or _lacks(connection)
+            if tables := [name for (name,) in connection.rows(_OTHER_ENGINES)]:
+                problems.append(
+                    f"no rollback would undo a write to {', '.join(tables)}: run ALTER TABLE ... "
+                    "ENGINE = InnoDB"
+                )
+    except psycopg.Error as error:
+        is_refusal = isinstance(error, psycopg.NotSupportedError)
+        if not may_pass(error):
+            problems.append(str(error) if is_refusal else f"{error}; check its `url`")
+    if problems:
+        where = f"service {service.name!r} cannot use {name_of(options)}"
+        raise config_error(f"{where}: {'; '.join(dict.fromkeys(problems))}")
+
+
+def server_problems(connection: MysqlConnection, isolation: str) -> Iterator[str]:
+    """Describe what keeps new transactions from running. `isolation` is the service's own level."""
+    (values,) = connection.rows(f"SELECT {', '.join(f'@@{name}' for name in _SETTINGS)}")
+    for (name, needed), value in zip(_SETTINGS.items(), values, strict=True):
+        if value != needed:
+            yield f"set the server's {name} to {'ON' if needed == '1' else needed}"
+    default = connection.link.default_isolation
+    if not isolation and default != _LEVELS[0]:
+        yield (
+            f"its code runs at {default.upper()} without raytx, and may rely on that level's locks "
+            f"on absent rows: {_CHOOSE_LEVEL}"
+        )
+    yield from _level_problems(isolation)
+
+
+def server_of(connection: MysqlConnection, database: str) -> DatabaseServer:
+    ((identity, has_log, log_sync, redo_sync),) = connection.rows(
+        "SELECT @@server_uuid, @@log_bin, @@sync_binlog, @@innodb_flush_log_at_trx_commit"
+    )
+    syncs = {"innodb_flush_log_at_trx_commit": redo_sync}
+    syncs |= {"sync_binlog": log_sync} if has_log == "1" else {}
+    risks = tuple(
+        (f"has {name} = {value}, so a crash can lose a vote or a commit", f"set {name} to 1")
+        for name, value in syncs.items()
+        if value != "1"
+    )
+    return DatabaseServer(identity, None, database, risks)
+
+
+def _service_problems(service: Any) -> Iterator[str]:
+    if service.raytx_prepares_early:
+        raise config_error(f"service {service.name!r}: {NO_WEB_SERVICE}")
+    if has_engine(service):
+        yield (
+            "MySQL cannot lend a step's transaction to the sessions of an `engine`: remove that "
+            "attribute, and pass `db` to your code"
+        )
+    yield from _level_problems(isolation_of(service) or service.isolation_level())
+    yield from ignored_attributes(service)
+    for name, kind in handlers_of(service):
+        if is_async(type(service), name):
+            yield f"{name} is `async def`, but raytx's driver for MySQL is synchronous: write `def`"
+        elif issubclass(kind, psycopg.Connection):
+            yield f"{name} takes a psycopg connection: annotate `db` as pymysql.Connection"
+
+
+def _level_problems(isolation: str) -> Iterator[str]:
+    if isolation and isolation not in _LEVELS:
+        yield f"at MySQL's {isolation.upper()}, a step can lose updates silently: {_CHOOSE_LEVEL}"
+
+
+def _lacks(connection: MysqlConnection) -> list[str]:
+    """Name the missing privileges. Preparing a statement checks them without running it."""
+    creation = () if connection.has_table() else (RECEIPTS_TABLE,)
+    needs = {
+        "XA_RECOVER_ADMIN ON *.*": [LIST_VOTES],
+        "SELECT ON performance_schema.*": [WAITS],
+        "CREATE, SELECT, INSERT, DELETE on the table raytx_receipts": [
+            f"PREPARE raytx_check FROM '{one}'" for one in (*creation, *_USES_RECEIPTS)
+        ],
+    }
+    lacking = [grant for grant, tried in needs.items() if _is_denied(connection, tried)]
+    if lacking:
+        return [f"grant its user {' and '.join(lacking)}"]
+    connection.announce()
+    if connection.link.pid not in connection.watchers(60):
+        return ["enable the instrument wait/lock/metadata/sql/mdl of the performance schema"]
+    return []
+
+
+def _is_denied(connection: MysqlConnection, statements: list[str]) -> bool:
+    for statement in statements:
+        try:
+            connection.rows(statement)
+        except psycopg.errors.UndefinedTable:
+            continue
+        except psycopg.Error:
+            # MySQL reports a missing XA_RECOVER_ADMIN as an error of XA.
+            if not connection.link.real.open:
+                raise
+            return True
+    return False

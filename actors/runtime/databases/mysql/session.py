@@ -1,0 +1,195 @@
+"""The `LaneSession` for MySQL: one XA transaction, in which each step has a savepoint.
+
+The transaction has only one borrower, because MySQL does not say which savepoint has written.
+"""
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, Final, TypeVar
+
+import psycopg
+
+from raytx.actors.runtime.databases.dialect import IDLE_MS_MAX
+from raytx.actors.runtime.databases.errors import drop_locals, without_values
+from raytx.actors.runtime.databases.jobs import Began, Run, Seal, Vote
+from raytx.actors.runtime.databases.lender import SQL_SERVICE, watch_connections
+from raytx.actors.runtime.databases.mysql.connection import MysqlConnection
+from raytx.actors.runtime.databases.mysql.driver import NAMED_LOCK
+from raytx.actors.runtime.databases.mysql.errors import explain
+from raytx.actors.runtime.databases.mysql.requirements import server_problems
+from raytx.lending.app_errors import UnsupportedCodeError
+from raytx.lending.app_savepoints import SharedSavepoints
+from raytx.lending.constraints import Deferrables
+from raytx.lending.escapes import WRITE
+from raytx.lending.hazards import Hazard, HazardRules
+from raytx.lending.loan import Loan
+from raytx.lending.watched_threads import watching
+from raytx.orchestrator.storage.postgres.app_transaction import Timeouts, TransactionMisusedError
+
+T = TypeVar("T")
+
+# This rises with each new named lock, even if a stored routine has already released it.
+_NAMED_LOCKS: Final = """(SELECT count_alloc
+FROM performance_schema.memory_summary_by_thread_by_event_name
+WHERE thread_id = PS_CURRENT_THREAD_ID() AND event_name = 'memory/sql/User_level_lock')"""
+_YEAR_S: Final = 365 * 86_400
+_NOT_INNODB: Final = (
+    "has written to a table that is not InnoDB, and that write stays although the flow aborts: "
+    "run ALTER TABLE ... ENGINE = InnoDB"
+)
+_OUTSIDE_WRITE: Final = (
+    "a handler writes outside its step, which an abort would not undo: on MySQL, write only "
+    "through `db` or a DjangoService's alias, and in the handler's own thread"
+)
+_STALE_READ: Final = (
+    "a handler reads the database on a connection that cannot see the flow's writes: read through "
+    "`db` or a DjangoService's alias, and in the handler's own thread"
+)
+
+
+class MysqlSession:
+    def __init__(
+        self, connection: MysqlConnection, warn: Callable[[str], None] | None, rules: HazardRules
+    ) -> None:
+        self.connection, self._link, self._warn = connection, connection.link, warn
+        self.deferrables = Deferrables()
+        self._lender = replace(
+            SQL_SERVICE,
+            holds_callbacks=True,
+            confines_handler=True,
+            judge_outside=self._judge_outside,
+            rules=rules.at_least_first_edition(),
+        )
+        self._is_checked = False
+        # `_xid` names the XA transaction while it is open.
+        self._xid = self._isolation = self._named_locks = ""
+        # The callbacks of the steps that have a savepoint, by position.
+        self._callbacks: dict[int, list[Callable[[], object]]] = {}
+
+    def begin(self, ticket: int, identity: str, timeouts: Timeouts, isolation: str) -> Began:
+        # The deploy has not checked a server that was down. This check never delays a vote's end.
+        if not self._is_checked and (problems := [*server_problems(self.connection, isolation)]):
+            raise psycopg.errors.FeatureNotSupported("; ".join(problems))
+        self._is_checked, self._isolation = True, isolation or "read committed"
+        level = f"transaction_isolation = '{self._isolation.replace(' ', '-')}'"
+        self._limit(timeouts, f"{level}, @raytx_name = {self.connection.naming(ticket)}")
+        receipt, top, self._named_locks = self.connection.look_up(identity, _NAMED_LOCKS)
+        return Began(receipt, top)
+
+    def read(self, timeouts: Timeouts, query: Callable[..., T], *arguments: Any) -> T:
+        try:
+            self._limit(timeouts, "transaction_read_only = ON")
+            self.connection.begin_snapshot()
+            return self._lend(0, lambda db: query(db, *arguments), is_query=True)
+        finally:
+            self.rollback()
+
+    def enter_step(self, run: Run) -> None:
+        self._position = run.command.position
+        self._start(Vote(run.command.transaction, run.command.execution))
+        self._link.rows(f"SAVEPOINT raytx_{self._position}")
+
+    def call(self, handler: Callable[[Any], T]) -> T:
+        return self._lend(self._position, handler)
+
+    def keep(self) -> None:
+        if self._link.rows(f"SELECT {_NAMED_LOCKS}") != [[self._named_locks]]:
+            raise UnsupportedCodeError(
+                f"a stored routine or trigger takes a named lock; {NAMED_LOCK}"
+            )
+        # Only a rollback reveals a write that it cannot undo.
+        self._link.rows("SAVEPOINT raytx_probe")
+        self._roll_back_to("probe")
+
+    def undo(self, position: int) -> None:
+        """InnoDB keeps most row locks. After a deadlock, the savepoints are gone with the rest."""
+        if not self._link.real.doom:
+            self._roll_back_to(position)
+            ((self._named_locks,),) = self._link.rows(f"SELECT {_NAMED_LOCKS}")
+        self._callbacks = {at: own for at, own in self._callbacks.items() if at < position}
+
+    def seal(self, seal: Seal) -> list[Callable[[], object]]:
+        self._start(Vote(seal.receipt.transaction, seal.receipt.execution))
+        self.connection.insert(seal.receipt, seal.replaces)
+        for verb in ("END", "PREPARE"):
+            self._link.rows(f"XA {verb} {self._xid}")
+        self._xid = ""
+        callbacks = [callback for own in self._callbacks.values() for callback in own]
+        self.rollback()
+        return callbacks
+
+    def seal_advice(self) -> str:
+        return ""
+
+    def rollback(self) -> None:
+        """Unlike XA ROLLBACK, neither a reset nor a disconnection can destroy a vote."""
+        xid, self._xid, self._callbacks = self._xid, "", {}
+        try:
+            if xid:
+                # This fails after a deadlock, from which a reset would not fully clear the session.
+                self._link.rows(f"XA END {xid}")
+            self._link.reset()
+        except psycopg.Error:
+            self.close()
+
+    def is_waiting(self) -> bool:
+        return self._link.is_waiting()
+
+    def close(self) -> None:
+        self.connection.close()
+
+    def _start(self, vote: Vote) -> None:
+        if not self._xid:
+            self._xid = self.connection.xid(vote)
+            self._link.rows(f"XA START {self._xid}")
+
+    def _lend(self, position: int, handler: Callable[[Any], T], *, is_query: bool = False) -> T:
+        link, db = self._link, self._link.real
+        db.mark, db.has_changes = f"raytx_{position}", False
+        if is_query:
+            link.rows(f"SAVEPOINT {db.mark}")
+        loan = Loan(self._lender, link, SharedSavepoints(link), warn=self._warn, is_query=is_query)
+        loan.isolation, self._callbacks[position] = self._isolation, loan.callbacks
+        before = {"cursorclass": db.cursorclass, "encoders": db.encoders, "decoders": db.decoders}
+        db.loan, db.encoders, db.decoders = loan, db.encoders.copy(), db.decoders.copy()
+        watch_connections()
+        with without_values():
+            try:
+                result: T = watching(loan, handler, db)
+            except BaseException as error:
+                drop_locals(error)
+                explain(error)
+                if loan.failure is None:
+                    raise
+            finally:
+                vars(db).update(before, loan=None)
+                loan.has_ended = True
+        if failure := db.doom or loan.failure:
+            raise failure
+        return result
+
+    def _judge_outside(self, loan: Loan, vendor: str, database: object, text: str) -> None:
+        """MySQL cannot tell which tables a query elsewhere reads, so any of them counts."""
+        if loan.has_ended:
+            return
+        if WRITE.search(text):
+            loan.meet(Hazard.OUTSIDE_WRITE, _OUTSIDE_WRITE)
+        elif self._link.real.has_written and (vendor, database) == ("mysql", self._link.database):
+            loan.meet(Hazard.STALE_READ, _STALE_READ)
+
+    def _roll_back_to(self, name: object) -> None:
+        self._link.rows(f"ROLLBACK TO raytx_{name}")
+        if self._link.warnings:
+            raise TransactionMisusedError(_NOT_INNODB)
+
+    def _limit(self, timeouts: Timeouts, more: str) -> None:
+        lock_s = math.ceil(timeouts.lock_ms / 1_000) or _YEAR_S
+        idle_s = IDLE_MS_MAX // 1_000 if timeouts.statement_ms else _YEAR_S
+        self._link.rows(
+            f"SET SESSION innodb_lock_wait_timeout = {lock_s}, lock_wait_timeout = {lock_s}, "
+            f"max_execution_time = {timeouts.statement_ms}, wait_timeout = {idle_s}, {more}"
+        )
+        # The server limits only queries. The sweeper ends the session of a write that is given up.
+        limit_s = max(timeouts.statement_ms / 1_000, lock_s) + 1
+        self._link.limit_reads(limit_s if timeouts.statement_ms else None)

@@ -1,0 +1,65 @@
+"""Lends a step's MySQL connection to SQLAlchemy, as the only connection of an engine."""
+
+from contextlib import closing
+from functools import partial
+from typing import Any, Final
+
+from sqlalchemy import Connection, Engine, NullPool, create_engine
+from sqlalchemy.exc import InvalidRequestError
+
+from raytx.actors.runtime.databases.dialect import Handler
+from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
+from raytx.actors.runtime.handlers.operation import Refused
+from raytx.actors.runtime.sql.sqlalchemy_adapter import load_objects
+
+_SECOND: Final = "on MySQL, a step has only one connection: pass `db` to this code"
+_ENDED: Final = (
+    "a session with bind=db.connection() has rolled back the transaction of `db` too: use "
+    '`with db.begin_nested():`, or give that session join_transaction_mode="create_savepoint"'
+)
+
+
+def lend_to_sqlalchemy(kind: Any, db: MysqlDriver, handler: Handler) -> Any:
+    mark, had_changes = db.mark, db.has_changes
+    try:
+        with _engine_of(db).connect() as connection:
+            is_plain = issubclass(kind, Connection)
+            own = (
+                connection if is_plain else kind(connection, join_transaction_mode="control_fully")
+            )
+            with closing(own):
+                result = handler(own)
+                if not (isinstance(result, Refused) or connection.closed):
+                    vars(own)["expire_on_commit"] = False
+                    own.commit()
+                    load_objects(result)
+                return result
+    except InvalidRequestError as error:
+        if "transaction is inactive" in str(error):
+            db.current().refuse(_ENDED)
+        raise
+    finally:
+        db.mark, db.has_changes, db.is_orms = mark, had_changes, False
+
+
+def _engine_of(db: MysqlDriver) -> Engine:
+    """An engine holds the cache of compiled statements, and what it has learned of its server."""
+    if "engine" not in db.kept:
+        db.kept["engine"] = create_engine(
+            "mysql+pymysql://",
+            creator=partial(_only_connection, db),
+            poolclass=NullPool,
+            pool_reset_on_return=None,
+            hide_parameters=True,
+        )
+    engine: Engine = db.kept["engine"]
+    return engine
+
+
+def _only_connection(db: MysqlDriver) -> MysqlDriver:
+    if db.is_orms:
+        db.current().refuse(_SECOND)
+    db.is_orms = True
+    # SQLAlchemy's rollbacks must spare what a calling handler has written.
+    db.commit()
+    return db

@@ -1,0 +1,1 @@
+"""A `DatabaseService` on PostgreSQL, whose votes are prepared transactions."""

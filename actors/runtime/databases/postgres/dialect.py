@@ -1,0 +1,66 @@
+"""The `Dialect` of PostgreSQL."""
+
+# ruff: noqa: PLC0415 - the ORMs are extras
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import psycopg
+
+from raytx.actors.runtime.databases.connector import Connector
+from raytx.actors.runtime.databases.dialect import DatabaseServer, Handler
+from raytx.actors.runtime.databases.lender import lender_of
+from raytx.actors.runtime.databases.postgres.connection import LIBPQ_OPTIONS, DatabaseConnection
+from raytx.actors.runtime.databases.postgres.connection import options_of as options_of
+from raytx.actors.runtime.databases.postgres.engines import link_opener
+from raytx.actors.runtime.databases.postgres.requirements import check_database as check_database
+from raytx.actors.runtime.databases.postgres.session import AppSession
+from raytx.lending.hazards import HazardRules
+from raytx.lending.link import Link
+
+
+def options_of_django(_service: str, wrapper: Any) -> dict[str, Any]:
+    given = wrapper.get_connection_params()
+    return {name: value for name, value in given.items() if name in LIBPQ_OPTIONS}
+
+
+def isolation_of_django(options: Mapping[str, Any]) -> str:
+    level = options.get("isolation_level")
+    return psycopg.IsolationLevel(level).name.lower().replace("_", " ") if level else ""
+
+
+def server_of(connection: DatabaseConnection, database: str) -> DatabaseServer:
+    ((started,),) = connection.rows("SELECT extract(epoch FROM pg_postmaster_start_time())")
+    return DatabaseServer(started, connection.votes_max(), database)
+
+
+def opener_for(connector: Connector) -> Callable[[str], DatabaseConnection]:
+    open_link = link_opener(connector)
+    return lambda store: DatabaseConnection(open_link(), store)
+
+
+def session_on(
+    connection: DatabaseConnection,
+    service: Any,
+    warn: Callable[[str], None] | None,
+    rules: HazardRules,
+) -> AppSession:
+    return AppSession(connection, warn, lender_of(service, rules))
+
+
+def with_sqlalchemy(kind: type | None, db: Any, handler: Handler) -> Any:
+    """Without a `kind`, the handler gets a session only if there is no psycopg connection."""
+    if not isinstance(db, (Link, psycopg.Connection) if kind else Link):
+        return handler(db)
+    from sqlalchemy.orm import Session
+
+    from raytx.actors.runtime.sql.sqlalchemy_adapter import call_with
+
+    return call_with(kind or Session, db, handler)
+
+
+def with_django(service: Any, db: Any, handler: Handler) -> Any:
+    from raytx.actors.runtime.databases.postgres.django_connection import lend_to_django
+
+    is_own = isinstance(db, psycopg.Connection)
+    return lend_to_django(service, db, handler) if is_own else handler(db)

@@ -1,0 +1,201 @@
+"""Lends a step's PostgreSQL connection to Django, which then behaves as it does inside `atomic()`.
+
+The app's backend, such as that of GeoDjango or django-tenants, runs its usual connection setup for
+each step.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from functools import cache, partial
+from types import SimpleNamespace
+from typing import Any
+
+import psycopg
+from django.db import connections
+from django.db.backends.postgresql.base import DatabaseWrapper
+from django.db.backends.signals import connection_created
+from django.db.transaction import TransactionManagementError, atomic
+from psycopg.adapt import AdaptersMap
+
+from raytx.actors.runtime.databases.dialect import Handler
+from raytx.actors.runtime.databases.django_adapter import (
+    CAUGHT,
+    CallbackBlock,
+    checked_call,
+    refuse_after_return,
+    without_other_aliases,
+)
+from raytx.actors.runtime.databases.postgres.connection import LIBPQ_OPTIONS
+from raytx.actors.runtime.databases.postgres.django_blocks import OutermostBlocks
+from raytx.actors.runtime.databases.postgres.plain_connection import watched
+from raytx.actors.runtime.handlers.operation import Refused
+from raytx.lending.django_caches import without_query_cache
+from raytx.lending.loan import LOAN, Loan
+from raytx.lending.session_state import statement_for, without_own
+from raytx.lending.statements import Effect
+
+
+@contextmanager
+def django_on(db: psycopg.Connection[Any], alias: str = "default") -> Iterator[None]:
+    """Make Django use the connection of a `SqlService`'s handler, as if inside `atomic()`.
+
+    Args:
+        db: the connection that the handler has received.
+        alias: the key in Django's `DATABASES` whose queries are to use that connection.
+
+    Raises:
+        TransactionManagementError: the block has used `on_commit`, or has caught a database error
+            without an `atomic()` of its own.
+    """
+    with _attached(alias, db) as wrapper:
+        yield
+        if wrapper.needs_rollback:
+            raise TransactionManagementError(CAUGHT)
+        if wrapper.run_on_commit:
+            raise TransactionManagementError(
+                "a step of a SqlService cannot use on_commit: use an after-commit step instead"
+            )
+
+
+def lend_to_django(service: Any, db: psycopg.Connection[Any], handler: Handler) -> Any:
+    loan = LOAN.get()
+    with (
+        loan.for_orm() if loan else nullcontext(),
+        without_query_cache(loan, service.alias) if loan else nullcontext(),
+        without_other_aliases(service),
+        _attached(service.alias, db) as wrapper,
+    ):
+        callbacks = _Callbacks(service, wrapper, loan) if loan else None
+        result = checked_call(wrapper, loan, partial(handler, db))
+        if callbacks and not isinstance(result, Refused):
+            callbacks.keep()
+        return result
+
+
+class _Callbacks:
+    """Notes the tenant of each `on_commit` callback when plain Django would run it."""
+
+    def __init__(self, service: Any, wrapper: Any, loan: Loan) -> None:
+        self._service, self._wrapper, self._loan = service, wrapper, loan
+        # A rollback rebuilds the entries of `run_on_commit`, but each keeps its set of savepoints.
+        # The id of that set is the key, and stays unique while the entry is kept here.
+        self._due: dict[int, tuple[object, Callable[[], None]]] = {}
+        self._blocks = OutermostBlocks(wrapper, loan, self._note)
+        wrapper.on_commit = partial(self._on_commit, wrapper.on_commit)
+
+    def keep(self) -> None:
+        self._note()
+        self._wrapper.inc_thread_sharing()
+        entries = self._wrapper.run_on_commit
+        self._loan.callbacks.extend(self._due[id(entry[0])][1] for entry in entries)
+
+    def _on_commit(self, method: Callable[..., None], /, *values: Any, **options: Any) -> None:
+        method(*values, **options)
+        if self._blocks.is_outside and not (self._loan.has_ended or self._wrapper.needs_rollback):
+            self._note()
+
+    def _note(self) -> None:
+        """Note the callbacks of one of the app's transactions."""
+        new = [entry for entry in self._wrapper.run_on_commit if id(entry[0]) not in self._due]
+        if not new:
+            return
+        block = CallbackBlock(_caller_as_of_now(self._service, self._wrapper, self._loan))
+        for entry in new:
+            self._due[id(entry[0])] = entry, partial(block.run, entry[1], is_robust=entry[2])
+
+
+@cache
+def _djangos_attributes() -> frozenset[str]:
+    return frozenset(dir(DatabaseWrapper({})))
+
+
+def _caller_as_of_now(service: Any, wrapper: Any, loan: Loan) -> Callable[..., None]:
+    """Let callbacks use the backend's present attributes and settings, which may name a tenant."""
+    backend = {name: vars(wrapper)[name] for name in vars(wrapper).keys() - _djangos_attributes()}
+    backend["settings_dict"] = dict(wrapper.settings_dict)
+    # Behind a pooler, settings last only for a transaction.
+    is_local = loan.is_pooled
+    if loan.unmanaged:
+        loan.use(loan.unmanaged, Effect.NONE)
+    settings = statement_for(without_own(loan.mentioned.settings_of(loan.link)), is_local=is_local)
+
+    def open_connection(**given: Any) -> psycopg.Connection[Any]:
+        others = {name: value for name, value in given.items() if name not in LIBPQ_OPTIONS}
+        return psycopg.connect(
+            **{"client_encoding": "UTF8", **service.connection_options()}, **others
+        )
+
+    def connect() -> None:
+        _connect_with(wrapper, open_connection)
+        if not is_local:
+            wrapper.connection.execute(settings)
+
+    def call_back(callback: Callable[[], object]) -> None:
+        before, connections[wrapper.alias] = connections[wrapper.alias], wrapper
+        vars(wrapper).update(backend, connect=connect)
+        # The backend forgets what it had set on the step's connection.
+        wrapper.close()
+        try:
+            with atomic(wrapper.alias) if is_local else nullcontext():
+                if is_local:
+                    wrapper.connection.execute(settings)
+                callback()
+        finally:
+            # No request ever ends in this thread, so Django would never close them.
+            connections.close_all()
+            connections[wrapper.alias] = before
+
+    return call_back
+
+
+@contextmanager
+def _attached(alias: str, db: psycopg.Connection[Any]) -> Iterator[Any]:
+    """Let the backend set `db` up as a new connection. The service restores it afterwards."""
+
+    def lend(*, context: Any, cursor_factory: Any, **_: Any) -> psycopg.Connection[Any]:
+        vars(db).update(_adapters=AdaptersMap(context), cursor_factory=watched(cursor_factory))
+        return db
+
+    before, wrapper = connections[alias], connections.create_connection(alias)
+    # The transaction has its isolation level already, and its connection comes from no pool.
+    options = dict(wrapper.settings_dict["OPTIONS"], pool=None)
+    options.pop("isolation_level", None)
+    wrapper.settings_dict = wrapper.settings_dict | {"OPTIONS": options, "AUTOCOMMIT": True}
+    # Code such as `close_old_connections` must not end the step's transaction.
+    disabled = dict.fromkeys(("close", "_set_autocommit", "_commit", "_rollback"), lambda *_: None)
+    vars(wrapper).update(disabled, connect=refuse_after_return)
+    connections[alias] = wrapper
+    try:
+        _connect_with(wrapper, lend)
+        if wrapper.connection is not db:
+            # This backend takes its connections from a pool of its own.
+            type(wrapper).close(wrapper)
+            wrapper.connection = lend(**wrapper.get_connection_params())
+            wrapper.init_connection_state()
+            connection_created.send(type(wrapper), connection=wrapper)
+        wrapper.autocommit = False
+        wrapper.create_cursor = partial(_without_hold, wrapper.create_cursor)
+        with atomic(alias, savepoint=False):
+            yield wrapper
+    finally:
+        connections[alias], wrapper.connection = before, None
+        for name in (*disabled, "create_cursor", "close_if_unusable_or_obsolete"):
+            vars(wrapper).pop(name, None)
+        # The backend forgets what it has set on the connection.
+        wrapper.close()
+
+
+def _without_hold(create_cursor: Callable[..., Any], name: str | None = None) -> Any:
+    """Django sees autocommit mode and asks for a cursor WITH HOLD, which cannot lock rows."""
+    cursor = create_cursor(name)
+    if name:
+        cursor._withhold = False  # noqa: SLF001 - only Django can pass the argument
+    return cursor
+
+
+def _connect_with(wrapper: Any, connect: Callable[..., psycopg.Connection[Any]]) -> None:
+    wrapper.Database = SimpleNamespace(**vars(psycopg) | {"connect": connect})
+    try:
+        type(wrapper).connect(wrapper)
+    finally:
+        del wrapper.Database
