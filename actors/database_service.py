@@ -30,7 +30,7 @@ from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.storage.tables import StoreSnapshot
 
 if TYPE_CHECKING:
-    from raytx.actors.runtime.databases.lane import LaneSession
+    from raytx.actors.runtime.databases.connections import LaneSession
 
 CONNECTIONS_MAX: Final = 1_000
 

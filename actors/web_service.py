@@ -21,7 +21,7 @@ from raytx.lending.hazards import HazardRules
 from raytx.orchestrator.errors import config_error
 
 if TYPE_CHECKING:
-    from raytx.actors.runtime.databases.lane import LaneSession
+    from raytx.actors.runtime.databases.connections import LaneSession
     from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
     from raytx.actors.runtime.web_services.envelope import WebEndpoint
 

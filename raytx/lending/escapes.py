@@ -91,6 +91,10 @@ def _before_statement(connection: Any, _cursor: Any, statement: str, *_: Any) ->
     if WRITE.search(statement):
         if commits or getattr(connection.connection, "autocommit", False) is True:
             _report(loan, connection)
+        elif connection._is_autocommit_isolation():  # noqa: SLF001 - drivers differ in how they show it
+            # Earlier releases have not noticed this, so only an edition refuses it.
+            advice = _FOR_REQUEST if loan.lender.confines_handler else _FOR_NAMED
+            loan.meet(Hazard.OUTSIDE_WRITE, f"{_ESCAPED}: {advice}")
         _WRITERS.add(connection)
     elif commits:
         _before_commit(connection)

@@ -348,3 +348,17 @@ def test_a_setting_may_end_if_it_is_no_tenant_or_the_service_says_so(
         return (db.execute(f"SET LOCAL {setting}"), db.commit(), db.execute(ADD))
 
     is_harmless(service, work, ["a"])
+
+
+@pytest.mark.parametrize("is_of_engine", [True, False])
+def test_a_write_in_autocommit_mode_of_another_database(url, meets, mode, tmp_path, is_of_engine):
+    def work(_):
+        with engine.connect() as db:
+            db.execution_options(**{} if is_of_engine else options).exec_driver_sql(ADD)
+
+    options, address = {"isolation_level": "AUTOCOMMIT"}, f"sqlite:///{tmp_path}/audit.db"
+    engine = sa.create_engine(address, poolclass=sa.NullPool, **options if is_of_engine else {})
+    on(engine, "CREATE TABLE notes (name text)")
+    meets("outside_write", Plain(url), work, HERE, kept=[], commits=False)
+    with engine.connect() as db:
+        assert db.exec_driver_sql(COUNT).scalar() == 2 * (mode is not EditionMode.STRICT)

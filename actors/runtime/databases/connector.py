@@ -9,9 +9,9 @@ from typing import Any
 
 import psycopg
 
+from raytx.actors.runtime.databases.connections import ServerConnection
 from raytx.actors.runtime.databases.dialect import (
     DatabaseServer,
-    ServerConnection,
     dialect_of,
     dialect_of_options,
     name_of,
@@ -37,10 +37,10 @@ class Connector:
     def connect(self, store: str = "") -> ServerConnection:
         """Raises `psycopg.Error`, or `DefiniteError` if the service's settings are wrong."""
         with self._choosing:
-            self._open = self._open or dialect_of_options(self.options()).opener_for(self)
+            self._open = self._open or dialect_of_options(self.current_options()).opener_for(self)
         return self._open(store)
 
-    def options(self) -> Mapping[str, Any]:
+    def current_options(self) -> Mapping[str, Any]:
         options: Mapping[str, Any] = self.service.connection_options()
         self.name = name_of(options)
         return options

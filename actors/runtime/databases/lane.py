@@ -18,8 +18,8 @@ from raytx.actors.runtime.batches.work import UNASKED
 from raytx.actors.runtime.compatibility.second_runs import with_second_run
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.attributes import ignored_attributes, isolation_of, refusal_for
+from raytx.actors.runtime.databases.connections import LaneSession, ServerConnection
 from raytx.actors.runtime.databases.connector import Connector
-from raytx.actors.runtime.databases.dialect import ServerConnection
 from raytx.actors.runtime.databases.errors import is_nowait
 from raytx.actors.runtime.databases.jobs import (
     NO_SLOT,
@@ -71,47 +71,6 @@ _FIRES_EARLY: Final = (
     "ALL IMMEDIATE of its own"
 )
 _OF_TRIGGERS: Final = (FailureCause.MISFIT, FailureCause.INVALID, FailureCause.CONSTRAINT)
-
-
-class LaneSession(Protocol):
-    """A connection that runs one execution's steps after another's.
-
-    Methods may raise `psycopg.Error` and `TransactionLostError`.
-    """
-
-    deferrables: Deferrables
-
-    @property
-    def connection(self) -> ServerConnection: ...
-
-    def begin(
-        self, ticket: int, identity: str, timeouts: app.Timeouts, isolation: str, /
-    ) -> jobs.Began: ...
-
-    def read(self, timeouts: app.Timeouts, query: Callable[..., T], /, *arguments: Any) -> T: ...
-
-    def enter_step(self, run: jobs.Run) -> None: ...
-
-    def call(self, handler: Callable[[Any], T]) -> T | Refused:
-        """Call the latest step's handler, after which the lane calls `keep` or `undo`."""
-
-    def keep(self) -> None: ...
-
-    def undo(self, position: int) -> None: ...
-
-    def seal(self, seal: jobs.Seal) -> list[Callable[[], object]]:
-        """Turn the steps into a vote, and return the functions to call after its commit."""
-
-    def seal_advice(self) -> str:
-        """Explain why the database may have refused the seal."""
-
-    def rollback(self) -> None:
-        """Undo all steps, unless they have been sealed."""
-
-    def is_waiting(self) -> bool:
-        """Whether a server has yet to answer. Any thread may ask."""
-
-    def close(self) -> None: ...
 
 
 class MovableSession(Protocol):

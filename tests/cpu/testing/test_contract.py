@@ -29,7 +29,9 @@ SAMPLES = {"take": [{"quantity": quantity} for quantity in (1, 6, 11, -1)]}
 SMALL = {"take": [{"quantity": quantity} for quantity in (1, 2, 3)]}
 
 FLOW_RULES = {Rule.DETERMINISTIC, Rule.RUNS, Rule.PREPARES, Rule.RERUNS, Rule.CONFINED}
-SERVICE_RULES = set(Rule) - FLOW_RULES - {Rule.ENDS_SESSIONS, Rule.CONFORMS, Rule.UNDOES}
+SERVICE_RULES = (
+    set(Rule) - FLOW_RULES - {Rule.ENDS_SESSIONS, Rule.CONFORMS, Rule.UNDOES, Rule.STORES}
+)
 
 
 def check(service, **more):

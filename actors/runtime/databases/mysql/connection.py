@@ -16,7 +16,8 @@ from typing import Final
 
 from psycopg import errors
 
-from raytx.actors.runtime.databases.dialect import FETCHED_AT_ONCE, MYSQL, PURGED_MAX, ServerWords
+from raytx.actors.runtime.databases.connections import FETCHED_AT_ONCE, PURGED_MAX, ServerWords
+from raytx.actors.runtime.databases.dialect import MYSQL
 from raytx.actors.runtime.databases.jobs import Blocker, Receipt, Vote, Waits
 from raytx.actors.runtime.databases.mysql.link import MysqlLink, literal
 from raytx.actors.runtime.stored_state.store import Retention

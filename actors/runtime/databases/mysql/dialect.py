@@ -27,7 +27,7 @@ def isolation_of_django(options: Mapping[str, Any]) -> str:
 def opener_for(connector: Connector) -> Callable[[str], MysqlConnection]:
     if connector.service.raytx_prepares_early:
         raise config_error(f"service {connector.service.name!r}: {NO_WEB_SERVICE}")
-    return lambda store: MysqlConnection(MysqlLink(connector.options()), store)
+    return lambda store: MysqlConnection(MysqlLink(connector.current_options()), store)
 
 
 def session_on(

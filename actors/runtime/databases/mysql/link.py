@@ -7,7 +7,7 @@ from typing import Any, Final
 import psycopg
 from psycopg.pq import TransactionStatus
 
-from raytx.actors.runtime.databases.dialect import IDLE_MS_MAX
+from raytx.actors.runtime.databases.connections import IDLE_MS_MAX
 from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
 from raytx.actors.runtime.databases.mysql.errors import as_psycopg
 from raytx.actors.runtime.databases.mysql.options import NOT_MARIADB, driver_options

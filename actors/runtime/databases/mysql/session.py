@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar
 
 import psycopg
 
-from raytx.actors.runtime.databases.dialect import IDLE_MS_MAX
+from raytx.actors.runtime.databases.connections import IDLE_MS_MAX
 from raytx.actors.runtime.databases.errors import drop_locals, without_values
 from raytx.actors.runtime.databases.jobs import Began, Run, Seal, Vote
 from raytx.actors.runtime.databases.lender import SQL_SERVICE, watch_connections

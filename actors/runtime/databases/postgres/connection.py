@@ -15,7 +15,7 @@ import psycopg
 from psycopg import pq
 from psycopg.conninfo import conninfo_to_dict
 
-from raytx.actors.runtime.databases.dialect import FETCHED_AT_ONCE, PURGED_MAX, ServerWords
+from raytx.actors.runtime.databases.connections import FETCHED_AT_ONCE, PURGED_MAX, ServerWords
 from raytx.actors.runtime.databases.jobs import Blocker, Receipt, Vote, Waits
 from raytx.actors.runtime.stored_state.store import Retention
 from raytx.lending.constraints import Deferrables

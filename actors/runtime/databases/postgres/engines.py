@@ -39,12 +39,12 @@ def link_opener(connector: Connector) -> Callable[[], Link]:
     if (engine := _engine(connector)) is not None:
         return _opener(engine, is_named=True)
     if not any(is_async(type(service), name) for name, _ in handlers_of(service)):
-        return lambda: link_to(connector.options())
+        return lambda: link_to(connector.current_options())
     from sqlalchemy.ext.asyncio import create_async_engine
 
     async def connect() -> psycopg.AsyncConnection[Any]:
         return await psycopg.AsyncConnection.connect(
-            **with_defaults("service", connector.options()), context=adapters
+            **with_defaults("service", connector.current_options()), context=adapters
         )
 
     own = create_async_engine("postgresql+psycopg://", async_creator=connect)
@@ -76,7 +76,7 @@ def _engine(connector: Connector) -> Any:
 
 
 def _difference_from_url(connector: Connector, engine: Any, options: Mapping[str, Any]) -> str:
-    own = connector.options()
+    own = connector.current_options()
     elsewhere = f"its `engine` uses {name_of(options)}, but its URL names {connector.name}"
     with closing(link_to(own)) as link:
         ((database, role, server),) = link.rows(_IDENTITY)

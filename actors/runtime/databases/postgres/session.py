@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
-from raytx.actors.runtime.databases.dialect import IDLE_MS_MAX
+from raytx.actors.runtime.databases.connections import IDLE_MS_MAX
 from raytx.actors.runtime.databases.errors import drop_locals, without_values
 from raytx.actors.runtime.databases.jobs import Began, Run, Seal, Vote
 from raytx.actors.runtime.databases.lender import SERVICE, watch_connections
