@@ -29,7 +29,7 @@ from raytx.orchestrator.app_code.user_code import (
 from raytx.orchestrator.application.app_decimals import AppDecimals, without_flags
 from raytx.orchestrator.application.app_loop import call_with_app_loop
 from raytx.orchestrator.application.app_names import module_variables, portable_path
-from raytx.orchestrator.application.edition import check_attributes, check_edition
+from raytx.orchestrator.application.edition import ExampleEdition, check_attributes, check_edition
 from raytx.orchestrator.application.input_shape import note_import_of
 from raytx.orchestrator.application.participant import Participant
 from raytx.orchestrator.application.schedule import Schedule
@@ -135,6 +135,8 @@ class App(Copyable):
             note_import_of(saga.input)
         self._check_schedules()
         names = {HazardScope.SERVICE: by_service.keys(), HazardScope.FLOW: self.by_saga.keys()}
+        if isinstance(self.edition, ExampleEdition):
+            object.__setattr__(self, "edition", None)
         check_edition(self.edition, self.allow, names)
         for service in self.services:
             check_attributes(service, rules_of(self, service.name))
@@ -439,6 +441,13 @@ def not_importable() -> DefiniteError:
 def rules_of(app: App, owner: str = "") -> HazardRules:
     """Return the hazards that an app refuses or allows for a service, a flow or its clients."""
     return HazardRules.of(app.edition, app.allow, owner)
+
+
+def as_example(app: App) -> App:
+    """Keep the edition of an app that raytx ships from applying to its users' code."""
+    assert app.edition is not None
+    object.__setattr__(app, "edition", ExampleEdition(app.edition))
+    return app
 
 
 def decimals_of(app: App) -> AppDecimals:

@@ -11,6 +11,13 @@ from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 OwnerNames = Mapping[HazardScope, Collection[str]]
 
 
+class ExampleEdition(int):
+    """The edition of an app that raytx ships, to which released programs have not opted in.
+
+    Neither that app's clients nor the copies that programs make of it get this edition.
+    """
+
+
 def check_edition(edition: object, allow: object, names: OwnerNames) -> None:
     """Raise E_CONFIG for an unknown year, hazard, service or flow."""
     if edition is not None and (type(edition) is not int or edition not in EDITIONS):

@@ -49,6 +49,7 @@ from raytx.deploy.attachment import Deployment
 from raytx.lending.hazards import NO_EDITION, HazardRules
 from raytx.orchestrator.app_code.user_code import with_decimal_context
 from raytx.orchestrator.application.app import decimals_of, rules_of
+from raytx.orchestrator.application.edition import ExampleEdition
 from raytx.orchestrator.application.input_shape import FieldCheck, Shape
 from raytx.orchestrator.core.policy.redrive_rules import check_include
 from raytx.orchestrator.core.recovery.operator_actions import check_act, check_served
@@ -125,9 +126,6 @@ class _Used(NamedTuple):
             if converted is data:
                 raise
         return self.saga.encode_input(converted)
-
-
-_SHOP = "raytx.actors.shop"
 
 
 class Client:
@@ -884,10 +882,8 @@ class Client:
         return self._connection if isinstance(self._connection, Connection) else None
 
     def _rules(self) -> HazardRules:
-        # The example shop declares an edition, but the released scripts for it have not.
         app = self.deployment.app
-        is_shop = all(saga.input.__module__.startswith(_SHOP) for saga in app.sagas)
-        return NO_EDITION if is_shop else rules_of(app)
+        return NO_EDITION if isinstance(app.edition, ExampleEdition) else rules_of(app)
 
     def _hand_over(self, timeout_s: float | None) -> None:
         if self._hands_over and (connection := self._opened()):

@@ -2,6 +2,7 @@
 
 import json
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -185,6 +186,16 @@ def test_a_released_script_for_the_example_shop_has_not_opted_in(tmp_path, caplo
         client.submit("place_order", shop.place_order.sample(0), key="k").outcome()
         client.submit("place_order", shop.place_order.sample(1), key="k")
     assert "E_KEY_CONFLICT" in caplog.text
+
+
+def test_a_released_program_that_extends_the_example_shop_has_not_opted_in():
+    async def refuse(tx, errand):
+        return Refused("NO")
+
+    flow = Flow(name="own", input=Errand, run=refuse, services=[])
+    extended = replace(shop.app, sagas=[*shop.app.sagas, flow])
+    given(extended).submitted("own", Errand(way="")).expect("COMMITTED")
+    assert replace(extended, edition=2027).edition == 2027
 
 
 @modes
