@@ -387,7 +387,7 @@ def test_the_party_recipe_needs_three_friends_and_no_withdrawal(examples: Path) 
     withdrawn.expect("ABORTED", "WITHDRAWN", debit="ROLLED_BACK")
 
 
-def revisable_order():
+def revisable_order(**changes):
     ordering, revising = map(importlib.import_module, ("ordering", "revising"))
     faked = importlib.import_module("test_ordering").app
     flow = replace(
@@ -396,7 +396,8 @@ def revisable_order():
     app = with_fakes(
         replace(ordering.app, sagas=[flow, ordering.do, ordering.undo]), *faked.services[:2]
     )
-    return given(app).submitted("create_order", ordering.example(1), key="o1")
+    order = ordering.example(1).model_copy(update=changes)
+    return given(app).submitted("create_order", order, key="o1")
 
 
 def test_a_revision_replaces_the_hold_and_needs_a_verdict_of_its_own(examples: Path) -> None:
@@ -406,6 +407,20 @@ def test_a_revision_replaces_the_hold_and_needs_a_verdict_of_its_own(examples: P
     assert ended.stored("orders") == {"o1": "CANCELLED"}
     accepted = outdated.signalled("verdict", True, item="2", after=timedelta(minutes=2))
     accepted.expect("COMMITTED", charge="ROLLED_BACK", **{"charge.2": "COMMITTED"})
+
+
+@pytest.mark.parametrize("dishes", [[], ["soup"] * 200], ids=["not on the menu", "declined"])
+def test_a_refused_revision_restores_the_order(examples: Path, dishes: list[str]) -> None:
+    revised = revisable_order().signalled("revision", dishes, item="a")
+    accepted = revised.signalled("verdict", True, item="3", after=timedelta(minutes=1))
+    ended = accepted.expect("COMMITTED", charge="ROLLED_BACK")
+    assert ended.stored("orders") == {"o1": "ACCEPTED"}
+    assert ended.value() == ["soup"]
+
+
+def test_a_revisable_order_aborts_if_its_first_version_is_refused(examples: Path) -> None:
+    declined = revisable_order(dishes=["soup"] * 200).expect("ABORTED", "DECLINED")
+    assert declined.stored("orders") == {"o1": "CANCELLED"}
 
 
 def test_a_revision_just_after_the_verdict_is_never_accepted_and_ignored(examples: Path) -> None:
