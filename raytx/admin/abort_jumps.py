@@ -1,7 +1,8 @@
 """Finds the flows whose share of aborts has jumped after a recent deploy.
 
 The log is the only evidence, so a jump is still reported after a restart or a rollback, until its
-transactions have been redriven. Cancelled transactions do not count.
+transactions have been redriven. Cancelled transactions do not count. A subflow's child cannot be
+redriven, so its jump points at the parents that it has aborted.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.place import DeployedRelease
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.subflows import PARENT_LABEL
 
 SHOWN_MS: Final = 24 * 3_600_000
 # The first minutes of a release are also judged alone, because later orders would dilute a backlog
@@ -49,6 +51,13 @@ class AbortJump(NamedTuple):
     # running release aborts them too.
     since_ms: int
     until_ms: int
+    # For a subflow's child, the flow and the code of the parents that it has aborted.
+    parents: tuple[str, str] | None = None
+
+    @property
+    def orders(self) -> tuple[str, str]:
+        """The flow and the code of the transactions to redrive."""
+        return self.parents or (self.saga, self.example.code)
 
     @property
     def kind(self) -> AbortKind:
@@ -56,6 +65,14 @@ class AbortJump(NamedTuple):
 
 
 def abort_jumps(
+    log: LogReader, releases: Sequence[DeployedRelease], now_ms: int
+) -> Iterator[AbortJump]:
+    jumps = list(_all_jumps(log, releases, now_ms))
+    own = {(jump.orders, jump.deployed_ms) for jump in jumps if not jump.parents}
+    return (jump for jump in jumps if (jump.parents, jump.deployed_ms) not in own)
+
+
+def _all_jumps(
     log: LogReader, releases: Sequence[DeployedRelease], now_ms: int
 ) -> Iterator[AbortJump]:
     ends_ms = [*(release.deployed_ms for release in releases[2:]), 0]
@@ -104,7 +121,7 @@ def _jump(
             continue
         aborts = _risen_most(before, after)
         lasts = not end_ms or has_jumped(before, decisions.between(running_ms, 0))
-        return AbortJump(
+        jump = AbortJump(
             decisions.saga,
             deployed_ms,
             good,
@@ -115,14 +132,32 @@ def _jump(
             since_ms=min(deployed_ms, *(one.began_ms for one in aborts)),
             until_ms=0 if lasts else end_ms,
         )
+        is_child = PARENT_LABEL in jump.example.labels
+        return _with_parents(decisions.log, jump, aborts) if is_child else jump
     return None
+
+
+def _with_parents(log: LogReader, jump: AbortJump, children: Sample) -> AbortJump | None:
+    """Return None if no parent has aborted because of these children."""
+    ids = [one.labels[PARENT_LABEL] for one in children if PARENT_LABEL in one.labels]
+    aborted = [
+        (parent.begun, parent.decided.code)
+        for parent in log.load([], ids)
+        # A subflow's service has the name of its `do`.
+        if parent.decided and parent.decided.code and parent.decided.service == jump.saga
+    ]
+    if not aborted:
+        return None
+    ((parents, _),) = Counter((begun.saga, code) for begun, code in aborted).most_common(1)
+    since_ms = min(jump.since_ms, *(begun.began_ms for begun, _ in aborted))
+    return jump._replace(parents=parents, since_ms=since_ms)
 
 
 class _Decisions:
     """The decided transactions of one flow. Successive deploys ask for the same periods."""
 
     def __init__(self, log: LogReader, saga: str) -> None:
-        self.saga, self._find = saga, cache(log.find)
+        self.log, self.saga, self._find = log, saga, cache(log.find)
 
     def between(self, since_ms: int, until_ms: int, states: Sequence[str] = _DECIDED) -> Sample:
         """Sample the decisions of a period, newest first. An `until_ms` of 0 leaves it open."""
@@ -151,9 +186,10 @@ class _Decisions:
 
 def _has_orders_left(log: LogReader, jump: AbortJump) -> bool:
     """Whether some aborts are neither redriven nor withdrawn. A redrive takes the newest last."""
+    saga, code = jump.orders
     query = TransactionQuery(
-        saga=jump.saga,
-        code=jump.example.code,
+        saga=saga,
+        code=code,
         since_ms=jump.since_ms,
         until_ms=jump.until_ms or None,
         limit=SAMPLE_MAX,

@@ -302,7 +302,7 @@ def full_disk(observed: Observed) -> Iterator[Advice]:
 def jumps(observed: Observed) -> Iterator[Advice]:
     for jump in observed.abort_jumps:
         saga, example = jump.saga, jump.example
-        aborted = {"saga": saga, "code": example.code, "since": iso(jump.since_ms)}
+        aborted = {"saga": jump.orders[0], "code": jump.orders[1], "since": iso(jump.since_ms)}
         aborted |= {"until": iso(jump.until_ms)} if jump.until_ms else {}
         deploy = "a deploy that has since been replaced" if jump.until_ms else "a deploy"
         brief = (

@@ -15,6 +15,7 @@ from raytx.orchestrator.storage.place import Definitions, DeployedRelease
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.records import Decided, Decision, Ended
+from raytx.orchestrator.wire.subflows import PARENT_LABEL
 from unit.console.site import BEGAN_MS, begun, write_log
 
 HOUR_MS = 3_600_000
@@ -30,9 +31,26 @@ def history(names: str) -> list[DeployedRelease]:
     return before.releases
 
 
+def called_by_parent(failure: str, service: str):
+    """Make each transaction a child, whose abort ends its parent with this code and culprit."""
+
+    def records(first, last):
+        at_ms, code = first.began_ms - 1, last[0].code and failure
+        txn, key = make_id(at_ms, 7, 1, 0), f"parent of {first.key}"
+        return [
+            replace(first, transaction=txn, key=key, saga="order", began_ms=at_ms),
+            replace(first, labels=((PARENT_LABEL, txn),)),
+            *last,
+            Decided(txn, Decision(bool(code)), last[0].at_ms, code, service=code and service),
+            Ended(txn, last[0].at_ms),
+        ]
+
+    return records
+
+
 @pytest.fixture
 def advice(tmp_path):
-    def of(names, *hours, now_ms=BEGAN_MS + 5 * HOUR_MS, queued_ms=0, after_ms=1):
+    def of(names, *hours, now_ms=BEGAN_MS + 5 * HOUR_MS, queued_ms=0, after_ms=1, parent=None):
         records, numbers = [], count(1)
         for hour, codes in enumerate(hours):
             for code in codes:
@@ -41,7 +59,8 @@ def advice(tmp_path):
                 began_ms = at_ms - queued_ms
                 txn, decision = make_id(began_ms, 7, 1, number), Decision(bool(code))
                 first = replace(begun(number, "place"), transaction=txn, began_ms=began_ms)
-                records += [first, Decided(txn, decision, at_ms, code), Ended(txn, at_ms)]
+                last = [Decided(txn, decision, at_ms, code), Ended(txn, at_ms)]
+                records += parent(first, last) if parent else [first, *last]
         write_log(directory := DataDirectory(tmp_path / "data"), records)
         with closing(LogReader(directory.read_log())) as log:
             jumps = list(abort_jumps(log, history(names), now_ms))
@@ -81,6 +100,18 @@ def test_a_jump_offers_the_rollback_and_the_redrive_but_is_not_unhealthy(advice,
 )
 def test_other_aborts_are_not_blamed_on_a_deploy(advice, names, before, after, more):
     assert advice(names, before, after, **more) == []
+
+
+@pytest.mark.parametrize("code", ["TOO_SMALL", "E_TIMEOUT"])
+def test_a_jump_in_a_subflow_offers_one_redrive_of_its_parents(advice, code):
+    parent = called_by_parent(code, "place")
+    (found,) = advice("ab", GOOD, BAD, after_ms=HOUR_MS // 2, parent=parent)
+    assert f"raytx redrive --flow order --code {code} --since" in found.do
+
+
+@pytest.mark.parametrize("code", ["", "E_CANCELLED"])
+def test_a_jump_in_a_subflow_that_has_aborted_no_parent_offers_no_redrive(advice, code):
+    assert advice("ab", GOOD, BAD, parent=called_by_parent(code, "")) == []
 
 
 def test_later_orders_do_not_hide_a_backlog_that_was_refused_at_the_start(advice):
