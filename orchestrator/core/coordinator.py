@@ -159,6 +159,7 @@ class Coordinator:
         self.log_waits_for = ""
         self.is_paused = False
         self._sagas, self._rules = sagas, rules
+        self._has_subflows = any(getattr(saga, "undo_flows", None) for saga in sagas.values())
         # The version that each saga's new transactions run. The flows' driver shares this dict.
         self._chosen: dict[str, Saga] = {}
         self._counter = 0
@@ -626,7 +627,7 @@ class Coordinator:
         The input is decoded last, so that a refusal for lack of capacity costs little.
         """
         is_child = request.called_by is not None
-        if problem := check_key(request.key) or (None if is_child else check_free_key(request.key)):
+        if problem := check_key(request.key) or self._check_reserved(request):
             return rejection(caller, ErrorCode.INVALID_KEY, problem)
         partition = partition_of_key(request.key)
         if partition not in self._open.epochs:
@@ -646,6 +647,11 @@ class Coordinator:
         self._open.add(txn)
         txn.set_input(data)
         return txn
+
+    def _check_reserved(self, request: SubmitRequest) -> str | None:
+        """An app without subflows may use any key, as it could in earlier releases."""
+        is_free = request.called_by is not None or not self._has_subflows
+        return None if is_free else check_free_key(request.key)
 
     def _begin(self, request: SubmitRequest) -> tuple[Saga, Begun]:
         """Validate a request and build its record, without opening a transaction."""

@@ -13,10 +13,11 @@ from typing_extensions import TypeVar
 from raytx.orchestrator.definitions.asked import Target
 from raytx.orchestrator.definitions.copying import Copyable
 from raytx.orchestrator.definitions.event import Event
-from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, Saga, Step, decode_plain
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.definitions.tx import Tx
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.limits import NESTING_MAX, is_deeper
 from raytx.orchestrator.values.annotations import resolved, signature_of
 from raytx.orchestrator.values.codec import Codec, codec_of
 from raytx.orchestrator.values.notes import decode_with_types
@@ -223,6 +224,15 @@ class Flow(Saga, Copyable, Generic[InputT, ValueT]):
 
     def _error(self, message: str) -> DefiniteError:
         return DefiniteError(ErrorCode.SAGA_DEFINITION, f"flow {self.name!r}: {message}")
+
+
+def check_fits_undo(value: bytes) -> None:
+    """Raise `ValueError` for a value of `do` with which a subflow's `undo` could never begin."""
+    if len(value) > INPUT_BYTES_MAX or is_deeper(decode_plain(value)):
+        raise ValueError(
+            f"it is the input of `undo`, so it may have at most {INPUT_BYTES_MAX} bytes and "
+            f"{NESTING_MAX} levels: return a reference to the data instead"
+        )
 
 
 def flows_run_by(service: object) -> tuple[Flow, ...]:

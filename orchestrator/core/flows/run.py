@@ -54,7 +54,7 @@ from raytx.orchestrator.core.flows.replacements import AbandonedCalls, basis_of,
 from raytx.orchestrator.core.flows.replay import ReplayCursor, not_deterministic, wait_identity
 from raytx.orchestrator.core.flows.rewinds import RewindPlan
 from raytx.orchestrator.definitions.asked import Ask, Asked, FlowError, FlowStep, WaitFor
-from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.flow import Flow, check_fits_undo
 from raytx.orchestrator.definitions.no_result import Refused
 from raytx.orchestrator.definitions.saga import RollbackOrder, Saga
 from raytx.orchestrator.definitions.tx import StepError, Tx, branches_in, cause_of
@@ -708,6 +708,8 @@ class FlowRun(ReplayCursor):
             payload = self._loop.run(self._context, self._flow.encode_value, value)
             if self.size + len(payload) > FLOW_BYTES_MAX:
                 raise ValueError(f"it has {len(payload)} bytes")  # noqa: TRY301
+            if (call := self._begun.called_by) and not call.is_undo:
+                check_fits_undo(payload)
         except TookTooLongError as error:
             return self._failure(error)
         except BaseException as error:  # noqa: BLE001 - a user's validator may raise anything

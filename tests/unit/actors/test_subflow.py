@@ -2,8 +2,11 @@
 
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import reduce
+from typing import Any
 
 import pytest
+from pydantic import BaseModel
 
 from diner import Meal, Ticket, app, cancel_ticket, dine, diner, open_ticket, tickets, till, verdict
 from raytx import (
@@ -19,6 +22,8 @@ from raytx import (
     Subflow,
     Tx,
 )
+from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX
+from raytx.orchestrator.limits import NESTING_MAX
 from raytx.testing import check_app, given
 
 OPENING = "open_ticket.prepare"
@@ -134,6 +139,66 @@ def test_a_redriven_parent_runs_do_again():
 def test_a_caller_cannot_take_the_key_of_a_child():
     scenario = given(app).submitted("jam", {}, key=f"{'0' * 32}-open_ticket/undo.1")
     scenario.expect("REJECTED", "E_INVALID_KEY")
+
+
+def test_an_app_without_subflows_may_use_any_key():
+    key = f"{'0' * 32}-page/undo.1"
+
+    async def run(tx: Tx, meal: Meal) -> None:
+        tx.start("jam", meal, key=f"{key}0")
+
+    starter = Flow(name="starter", input=Meal, run=run, services=[tickets])
+    plain = App([tickets], [starter, app.saga("jam")])
+    ended = given(plain).submitted("starter", {}, key=key).expect("COMMITTED")
+    assert ended.outcome(f"{key}0") == "COMMITTED"
+
+
+class Scroll(BaseModel):
+    id: str
+    text: Any
+
+
+@pytest.mark.parametrize(("size", "depth"), [(INPUT_BYTES_MAX, 0), (1, NESTING_MAX)])
+def test_do_cannot_commit_a_value_that_is_too_much_for_undo(size, depth):
+    async def do(tx: Tx, meal: Meal) -> Scroll:
+        text = reduce(lambda inner, _: [inner], range(depth), "x" * size)
+        return Scroll(id=(await open_ticket(tx, meal)).id, text=text)
+
+    async def run(tx: Tx, meal: Meal) -> None:
+        await tx.step(OPENING, meal)
+
+    opening = Subflow(
+        do=Flow(name="open_ticket", input=Meal, run=do, services=[tickets]),
+        undo=Flow(name="cancel_ticket", input=Scroll, run=cancel_ticket, services=[tickets]),
+    )
+    flows = [Flow(name="dine", input=Meal, run=run, services=[opening]), *opening.raytx_flows]
+    scenario = given(App([tickets, opening], flows)).submitted("dine", {}, deadline_ms=2_000)
+    ended = scenario.expect("ABORTED")
+    assert events(ended) == []
+    assert "the input of `undo`" in children(ended, "do")[0].decided.message
+
+
+def test_a_refused_subflow_does_not_hide_the_undos_of_later_ones():
+    async def run(tx: Tx, meal: Meal) -> None:
+        with suppress(StepError):
+            await tx.step(OPENING, Meal(dish="stone"))
+        await tx.step(OPENING, meal)
+        raise Abort("NO")
+
+    ended = given(diner(run)).submitted("dine", {}).expect("ABORTED", "NO")
+    assert events(ended) == ["m1 open", "m1 cancelled"]
+
+
+def test_an_undo_that_is_cancelled_is_tried_again():
+    async def slowly(tx: Tx, ticket: Ticket) -> None:
+        await tx.sleep(timedelta(seconds=20))
+        await cancel_ticket(tx, ticket)
+
+    scenario = given(diner(undo=slowly)).submitted("dine", {}, cancelled_ms=5_000)
+    (first,) = children(scenario.run(), "undo")
+    ended = scenario.cancelled(first.begun.key, after=timedelta(seconds=10)).expect("ABORTED")
+    assert [one.decided.code for one in children(ended, "undo")] == ["E_CANCELLED", ""]
+    assert events(ended) == ["m1 open", "m1 cancelled"]
 
 
 async def buggy(tx: Tx, meal: Meal) -> Ticket:
