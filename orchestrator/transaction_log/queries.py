@@ -511,7 +511,7 @@ def _skip(sql: StoreSnapshot, query: TransactionQuery, labels: Labels, below: st
 
 
 def _labels(query: TransactionQuery) -> Labels:
-    return () if query.labels is None else checked_labels(query.labels)
+    return () if query.labels is None else checked_labels(query.labels, is_search=True)
 
 
 def _rows_by_index(

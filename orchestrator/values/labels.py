@@ -20,13 +20,15 @@ from raytx.orchestrator.values.plain import as_text
 LABELS_MAX: Final = 8
 VALUE_CHARS_MAX: Final = 256
 _NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_.-]{0,63}")
+# The labels that raytx gives begin with this text. A search may name them, but an app may not.
+_OWN_PREFIX: Final = "raytx:"
 
 LabelValue = str | int | UUID | Enum | Decimal
 Labels = tuple[tuple[str, str], ...]
 """Names and values as they are stored, sorted by name."""
 
 
-def checked_labels(labels: object, field: str = "labels") -> Labels:
+def checked_labels(labels: object, field: str = "labels", *, is_search: bool = False) -> Labels:
     """Convert labels to their stored form, or raise an E_INVALID_INPUT error that names `field`.
 
     Stored labels and searched labels both pass through this function, so that they match. Error
@@ -41,8 +43,9 @@ def checked_labels(labels: object, field: str = "labels") -> Labels:
         raise invalid_input(
             f"{field}: at most {LABELS_MAX} labels are allowed; got {len(labels)}", field
         )
+    prefix = _OWN_PREFIX if is_search else ""
     for name in labels:
-        if not isinstance(name, str) or not _NAME.fullmatch(name):
+        if not isinstance(name, str) or not _NAME.fullmatch(name.removeprefix(prefix)):
             raise invalid_input(
                 f"{field}: {clipped(repr(name), ECHO_CHARS_MAX)} is not a valid name: use 1 to 64 "
                 "letters, digits and _ . -, beginning with a letter",
@@ -68,7 +71,7 @@ def parse_labels(texts: list[str], field: str) -> dict[str, str]:
                 "only one value for each label",
                 field,
             )
-    return dict(checked_labels(found, field))
+    return dict(checked_labels(found, field, is_search=True))
 
 
 def _text(field: str, name: str, value: object) -> str:

@@ -7,8 +7,8 @@ from raytx.orchestrator.wire.messages import SubflowCall
 
 # The name of a `Subflow` as a client of the shards begins with this text.
 SUBFLOW_PREFIX: Final = "subflow-"
-# The log gives each child this label, whose value is the parent's id.
-PARENT_LABEL: Final = "raytx.parent"
+# The log gives each child this label, whose value is the parent's id. No app's label has a colon.
+PARENT_LABEL: Final = "raytx:parent"
 _CHILD_KEY: Final = re.compile(r"[0-9a-f]{32}-.+/(un)?do\.\d+")
 
 

@@ -41,6 +41,6 @@ def _queries(log: LogReader, text: str) -> Iterator[tuple[tuple[str, str], Trans
         for value in dict.fromkeys((text, text.removeprefix(f"{name}="))):
             # A text that is no valid label may still be a key.
             with suppress(DefiniteError):
-                labels = dict(checked_labels({name: value}))
+                labels = dict(checked_labels({name: value}, is_search=True))
                 query = TransactionQuery(labels=labels, limit=MATCHES_MAX + 1)
                 yield ("label", f"{name}={value}"), query

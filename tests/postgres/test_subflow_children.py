@@ -2,12 +2,17 @@
 
 from contextlib import closing
 
+import pytest
 from msgspec.structs import replace
 
 from postgres.log_of_both_engines import log  # noqa: F401 - a fixture
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.values.labels import checked_labels, parse_labels
 from raytx.orchestrator.wire.messages import FlowWait, SubflowCall
 from raytx.orchestrator.wire.records import Begun, Decided, Ended, LoggedStep, Staged
+from raytx.orchestrator.wire.subflows import PARENT_LABEL
 from unit.orchestrator.transaction_log.log_bench import ABORT, DAY, NOW, begun, statuses
 
 # ruff: noqa: F811 - the fixture
@@ -45,6 +50,18 @@ def test_no_do_begins_after_the_parents_decision_and_no_undo_after_its_end(log) 
     log.append(Ended(parent, NOW))
     too_late = child_of(log, parent, 2, is_undo=True), child_of(log, log.id(NOW), 3)
     assert statuses(log.append(*too_late)) == ["ALREADY_SENT"] * 2
+
+
+def test_no_label_of_an_app_makes_a_transaction_a_child(log) -> None:
+    parent = parent_in(log)
+    child = child_of(log, parent)
+    log.append(child, replace(begun(log.id(NOW), "other"), labels=(("raytx.parent", parent),)))
+    with closing(LogReader(log.path.read_log())) as reader:
+        assert reader.children([parent]) == [child.transaction]
+        query = TransactionQuery(labels=parse_labels([f"{PARENT_LABEL}={parent}"], "--label"))
+        assert [one.transaction for one in reader.find(query)] == [child.transaction]
+    with pytest.raises(DefiniteError, match="not a valid name"):
+        checked_labels({PARENT_LABEL: parent})
 
 
 def test_no_do_begins_for_an_abandoned_step(log) -> None:
