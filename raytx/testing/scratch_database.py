@@ -361,8 +361,10 @@ def _roll_back_votes(server: DatabaseUrl, name: str) -> None:
             db.script(f"ROLLBACK PREPARED {gid}")
 
 
-def read_script(schema: Path) -> str:
+def read_script(schema: Path, *, is_binary: bool = False) -> str:
     try:
+        if is_binary:
+            return schema.read_bytes().decode("utf-8-sig", "surrogateescape")
         return _RESTRICT.sub("", schema.read_text("utf-8-sig"))
     except OSError as error:
         raise schema_error(schema, f"the file cannot be read: {error.strerror}") from None

@@ -261,7 +261,7 @@ def check(mysql, server, tmp_path, monkeypatch):
             await transfer(tx, 1)
             await tx.step("east.run", [statement])
 
-        (tmp_path / "east.sql").write_text(schema)
+        (tmp_path / "east.sql").write_text(schema, errors="surrogateescape")
         services = [MysqlBank("east", pytest.fail), Bank("west", pytest.fail)]
         flow = Flow(name="order", input=Script, run=order, services=services, example=example)
         monkeypatch.setitem(sys.modules, "banks_app", module := ModuleType("banks_app"))
@@ -285,9 +285,18 @@ def test_raytx_test_gives_each_service_its_own_kind_of_server(check, mysql, stat
     assert check(statement) == rules
 
 
+def test_raytx_test_takes_any_values_in_a_dump_and_a_url_without_a_database(check, mysql):
+    dump = f"""{MYSQL.SCHEMA};
+    CREATE TABLE labels (picture blob, advice text);
+    INSERT INTO labels VALUES (_binary '\udc82\\0\r', 'it\\'s mild; use daily');"""
+    same = "SELECT 1 FROM labels WHERE picture = X'82000D'"
+    assert check(same, dump, mysql=mysql.url.replace("/test?", "/?")) == set()
+
+
 @pytest.mark.parametrize(
     ("options", "words"),
     [
+        ({"schema": "-- Ann's\nUSE test; DO 'a'"}, "statement USE"),
         ({"mysql": ""}, "add --mysql URL"),
         ({"postgres": None}, "add --postgres URL"),
         ({"mysql": "mysql://a:hunter2@/b?socket=/nonexistent"}, "use MYSQL_PWD"),

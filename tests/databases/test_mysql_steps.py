@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 from databases.dialects import OnMysql, new_database, sql
 from databases.stacks import Note
 from polling import until
-from raytx import DatabaseService
+from raytx import DatabaseService, Refused
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.jobs import FailureCause, Receipt, Vote
@@ -31,8 +31,9 @@ MYSQL = OnMysql()
 class PlainMysql(DatabaseService):
     name, transaction_isolation = "east", "READ COMMITTED"
 
-    def transact_work(self, db: pymysql.Connection, request: int) -> None:
+    def transact_work(self, db: pymysql.Connection, request: int) -> Refused | None:
         self.found = self.work(db)
+        return self.found if isinstance(self.found, Refused) else None
 
 
 class OrmMysql(PlainMysql):
@@ -59,6 +60,18 @@ def send(*statements):
         return (cursor.fetchone() or [None])[0]
 
     return work
+
+
+def all_results(statement, kind=pymysql.cursors.Cursor):
+    def work(db):
+        with db.cursor(kind) as cursor:
+            cursor.execute(statement)
+
+    return work
+
+
+def lock(name):
+    return f"SELECT 1 INTO @found FROM notes WHERE name = '{name}' FOR UPDATE"
 
 
 def add(name):
@@ -94,6 +107,7 @@ def test_commits_and_rollbacks_act_within_the_step(steps):
         (send("COMMIT"), "must not end the transaction"),
         (send("TRUNCATE notes"), "must not end the transaction"),
         (send("CALL commits()"), "even in a procedure"),
+        (all_results("CALL commits_late()"), "even in a procedure"),
         (send("CREATE TEMPORARY TABLE scratch (id int)"), "use WITH"),
         (send("SELECT get_lock ('mine', 0)"), "lock a row instead"),
         (send("SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE"), "transaction_isolation"),
@@ -106,6 +120,7 @@ def test_what_cannot_take_part_is_refused_with_its_line_even_if_it_is_caught(
     steps, url, work, words
 ):
     sql(url, "CREATE PROCEDURE commits() COMMIT")
+    sql(url, "CREATE PROCEDURE commits_late() BEGIN SELECT 1; COMMIT; END")
     failure = steps.attempt(lambda db: (send(add("a"))(db), caught(work)(db)))
     assert failure.cause is FailureCause.MISFIT
     assert words in failure.message
@@ -115,7 +130,28 @@ def test_what_cannot_take_part_is_refused_with_its_line_even_if_it_is_caught(
 
 def test_statements_that_only_resemble_those_are_sent(steps):
     steps.run(send("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED", add("get_lock(")))
+    steps.run(send("SELECT 1 /* get_lock() */ -- get_lock()", "SET sql_select_limit = 0"))
     assert steps.commit() == ["get_lock("]
+
+
+def test_a_procedure_fails_its_step_even_if_the_handler_reads_only_the_first_result(steps, url):
+    sql(url, f"CREATE PROCEDURE twice() BEGIN SELECT 1; {add('a')}; {add('a')}; END")
+    steps.run(send(add("first")))
+    assert steps.attempt(send("CALL twice()")).cause is FailureCause.CONSTRAINT
+    assert steps.attempt(lambda db: (send("CALL twice()")(db), 1 / 0)).cause is FailureCause.RAISED
+    assert steps.commit() == ["first"]
+
+
+def test_a_statement_that_the_server_would_hang_up_on_is_not_sent(mysql, url, steps_of):
+    mysql.sql("SET GLOBAL max_allowed_packet = 65536")
+    try:
+        steps = steps_of(PlainMysql(url))
+    finally:
+        mysql.sql("SET GLOBAL max_allowed_packet = DEFAULT")
+    steps.run(send(add("first"), f"DO '{'x' * 65_000}'"))
+    failure = steps.attempt(send(f"DO '{'é' * 33_000}'"))
+    assert (failure.cause, "max_allowed_packet" in failure.message) == (FailureCause.INVALID, True)
+    assert steps.commit() == ["first"]
 
 
 def test_a_named_lock_is_noticed_even_if_a_routine_has_released_it(steps, url):
@@ -147,10 +183,21 @@ def test_an_error_is_classified_and_quotes_no_value(
     assert "hunter2" not in failure.message + caplog.text
 
 
-def test_a_deadlock_fails_the_step_even_if_it_is_caught(steps, url):
-    def lock(name):
-        return f"SELECT 1 FROM notes WHERE name = '{name}' FOR UPDATE"
-
+@pytest.mark.parametrize(
+    "work",
+    [
+        lambda db: [caught(send(one))(db) for one in (lock("b"), add("c"))],
+        caught(all_results("SELECT * FROM notes FOR UPDATE", pymysql.cursors.SSCursor)),
+        caught(all_results("CALL late()")),
+        send("CALL late()"),
+        send("CALL swallows()"),
+        lambda db: send("CALL swallows()")(db) or Refused("MISSING"),
+    ],
+)
+def test_a_deadlock_fails_the_step_even_if_it_is_caught(steps, url, work):
+    ignore = "DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END"
+    sql(url, f"CREATE PROCEDURE swallows() BEGIN {ignore}; {lock('b')}; {add('c')}; END")
+    sql(url, f"CREATE PROCEDURE late() BEGIN SELECT 1; {lock('b')}; END")
     sql(url, f"{add('a')}; {add('b')}")
     steps.run(send(lock("a")))
     with ThreadPoolExecutor() as pool, MYSQL.transaction(url) as other:
@@ -159,7 +206,7 @@ def test_a_deadlock_fails_the_step_even_if_it_is_caught(steps, url):
             other.execute(statement)
         waiting = pool.submit(other.execute, lock("a"))
         until(lambda: sql(url, "SELECT count(*) FROM performance_schema.data_lock_waits"))
-        failure = steps.attempt(lambda db: [caught(send(one))(db) for one in (lock("b"), add("c"))])
+        failure = steps.attempt(work)
         waiting.result()
     assert failure.cause is FailureCause.CONFLICT
     assert "c" not in steps.abort()

@@ -19,7 +19,7 @@ from pymysql.constants import CLIENT
 
 from raytx.actors.runtime.databases.dialect import MYSQL, name_in_options, name_of
 from raytx.actors.runtime.databases.mysql.connection import MysqlConnection
-from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
+from raytx.actors.runtime.databases.mysql.driver import NOT_CODE, MysqlDriver
 from raytx.actors.runtime.databases.mysql.link import MysqlLink
 from raytx.actors.runtime.databases.mysql.options import driver_options, options_of
 from raytx.actors.runtime.under_test.blocked_connections import outside_call
@@ -29,7 +29,8 @@ from raytx.testing.scratch_database import PREFIX, read_script, schema_error
 
 # The options of the service's own address that change what its statements do.
 _SETTINGS: Final = ("charset", "collation", "sql_mode", "init_command")
-_DELIMITER: Final = re.compile(r"^delimiter[ \t]+(\S+)[ \t]*$", re.IGNORECASE | re.MULTILINE)
+_DELIMITER: Final = re.compile(r"^delimiter[ \t]+(\S+)[ \t\r]*$", re.IGNORECASE | re.MULTILINE)
+_NO_DATABASE: Final = re.compile(r"^([^/]*//[^/?]*)/?(?=\?|$)")
 # With these statements, a dump would change the server or a real database.
 _ELSEWHERE: Final = re.compile(
     r"(?:^|;)(?:\s|/\*!\d*)*(use\b|(?:create|drop)\s+(?:database|schema)|set\s+(?:@@)?global)",
@@ -71,8 +72,10 @@ class MysqlScratch:
 @contextmanager
 def mysql_scratch(service: Any, url: str, schema: Path) -> Iterator[MysqlScratch]:
     """Create a database on the server of `--mysql`, run the schema file in it, and drop it."""
-    script, name, server = read_script(schema), PREFIX + secrets.token_hex(8), server_at(url)
-    if found := _ELSEWHERE.search(script):
+    # mysqldump writes binary values as they are, including those in raytx's own receipts.
+    script = read_script(schema, is_binary=True)
+    name, server = PREFIX + secrets.token_hex(8), server_at(url)
+    if found := _ELSEWHERE.search(re.sub(NOT_CODE, " ", script)):
         problem = f"it has the statement {found[1].upper()}, which would reach beyond the scratch "
         advice = "database: run mysqldump with --set-gtid-purged=OFF, and without --databases"
         raise schema_error(schema, problem + advice)
@@ -98,7 +101,8 @@ def mysql_scratch(service: Any, url: str, schema: Path) -> Iterator[MysqlScratch
 
 def server_at(url: str) -> dict[str, Any]:
     try:
-        options = options_of("", url)
+        # Every user may open this database, and the test needs no other.
+        options = options_of("", _NO_DATABASE.sub(r"\1/information_schema", url))
     except DefiniteError as error:
         raise config_error(f"--mysql: {error.message.partition('`url`: ')[2]}") from None
     if "password" in options:
@@ -126,7 +130,7 @@ def _run_script(options: Mapping[str, Any], script: str, schema: Path) -> None:
     try:
         with closing(pymysql.connect(**arguments, autocommit=True)) as db, db.cursor() as cursor:
             for part in filter(str.strip, parts):
-                cursor.execute(part)
+                cursor.execute(part.encode(errors="surrogateescape"))
                 while cursor.nextset():
                     pass
     except pymysql.Error as error:

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import psycopg
 import pymysql
-from pymysql.constants import CR
+from pymysql.constants import CR, ER
 
 from raytx.actors.runtime.databases.dialect import MYSQL
 from raytx.actors.runtime.databases.mysql import errors
@@ -27,13 +27,16 @@ _REFUSED: Final = {
 _OTHER_LEVEL: Final = (
     "a step cannot change its isolation level to {}: set the service's transaction_isolation"
 )
+_TOO_LARGE: Final = "a statement exceeds the server's max_allowed_packet: split it, or raise that"
 _DROPPED: Final = (
     "a handler closes `db`, as `with db:` does, and so discards its writes: leave `db` open, or "
     "call its commit() or rollback() first"
 )
-_GETS_LOCK: Final = re.compile(
-    r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|\b(get_lock)\s*\(""", re.IGNORECASE | re.DOTALL
+# Matches strings, quoted names and the comments that MySQL does not execute.
+NOT_CODE: Final = (
+    r"""(?s:'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+"|`[^`]*`|/\*(?!!).*?\*/)|(?:#|--(?=\s)).*"""
 )
+_GETS_LOCK: Final = re.compile(rf"{NOT_CODE}|\b(get_lock)\s*\(", re.IGNORECASE)
 _SETS_LEVEL: Final = re.compile(
     r"\s*set\b.*?transaction[ _]isolation(?:\s+level)?\W+(\w+(?:[- ](?:\w*committed|read))?)",
     re.IGNORECASE,
@@ -51,6 +54,7 @@ class MysqlDriver(pymysql.Connection):
         has_written: whether the flow has changed a row.
         has_changes: whether the handler has done so since `mark`.
         doom: the error with which the server has rolled the whole transaction back.
+        packet_max: the server's `max_allowed_packet`.
         kept: what the ORMs have learned about the server.
     """
 
@@ -62,7 +66,7 @@ class MysqlDriver(pymysql.Connection):
         self.loan: Loan | None = None
         self.doom: psycopg.Error | None = None
         self.kept: dict[str, Any] = {}
-        self.mark, self._is_set_up = "", False
+        self.mark, self._is_set_up, self.packet_max = "", False, sys.maxsize
         self.is_orms = self.has_written = self.has_changes = self.is_waiting = False
         super().__init__(**options)
         self._is_set_up = True
@@ -72,11 +76,11 @@ class MysqlDriver(pymysql.Connection):
             return self.send(sql)
         loan, text = self.current(), sql if isinstance(sql, str) else bytes(sql).decode("latin-1")
         _check_statement(loan, text)
-        try:
-            count = self.send(sql, unbuffered=unbuffered)
-        except pymysql.Error as error:
-            self._note_error(loan, error)
-            raise
+        encoded = sql.encode(self.encoding) if isinstance(sql, str) else sql
+        if len(encoded) + 1 >= self.packet_max:
+            # The server would close the connection, which looks like an outage.
+            raise pymysql.OperationalError(ER.NET_PACKET_TOO_LARGE, _TOO_LARGE)
+        count = self.send(encoded, unbuffered=unbuffered)
         if (count and self.result.description is None) or _CALLS.match(text):
             self.has_written = self.has_changes = True
         return count
@@ -86,12 +90,17 @@ class MysqlDriver(pymysql.Connection):
         self.is_waiting = True
         try:
             return super().query(sql, unbuffered)
-        except pymysql.Error as error:
-            if errors.number_of(error) in errors.ENDS_SESSION:
-                self.disconnect()
-            raise
         finally:
             self.is_waiting = False
+
+    def drain(self) -> None:
+        """Read the rest of the latest statement's results, which may end with an error."""
+        while self.open and (result := self.result):
+            if result.unbuffered_active:
+                result._finish_unbuffered_query()  # noqa: SLF001 - PyMySQL has no public way
+            if not result.has_next:
+                return
+            self.next_result()
 
     @property
     def result(self) -> Any:
@@ -149,6 +158,17 @@ class MysqlDriver(pymysql.Connection):
         # The login may then send its password without a key.
         vars(self)["_secure"] = True
         return opened
+
+    def _read_packet(self, *kind: Any) -> Any:
+        """An error may follow streamed rows or a procedure's results, long after `query`."""
+        try:
+            return super()._read_packet(*kind)  # type: ignore[no-untyped-call]
+        except pymysql.Error as error:
+            if errors.number_of(error) in errors.ENDS_SESSION:
+                self.disconnect()
+            if self.loan:
+                self._note_error(self.loan, error)
+            raise
 
     def _note_error(self, loan: Loan, error: pymysql.Error) -> None:
         """Fail the step after an error that the handler must not get over by catching it."""

@@ -88,9 +88,10 @@ class MysqlLink(Link):
         check_version(self.rows("SELECT VERSION()")[0][0])
         self.check_writable()
         names = ", ".join(f"@@{name}" for name in ("transaction_isolation", *_RESTORED))
-        ((pid, self.database, level, *values),) = self.rows(
-            f"SELECT CONNECTION_ID(), DATABASE(), {names}"
+        ((pid, self.database, packet_max, level, *values),) = self.rows(
+            f"SELECT CONNECTION_ID(), DATABASE(), @@max_allowed_packet, {names}"
         )
+        self.real.packet_max = int(packet_max)
         if not self.database:
             raise psycopg.errors.InvalidCatalogName("its settings name no database")
         self.pid, self.default_isolation = int(pid), level.lower().replace("-", " ")

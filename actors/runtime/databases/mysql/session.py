@@ -5,10 +5,12 @@ The transaction has only one borrower, because MySQL does not say which savepoin
 
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 import psycopg
+import pymysql
 
 from raytx.actors.runtime.databases.connections import IDLE_MS_MAX
 from raytx.actors.runtime.databases.errors import drop_locals, without_values
@@ -18,6 +20,7 @@ from raytx.actors.runtime.databases.mysql.connection import MysqlConnection
 from raytx.actors.runtime.databases.mysql.driver import NAMED_LOCK
 from raytx.actors.runtime.databases.mysql.errors import explain
 from raytx.actors.runtime.databases.mysql.requirements import server_problems
+from raytx.actors.runtime.handlers.operation import Refused
 from raytx.lending.app_errors import UnsupportedCodeError
 from raytx.lending.app_savepoints import SharedSavepoints
 from raytx.lending.constraints import Deferrables
@@ -91,10 +94,18 @@ class MysqlSession:
         self._link.rows(f"SAVEPOINT raytx_{self._position}")
 
     def call(self, handler: Callable[[Any], T]) -> T:
-        return self._lend(self._position, handler)
+        """No refusal counts if the server has rolled back. After a success, `keep` finds out."""
+        try:
+            result = self._lend(self._position, handler)
+        except Exception:
+            self._check_transaction()
+            raise
+        if isinstance(result, Refused):
+            self._check_transaction()
+        return result
 
     def keep(self) -> None:
-        if self._link.rows(f"SELECT {_NAMED_LOCKS}") != [[self._named_locks]]:
+        if self._count_named_locks() != self._named_locks:
             raise UnsupportedCodeError(
                 f"a stored routine or trigger takes a named lock; {NAMED_LOCK}"
             )
@@ -106,7 +117,7 @@ class MysqlSession:
         """InnoDB keeps most row locks. After a deadlock, the savepoints are gone with the rest."""
         if not self._link.real.doom:
             self._roll_back_to(position)
-            ((self._named_locks,),) = self._link.rows(f"SELECT {_NAMED_LOCKS}")
+            self._named_locks = self._count_named_locks()
         self._callbacks = {at: own for at, own in self._callbacks.items() if at < position}
 
     def seal(self, seal: Seal) -> list[Callable[[], object]]:
@@ -139,6 +150,19 @@ class MysqlSession:
     def close(self) -> None:
         self.connection.close()
 
+    def _count_named_locks(self) -> str:
+        """Like any use of a table, this fails once the server has rolled the transaction back."""
+        try:
+            return self._link.rows(f"SELECT {_NAMED_LOCKS} LIMIT 1")[0][0]
+        except psycopg.errors.DeadlockDetected as error:
+            self._link.real.doom = error
+            raise
+
+    def _check_transaction(self) -> None:
+        """Notice a deadlock that a routine has caught, or `innodb_rollback_on_timeout`."""
+        if self._link.real.open and not self._link.real.doom:
+            self._count_named_locks()
+
     def _start(self, vote: Vote) -> None:
         if not self._xid:
             self._xid = self.connection.xid(vote)
@@ -157,8 +181,11 @@ class MysqlSession:
         with without_values():
             try:
                 result: T = watching(loan, handler, db)
+                db.drain()
             except BaseException as error:
                 drop_locals(error)
+                with suppress(pymysql.Error, UnsupportedCodeError):
+                    db.drain()
                 explain(error)
                 if loan.failure is None:
                     raise
