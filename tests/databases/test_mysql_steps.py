@@ -231,6 +231,13 @@ def test_a_write_that_takes_too_long_is_given_up(url, steps_of):
     until(lambda: not steps._lane.do(jobs.Survey()).tickets)
 
 
+def test_a_short_time_limit_spares_the_search_for_a_receipt(url, connect):
+    own = connect("store")
+    own.create_table()
+    own.rows("SET max_execution_time = 1")
+    assert own.look_up("order", "SLEEP(0.05)") == (None, 0, "0")
+
+
 def test_the_server_ends_the_session_of_a_frozen_process(steps):
     assert steps.run(send("SELECT @@wait_timeout")) == 65
 

@@ -16,7 +16,12 @@ from typing import Final
 
 from psycopg import errors
 
-from raytx.actors.runtime.databases.connections import FETCHED_AT_ONCE, PURGED_MAX, ServerWords
+from raytx.actors.runtime.databases.connections import (
+    FETCHED_AT_ONCE,
+    IDLE_MS_MAX,
+    PURGED_MAX,
+    ServerWords,
+)
 from raytx.actors.runtime.databases.dialect import MYSQL
 from raytx.actors.runtime.databases.jobs import Blocker, Receipt, Vote, Waits
 from raytx.actors.runtime.databases.mysql.link import MysqlLink, literal
@@ -39,6 +44,8 @@ RECEIPTS_TABLE: Final = """CREATE TABLE IF NOT EXISTS raytx_receipts (
     UNIQUE (store, txn),
     KEY (store, number)
 ) ENGINE = InnoDB ROW_FORMAT = DYNAMIC"""
+# The service's `statement_timeout_ms` is meant for the app's queries, and may be very short.
+SELECT: Final = f"SELECT /*+ MAX_EXECUTION_TIME({IDLE_MS_MAX}) */"
 LIST_VOTES: Final = "XA RECOVER CONVERT XID"
 # The lock on an inserted row names the thread of its first waiter, but a table's lock is right. A
 # vote's locks name a thread that has moved on, so a vote is known by its lock on the receipts.
@@ -121,7 +128,7 @@ class MysqlConnection:
     def look_up(self, identity: str, extra: str) -> tuple[Receipt | None, int, str]:
         """Return an order's receipt together with `top`, and the value of an expression."""
         rows = self.rows(
-            f"SELECT top, {extra}, hex(steps), {_COLUMNS} FROM ({self._top}) highest(top) "
+            f"{SELECT} top, {extra}, hex(steps), {_COLUMNS} FROM ({self._top}) highest(top) "
             f"LEFT JOIN {self._table} ON store = {self._store} AND {_is_receipt_of(identity)}"
         )
         top, value, steps, *row = max(rows, key=lambda row: int(row[-2] or 0))

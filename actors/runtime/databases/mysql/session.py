@@ -16,7 +16,7 @@ from raytx.actors.runtime.databases.connections import IDLE_MS_MAX
 from raytx.actors.runtime.databases.errors import drop_locals, without_values
 from raytx.actors.runtime.databases.jobs import Began, Run, Seal, Vote
 from raytx.actors.runtime.databases.lender import SQL_SERVICE, watch_connections
-from raytx.actors.runtime.databases.mysql.connection import MysqlConnection
+from raytx.actors.runtime.databases.mysql.connection import SELECT, MysqlConnection
 from raytx.actors.runtime.databases.mysql.driver import NAMED_LOCK
 from raytx.actors.runtime.databases.mysql.errors import explain
 from raytx.actors.runtime.databases.mysql.requirements import server_problems
@@ -153,7 +153,7 @@ class MysqlSession:
     def _count_named_locks(self) -> str:
         """Like any use of a table, this fails once the server has rolled the transaction back."""
         try:
-            return self._link.rows(f"SELECT {_NAMED_LOCKS} LIMIT 1")[0][0]
+            return self._link.rows(f"{SELECT} {_NAMED_LOCKS} LIMIT 1")[0][0]
         except psycopg.errors.DeadlockDetected as error:
             self._link.real.doom = error
             raise
