@@ -60,6 +60,8 @@ from raytx.testing.fake_limits import NEEDS_FAKE, ONE_WRITE
 PATHS_MAX = 32
 # Limit the waits, because a flow may loop until it gets an event that no sample body matches.
 WAITS_MAX = 32
+# If no order of the samples ends such a loop, more of its rounds would show nothing new.
+LOOPING_WAITS_MAX = 4
 # A long path is replayed up to its first records and up to its end, which covers all the others.
 REPLAYS_MAX = 12
 # Try several hash seeds, because a set of two strings keeps the same order under half of all seeds.
@@ -155,6 +157,7 @@ class FlowCheck:
         self._repeats = RepeatedCalls()
         # The events of each `tx.receive` whose loop did not end on the first of them.
         self._endless: set[tuple[str, ...]] = set()
+        self._waits_max = WAITS_MAX
 
     def transact(self, payload: bytes) -> Next:
         """Run one transaction without refusals, answering each wait with its first sample body."""
@@ -244,10 +247,10 @@ class FlowCheck:
                 if fault := self._fault_of_mistake(answers):
                     return fault
                 move = watched(partial(run.answer, answers, now_ms))
-            elif sum(isinstance(record, Woken) for record in path.records) == WAITS_MAX:
+            elif sum(isinstance(record, Woken) for record in path.records) == self._waits_max:
                 wait = move.record.wait
                 if wait is not None and len(wait.events) > 1 and choices.is_default:
-                    self._endless.add(tuple(wait.events))
+                    self._note_loop(tuple(wait.events))
                 break
             else:
                 now_ms = self._wake(move.record, path, choices)
@@ -262,6 +265,15 @@ class FlowCheck:
                 return fault
             self._note_commit(path, sent, move)
         return move
+
+    def _note_loop(self, events: tuple[str, ...]) -> None:
+        if events in self._endless:
+            self._waits_max = LOOPING_WAITS_MAX
+            self.note(
+                f"no sample of {' or '.join(events)} ends its loop, so the code after that loop "
+                "may be unchecked: if it needs a certain body or item, test it with `given`"
+            )
+        self._endless.add(events)
 
     @cached_property
     def _rules(self) -> HazardRules:

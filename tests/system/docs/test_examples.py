@@ -387,17 +387,27 @@ def test_the_party_recipe_needs_three_friends_and_no_withdrawal(examples: Path) 
     withdrawn.expect("ABORTED", "WITHDRAWN", debit="ROLLED_BACK")
 
 
-def revisable_order(**changes):
+def revisable_app():
     ordering, revising = map(importlib.import_module, ("ordering", "revising"))
     faked = importlib.import_module("test_ordering").app
     flow = replace(
         ordering.flow, run=revising.create_order, events=[ordering.verdict, revising.revision]
     )
-    app = with_fakes(
+    return with_fakes(
         replace(ordering.app, sagas=[flow, ordering.do, ordering.undo]), *faked.services[:2]
     )
-    order = ordering.example(1).model_copy(update=changes)
-    return given(app).submitted("create_order", order, key="o1")
+
+
+def revisable_order(**changes):
+    order = importlib.import_module("ordering").example(1).model_copy(update=changes)
+    return given(revisable_app()).submitted("create_order", order, key="o1")
+
+
+@pytest.mark.slow
+def test_the_contract_check_says_that_it_cannot_accept_a_revisable_order(examples: Path) -> None:
+    reports = check_app(revisable_app(), examples=1, cases=1)
+    assert all(report.ok for report in reports)
+    assert "no sample of verdict or revision" in str([report.notes for report in reports])
 
 
 def test_a_revision_replaces_the_hold_and_needs_a_verdict_of_its_own(examples: Path) -> None:
