@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import lzma
 import tarfile
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +45,22 @@ def contents(data: Path, *, every: bool = False) -> dict[str, Any]:
         "audit": {name: audit[name] for name in AUDITED}, "transactions": rows,
         "shown": [raytx(data, "show", transaction) for transaction in shown],
         "acts": raytx(data, "acts")["acts"]}
+
+
+def corrected(found: dict) -> dict:
+    """Apply the two corrections of 0.7.0 to what `raytx show` printed. Everything else must be unchanged.
+
+    An SQL step was given the times of the transaction's decision and end, and the wait before a start was called a timer.
+    """
+    found = deepcopy(found)
+    for shown in found["shown"]:
+        for step in shown["steps"]:
+            if step["service"] == "till" and (step["prepared_ms"], step["finished_ms"]) == (shown["decided_ms"], shown["ended_ms"]):
+                step.update(prepared_ms=0, finished_ms=0)
+        if shown["start_ms"]:
+            for before, now in (("stage 0: wait for a timer", "queued"), ("woken without an event", "left the queue")):
+                next((event for event in shown["events"] if event["what"] == before), {})["what"] = now
+    return found
 
 
 def changes(data: Path, app: str, *arguments: str) -> list[dict[str, Any]]:

@@ -18,7 +18,7 @@ from raytx.orchestrator.storage.formats import data_version
 from raytx.orchestrator.wire.records import DEFERRED_STAGE
 from raytx.serve import create_app
 from release.postgres_dumps import restore
-from release.reading import OF_315714B, changes, contents, expected, folder, raytx, unpack, wait_until_ended
+from release.reading import OF_315714B, changes, contents, corrected, expected, folder, raytx, unpack, wait_until_ended
 from release.stored_formats import WAIT_S, lost
 
 APP = "release.campsite:app"
@@ -63,7 +63,7 @@ def test_a_refusal_names_the_held_step_and_its_field(data: Path, tmp_path: Path,
 def test_stored_data_reads_the_same_as_in_the_old_release(name: str, data: Path) -> None:
     place = place_at(data)
     assert data_version(place) == ("0.2.0", 13 if place.is_shared else 12)
-    assert lost(expected(name)["found"], contents(data, every=True)) == []
+    assert lost(corrected(expected(name)["found"]), contents(data, every=True)) == []
     assert changes(data, APP) == expected(name)["changes"]
     with closing(place.read_log()) as log, closing(StoreReader(place.read_service("tents"))) as tents:
         assert log.value("SELECT count(*) FROM sleepers WHERE stage = ?", (DEFERRED_STAGE,)) == 4

@@ -16,7 +16,7 @@ from raytx.serve import create_app
 from release import club
 from release.club import Member, rower, season
 from release.postgres_dumps import restore
-from release.reading import OF_9EE530C, contents, expected, folder, raytx, unpack, wait_until_ended
+from release.reading import OF_9EE530C, contents, corrected, expected, folder, raytx, unpack, wait_until_ended
 from release.stored_formats import WAIT_S, lost
 
 TICKS = ["season/2026-03-29T01:00:00Z", "season/2026-03-29T11:30:00Z"]
@@ -48,7 +48,7 @@ def test_the_data_holds_a_chain_open_children_and_undelivered_steps(name: str) -
 
 
 def test_stored_data_reads_the_same_as_in_the_old_release(name: str, data: Path) -> None:
-    assert lost(expected(name)["found"], contents(data, every=True)) == []
+    assert lost(corrected(expected(name)["found"]), contents(data, every=True)) == []
 
 
 def test_stored_ticks_keep_their_keys() -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import sys
 from contextlib import nullcontext, suppress
-from copy import deepcopy
 from pathlib import Path
 
 import httpx2
@@ -23,7 +22,7 @@ from raytx.testing.postgres_server import PostgresServer
 from release.arena import till_site
 from release.make_format import KEPT_MS
 from release.postgres_dumps import restore
-from release.reading import OF_24EC799, OF_417DB3C4, OF_2847C9D, OF_F4E22ED, changes, contents, expected, folder, raytx, unpack, wait_until_ended
+from release.reading import OF_24EC799, OF_417DB3C4, OF_2847C9D, OF_F4E22ED, changes, contents, corrected, expected, folder, raytx, unpack, wait_until_ended
 from release.stadium import BACKLOG
 from release.stored_formats import WAIT_S, lost
 from unit.serve.api import caller
@@ -66,22 +65,6 @@ def till(name: str, server, monkeypatch: pytest.MonkeyPatch):
 def data(name: str, postgres, tmp_path: Path):
     yield place_at(restore(name, postgres, folder(name))).path if name.startswith("sql_") else unpack(name, tmp_path)
     postgres.sql(f"DROP SCHEMA IF EXISTS {name} CASCADE")
-
-
-def corrected(found: dict) -> dict:
-    """Apply the two corrections of 0.7.0 to what `raytx show` printed. Everything else must be unchanged.
-
-    An SQL step was given the times of the transaction's decision and end, and the wait before a start was called a timer.
-    """
-    found = deepcopy(found)
-    for shown in found["shown"]:
-        for step in shown["steps"]:
-            if step["service"] == "till" and (step["prepared_ms"], step["finished_ms"]) == (shown["decided_ms"], shown["ended_ms"]):
-                step.update(prepared_ms=0, finished_ms=0)
-        if shown["start_ms"]:
-            for before, now in (("stage 0: wait for a timer", "queued"), ("woken without an event", "left the queue")):
-                next((event for event in shown["events"] if event["what"] == before), {})["what"] = now
-    return found
 
 
 def test_stored_data_reads_the_same_and_can_be_settled(name: str, app: str, data: Path, till: str) -> None:

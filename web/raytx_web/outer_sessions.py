@@ -25,7 +25,7 @@ _BEFORE: Final[ContextVar[dict[Any, Any] | None]] = ContextVar("raytx_outer", de
 
 
 def sessions_among(values: Iterable[object]) -> set[Any]:
-    return set(map(session_of, values)) - {None}
+    return {session_of(value) for value in values if type(value) is not str} - {None}
 
 
 def session_of(value: object) -> Any:

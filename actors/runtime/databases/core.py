@@ -546,18 +546,19 @@ class DatabaseCore:
             self.votes.pop(Vote(end.transaction, execution), None)
         self.mark = max(self.mark, result.number)
         if work is not None:
-            self._acknowledge(work, result, commits=bool(end.commit))
+            is_missing = bool(end.commit and not result.number)
+            self._acknowledge(work, is_missing=is_missing, rollback=result.rollback)
         for message in waiting:
             self._finish(message)
 
-    def _acknowledge(self, work: Work, result: jobs.Finished, *, commits: bool) -> None:
-        command, is_missing = work.command, commits and not result.number
+    def _acknowledge(self, work: Work, *, is_missing: bool, rollback: str = "") -> None:
+        command = work.command
         if not is_missing or command.resolved or self.retention.has_expired(command.transaction):
             self._reply(work, Status.ACK)
             return
         message = (
             f"the database of {self.service!r} has neither the prepared transaction nor its "
-            f"receipt: it was restored or replaced, somebody ran {result.rollback}, or the receipt "
+            f"receipt: it was restored or replaced, somebody ran {rollback}, or the receipt "
             "expired before raytx's data was restored. Enter the changes by hand unless the tables "
             "have them, and then resolve this step"
         )
