@@ -235,7 +235,7 @@ def test_a_short_time_limit_spares_the_search_for_a_receipt(url, connect):
     own = connect("store")
     own.create_table()
     own.rows("SET max_execution_time = 1")
-    assert own.look_up("order", "SLEEP(0.05)") == (None, 0, "0")
+    assert own.look_up("order", "DO 1", "SLEEP(0.05)") == (None, 0, "0")
 
 
 def test_the_server_ends_the_session_of_a_frozen_process(steps):

@@ -125,15 +125,16 @@ class MysqlConnection:
         mine = f"txn = {literal(vote.transaction)} AND execution = {vote.execution:d}"
         return next((receipt.number for receipt in self._select(mine)), 0)
 
-    def look_up(self, identity: str, extra: str) -> tuple[Receipt | None, int, str]:
-        """Return an order's receipt together with `top`, and the value of an expression."""
-        rows = self.rows(
-            f"{SELECT} top, {extra}, hex(steps), {_COLUMNS} FROM ({self._top}) highest(top) "
-            f"LEFT JOIN {self._table} ON store = {self._store} AND {_is_receipt_of(identity)}"
+    def look_up(self, identity: str, after: str, extra: str) -> tuple[Receipt | None, int, str]:
+        """Run `after`, and return an order's receipt, `top`, and the value of `extra`."""
+        # Joining the two queries would need a temporary table, which costs more than both.
+        _, rows, ((top, value),) = self.link.rows_of_each(
+            after,
+            f"{SELECT} hex(steps), {_COLUMNS} FROM {self._own} AND {_is_receipt_of(identity)}",
+            f"{SELECT} ({self._top}), {extra} LIMIT 1",
         )
-        top, value, steps, *row = max(rows, key=lambda row: int(row[-2] or 0))
-        found = _receipt_of(row)._replace(steps=bytes.fromhex(steps)) if row[0] else None
-        return found, int(top), value
+        found = (_receipt_of(row)._replace(steps=bytes.fromhex(steps)) for steps, *row in rows)
+        return max(found, key=lambda receipt: receipt.number, default=None), int(top), value
 
     def find(self, prefix: str) -> Receipt | None:
         found = self._select(_is_receipt_of(prefix))

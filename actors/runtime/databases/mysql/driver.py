@@ -93,6 +93,32 @@ class MysqlDriver(pymysql.Connection):
         finally:
             self.is_waiting = False
 
+    def send_together(self, commands: list[tuple[int, str]]) -> list[Any]:
+        """Send short commands in one write, and return their results or raise the first error.
+
+        The server runs them in order, even after an error. Each must have exactly one result.
+        """
+        own: Any = self
+        if not self.open:
+            raise pymysql.InterfaceError(0, "")
+        self.drain()
+        bodies = (bytes([kind]) + text.encode(self.encoding) for kind, text in commands)
+        results, failures, self.is_waiting = [], [], True
+        try:
+            own._write_bytes(b"".join(len(one).to_bytes(4, "little") + one for one in bodies))  # noqa: SLF001 - PyMySQL waits for each answer
+            while self.open and len(results) < len(commands):
+                own._next_seq_id = 1  # noqa: SLF001
+                try:
+                    own._read_query_result()  # noqa: SLF001
+                except pymysql.Error as error:
+                    failures.append(error)
+                results.append(self.result)
+        finally:
+            self.is_waiting = False
+        if failures:
+            raise failures[0]
+        return results
+
     def drain(self) -> None:
         """Read the rest of the latest statement's results, which may end with an error."""
         while self.open and (result := self.result):

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import psycopg
 from psycopg.pq import TransactionStatus
+from pymysql.constants import COMMAND
 
 from raytx.actors.runtime.databases.connections import IDLE_MS_MAX
 from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
@@ -26,11 +27,11 @@ _OWN: Final = "autocommit = 1, transaction_isolation = 'READ-COMMITTED', complet
 
 
 class MysqlLink(Link):
-    """Sends one statement at a time, because scripts would also be open to the app's SQL.
+    """Sends each statement as a command, because scripts would also be open to the app's SQL.
 
     Attributes:
         default_isolation: the level of a connection without raytx, in lower case.
-        warnings: how many the latest statement of `rows` has caused.
+        warnings: how many the latest statement has caused.
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
@@ -47,9 +48,13 @@ class MysqlLink(Link):
     def rows(self, statements: str) -> list[list[str]]:
         with as_psycopg():
             self.real.send(statements)
-        result = self.real.result
-        self.warnings = result.warning_count
-        return [list(map(_text_of, row)) for row in result.rows or ()]
+        return self._rows_of(self.real.result)
+
+    def rows_of_each(self, *statements: str) -> list[list[list[str]]]:
+        """Send short statements in one exchange. Each must be harmless if an earlier one fails."""
+        with as_psycopg():
+            results = self.real.send_together([(COMMAND.COM_QUERY, one) for one in statements])
+        return list(map(self._rows_of, results))
 
     def check_writable(self) -> None:
         """A replica may lack the latest votes and receipts."""
@@ -58,23 +63,22 @@ class MysqlLink(Link):
             raise ReadOnlySessionError("the server is read-only")
 
     def limit_reads(self, seconds: float | None) -> None:
-        # PyMySQL takes this option only for a new connection.
-        vars(self.real)["_read_timeout"] = seconds
+        # PyMySQL takes these options only for a new connection. If they differed, it would change
+        # the socket's timeout twice for each statement.
+        vars(self.real).update(_read_timeout=seconds, _write_timeout=seconds)
 
     def reset(self) -> None:
         """Roll back anything that is not prepared, and drop all variables and named locks."""
-        real: Any = self.real
+        real = self.real
         self.limit_reads(IDLE_MS_MAX / 1_000)
         real.doom, real.has_written = None, False
         vars(real).update(self._encoding)
+        restore = [(COMMAND.COM_QUERY, self._restore), (COMMAND.COM_INIT_DB, self.database)]
         with as_psycopg():
-            real._execute_command(_RESET_CONNECTION, b"")  # noqa: SLF001 - PyMySQL has no method for it
-            real._read_ok_packet()  # noqa: SLF001
-        if real.init_command:
-            self.rows(real.init_command)
-        self.rows(self._restore)
-        with as_psycopg():
-            real.select_db(self.database)
+            real.send_together([(_RESET_CONNECTION, ""), *restore])
+            if real.init_command:
+                real.send(real.init_command)
+                real.send_together(restore)
 
     def status(self) -> TransactionStatus:
         if not self.real.open:
@@ -83,6 +87,10 @@ class MysqlLink(Link):
 
     def close(self) -> None:
         self.real.disconnect()
+
+    def _rows_of(self, result: Any) -> list[list[str]]:
+        self.warnings = result.warning_count
+        return [list(map(_text_of, row)) for row in result.rows or ()]
 
     def _set_up(self) -> None:
         check_version(self.rows("SELECT VERSION()")[0][0])

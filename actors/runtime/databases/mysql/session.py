@@ -76,13 +76,13 @@ class MysqlSession:
             raise psycopg.errors.FeatureNotSupported("; ".join(problems))
         self._is_checked, self._isolation = True, isolation or "read committed"
         level = f"transaction_isolation = '{self._isolation.replace(' ', '-')}'"
-        self._limit(timeouts, f"{level}, @raytx_name = {self.connection.naming(ticket)}")
-        receipt, top, self._named_locks = self.connection.look_up(identity, _NAMED_LOCKS)
+        limits = self._limits(timeouts, f"{level}, @raytx_name = {self.connection.naming(ticket)}")
+        receipt, top, self._named_locks = self.connection.look_up(identity, limits, _NAMED_LOCKS)
         return Began(receipt, top)
 
     def read(self, timeouts: Timeouts, query: Callable[..., T], *arguments: Any) -> T:
         try:
-            self._limit(timeouts, "transaction_read_only = ON")
+            self._link.rows(self._limits(timeouts, "transaction_read_only = ON"))
             self.connection.begin_snapshot()
             return self._lend(0, lambda db: query(db, *arguments), is_query=True)
         finally:
@@ -90,8 +90,8 @@ class MysqlSession:
 
     def enter_step(self, run: Run) -> None:
         self._position = run.command.position
-        self._start(Vote(run.command.transaction, run.command.execution))
-        self._link.rows(f"SAVEPOINT raytx_{self._position}")
+        start = self._start(Vote(run.command.transaction, run.command.execution))
+        self._link.rows_of_each(*start, f"SAVEPOINT raytx_{self._position}")
 
     def call(self, handler: Callable[[Any], T]) -> T:
         """No refusal counts if the server has rolled back. After a success, `keep` finds out."""
@@ -105,26 +105,26 @@ class MysqlSession:
         return result
 
     def keep(self) -> None:
-        if self._count_named_locks() != self._named_locks:
+        # Only a rollback reveals a write that it cannot undo.
+        count = self._count_named_locks("SAVEPOINT raytx_probe", "ROLLBACK TO raytx_probe")
+        self._check_rollback()
+        if count != self._named_locks:
             raise UnsupportedCodeError(
                 f"a stored routine or trigger takes a named lock; {NAMED_LOCK}"
             )
-        # Only a rollback reveals a write that it cannot undo.
-        self._link.rows("SAVEPOINT raytx_probe")
-        self._roll_back_to("probe")
 
     def undo(self, position: int) -> None:
         """InnoDB keeps most row locks. After a deadlock, the savepoints are gone with the rest."""
         if not self._link.real.doom:
-            self._roll_back_to(position)
-            self._named_locks = self._count_named_locks()
+            self._named_locks = self._count_named_locks(f"ROLLBACK TO raytx_{position}")
+            self._check_rollback()
         self._callbacks = {at: own for at, own in self._callbacks.items() if at < position}
 
     def seal(self, seal: Seal) -> list[Callable[[], object]]:
-        self._start(Vote(seal.receipt.transaction, seal.receipt.execution))
+        for statement in self._start(Vote(seal.receipt.transaction, seal.receipt.execution)):
+            self._link.rows(statement)
         self.connection.insert(seal.receipt, seal.replaces)
-        for verb in ("END", "PREPARE"):
-            self._link.rows(f"XA {verb} {self._xid}")
+        self._link.rows_of_each(f"XA END {self._xid}", f"XA PREPARE {self._xid}")
         self._xid = ""
         callbacks = [callback for own in self._callbacks.values() for callback in own]
         self.rollback()
@@ -150,10 +150,10 @@ class MysqlSession:
     def close(self) -> None:
         self.connection.close()
 
-    def _count_named_locks(self) -> str:
+    def _count_named_locks(self, *then: str) -> str:
         """Like any use of a table, this fails once the server has rolled the transaction back."""
         try:
-            return self._link.rows(f"{SELECT} {_NAMED_LOCKS} LIMIT 1")[0][0]
+            return self._link.rows_of_each(f"{SELECT} {_NAMED_LOCKS} LIMIT 1", *then)[0][0][0]
         except psycopg.errors.DeadlockDetected as error:
             self._link.real.doom = error
             raise
@@ -163,10 +163,12 @@ class MysqlSession:
         if self._link.real.open and not self._link.real.doom:
             self._count_named_locks()
 
-    def _start(self, vote: Vote) -> None:
-        if not self._xid:
-            self._xid = self.connection.xid(vote)
-            self._link.rows(f"XA START {self._xid}")
+    def _start(self, vote: Vote) -> list[str]:
+        """Return the statement that opens the transaction, unless that is open."""
+        if self._xid:
+            return []
+        self._xid = self.connection.xid(vote)
+        return [f"XA START {self._xid}"]
 
     def _lend(self, position: int, handler: Callable[[Any], T], *, is_query: bool = False) -> T:
         link, db = self._link, self._link.real
@@ -205,18 +207,18 @@ class MysqlSession:
         elif self._link.real.has_written and (vendor, database) == ("mysql", self._link.database):
             loan.meet(Hazard.STALE_READ, _STALE_READ)
 
-    def _roll_back_to(self, name: object) -> None:
-        self._link.rows(f"ROLLBACK TO raytx_{name}")
+    def _check_rollback(self) -> None:
         if self._link.warnings:
             raise TransactionMisusedError(_NOT_INNODB)
 
-    def _limit(self, timeouts: Timeouts, more: str) -> None:
+    def _limits(self, timeouts: Timeouts, more: str) -> str:
+        """Limit the client's waits, and return the statement that limits those of the server."""
         lock_s = math.ceil(timeouts.lock_ms / 1_000) or _YEAR_S
         idle_s = IDLE_MS_MAX // 1_000 if timeouts.statement_ms else _YEAR_S
-        self._link.rows(
-            f"SET SESSION innodb_lock_wait_timeout = {lock_s}, lock_wait_timeout = {lock_s}, "
-            f"max_execution_time = {timeouts.statement_ms}, wait_timeout = {idle_s}, {more}"
-        )
         # The server limits only queries. The sweeper ends the session of a write that is given up.
         limit_s = max(timeouts.statement_ms / 1_000, lock_s) + 1
         self._link.limit_reads(limit_s if timeouts.statement_ms else None)
+        return (
+            f"SET SESSION innodb_lock_wait_timeout = {lock_s}, lock_wait_timeout = {lock_s}, "
+            f"max_execution_time = {timeouts.statement_ms}, wait_timeout = {idle_s}, {more}"
+        )
