@@ -196,7 +196,8 @@ class LogBatches:
         if reader := self.engine.read_log():
             with closing(reader):
                 _check_reader(reader, expected)
-                same("acts", [one.act for one in reader.acts(limit=-1)], model.acts[::-1])
+                listed = [act for act in model.acts if act.kind is not ActKind.LATE_EVENT]
+                same("acts", [one.act for one in reader.acts(limit=-1)], listed[::-1])
 
     def _check_due(self) -> None:
         now_ms = self.model.now_ms

@@ -334,6 +334,7 @@ class LogModel:
         if name not in entry.events:
             is_over = name in entry.closed and entry.asleep
             if entry.decided or is_over or not entry.begun.is_flow:
+                self._note_late_event(entry, record)
                 return AppendResult(AppendStatus.REFUSED, entry.decided)
             is_late = entry.asleep == name and record.at_ms > entry.stages[-1].wait.until_ms
             if is_late or name in entry.closed:
@@ -341,6 +342,12 @@ class LogModel:
             entry.events[name], entry.progress = record, True
         is_same = entry.events[name].body == record.body
         return AppendResult(AppendStatus.STORED if is_same else AppendStatus.CONFLICT)
+
+    def _note_late_event(self, entry: Entry, record: Signalled) -> None:
+        is_aborted = entry.decided and entry.decided.decision is Decision.ABORT
+        kinds = {act.kind for act in self.acts if act.transaction == record.transaction}
+        if is_aborted and ActKind.LATE_EVENT not in kinds:
+            self.acts.append(Act(record.transaction, ActKind.LATE_EVENT, "", "", record.at_ms))
 
     def _begun(self, record: Begun) -> AppendResult:
         bound = self.keys.get(record.key)
