@@ -514,8 +514,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "see `raytx show` for the reason; if the work should still run, use `raytx redrive`, or "
         "start it under an unused key",
         parked_remedy="the child's key has aborted, so nothing was started: if the child should "
-        "still run, `raytx redrive` its key and retry the parent. Otherwise, or once you have "
-        "submitted it under another key, run `raytx resolve ID STEP`",
+        "still run, `raytx redrive` its key and retry the parent. Otherwise, or if that key "
+        "cannot be redriven, run `raytx resolve ID STEP`",
     ),
     ErrorCode.NOT_REDRIVABLE: CatalogueEntry(
         "a redrive was refused, and nothing was started",

@@ -103,7 +103,7 @@ class MysqlDriver(pymysql.Connection):
             raise pymysql.InterfaceError(0, "")
         self.drain()
         bodies = (bytes([kind]) + text.encode(self.encoding) for kind, text in commands)
-        results, failures, self.is_waiting = [], [], True
+        results, failures, self.is_waiting = list[Any](), [], True
         try:
             own._write_bytes(b"".join(len(one).to_bytes(4, "little") + one for one in bodies))  # noqa: SLF001 - PyMySQL waits for each answer
             while self.open and len(results) < len(commands):
