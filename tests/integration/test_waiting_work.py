@@ -81,7 +81,7 @@ def test_a_backlog_is_shown_survives_a_move_and_drains(billing: Billing, tmp_pat
         for name in names:
             assert client.submit("announce", Bill(what=name), key=name).outcome(60).committed
         until(lambda: billing.ask("status")["deferred"].get("mail.send", 0) > 80, True)
-        assert "waiting on disk for the after-commit step mail.send" in billing.run("status").stdout
+        assert "transactions waiting for mail.send" in billing.run("status").stdout
         (series,) = billing.ask("metrics")["actors"]["log"]["metrics"]["deferred"]
         assert (series["service"], series["value"] > 80) == ("mail", True)
         assert (keys(client, state="committing"), keys(client, sleeping=True)) == (names, [])
