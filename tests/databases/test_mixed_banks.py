@@ -6,22 +6,28 @@
 import json
 import os
 import random
+import shutil
 import signal
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
 import psycopg
 import pytest
 
+from containers import needs_containers
 from databases.dialects import OnMysql, new_database, on
 from databases.mixed_banks import ACCOUNTS, OPENING, SCHEMA, Entry, Transfer
 from integration.user_programs import run
 from polling import until
 from raytx import connect
+from raytx.loadgen.chaos.fault_plan import FaultKind
+from raytx.loadgen.chaos.replica_set import ReplicaSet
 from raytx.testing.postgres_server import PostgresServer
 
+pytestmark = pytest.mark.slow
 TRANSFERS = int(os.environ.get("RAYTX_TRANSFERS", "150"))
 VICTIMS = ("mysql", "service-mysql", "shard-0", "postgres", "worker", "log", "service-postgres")
 CALLERS, PATIENCE_S = 12, 600
@@ -59,58 +65,105 @@ def kill(client, name: str) -> None:
         os.kill(until(pid), signal.SIGKILL)
 
 
-@pytest.mark.slow
-def test_the_books_are_exact_and_nothing_stays_prepared(
-    new_mysql, postgres_installed, tmp_path, monkeypatch
-):
-    def raytx(*words):
-        return run(code, "-m", "raytx.cli.main", *words, "--data", str(tmp_path / "data"))
+class Banks(ExitStack):
+    """Both servers, the app's code in `code`, and the outcome of each transfer so far."""
 
-    def place(number):
-        order = order_of(number).model_dump()
-        handle = client.submit("transfer", order, key=str(number), deadline_ms=PATIENCE_S * 1_000)
-        codes[number] = handle.applied().answer(PATIENCE_S).code
-
-    (code := tmp_path / "code").mkdir()
-    (code / "mixed_banks.py").write_text(Path(__file__).with_name("mixed_banks.py").read_text())
-    codes, votes_in_crashes = {}, Counter()
-    with ExitStack() as stack:
+    def __init__(self, new_mysql, folder, monkeypatch):
+        super().__init__()
+        self.code, self.codes = folder / "code", {}
+        self.code.mkdir()
+        shutil.copy(Path(__file__).with_name("mixed_banks.py"), self.code)
         # Even a killed process loses what it has not written, so these servers keep their defaults.
-        servers = {
-            "postgres": stack.enter_context(PostgresServer(max_prepared_transactions="16")),
-            "mysql": stack.enter_context(
+        self.servers = {
+            "postgres": self.enter_context(PostgresServer(max_prepared_transactions="16")),
+            "mysql": self.enter_context(
                 new_mysql(sync_binlog="1", innodb_flush_log_at_trx_commit="1")
             ),
         }
-        urls = {name: new_database(server, SCHEMA) for name, server in servers.items()}
-        for name, url in urls.items():
+        self.urls = {name: new_database(server, SCHEMA) for name, server in self.servers.items()}
+        for name, url in self.urls.items():
             monkeypatch.setenv(f"RAYTX_{name.upper()}_URL", url)
-        stack.callback(raytx, "down")
-        raytx("up", "--app", "mixed_banks:app", "--no-dashboard")
-        client = stack.enter_context(connect(tmp_path / "data", start=False))
-        victims = VICTIMS * max(TRANSFERS // 500, 1)
+
+    def raytx(self, data, *words):
+        return run(self.code, "-m", "raytx.cli.main", *words, "--data", str(data))
+
+    def transfer_during(self, client, faults, cause):
+        """Make all transfers, and call `cause` with each fault, at even intervals."""
+
+        def place(number):
+            order, limit_ms = order_of(number).model_dump(), PATIENCE_S * 1_000
+            handle = client.submit("transfer", order, key=str(number), deadline_ms=limit_ms)
+            self.codes[number] = handle.applied().answer(PATIENCE_S).code
+
         with ThreadPoolExecutor(CALLERS) as callers:
             placed = callers.map(place, range(TRANSFERS))
-            for at, name in enumerate(victims, 1):
-                due = at * TRANSFERS // (len(victims) + 2)
-                until(lambda due=due: len(codes) >= due, timeout_s=PATIENCE_S)
-                if name not in servers:
-                    kill(client, name)
-                    continue
-                url = urls[name]
-                until(lambda url=url: on(url).prepared(url) or len(codes) == TRANSFERS)
-                servers[name].stop()
-                servers[name].start()
-                votes_in_crashes[name] += len(on(url).prepared(url))
+            for at, fault in enumerate(faults, 1):
+                due = at * TRANSFERS // (len(faults) + 2)
+                until(lambda due=due: len(self.codes) >= due, timeout_s=PATIENCE_S)
+                cause(fault)
             list(placed)
-        committed = [order_of(number) for number, refusal in codes.items() if not refusal]
-        for bank, url in urls.items():
-            until(lambda url=url: on(url).prepared(url), [])
+
+    def votes(self, bank):
+        return on(self.urls[bank]).prepared(self.urls[bank])
+
+    def wait_for_a_vote(self, bank):
+        until(lambda: self.votes(bank) or len(self.codes) == TRANSFERS)
+
+    def check(self, data, *remarks):
+        committed = [order_of(number) for number, refusal in self.codes.items() if not refusal]
+        for bank, url in self.urls.items():
+            until(partial(self.votes, bank), [])
             found = [rows_of(url, f"SELECT * FROM {table}") for table in ("entries", "accounts")]
             assert found == books_of(bank, committed)
-        assert json.loads("".join(raytx("audit", "--json")))["ok"]
-        version = servers["mysql"].sql("SELECT VERSION()")
-    firsts = Counter(one.first for one in committed)
-    print(version, Counter(codes.values()), firsts, victims, votes_in_crashes)  # noqa: T201 - for a long run
-    assert set(codes.values()) == {"", "NO_FUNDS"}
-    assert len(committed) >= 0.85 * TRANSFERS
+        assert json.loads("".join(self.raytx(data, "audit", "--json")))["ok"]
+        version = self.servers["mysql"].sql("SELECT VERSION()")
+        firsts = Counter(one.first for one in committed)
+        print(version, Counter(self.codes.values()), firsts, *remarks)  # noqa: T201 - for a long run
+        assert set(self.codes.values()) == {"", "NO_FUNDS"}
+        assert len(committed) >= 0.85 * TRANSFERS
+
+
+@pytest.fixture
+def banks(new_mysql, postgres_installed, tmp_path, monkeypatch):
+    with Banks(new_mysql, tmp_path, monkeypatch) as found:
+        yield found
+
+
+def test_the_books_are_exact_and_nothing_stays_prepared(banks, tmp_path):
+    def crash(name):
+        if name not in banks.servers:
+            kill(client, name)
+            return
+        banks.wait_for_a_vote(name)
+        banks.servers[name].stop()
+        banks.servers[name].start()
+        votes_in_crashes[name] += len(banks.votes(name))
+
+    data, victims = tmp_path / "data", VICTIMS * max(TRANSFERS // 500, 1)
+    votes_in_crashes = Counter()
+    banks.callback(banks.raytx, data, "down")
+    banks.raytx(data, "up", "--app", "mixed_banks:app", "--no-dashboard")
+    with connect(data, start=False) as client:
+        banks.transfer_during(client, victims, crash)
+    banks.check(data, victims, votes_in_crashes)
+
+
+@needs_containers
+def test_a_standby_finishes_the_votes_of_a_dead_or_frozen_replica(
+    banks, postgres_url, tmp_path, monkeypatch
+):
+    def take_over(kind):
+        banks.wait_for_a_vote("mysql")
+        with replicas.lose_active(kind):
+            # A frozen replica keeps its sessions, and must not keep their rows.
+            due = min(len(banks.codes) + 2 * CALLERS, TRANSFERS)
+            until(lambda: len(banks.codes) >= due, timeout_s=PATIENCE_S)
+
+    monkeypatch.setenv("PYTHONPATH", str(banks.code), prepend=os.pathsep)
+    with ReplicaSet(postgres_url, "mixed_banks:app", tmp_path) as replicas:
+        replicas.add(3)
+        with connect(postgres_url, start=False) as client:
+            banks.transfer_during(client, (FaultKind.FREEZE, FaultKind.NODE), take_over)
+        banks.check(postgres_url)
+        banks.raytx(postgres_url, "down")
+        assert replicas.problems_after_down() == []

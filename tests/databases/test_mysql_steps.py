@@ -267,6 +267,19 @@ def test_each_flow_begins_with_the_session_of_a_new_connection(url, steps_of):
     assert first.startswith("7 REAL_AS_FLOAT")
 
 
+def test_an_inserted_id_survives_commits_and_steps_but_not_the_flow(steps, url):
+    def insert(db):
+        send("INSERT INTO numbered VALUES ()")(db)
+        db.commit()
+        return latest(db)
+
+    sql(url, "CREATE TABLE numbered (id serial) AUTO_INCREMENT = 41")
+    latest = send("SELECT LAST_INSERT_ID()")
+    assert (steps.run(insert), steps.run(latest)) == (41, 41)
+    steps.commit()
+    assert steps.run(latest) == 0
+
+
 def test_a_connection_that_outlives_its_handler_is_useless(steps):
     db = steps.run(lambda db: db)
     with pytest.raises(RuntimeError, match="has returned"):
@@ -394,6 +407,17 @@ def test_the_holder_of_an_inserted_row_is_found_before_and_after_its_seal(steps,
         assert steps.seal() is None
         assert watcher.waits() == {waiter: ["a prepared transaction (see XA RECOVER)"]}
         steps.abort()
+
+
+def test_a_holder_with_further_named_locks_is_still_known_by_its_ticket(url, connect):
+    watcher = connect("store")
+    with ThreadPoolExecutor() as pool, MYSQL.transaction(url) as holder:
+        # The server lists them in no particular order.
+        others = [f"GET_LOCK('other{number}', 0)" for number in range(200)]
+        holder.execute(f"DO {', '.join([*others[:100], watcher.naming(7), *others[100:]])}")
+        holder.execute(add("a"))
+        pool.submit(sql, url, add("a"))
+        assert list(until(watcher.waits).values()) == [[7]]
 
 
 def test_a_purge_keeps_the_newest_receipt_and_passes_a_vote(steps, connect):

@@ -232,7 +232,9 @@ class MysqlConnection:
             return {}
         waits, sessions = self.rows(WAITS), dict[str, Blocker]()
         for thread, pid, _, name in self.rows(_SESSIONS):
-            sessions[thread] = self._ticket_of(name) or f"another program (MySQL connection {pid})"
+            # A session has a row for each of its named locks, in any order.
+            known = sessions.get(thread, f"another program (MySQL connection {pid})")
+            sessions[thread] = self._ticket_of(name) or known
         found: Waits = {}
         for waiter, holder, is_vote in waits:
             if waiter in sessions:
