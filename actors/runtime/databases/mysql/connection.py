@@ -126,15 +126,16 @@ class MysqlConnection:
         return next((receipt.number for receipt in self._select(mine)), 0)
 
     def look_up(self, identity: str, after: str, extra: str) -> tuple[Receipt | None, int, str]:
-        """Run `after`, and return an order's receipt, `top`, and the value of `extra`."""
-        # Joining the two queries would need a temporary table, which costs more than both.
-        _, rows, ((top, value),) = self.link.rows_of_each(
-            after,
-            f"{SELECT} hex(steps), {_COLUMNS} FROM {self._own} AND {_is_receipt_of(identity)}",
-            f"{SELECT} ({self._top}), {extra} LIMIT 1",
+        """Run `after`, and return an order's receipt, `top`, and what the query `extra` finds."""
+        receipts = f"FROM {self._own} AND {_is_receipt_of(identity)}"
+        _, ((exists, top, value),) = self.link.rows_of_each(
+            after, f"{SELECT} EXISTS (SELECT 1 {receipts}) e, ({self._top}) t, ({extra}) x LIMIT 1"
         )
+        # Few orders have a receipt, and each query is expensive.
+        rows = self.rows(f"{SELECT} hex(steps), {_COLUMNS} {receipts}") if exists == "1" else []
         found = (_receipt_of(row)._replace(steps=bytes.fromhex(steps)) for steps, *row in rows)
-        return max(found, key=lambda receipt: receipt.number, default=None), int(top), value
+        receipt = max(found, key=lambda receipt: receipt.number, default=None)
+        return receipt, max(int(top), receipt.number if receipt else 0), value
 
     def find(self, prefix: str) -> Receipt | None:
         found = self._select(_is_receipt_of(prefix))

@@ -33,9 +33,9 @@ from raytx.orchestrator.storage.postgres.app_transaction import Timeouts, Transa
 T = TypeVar("T")
 
 # This rises with each new named lock, even if a stored routine has already released it.
-_NAMED_LOCKS: Final = """(SELECT count_alloc
+_NAMED_LOCKS: Final = """count_alloc
 FROM performance_schema.memory_summary_by_thread_by_event_name
-WHERE thread_id = PS_CURRENT_THREAD_ID() AND event_name = 'memory/sql/User_level_lock')"""
+WHERE thread_id = PS_CURRENT_THREAD_ID() AND event_name = 'memory/sql/User_level_lock'"""
 _YEAR_S: Final = 365 * 86_400
 _NOT_INNODB: Final = (
     "has written to a table that is not InnoDB, and that write stays although the flow aborts: "
@@ -77,7 +77,8 @@ class MysqlSession:
         self._is_checked, self._isolation = True, isolation or "read committed"
         level = f"transaction_isolation = '{self._isolation.replace(' ', '-')}'"
         limits = self._limits(timeouts, f"{level}, @raytx_name = {self.connection.naming(ticket)}")
-        receipt, top, self._named_locks = self.connection.look_up(identity, limits, _NAMED_LOCKS)
+        count = f"SELECT {_NAMED_LOCKS}"
+        receipt, top, self._named_locks = self.connection.look_up(identity, limits, count)
         return Began(receipt, top)
 
     def read(self, timeouts: Timeouts, query: Callable[..., T], *arguments: Any) -> T:
