@@ -3,57 +3,18 @@
 `RAYTX_TRANSFERS=1000 pytest -s tests/databases/test_mixed_banks.py` is a long run.
 """
 
-import json
 import os
-import random
-import shutil
 import signal
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
-from functools import partial
-from pathlib import Path
+from contextlib import suppress
 
-import psycopg
 import pytest
 
-from containers import needs_containers
-from databases.dialects import OnMysql, new_database, on
-from databases.mixed_banks import ACCOUNTS, OPENING, SCHEMA, Entry, Transfer
-from integration.user_programs import run
+from databases.bank_runs import TRANSFERS, BankRun
 from polling import until
 from raytx import connect
-from raytx.loadgen.chaos.fault_plan import FaultKind
-from raytx.loadgen.chaos.replica_set import ReplicaSet
-from raytx.testing.postgres_server import PostgresServer
 
-pytestmark = pytest.mark.slow
-TRANSFERS = int(os.environ.get("RAYTX_TRANSFERS", "150"))
 VICTIMS = ("mysql", "service-mysql", "shard-0", "postgres", "worker", "log", "service-postgres")
-CALLERS, PATIENCE_S = 12, 600
-
-
-def order_of(number: int) -> Transfer:
-    draw = random.Random(number)
-    amount = 100 * OPENING if number % 10 == 0 else draw.randint(1, 90)
-    first, second = draw.sample(["postgres", "mysql"], 2)
-    entry = Entry(number=number, account=draw.randrange(ACCOUNTS), amount=amount)
-    return Transfer(entry=entry, first=first, second=second)
-
-
-def rows_of(url: str, query: str) -> list[tuple]:
-    if url.startswith("mysql"):
-        return sorted(map(tuple, OnMysql().rows(url, query)))
-    with psycopg.connect(url) as db:
-        return sorted(db.execute(query))
-
-
-def books_of(bank: str, committed: list[Transfer]) -> list[list[tuple]]:
-    """Return the entries and the balances that these transfers must have left."""
-    signed = [(one.entry, 1 if one.first == bank else -1) for one in committed]
-    entries = sorted((entry.number, entry.account, sign * entry.amount) for entry, sign in signed)
-    sums = [sum(row[2] for row in entries if row[1] == account) for account in range(ACCOUNTS)]
-    return [entries, [(account, OPENING + change) for account, change in enumerate(sums)]]
 
 
 def kill(client, name: str) -> None:
@@ -65,71 +26,10 @@ def kill(client, name: str) -> None:
         os.kill(until(pid), signal.SIGKILL)
 
 
-class Banks(ExitStack):
-    """Both servers, the app's code in `code`, and the outcome of each transfer so far."""
-
-    def __init__(self, new_mysql, folder, monkeypatch):
-        super().__init__()
-        self.code, self.codes = folder / "code", {}
-        self.code.mkdir()
-        shutil.copy(Path(__file__).with_name("mixed_banks.py"), self.code)
-        # Even a killed process loses what it has not written, so these servers keep their defaults.
-        self.servers = {
-            "postgres": self.enter_context(PostgresServer(max_prepared_transactions="16")),
-            "mysql": self.enter_context(
-                new_mysql(sync_binlog="1", innodb_flush_log_at_trx_commit="1")
-            ),
-        }
-        self.urls = {name: new_database(server, SCHEMA) for name, server in self.servers.items()}
-        for name, url in self.urls.items():
-            monkeypatch.setenv(f"RAYTX_{name.upper()}_URL", url)
-
-    def raytx(self, data, *words):
-        return run(self.code, "-m", "raytx.cli.main", *words, "--data", str(data))
-
-    def transfer_during(self, client, faults, cause):
-        """Make all transfers, and call `cause` with each fault, at even intervals."""
-
-        def place(number):
-            order, limit_ms = order_of(number).model_dump(), PATIENCE_S * 1_000
-            handle = client.submit("transfer", order, key=str(number), deadline_ms=limit_ms)
-            self.codes[number] = handle.applied().answer(PATIENCE_S).code
-
-        with ThreadPoolExecutor(CALLERS) as callers:
-            placed = callers.map(place, range(TRANSFERS))
-            for at, fault in enumerate(faults, 1):
-                due = at * TRANSFERS // (len(faults) + 2)
-                until(lambda due=due: len(self.codes) >= due, timeout_s=PATIENCE_S)
-                cause(fault)
-            list(placed)
-
-    def votes(self, bank):
-        return on(self.urls[bank]).prepared(self.urls[bank])
-
-    def wait_for_a_vote(self, bank):
-        until(lambda: self.votes(bank) or len(self.codes) == TRANSFERS)
-
-    def check(self, data, *remarks):
-        committed = [order_of(number) for number, refusal in self.codes.items() if not refusal]
-        for bank, url in self.urls.items():
-            until(partial(self.votes, bank), [])
-            found = [rows_of(url, f"SELECT * FROM {table}") for table in ("entries", "accounts")]
-            assert found == books_of(bank, committed)
-        assert json.loads("".join(self.raytx(data, "audit", "--json")))["ok"]
-        version = self.servers["mysql"].sql("SELECT VERSION()")
-        firsts = Counter(one.first for one in committed)
-        print(version, Counter(self.codes.values()), firsts, *remarks)  # noqa: T201 - for a long run
-        assert set(self.codes.values()) == {"", "NO_FUNDS"}
-        assert len(committed) >= 0.85 * TRANSFERS
-
-
-@pytest.fixture
-def banks(new_mysql, postgres_installed, tmp_path, monkeypatch):
-    with Banks(new_mysql, tmp_path, monkeypatch) as found:
-        yield found
-
-
-def test_the_books_are_exact_and_nothing_stays_prepared(banks, tmp_path):
+@pytest.mark.slow
+def test_the_books_are_exact_and_nothing_stays_prepared(
+    new_mysql, postgres_installed, tmp_path, monkeypatch
+):
     def crash(name):
         if name not in banks.servers:
             kill(client, name)
@@ -141,29 +41,9 @@ def test_the_books_are_exact_and_nothing_stays_prepared(banks, tmp_path):
 
     data, victims = tmp_path / "data", VICTIMS * max(TRANSFERS // 500, 1)
     votes_in_crashes = Counter()
-    banks.callback(banks.raytx, data, "down")
-    banks.raytx(data, "up", "--app", "mixed_banks:app", "--no-dashboard")
-    with connect(data, start=False) as client:
-        banks.transfer_during(client, victims, crash)
-    banks.check(data, victims, votes_in_crashes)
-
-
-@needs_containers
-def test_a_standby_finishes_the_votes_of_a_dead_or_frozen_replica(
-    banks, postgres_url, tmp_path, monkeypatch
-):
-    def take_over(kind):
-        banks.wait_for_a_vote("mysql")
-        with replicas.lose_active(kind):
-            # A frozen replica keeps its sessions, and must not keep their rows.
-            due = min(len(banks.codes) + 2 * CALLERS, TRANSFERS)
-            until(lambda: len(banks.codes) >= due, timeout_s=PATIENCE_S)
-
-    monkeypatch.setenv("PYTHONPATH", str(banks.code), prepend=os.pathsep)
-    with ReplicaSet(postgres_url, "mixed_banks:app", tmp_path) as replicas:
-        replicas.add(3)
-        with connect(postgres_url, start=False) as client:
-            banks.transfer_during(client, (FaultKind.FREEZE, FaultKind.NODE), take_over)
-        banks.check(postgres_url)
-        banks.raytx(postgres_url, "down")
-        assert replicas.problems_after_down() == []
+    with BankRun(new_mysql, tmp_path, monkeypatch) as banks:
+        banks.callback(banks.raytx, data, "down")
+        banks.raytx(data, "up", "--app", "mixed_banks:app", "--no-dashboard")
+        with connect(data, start=False) as client:
+            banks.transfer_during(client, victims, crash)
+        banks.check(data, victims, votes_in_crashes)
