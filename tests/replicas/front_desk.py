@@ -9,7 +9,8 @@ import sqlalchemy
 import raytx
 from raytx_web import Join
 
-START_S_MAX = 20
+# An order waits while the replicas are stopped for a new data format.
+START_S_MAX = 120
 
 
 def shop():

@@ -82,6 +82,7 @@ class WebTier:
     def deploy(self, version):
         number = self._socket.fileno()
         command = ["gunicorn", "-b", f"fd://{number}", "-w", "4", f"front_desk:{self._name}()"]
+        command += ["--timeout", str(PATIENCE_S)]
         variables = self._site.paths[version]
         old, self._running = (
             self._running,
@@ -144,8 +145,21 @@ class Operations(ExitStack):
             self.add_replica()
             assert self.replicas.pop(0).stop() == 0
 
-    def raytx(self, *words):
-        command = Program(self, words[0], ["raytx.cli.main", *words], self.paths[__version__])
+    def stop_replicas(self, version=__version__):
+        assert [self.replicas.pop().stop() for _ in range(2)] == [0, 0]
+        self.raytx("down", version=version)
+
+    def upgrade_replicas(self, version):
+        """The data format has changed, so the old replicas must stop first."""
+        early = self.start_replica(version)
+        assert (early.process.wait(PATIENCE_S), "cannot join" in early.output) == (2, True)
+        self.stop_replicas(PREVIOUS_VERSION)
+        self.raytx("backup", str(self.folder / "backup"), version=PREVIOUS_VERSION)
+        for _ in range(2):
+            self.add_replica(version)
+
+    def raytx(self, *words, version=__version__):
+        command = Program(self, words[0], ["raytx.cli.main", *words], self.paths[version])
         assert command.process.wait(PATIENCE_S) == 0, command.output
         return command.output
 
@@ -214,7 +228,7 @@ def test_an_upgrade_a_rotation_a_restart_and_a_wrong_url_lose_no_order(site):
     site.callback(customers.has_left.set)
     customers.await_commits("on the previous release")
 
-    for upgrade in (site.bank.deploy, site.shop.deploy, lambda _: site.roll_out()):
+    for upgrade in (site.bank.deploy, site.shop.deploy, site.upgrade_replicas):
         upgrade(__version__)
         customers.await_commits("a part is upgraded")
     assert customers.failed == []
@@ -252,8 +266,7 @@ def test_an_upgrade_a_rotation_a_restart_and_a_wrong_url_lose_no_order(site):
     customers.join()
     site.raytx("pause", "--flow", "checkout", "--reason", "maintenance")
     until(lambda: site.raytx("list", "--state", "open", "--json").count("checkout"), 0)
-    assert [replica.stop() for replica in site.replicas] == [0, 0]
-    site.raytx("down")
+    site.stop_replicas()
     assert (site.entries(), customers.failed) == ([customers.started] * 2, [])
     assert site.services.sql("SELECT count(*) FROM pg_prepared_xacts") == 0
     site.raytx("audit")
