@@ -15,7 +15,9 @@ CORE = "raytx.orchestrator.core"
 FOLDERS = ("core", "wire")
 # Internal classes outside the core that have a new name.
 RENAMED = {"PostgresLane": "DatabaseLane"}
-_IMPORT = re.compile(rf"^( *)from ({re.escape(CORE)}[\w.]*) import (\([^)]*\)|[\w, ]+)", re.MULTILINE)
+_IMPORT = re.compile(
+    rf"^( *)from ({re.escape(CORE)}[\w.]*) import (\([^)]*\)|[\w, ]+)", re.MULTILINE
+)
 # The target of a patch or of a seeded bug, such as "MODULE.NAME" or "MODULE:NAME.method".
 _TARGET = re.compile(rf'(?<=")({re.escape(CORE)}[a-z_.]*)([.:])(\w+)(?=[."])')
 
@@ -26,20 +28,28 @@ class Locations:
     def __init__(self, tree: Path) -> None:
         self._defined: dict[str, set[str]] = {}
         self._imported: dict[str, set[str]] = {}
-        for path in (path for folder in FOLDERS for path in (tree / "orchestrator" / folder).rglob("*.py")):
+        for path in (
+            path for folder in FOLDERS for path in (tree / "orchestrator" / folder).rglob("*.py")
+        ):
             module = ".".join(("raytx", *path.relative_to(tree).with_suffix("").parts))
             body = ast.parse(path.read_text()).body
             self._defined[module] = {name for node in body for name in _defined_by(node)}
-            self._imported[module] = {one.name for node in body if isinstance(node, ast.ImportFrom) for one in node.names}
+            self._imported[module] = {
+                one.name for node in body if isinstance(node, ast.ImportFrom) for one in node.names
+            }
 
     def of(self, module: str, name: str) -> str:
         """Return where to import a name that was in `module`. An unknown name stays there, and so fails."""
         if f"{module}.{name}" in self._defined or self._has(module, name):
             return module
         stem = module.rpartition(".")[2]
-        as_module = [other.rpartition(".")[0] for other in self._defined if other.endswith(f".{name}")]
+        as_module = [
+            other.rpartition(".")[0] for other in self._defined if other.endswith(f".{name}")
+        ]
         # A patch of an imported name works only in the module that has imported it.
-        moved = [other for other in self._defined if stem in other.split(".") and self._has(other, name)]
+        moved = [
+            other for other in self._defined if stem in other.split(".") and self._has(other, name)
+        ]
         defining = [other for other, names in self._defined.items() if name in names]
         return min(as_module or moved or defining or [module])
 
@@ -51,7 +61,9 @@ def adapt(tree: Path) -> None:
     for path in tree.glob("tests/*/orchestrator/core/**/test_*.py"):
         path.unlink()
     locations = Locations(tree)
-    for path in (path for folder in ("tests", "docs", "benchmarks") for path in (tree / folder).rglob("*.py")):
+    for path in (
+        path for folder in ("tests", "docs", "benchmarks") for path in (tree / folder).rglob("*.py")
+    ):
         text = path.read_text()
         if (changed := relocated(text, locations)) != text:
             path.write_text(changed)
@@ -64,7 +76,9 @@ def relocated(text: str, locations: Locations) -> str:
         homes = [locations.of(module, name.split()[0]) for name in names]
         if set(homes) == {module}:
             return found[0]
-        return "\n".join(f"{indent}from {home} import {name}" for home, name in zip(homes, names, strict=True))
+        return "\n".join(
+            f"{indent}from {home} import {name}" for home, name in zip(homes, names, strict=True)
+        )
 
     for old, new in RENAMED.items():
         text = text.replace(old, new)
@@ -74,7 +88,11 @@ def relocated(text: str, locations: Locations) -> str:
 
 def _defined_by(node: ast.stmt) -> list[str]:
     if isinstance(node, ast.Assign | ast.AnnAssign):
-        return [one.id for one in ast.walk(node) if isinstance(one, ast.Name) and isinstance(one.ctx, ast.Store)]
+        return [
+            one.id
+            for one in ast.walk(node)
+            if isinstance(one, ast.Name) and isinstance(one.ctx, ast.Store)
+        ]
     return [node.name] if isinstance(node, ast.FunctionDef | ast.ClassDef) else []
 
 

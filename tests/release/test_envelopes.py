@@ -15,7 +15,9 @@ from release.stored_formats import WAIT_S, lost
 from web_services.web_banks import WebBanksRig
 
 RECORDED = {release: json.loads(stored(release).read_text()) for release in ("24ec799", "417db3c4")}
-RECORDED_OPEN = {release: json.loads(stored(release, "open_envelopes").read_text()) for release in ("417db3c4",)}
+RECORDED_OPEN = {
+    release: json.loads(stored(release, "open_envelopes").read_text()) for release in ("417db3c4",)
+}
 
 
 @pytest.fixture(scope="module")
@@ -38,8 +40,16 @@ def test_the_middleware_answers_a_released_envelope_as_before(rig, release, name
     sql(rig.east.url, RECEIPTS_TABLE)
     with psycopg.connect(rig.east.url, autocommit=True) as db:
         db.execute("SELECT pg_advisory_lock(%s)", [envelope["claim"]])
-        response = httpx2.post(f"{rig.site.url}/_raytx/v1", content=then["envelope"], headers=then["headers"], trust_env=False)
-        assert (response.headers["raytx-version"], response.headers["raytx-claim"]) == ("1", str(envelope["claim"]))
+        response = httpx2.post(
+            f"{rig.site.url}/_raytx/v1",
+            content=then["envelope"],
+            headers=then["headers"],
+            trust_env=False,
+        )
+        assert (response.headers["raytx-version"], response.headers["raytx-claim"]) == (
+            "1",
+            str(envelope["claim"]),
+        )
         # Release 0.5.0 ignores the responses of a refusal.
         if answer["outcome"] == "refused" and release == "24ec799":
             del answer["responses"]
@@ -73,24 +83,35 @@ def test_the_middleware_keeps_a_released_transaction_open_as_before(rig, release
     with psycopg.connect(rig.east.url, autocommit=True) as db:
         db.execute("SELECT pg_advisory_lock(%s)", [envelopes[0]["claim"]])
         with httpx2.stream(
-            "POST", f"{rig.site.url}/_raytx/v1", content=then["envelopes"][0], headers=then["headers"], timeout=WAIT_S, trust_env=False
+            "POST",
+            f"{rig.site.url}/_raytx/v1",
+            content=then["envelopes"][0],
+            headers=then["headers"],
+            timeout=WAIT_S,
+            trust_env=False,
         ) as response:
             assert lost(then["response_headers"], dict(response.headers)) == []
             events = replayed(db, envelopes, then["rows"], events_in(response.iter_lines()))
         assert lost(then["events"], events) == []
         if events[-1]["outcome"] == "prepared":
-            assert committed_receipts(db, envelopes[-1]) == [tuple(envelopes[-1]["prepare"]["receipt"])]
+            assert committed_receipts(db, envelopes[-1]) == [
+                tuple(envelopes[-1]["prepare"]["receipt"])
+            ]
     assert (rig.balances(1)[0], rig.prepared()[0]) == (then["result"][2], 0)
 
 
 @pytest.mark.parametrize("name", FLOWS)
 @pytest.mark.parametrize("release", RECORDED_OPEN)
-def test_raytx_continues_an_open_transaction_as_released_and_understands_the_released_events(rig, release, name):
+def test_raytx_continues_an_open_transaction_as_released_and_understands_the_released_events(
+    rig, release, name
+):
     then = RECORDED_OPEN[release][name]
     released = iter(then["events"])
     tap = Tap(rig, lambda event: next(released) | {"claim": event["claim"]})
     assert result_through(tap, rig, name) == then["result"]
-    for before, now in zip(map(json.loads, then["envelopes"]), map(json.loads, tap.envelopes), strict=True):
+    for before, now in zip(
+        map(json.loads, then["envelopes"]), map(json.loads, tap.envelopes), strict=True
+    ):
         assert lost(types_of(before), types_of(now)) == []
         assert lost(requests_at(rig.site.url, before), now["requests"]) == []
         # An envelope without `open` is the seal.
@@ -101,7 +122,10 @@ def replayed(db, envelopes, rows, stream):
     """Deliver each later envelope after the answer to the previous one, then free the last claim. Return all events."""
     events = [next(stream)]
     for (last, envelope), row in zip(pairwise(envelopes), rows, strict=True):
-        db.execute("INSERT INTO raytx_receipts SELECT * FROM json_populate_record(NULL::raytx_receipts, %s)", [json.dumps(row)])
+        db.execute(
+            "INSERT INTO raytx_receipts SELECT * FROM json_populate_record(NULL::raytx_receipts, %s)",
+            [json.dumps(row)],
+        )
         db.execute("SELECT pg_advisory_lock(%s)", [envelope["claim"]])
         db.execute("SELECT pg_advisory_unlock(%s)", [last["claim"]])
         events.append(next(stream))
@@ -112,12 +136,17 @@ def replayed(db, envelopes, rows, stream):
 
 def committed_receipts(db, envelope):
     db.execute(f"COMMIT PREPARED '{envelope['prepare']['name']}'")
-    return db.execute("SELECT store, identity, txn, execution::text, number::text FROM raytx_receipts").fetchall()
+    return db.execute(
+        "SELECT store, identity, txn, execution::text, number::text FROM raytx_receipts"
+    ).fetchall()
 
 
 def requests_at(url, envelope):
     """The requests of a recorded envelope, with the address that the app has now."""
-    return [one | {"cookies": one["cookies"] | {"base_url": url}} if "cookies" in one else one for one in envelope["requests"]]
+    return [
+        one | {"cookies": one["cookies"] | {"base_url": url}} if "cookies" in one else one
+        for one in envelope["requests"]
+    ]
 
 
 def types_of(value):
