@@ -22,6 +22,7 @@ from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.orchestrator.storage.postgres.app_transaction import is_conflict
 from raytx.testing import SqlServiceBench
 from raytx.testing.contract.side_effects import NondeterminismCheck
+from raytx_web.lending.escapes import watch_engines
 from sql_example import FILES, own_tables
 
 SCHEMA = "CREATE TABLE people (email text PRIMARY KEY, extra jsonb, seen timestamptz)"
@@ -171,6 +172,14 @@ def test_the_clock_is_reported_in_a_columns_default_but_not_in_sqlalchemys_timer
     people = Table("people", MetaData(), Column("email", Text), seen)
     check.run(lambda: run(bench, lambda db: db.add(Person(email=ANN))))
     assert check.first_use() == ""
+    check.run(lambda: run(bench, lambda db: db.execute(people.insert(), {"email": BOB}).close()))
+    assert "the time (now) in test_orms.py" in check.first_use()
+
+
+def test_the_clock_is_reported_at_the_apps_line_if_the_middleware_watches_engines(bench) -> None:
+    watch_engines()
+    check, seen = NondeterminismCheck(), Column("seen", DateTime, default=datetime.now)
+    people = Table("people", MetaData(), Column("email", Text), seen)
     check.run(lambda: run(bench, lambda db: db.execute(people.insert(), {"email": BOB}).close()))
     assert "the time (now) in test_orms.py" in check.first_use()
 

@@ -71,6 +71,7 @@ _RUNTIME = (
     "raytx.actors.runtime.",
     "raytx.testing.",
     "raytx.checkers.",
+    "raytx_web.",
 )
 _LIBRARIES = tuple(sysconfig.get_paths()[name] for name in ("stdlib", "purelib", "platlib"))
 # The instance behind the functions of the module `random`.
