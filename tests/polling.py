@@ -3,8 +3,9 @@
 import asyncio
 import time
 
-# Only a failing test waits this long, so the limit can suit the slowest machine.
-TIMEOUT_S = 120
+# Only a failing test waits this long, so the limit can suit the slowest machine. On two cores that
+# other tests keep busy, a replica starts about seven times slower than the 30 s it needs alone.
+TIMEOUT_S = 300
 _PAUSE_S_MAX = 0.1
 _ANY_TRUE_VALUE = object()
 
