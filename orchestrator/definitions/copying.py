@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import fields
+from types import FunctionType
 from typing import Any, Self
 
 
@@ -23,6 +24,11 @@ class Copyable:
 
 
 def _fill(clone: object, original: Any, copied: Callable[[Any], Any]) -> None:
-    values = {field.name: getattr(original, field.name) for field in fields(original)}
+    values = {
+        field.name: getattr(original, field.name)
+        for field in fields(original)
+        # A subclass may have a member with the name of a field that a later release has added.
+        if not isinstance(getattr(type(original), field.name, None), property | FunctionType)
+    }
     for name, value in (values | getattr(original, "__dict__", {})).items():
         object.__setattr__(clone, name, copied(value))

@@ -2,10 +2,10 @@
 
 from raytx.doctor import Diagnosis, Health
 from raytx.lending.hazards import DECLARE_EDITION, NO_EDITION_NOTE
-from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.app import App, edition_of
 
 
 def examine_edition(app: App | None) -> list[Diagnosis]:
-    if app is None or app.edition is not None:
+    if app is None or edition_of(app) is not None:
         return []
     return [Diagnosis("edition", Health.WARN, NO_EDITION_NOTE, DECLARE_EDITION)]
