@@ -12,8 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from manual import block_with, write_examples
-
-WAIT_S_MAX = 300
+from polling import WAIT_S
 
 
 class Shell(ExitStack):
@@ -63,7 +62,7 @@ class Shell(ExitStack):
             env=self.environment,
             capture_output=True,
             text=True,
-            timeout=WAIT_S_MAX,
+            timeout=WAIT_S,
             check=False,
         )
         assert ended.returncode == 0, f"{command}\n{ended.stdout}{ended.stderr}"
@@ -81,7 +80,7 @@ class Shell(ExitStack):
             )
         )
         self.callback(server.terminate)
-        deadline = time.monotonic() + WAIT_S_MAX
+        deadline = time.monotonic() + WAIT_S
         while server.poll() is None and time.monotonic() < deadline:
             with socket.socket() as probe:
                 if probe.connect_ex(("127.0.0.1", self.port)) == 0:

@@ -3,14 +3,14 @@
 import asyncio
 import time
 
-# Only a failing test waits this long, so the limit can suit the slowest machine. On two cores that
-# other tests keep busy, a replica starts about seven times slower than the 30 s it needs alone.
-TIMEOUT_S = 300
+# The limit of every wait that should succeed. Only a failing test waits this long, so it can suit
+# the slowest machine: on two busy cores, a replica that needs 30 s alone can take 200 s to start.
+WAIT_S = 300
 _PAUSE_S_MAX = 0.1
 _ANY_TRUE_VALUE = object()
 
 
-def until(read, expected=_ANY_TRUE_VALUE, *, timeout_s=TIMEOUT_S):
+def until(read, expected=_ANY_TRUE_VALUE, *, timeout_s=WAIT_S):
     """Call `read` until it returns `expected`, or by default any true value; return that value."""
     wait = _Wait(expected, timeout_s)
     while not wait.is_over(value := read()):
@@ -18,7 +18,7 @@ def until(read, expected=_ANY_TRUE_VALUE, *, timeout_s=TIMEOUT_S):
     return value
 
 
-async def async_until(read, expected=_ANY_TRUE_VALUE, *, timeout_s=TIMEOUT_S):
+async def async_until(read, expected=_ANY_TRUE_VALUE, *, timeout_s=WAIT_S):
     """Like `until`, but lets the event loop's other tasks run."""
     wait = _Wait(expected, timeout_s)
     while not wait.is_over(value := read()):

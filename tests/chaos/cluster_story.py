@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 import time
 
-from integration.two_machines import APP, WAIT_S_MAX, Site, draw
+from integration.two_machines import APP, Site, draw
 from integration.two_machines import site as site
+from polling import WAIT_S
 from raytx import connect
 from raytx.deploy.record import POLL_S
 from raytx.deploy.start_stop import bring_down
@@ -44,7 +45,7 @@ def test_a_client_survives_a_cut_off_node_a_reload_and_a_lost_head(site: Site) -
         site.cluster.boot(head)
         site.plug_in(head)
         run = client.deployment.run
-        until_s = time.monotonic() + WAIT_S_MAX
+        until_s = time.monotonic() + WAIT_S
         while place.running().run == run and time.monotonic() < until_s:
             time.sleep(POLL_S)
         assert place.running().run != run
@@ -71,7 +72,7 @@ def test_no_supervisor_starts_code_that_would_change_an_open_transaction(site: S
     site.raytx(worker, up)
     with connect(site.url) as client:
         handle = client.submit("draw", {}, key="k1")
-        until_s = time.monotonic() + WAIT_S_MAX
+        until_s = time.monotonic() + WAIT_S
         while "preparing" not in site.raytx(worker, "list").stdout:
             assert time.monotonic() < until_s
 
@@ -87,5 +88,5 @@ def test_no_supervisor_starts_code_that_would_change_an_open_transaction(site: S
 
         install(worker, APP)
         site.raytx(worker, up)
-        assert handle.outcome(WAIT_S_MAX).results["draw"]["number"] == 1
+        assert handle.outcome(WAIT_S).results["draw"]["number"] == 1
     assert bring_down(place)

@@ -20,7 +20,7 @@ import time
 from collections import Counter
 from contextlib import ExitStack, closing, contextmanager
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import connect
 from raytx.loadgen.chaos.campaign import CliDeployment
 from raytx.loadgen.chaos.chaos_workload import make_workload
@@ -35,7 +35,6 @@ from raytx.testing.postgres_server import PostgresServer
 
 REFUSED = "E_UNAVAILABLE: the transaction log is waiting for the database"
 ORDERS = 300
-WAIT_S_MAX = 120
 
 
 def raytx(command, place):
@@ -56,7 +55,7 @@ class Orders:
         self.workload = make_workload("away", 1, ORDERS, parse_lines("1-2"))
         self.accepted, self.refused = [], []
         for books in self.workload.seed_inputs():
-            assert client.submit("open_books", books).outcome(WAIT_S_MAX).committed
+            assert client.submit("open_books", books).outcome(WAIT_S).committed
 
     def submit(self):
         work = self.workload.work(next(self.numbers))
@@ -73,7 +72,7 @@ class Orders:
         found = Counter()
         for handle in self.accepted:
             try:
-                found[handle.outcome(WAIT_S_MAX).code or "COMMITTED"] += 1
+                found[handle.outcome(WAIT_S).code or "COMMITTED"] += 1
             except RefusedForNowError:
                 self.refused.append(handle.key)
         return found
@@ -108,7 +107,7 @@ def live_through(outage, seconds, place, orders):
         print("refused after", seconds_until(lambda: orders.attempt(0.5).startswith(REFUSED)), "s")
         while (left_s := end_s - time.monotonic()) > 0:
             time.sleep(min(left_s, 10))
-            assert orders.attempt(WAIT_S_MAX).startswith(REFUSED)
+            assert orders.attempt(WAIT_S).startswith(REFUSED)
         status = raytx("status", place)
         print("status:", *(one["what"] for one in status["advice"]), sep="\n  ")
         assert not status["healthy"]
@@ -116,7 +115,7 @@ def live_through(outage, seconds, place, orders):
         assert {name: targets.actor(name) for name in processes} == processes, "one has restarted"
     print(
         "a new order committed after",
-        seconds_until(lambda: orders.attempt(WAIT_S_MAX) == "COMMITTED"),
+        seconds_until(lambda: orders.attempt(WAIT_S) == "COMMITTED"),
         "s",
     )
 

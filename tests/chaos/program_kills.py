@@ -19,6 +19,7 @@ import time
 from collections import deque
 from pathlib import Path
 
+from polling import WAIT_S
 from raytx import Client, DefiniteError, connect
 from raytx.admin.audit import audit
 from raytx.orchestrator.storage.engines import place_at
@@ -31,7 +32,6 @@ from integration.shop import POOR, order
 APP = "raytx.actors.shop:app"
 IN_FLIGHT = 32
 LOOKUPS_AT_ONCE = 256
-WAIT_S = 120
 BOOKS = {
     "stock": [{"sku": "85123A", "quantity": 1_000_000}],
     "accounts": [{"account": "13047", "amount_minor": 10**9}, {"account": POOR, "amount_minor": 1}],

@@ -15,6 +15,7 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from databases.banks import new_database, sql
+from polling import WAIT_S
 from raytx import connect
 from release.envelopes import banks_server
 from web_services.three_banks import NAMES
@@ -25,7 +26,7 @@ OUTAGE_S, ORDERS, ORDERS_PER_S = 20, 120, 4
 
 def longest_wait_s(site, has_ended):
     longest_s = 0
-    with httpx2.Client(base_url=site.url, trust_env=False, timeout=60) as http:
+    with httpx2.Client(base_url=site.url, trust_env=False, timeout=WAIT_S) as http:
         for number in count():
             response = http.post(f"/accounts/{number % 10}", json={"amount": 0}).raise_for_status()
             longest_s = max(longest_s, response.elapsed.total_seconds())
@@ -66,7 +67,7 @@ def test_an_outage_stays_where_it_is(kind, tmp_path, monkeypatch):
         waits = [pool.submit(longest_wait_s, site, has_ended) for site in sites[:2] * 2]
         outage, began_s = pool.submit(fail, sites[2], kind, is_down), time.monotonic()
         for number in range(ORDERS):
-            client.start("checkout", {"number": number}, key=str(number)).answer(60)
+            client.start("checkout", {"number": number}, key=str(number)).answer(WAIT_S)
             time.sleep(1 / ORDERS_PER_S)
         outage.result()
         ended = [client.lookup(key=str(n)).applied().answer(400) for n in range(ORDERS)]

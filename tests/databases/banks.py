@@ -9,6 +9,7 @@ from pydantic import BaseModel
 from databases.dialects import OnMysql, OnPostgres, on
 from databases.dialects import new_database as new_database
 from databases.dialects import sql as sql
+from polling import WAIT_S
 from raytx import (
     App,
     Call,
@@ -24,9 +25,8 @@ from raytx import (
 )
 
 SCHEMA = OnPostgres.SCHEMA
-PATIENCE_S = 120
 # With the default attempt timeout, a pause of one second would use up the only attempt.
-ONCE = RetryPolicy(attempts_max=1, attempt_timeout_ms=PATIENCE_S * 1_000)
+ONCE = RetryPolicy(attempts_max=1, attempt_timeout_ms=WAIT_S * 1_000)
 
 
 class Bank(DatabaseService):
@@ -149,7 +149,7 @@ class BanksRig(ExitStack):
         )
 
     def run(self, function, *arguments, **options):
-        return self.submit(function, *arguments, **options).applied().answer(PATIENCE_S)
+        return self.submit(function, *arguments, **options).applied().answer(WAIT_S)
 
     def balances(self, account: int = 0) -> list[int]:
         return [sql(url, f"SELECT balance FROM accounts WHERE id = {account}") for url in self.urls]

@@ -2,9 +2,9 @@
 
 import pytest
 
-from databases.banks import PATIENCE_S, sql, transfer
+from databases.banks import sql, transfer
 from databases.incidents import purchase
-from polling import until
+from polling import WAIT_S, until
 from raytx import IndefiniteError, ServiceAudit
 from raytx.admin.backup import copy_deployment
 from raytx.orchestrator.storage.engines import place_at
@@ -21,7 +21,7 @@ def test_the_audit_passes_under_load_and_runs_the_services_own_checks(rig, ops):
     rig.east.audit = rig.west.audit = total
     for handle in [rig.submit(transfer, 40, number % 3) for number in range(12)]:
         assert ops.violations() == []
-        handle.applied().answer(PATIENCE_S)
+        handle.applied().answer(WAIT_S)
     rig.stop()
     report = ops.audit()
     assert (report.ok, report.committed, report.totals["sum"]) == (True, 6, 2_000)

@@ -2,7 +2,8 @@
 
 import pytest
 
-from databases.banks import PATIENCE_S, transfer
+from databases.banks import transfer
+from polling import WAIT_S
 from raytx.actors.runtime.databases.lane import DatabaseLane
 from raytx.actors.runtime.handlers.suspects import CRASHES_MAX
 
@@ -24,7 +25,7 @@ def test_only_the_guilty_step_is_refused(rig, monkeypatch):
     crashes, run = [], DatabaseLane._run
     monkeypatch.setattr(DatabaseLane, "_run", crash_in_run)
     handles = [rig.submit(bad), *(rig.submit(transfer, 1, account) for account in range(4))]
-    codes = [handle.outcome(PATIENCE_S).code for handle in handles]
+    codes = [handle.outcome(WAIT_S).code for handle in handles]
     assert codes == ["E_QUARANTINED", "", "", "", ""]
     # A service records its steps only once it has crashed.
     assert len(crashes) == 1 + CRASHES_MAX

@@ -12,8 +12,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from sqlalchemy.util import await_only
 
-from databases.banks import PATIENCE_S, sql, transfer
+from databases.banks import sql, transfer
 from databases.stacks import DRIVERS, AsyncOrm, Note, Orm, Plain, new_engine, service_on
+from polling import WAIT_S
 from raytx import DatabaseService, DefiniteError
 from raytx.actors.runtime.databases.jobs import Answer, FailureCause
 
@@ -51,7 +52,7 @@ def test_flows_and_queries_need_only_the_engine_and_survive_lost_connections(rig
     rig.east, codes = Teller(), []
     for left in (40, 10):
         handles = [rig.submit(transfer, 30).applied() for _ in range(2)]
-        codes += [handle.answer(PATIENCE_S).code for handle in handles]
+        codes += [handle.answer(WAIT_S).code for handle in handles]
         assert rig.client.query(rig.east.query_balance, None).answer() == left
         sql(rig.urls[0], END_OTHERS)
     assert (sorted(codes), rig.balances()) == (["", "", "", "NO_FUNDS"], [10, 190])

@@ -5,8 +5,8 @@ from datetime import timedelta
 
 import pytest
 
-from databases.banks import ONCE, PATIENCE_S, sql, transfer
-from polling import until
+from databases.banks import ONCE, sql, transfer
+from polling import WAIT_S, until
 from raytx import DefiniteError, StepError
 
 pytestmark = pytest.mark.each_dialect
@@ -102,7 +102,7 @@ def test_deadlocks_across_databases_need_no_lock_timeout(rig, connections):
     for bank in (rig.east, rig.west):
         bank.connections_max, bank.lock_timeout_ms, bank.statement_timeout_ms = connections, 0, 0
     handles = [rig.submit(order, direction).applied() for direction in (1, -1) * 4]
-    assert {one.answer(PATIENCE_S).code for one in handles} == {""}
+    assert {one.answer(WAIT_S).code for one in handles} == {""}
     assert (rig.balances(), rig.cards.calls.count("prepare visa")) == ([108, 108], 8)
 
 
@@ -113,7 +113,7 @@ def test_a_flow_runs_again_until_another_program_releases_its_row(rig):
         other.execute("UPDATE accounts SET balance = 50")
         handle = rig.submit(transfer, 5)
         until(lambda: rig.west.calls > 2)
-    assert handle.outcome(PATIENCE_S).value == [105, 45]
+    assert handle.outcome(WAIT_S).value == [105, 45]
 
 
 @pytest.mark.parametrize(

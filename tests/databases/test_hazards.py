@@ -16,6 +16,7 @@ from databases.banks import sql
 from databases.stacks import DRIVERS, Note, Orm, Plain, new_engine, service_on
 from django_setup import set_up_django
 from hazard_modes import EditionMode, check_refusal
+from polling import WAIT_S
 from raytx import DjangoService
 from raytx.actors.runtime.databases import jobs
 from raytx.lending import stale_reads
@@ -257,7 +258,7 @@ def test_a_thread_may_read_while_its_handler_blocks_the_connection(
 ):
     def rows():
         for name in "ab":
-            yield [pool.submit(lambda q: on(second, q).scalar(), f"SELECT '{name}'").result(30)]
+            yield [pool.submit(lambda q: on(second, q).scalar(), f"SELECT '{name}'").result(WAIT_S)]
 
     def work(db):
         if engine.dialect.is_async:

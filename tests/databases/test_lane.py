@@ -6,7 +6,8 @@ from dataclasses import replace
 import psycopg
 import pytest
 
-from databases.banks import ONCE, PATIENCE_S, Bank, sql, transfer
+from databases.banks import ONCE, Bank, sql, transfer
+from polling import WAIT_S
 from raytx import DefiniteError
 
 
@@ -71,7 +72,7 @@ def test_idle_connections_make_room_on_a_full_server(rig):
     rig.east.url = log_in(rig, "scarce", "CONNECTION LIMIT 3")
     for _ in range(2):
         handles = [rig.submit(transfer, 1, account).applied() for account in range(6)]
-        assert {one.answer(PATIENCE_S).message for one in handles} == {""}
+        assert {one.answer(WAIT_S).message for one in handles} == {""}
     assert rig.client.query(rig.east.query_run, "SELECT 1").answer() == "1"
 
 

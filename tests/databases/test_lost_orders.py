@@ -6,9 +6,9 @@ from contextlib import closing, contextmanager, nullcontext
 import pytest
 from psycopg.errors import LockNotAvailable
 
-from databases.banks import PATIENCE_S, Script, sql, transfer
+from databases.banks import Script, sql, transfer
 from databases.incidents import purchase
-from polling import until
+from polling import WAIT_S, until
 from raytx import Abort, DefiniteError, Settings, connect
 from raytx.actors.runtime.databases import actor, entries
 from raytx.actors.runtime.databases.jobs import Receipt, Vote
@@ -46,14 +46,14 @@ def test_a_lost_key_with_another_input_is_parked(rig, ops, cents):
     if cents == 11:
         until(lambda: "different request" in ops.await_parking().message)
         ops.operator.resolve("order", who="me", reason="served")
-    assert handle.applied().answer(PATIENCE_S).committed
+    assert handle.applied().answer(WAIT_S).committed
     assert (rig.balances(), ops.violations()) == ([90, 110], [])
 
 
 def lose_purchase(rig, ops, *, is_closed=False):
     assert rig.client
     ops.back_up()
-    lost = rig.submit(purchase, key="order").applied().answer(PATIENCE_S).transaction
+    lost = rig.submit(purchase, key="order").applied().answer(WAIT_S).transaction
     ops.restore()
     if is_closed:
         assert ops.operator.close_loss(who="me")
@@ -78,7 +78,7 @@ def test_a_lost_order_with_a_receipt_is_not_charged_twice(rig, ops, is_closed):
     ops.await_parking()
     until(rig.prepared, [0, 0])
     ops.operator.resolve("order", who="me", reason="served")
-    assert handle.applied().answer(PATIENCE_S).committed
+    assert handle.applied().answer(WAIT_S).committed
     assert rig.cards.calls == ["prepare card", "commit card", "prepare card"]
     assert (rig.balances(), ops.violations()) == ([90, 110], [])
 
@@ -87,9 +87,9 @@ def test_a_paid_order_cannot_be_cancelled_after_its_loss_is_closed(rig, ops):
     lose_purchase(rig, ops, is_closed=True)
     for _ in range(2):
         with pytest.raises(DefiniteError, match="E_TOO_LATE"):
-            rig.client.cancel(key="order").outcome(PATIENCE_S)
+            rig.client.cancel(key="order").outcome(WAIT_S)
         rig.stop()
-    assert rig.client.cancel(key="unused").outcome(PATIENCE_S).code == "E_CANCELLED"
+    assert rig.client.cancel(key="unused").outcome(WAIT_S).code == "E_CANCELLED"
 
 
 @contextmanager
@@ -110,7 +110,7 @@ def test_a_receipt_of_release_0_3_is_found_by_key(rig, ops, monkeypatch, note):
     if note == 2:
         assert "a different input" in ops.await_parking().message
         ops.operator.retry(["order"], who="me")
-    assert handle.applied().answer(PATIENCE_S).committed
+    assert handle.applied().answer(WAIT_S).committed
     assert (rig.balances(), ops.violations()) == ([90, 110], [])
 
 
@@ -137,7 +137,7 @@ def test_a_child_that_begins_again_finds_its_receipt(rig, ops, monkeypatch, is_o
     ops.operator.retry(["order"], who="me", served=[])
     until(lambda: (child := ops.stored(key)) and child.parked)
     ops.operator.retry([key], who="me", served=[])
-    assert rig.client.lookup(key=key).applied().answer(PATIENCE_S).committed
+    assert rig.client.lookup(key=key).applied().answer(WAIT_S).committed
     assert (rig.balances(), ops.violations()) == ([90, 110], [])
 
 
@@ -167,14 +167,14 @@ def test_a_child_that_begins_again_finds_the_receipt_of_its_lost_redrive(
         until(lambda: (found := ops.stored(key)) and found.ended_ms)
         is_faulty = not is_last
         assert ops.operator.redrive([key], who="me")[0].done == "done"
-        rig.client.lookup(key=key).applied().answer(PATIENCE_S)
+        rig.client.lookup(key=key).applied().answer(WAIT_S)
     assert rig.balances() == [90, 110]
     ops.restore()
     ops.await_parking()
     ops.operator.retry(["order"], who="me", served=[])
     until(lambda: (found := ops.stored(key)) and found.parked)
     ops.operator.retry([key], who="me", served=[])
-    assert rig.client.lookup(key=key).applied().answer(PATIENCE_S).committed
+    assert rig.client.lookup(key=key).applied().answer(WAIT_S).committed
     assert (rig.balances(), ops.violations()) == ([90, 110], [])
 
 
@@ -222,7 +222,7 @@ def test_a_new_order_waits_for_an_unused_database_without_its_locks(rig, ops, mo
         rig.client.cancel(key="order")
         until(lambda: cancels)
     rig.west.url = rig.urls[1]
-    assert handle.applied().answer(PATIENCE_S).code == code
+    assert handle.applied().answer(WAIT_S).code == code
     assert (rig.balances(), ops.violations()) == ([100 if code else 105, 100], [])
     assert ("rollback card" in rig.cards.calls) == bool(code)
 
@@ -239,7 +239,7 @@ def test_a_lost_receipt_lasts_until_the_loss_is_closed(rig, ops, monkeypatch):
     rig.settings, restored_ms = Settings(retention_ms=1_000), time.time() * 1_000
     until(lambda: watermark_after_other_work() > restored_ms + 1_000)
     with pytest.raises(DefiniteError, match="E_TOO_LATE"):
-        rig.client.cancel(key="order").outcome(PATIENCE_S)
+        rig.client.cancel(key="order").outcome(WAIT_S)
     assert {found.transaction for found in ops.audit().examples} == {lost}
     assert ops.operator.close_loss(who="me")
     assert ops.violations() == []
@@ -272,7 +272,7 @@ def test_a_key_with_an_old_id_is_kept_if_it_was_sealed_during_the_loss(rig, ops,
         ops.operator.retry(["order"], who="me", served=[])
     else:
         handle = rig.submit(noted_transfer, 10, 1, key="order")
-    assert handle.applied().answer(PATIENCE_S).committed
+    assert handle.applied().answer(WAIT_S).committed
     assert rig.balances() == ([90, 110] if is_lost else [80, 120])
 
 

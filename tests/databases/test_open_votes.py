@@ -2,9 +2,9 @@
 
 import pytest
 
-from databases.banks import PATIENCE_S, new_database, transfer
+from databases.banks import new_database, transfer
 from databases.incidents import purchase
-from polling import until
+from polling import WAIT_S, until
 from raytx import App, DefiniteError, connect
 from raytx.admin.waits import lock_waiters
 from raytx.deploy.open_votes import finish_votes
@@ -23,7 +23,7 @@ def impatient(monkeypatch):
 def test_a_stop_under_load_leaves_no_vote(rig, ops, impatient, caplog, monkeypatch):
     # Each round waits for most of a second, and the stop ends with the last vote.
     handles = [rig.submit(transfer, 1, number % 10, key=str(number)) for number in range(40)]
-    handles[0].outcome(PATIENCE_S)
+    handles[0].outcome(WAIT_S)
     for handle in handles:
         rig.client.abandon(handle)
     rig.stop()

@@ -15,10 +15,10 @@ from django.utils.safestring import mark_safe
 from sqlalchemy import make_url, text
 from sqlalchemy.orm import Session
 
-from databases.banks import ONCE, PATIENCE_S, sql, transfer
+from databases.banks import ONCE, sql, transfer
 from databases.dialects import OnMysql, OnPostgres
 from django_setup import model_of
-from polling import until
+from polling import WAIT_S, until
 from raytx import Abort, DatabaseService, DefiniteError, DjangoService, Refused, StepError
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
 
@@ -70,7 +70,7 @@ def shop(rig, monkeypatch):
 @pytest.mark.gate
 def test_two_aliases_commit_together_under_contention(shop):
     handles = [shop.submit(transfer, 15).applied() for _ in range(8)]
-    assert sorted(one.answer(PATIENCE_S).code for one in handles) == [""] * 6 + ["NO_FUNDS"] * 2
+    assert sorted(one.answer(WAIT_S).code for one in handles) == [""] * 6 + ["NO_FUNDS"] * 2
     assert shop.balances() == [10, 190]
     assert shop.client.query(shop.east.query_balance, 0).answer() == 10
 
@@ -118,7 +118,7 @@ def test_a_callback_that_waits_for_a_prepared_row_does_not_block_that_commit(sho
     monkeypatch.setattr(DatabaseConnection, "finish", finish_when_up)
     shop.east.also = lambda own: transaction.on_commit(lambda: credit(1 - own), "east")
     handles = [shop.submit(order, account).applied() for account in (0, 1)]
-    assert all(one.answer(PATIENCE_S).committed for one in handles)
+    assert all(one.answer(WAIT_S).committed for one in handles)
     until(lambda: sql(shop.urls[0], "SELECT sum(balance) FROM accounts") == 1_021)
 
 

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from databases.banks import PATIENCE_S, new_database, sql
+from databases.banks import new_database, sql
 from databases.incidents import purchase
+from polling import WAIT_S
 from raytx import DefiniteError
 from raytx.deploy.own_databases import password_warnings
 
@@ -51,7 +52,7 @@ def test_a_url_in_the_environment_reaches_the_ray_actors_and_nothing_else(server
             env=os.environ | {"RAYTX_TILL_URL": url},
             capture_output=True,
             text=True,
-            timeout=PATIENCE_S,
+            timeout=WAIT_S,
             check=False,
         )
         assert done.returncode == 0, done.stdout + done.stderr
@@ -86,7 +87,7 @@ def test_no_error_has_the_password(rig, ops, tmp_path, caplog):
             assert rig.client
         texts += [raised.value, ops.command("settle", exit_code=1)]
     rig.east.url, rig.deadline_ms = f"postgresql://a:{CANARY}@/b?host=/nonexistent", 1_000
-    texts += [rig.submit(purchase).outcome(PATIENCE_S), ops.command("status"), ops.console("/")]
+    texts += [rig.submit(purchase).outcome(WAIT_S), ops.command("status"), ops.console("/")]
     texts += [ops.command("audit", "--app", "any:app", exit_code=3, as_json=False), ops.back_up()]
     ops.kill()
     assert "/nonexistent" in str(texts)

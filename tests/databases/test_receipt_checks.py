@@ -4,9 +4,9 @@ from datetime import timedelta
 
 import pytest
 
-from databases.banks import PATIENCE_S, sql, transfer
+from databases.banks import sql, transfer
 from databases.incidents import purchase
-from polling import until
+from polling import WAIT_S, until
 from raytx import App, DefiniteError, Settings, connect
 
 pytestmark = pytest.mark.each_dialect
@@ -15,7 +15,7 @@ RECEIPTS = "SELECT count(*) FROM raytx_receipts"
 
 
 def outcome(rig):
-    return rig.submit(rig.functions["purchase"], key="order").applied().answer(PATIENCE_S)
+    return rig.submit(rig.functions["purchase"], key="order").applied().answer(WAIT_S)
 
 
 def test_a_half_committed_order_cannot_be_cancelled_and_its_retry_runs_no_handler(rig, ops):
@@ -74,15 +74,15 @@ def test_a_lost_key_neither_aborts_before_it_reaches_a_database_nor_commits_twic
     with ops.stalled("west"):
         ops.restore()
     with pytest.raises(DefiniteError, match="E_TOO_LATE"):
-        rig.client.cancel(key="order").outcome(PATIENCE_S)
-    assert rig.client.cancel(key="unused").outcome(PATIENCE_S).code == "E_CANCELLED"
+        rig.client.cancel(key="order").outcome(WAIT_S)
+    assert rig.client.cancel(key="unused").outcome(WAIT_S).code == "E_CANCELLED"
     assert rig.run(declined).code == "DECLINED"
     assert rig.run(transfer, 500).code == "NO_FUNDS"
     declined.__name__ = "purchase"
     handle = rig.submit(declined, key="order")
     assert "has already committed" in ops.await_parking().message
     ops.operator.resolve("order", who="me", reason="served")
-    assert handle.outcome(PATIENCE_S).committed
+    assert handle.outcome(WAIT_S).committed
     assert (rig.balances(), rig.prepared(), ops.violations()) == ([90, 110], [0, 0], [])
 
 
@@ -122,7 +122,7 @@ def test_a_restored_sleeper_is_cancelled_only_if_it_has_not_committed(rig, ops):
         await tx.sleep(timedelta(days=1))
 
     rig.run(transfer, 1)
-    rig.submit(later, key="order").waiting().answer(PATIENCE_S)
+    rig.submit(later, key="order").waiting().answer(WAIT_S)
     ops.back_up()
     ops.restore()
     begun = ops.stored().begun
@@ -133,9 +133,9 @@ def test_a_restored_sleeper_is_cancelled_only_if_it_has_not_committed(rig, ops):
     )
     assert ops.operator.cancel(["order"], who="me")[0].code == "E_TOO_LATE"
     with pytest.raises(DefiniteError, match="E_TOO_LATE"):
-        rig.client.cancel(key="order").outcome(PATIENCE_S)
+        rig.client.cancel(key="order").outcome(WAIT_S)
     sql(rig.urls[0], "DELETE FROM raytx_receipts WHERE execution = 7")
-    assert rig.client.cancel(key="order").outcome(PATIENCE_S).code == "E_CANCELLED"
+    assert rig.client.cancel(key="order").outcome(WAIT_S).code == "E_CANCELLED"
 
 
 def test_receipts_expire_and_an_expired_key_is_a_new_order(rig, ops, monkeypatch):

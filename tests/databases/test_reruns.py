@@ -12,8 +12,8 @@ import psycopg
 import pytest
 
 from databases import checkout_under_kills as program
-from databases.banks import PATIENCE_S, Script, new_database, sql
-from polling import until
+from databases.banks import Script, new_database, sql
+from polling import WAIT_S, until
 
 ORDERS, KILLS = int(os.environ.get("RERUN_ORDERS", "24")), int(os.environ.get("RERUN_KILLS", "1"))
 
@@ -59,7 +59,7 @@ def test_a_row_that_another_program_has_locked_costs_no_further_call(rig, key):
         other.execute("SELECT FROM accounts WHERE id = 0 FOR UPDATE")
         rig.submit(order if key == "order" else parent, key="order")
         until(wait_began)
-    assert rig.client.lookup(key=key).applied().answer(PATIENCE_S).committed
+    assert rig.client.lookup(key=key).applied().answer(WAIT_S).committed
     assert sorted(call.split()[0] for call in set(rig.cards.calls)) == ["commit", "prepare"]
 
 
@@ -79,7 +79,7 @@ def test_another_writer_causes_at_most_five_charges_and_the_outcome_names_the_cu
     rig.cards.during = lambda: sql(
         rig.urls[0], f"UPDATE accounts SET id = id WHERE id IN ({unlocked})"
     )
-    outcome = rig.submit(order).applied().answer(PATIENCE_S)
+    outcome = rig.submit(order).applied().answer(WAIT_S)
     calls = [call.split()[0] for call in set(rig.cards.calls)]
     if locks_first:
         assert (outcome.committed, calls.count("prepare")) == (True, 1)

@@ -3,7 +3,8 @@
 import psycopg
 import pytest
 
-from databases.banks import PATIENCE_S, Bank, Script, sql, transfer
+from databases.banks import Bank, Script, sql, transfer
+from polling import WAIT_S
 from postgres.pgbouncer import pgbouncer
 from raytx import App, DefiniteError, Saga, Step
 from raytx.testing import ServiceBench
@@ -58,7 +59,7 @@ def test_a_pooler_in_transaction_mode_works_and_keeps_its_sessions_unchanged(rig
 
     with pgbouncer(rig.server, rig.urls[0], pool_mode="transaction") as rig.east.url:
         handles = [rig.submit(transfer, 1, n % 2).applied() for n in range(20)]
-        assert {one.answer(PATIENCE_S).code for one in handles} == {""}
+        assert {one.answer(WAIT_S).code for one in handles} == {""}
         assert "must not end" in rig.run(escape).message
         rig.stop()
         with psycopg.connect(rig.east.url) as other:

@@ -6,9 +6,9 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-from databases.banks import PATIENCE_S, new_database, sql, transfer
+from databases.banks import new_database, sql, transfer
 from databases.incidents import purchase
-from polling import until
+from polling import WAIT_S, until
 from raytx.orchestrator.core.locks.locking_steps import EXECUTIONS_PER_WAKE
 from raytx.orchestrator.wire.messages import first_execution
 
@@ -39,8 +39,8 @@ def test_settling_does_not_disturb_a_busy_deployment(rig, ops):
     handles = [rig.submit(transfer, 1, number % 10) for number in range(60)]
     for handle in handles[::6]:
         ops.command("settle")
-        handle.outcome(PATIENCE_S)
-    assert all(one.applied().answer(PATIENCE_S).committed for one in handles)
+        handle.outcome(WAIT_S)
+    assert all(one.applied().answer(WAIT_S).committed for one in handles)
     assert (rig.balances(), ops.violations()) == ([94, 106], [])
 
 
@@ -98,7 +98,7 @@ def test_the_vote_of_a_restored_sleeper_needs_a_choice(rig, ops):
         await transfer(tx, 10)
 
     rig.run(transfer, 1)
-    rig.submit(later, key="order").waiting().answer(PATIENCE_S)
+    rig.submit(later, key="order").waiting().answer(WAIT_S)
     ops.back_up()
     ops.restore()
     transaction = ops.stored().begun.transaction
@@ -150,7 +150,7 @@ def test_a_vote_that_was_rolled_back_by_hand_parks_its_seal_until_it_is_resolved
     assert rig.dialect.ROLLBACK in ops.command("show", "order", as_json=False)
     ops.command("resolve", "order", "(seal west)", "--reason", "entered by hand")
     until(lambda: ops.stored().ended_ms)
-    assert rig.submit(purchase, key="order").outcome(PATIENCE_S).committed
+    assert rig.submit(purchase, key="order").outcome(WAIT_S).committed
     assert ops.violations() == []
 
 

@@ -9,8 +9,8 @@ import pytest
 from sqlalchemy import select
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from databases.banks import PATIENCE_S, Bank, sql, transfer
-from polling import until
+from databases.banks import Bank, sql, transfer
+from polling import WAIT_S, until
 from raytx import DefiniteError, StepError
 from raytx.deploy.open_votes import await_callbacks, live_reports
 from raytx.lending.loan import LOAN
@@ -31,7 +31,7 @@ def test_the_orders_for_a_locked_row_leave_connections_to_the_others(rig):
         blocked = [rig.submit(deposit, 0) for _ in range(6)]
         until(lambda: rig.east.calls >= 3)
         assert rig.run(deposit, 1).value == 101
-    assert sorted(handle.outcome(PATIENCE_S).value for handle in blocked) == list(range(101, 107))
+    assert sorted(handle.outcome(WAIT_S).value for handle in blocked) == list(range(101, 107))
 
 
 @pytest.mark.postgres_only
@@ -66,7 +66,7 @@ def test_queries_run_side_by_side_up_to_their_limit(rig):
         queries_max = 2
 
         def query_meet(self, db: psycopg.Connection, request: int) -> int:
-            pair.wait(PATIENCE_S)
+            pair.wait(WAIT_S)
             return db.info.backend_pid
 
     rig.east, pair = Reports("east", rig.urls[0]), threading.Barrier(2)
@@ -81,12 +81,12 @@ def test_queries_run_side_by_side_up_to_their_limit(rig):
 def test_a_running_callback_locks_nothing_and_is_waited_for(rig):
     class Mailer(Bank):
         def transact_add(self, db, request: tuple[int, int]) -> None:
-            LOAN.get().callbacks.extend([begun.set, lambda: may_end.wait(PATIENCE_S), ended.set])
+            LOAN.get().callbacks.extend([begun.set, lambda: may_end.wait(WAIT_S), ended.set])
 
     begun, may_end, ended = (threading.Event() for _ in range(3))
     rig.east = Mailer("east", rig.urls[0])
     rig.submit(deposit, 0)
-    assert begun.wait(PATIENCE_S)
+    assert begun.wait(WAIT_S)
     report = live_reports(record := place_at(rig.data).record())["east"]
     assert (report["prepared"], report["votes"], report["callbacks"]) == (0, [], 1)
     await_callbacks(record, may_end.set)
@@ -103,7 +103,7 @@ def test_several_locked_rows_leave_a_connection_too(rig):
         blocked = [rig.submit(deposit, account) for account in range(1000, 1004)]
         until(lambda: rig.east.calls >= 4)
         assert rig.run(deposit, 1).value == 101
-    assert [handle.outcome(PATIENCE_S).value for handle in blocked] == [1] * 4
+    assert [handle.outcome(WAIT_S).value for handle in blocked] == [1] * 4
 
 
 @pytest.mark.parametrize("way", ["spin", "poll"])

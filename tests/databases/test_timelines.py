@@ -4,8 +4,9 @@ from datetime import UTC, datetime, timedelta
 
 from psycopg import Connection
 
-from databases.banks import PATIENCE_S, Bank, Script
+from databases.banks import Bank, Script
 from databases.incidents import purchase
+from polling import WAIT_S
 from raytx import Refused, StepError
 from raytx.admin.timeline import timeline
 from raytx.admin.timeline_chart import tracks
@@ -56,10 +57,10 @@ def test_the_wait_before_a_start_is_no_timer(rig, ops):
         await tx.sleep(timedelta(milliseconds=1))
 
     rig.functions |= {"napping": napping, "purchase": purchase}
-    rig.client.start("run", Script(name="napping"), key="now").answer(PATIENCE_S)
+    rig.client.start("run", Script(name="napping"), key="now").answer(WAIT_S)
     tomorrow = datetime.now(UTC) + timedelta(days=1)
-    rig.client.start("run", Script(name="purchase"), key="later", at=tomorrow).answer(PATIENCE_S)
-    assert rig.client.lookup(key="now").outcome(PATIENCE_S).committed
+    rig.client.start("run", Script(name="purchase"), key="later", at=tomorrow).answer(WAIT_S)
+    assert rig.client.lookup(key="now").outcome(WAIT_S).committed
     assert phases(rig, "now") == [("wait", ["queued"]), ("wait", ["sleep"])]
     later = ops.command("show", "later", as_json=False)
     assert "waiting for its start" in later

@@ -9,11 +9,12 @@ import sys
 from contextlib import contextmanager
 
 from child_processes import ChildProcess
+from polling import WAIT_S
 
 CHROMIUM = (
     shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 )
-WAIT_MS = 60_000
+WAIT_MS = WAIT_S * 1_000
 PHONE = {"width": 390, "height": 844}
 DESK = {"width": 1280, "height": 900}
 
@@ -50,7 +51,7 @@ def running_console(data):
             yield re.search(r"http://\S+", process.stdout.readline())[0]
         finally:
             process.terminate()
-            assert process.wait(20) == 0
+            assert process.wait(WAIT_S) == 0
 
 
 @contextmanager

@@ -29,6 +29,7 @@ from rich.text import Text
 
 from integration.console_browser import DESK, PHONE, opened_page, running_browser, running_console
 from manual import ROOT
+from polling import WAIT_S
 from raytx.orchestrator import Settings, connect
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
@@ -73,9 +74,9 @@ def marketplace(data: Path, out: Path) -> None:
         opened_page(browser, url) as page,
     ):
         handle = client.submit("checkout", order, key="order-1042")
-        handle.waiting().answer(60)
-        client.signal("verification", {"approved": True}, key=handle.key).answer(60)
-        waiting = handle.waiting().answer(60)
+        handle.waiting().answer(WAIT_S)
+        client.signal("verification", {"approved": True}, key=handle.key).answer(WAIT_S)
+        waiting = handle.waiting().answer(WAIT_S)
         page.goto("/")
         page.locator(".connection-attached").wait_for()
         _take(page, out, "sleeping", f"/transactions/{waiting.transaction}")
@@ -88,11 +89,11 @@ def letters(data: Path, out: Path) -> None:
         sent = [
             client.submit(
                 "send_letter", {"letter": f"letter-{n}", "to": "nobody" if n % 3 == 0 else "ann"}
-            ).outcome(60)
+            ).outcome(WAIT_S)
             for n in range(LETTERS)
         ]
         raising = client.submit("send_letter", {"letter": "letter-k", "to": "the castle"}).outcome(
-            60
+            WAIT_S
         )
         while _parked(data) < LETTERS:
             time.sleep(0.1)

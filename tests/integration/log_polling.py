@@ -10,8 +10,6 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 
-WAIT_S = 60
-
 
 def found(data: Path, **query: Any) -> list[Any]:
     with closing(LogReader(DataDirectory(data).read_log())) as log:

@@ -25,7 +25,7 @@ from brokers import (
     shop,
 )
 from manual import write_examples
-from polling import until
+from polling import WAIT_S, until
 from raytx import TransactionQuery
 from raytx.orchestrator.storage.processes import end_process
 
@@ -153,10 +153,10 @@ def test_500_orders_through_rabbitmq_while_everything_fails(tmp_path, monkeypatc
         broker.kill()
         broker.start()
 
-        until(lambda: len(outcomes(client)), 500, timeout_s=300)
+        until(lambda: len(outcomes(client)), 500)
         assert outcomes(client) == expected
         unfinished = TransactionQuery(state="open")
-        until(lambda: len(client.transactions(unfinished).answer()), 0, timeout_s=300)
+        until(lambda: len(client.transactions(unfinished).answer()), 0)
         good = sorted(order for order, code in expected.items() if not code)
         assert sorted(change.input["id"] for change in client.changes(follow=False)) == good
         assert len(list((tmp_path / "captures").iterdir())) == len(good)
@@ -180,7 +180,7 @@ def test_a_celery_task_is_sent_once_the_broker_is_back(tmp_path, monkeypatch):
         broker.kill()
         for body in message("declined", DECLINED_MINOR), message(1):
             order = json.loads(body)
-            client.start("order", order, key=order["id"]).answer(60)
+            client.start("order", order, key=order["id"]).answer(WAIT_S)
         until(lambda: outcomes(client), {"declined": "DECLINED", "1": ""})
         broker.start()
         with Program(worker, tmp_path):
@@ -189,13 +189,13 @@ def test_a_celery_task_is_sent_once_the_broker_is_back(tmp_path, monkeypatch):
 
 def test_orders_come_from_kafka_and_go_to_kafka(tmp_path, monkeypatch):
     cluster = Producer({"test.mock.num.brokers": 1})
-    (broker,) = cluster.list_topics(timeout=30).brokers.values()
+    (broker,) = cluster.list_topics(timeout=WAIT_S).brokers.values()
     assert broker.host == "127.0.0.1"
     monkeypatch.setenv("KAFKA_SERVERS", servers := f"{broker.host}:{broker.port}")
     bad = [*BAD_MESSAGES, None]
     bodies = [*bad, *map(message, [*range(50), 1]), message("declined", DECLINED_MINOR)]
     for topic in "placed", "orders.dead":
-        cluster.list_topics(topic, timeout=30)
+        cluster.list_topics(topic, timeout=WAIT_S)
     for body in bodies:
         cluster.produce("orders", body, partition=0)
     assert cluster.flush(30) == 0

@@ -12,12 +12,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import Client, RaytxError
 from raytx.orchestrator.storage.engines import place_at
 
 T = TypeVar("T")
-WAIT_S_MAX = 180.0
 APP = """
 import os
 import time
@@ -154,14 +153,14 @@ class Releases:
 
 
 def finish(command: subprocess.Popen[str], expect: int = 0) -> dict:
-    output, errors = command.communicate(timeout=WAIT_S_MAX)
+    output, errors = command.communicate(timeout=WAIT_S)
     assert command.returncode == expect, f"{command.args}\n{output}\n{errors}"
     return json.loads(output or errors.splitlines()[-1])
 
 
 def release_of(client: Client) -> int:
     """Return the release that the shard and both services run."""
-    (release,) = set(client.submit("both", {"key": "probe"}).outcome(WAIT_S_MAX).value)
+    (release,) = set(client.submit("both", {"key": "probe"}).outcome(WAIT_S).value)
     return release
 
 
@@ -179,9 +178,9 @@ def callers(client: Client) -> Iterator[None]:
         try:
             while not done.wait(0.01):
                 count += 1
-                assert client.submit("both", {"key": key}).outcome(WAIT_S_MAX).committed
+                assert client.submit("both", {"key": key}).outcome(WAIT_S).committed
                 for service in ("left", "right"):
-                    asked = client.query(service, "count", {"key": key}, timeout_s=WAIT_S_MAX)
+                    asked = client.query(service, "count", {"key": key}, timeout_s=WAIT_S)
                     assert asked.answer()["count"] == count
         except (AssertionError, RaytxError) as error:
             problems.append(error)

@@ -11,6 +11,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+from polling import WAIT_S
 from raytx.admin.audit import audit
 from raytx.client.client import Client
 from raytx.orchestrator import Settings, connect
@@ -125,5 +126,5 @@ def open_shop(
             {"account": POOR, "amount_minor": 1_000},
         ],
     }
-    assert client.submit("open_books", books, key="books").outcome(30).committed
+    assert client.submit("open_books", books, key="books").outcome(WAIT_S).committed
     return Shop(client, ending)

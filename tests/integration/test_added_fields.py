@@ -9,7 +9,7 @@ from uuid import UUID, uuid4
 import pytest
 from pydantic import Field, PlainSerializer, create_model
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import (
     App,
     Call,
@@ -79,28 +79,28 @@ def start(tmp_path):
 
 def finish(client) -> Any:
     handle = client.submit("order", ORDER, key="order")
-    handle.waiting().answer(60)
-    client.signal("paid", ORDER, key="order").answer(60)
-    assert handle.outcome(60).committed
+    handle.waiting().answer(WAIT_S)
+    client.signal("paid", ORDER, key="order").answer(WAIT_S)
+    assert handle.outcome(WAIT_S).committed
     return handle.outcome()
 
 
 @pytest.mark.parametrize("is_finished", [False, True])
 def test_a_new_field_may_have_a_random_default(start, is_finished) -> None:
     with start(release()) as client:
-        first = client.submit("order", ORDER, key="order").waiting().answer(60)
+        first = client.submit("order", ORDER, key="order").waiting().answer(WAIT_S)
         if is_finished:
             finish(client)
     with start(release(reference=(UUID, Field(default_factory=uuid4)))) as client:
         assert finish(client).transaction == first.transaction
         for saga, data in ("order", ORDER | {"reference": uuid4()}), ("other", ORDER):
             with pytest.raises(DefiniteError, match="E_KEY_CONFLICT"):
-                client.submit(saga, data, key="order").outcome(60)
+                client.submit(saga, data, key="order").outcome(WAIT_S)
 
 
 def test_a_wide_model_may_gain_fields_anywhere(start) -> None:
     with start(release(**{f"f{n}": (int, 0) for n in range(0, 40, 2)})) as client:
-        client.submit("order", ORDER, key="order").waiting().answer(60)
+        client.submit("order", ORDER, key="order").waiting().answer(WAIT_S)
     with start(release(**{f"f{n}": (int, 0) for n in range(40)})) as client:
         assert finish(client).value["total"] == 1_250
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from polling import WAIT_S
 from raytx import DefiniteError, connect
 
 APP = "integration.main_thread_app:app"
@@ -19,10 +20,10 @@ def test_an_app_may_set_signal_handlers_and_run_loops(tmp_path: Path) -> None:
     before = signal.getsignal(signal.SIGUSR2)
     with connect(tmp_path / "data", app=APP) as client:
         signal.signal(signal.SIGUSR2, before)
-        assert client.submit("greet", {}).outcome(60).results == expected
+        assert client.submit("greet", {}).outcome(WAIT_S).results == expected
         for status in client.deployment.statuses():
             os.kill(status["pid"], signal.SIGKILL)
-        assert client.submit("greet", {}).outcome(60).results == expected
+        assert client.submit("greet", {}).outcome(WAIT_S).results == expected
 
 
 @pytest.mark.slow

@@ -21,7 +21,7 @@ from integration import billing_app
 from integration.billing import Billing, billing, keys  # noqa: F401 - a fixture
 from integration.billing_app import Bill
 from manual import EXAMPLES, write_examples
-from polling import until
+from polling import WAIT_S, until
 from raytx import (
     App,
     Client,
@@ -52,7 +52,7 @@ SECRET = "s" * 32
 
 def commit(client: Client, *names: str, saga: str = "fee") -> None:
     for name in names:
-        assert client.submit(saga, Bill(what=name), key=name).outcome(60).committed
+        assert client.submit(saga, Bill(what=name), key=name).outcome(WAIT_S).committed
 
 
 def keys_after(client: Client, after: str | int | None) -> list[str]:
@@ -69,16 +69,16 @@ def test_the_feed_has_each_commit_with_its_content(
 ) -> None:
     monkeypatch.setattr(commits, "RECORDS_MAX", records_max)
     with billing.start() as client:
-        client.submit("renew", Bill(what="asleep"), key="cancelled").waiting().answer(60)
+        client.submit("renew", Bill(what="asleep"), key="cancelled").waiting().answer(WAIT_S)
         commit(client, "ann")
-        client.cancel(key="cancelled").outcome(60)
+        client.cancel(key="cancelled").outcome(WAIT_S)
         commit(client, "bob", saga="collect")
         saga, flow = client.changes(follow=False)
         ann, bob = ({"what": name, "period": 1} for name in ("ann", "bob"))
         assert (saga.key, saga.saga, saga.labels) == ("ann", "fee", {"what": "ann"})
         assert (saga.input, saga.results, saga.value) == (ann, {"charge": ann}, None)
         assert (flow.input, flow.value, flow.results_missing) == (bob, "paid bob", False)
-        outcome = client.lookup(key="bob").outcome(60)
+        outcome = client.lookup(key="bob").outcome(WAIT_S)
         assert (flow.transaction, flow.results) == (outcome.transaction, outcome.results)
         assert saga.position < flow.position
         assert [keys_after(client, one.position) for one in (saga, flow)] == [["bob"], []]
@@ -94,12 +94,12 @@ def test_a_follower_gets_the_results_of_locking_steps(tmp_path) -> None:
     saga = next(one for one in serializable_shop.sagas if one.name == "place_order")
     with connect(tmp_path / "data", app=serializable_shop, in_process=True) as client:
         for name, data in serializable_shop.opening_inputs():
-            client.submit(name, data).outcome(60)
+            client.submit(name, data).outcome(WAIT_S)
         feed = client.changes(last_position(client))
         handles = [client.submit(saga, saga.sample(number)) for number in range(40)]
         first = next(feed)
         outcomes = {
-            one.transaction: one for one in (h.outcome(60) for h in handles) if one.committed
+            one.transaction: one for one in (h.outcome(WAIT_S) for h in handles) if one.committed
         }
         changes = [first, *islice(feed, len(outcomes) - 1)]
         assert {one.transaction: one.results for one in changes} == {
@@ -232,7 +232,7 @@ def test_the_results_count_towards_the_size_of_a_page(tmp_path, monkeypatch) -> 
     app = App(services=[Scanner()], sagas=[Saga(name="scan", input=Scan, steps=[step])])
     with connect(tmp_path / "data", app=app, in_process=True) as client:
         for key in "abcde":
-            client.submit("scan", {}, key=key).outcome(60)
+            client.submit("scan", {}, key=key).outcome(WAIT_S)
         assert keys_after(client, None) == list("abcde")
         page = commits.read_commits(client.deployment.place, None)
     assert (len(page.commits), page.has_more) == (2, True)
@@ -277,7 +277,7 @@ def test_only_a_position_before_an_expired_commit_has_expired(billing: Billing) 
     with billing.start() as client:
         commit(client, "older", "old")
         older, old = (change.position for change in client.changes(follow=False))
-        client.cancel(key="aborted").outcome(60)
+        client.cancel(key="aborted").outcome(WAIT_S)
     place, day_ms = place_at(billing.data), 86_400_000
     clock = [time.time_ns() // 1_000_000]
     with closing(
@@ -368,7 +368,7 @@ def test_the_consumer_in_the_manual_resumes_after_a_kill(tmp_path, monkeypatch) 
     with connect("trip-data", app="trips:app", in_process=True) as client:
         for number, expected in enumerate((["ada"], ["ada", "grace"])):
             trip = {"traveller": expected[-1], "there": "N7", "back": f"S{3 + number}"}
-            assert client.submit("trip", trip).outcome(60).committed
+            assert client.submit("trip", trip).outcome(WAIT_S).committed
             with ChildProcess([sys.executable, "index_trips.py"]) as consumer:
                 try:
                     until(indexed, expected)

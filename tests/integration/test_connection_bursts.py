@@ -7,7 +7,7 @@ from unittest.mock import create_autospec
 import pytest
 from pydantic import BaseModel
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import App, Call, Event, Flow, RaytxError, Service, Settings, connect
 from raytx.orchestrator.core.load.service_limits import ServiceLimits
 
@@ -55,13 +55,13 @@ def test_a_burst_waits_while_other_sagas_run(tmp_path, monkeypatch):
         handles = []
         for _ in range(6):
             handles += [client.submit("pay", {}) for _ in range(10)]
-            assert client.submit("other", {}).outcome(60).committed
+            assert client.submit("other", {}).outcome(WAIT_S).committed
         # Steps leave the service's bulkhead for that of its calls, so both may briefly have room.
         until(lambda: working.call_args and working.call_args.args[0].awaiting_outside >= 16)
         with pytest.raises(RaytxError, match="E_OVERLOADED"):
-            client.submit("pay", {}, deadline_ms=1).outcome(60)
+            client.submit("pay", {}, deadline_ms=1).outcome(WAIT_S)
         handles.append(client.submit("pay", {"waits": True}, key="signalled"))
         client.signal(GO, {}, key="signalled")
-        assert client.submit("other", {}).outcome(60).committed
+        assert client.submit("other", {}).outcome(WAIT_S).committed
         provider.is_open.set()
-        assert [handle.outcome(60).committed for handle in handles] == [True] * 61
+        assert [handle.outcome(WAIT_S).committed for handle in handles] == [True] * 61

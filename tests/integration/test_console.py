@@ -17,7 +17,7 @@ from integration.console_browser import (
     running_console,
 )
 from integration.shop import running
-from polling import until
+from polling import WAIT_S, until
 from raytx.admin.audit import audit
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
@@ -88,7 +88,7 @@ def retry_both(page, client, letters):
     page.get_by_label(f"Select {letters['nobody']}, step post").check()
     follow(page.get_by_role("button", name="Retry…"))
     assert "by ann" in confirm(page, "somebody may have moved in")
-    client.submit("open_office", {"office": "main"}).outcome(60)
+    client.submit("open_office", {"office": "main"}).outcome(WAIT_S)
     # The step may have been retried in the meantime
     page.goto(f"/acts/new?act=retry&id={letters['ann']}")
     confirm(page, "the office is open again")
@@ -115,7 +115,7 @@ def test_an_operator_can_list_filter_open_retry_and_resolve(head, tmp_path):
         client = deployment.enter_context(running(data, APP))
         letters = {
             to: client.submit("send_letter", {"letter": f"to-{to}", "to": to})
-            .outcome(60)
+            .outcome(WAIT_S)
             .transaction
             for to in ("ann", "nobody")
         }

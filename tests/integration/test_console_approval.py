@@ -15,6 +15,7 @@ from integration.console_browser import (
     running_console,
 )
 from integration.shop import running
+from polling import WAIT_S
 from raytx import OutcomeKind, Settings
 from raytx.admin.audit import audit
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -27,7 +28,6 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed"),
 ]
-WAIT_S = 60
 
 
 def test_a_flow_is_approved_in_the_console_and_another_is_cancelled(head, tmp_path):

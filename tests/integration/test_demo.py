@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+from polling import WAIT_S
+
 # Runs `raytx demo` with fewer orders, because the default 2,000 take half a minute.
 DEMO = """
 from raytx.loadgen import cli, demo
@@ -21,7 +23,7 @@ def test_the_demo_kills_a_shard_and_passes_its_audit(tmp_path):
         [sys.executable, "-c", DEMO, "demo", "--data", tmp_path / "data"],
         capture_output=True,
         text=True,
-        timeout=150,
+        timeout=WAIT_S,
         check=False,
     )
     assert ended.returncode == 0, ended.stdout + ended.stderr

@@ -9,8 +9,8 @@ import httpx2
 import pytest
 
 from child_processes import ChildProcess
-from integration.releases import WAIT_S_MAX, Releases
-from polling import until
+from integration.releases import Releases
+from polling import WAIT_S, until
 
 pytestmark = pytest.mark.slow
 
@@ -22,7 +22,7 @@ with connect("data", app="counters:app", in_process=True) as client:
 
 
 def run_program(folder: Path) -> None:
-    subprocess.run([sys.executable, "-c", PROGRAM], cwd=folder, check=True, timeout=WAIT_S_MAX)
+    subprocess.run([sys.executable, "-c", PROGRAM], cwd=folder, check=True, timeout=WAIT_S)
 
 
 @pytest.fixture
@@ -52,7 +52,7 @@ def test_the_console_follows_a_deploy_and_keeps_its_sessions(releases: Releases)
             url = re.search(r"http://\S+", console.stdout.readline())[0]
             token, headers = console.stdout.readline().split()[1], {"Connection": "close"}
             with httpx2.Client(
-                base_url=url, headers=headers, timeout=WAIT_S_MAX, trust_env=False
+                base_url=url, headers=headers, timeout=WAIT_S, trust_env=False
             ) as browser:
                 post(browser, "/login", "/login", token=token, who="ann")
                 ended = "; ".join(f"{name}={value}" for name, value in browser.cookies.items())

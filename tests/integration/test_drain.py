@@ -12,6 +12,7 @@ from contextlib import closing
 import pytest
 
 from integration.shop import Shop, order
+from polling import WAIT_S
 from raytx.deploy.drain import drain, resume
 from raytx.orchestrator import FaultSettings, OutcomeKind, RefusedForNowError, Settings
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -23,7 +24,7 @@ SETTINGS = Settings(shards=2, faults={"shipping": FaultSettings(latency_ms=6_000
 
 def await_open(shop: Shop, count: int) -> None:
     """Wait until `count` transactions have begun, since a submit returns earlier."""
-    end_s = time.monotonic() + 30
+    end_s = time.monotonic() + WAIT_S
     while True:
         with closing(LogReader(DataDirectory(shop.deployment.data_dir).read_log())) as log:
             if len(log.find(TransactionQuery(state="open", saga="place_order"))) == count:
@@ -49,7 +50,7 @@ def test_a_drain_finishes_open_transactions_and_refuses_new_ones(shop: Shop) -> 
     waiting = threading.Event()
     with ThreadPoolExecutor(1) as pool:
         draining = pool.submit(drain, shop.deployment, 60.0, lambda _: waiting.set())
-        assert waiting.wait(10)
+        assert waiting.wait(WAIT_S)
         # The successor of a killed shard drains too
         os.kill(shop.statuses()[-1]["pid"], signal.SIGKILL)
         joined = shop.client.lookup(key="open-0")
@@ -59,15 +60,15 @@ def test_a_drain_finishes_open_transactions_and_refuses_new_ones(shop: Shop) -> 
     assert (report.complete, report.left, report.parked) == (True, [], [])
     for handle in new:
         with pytest.raises(RefusedForNowError, match="E_DRAINING") as refusal:
-            handle.outcome(30)
+            handle.outcome(WAIT_S)
         assert refusal.value.retry_after_ms == 1_000
     assert all(0 < left_ms <= 30_000 for left_ms in draining_ms(shop))
-    assert [handle.outcome(30).status for handle in [*handles, joined]] == [
+    assert [handle.outcome(WAIT_S).status for handle in [*handles, joined]] == [
         OutcomeKind.COMMITTED
     ] * 5
     resume(shop.deployment)
     assert draining_ms(shop) == [0, 0]
-    assert shop.client.submit("place_order", order(), key="new-0").outcome(30).committed
+    assert shop.client.submit("place_order", order(), key="new-0").outcome(WAIT_S).committed
 
 
 @pytest.mark.slow
@@ -82,4 +83,4 @@ def test_a_drain_times_out_while_transactions_are_open(shop: Shop) -> None:
     assert [(one.key, one.state) for one in report.left] == [("slow", "preparing")]
     assert told[-1] == "waiting for 1 open transactions"
     resume(shop.deployment)
-    assert handle.outcome(30).committed
+    assert handle.outcome(WAIT_S).committed

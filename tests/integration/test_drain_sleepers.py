@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from polling import WAIT_S
 from raytx import connect
 from raytx.cli.lifecycle import _report_lines
 from raytx.deploy.drain import drain
@@ -25,8 +26,8 @@ def test_a_drain_leaves_sleepers_asleep(tmp_path: Path) -> None:
     place = DataDirectory(tmp_path / "data")
     with connect(place.path, app="system.deploy.check.hostel_flow:app") as client:
         client.submit("stay", {"guest": "waits"})
-        assert client.submit("stay", {"guest": "ends"}).outcome(30).committed
-        end_s = time.monotonic() + 30
+        assert client.submit("stay", {"guest": "ends"}).outcome(WAIT_S).committed
+        end_s = time.monotonic() + WAIT_S
         while not sleepers(place):
             assert time.monotonic() < end_s
             # Poll, because no event signals a change to the log file.

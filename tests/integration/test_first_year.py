@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from integration.project_commands import raytx
-from polling import until
+from polling import WAIT_S, until
 
 APP = """
 from pathlib import Path
@@ -78,7 +78,7 @@ def submit(data: Path, saga: str, customer: str, *, expect: int = 0) -> None:
 
 def cancel_key(data: Path, key: str) -> None:
     command = [sys.executable, "-c", CANCEL_KEY, str(data), key]
-    subprocess.run(command, cwd=data.parent, check=True, timeout=120)
+    subprocess.run(command, cwd=data.parent, check=True, timeout=WAIT_S)
 
 
 @pytest.mark.slow

@@ -19,14 +19,13 @@ import pytest
 from integration.releases import (
     STOPS_AT_IMPORT,
     STOPS_IN_MIGRATION,
-    WAIT_S_MAX,
     Releases,
     callers,
     finish,
     pids_of,
     release_of,
 )
-from polling import until
+from polling import WAIT_S, until
 from raytx import connect
 from raytx.deploy.reload_requests import wanted_code
 
@@ -93,7 +92,7 @@ def test_transactions_that_the_new_code_would_change_are_waited_for(releases: Re
             handles = []
             while not done.wait(0.1):
                 handles.append(client.submit("alone", {}))
-            return [one.outcome(WAIT_S_MAX).value for one in handles]
+            return [one.outcome(WAIT_S).value for one in handles]
 
         with ThreadPoolExecutor(1) as pool:
             values = pool.submit(keep_one_open)
@@ -131,12 +130,12 @@ def test_a_service_that_migrates_pauses_alone(releases: Releases) -> None:
         releases.write(2, STOPS_IN_MIGRATION)
         with releases.stopped_at("migration") as reload:
             held = client.submit("both", {})
-            asked = client.query("left", "count", {"key": "probe"}, timeout_s=WAIT_S_MAX)
-            assert client.submit("alone", {}).outcome(WAIT_S_MAX).value == 2
+            asked = client.query("left", "count", {"key": "probe"}, timeout_s=WAIT_S)
+            assert client.submit("alone", {}).outcome(WAIT_S).value == 2
             # The submit has not begun, so its deadline is not running.
             assert releases.raytx("list", "--saga", "both", "--state", "open")["transactions"] == []
         assert finish(reload)["reloaded"]
-        assert held.outcome(WAIT_S_MAX).value == [2, 2, 2]
+        assert held.outcome(WAIT_S).value == [2, 2, 2]
         assert asked.answer() == {"release": 2, "count": 1}
 
 
@@ -189,7 +188,7 @@ def test_an_entry_that_is_written_during_a_reload_cannot_break_its_migration(
     assert len(required) == 4
     with connect(releases.data) as client:
         with releases.stopped_at("import") as reload:
-            assert client.submit("alone", {"key": "k"}).outcome(WAIT_S_MAX).committed
+            assert client.submit("alone", {"key": "k"}).outcome(WAIT_S).committed
         refusal = finish(reload, 2)["error"]["message"]
         assert refusal.startswith("the old code keeps running: service 'right'")
         assert release_of(client) == 1
@@ -236,7 +235,7 @@ def test_status_names_a_release_with_a_typo_until_it_is_rolled_back(releases: Re
     broken = releases.raytx("reload")["release"]
     with connect(releases.data) as client:
         assert release_of(client) == 2
-        assert client.submit("alone", {}).outcome(WAIT_S_MAX).code == "E_FLOW_FAILED"
+        assert client.submit("alone", {}).outcome(WAIT_S).code == "E_FLOW_FAILED"
     (advice,) = failing()
     assert all(word in advice["what"] for word in ("of alone", broken, "relaese"))
     assert "`raytx reload --previous`" in advice["do"]

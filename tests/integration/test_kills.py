@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from integration.shop import POOR, Shop, order
+from polling import WAIT_S
 from raytx.orchestrator import Settings
 
 pytestmark = [pytest.mark.slow, pytest.mark.gate]
@@ -54,10 +55,10 @@ def test_orders_survive_the_kill_of_any_actor(shop: Shop, role: str) -> None:
     handles = [shop.client.submit("place_order", order(f"{role}-{n}")) for n in range(ORDERS)]
     for handle in handles:
         handle.add_done_callback(count)
-    assert reached.wait(60)
+    assert reached.wait(WAIT_S)
     before = shop.kill(role)
     handles += [shop.client.submit("place_order", order(f"{role}-after-{n}")) for n in range(20)]
-    assert all(handle.outcome(60).committed for handle in handles)
+    assert all(handle.outcome(WAIT_S).committed for handle in handles)
     assert successor(shop, role, before)["restarts"] == 1
     totals = shop.audit()
     assert totals["committed"] - earlier["committed"] == ORDERS + 20
@@ -75,10 +76,10 @@ def test_a_query_waits_for_a_restarted_service(shop: Shop) -> None:
 def test_a_deployment_recovers_unprompted_after_all_actors_are_killed(shop: Shop, occurred) -> None:
     earlier = shop.audit()
     handles = [shop.client.submit("place_order", order(f"all-{n}")) for n in range(ORDERS)]
-    handles[0].outcome(60)
+    handles[0].outcome(WAIT_S)
     for pid in [status["pid"] for status in shop.statuses()]:
         os.kill(pid, signal.SIGKILL)
-    assert all(handle.outcome(60).committed for handle in handles)
+    assert all(handle.outcome(WAIT_S).committed for handle in handles)
     assert shop.audit()["committed"] - earlier["committed"] == ORDERS
     occurred("all_services_killed")
 
@@ -89,7 +90,7 @@ def test_a_restarted_shard_finishes_transactions_without_callers(
     shop = shop_of(Settings(shards=2))
     for number in range(100):
         shop.client.submit("place_order", order(f"n-{number}"))
-    shop.client.submit("place_order", order("last")).outcome(60)
+    shop.client.submit("place_order", order("last")).outcome(WAIT_S)
     # Simulate the exit of the driver.
     shop.client._connection.close()
     for pid in [s["pid"] for s in shop.statuses() if s["role"] == "orchestrator"]:

@@ -12,7 +12,7 @@ from integration.club_app import often
 from integration.log_polling import found
 from integration.shop import running
 from integration.span_tree import spans_of
-from polling import until
+from polling import WAIT_S, until
 from raytx import Settings
 from raytx.cli.main import cli
 from raytx.orchestrator.storage.engines import place_at
@@ -47,7 +47,9 @@ def test_the_tools_follow_parents_children_and_ticks(head: None, tmp_path: Path)
     data, copy = tmp_path / "data", tmp_path / "copy"
     settings = Settings(shards=2, tracing="integration.traced_to_files:provider")
     with running(data, APP, settings) as client:
-        parent = client.submit("enrolment", Entry(name="ada"), key="ada").outcome(30).transaction
+        parent = (
+            client.submit("enrolment", Entry(name="ada"), key="ada").outcome(WAIT_S).transaction
+        )
         until(lambda: found(data, key="party ada", state="committed"))
         until(lambda: found(data, key="ada/1", sleeping=True))
         (link,) = until(lambda: found(data, key="ada/0", state="committed"))
@@ -77,5 +79,5 @@ def test_the_tools_follow_parents_children_and_ticks(head: None, tmp_path: Path)
         until(lambda: schedule_of(copy)["outcome"] == "COMMITTED")
         assert "started by schedule often" in raytx(copy, "show", schedule_of(copy)["transaction"])
         assert "schedule often" in raytx(copy, "acts")
-        assert client.cancel(key="booking ada").outcome(30).code == "E_CANCELLED"
+        assert client.cancel(key="booking ada").outcome(WAIT_S).code == "E_CANCELLED"
     assert json.loads(raytx(copy, "audit", "--json"))["ok"]

@@ -29,6 +29,7 @@ from integration.console_browser import (
     running_console,
 )
 from marketplace_example import SOURCE, order, write_copy
+from polling import WAIT_S
 from raytx import connect
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -41,7 +42,6 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(CHROMIUM is None, reason="no Chromium is installed"),
 ]
-WAIT_S = 120
 VERIFY_AT = "https://bank.example/verify"
 LARGE = order(card="3ds", price_minor=60_000, country="IE")
 FORGOTTEN = order(card="forgotten", price_minor=70_000, lot=2)

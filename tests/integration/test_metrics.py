@@ -7,6 +7,7 @@ import time
 import pytest
 
 from integration.shop import Shop, order
+from polling import WAIT_S
 from raytx.deploy.ray_logs import session_of
 from raytx.deploy.supervisor.ray_head import _Connection
 from raytx.orchestrator.definitions.settings import Settings
@@ -18,7 +19,7 @@ SETTINGS = Settings(metrics_ms=100)
 def test_every_actor_reports_its_metrics(shop: Shop) -> None:
     handles = [shop.client.submit("place_order", order()) for _ in range(20)]
     handles.append(shop.client.submit("place_order", order(sku="none", quantity=1)))
-    committed = sum(handle.outcome(30).committed for handle in handles)
+    committed = sum(handle.outcome(WAIT_S).committed for handle in handles)
     # This waits until all transactions have ended
     shop.audit()
     figures = {status["name"]: status["figures"] for status in shop.statuses()}
@@ -53,7 +54,7 @@ def test_every_actor_reports_its_metrics(shop: Shop) -> None:
 @pytest.mark.slow
 def test_prometheus_metrics_name_their_deployment(shop: Shop) -> None:
     label = f'deployment="{shop.deployment.namespace.rpartition("-")[0]}"'
-    end_s, told = time.monotonic() + 60, set()
+    end_s, told = time.monotonic() + WAIT_S, set()
     while len(told) < len(shop.deployment.actor_names) and time.monotonic() < end_s:
         # Ray's workers export every 10 s, and Ray 2.52 starts a head before its agent listens
         time.sleep(0.2)

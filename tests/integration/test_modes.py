@@ -6,6 +6,7 @@ import pytest
 from typer.testing import CliRunner
 
 from chaos.program_kills import APP, BOOKS, lost_outcomes, run
+from polling import WAIT_S
 from raytx import connect
 from raytx.cli.main import cli
 
@@ -18,7 +19,7 @@ def test_no_outcome_is_lost_when_kills_alternate_between_the_modes(tmp_path):
 
 def test_a_lost_or_changed_outcome_is_found(tmp_path):
     with connect(tmp_path, app=APP, in_process=True) as client:
-        transaction = client.submit("open_books", BOOKS, key="books").outcome(60).transaction
+        transaction = client.submit("open_books", BOOKS, key="books").outcome(WAIT_S).transaction
         assert lost_outcomes(client, {"books": [transaction, "COMMITTED"]}) == []
         wrong = {"books": [transaction, "ABORTED"], "missing": [transaction, "COMMITTED"]}
         assert lost_outcomes(client, wrong) == ["books", "missing"]

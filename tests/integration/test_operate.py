@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import connect
 from raytx.admin.audit import AuditReport, audit
 from raytx.admin.operator import ActionStatus, Operator
@@ -21,7 +21,6 @@ from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.messages import ActKind
 
-WAIT_S = 30
 WHO = "ann@desk"
 
 

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from integration.shop import POOR, Shop, open_shop, order
+from polling import WAIT_S
 from raytx.actors.shop import place_order
 from raytx.admin.audit import audit
 from raytx.admin.backup import back_up
@@ -48,13 +49,13 @@ def change(before: dict, after: dict) -> dict[str, int]:
 def test_an_order_commits_everywhere(shop: Shop) -> None:
     before = shop.audit()
     handle = shop.client.submit("place_order", order("o-1", quantity=3), key="o-1")
-    outcome = handle.outcome(30)
+    outcome = handle.outcome(WAIT_S)
     assert outcome.status is OutcomeKind.COMMITTED
     assert set(outcome.results) == {"reserve", "authorize", "ship"}
     assert outcome.results["ship"]["tracking"]
-    again = shop.client.lookup(key="o-1").outcome(30)
+    again = shop.client.lookup(key="o-1").outcome(WAIT_S)
     assert (again.transaction, again.status) == (outcome.transaction, outcome.status)
-    by_id = shop.client.lookup(transaction=outcome.transaction).outcome(30)
+    by_id = shop.client.lookup(transaction=outcome.transaction).outcome(WAIT_S)
     assert by_id.results == outcome.results
     assert change(before, shop.audit()) == {"committed": 1, "units_sold": 3, "captured_minor": 765}
 
@@ -73,7 +74,7 @@ def test_a_refusal_aborts_at_every_service_and_gives_its_reason(
     shop: Shop, changes: dict, code: str, step: str
 ) -> None:
     before = shop.audit()
-    outcome = shop.client.submit("place_order", order(**changes)).outcome(30)
+    outcome = shop.client.submit("place_order", order(**changes)).outcome(WAIT_S)
     assert (outcome.status, outcome.code, outcome.step) == (OutcomeKind.ABORTED, code, step)
     assert outcome.service == {"reserve": "inventory", "authorize": "payment"}[step]
     assert outcome.attempts == 1
@@ -83,7 +84,7 @@ def test_a_refusal_aborts_at_every_service_and_gives_its_reason(
 
 def test_a_return_refunds_and_restocks_part_of_an_order(shop: Shop) -> None:
     before = shop.audit()
-    assert shop.client.submit("place_order", order("o-2", quantity=5)).outcome(30).committed
+    assert shop.client.submit("place_order", order("o-2", quantity=5)).outcome(WAIT_S).committed
     back = {
         "return_id": "r-1",
         "order_id": "o-2",
@@ -91,13 +92,15 @@ def test_a_return_refunds_and_restocks_part_of_an_order(shop: Shop) -> None:
         "amount_minor": 510,
         "lines": [{"sku": "85123A", "quantity": 2, "unit_price_minor": 255}],
     }
-    assert shop.client.submit("return_items", back).outcome(30).committed
+    assert shop.client.submit("return_items", back).outcome(WAIT_S).committed
     too_much = back | {
         "return_id": "r-2",
         "amount_minor": 1_020,
         "lines": [{"sku": "85123A", "quantity": 4, "unit_price_minor": 255}],
     }
-    assert shop.client.submit("return_items", too_much).outcome(30).status is OutcomeKind.ABORTED
+    assert (
+        shop.client.submit("return_items", too_much).outcome(WAIT_S).status is OutcomeKind.ABORTED
+    )
     assert change(before, shop.audit()) == {
         "committed": 1,
         "units_sold": 5,
@@ -113,7 +116,7 @@ def test_backups_during_a_load_pass_the_audit(shop: Shop, tmp_path: Path) -> Non
         placed = 0
         while not copied.is_set():
             handles = [shop.client.submit("place_order", order()) for _ in range(50)]
-            placed += sum(handle.outcome(30).committed for handle in handles)
+            placed += sum(handle.outcome(WAIT_S).committed for handle in handles)
         return placed
 
     before = shop.audit()["committed"]
@@ -144,7 +147,7 @@ def test_queries_return_committed_state_without_a_transaction(shop: Shop) -> Non
     assert stock["reserved"] == balance["held_minor"] == 0
     outcome = shop.client.submit(
         "place_order", order("o-3", quantity=1, account=POOR), key="o-3"
-    ).outcome(30)
+    ).outcome(WAIT_S)
     assert outcome.committed
     # Wait until the commits and the notification have been applied.
     shop.audit()
@@ -168,14 +171,14 @@ def test_a_query_sees_the_holds_of_an_open_order(slow_shop: Shop) -> None:
     # Poll, because no event signals that a service has prepared.
     while not slow_shop.client.query("inventory", "stock", request).answer()["reserved"]:
         assert not handle.done()
-    assert handle.outcome(30).committed
+    assert handle.outcome(WAIT_S).committed
 
 
 @pytest.mark.slow
 def test_a_deadline_aborts_with_a_timeout_and_releases_the_holds(tmp_path: Path) -> None:
     settings = Settings(faults={"shipping": FaultSettings(latency_ms=8_000)})
     with closing(open_shop(tmp_path / "data", settings, in_process=True)) as shop:
-        outcome = shop.client.submit("place_order", order(), deadline_ms=4_000).outcome(30)
+        outcome = shop.client.submit("place_order", order(), deadline_ms=4_000).outcome(WAIT_S)
         assert shop.audit()["totals"]["units_reserved"] == 0
     assert (outcome.status, outcome.code, outcome.service) == (
         OutcomeKind.ABORTED,
@@ -186,18 +189,18 @@ def test_a_deadline_aborts_with_a_timeout_and_releases_the_holds(tmp_path: Path)
 
 def test_a_cancel_may_arrive_before_its_submit(shop: Shop, occurred) -> None:
     before = shop.audit()
-    cancelled = shop.client.cancel(key="early").outcome(30)
+    cancelled = shop.client.cancel(key="early").outcome(WAIT_S)
     assert cancelled.code == "E_CANCELLED"
-    outcome = shop.client.submit("place_order", order(), key="early").outcome(30)
+    outcome = shop.client.submit("place_order", order(), key="early").outcome(WAIT_S)
     assert (outcome.transaction, outcome.status) == (cancelled.transaction, OutcomeKind.ABORTED)
     assert change(before, shop.audit()) == {}
     occurred("cancel_before_submit")
 
 
 def test_a_cancel_after_the_decision_reports_that_decision(shop: Shop) -> None:
-    outcome = shop.client.submit("place_order", order(), key="done").outcome(30)
-    assert shop.client.cancel(key="done").outcome(30).status is OutcomeKind.COMMITTED
-    assert shop.client.cancel(transaction=outcome.transaction).outcome(30).committed
+    outcome = shop.client.submit("place_order", order(), key="done").outcome(WAIT_S)
+    assert shop.client.cancel(key="done").outcome(WAIT_S).status is OutcomeKind.COMMITTED
+    assert shop.client.cancel(transaction=outcome.transaction).outcome(WAIT_S).committed
 
 
 def test_an_unknown_transaction_is_a_definite_error(shop: Shop) -> None:
@@ -206,7 +209,7 @@ def test_an_unknown_transaction_is_a_definite_error(shop: Shop) -> None:
         lambda: shop.client.cancel(transaction="0" * 32),
     ):
         with pytest.raises(DefiniteError) as caught:
-            ask().outcome(30)
+            ask().outcome(WAIT_S)
         assert caught.value.code == "E_UNKNOWN"
 
 
@@ -216,19 +219,19 @@ def test_one_key_submitted_fifty_times_at_once_runs_once(shop: Shop, occurred) -
         handles = list(
             threads.map(lambda _: shop.client.submit("place_order", data, key="fifty"), range(50))
         )
-        outcomes = list(threads.map(lambda h: h.outcome(30), handles))
+        outcomes = list(threads.map(lambda h: h.outcome(WAIT_S), handles))
     assert len({(o.transaction, o.status) for o in outcomes}) == 1
     assert outcomes[0].committed
     with pytest.raises(DefiniteError) as caught:
-        shop.client.submit("place_order", order("fifty", quantity=9), key="fifty").outcome(30)
+        shop.client.submit("place_order", order("fifty", quantity=9), key="fifty").outcome(WAIT_S)
     assert caught.value.code == "E_KEY_CONFLICT"
     assert change(before, shop.audit())["units_sold"] == 2
     occurred("concurrent_submits")
 
 
 def test_the_same_order_under_a_new_key_is_refused_by_its_services(shop: Shop, occurred) -> None:
-    assert shop.client.submit("place_order", order("twice"), key="a").outcome(30).committed
-    outcome = shop.client.submit("place_order", order("twice"), key="b").outcome(30)
+    assert shop.client.submit("place_order", order("twice"), key="a").outcome(WAIT_S).committed
+    outcome = shop.client.submit("place_order", order("twice"), key="b").outcome(WAIT_S)
     assert outcome.status is OutcomeKind.ABORTED
     assert outcome.code.startswith("DUPLICATE")
     occurred("resubmit_with_new_key")
@@ -246,7 +249,7 @@ def test_a_wait_that_times_out_is_indefinite_and_can_be_repeated(slow_shop: Shop
     with pytest.raises(IndefiniteError) as caught:
         handle.outcome(0.05)
     assert caught.value.code == "E_PENDING"
-    assert handle.outcome(30).committed
+    assert handle.outcome(WAIT_S).committed
 
 
 @pytest.mark.slow
@@ -257,7 +260,7 @@ def test_overload_is_refused_with_a_retry_delay(slow_shop: Shop, occurred) -> No
     codes = []
     for handle in handles:
         try:
-            codes.append(handle.outcome(60).status.value)
+            codes.append(handle.outcome(WAIT_S).status.value)
         except DefiniteError as error:
             codes.append(error.code)
             assert error.retry_after_ms > 0

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from polling import WAIT_S
 from raytx import connect
 from raytx.orchestrator.storage.processes import ask_to_end, is_alive
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
@@ -14,9 +15,9 @@ from raytx.orchestrator.transaction_log.reader import wait_until_finished
 @pytest.mark.slow
 def test_an_embedded_deployment_stops_even_if_a_handler_has_a_client_open(tmp_path: Path) -> None:
     with connect(tmp_path / "data", app="integration.renewals:app") as client:
-        client.submit("renew", {"data": str(tmp_path / "data"), "month": 1}).outcome(60)
-        assert wait_until_finished(client.deployment.place, 60)
-        assert client.lookup(key="month-2").outcome(60).committed
+        client.submit("renew", {"data": str(tmp_path / "data"), "month": 1}).outcome(WAIT_S)
+        assert wait_until_finished(client.deployment.place, WAIT_S)
+        assert client.lookup(key="month-2").outcome(WAIT_S).committed
     supervisor = client.deployment.record.owner
     still_runs = is_alive(supervisor)
     ask_to_end(supervisor, 60)

@@ -7,6 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 from integration.plain_shop import Line, agreed, app, hall
+from polling import WAIT_S
 from raytx import DefiniteError, connect
 from raytx.cli.main import cli
 
@@ -19,13 +20,13 @@ def raytx(*words):
 
 def test_values_arrive_with_their_types(tmp_path):
     with connect(tmp_path, app=app, in_process=True) as client:
-        client.submit("buy", {"seat": "1A"}, key="k").waiting().answer(60)
+        client.submit("buy", {"seat": "1A"}, key="k").waiting().answer(WAIT_S)
         with pytest.raises(DefiniteError, match=r"event agreed.*valid boolean"):
             client.signal(agreed, "perhaps", key="k")
-        client.signal(agreed, False, key="k").answer(60)
+        client.signal(agreed, False, key="k").answer(WAIT_S)
     with connect(tmp_path, app=app, in_process=True) as client:
-        client.signal("ping", key="k").answer(60)
-        outcome, line = client.lookup(key="k").applied().answer(60), Line("1A", Decimal("1.10"))
+        client.signal("ping", key="k").answer(WAIT_S)
+        outcome, line = client.lookup(key="k").applied().answer(WAIT_S), Line("1A", Decimal("1.10"))
         assert outcome.value == repr([None, line, False, None])
         assert [outcome.results[one] for one in ("book", "count", "charge")] == ["1A", None, 0]
         assert [client.query(hall.query_line, one).answer() for one in ("1A", "")] == [line, None]

@@ -11,11 +11,10 @@ import ray
 
 from integration.bank_app import NAMESPACE, SILENT, Bank
 from integration.shop import running
-from polling import until
+from polling import WAIT_S, until
 from raytx.admin.audit import audit
 
 APP = "integration.bank_app:app"
-WAIT_S = 30
 
 
 @pytest.mark.slow
@@ -26,7 +25,7 @@ def test_the_records_of_an_external_bank_match_the_orders(head: None, tmp_path: 
         return ray.get(bank.books.remote())
 
     with running(tmp_path / "data", APP) as client:
-        codes = [client.submit("charge", {"amount": n}).outcome(30).code for n in (5, 500, 7)]
+        codes = [client.submit("charge", {"amount": n}).outcome(WAIT_S).code for n in (5, 500, 7)]
         assert codes == ["", "DECLINED", ""]
         until(lambda: books() == ({}, 12, []))
         # Kill the process while the bank holds the money and has not yet replied.
@@ -34,7 +33,7 @@ def test_the_records_of_an_external_bank_match_the_orders(head: None, tmp_path: 
         until(lambda: books()[0])
         (pid,) = [s["pid"] for s in client.deployment.statuses() if s["role"] == "cards"]
         os.kill(pid, signal.SIGKILL)
-        assert not lost.outcome(30).committed
+        assert not lost.outcome(WAIT_S).committed
         until(lambda: len(books()[2]) >= 2)
         assert books()[:2] == ({}, 12)
         until(

@@ -13,7 +13,7 @@ import pytest
 from integration import billing_app
 from integration.billing import Billing, billing, charges, keys  # noqa: F401 - a fixture
 from integration.billing_app import DAY, Bill, scheduled
-from polling import until
+from polling import WAIT_S, until
 from postgres.dumps import dump
 from raytx import App, Client, DefiniteError, Flow, IndefiniteError, Tx, connect
 from raytx.deploy.record import unreachable
@@ -83,7 +83,7 @@ def test_ticks_from_before_the_restore_wait_for_an_operator(billing: Billing) ->
         assert "only charge" in billing.run("retry", ticks[1], "--served", "pay", "--json").stdout
         billing.ask(*found["parked"][1]["if_served"]["command"].split()[1:])
         assert billing.ask("acts")["acts"][0]["served"] == ["charge"]
-        assert client.lookup(key=ticks[1]).outcome(60).committed
+        assert client.lookup(key=ticks[1]).outcome(WAIT_S).committed
         until(lambda: billing.ask("status")["healthy"], True)
         billing.days_ahead = 3
         until(lambda: len(keys(client, saga="fee", state="committed")), 2)
@@ -93,7 +93,7 @@ def test_ticks_from_before_the_restore_wait_for_an_operator(billing: Billing) ->
 
 def test_a_series_repeats_no_period_of_the_lost_window(billing: Billing) -> None:
     with billing.start() as client:
-        client.submit("renew", ANN, key="renew/ann/1").waiting().answer(60)
+        client.submit("renew", ANN, key="renew/ann/1").waiting().answer(WAIT_S)
         backup = billing.back_up()
         for period in (1, 2):
             billing.days_ahead += 1.01
@@ -152,7 +152,7 @@ def test_a_served_sleeper_is_not_retried_if_its_keys_expire_before_it_wakes(bill
 
     app = app_with(run)
     with billing.start(app) as client:
-        client.submit("run", ANN).waiting().answer(60)
+        client.submit("run", ANN).waiting().answer(WAIT_S)
     billing.restore(billing.back_up())
     billing.days_ahead = 2.1
     with billing.start(app) as client:
@@ -171,7 +171,7 @@ def test_a_child_that_was_served_before_its_estimated_time_is_not_retried(billin
 
     app = app_with(run)
     with billing.start(app) as client:
-        client.submit("run", ANN).waiting().answer(60)
+        client.submit("run", ANN).waiting().answer(WAIT_S)
     billing.restore(billing.back_up())
     billing.days_ahead = 3
     with billing.start(app) as client:
@@ -188,7 +188,7 @@ def test_served_work_is_resolved_even_if_its_app_cannot_be_imported(billing: Bil
 
     app = app_with(run, billing_app.cards)
     with billing.start(app) as client:
-        client.submit("run", ANN, key="run").waiting().answer(60)
+        client.submit("run", ANN, key="run").waiting().answer(WAIT_S)
     billing.restore(billing.back_up())
     billing.days_ahead = 3
     with billing.start(app) as client:
@@ -206,11 +206,11 @@ def test_a_second_restore_keeps_the_doubts_of_the_first(billing: Billing) -> Non
 
     app = app_with(run)
     with billing.start(app) as client:
-        client.submit("run", ANN, key="run").waiting().answer(60)
+        client.submit("run", ANN, key="run").waiting().answer(WAIT_S)
     billing.restore(billing.back_up())
     billing.days_ahead = 3
     with billing.start(app) as client:
-        client.lookup(key="run").waiting().answer(60)
+        client.lookup(key="run").waiting().answer(WAIT_S)
     billing.restore(billing.back_up())
     with billing.start(app) as client:
         billing.ask("retry", "run")
@@ -223,7 +223,7 @@ def test_steps_after_an_earlier_commit_wait_for_an_operator(billing: Billing) ->
     billing_app.broken.add("mail")
     with billing.start() as client:
         for name in ("sent", "unsent"):
-            assert client.submit("announce", Bill(what=name), key=name).outcome(60).committed
+            assert client.submit("announce", Bill(what=name), key=name).outcome(WAIT_S).committed
         backup = billing.back_up()
         billing_app.broken.clear()
     billing.restore(backup)
@@ -278,7 +278,7 @@ def test_a_backup_of_an_earlier_release_counts_until_it_has_run(
     billing.days_ahead = 1
     if has_run_since:
         with billing.start() as client:
-            client.submit("nothing", ANN).outcome(60)
+            client.submit("nothing", ANN).outcome(WAIT_S)
     place_at(billing.data).write_note("backup.json", note)
     billing.start().close()
     assert len(place_at(billing.data).losses()) == losses
@@ -288,18 +288,18 @@ def test_a_backup_of_an_earlier_release_counts_until_it_has_run(
 def test_a_paused_start_answers_questions_and_continues_nothing(billing: Billing) -> None:
     billing_app.broken.add("mail")
     with billing.start(scheduled) as client:
-        client.submit("fee", ANN, key="paid").outcome(60)
-        client.submit("announce", ANN, key="open").outcome(60)
-        client.submit("renew", ANN, key="asleep").waiting().answer(60)
+        client.submit("fee", ANN, key="paid").outcome(WAIT_S)
+        client.submit("announce", ANN, key="open").outcome(WAIT_S)
+        client.submit("renew", ANN, key="asleep").waiting().answer(WAIT_S)
     billing_app.broken.clear()
     billing.days_ahead = 1.1
     with billing.start(scheduled, paused=True) as client:
         before = billing.ask("list")
-        assert client.lookup(key="paid").outcome(60).results == {"charge": ANN.model_dump()}
+        assert client.lookup(key="paid").outcome(WAIT_S).results == {"charge": ANN.model_dump()}
         waiting = [client.lookup(key=key) for key in ("open", "asleep")]
         for refused in (client.submit("fee", ANN), client.cancel(key="asleep")):
             with pytest.raises(DefiniteError, match=r"E_PAUSED.*inspection"):
-                refused.outcome(60)
+                refused.outcome(WAIT_S)
         assert billing.run("cancel", "asleep").exit_code == 1
         status = billing.ask("status")
         assert not status["healthy"]
@@ -327,7 +327,7 @@ def test_a_copied_deployment_warns_until_it_has_changed(billing: Billing, tmp_pa
     billing.start().close()
     billing.ask("copy", billing.data, tmp_path / "copy")
     with caplog.at_level(logging.WARNING, "raytx"), billing.start() as client:
-        assert client.submit("nothing", ANN).outcome(60).committed
+        assert client.submit("nothing", ANN).outcome(WAIT_S).committed
     assert caplog.text.count(f"was copied to {tmp_path}/copy") == 1
     shutil.rmtree(tmp_path / "copy")
     with billing.start() as client:
@@ -339,7 +339,7 @@ def test_a_client_that_only_joins_starts_nothing(billing: Billing) -> None:
         connect(billing.data, app=billing_app.app, start=False)
     assert not place_at(billing.data).exists()
     with billing.start(), connect(billing.data, start=False) as joined:
-        assert joined.submit("nothing", ANN).outcome(60).committed
+        assert joined.submit("nothing", ANN).outcome(WAIT_S).committed
     with pytest.raises(IndefiniteError, match="no deployment runs"):
         connect(billing.data, start=False)
     with pytest.raises(DefiniteError, match="in_process: applies only to a start"):

@@ -12,7 +12,7 @@ import pytest
 
 from integration.billing import Billing, billing, keys  # noqa: F401 - a fixture
 from integration.renewals_app import PERIOD, Books, Cards, Fee, app, approval, ticks
-from polling import until
+from polling import WAIT_S, until
 from raytx import TransactionQuery
 from raytx.admin import loss_advice
 from raytx.admin.deployed import open_log
@@ -99,21 +99,21 @@ class History:
                 self._approve(key)
         elif move == "cancel":
             key = self._rng.choice([key for key in asleep if key.startswith("delayed")])
-            assert not self.client.cancel(key=key).outcome(60).committed
+            assert not self.client.cancel(key=key).outcome(WAIT_S).committed
             self.cancelled.add(key.split("/")[0])
         else:
             self._submit(move, who)
 
     def _submit(self, saga: str, who: str) -> None:
         self.books.is_stalled = saga == "series"
-        self.client.submit(saga, Fee(who=who), key=who).accepted().answer(60)
+        self.client.submit(saga, Fee(who=who), key=who).accepted().answer(WAIT_S)
         if self.books.is_stalled:
             until(lambda: any(one.what == f"{who}/1" for one in self.books.payments), True)
             self.backups.append(self.billing.back_up())
             self.books.is_stalled = False
 
     def _approve(self, key: str) -> None:
-        self.client.signal(approval, Fee(who=key), key=key).answer(60)
+        self.client.signal(approval, Fee(who=key), key=key).answer(WAIT_S)
 
     def _pass(self, periods: int) -> None:
         self.billing.days_ahead += periods * 1.01 * PERIOD.total_seconds() / DAY_S

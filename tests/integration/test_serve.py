@@ -21,12 +21,12 @@ import pytest
 
 from child_processes import ChildProcess
 from integration.shop import Shop, order
+from polling import WAIT_S
 from raytx import FaultSettings, Settings
 from raytx.serve import ray_serve_app
 
 ORDERS = "/v1/sagas/place_order/transactions"
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
-WAIT_S = 60
 # The latency is long enough for the server to stop while an order is open.
 SETTINGS = Settings(faults={"shipping": FaultSettings(latency_ms=1_000)})
 

@@ -11,13 +11,12 @@ from typing import Any
 import pytest
 
 from integration.shop import Shop, order
-from polling import until
+from polling import WAIT_S, until
 from raytx.admin.health import Severity, advise, observe
 from raytx.orchestrator import Outcome, Settings
 from raytx.orchestrator.errors import RefusedForNowError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 
-WAIT_S = 30
 SETTINGS = Settings(breaker_failures=5, breaker_silent_ms=300, breaker_probe_ms=200)
 
 

@@ -9,7 +9,7 @@ import pytest
 from pydantic import SecretStr
 
 from integration.shop import order
-from polling import until
+from polling import WAIT_S, until
 from providers.payment_provider import SECRET_KEY, PaymentProvider, every, serving
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.shop.card_payment import CardPayment
@@ -23,7 +23,6 @@ from raytx.orchestrator.errors import DefiniteError
 
 APP = "integration.quick_cards_app:app"
 ORDERS, RETURNED = 160, 40
-WAIT_S = 60
 
 without_settings = make_app(
     CardPayment(PaymentIntents("", SecretStr(""))), app.by_service["notification"]

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from integration.shop import SETTLE_S, running
+from polling import WAIT_S
 from raytx import FaultSettings, Settings, SqlService
 from raytx.admin.audit import audit
 from raytx.orchestrator.storage.engines import place_at
@@ -28,7 +29,7 @@ CREATE TRIGGER note AFTER UPDATE ON stock FOR EACH ROW EXECUTE FUNCTION note()""
 
 def python(*arguments: str) -> str:
     ended = subprocess.run(
-        [sys.executable, *arguments], capture_output=True, text=True, timeout=150, check=False
+        [sys.executable, *arguments], capture_output=True, text=True, timeout=WAIT_S, check=False
     )
     assert ended.returncode == 0, ended.stdout + ended.stderr
     return ended.stdout

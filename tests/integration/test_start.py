@@ -7,7 +7,7 @@ import sys
 import psutil
 import pytest
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import connect
 
 pytestmark = pytest.mark.slow
@@ -65,7 +65,7 @@ def data(tmp_path, monkeypatch):
 def test_a_troubled_start_gives_a_detached_deployment_that_keeps_its_output(data, monkeypatch):
     monkeypatch.setenv("FAILED_RAYLETS", "1")
     with connect(data, app="greeter_app:app", in_process=False) as client:
-        assert client.submit("greet", {"name": "ann"}).outcome(120).committed
+        assert client.submit("greet", {"name": "ann"}).outcome(WAIT_S).committed
         # Ray kills the descendants of a worker that ends.
         supervisor = psutil.Process(client.deployment.record.owner.pid)
         until(lambda: psutil.Process() not in supervisor.parents())

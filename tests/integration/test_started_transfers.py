@@ -10,7 +10,7 @@ import pytest
 
 from integration.shop import running
 from integration.transfers_app import Transfer, app
-from polling import until
+from polling import WAIT_S, until
 from raytx import Settings
 from raytx.admin.audit import audit
 
@@ -35,7 +35,7 @@ def test_all_commit_without_an_operator_and_the_money_adds_up(head: None, tmp_pa
             transfer = Transfer(payer=payer, payee=payee, amount=amount)
             starts.append(client.start("send", transfer, key=str(number)))
         for start in starts:
-            start.answer(120)
+            start.answer(WAIT_S)
         for number in range(TRANSFERS):
             if number % KILL_EVERY == 0:
                 actors = until(pids)

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from integration.shop import running
+from polling import WAIT_S
 from raytx.orchestrator import Settings
 
 STUCK_MS = 5_000
@@ -21,7 +22,7 @@ def test_a_stuck_service_and_a_stuck_shard_are_restarted(
     with running(data, "integration.stuck_app:app", Settings(stuck_after_ms=STUCK_MS)) as client:
         for where in ("handler", "builder"):
             once = {"where": where, "once": str(tmp_path / where)}
-            assert client.submit("put", once, deadline_ms=120_000).outcome(90).committed, where
+            assert client.submit("put", once, deadline_ms=120_000).outcome(WAIT_S).committed, where
         restarts = {status["role"]: status["restarts"] for status in client.deployment.statuses()}
     assert restarts == {"log": 0, "drawer": 1, "orchestrator": 1}
     lines = [

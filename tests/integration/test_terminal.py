@@ -9,6 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from integration.shop import POOR, Shop, order
+from polling import WAIT_S
 from raytx.cli.main import cli
 from raytx.cli.top import frame, view
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
@@ -18,9 +19,11 @@ from raytx.orchestrator.transaction_log.reader import LogFollower, TransactionQu
 def test_top_shows_current_activity(shop: Shop) -> None:
     before = shop.statuses()
     outcomes = [shop.client.submit("place_order", order()) for _ in range(20)]
-    assert all(one.outcome(30).committed for one in outcomes)
+    assert all(one.outcome(WAIT_S).committed for one in outcomes)
     assert (
-        not shop.client.submit("place_order", order(account=POOR, quantity=4)).outcome(30).committed
+        not shop.client.submit("place_order", order(account=POOR, quantity=4))
+        .outcome(WAIT_S)
+        .committed
     )
     after = shop.statuses()
     found = frame(before, after)
@@ -55,7 +58,7 @@ def test_a_transaction_is_watched_while_it_runs(shop: Shop) -> None:
     ):
         placed = thread.submit(
             lambda: shop.client.submit("place_order", order("o-watched"), key="o-watched").outcome(
-                30
+                WAIT_S
             )
         )
         changes = follower.changes(TransactionQuery(key="o-watched"), 30)

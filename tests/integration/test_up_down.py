@@ -25,7 +25,7 @@ import pytest
 
 from child_processes import ChildProcess
 from integration.lifecycle_commands import UP_S_MAX, LifecycleCommands
-from polling import until
+from polling import WAIT_S, until
 from raytx import connect
 from raytx.actors.shop import app as shop
 from raytx.deploy.attachment import attach
@@ -130,7 +130,7 @@ def test_up_status_submit_and_cancel_work_together(raytx):
     )
     assert (outcomes["committed"], outcomes["aborted"]) == (1, 1)
     transaction = outcomes["outcomes"][0]["transaction"]
-    assert wait_until_finished(raytx.directory, 60)
+    assert wait_until_finished(raytx.directory, WAIT_S)
     (refused,) = raytx.json("cancel", transaction, expect=1)["transactions"]
     assert (refused["done"], refused["code"], refused["state"]) == (
         "refused",
@@ -288,7 +288,7 @@ def test_up_recovers_after_everything_is_killed_under_load(raytx, record, tmp_pa
     again = raytx.up()
     assert again["run"] != record.run
     assert not Path(record.temp_dir).exists()
-    assert wait_until_finished(raytx.directory, 60)
+    assert wait_until_finished(raytx.directory, WAIT_S)
     with contextlib.closing(LogReader(raytx.directory.read_log())) as log:
         for key, transaction, status in told:
             found = log.by_key(key)

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from integration import versions_app
-from integration.log_polling import WAIT_S, found
+from integration.log_polling import found
 from integration.shop import running
-from polling import until
+from polling import WAIT_S, until
 from raytx.admin.audit import audit
 from raytx.admin.timeline import timeline
 

@@ -11,7 +11,7 @@ import pytest
 from integration import billing_app
 from integration.billing import Billing, billing, charges, keys  # noqa: F401 - a fixture
 from integration.billing_app import DAY, Bill
-from polling import until
+from polling import WAIT_S, until
 from raytx import App, DefiniteError, Operator, connect
 from unit.serve.api import caller
 
@@ -30,16 +30,16 @@ def test_a_delayed_submit_sleeps_until_its_time(billing: Billing, saga: str) -> 
     app, at = ONLY_SAGAS if saga == "fee" else billing_app.app, now().replace(microsecond=0) + DAY
     with billing.start(app) as client:
         handle = client.submit(saga, ANN, key="first", at=at)
-        assert handle.waiting().answer(60).until == at
-        assert client.submit(saga, ANN, key="first").waiting().answer(60).until == at
+        assert handle.waiting().answer(WAIT_S).until == at
+        assert client.submit(saga, ANN, key="first").waiting().answer(WAIT_S).until == at
         for key in ("cancelled", "second"):
-            client.submit(saga, Bill(what=key), key=key, at=at + DAY).accepted().answer(60)
-        assert client.cancel(key="cancelled").outcome(60).code == "E_CANCELLED"
+            client.submit(saga, Bill(what=key), key=key, at=at + DAY).accepted().answer(WAIT_S)
+        assert client.cancel(key="cancelled").outcome(WAIT_S).code == "E_CANCELLED"
         assert charges() == []
         billing.days_ahead = 1.1
         until(charges, ["ann/1"])
-        assert client.submit(saga, ANN, key="first", at=at).outcome(60).committed
-        assert client.submit(saga, Bill(what="past"), at=at - 9 * DAY).outcome(60).committed
+        assert client.submit(saga, ANN, key="first", at=at).outcome(WAIT_S).committed
+        assert client.submit(saga, Bill(what="past"), at=at - 9 * DAY).outcome(WAIT_S).committed
     with billing.start(app):
         billing.days_ahead = 2.1
         until(charges, ["ann/1", "past/1", "second/1"])
@@ -79,14 +79,14 @@ def test_a_backlog_is_shown_survives_a_move_and_drains(billing: Billing, tmp_pat
     billing_app.broken.add("mail")
     with billing.start(open_transactions_max=16) as client:
         for name in names:
-            assert client.submit("announce", Bill(what=name), key=name).outcome(60).committed
+            assert client.submit("announce", Bill(what=name), key=name).outcome(WAIT_S).committed
         until(lambda: billing.ask("status")["deferred"].get("mail.send", 0) > 80, True)
         assert "transactions waiting for mail.send" in billing.run("status").stdout
         (series,) = billing.ask("metrics")["actors"]["log"]["metrics"]["deferred"]
         assert (series["service"], series["value"] > 80) == ("mail", True)
         assert (keys(client, state="committing"), keys(client, sleeping=True)) == (names, [])
         assert keys(client, state="open") == names
-        assert client.submit("announce", Bill(what="n50"), key="n50").outcome(60).committed
+        assert client.submit("announce", Bill(what="n50"), key="n50").outcome(WAIT_S).committed
         assert "deferred until its service has room" in billing.run("show", "n50").stdout
         assert Operator(client).forget(["n50"], who="test", compact=False)[0].code == "E_STILL_OPEN"
     assert billing.run("audit").exit_code == 0

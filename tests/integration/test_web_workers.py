@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from integration.billing import Billing, billing  # noqa: F401 - a fixture
+from polling import WAIT_S
 
 WORKER = """
 import sys
@@ -50,12 +51,12 @@ def order(worker: Worker) -> str:
 def test_a_worker_takes_over_from_one_that_exits_or_is_killed(start_worker) -> None:
     first, second, joining = start_worker(), start_worker(), start_worker(may_start=False)
     first.stdin.close()
-    assert first.wait(60) == 0
+    assert first.wait(WAIT_S) == 0
     assert [order(joining), order(second)] == ["COMMITTED"] * 2
     third = start_worker()
     second.kill()
     assert [order(third), order(joining)] == ["COMMITTED"] * 2
     third.stdin.close()
-    assert third.wait(60) == 0
+    assert third.wait(WAIT_S) == 0
     start_worker()
     assert order(joining) == "COMMITTED"

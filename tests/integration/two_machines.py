@@ -11,12 +11,12 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from polling import WAIT_S
 from raytx import Client
 from raytx.loadgen.chaos.ray_cluster import MachineCluster
 from raytx.orchestrator.errors import DefiniteError
 from raytx.testing.postgres_server import PostgresServer
 
-WAIT_S_MAX = 180.0
 APP = """
 import os
 from pathlib import Path
@@ -109,6 +109,6 @@ def site(postgres: PostgresServer, postgres_url: str, monkeypatch) -> Iterator[S
 
 
 def draw(client: Client, number: int) -> dict:
-    ticket = client.submit("draw", {}, key=f"k{number}").outcome(WAIT_S_MAX).results["draw"]
+    ticket = client.submit("draw", {}, key=f"k{number}").outcome(WAIT_S).results["draw"]
     assert ticket["number"] == number
     return ticket

@@ -9,6 +9,7 @@ from contextlib import suppress
 
 import pytest
 
+from polling import WAIT_S
 from postgres.cutting_proxy import TO_CLIENT, TO_SERVER, proxy_before
 from postgres.owners import Log, Service, Stores
 from raytx.orchestrator.storage.engines import place_at
@@ -151,7 +152,7 @@ def test_a_store_can_be_taken_over_while_its_owner_writes(stores, kind):
 
     with ThreadPoolExecutor(1) as pool:
         writing = pool.submit(write)
-        assert writes.wait(60)
+        assert writes.wait(WAIT_S)
         last = stores.open(kind).turn()
         writing.result()
     assert len(done) < 20_000

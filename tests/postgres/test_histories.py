@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from polling import until
+from polling import WAIT_S, until
 from postgres.dumps import dump
 from postgres.owners import PARTITION, Log, Service, Stores
 from raytx import App
@@ -91,7 +91,7 @@ def test_owners_wait_for_a_server_restart_and_lose_nothing(pair, beside):
     with pytest.raises(StoreUnavailableError):
         stores.open(Service)
     primary.start()
-    assert isinstance(waiting.exception(60), SupersededError)
+    assert isinstance(waiting.exception(WAIT_S), SupersededError)
     running.is_replaced()
     assert stores.losses() == []
 
@@ -110,7 +110,7 @@ def test_a_synchronous_standby_has_every_confirmed_write(pair, beside):
     primary.wait_for(f"SELECT pid <> {cancelled} {held}")
     primary.stop()
     standby.promote()
-    assert isinstance(waiting.exception(60), SupersededError)
+    assert isinstance(waiting.exception(WAIT_S), SupersededError)
     running.is_replaced()
     assert stores.losses() == []
 
@@ -263,6 +263,6 @@ def test_owners_wait_for_free_disk_space(pristine, beside):
             until(lambda: all("No space" in one.tables.waiting_for for one in owners.values()))
             (disk / "filler").unlink()
             for kind, turn in waiting.items():
-                last = turn.result(60)
+                last = turn.result(WAIT_S)
                 assert kind.stored(stores) == [*running.kept[kind], last]
             assert stores.losses() == []

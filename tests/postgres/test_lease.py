@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from polling import WAIT_S
 from raytx import connect
 from raytx.actors.shop import app
 from raytx.deploy import code_copy
@@ -29,7 +30,6 @@ from raytx.orchestrator.storage.processes import ProcessId, this_process
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.wire.address import ActorAddress
 
-WAIT_S = 60.0
 ELSEWHERE = ProcessId("another boot", "pid:[1]", 7, 1)
 RECORD = DeploymentRecord(
     schema=1,

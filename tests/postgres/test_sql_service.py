@@ -17,6 +17,7 @@ import psycopg
 import pytest
 from psycopg.rows import dict_row
 
+from polling import WAIT_S
 from postgres.cutting_proxy import TO_CLIENT, TO_SERVER, proxy_before
 from postgres.scripted_sql_service import (
     ACK,
@@ -266,7 +267,7 @@ def test_a_successor_ends_the_transaction_of_a_frozen_predecessor(database, owne
 
     def frozen(db):
         db.execute(f"SET idle_in_transaction_session_timeout = 0; {LOCK}")
-        successor = pool.submit(database.open).result(60)
+        successor = pool.submit(database.open).result(WAIT_S)
         successor.plans[2] = LOCK
         statuses.extend(successor.run(1, 2))
 

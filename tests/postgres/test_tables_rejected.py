@@ -6,7 +6,7 @@ import pytest
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
-from polling import until
+from polling import WAIT_S, until
 from postgres.owners import NOW, Log, Service, Stores
 from raytx import App, Flow, SerializableService, State, connect
 from raytx.cli.main import cli
@@ -82,13 +82,13 @@ app = App(services=[stock], sagas=[Flow(name="receive", input=Item, run=receive,
 def test_a_rejected_erasure_names_the_cause_and_orders_continue(stores, postgres_url, table):
     words = ["forget", "--key", "1", "--reason", "asked", "--yes", "--data", postgres_url]
     with connect(postgres_url, app=app, in_process=True) as client:
-        assert client.submit("receive", {}, key="1").outcome(60).committed
+        assert client.submit("receive", {}, key="1").outcome(WAIT_S).committed
         until(lambda: stores.rows("SELECT 1 FROM transactions WHERE ended_sequence > 0"))
         epochs = stores.rows("SELECT sum(epoch) FROM catalog")
         forbid(stores, f"UPDATE ON {table} FOR EACH ROW")
         refused = CliRunner().invoke(cli, [*words, "--timeout", "2"])
         assert "forbidden by policy" in " ".join(refused.output.split())
-        assert client.submit("receive", {}).outcome(60).committed
+        assert client.submit("receive", {}).outcome(WAIT_S).committed
         stores.rows(ALLOW)
         assert CliRunner().invoke(cli, words).exit_code == 0
         assert stores.rows("SELECT sum(epoch) FROM catalog") == epochs

@@ -7,6 +7,7 @@ from typing import Any
 
 from starlette.testclient import TestClient
 
+from polling import WAIT_S
 from raytx import Client, Event, Handle
 from raytx.serve import create_app
 from release.gallery import (
@@ -22,7 +23,6 @@ from release.gallery import (
 )
 from release.reading import raytx, wait_until_ended
 
-WAIT_S = 60
 KEYS = (*STORIES, "values")
 AWAIT_APPROVAL = tuple(key for key in KEYS if key not in {"timer", "parked", "locked"})
 STORED_EVENTS = (
@@ -68,7 +68,7 @@ def finish(client: Client, data: Path) -> dict[str, Any]:
         ask("new event", "POST", "/v1/transactions/events/approval?key=refusal", json={"by": "ann"})
         send(client, tuple((key, approval, "", "ann") for key in AWAIT_APPROVAL))
         for key in KEYS:
-            ask(key, "GET", f"/v1/transactions/{ids[key]}?wait={WAIT_S}&until=applied")
+            ask(key, "GET", f"/v1/transactions/{ids[key]}?wait=60&until=applied")
         wait_until_ended(data)
         ask("late event", "POST", "/v1/transactions/events/payment?key=refusal", json={"by": "ann"})
         ask("query", "POST", "/v1/services/prints/queries/counts", json=COUNTS["request"])

@@ -10,12 +10,11 @@ import os
 import sys
 from pathlib import Path
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import Client, TransactionQuery
 from raytx.orchestrator.core.flows.sleepers import Sleepers
 from release import arena
 from release.make_2847c9d import make, switch, write_prepared, write_sleepers
-from release.make_format import WAIT_S
 from release.make_format_4 import write_and_kill
 
 # The deployment imports its app from here, and with it the switches of `make_2847c9d.py`.

@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 
 from databases.banks import new_database, sql
-from polling import until
+from polling import WAIT_S, until
 from raytx import Client
 from raytx.actors.runtime.databases.connection import RECEIPTS_TABLE
 from raytx.actors.runtime.databases.core import DatabaseCore
@@ -28,7 +28,7 @@ from raytx.orchestrator.definitions import tx
 from raytx.testing.postgres_server import PostgresServer
 from release import cinema
 from release.make_2762885 import make_directory, make_dump
-from release.make_format import KEPT_MS, WAIT_S
+from release.make_format import KEPT_MS
 from release.make_format_4 import write_and_kill
 from release.make_format_8 import states
 from release.reading import changes, contents, folder

@@ -18,13 +18,13 @@ import tempfile
 import time
 from pathlib import Path
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import Client
 from raytx.orchestrator.core import coordinator, lanes
 from raytx.orchestrator.definitions import tx
 from release import campsite
 from release.make_2762885 import make_directory, make_dump
-from release.make_format import KEPT_MS, WAIT_S
+from release.make_format import KEPT_MS
 from release.make_format_4 import write_and_kill
 from release.make_format_8 import states
 from release.reading import changes, contents, folder, raytx

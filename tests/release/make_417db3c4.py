@@ -11,11 +11,10 @@ import os
 import sys
 from pathlib import Path
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import Client, TransactionQuery, __version__
 from release import arena, make_24ec799, stadium  # noqa: F401 - `make_24ec799` installs the switch "wake"
 from release.make_2847c9d import make, switch, write_prepared, write_sleepers
-from release.make_format import WAIT_S
 from release.make_format_4 import write_and_kill
 from release.make_format_8 import states
 from release.reading import OF_417DB3C4, expected, raytx

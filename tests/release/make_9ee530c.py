@@ -19,13 +19,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 from unittest.mock import patch
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import Client, Operator, Settings, TransactionQuery, connect
 from raytx.orchestrator.definitions import tx
 from release import club
 from release.club import Member
 from release.make_2762885 import make_directory, make_dump
-from release.make_format import KEPT_MS, WAIT_S
+from release.make_format import KEPT_MS
 from release.make_format_4 import write_and_kill
 from release.make_format_8 import states
 from release.reading import contents, folder, raytx, wait_until_ended

@@ -23,14 +23,14 @@ from typing import Any
 import psycopg
 from starlette.testclient import TestClient
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import Client, Operator, Settings, connect
 from raytx.orchestrator.deploy.deployment import start_deployment
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.testing.postgres_server import PostgresServer
 from raytx.serve import create_app
 from release import agency
-from release.make_format import KEPT_MS, NOBODY, WAIT_S, pack
+from release.make_format import KEPT_MS, NOBODY, pack
 from release.postgres_dumps import dump, restore_in_place, url_with_tables
 from release.reading import WEBHOOK_SECRET, contents, folder, raytx, unpack, wait_until_ended
 

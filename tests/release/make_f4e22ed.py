@@ -9,13 +9,13 @@ other sleepers as not served. From the folder `tests` of this repository, with a
 import sys
 from pathlib import Path
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import Client, Operator, Settings, connect
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.lost_work import mark_as_restored
 from release import festival
 from release.make_2847c9d import make, write_prepared, write_sleepers
-from release.make_format import KEPT_MS, WAIT_S
+from release.make_format import KEPT_MS
 from release.make_format_4 import write_and_kill
 from release.make_format_18 import replace_charge
 from release.reading import raytx

@@ -31,6 +31,7 @@ from orchestrator.operate.acts import Operator
 
 from actors.bank import sample_transfer
 from orchestrator import Client, Settings, connect
+from polling import WAIT_S
 from release.reading import DIRECTORIES, contents, folder, raytx, unpack, wait_until_ended
 
 try:
@@ -40,7 +41,6 @@ except ModuleNotFoundError:  # the commit that wrote format 1 has it elsewhere
 
 KEPT_MS = 200 * 365 * 24 * 3_600_000  # else what ended would be purged after a week
 DEADLINE_MS = 5_000  # of what is open when its deployment is killed: over when it is opened again
-WAIT_S = 60
 LEFT_OUT = (".ballast", ".lock", "-shm", "/lock", "/ray.token", "/logs", "/code", "/prometheus.json")
 NOBODY = {"boot": "00000000-0000-0000-0000-000000000000", "namespace": "pid:[1]", "pid": 1, "started": 1}
 APPS = {

@@ -11,9 +11,8 @@ import os
 import time
 from pathlib import Path
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import Client, Operator
-from release.make_format import WAIT_S
 from release.make_format_4 import main
 from release.make_format_8 import states
 from release.reading import raytx

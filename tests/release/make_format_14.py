@@ -9,9 +9,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import Client
-from release.make_format import WAIT_S
 from release.make_format_4 import main
 from release.make_format_8 import states
 

@@ -10,12 +10,12 @@ With commit 2847c9d, the renewal is parked with E_FINGERPRINT instead, and the s
 import tempfile
 from pathlib import Path
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import Client, Settings, TransactionQuery, __version__, connect
 from raytx.orchestrator.definitions import tx
 from raytx.testing.postgres_server import PostgresServer
 from release import invoicing
-from release.make_format import KEPT_MS, WAIT_S, pack
+from release.make_format import KEPT_MS, pack
 from release.postgres_dumps import make
 
 

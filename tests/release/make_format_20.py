@@ -8,11 +8,11 @@ From the folder `tests`, with a release that writes these formats:
 import tempfile
 from pathlib import Path
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import Settings, TransactionQuery, connect
 from raytx.testing.postgres_server import PostgresServer
 from release import declared_invoicing, invoicing
-from release.make_format import KEPT_MS, WAIT_S, pack
+from release.make_format import KEPT_MS, pack
 from release.postgres_dumps import make
 from release.reading import raytx
 

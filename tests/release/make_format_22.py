@@ -8,12 +8,12 @@ From the folder `tests`, with a release that writes these formats:
 import tempfile
 from pathlib import Path
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import Settings, TransactionQuery, connect
 from raytx.orchestrator.definitions import tx
 from raytx.testing.postgres_server import PostgresServer
 from release import swapping
-from release.make_format import KEPT_MS, WAIT_S, pack
+from release.make_format import KEPT_MS, pack
 from release.postgres_dumps import make
 
 if __name__ == "__main__":

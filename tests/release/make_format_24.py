@@ -13,10 +13,10 @@ from raytx import Client, Operator, Settings, connect
 from raytx.orchestrator.definitions import tx
 from raytx.testing.postgres_server import PostgresServer
 from release import cafeteria, dispensary
-from release.make_format import KEPT_MS, WAIT_S, pack
+from release.make_format import KEPT_MS, pack
 from release.postgres_dumps import make
 from release.reading import raytx
-from polling import until
+from polling import WAIT_S, until
 
 
 def awaited(data: str) -> list[str | None]:

@@ -16,11 +16,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import Client, Settings, connect
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.testing.postgres_server import PostgresServer
-from release.make_format import KEPT_MS, WAIT_S, is_asked, pack
+from release.make_format import KEPT_MS, is_asked, pack
 from release.postgres_dumps import make
 from release.reading import folder, raytx
 from release.theatre import Approval, Booking, approval, book

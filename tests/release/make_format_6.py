@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from polling import WAIT_S
 from raytx import Client
 from release.ferry import Berth, Crossing, Deck, boarding, cross
-from release.make_format import WAIT_S
 from release.make_format_4 import main
 from release.reading import wait_until_ended
 

@@ -12,10 +12,9 @@ import signal
 import time
 from pathlib import Path
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import Client, Operator, TransactionQuery
 from release.choir import Singer, answer, duet, joining, payment
-from release.make_format import WAIT_S
 from release.make_format_4 import main
 from release.reading import raytx, wait_until_ended
 

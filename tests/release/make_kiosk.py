@@ -9,12 +9,12 @@ import os
 import tempfile
 from pathlib import Path
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import Settings, connect
 from raytx.orchestrator.core import admission
 from raytx.orchestrator.definitions import tx
 from release import kiosk
-from release.make_format import KEPT_MS, WAIT_S, pack
+from release.make_format import KEPT_MS, pack
 
 if __name__ == "__main__":
     # The deadlines and the wait last for centuries

@@ -1,17 +1,11 @@
 """The apps of earlier releases' data, and what must survive when it is opened."""
 
-
-
 from __future__ import annotations
 
 from typing import Any
 
-
-
-
 # The apps for these directories. The other directories record their own app.
 APPS = {"library": "release.lending:app", "hotel": "release.hotel:app"}
-WAIT_S = 60
 LASTING = (
     "transaction",
     "key",

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from polling import WAIT_S
 from raytx import connect
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.sql_tables import load_lock_rows
@@ -16,7 +17,7 @@ from release import gallery_orders
 from release.gallery import EVENT_DETAILS, Receipt
 from release.postgres_dumps import restore
 from release.reading import OF_2762885, contents, expected, folder, raytx, unpack
-from release.stored_formats import WAIT_S, lost
+from release.stored_formats import lost
 
 SEEN = {
     "failed_gather": "fallback ann gift",

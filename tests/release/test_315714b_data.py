@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from starlette.testclient import TestClient
 
+from polling import WAIT_S
 from raytx import Client, DefiniteError, connect
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.storage.engines import place_at
@@ -19,7 +20,7 @@ from raytx.orchestrator.wire.records import DEFERRED_STAGE
 from raytx.serve import create_app
 from release.postgres_dumps import restore
 from release.reading import OF_315714B, changes, contents, corrected, expected, folder, raytx, unpack, wait_until_ended
-from release.stored_formats import WAIT_S, lost
+from release.stored_formats import lost
 
 APP = "release.campsite:app"
 SLEEPERS = {"bob": "bob", "cleo": "cleo", "sleeping child": "dan"}

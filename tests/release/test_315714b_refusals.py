@@ -4,11 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import connect
 from release import kiosk
 from release.reading import raytx, unpack
-from release.stored_formats import WAIT_S
 
 SENT = {
     "uncaught": "key 'uncaught' has 0; 2 are needed",

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from starlette.testclient import TestClient
 
+from polling import WAIT_S
 from raytx import App, Client, DefiniteError, Operator, connect
 from raytx.orchestrator.storage.engines import place_at
 from raytx.serve import create_app
@@ -17,7 +18,7 @@ from release import club
 from release.club import Member, rower, season
 from release.postgres_dumps import restore
 from release.reading import OF_9EE530C, contents, corrected, expected, folder, raytx, unpack, wait_until_ended
-from release.stored_formats import WAIT_S, lost
+from release.stored_formats import lost
 
 TICKS = ["season/2026-03-29T01:00:00Z", "season/2026-03-29T11:30:00Z"]
 

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from starlette.testclient import TestClient
 
+from polling import WAIT_S
 from raytx import connect
 from raytx import Client, Operator
 from raytx.orchestrator.storage.engines import place_at
@@ -29,7 +30,7 @@ from release.reading import (
     unpack,
     wait_until_ended,
 )
-from release.stored_formats import WAIT_S, lasting, lost
+from release.stored_formats import lasting, lost
 
 # The step at which each trip stopped, and the state of that step.
 STOPPED = {

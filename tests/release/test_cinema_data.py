@@ -12,7 +12,7 @@ import pytest
 
 from child_processes import ChildProcess
 from databases.banks import new_database, sql
-from polling import until
+from polling import WAIT_S, until
 from raytx import Client, DefiniteError, Operator, connect
 from raytx.loadgen.chaos.ray_cluster import free_port
 from raytx.orchestrator.storage.engines import place_at
@@ -24,7 +24,7 @@ from release.make_format import KEPT_MS
 from release.postgres_dumps import restore
 from release.reading import OF_24EC799, OF_417DB3C4, OF_2847C9D, OF_F4E22ED, changes, contents, corrected, expected, folder, raytx, unpack, wait_until_ended
 from release.stadium import BACKLOG
-from release.stored_formats import WAIT_S, lost
+from release.stored_formats import lost
 from unit.serve.api import caller
 
 PREPARED = "SELECT count(*) FROM pg_prepared_xacts WHERE database = current_database()"

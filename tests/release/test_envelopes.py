@@ -8,10 +8,11 @@ import psycopg
 import pytest
 
 from databases.banks import sql
+from polling import WAIT_S
 from raytx.actors.runtime.databases.postgres.connection import RECEIPTS_TABLE
 from release.envelopes import CALLS, banks_server, result_of, stored
 from release.open_envelopes import FLOWS, Tap, events_in, result_through
-from release.stored_formats import WAIT_S, lost
+from release.stored_formats import lost
 from web_services.web_banks import WebBanksRig
 
 RECORDED = {release: json.loads(stored(release).read_text()) for release in ("24ec799", "417db3c4")}

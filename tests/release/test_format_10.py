@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from polling import WAIT_S
 from raytx import connect
 from raytx.actors.runtime.migrations import migration_identity
 from raytx.orchestrator.storage.engines import place_at
@@ -16,8 +17,6 @@ from raytx.orchestrator.transaction_log.undone_work import UndoneWork
 from release import regatta
 from release.postgres_dumps import restore
 from release.reading import raytx, unpack, wait_until_ended
-
-WAIT_S = 60
 
 
 @pytest.fixture(params=["directory", "dump"])

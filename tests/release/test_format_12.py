@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from polling import WAIT_S
 from raytx import connect
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.storage.engines import place_at
@@ -15,8 +16,6 @@ from raytx.orchestrator.storage.formats import data_version
 from raytx.orchestrator.transaction_log.reader import LogReader
 from release.postgres_dumps import restore
 from release.reading import raytx, unpack, wait_until_ended
-
-WAIT_S = 60
 
 
 @pytest.fixture(params=["directory", "dump"])

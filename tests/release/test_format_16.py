@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from polling import WAIT_S
 from raytx import connect
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import data_version
@@ -15,8 +16,6 @@ from raytx.orchestrator.transaction_log.reader import LogReader
 from release import outfitter
 from release.postgres_dumps import restore
 from release.reading import raytx, unpack
-
-WAIT_S = 60
 
 
 @pytest.fixture(params=["directory", "dump"])

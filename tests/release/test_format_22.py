@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 
+from polling import WAIT_S
 from raytx import connect
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import data_version
 from release import swapping
 from release.postgres_dumps import restore
 from release.reading import changes, raytx, unpack
-from release.stored_formats import WAIT_S
 
 
 @pytest.fixture(params=[22, 23])

@@ -10,11 +10,10 @@ from raytx.admin.redrive import refuse_older_deployment
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import data_version
 from raytx.orchestrator.transaction_log.reader import LogReader
-from polling import until
+from polling import WAIT_S, until
 from release import cafeteria, dispensary, swapping
 from release.postgres_dumps import restore
 from release.reading import raytx, unpack
-from release.stored_formats import WAIT_S
 
 
 @pytest.fixture

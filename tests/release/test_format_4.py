@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from integration.shop import running
+from polling import WAIT_S
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.sql_tables import load_lock_rows
 from raytx.orchestrator.storage.tables import is_whole_lock
@@ -17,7 +18,6 @@ from release.postgres_dumps import restore
 from release.reading import raytx, unpack, wait_until_ended
 from release.theatre import Approval, Booking, Ticket, approval, book
 
-WAIT_S = 60
 STATES = {"plain": "committed", "refused": "aborted", "approved": "committed", "asleep": "preparing", "locked": "committing"}
 
 

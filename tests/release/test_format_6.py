@@ -8,14 +8,13 @@ from pathlib import Path
 import pytest
 
 from integration.shop import running
+from polling import WAIT_S
 from raytx import DefiniteError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 from release.ferry import Berth, Crossing, Deck, boarding, cross
 from release.postgres_dumps import restore
 from release.reading import raytx, unpack, wait_until_ended
-
-WAIT_S = 60
 
 
 @pytest.fixture(params=["directory", "dump"])

@@ -7,14 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from polling import WAIT_S
 from raytx import DefiniteError, TransactionQuery, connect
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 from release.choir import Singer, answer, duet, payment
 from release.postgres_dumps import restore
 from release.reading import raytx, unpack
-
-WAIT_S = 60
 
 
 @pytest.fixture(params=["directory", "dump"])

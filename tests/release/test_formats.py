@@ -1,7 +1,5 @@
 """This version reads data directories of every format, and can keep working with them."""
 
-
-
 from __future__ import annotations
 
 import sqlite3
@@ -15,6 +13,7 @@ from actors.samples import sample_order, sample_return
 from orchestrator.operate.acts import Operator
 
 from actors.bank import sample_transfer
+from polling import WAIT_S
 from raytx import connect
 from orchestrator import Client, DefiniteError
 from raytx.orchestrator.storage.engines import place_at
@@ -22,7 +21,6 @@ from release.postgres_dumps import DUMPS, restore
 from release.reading import DIRECTORIES, contents, expected, raytx, unpack, wait_until_ended
 from release.stored_formats import lost
 from release.stored_formats import lasting
-from release.stored_formats import WAIT_S
 from release.stored_formats import APPS
 
 # The msgpack extension codes for types that msgpack does not support natively.

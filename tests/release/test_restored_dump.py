@@ -1,11 +1,10 @@
 """The flows in a restored dump of commit 2762885 finish once an operator has confirmed them."""
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import Operator, connect
 from raytx.orchestrator.storage.engines import place_at
 from release import gallery_orders, postgres_dumps
 from release.reading import folder, raytx
-from release.stored_formats import WAIT_S
 
 
 def test_confirmed_flows_commit_or_abort_and_the_loss_closes(postgres, monkeypatch) -> None:

@@ -9,7 +9,7 @@ from itertools import cycle, islice
 from psycopg.conninfo import make_conninfo
 
 from databases.banks import new_database, sql
-from polling import until
+from polling import WAIT_S, until
 from raytx import connect
 from raytx.admin.audit import audit
 from raytx.deploy.start_stop import bring_down
@@ -22,7 +22,6 @@ from web_services.web_banks import _GRANTS, SECRET, Site
 ORDERS = int(os.environ.get("ORDERS", "2000"))
 ROUNDS = int(os.environ.get("TAKEOVERS", "30"))
 FIRST_STARTS = 20
-PATIENCE_S = 300
 PREPARED = "SELECT count(*) FROM pg_prepared_xacts"
 
 
@@ -72,19 +71,19 @@ def test_orders_go_through_takeovers_and_the_loss_of_a_zone(tmp_path, monkeypatc
                 lose_zone(replicas, primary, standby)
             else:
                 with replicas.lose_active(kind):
-                    client.submit("tick", {"number": 0}).outcome(PATIENCE_S)
+                    client.submit("tick", {"number": 0}).outcome(WAIT_S)
             # Two in three standbys have newer code than the active replica.
             if index % 3:
                 replicas.releases.write_next()
             replicas.add()
             for started in starts:
-                started.answer(PATIENCE_S)
+                started.answer(WAIT_S)
             say(f"{index + 1} {kind}: {sql(urls[1], 'SELECT count(*) FROM entries')} orders booked")
         ended = [client.lookup(key=str(n)).applied() for n in range(ORDERS)]
-        codes = Counter(one.answer(PATIENCE_S).code or "committed" for one in ended)
+        codes = Counter(one.answer(WAIT_S).code or "committed" for one in ended)
         until(lambda: banks.sql(PREPARED), 0)
         keys = Counter(change.key for change in client.changes(follow=False))
-        ticks = [client.lookup(key=key).outcome(60).value for key in keys if "minutes/" in key]
+        ticks = [client.lookup(key=key).outcome(WAIT_S).value for key in keys if "minutes/" in key]
         client.close()
         bring_down(replicas.place)
         books = [
@@ -112,7 +111,7 @@ def test_simultaneous_first_starts_all_succeed(postgres, tmp_path):
         with ReplicaSet(url := f"{postgres.url}&schema=s{number}", "tallies:app", folder) as pair:
             pair.add(2)
             with connect(url, start=False) as client:
-                assert client.submit("add", {}).outcome(PATIENCE_S).value == 1
+                assert client.submit("add", {}).outcome(WAIT_S).value == 1
             roles = sorted(replica.probe() for replica in pair.members)
             say(f"{number + 1}: {roles}")
             assert roles == [(200, "active"), (200, "standby")]

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from child_processes import ChildProcess
+from polling import WAIT_S
 from raytx import connect
 from raytx.deploy import record as records
 from raytx.deploy import remote_control
@@ -215,4 +216,4 @@ def test_a_killed_supervisor_is_cleaned_up_after_a_restart_of_the_server(environ
         )
         environments.restart()
         assert clean_up(place_at(URL)) == killed.record
-        assert left.wait(60) < 0
+        assert left.wait(WAIT_S) < 0

@@ -14,7 +14,7 @@ import pytest
 
 from child_processes import ChildProcess
 from containers import needs_containers
-from polling import until
+from polling import WAIT_S, until
 from postgres.pgbouncer import pgbouncer
 from raytx import connect
 from raytx.loadgen.chaos.deploys import MODULE
@@ -26,7 +26,6 @@ from system.serve.webhook_receiver import SECRET
 
 pytestmark = pytest.mark.slow
 RAYTX = [sys.executable, "-m", "raytx.cli.main"]
-WAIT_S = 300
 WITH_SLEEPER = """
 from datetime import timedelta
 from raytx import App, Flow
@@ -104,7 +103,7 @@ def roll_out_and_freeze(replicas, folder, hooks):
         _, api = stack.enter_context(
             web_server("serve", "--no-start", "--webhook", f"add={hooks.url}")
         )
-        until(lambda: "unfit" in new.probe()[1], timeout_s=WAIT_S)
+        until(lambda: "unfit" in new.probe()[1])
         assert (new.probe()[0], new.probe("/live")[0]) == (503, 200)
         client.cancel(key="nap").outcome(WAIT_S)
         until(new.probe, (200, "standby"))
@@ -148,13 +147,13 @@ def test_a_successor_on_the_same_machine_brings_its_migration_and_settings(
     source, place = Path(__file__).with_name("tallies.py").read_text(), place_at(postgres_url)
     (module := tmp_path / f"{MODULE}.py").write_text(source)
     with ChildProcess(up) as old:
-        until(place.running, timeout_s=WAIT_S)
+        until(place.running)
         with connect(postgres_url, start=False) as client:
             assert client.submit("add", {}).outcome(WAIT_S).value == 1
             module.write_text(source.replace("class Tally(SerializableService):", WITH_MIGRATION))
             with ChildProcess([*up, "--shards", "2"]) as new:
                 assert raytx("reload", "--check")["changed"]
-                until(place.count_standbys, timeout_s=WAIT_S)
+                until(place.count_standbys)
                 old.terminate()
                 assert old.wait(WAIT_S) == 0
                 assert client.submit("add", {}).outcome(WAIT_S).value == 101

@@ -7,7 +7,7 @@ from importlib import import_module
 
 import pytest
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import connect
 from raytx.deploy import gateway_client
 from raytx.deploy.attachment import app_of
@@ -20,7 +20,7 @@ from raytx.orchestrator.storage.postgres.snapshot import _close_idle, borrowed
 from raytx.orchestrator.wire.address import ActorAddress
 from raytx.testing.postgres_server import PostgresServer
 
-APP, WAIT_S = "tallies:app", 120
+APP = "tallies:app"
 NOBODY = ActorAddress("gone", b"token", host="127.0.0.1", port=1)
 
 

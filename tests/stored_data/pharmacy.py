@@ -2,6 +2,7 @@
 
 from pydantic import BaseModel
 
+from polling import WAIT_S
 from raytx import (
     Abort,
     App,
@@ -112,7 +113,7 @@ app = App(services, FLOWS)
 def refuse(client, *patients: str, flow: str = "fill") -> list[str]:
     """Queue orders that the wrong minimum refuses, and then correct the minimum."""
     Insurer.minimum = 5
-    ids = [client.start(flow, {"patient": name}, key=name).answer(30) for name in patients]
+    ids = [client.start(flow, {"patient": name}, key=name).answer(WAIT_S) for name in patients]
     assert {outcome_of(client, name).code for name in patients} == {"BELOW_MINIMUM"}
     settle(client)
     Insurer.minimum = 0
@@ -120,4 +121,4 @@ def refuse(client, *patients: str, flow: str = "fill") -> list[str]:
 
 
 def outcome_of(client, key: str):
-    return client.lookup(key=key).applied().answer(30)
+    return client.lookup(key=key).applied().answer(WAIT_S)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+from polling import WAIT_S
 from raytx import App, Event, Flow, Tx, connect
 from raytx.admin.timeline import timeline
 from stored_data import clinic
@@ -34,10 +35,10 @@ app = App(services=[clinic.rooms], sagas=[consultation])
 def test_received_events_are_erased_and_not_reported_as_never_taken(data) -> None:
     with connect(data, app=app, in_process=True) as client:
         place, handle = client.deployment.place, client.submit(consultation, Visit(email=ANN))
-        handle.waiting().answer(30)
+        handle.waiting().answer(WAIT_S)
         for number in range(2):
             note, item = Note(text=f"{ANN} coughs"), f"{ANN}/{number}"
-            client.signal(symptom, note, key=handle.key, item=item).answer(30)
+            client.signal(symptom, note, key=handle.key, item=item).answer(WAIT_S)
         ended = clinic.answered(client, handle, ANN).transaction
         settle(client)
         assert forget(client) == [("done", "")]

@@ -13,7 +13,7 @@ import pytest
 from pydantic import SecretStr
 from typer.testing import CliRunner
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import App, Call, DefiniteError, Service, connect
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.admin.export import export
@@ -49,7 +49,7 @@ def test_a_commit_that_no_service_has_applied_is_in_every_file(client, tmp_path,
     def hold_commits(self, works, *arguments, **options):
         if any(work.command.kind is Kind.COMMIT for work in works):
             blocked.append(self)
-            assert go_on.wait(30)
+            assert go_on.wait(WAIT_S)
         return run(self, works, *arguments, **options)
 
     monkeypatch.setattr(BatchRunner, "run", hold_commits)

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from typer.testing import CliRunner
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import (
     App,
     DefiniteError,
@@ -114,7 +114,7 @@ def test_an_empty_filter_beside_another_one_selects_nothing(client, data, action
         with pytest.raises(DefiniteError, match="must not be empty") as caught:
             getattr(Operator(client), action)(query, who="script")
         assert caught.value.field == name
-    assert sleeper.waiting().answer(60) is not None
+    assert sleeper.waiting().answer(WAIT_S) is not None
 
 
 @on_sqlite
@@ -145,8 +145,8 @@ def test_an_open_transaction_is_refused_and_can_still_commit(client, data) -> No
 def test_a_flow_names_the_transactions_that_it_has_passed_data_to(client, data) -> None:
     sleeper = asleep(client, BOB, "of bob")
     parent = visit(client, ANN, "refer", notes="of bob").transaction
-    sleeper.applied().answer(30)
-    child = client.lookup(key="referred").applied().answer(30).transaction
+    sleeper.applied().answer(WAIT_S)
+    child = client.lookup(key="referred").applied().answer(WAIT_S).transaction
     settle(client)
     (result,) = Operator(client).forget(OF_ANN, who="dpo")
     assert result.message.endswith(" ".join(sorted([sleeper.transaction, child])))
@@ -160,8 +160,8 @@ def test_a_flow_names_the_transactions_that_it_has_passed_data_to(client, data) 
 def test_a_transaction_names_the_flows_that_it_has_received_data_from(client, data) -> None:
     sleeper = asleep(client, BOB, "of bob")
     parent = visit(client, ANN, "refer", notes="of bob").transaction
-    sleeper.applied().answer(30)
-    client.lookup(key="referred").applied().answer(30)
+    sleeper.applied().answer(WAIT_S)
+    client.lookup(key="referred").applied().answer(WAIT_S)
     settle(client)
     results = Operator(client).forget(TransactionQuery(labels={"patient": BOB}), who="dpo")
     # The parent has its own copy of the child's input and of the event.

@@ -6,7 +6,7 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import App, DefiniteError, Service
 from raytx.actors.runtime.migrations import migrator
 from raytx.deploy.check import check_process
@@ -67,7 +67,7 @@ def test_a_part_of_a_flow_that_has_woken_very_often_is_kept(data, monkeypatch) -
         start(data, app_with(twice=twice)) as client,
     ):
         asleep(client, "twice", "ann")
-        client.signal(theatre.paid, theatre.Done(), key="ann", item="first").answer(30)
+        client.signal(theatre.paid, theatre.Done(), key="ann", item="first").answer(WAIT_S)
         until(lambda: lock_rows(data))
         client.deployment.stop()
     service = theatre.Hall()
@@ -167,7 +167,7 @@ def test_the_check_replays_logged_parts_and_built_in_steps(data, monkeypatch) ->
     with theatre.losing(monkeypatch, is_charge), start(data) as client:
         asleep(client, "reserve", "ann")
         asleep(client, "pay_later", "bob", seat="B1")
-        client.signal(theatre.paid, theatre.Done(), key="bob").answer(30)
+        client.signal(theatre.paid, theatre.Done(), key="bob").answer(WAIT_S)
         until(lambda: charges)
         client.deployment.stop()
     with pytest.raises(DefiniteError, match="of flow reserve"):
@@ -176,7 +176,7 @@ def test_the_check_replays_logged_parts_and_built_in_steps(data, monkeypatch) ->
         start(data, app_with(pay_later=other_amount))
     with start(data, app_with(new=without_fallback)) as client:
         assert pay(client, "ann").committed
-        assert client.lookup(key="bob").applied().answer(30).committed
+        assert client.lookup(key="bob").applied().answer(WAIT_S).committed
     assert state_of(data) == {"B1": "ann", "Standing ann": "ann", "tea": 3}
 
 

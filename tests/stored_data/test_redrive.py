@@ -13,7 +13,7 @@ from pydantic import BaseModel, Field, SecretStr
 from typer.testing import CliRunner
 
 from manual import ROOT, blocks
-from polling import until
+from polling import WAIT_S, until
 from raytx import Abort, App, DefiniteError, Flow, Operator, Settings, TransactionQuery, Tx, connect
 from raytx.admin import redrive as redrive_module
 from raytx.admin.deployed import open_log
@@ -61,8 +61,8 @@ def test_the_key_moves_to_a_new_attempt_and_the_id_keeps_its_outcome(client) -> 
     for key, txn in zip(("ann", "bob", "cleo"), old, strict=True):
         outcome = outcome_of(client, key)
         assert (outcome.committed, outcome.transaction, outcome.redrive_of) == (True, new[txn], txn)
-        assert client.start("fill", {"patient": key}, key=key).answer(30) == new[txn]
-        assert client.lookup(transaction=txn).outcome(30).code == "BELOW_MINIMUM"
+        assert client.start("fill", {"patient": key}, key=key).answer(WAIT_S) == new[txn]
+        assert client.lookup(transaction=txn).outcome(WAIT_S).code == "BELOW_MINIMUM"
     assert redrive(client) == []
     (repeat,) = redrive(client, old[:1])
     assert (repeat.done, repeat.redriven_as) == ("done", new[old[0]])
@@ -109,7 +109,7 @@ def test_an_order_that_was_cancelled_after_its_abort_stays_aborted(client, way) 
             assert Operator(client).cancel([old], who="bob")[0].done == "done"
         else:
             cancel = client.cancel(key="ann") if way == "key" else client.cancel(transaction=old)
-            assert cancel.outcome(30).code == "BELOW_MINIMUM"
+            assert cancel.outcome(WAIT_S).code == "BELOW_MINIMUM"
     assert Operator(client).acts() == []
     assert refusal(client, "ann") == "somebody has cancelled it (--include cancelled)"
     redrive(client, include=["cancelled"])
@@ -120,20 +120,20 @@ def test_an_order_that_was_cancelled_after_its_abort_stays_aborted(client, way) 
 def test_a_cancel_by_a_replaced_id_is_refused_and_one_by_key_reaches_the_new_attempt(
     client,
 ) -> None:
-    old = client.start("approve", {"patient": "ann"}, key="ann").answer(30)
-    client.cancel(key="ann").outcome(30)
+    old = client.start("approve", {"patient": "ann"}, key="ann").answer(WAIT_S)
+    client.cancel(key="ann").outcome(WAIT_S)
     (result,) = redrive(client, ["ann"], include=["cancelled"])
     with pytest.raises(DefiniteError, match=f"E_REDRIVEN.*{result.redriven_as}"):
-        client.cancel(transaction=old).outcome(30)
+        client.cancel(transaction=old).outcome(WAIT_S)
     (refused,) = Operator(client).cancel([old], who="bob")
     assert (refused.done, refused.code) == ("refused", "E_REDRIVEN")
-    outcome = client.cancel(key="ann").outcome(30)
+    outcome = client.cancel(key="ann").outcome(WAIT_S)
     assert (outcome.transaction, outcome.code) == (result.redriven_as, "E_CANCELLED")
 
 
 @on_sqlite
 def test_a_caller_who_was_told_needs_the_word_for_every_attempt(client) -> None:
-    assert not client.submit("fill", {"patient": "ann"}, key="ann").outcome(30).committed
+    assert not client.submit("fill", {"patient": "ann"}, key="ann").outcome(WAIT_S).committed
     for _ in range(2):
         settle(client)
         assert "--include submitted" in refusal(client, "ann")
@@ -152,34 +152,39 @@ def test_an_apology_needs_the_word_notified(client, flow) -> None:
 
 @on_sqlite
 def test_events_are_not_copied(client) -> None:
-    client.start("approve", {"patient": "ann"}, key="ann").answer(30)
-    client.signal("approved", {"patient": "ann"}, key="ann").answer(30)
+    client.start("approve", {"patient": "ann"}, key="ann").answer(WAIT_S)
+    client.signal("approved", {"patient": "ann"}, key="ann").answer(WAIT_S)
     assert outcome_of(client, "ann").code == "BELOW_MINIMUM"
     settle(client)
     Insurer.minimum = 0
     assert "--include signalled" in refusal(client, "ann")
     (result,) = redrive(client, include=["signalled"])
-    until(lambda: getattr(client.lookup(key="ann").waiting().answer(30), "event", ""), "approved")
+    until(
+        lambda: getattr(client.lookup(key="ann").waiting().answer(WAIT_S), "event", ""), "approved"
+    )
     signal = client.signal("approved", {"patient": "ann"}, key="ann")
-    assert (signal.answer(30), outcome_of(client, "ann").committed) == (result.redriven_as, True)
+    assert (signal.answer(WAIT_S), outcome_of(client, "ann").committed) == (
+        result.redriven_as,
+        True,
+    )
 
 
 def test_an_event_that_came_after_the_abort_needs_the_word_signalled(client) -> None:
     """The event may be the customer's withdrawal, or a payment that the new attempt would await."""
     (old,) = refuse(client, "ann")
     with pytest.raises(DefiniteError, match="E_TOO_LATE"):
-        client.signal("approved", {"patient": "ann"}, key="ann").answer(30)
+        client.signal("approved", {"patient": "ann"}, key="ann").answer(WAIT_S)
     assert Operator(client).acts() == []
     assert "--include signalled" in refusal(client, "ann")
     (result,) = redrive(client, include=["signalled"])
     with pytest.raises(DefiniteError, match=f"E_TOO_LATE.*redriven as {result.redriven_as}"):
-        client.signal("approved", {"patient": "ann"}, transaction=old).answer(30)
+        client.signal("approved", {"patient": "ann"}, transaction=old).answer(WAIT_S)
 
 
 @on_sqlite
 def test_an_event_that_races_the_redrive_reaches_the_new_attempt(client, monkeypatch) -> None:
-    old = client.start("approve", {"patient": "ann"}, key="ann").answer(30)
-    client.cancel(key="ann").outcome(30)
+    old = client.start("approve", {"patient": "ann"}, key="ann").answer(WAIT_S)
+    client.cancel(key="ann").outcome(WAIT_S)
     settle(client)
     Insurer.minimum = 0
     with open_log(client.deployment.place) as log:
@@ -191,15 +196,18 @@ def test_an_event_that_races_the_redrive_reaches_the_new_attempt(client, monkeyp
         signal(signals, caller, request, stale.pop() if stale else stored, **more)
 
     monkeypatch.setattr(Signals, "signal", with_stale_lookup)
-    assert client.signal("approved", {"patient": "ann"}, key="ann").answer(30) == result.redriven_as
+    assert (
+        client.signal("approved", {"patient": "ann"}, key="ann").answer(WAIT_S)
+        == result.redriven_as
+    )
     assert (stale, outcome_of(client, "ann").committed) == ([], True)
 
 
 @on_sqlite
 def test_a_redrive_never_runs_before_the_original_start_time(client) -> None:
     at = datetime.now(UTC).replace(microsecond=0) + timedelta(days=3)
-    client.start("declared", {"patient": "ann"}, key="ann", at=at).answer(30)
-    client.cancel(key="ann").outcome(30)
+    client.start("declared", {"patient": "ann"}, key="ann", at=at).answer(WAIT_S)
+    client.cancel(key="ann").outcome(WAIT_S)
     redrive(client, ["ann"], include=["cancelled"])
     (attempt,) = client.transactions(TransactionQuery(sleeping=True)).answer()
     assert attempt.wait.until_ms == at.timestamp() * 1000
@@ -252,17 +260,17 @@ def test_forgetting_one_attempt_erases_all_and_prevents_a_redrive(client) -> Non
 
 @on_sqlite
 def test_a_key_that_was_never_submitted_has_nothing_to_run(client) -> None:
-    client.cancel(key="ann").outcome(30)
+    client.cancel(key="ann").outcome(WAIT_S)
     assert "before anything was submitted" in refusal(client, "ann", include=["cancelled"])
     with pytest.raises(DefiniteError, match=r"E_KEY_ABORTED.*with a new key"):
-        client.start("fill", {"patient": "ann"}, key="ann").answer(30)
+        client.start("fill", {"patient": "ann"}, key="ann").answer(WAIT_S)
 
 
 @on_sqlite
 @pytest.mark.parametrize("by_operator", [False, True])
 def test_a_series_continues_with_its_redriven_child(client, data, by_operator) -> None:
     Insurer.minimum = 3
-    first = client.start("renew", {"patient": "ann", "packs": 3}, key="left-3").answer(30)
+    first = client.start("renew", {"patient": "ann", "packs": 3}, key="left-3").answer(WAIT_S)
     until(lambda: client.transactions(TransactionQuery(state="aborted")).answer())
     settle(client)
     assert "raytx redrive --flow renew --code E_TOO_LITTLE" in json.dumps(status(data))
@@ -275,7 +283,7 @@ def test_a_series_continues_with_its_redriven_child(client, data, by_operator) -
     if by_operator:
         Operator(client).cancel([result.transaction], who="bob", series=True)
     else:
-        client.cancel(transaction=result.transaction, series=True).outcome(30)
+        client.cancel(transaction=result.transaction, series=True).outcome(WAIT_S)
     assert outcome_of(client, "left-1").code == "E_CANCELLED"
 
 
@@ -286,7 +294,7 @@ def status(data: str) -> dict:
 @on_sqlite
 def test_a_parent_that_found_its_childs_key_aborted_continues_after_the_redrive(client) -> None:
     refuse(client, "ann")
-    parent = client.submit("refer", {"patient": "ann"}).outcome(30).transaction
+    parent = client.submit("refer", {"patient": "ann"}).outcome(WAIT_S).transaction
     until(lambda: client.transactions(TransactionQuery(code="E_KEY_ABORTED")).answer())
     redrive(client)
     Operator(client).retry([parent], who="ann")
@@ -300,7 +308,7 @@ def test_a_copy_keeps_the_key_with_the_newest_attempt(data, postgres_url, tmp_pa
     pharmacy.reset(minimum=5)
     with connect(data, app=pharmacy.app, in_process=True) as client:
         old, _ = refuse(client, "ann", "bob")
-        client.cancel(key="bob").outcome(30)
+        client.cancel(key="bob").outcome(WAIT_S)
         (result,) = redrive(client, [old])
         outcome_of(client, "ann")
     for source, target in ((data, postgres_url), (postgres_url, str(tmp_path / "back"))):
@@ -350,7 +358,7 @@ def test_an_interrupted_redrive_can_be_repeated(client, monkeypatch) -> None:
 @on_sqlite
 def test_the_command_asks_first_and_sums_up_a_large_redrive(client, data) -> None:
     refuse(client, *(f"patient-{number}" for number in range(22)))
-    client.cancel(key="patient-0").outcome(30)
+    client.cancel(key="patient-0").outcome(WAIT_S)
     command = "redrive", "--flow", "fill", "--code", "BELOW_MINIMUM"
     declined = raytx(data, *command, answer="n\n")
     assert "redrive 21 transactions?" in declined.stderr
@@ -440,7 +448,7 @@ def test_every_attempt_gets_the_same_input_labels_and_business_key(data) -> None
     )
     pharmacy.reset(minimum=1)
     with connect(data, app=App(pharmacy.services, [flow]), in_process=True) as client:
-        client.start(flow, given, key="ann").answer(30)
+        client.start(flow, given, key="ann").answer(WAIT_S)
         for minimum in (1, 1, 0):
             assert outcome_of(client, "ann").code == "E_TOO_LITTLE"
             settle(client)
@@ -461,7 +469,7 @@ def test_a_bug_that_is_still_there_parks_the_attempt_until_a_deploy_fixes_it(dat
     pharmacy.reset(minimum=0)
     faulty = App(pharmacy.services, [pharmacy.flow("fill", broken)])
     with connect(data, app=faulty, in_process=True) as client:
-        assert client.submit("fill", {"patient": "ann"}, key="ann").outcome(30).code
+        assert client.submit("fill", {"patient": "ann"}, key="ann").outcome(WAIT_S).code
         redrive(client, ["ann"], include=["submitted"])
         until(lambda: client.transactions(TransactionQuery(parked=True)).answer())
         assert refusal(client, "ann", include=["submitted"]) == "it is still running"

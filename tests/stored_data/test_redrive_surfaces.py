@@ -13,7 +13,7 @@ import pytest
 from starlette.testclient import TestClient
 from typer.testing import CliRunner
 
-from polling import async_until, until
+from polling import WAIT_S, async_until, until
 from raytx import App, Operator, connect
 from raytx.cli.main import cli
 from raytx.console.connection import ConnectionState, ConsoleConnection
@@ -149,7 +149,7 @@ def test_the_button_redrives_one_transaction_and_the_pages_link_the_attempts(cli
 
 def test_the_bulk_action_covers_what_was_shown_and_what_was_included(client, browser) -> None:
     refuse(client, "ann", "bob", "cleo")
-    client.cancel(key="bob").outcome(30)
+    client.cancel(key="bob").outcome(WAIT_S)
     assert 'value="redrive"' in browser.get("/transactions?code=BELOW_MINIMUM").text
     assert 'value="redrive"' not in browser.get("/transactions?state=open").text
     address = "/acts/new?act=redrive&matching=yes&saga=fill&code=BELOW_MINIMUM"
@@ -171,6 +171,6 @@ def test_a_returned_nan_does_not_spoil_the_json_of_a_list(tmp_path) -> None:
 
     app = App(pharmacy.services, [pharmacy.flow("average", average)])
     with connect(tmp_path, app=app, in_process=True) as client:
-        assert client.submit("average", {"patient": "ann"}).outcome(30).committed
+        assert client.submit("average", {"patient": "ann"}).outcome(WAIT_S).committed
     listed = CliRunner().invoke(cli, ["list", "--json", "--data", str(tmp_path)]).stdout
     assert json.loads(listed)["transactions"][0]["value"] == {"mean": None}

@@ -9,6 +9,7 @@ from enum import Enum
 import pytest
 from pydantic import BaseModel, Field, SecretStr
 
+from polling import WAIT_S
 from raytx import App, DefiniteError, Flow, Operator, Saga, Step, Tx, connect
 from raytx.admin.audit import audit
 from raytx.admin.backup import copy_deployment
@@ -45,7 +46,7 @@ def start(data, app: App = NEW):
 
 
 def version_run(client, key: str | None = None) -> int:
-    return client.submit("stay", {"email": ANN}, key=key).applied().answer(30).value
+    return client.submit("stay", {"email": ANN}, key=key).applied().answer(WAIT_S).value
 
 
 def test_a_pin_chooses_the_version_until_it_is_lifted(data, tmp_path) -> None:
@@ -57,8 +58,8 @@ def test_a_pin_chooses_the_version_until_it_is_lifted(data, tmp_path) -> None:
         assert [version_run(client), version_run(client, "before")] == [1, 2]
         # The pinned version does not need the paused service.
         operator.pause(service="till", who="ann", reason="a bug")
-        client.submit("refer", {"email": ANN}).applied().answer(30)
-        assert client.lookup(key="child").outcome(30).value == 1
+        client.submit("refer", {"email": ANN}).applied().answer(WAIT_S)
+        assert client.lookup(key="child").outcome(WAIT_S).value == 1
         operator.resume(service="till", who="ann")
         deployment = client.deployment
         (advice,) = (
@@ -96,7 +97,7 @@ def test_only_a_deployed_version_can_be_pinned(tmp_path) -> None:
 
 def test_the_ledger_of_a_removed_service_is_audited_shown_and_copied(data, tmp_path) -> None:
     with start(data) as client:
-        paid = client.submit("stay", {"email": ANN}).applied().answer(30).transaction
+        paid = client.submit("stay", {"email": ANN}).applied().answer(WAIT_S).transaction
     start(data, OLD).close()
     place = place_at(data)
     report = audit(place.path, OLD)
@@ -115,7 +116,7 @@ def test_a_step_may_leave_a_saga_together_with_its_service(tmp_path) -> None:
     before = App([rooms, till], [Saga(name="stay", input=Visit, steps=[take, pay])])
     after = App([rooms], [Saga(name="stay", input=Visit, steps=[take])])
     with start(tmp_path, before) as client:
-        client.submit("stay", {"email": ANN}).applied().answer(30)
+        client.submit("stay", {"email": ANN}).applied().answer(WAIT_S)
     start(tmp_path, after).close()
     clinic.assert_audit_passes(place_at(tmp_path), after)
 
@@ -168,14 +169,14 @@ def test_a_newer_version_accepts_the_input_model_of_an_older_one(tmp_path) -> No
     starter = Flow(name="starter", input=Period, run=renew, services=[rooms])
     expected = [7, "1.10", "abc", "any", 1]
     with start(tmp_path / "both", RENEWALS) as client:
-        assert client.submit("renewal", Period(Number=7)).outcome(30).value == expected
+        assert client.submit("renewal", Period(Number=7)).outcome(WAIT_S).value == expected
         with pytest.raises(DefiniteError, match="E_INVALID_INPUT"):
             client.submit(RENEWAL, Card(token=SecretStr("abc")))
     # A flow may use the old model after the old version has been removed.
     alone = Flow(name="renewal", version=2, input=NewPeriod, run=renew_anew, services=[rooms])
     with start(tmp_path / "new", App([rooms], [starter, alone])) as client:
-        client.submit(starter, Period(Number=7)).applied().answer(30)
-        assert client.lookup(key="next").outcome(30).value == expected
+        client.submit(starter, Period(Number=7)).applied().answer(WAIT_S)
+        assert client.lookup(key="next").outcome(WAIT_S).value == expected
 
 
 def test_a_field_that_was_set_is_never_dropped_for_another_version() -> None:

@@ -7,7 +7,7 @@ import io
 import pytest
 from rich.console import Console
 
-from polling import until
+from polling import WAIT_S, until
 from raytx.admin.health import advise, observe
 from raytx.admin.timeline import timeline, with_live_state
 from raytx.admin.timeline_chart import tracks
@@ -66,7 +66,7 @@ def test_refused_and_undone_steps_are_shown_as_such_and_have_no_result(data) -> 
         run(client, "restock", teas=10)
         run(client, "book")
         handle = client.submit("reserve", {"guest": "bob"}, key="bob")
-        waiting = handle.waiting().answer(30)
+        waiting = handle.waiting().answer(WAIT_S)
         assert list(waiting.results) == ["standing"]
         until(lambda: lock_rows(data) == ["(held)"])
         assert sorted(steps_of(shown(data, "bob"))) == [
@@ -94,7 +94,7 @@ def test_carried_locks_come_from_the_service(data, monkeypatch) -> None:
 
     app = theatre.app_with(both=both)
     with theatre.losing(monkeypatch, lambda one: one.step == "lost"), start(data, app) as client:
-        transaction = client.submit("both", {}).accepted().answer(30)
+        transaction = client.submit("both", {}).accepted().answer(WAIT_S)
 
         def live_steps():
             return with_live_state(shown(data, transaction), client.deployment.statuses()).steps

@@ -9,7 +9,7 @@ from decimal import Decimal
 import pytest
 from msgspec.structs import replace
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import App, DefiniteError, ServiceAudit, SqlService, State, backward_compatible, connect
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.migrations import migrator
@@ -237,7 +237,7 @@ def test_a_locking_step_that_is_open_takes_effect_once_in_the_new_form(
             client.close(0)
     assert lock_rows() == (caution is Caution.ALONE)
     with start(used, CentsTill()) as client:
-        assert client.lookup(key="open").applied().answer(30).committed
+        assert client.lookup(key="open").applied().answer(WAIT_S).committed
     assert state_of(used, "till") == {"cents": 2_090}
     clinic.assert_audit_passes(place_at(used), app_with(CentsTill()))
 

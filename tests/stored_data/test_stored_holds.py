@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 from msgspec.structs import replace
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import IndefiniteError, Operator
 from raytx.actors.runtime.stored_state.store import decode_lock, lock_columns
 from raytx.admin.audit import audit
@@ -36,7 +36,7 @@ def busy(data, monkeypatch) -> str:
         until(lambda: lock_rows(data) == ["(held)"] * 2)
         settle(client)
     with theatre.losing(monkeypatch, lambda one: one.kind is Kind.COMMIT), start(data) as client:
-        client.signal(theatre.paid, theatre.Done(), key="bob").answer(30)
+        client.signal(theatre.paid, theatre.Done(), key="bob").answer(WAIT_S)
         assert client.lookup(key="bob").outcome().committed
         assert client.submit("restock", {"teas": 5}).outcome().committed
         client.deployment.stop()

@@ -7,6 +7,7 @@ from datetime import timedelta
 
 from pydantic import BaseModel
 
+from polling import WAIT_S
 from raytx import (
     App,
     Event,
@@ -126,16 +127,16 @@ def start(data, of: App = app):
 
 
 def run(client, flow: str, **order):
-    return client.submit(flow, order).applied().answer(30)
+    return client.submit(flow, order).applied().answer(WAIT_S)
 
 
 def asleep(client, flow: str, key: str, **order) -> str:
-    return client.submit(flow, order, key=key).waiting().answer(30).transaction
+    return client.submit(flow, order, key=key).waiting().answer(WAIT_S).transaction
 
 
 def pay(client, key: str):
-    client.signal(paid, Done(), key=key).answer(30)
-    return client.lookup(key=key).applied().answer(30)
+    client.signal(paid, Done(), key=key).answer(WAIT_S)
+    return client.lookup(key=key).applied().answer(WAIT_S)
 
 
 def state_of(data) -> dict:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import raytx
+from polling import WAIT_S
 from raytx import testing
 from raytx.old_names import MOVED
 from raytx.orchestrator.application.app import same_app
@@ -27,7 +28,7 @@ def run(code: str, directory: Path) -> str:
         env=surroundings,
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=WAIT_S,
         check=False,
     )
     assert done.returncode == 0, done.stderr

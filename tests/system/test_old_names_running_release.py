@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import raytx
+from polling import WAIT_S
 
 OLD_FOLDER = Path(raytx.__file__).parent / "orchestrator" / "deploy" / "supervisor"
 # This process has the modules of 0.4.0 in memory, and nothing that translates their names.
@@ -28,7 +29,9 @@ __import__("raytx.orchestrator.deploy.supervisor.preload_app")
 
 def output_of(*arguments: object) -> str:
     command = [sys.executable, *map(str, arguments)]
-    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=120).stdout
+    return subprocess.run(
+        command, check=True, capture_output=True, text=True, timeout=WAIT_S
+    ).stdout
 
 
 def test_a_late_import_uses_the_modules_that_are_already_loaded() -> None:

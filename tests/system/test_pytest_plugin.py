@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 from manual import write_examples
+from polling import WAIT_S
 from system.deploy.in_process import inn
 
 USERS_TESTS = """
@@ -37,7 +38,7 @@ def test_the_fixtures_give_each_test_a_fresh_deployment(tmp_path: Path) -> None:
         env=inn.environment(PYTEST_ADDOPTS="", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1"),
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=WAIT_S,
         check=False,
     )
     assert "4 passed" in ended.stdout, ended.stdout
@@ -55,7 +56,7 @@ def test_the_tests_in_a_data_directorys_copy_of_the_code_are_not_collected(tmp_p
         env=inn.environment(PYTEST_ADDOPTS="", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1"),
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=WAIT_S,
         check=False,
     )
     assert "1 test collected" in ended.stdout, ended.stdout

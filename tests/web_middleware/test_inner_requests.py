@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from polling import WAIT_S
 from raytx_web.envelope import Request
 from raytx_web.inner_requests import Budget, OverdueError, call_asgi
 
@@ -21,7 +22,7 @@ def test_a_task_that_awaits_the_disconnect_is_cancelled_with_its_request():
         outer = {"path": "/_raytx/", "headers": []}
         with pytest.raises(OverdueError):
             await call_asgi(app, outer, Request("GET", "/", [], b""), Budget(100, 10))
-        await asyncio.wait(listeners, timeout=5)
+        await asyncio.wait(listeners, timeout=WAIT_S)
         return listeners[0].cancelled()
 
     assert asyncio.run(is_cancelled())

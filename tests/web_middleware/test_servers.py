@@ -15,7 +15,7 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from child_processes import ChildProcess
-from polling import TIMEOUT_S, until
+from polling import WAIT_S, until
 from postgres.pgbouncer import pgbouncer
 from raytx_web import after_commit
 from web_middleware.coordinator import SECRET, Coordinator, request
@@ -49,7 +49,7 @@ def serving(command: str, url: str):
             ChildProcess(
                 arguments, env=os.environ | environment, pass_fds=[listener.fileno()]
             ) as main,
-            httpx2.Client(base_url=address, timeout=TIMEOUT_S, trust_env=False) as http,
+            httpx2.Client(base_url=address, timeout=WAIT_S, trust_env=False) as http,
         ):
             yield main, http
             main.terminate()
@@ -83,15 +83,13 @@ def test_commits_aborts_a_killed_worker_and_a_graceful_shutdown(server, url, nam
         until(raytx.notes, ["a", "after a", "after b", "b"])
         worker_of(raytx.prepare(request("/add/killed"))).kill()
         raytx.finish("COMMIT")
-        with httpx2.Client(
-            base_url=http.base_url, timeout=TIMEOUT_S, trust_env=False
-        ) as raytx.http:
+        with httpx2.Client(base_url=http.base_url, timeout=WAIT_S, trust_env=False) as raytx.http:
             worker = worker_of(raytx.prepare(request("/add/last")))
         main.send_signal(signal.SIGTERM)
         with suppress(psutil.TimeoutExpired):
             worker.wait(1)
         raytx.finish("COMMIT")
-        main.wait(TIMEOUT_S)
+        main.wait(WAIT_S)
         assert raytx.notes() == ["a", "after a", "after b", "after last", "b", "killed", "last"]
 
 

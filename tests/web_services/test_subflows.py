@@ -9,8 +9,8 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from pydantic import BaseModel
 
-from databases.banks import PATIENCE_S, Bank, sql
-from polling import until
+from databases.banks import Bank, sql
+from polling import WAIT_S, until
 from raytx import Abort, App, DefiniteError, Event, Flow, Settings, Subflow, TransactionQuery, Tx
 from web_services.web_banks import WebBanksRig
 
@@ -71,12 +71,12 @@ class DepositsRig(WebBanksRig):
 
     def waiting(self):
         handle = self.client.submit("order", {}, key=KEY)
-        assert handle.waiting().answer(PATIENCE_S).results["deposit"] == {"cents": 10}
+        assert handle.waiting().answer(WAIT_S).results["deposit"] == {"cents": 10}
         return handle
 
     def decide(self, *, accepts: bool) -> str:
-        self.client.signal(verdict, accepts, key=KEY, wait_ms=60_000).answer(PATIENCE_S)
-        return self.client.lookup(key=KEY).applied().answer(PATIENCE_S).code
+        self.client.signal(verdict, accepts, key=KEY, wait_ms=60_000).answer(WAIT_S)
+        return self.client.lookup(key=KEY).applied().answer(WAIT_S).code
 
 
 @pytest.fixture
@@ -90,7 +90,7 @@ def test_the_rows_are_visible_and_unlocked_during_the_wait(rig, ops):
     assert (rig.balances(), rig.prepared()) == ([90, 110], [0, 0])
     for url in rig.urls:
         sql(url, "SELECT FROM accounts FOR UPDATE NOWAIT")
-    assert rig.client.cancel(key=KEY).applied().answer(PATIENCE_S).code == "E_CANCELLED"
+    assert rig.client.cancel(key=KEY).applied().answer(WAIT_S).code == "E_CANCELLED"
     assert (rig.balances(), ops.violations()) == ([100, 100], [])
 
 
@@ -133,12 +133,12 @@ def test_an_order_whose_lost_run_was_undone_never_commits_and_is_not_undone_agai
     if survives:
         assert found["sleeping"][0]["otherwise"]["command"].startswith("raytx cancel")
         ops.operator.retry([KEY], who="me", served=[])
-    rig.client.signal(verdict, True, key=KEY).answer(PATIENCE_S)
+    rig.client.signal(verdict, True, key=KEY).answer(WAIT_S)
     until(lambda: any("has undone step 'deposit'" in one.message for one in ops.stored(KEY).parked))
     (work,) = ops.command("reconcile")["parked"]
     assert work["otherwise"]["command"].startswith("raytx cancel")
     ops.operator.cancel([KEY], who="me")
-    assert rig.client.lookup(key=KEY).applied().answer(PATIENCE_S).code == "E_CANCELLED"
+    assert rig.client.lookup(key=KEY).applied().answer(WAIT_S).code == "E_CANCELLED"
     assert (rig.balances(), ops.violations()) == ([100, 100], [])
 
 
@@ -146,9 +146,7 @@ def test_a_redriven_order_runs_do_again_and_a_child_cannot_be_redriven(rig, ops)
     include = ["submitted", "signalled"]
     rig.waiting()
     assert rig.decide(accepts=False) == "REJECTED"
-    assert (
-        rig.client.submit("order", {"cents": 999}).applied().answer(PATIENCE_S).code == "NO_FUNDS"
-    )
+    assert rig.client.submit("order", {"cents": 999}).applied().answer(WAIT_S).code == "NO_FUNDS"
     (child,) = ops.operator.select(TransactionQuery(saga="deposit", code="NO_FUNDS"))
     (refused,) = ops.operator.redrive([child.transaction], who="me", include=include)
     assert (refused.done, "is a subflow of" in refused.message) == ("refused", True)

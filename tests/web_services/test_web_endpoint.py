@@ -6,6 +6,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
+from polling import WAIT_S
 from raytx.actors.runtime.web_services import envelope as wire
 from raytx.orchestrator.rpc.http_connections import Signer
 
@@ -51,7 +52,7 @@ def test_a_connection_is_kept_until_the_server_closes_it(site):
     site.endpoint.post(ENVELOPE)
     site.closes = True
     site.endpoint.post(ENVELOPE)
-    assert site.has_closed.wait(120)
+    assert site.has_closed.wait(WAIT_S)
     assert site.endpoint.post(ENVELOPE).outcome == "rolled_back"
     assert site.clients[0] == site.clients[1] != site.clients[2]
 

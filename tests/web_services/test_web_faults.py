@@ -9,8 +9,8 @@ import psycopg
 import pytest
 from msgspec.structs import replace
 
-from databases.banks import ONCE, PATIENCE_S, sql, transfer
-from polling import until
+from databases.banks import ONCE, sql, transfer
+from polling import WAIT_S, until
 from raytx import Abort, RetryPolicy, StepError
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.lane import DatabaseLane, Shared
@@ -102,11 +102,11 @@ def overlapping_copy(rig):
     def hold_copy():
         if not has_begun.is_set():
             has_begun.set()
-            may_go_on.wait(PATIENCE_S)
+            may_go_on.wait(WAIT_S)
 
     def double(deliver):
         copies.append(pool.submit(deliver))
-        has_begun.wait(PATIENCE_S)
+        has_begun.wait(WAIT_S)
         return deliver()
 
     rig.site.faults.append(double)
@@ -183,7 +183,7 @@ def test_a_commit_that_the_database_has_lost_is_parked(rig, ops, monkeypatch):
 
     commit = FlowDriver._commit
     monkeypatch.setattr(FlowDriver, "_commit", lose_and_commit)
-    assert rig.submit(transfer, 1, key="order").outcome(PATIENCE_S).committed
+    assert rig.submit(transfer, 1, key="order").outcome(WAIT_S).committed
     assert "neither the prepared transaction nor its receipt" in ops.await_parking().message
 
 
@@ -196,7 +196,7 @@ def test_a_write_that_is_older_than_its_seal_proves_nothing(rig, ops, monkeypatc
 
     commit = FlowDriver._commit
     monkeypatch.setattr(FlowDriver, "_commit", lose_seal_and_commit)
-    assert rig.submit(transfer, 1, key="order").outcome(PATIENCE_S).committed
+    assert rig.submit(transfer, 1, key="order").outcome(WAIT_S).committed
     until(rig.prepared, [0, 0])
     assert ops.violations()
     assert "that the flow had undone" in ops.await_parking().message
@@ -250,10 +250,10 @@ def test_a_request_that_raytx_may_not_cancel_is_left_to_finish(rig, monkeypatch)
         other.execute("UPDATE accounts SET balance = 50 WHERE id = 0")
         handle = rig.submit(transfer, 1, key="order")
         until(lambda: sql(rig.urls[0], WAITING))
-        assert rig.client.cancel(key="order").outcome(PATIENCE_S).code == "E_CANCELLED"
-        assert has_tried.wait(PATIENCE_S)
+        assert rig.client.cancel(key="order").outcome(WAIT_S).code == "E_CANCELLED"
+        assert has_tried.wait(WAIT_S)
         assert sql(rig.urls[0], WAITING) == 1
-    handle.applied().answer(PATIENCE_S)
+    handle.applied().answer(WAIT_S)
     assert rig.run(transfer, 2).committed
     assert (rig.balances(), rig.prepared()) == ([48, 102], [0, 0])
 
@@ -278,7 +278,7 @@ def test_a_reply_that_the_database_contradicts_is_not_believed(rig):
 def test_each_mistake_in_the_set_up_is_named_after_the_last_attempt(rig):
     def message():
         rig.stop()
-        retry = RetryPolicy(attempts_max=2, attempt_timeout_ms=PATIENCE_S * 1_000)
+        retry = RetryPolicy(attempts_max=2, attempt_timeout_ms=WAIT_S * 1_000)
         return rig.call(lambda web: web.post("/accounts/0", json=TAKE), prepare_retry=retry).message
 
     rig.east.secret = SECRET.replace("c2Vj", "b3Ro")

@@ -9,8 +9,8 @@ import httpx2
 import psycopg
 import pytest
 
-from databases.banks import ONCE, PATIENCE_S, sql, transfer
-from polling import until
+from databases.banks import ONCE, sql, transfer
+from polling import WAIT_S, until
 from raytx import Abort, Refused, StepError
 from raytx_web import after_commit
 from web_services.web_banks import Site
@@ -168,7 +168,7 @@ def test_a_deadlock_across_services_needs_no_lock_timeout(rig):
 
     def meet(deliver):
         answer = deliver()
-        both.wait(PATIENCE_S)
+        both.wait(WAIT_S)
         return answer
 
     both = threading.Barrier(2)
@@ -176,7 +176,7 @@ def test_a_deadlock_across_services_needs_no_lock_timeout(rig):
         service.lock_timeout_ms, service.statement_timeout_ms = 200_000, 300_000
         site.faults.append(meet)
     handles = [rig.submit(opposed, direction) for direction in (1, -1)]
-    assert all(handle.applied().answer(PATIENCE_S).committed for handle in handles)
+    assert all(handle.applied().answer(WAIT_S).committed for handle in handles)
     assert rig.balances() == [100, 100]
 
 
@@ -187,14 +187,14 @@ def test_a_commit_needs_no_worker_of_the_service(rig):
 
     waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
     may_end, site = threading.Event(), rig.enter_context(Site(rig.urls[0], workers=2))
-    rig.east.base_url, rig.west.scripts["wait"] = site.url, lambda _: may_end.wait(PATIENCE_S)
+    rig.east.base_url, rig.west.scripts["wait"] = site.url, lambda _: may_end.wait(WAIT_S)
     handle = rig.submit(holder)
     until(rig.prepared, [1, 0])
-    with httpx2.Client(trust_env=False, timeout=PATIENCE_S) as http, ThreadPoolExecutor() as pool:
+    with httpx2.Client(trust_env=False, timeout=WAIT_S) as http, ThreadPoolExecutor() as pool:
         posts = [pool.submit(http.post, f"{site.url}/accounts/0", json=TAKE) for _ in range(2)]
         until(lambda: sql(rig.urls[0], waiting), 2)
         may_end.set()
-        assert handle.applied().answer(PATIENCE_S).committed
+        assert handle.applied().answer(WAIT_S).committed
     assert sorted(post.result().json()["balance"] for post in posts) == [88, 89]
     assert len(site.envelopes) == 1
 
@@ -252,7 +252,7 @@ def test_flows_whose_authentication_writes_a_row_can_read_and_then_write(rig):
         await tx.step("east.add", (0, -1))
 
     handles = [rig.submit(careful) for _ in range(3)]
-    assert all(handle.applied().answer(PATIENCE_S).committed for handle in handles)
+    assert all(handle.applied().answer(WAIT_S).committed for handle in handles)
     assert (rig.balances(), rig.balances(1), rig.prepared()) == ([97, 100], [103, 100], [0, 0])
 
 

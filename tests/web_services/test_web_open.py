@@ -11,8 +11,8 @@ import flask
 import httpx2
 import pytest
 
-from databases.banks import ONCE, PATIENCE_S, sql
-from polling import until
+from databases.banks import ONCE, sql
+from polling import WAIT_S, until
 from postgres.pgbouncer import pgbouncer
 from raytx import Abort, DefiniteError, Refused, StepError
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
@@ -154,7 +154,7 @@ def test_both_sides_may_be_behind_a_pooler_in_transaction_mode(rig):
     ):
         rig.east.url, rig.east.base_url = pooled, site.url
         handles = [rig.submit(around).applied() for _ in range(4)]
-        assert {one.answer(PATIENCE_S).value for one in handles} == {103, 106, 109, 112}
+        assert {one.answer(WAIT_S).value for one in handles} == {103, 106, 109, 112}
         assert not sql(rig.urls[0], "SELECT 1 FROM pg_locks WHERE locktype = 'advisory'")
         rig.stop()
 
@@ -214,17 +214,17 @@ def test_a_deadlock_over_workers_needs_no_timeout(rig):
         service.base_url, service.scripts["meet"] = rig.enter_context(Site(url, 1)).url, meet
         service.statement_timeout_ms = service.open_timeout_ms = 60_000
     handles = [rig.submit(opposed, direction) for direction in (1, -1)]
-    assert all(handle.applied().answer(PATIENCE_S).committed for handle in handles)
+    assert all(handle.applied().answer(WAIT_S).committed for handle in handles)
 
 
 def test_a_lack_of_workers_is_named(rig):
     rig.east.base_url, may_end = rig.enter_context(Site(rig.urls[0], 1)).url, threading.Event()
-    rig.west.scripts["between"] = lambda _: may_end.wait(PATIENCE_S)
+    rig.west.scripts["between"] = lambda _: may_end.wait(WAIT_S)
     first = rig.submit(around)
     until(lambda: sql(rig.urls[0], f"SELECT count(*) {OPEN}"), 2)
-    late = rig.submit(around, deadline_ms=3_000).outcome(PATIENCE_S)
+    late = rig.submit(around, deadline_ms=3_000).outcome(WAIT_S)
     may_end.set()
-    assert ("no free worker" in late.message, first.outcome(PATIENCE_S).committed) == (True, True)
+    assert ("no free worker" in late.message, first.outcome(WAIT_S).committed) == (True, True)
     assert_at_rest(rig)
     assert setup_check.warnings_of(rig.east)[0].found.endswith(
         "1 open flows, the app has no free worker"
@@ -330,7 +330,7 @@ def test_a_stalled_flow_gives_way_to_an_ordinary_request(rig):
         until(lambda: rig.sites[1].seen)
         pool.submit(sql, rig.urls[0], "UPDATE accounts SET balance = 0").result(20)
     rig.west.scripts["between"] = str
-    assert handle.outcome(PATIENCE_S).value == 3
+    assert handle.outcome(WAIT_S).value == 3
 
 
 @pytest.mark.parametrize("package", ["raytx", "raytx-web"])

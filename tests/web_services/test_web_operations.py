@@ -8,8 +8,8 @@ from dataclasses import replace
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-from databases.banks import PATIENCE_S, sql, transfer
-from polling import until
+from databases.banks import sql, transfer
+from polling import WAIT_S, until
 from raytx import Settings
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
 from raytx.actors.runtime.stored_state.store import Retention
@@ -35,7 +35,7 @@ def unsealed(rig):
         operation = rig.cards.bound["charge"]
         patch.setitem(rig.cards._bound, "charge", replace(operation, run=charge))
         handle = rig.submit(slow, key="order")
-        assert has_called.wait(PATIENCE_S)
+        assert has_called.wait(WAIT_S)
         rig.client.abandon(handle)
         assert rig.prepared() == [1, 0]
         yield

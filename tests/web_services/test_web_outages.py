@@ -5,8 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from psycopg.errors import LockNotAvailable
 
-from databases.banks import PATIENCE_S, BanksRig, sql
-from polling import until
+from databases.banks import BanksRig, sql
+from polling import WAIT_S, until
 from raytx.testing.postgres_server import PostgresServer
 from web_services.web_banks import BAD_GATEWAY, WebBanksRig
 
@@ -34,7 +34,7 @@ def test_an_outage_is_named_and_rows_are_freed_if_the_service_says_so(rig, ops, 
         ordinary = pool.submit(sql, rig.urls[0], PURCHASE)
         until(ordinary.done if frees_rows else lambda: "frees_rows_in_outages = True" in status())
         faults[:] = [lambda deliver: deliver()] * 10
-    assert handle.applied().answer(PATIENCE_S).committed
+    assert handle.applied().answer(WAIT_S).committed
     charges = [call for call in rig.cards.calls if call.startswith("prepare")]
     assert (rig.balances(), len(charges)) == ([98, 101], 1 + frees_rows)
 
@@ -52,7 +52,7 @@ def test_an_ordinary_request_never_replaces_a_charge_that_rests_on_a_read(rig):
     with pytest.raises(LockNotAvailable):
         sql(rig.urls[0], f"SET lock_timeout = '4s'; {PURCHASE}")
     faults[:] = [lambda deliver: deliver()] * 10
-    assert handle.applied().answer(PATIENCE_S).committed
+    assert handle.applied().answer(WAIT_S).committed
     assert sum(call.startswith("prepare") for call in rig.cards.calls) == 1
 
 

@@ -6,8 +6,7 @@ import flask
 import pytest
 import sqlalchemy
 
-from databases.banks import PATIENCE_S
-from polling import until
+from polling import WAIT_S, until
 from raytx import Abort, Call, NotYet, Service, StepError
 
 SHORT_MS = 10_000
@@ -61,7 +60,7 @@ def overtaken(rig, function, *arguments, flows=1, other=in_cash):
     until(lambda: len(rig.cards.charges), flows)
     is_served = rig.run(other, deadline_ms=SHORT_MS).committed
     rig.cards.is_up = True
-    outcomes = [handle.applied().answer(PATIENCE_S) for handle in handles]
+    outcomes = [handle.applied().answer(WAIT_S) for handle in handles]
     assert (is_served, [outcome.code for outcome in outcomes]) == (True, [""] * flows)
     assert len(rig.cards.charges) == flows
     until(rig.prepared, [0, 0])
@@ -134,5 +133,5 @@ def test_a_flow_that_has_written_keeps_its_connection(rig):
     until(lambda: rig.cards.charges)
     assert rig.run(reader, deadline_ms=700).code == "E_TIMEOUT"
     rig.cards.is_up = True
-    assert handle.applied().answer(PATIENCE_S).committed
+    assert handle.applied().answer(WAIT_S).committed
     assert (rig.balances()[0], rig.site.requests) == (101, ["POST /accounts/0"])

@@ -3,6 +3,7 @@
 import sys
 from importlib import import_module
 
+from polling import WAIT_S
 from raytx import TransactionQuery, connect
 from raytx.admin.health import advise, observe
 from raytx.admin.operator import Operator
@@ -29,9 +30,9 @@ app = App(services=[], flows=[flow])
 
 def order(client, totals) -> None:
     for total in totals:
-        client.start("place", {"total": total}, key=f"o{total}").answer(30)
+        client.start("place", {"total": total}, key=f"o{total}").answer(WAIT_S)
     for total in totals:
-        client.lookup(key=f"o{total}").applied().answer(30)
+        client.lookup(key=f"o{total}").applied().answer(WAIT_S)
 
 
 def advice(client) -> list:
@@ -62,8 +63,8 @@ def test_the_warning_outlasts_the_rollback_and_ends_with_the_redrive(tmp_path, m
         assert jump.do.startswith("if that release was at fault, `raytx redrive --flow place")
         assert "act=redrive&amp;saga=place&amp;code=BELOW_MINIMUM&amp;since=" in read(site, "/")
         # An order that its customer has withdrawn is not left to redrive.
-        client.cancel(key="o29").outcome(30)
+        client.cancel(key="o29").outcome(WAIT_S)
         Operator(client).redrive(TransactionQuery(code="BELOW_MINIMUM"), who="ann")
         assert advice(client) == []
         found = site.browser().get("/search?text=20").headers["location"]
-        assert found.endswith(client.lookup(key="o20").outcome(30).transaction)
+        assert found.endswith(client.lookup(key="o20").outcome(WAIT_S).transaction)

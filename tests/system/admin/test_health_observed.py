@@ -5,6 +5,7 @@ import time
 import pytest
 from msgspec.structs import replace
 
+from polling import WAIT_S
 from raytx import App, Call, Flow, Saga, Service, Step, Tx, connect
 from raytx.admin.health import advise, observe
 from raytx.orchestrator.storage.processes import this_process
@@ -83,7 +84,7 @@ def test_a_dead_guardian_is_mentioned(client):
 def test_timeouts_across_a_restart_are_no_reason_to_roll_back(
     client, code, serving_ms, blames_deploy
 ):
-    transaction = client.submit(flow, Member()).outcome(30).transaction
+    transaction = client.submit(flow, Member()).outcome(WAIT_S).transaction
     time.sleep(0.01)
     recent = {"join": [[time.time_ns() // 1_000_000, code, transaction]]}
     said = advice_for(client, recent_decisions=recent, serving_ms=serving_ms)

@@ -12,7 +12,7 @@ import pytest
 
 from child_processes import ChildProcess
 from containers import NEW_CONTAINER, needs_containers
-from polling import until
+from polling import WAIT_S, until
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.processes import identify
 
@@ -48,14 +48,14 @@ def foreground(folder, app, *prefix):
 def test_sigterm_during_the_start_stops_the_supervisor(tmp_path):
     with foreground(tmp_path, SLOW_APP) as (up, (supervisor, *_)):
         up.terminate()
-        assert up.wait(60) == 0
+        assert up.wait(WAIT_S) == 0
         assert identify(supervisor.pid) is None
 
 
 def test_the_supervisor_ends_with_a_killed_command(tmp_path):
     with foreground(tmp_path, APP) as (up, _):
         up.kill()
-        until(DataDirectory(tmp_path / "data").is_taken, False, timeout_s=20)
+        until(DataDirectory(tmp_path / "data").is_taken, False)
 
 
 @needs_containers
@@ -66,9 +66,9 @@ def test_as_the_first_process_of_a_container_it_reaps_orphans_and_obeys_sigterm(
         assert orphans
         for child in orphans:
             child.kill()
-        until(lambda: any(child.is_running() for child in orphans), False, timeout_s=20)
+        until(lambda: any(child.is_running() for child in orphans), False)
         first.terminate()
-        assert up.wait(60) == 0
+        assert up.wait(WAIT_S) == 0
 
 
 @needs_containers

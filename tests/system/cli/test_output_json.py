@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from polling import WAIT_S
 from raytx import connect
 from raytx.cli.main import cli
 
@@ -80,6 +81,6 @@ def test_child_processes_and_c_libraries_cannot_break_the_result(tmp_path, comma
     noise = "import ctypes, os\nos.system('echo from a child')\nctypes.CDLL(None).puts(b'from C')"
     (tmp_path / "talkative.py").write_text(noise + APP)
     command = [sys.executable, "-m", "raytx.cli.main", *command, "--json"]
-    ran = subprocess.run(command, capture_output=True, text=True, check=True, timeout=300)
+    ran = subprocess.run(command, capture_output=True, text=True, check=True, timeout=WAIT_S)
     assert isinstance(json.loads(ran.stdout), dict)
     assert {"from a child", "from C"} <= set(ran.stderr.splitlines())

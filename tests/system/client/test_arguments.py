@@ -5,6 +5,7 @@ from enum import Enum
 import numpy as np
 import pytest
 
+from polling import WAIT_S
 from raytx import Operator, RaytxError, TransactionQuery
 from system.client import club
 
@@ -27,7 +28,7 @@ def test_subclasses_and_numpy_numbers_count_as_what_they_are(host, text):
     details = {"item": text("a"), "sender": text("bank"), "timeout_s": long, "wait_ms": long}
     host.signal(text("paid"), data, transaction=transaction, **details).answer()
     assert host.lookup(key=text("fee")).outcome(np.float32(60)).value["name"] == "ann"
-    assert host.cancel(transaction=transaction).outcome(60).committed
+    assert host.cancel(transaction=transaction).outcome(WAIT_S).committed
     echo = text("desk"), text("echo"), data
     assert host.query(*echo, timeout_s=long).answer()["number"] == 7
     assert host.snapshot({text("a"): echo}, timeout_s=long).answer()["a"]["name"] == "ann"
@@ -38,12 +39,12 @@ def test_subclasses_and_numpy_numbers_count_as_what_they_are(host, text):
 
 def test_nested_arrays_are_converted(host):
     rows = np.array([{"sizes": np.arange(2)}], dtype=object)
-    assert host.submit("join", {"more": rows}).outcome(60).value["more"] == [{"sizes": [0, 1]}]
+    assert host.submit("join", {"more": rows}).outcome(WAIT_S).value["more"] == [{"sizes": [0, 1]}]
 
 
 def test_a_bad_value_fails_only_its_request(host, monkeypatch):
     waiting = host.submit("pay", {}, key="fee")
-    transaction = waiting.accepted().answer(60)
+    transaction = waiting.accepted().answer(WAIT_S)
     monkeypatch.setattr(host, "_find", lambda _: 1 / 0)
     for request in (
         lambda: host.act("cancel it", transaction, who="ann", reason="").outcome(),
@@ -56,5 +57,5 @@ def test_a_bad_value_fails_only_its_request(host, monkeypatch):
     ):
         with pytest.raises(RaytxError):
             request()
-    host.signal(club.paid, {}, key="fee").answer(60)
-    assert waiting.outcome(60).committed
+    host.signal(club.paid, {}, key="fee").answer(WAIT_S)
+    assert waiting.outcome(WAIT_S).committed

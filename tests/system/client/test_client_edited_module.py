@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from polling import WAIT_S
 from raytx.client import client as client_module
 from raytx.client.client import Client
 from raytx.deploy.attachment import Deployment
@@ -142,7 +143,7 @@ def reload(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     ) -> None:
         deployment.begin_restart()
         try:
-            assert noticed.wait(20)
+            assert noticed.wait(WAIT_S)
             meanwhile()
         finally:
             fields = deployed_shapes(source)
@@ -153,7 +154,7 @@ def reload(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
 
 
 def is_placed(client: Client, data: Any) -> bool:
-    return client.submit("stay", data).outcome(20).committed
+    return client.submit("stay", data).outcome(WAIT_S).committed
 
 
 @pytest.mark.parametrize("edit", EDITS)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from polling import WAIT_S
 from system.deploy.small_deployment import SmallDeployment
 
 HEAD = """
@@ -112,7 +113,7 @@ for name, text in {PROGRAMS}.items():
         [sys.executable, "-c", program, str(data)],
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=WAIT_S,
         check=False,
         env=environment,
     )

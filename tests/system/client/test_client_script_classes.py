@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from polling import WAIT_S
+
 SCRIPT = """
 import enum, multiprocessing, sys
 from datetime import timedelta
@@ -65,7 +67,7 @@ if __name__ == "__main__":
 def run(folder: Path, *arguments: str) -> list[str]:
     command = [sys.executable, *arguments]
     ended = subprocess.run(
-        command, cwd=folder, capture_output=True, text=True, timeout=200, check=False
+        command, cwd=folder, capture_output=True, text=True, timeout=WAIT_S, check=False
     )
     assert ended.returncode == 0, ended.stderr
     return ended.stdout.split()

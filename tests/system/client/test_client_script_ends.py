@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from polling import WAIT_S
+
 # Each script and each deployment is forked from one process that has imported raytx. A script exits
 # through normal interpreter shutdown, and an alarm kills it if it hangs.
 PROGRAM = """
@@ -103,7 +105,7 @@ def ends(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[int, str]]
         env=os.environ | {"PYTHONPATH": str(Path(__file__).parents[2])},
         capture_output=True,
         text=True,
-        timeout=120,
+        timeout=WAIT_S,
         check=False,
     )
     assert ended.returncode == 0, ended.stderr

@@ -20,6 +20,7 @@ import msgspec
 import pytest
 
 from child_processes import ChildProcess
+from polling import WAIT_S
 from raytx.client.client import Client
 from raytx.deploy import attachment
 from raytx.orchestrator import DefiniteError, connect
@@ -72,7 +73,7 @@ def supervisors(monkeypatch: pytest.MonkeyPatch) -> Iterator[Supervisors]:
 
 
 def places_an_order(client: Client) -> bool:
-    return client.submit("open_books", BOOKS).outcome(20).committed
+    return client.submit("open_books", BOOKS).outcome(WAIT_S).committed
 
 
 def last_record(data: Path) -> DeploymentRecord:
@@ -103,7 +104,7 @@ def test_one_program_starts_the_deployment_and_all_use_it(
             record = msgspec.structs.replace(record, owner=identify(owner.pid))
         DataDirectory(tmp_path).write_record(record)
     # Every program first sees that no deployment is running.
-    all_there = threading.Barrier(len(apps), timeout=20)
+    all_there = threading.Barrier(len(apps), timeout=WAIT_S)
     supervisors.before = all_there.wait
     with ThreadPoolExecutor(len(apps)) as programs:
         clients = list(programs.map(lambda app: connect(tmp_path, app=app), apps))

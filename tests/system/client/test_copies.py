@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import App, DefiniteError, IndefiniteError, Operator, connect
 from raytx.actors import shop
 from raytx.client import connecting, copies
@@ -78,12 +78,12 @@ def test_no_secret_travels(host, tmp_path):
 
 def test_a_copy_starts_nothing_and_finds_the_next_deployment(host, tmp_path):
     copy = copy_of(host)
-    assert copy.submit("join", {}).outcome(60).committed
+    assert copy.submit("join", {}).outcome(WAIT_S).committed
     host.close()
     with pytest.raises(IndefiniteError, match="E_UNREACHABLE"):
-        copy.submit("join", {}).outcome(60)
+        copy.submit("join", {}).outcome(WAIT_S)
     with connect(tmp_path, in_process=True):
-        assert copy.submit("join", {}).outcome(60).committed
+        assert copy.submit("join", {}).outcome(WAIT_S).committed
     with pytest.raises(DefiniteError, match="does not exist on this machine"):
         copies.ClientCopy(str(tmp_path / "elsewhere")).submit("join", {})
 
@@ -92,7 +92,7 @@ def test_apps_and_outcomes_travel_but_handles_do_not(host):
     assert copy_of(club.app) is club.app
     assert copy_of(club.flows[1]) is club.flows[1]
     handle = host.submit(club.app.saga("join"), {"number": 7})
-    assert copy_of(handle.outcome(60)).value.number == 7
+    assert copy_of(handle.outcome(WAIT_S)).value.number == 7
     with pytest.raises(TypeError, match="send its outcome"):
         copy_of(handle)
 
@@ -108,11 +108,11 @@ def test_the_copy_module_still_makes_real_copies():
 def test_a_task_can_use_an_app_without_an_import_path(tmp_path, monkeypatch):
     app = App(services=[], sagas=club.flows)
     with connect(tmp_path, app=app, in_process=True) as client:
-        assert copy_of(client).submit(club.flows[0], {}).outcome(60).committed
+        assert copy_of(client).submit(club.flows[0], {}).outcome(WAIT_S).committed
         monkeypatch.setattr(connecting, "is_hosted", lambda _: False)
         monkeypatch.setattr(connecting, "is_ray_worker", lambda: True)
         with connect(tmp_path, app=copy_of(app)) as joined:
-            assert joined.submit("join", {}).outcome(60).committed
+            assert joined.submit("join", {}).outcome(WAIT_S).committed
 
 
 def test_dropped_clients_are_freed_after_their_answers(tmp_path):
@@ -135,7 +135,7 @@ def test_one_dropped_client_keeps_an_embedded_deployment(host, tmp_path):
     assert [handle.answer()["number"] for handle in answers] == [7] * 3
     host.close()
     until(lambda: sum(thread.is_alive() for thread in threads) == 2)
-    assert sleeper.cancel().outcome(60).code == "E_CANCELLED"
+    assert sleeper.cancel().outcome(WAIT_S).code == "E_CANCELLED"
     del sleeper
     until(lambda: (gc.collect(), sum(thread.is_alive() for thread in threads))[1] == 1)
     assert host.deployment.serves()

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from polling import WAIT_S
 from raytx import connect
 from raytx.client import edited_code
 
@@ -49,7 +50,7 @@ def test_old_code_runs_only_with_a_warning(cell, caplog, is_closed):
         for reloaded, fee in ((), 1), (["shop"], 1), (["rates", "shop"], 250):
             caplog.clear()
             with cell(250, *reloaded) as client:
-                assert client.submit("fee", {}).outcome(60).value == fee
+                assert client.submit("fee", {}).outcome(WAIT_S).value == fee
             assert ("edited_rates.py. To run the changed code" in caplog.text) == (fee == 1)
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from polling import WAIT_S
 from raytx.actors.bank import app as bank
 from raytx.client.locate import named_app
 from raytx.orchestrator import DefiniteError, connect
@@ -35,7 +36,7 @@ def told(where: Path, *arguments: str, given: str | None = None) -> str:
         input=given,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=WAIT_S,
         check=False,
     )
     assert ended.returncode == 0, ended.stderr

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+from polling import WAIT_S
+
 PROGRAM = """
 import multiprocessing, sys, threading, time
 from concurrent.futures import ProcessPoolExecutor
@@ -41,7 +43,7 @@ if __name__ == "__main__":
 def test_a_worker_that_ends_normally_loses_no_submit(host, tmp_path, tmp_path_factory):
     (program := tmp_path_factory.mktemp("program") / "consumer.py").write_text(PROGRAM)
     command = [sys.executable, "-W", "ignore::DeprecationWarning", program, tmp_path]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=100, check=True)
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=True)
     keys = {found.key for found in host.transactions().answer()}
     assert keys == {"forkserver", "parent", "process", "thread", "executor"}
     assert "refused with E_KEY_CONFLICT (process)" in ended.stderr

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import DefiniteError, IndefiniteError, Operator, Settings, TransactionQuery, connect
 from raytx.client import outbox
 from raytx.orchestrator.errors import RefusedForNowError
@@ -36,7 +36,7 @@ def test_submits_cancels_and_events_are_stored(host, tmp_path, end, caplog):
         client.cancel(key="cancelled")
         end()
     assert len(host.transactions().answer()) == 42
-    assert [handle.outcome(60).code for handle in sleepers] == ["", "E_CANCELLED"]
+    assert [handle.outcome(WAIT_S).code for handle in sleepers] == ["", "E_CANCELLED"]
     assert "accepted" not in caplog.text
 
 
@@ -65,9 +65,9 @@ def test_only_a_refusal_that_the_program_has_missed_is_raised(host, tmp_path):
 
 
 def test_an_event_that_has_lost_a_race_is_logged_but_not_raised(host, tmp_path, caplog):
-    assert host.submit("join", {}, key="decided").outcome(60).committed
-    host.submit("pay", {}, key="open").waiting().answer(60)
-    host.signal("paid", {"number": 1}, key="open", item="deposit").answer(60)
+    assert host.submit("join", {}, key="decided").outcome(WAIT_S).committed
+    host.submit("pay", {}, key="open").waiting().answer(WAIT_S)
+    host.signal("paid", {"number": 1}, key="open", item="deposit").answer(WAIT_S)
     with connect(tmp_path) as client:
         client.signal("paid", {}, key="decided")
         client.signal("paid", {"number": 2}, key="open", item="deposit")
@@ -79,19 +79,19 @@ def test_an_event_that_has_lost_a_race_is_logged_but_not_raised(host, tmp_path, 
 @pytest.mark.parametrize("is_copy", [False, True])
 def test_permanent_refusals_are_logged_but_not_raised(host, tmp_path, caplog, is_copy):
     for key in ("read", "missed"):
-        assert host.submit("join", {}, key=key).outcome(60).committed
+        assert host.submit("join", {}, key=key).outcome(WAIT_S).committed
     with pickle.loads(pickle.dumps(host)) if is_copy else connect(tmp_path) as client:
         handles = [client.submit("join", {"number": 1}, key=key) for key in ("read", "missed")]
         client.signal("paid", {}, key="nobody")
         with pytest.raises(DefiniteError):
-            handles[0].outcome(60)
+            handles[0].outcome(WAIT_S)
     assert {one.levelname for one in caplog.records} == {"ERROR"}
     assert "1 of this client's requests were refused with E_KEY_CONFLICT (missed)" in caplog.text
     assert "E_UNKNOWN (event paid for nobody)" in caplog.text
 
 
 def test_a_mixed_batch_raises_only_for_requests_that_can_be_sent_again(host, tmp_path, caplog):
-    assert host.submit("join", {}, key="conflict").outcome(60).committed
+    assert host.submit("join", {}, key="conflict").outcome(WAIT_S).committed
     Operator(host).pause(saga="pay", who="ann", reason="stocktaking")
     client = connect(tmp_path)
     client.submit("join", {"number": 1}, key="conflict")
@@ -152,4 +152,4 @@ def test_a_submit_during_the_hand_over_is_stored_too(host, tmp_path, monkeypatch
     monkeypatch.setattr(outbox, "_arrives", arrives_with_a_submit)
     with connect(tmp_path) as client:
         client.signal(club.paid, {}, key="awaited", wait_ms=600_000)
-    assert host.lookup(key="late").outcome(60).committed
+    assert host.lookup(key="late").outcome(WAIT_S).committed

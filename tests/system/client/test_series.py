@@ -3,7 +3,7 @@
 import pytest
 from typer.testing import CliRunner
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import DefiniteError, Operator, TransactionQuery
 from raytx.cli.main import cli
 
@@ -15,7 +15,7 @@ def open_keys(client):
 
 def renew(client, month):
     client.signal("paid", {}, key=f"month-{month}", wait_ms=60_000).answer()
-    assert client.lookup(key=f"month-{month}").outcome(60).committed
+    assert client.lookup(key=f"month-{month}").outcome(WAIT_S).committed
 
 
 @pytest.mark.parametrize("by_command", [False, True])
@@ -29,32 +29,32 @@ def test_a_late_cancel_ends_the_series_and_spares_other_flows(host, tmp_path, by
             done = CliRunner().invoke(cli, ["cancel", "month-0", "--series", f"--data={tmp_path}"])
             assert done.exit_code == 0, done.output
         else:
-            assert host.cancel(key="month-0", series=True).outcome(60).code == "E_CANCELLED"
+            assert host.cancel(key="month-0", series=True).outcome(WAIT_S).code == "E_CANCELLED"
     until(lambda: open_keys(host), ["receipt-0", "receipt-1"])
 
 
 def test_a_cancel_waits_for_a_successor_that_has_not_begun(host):
-    host.submit("renew", {}, key="month-0").waiting().answer(60)
+    host.submit("renew", {}, key="month-0").waiting().answer(WAIT_S)
     Operator(host).pause(saga="renew", who="ann", reason="stocktaking")
     renew(host, 0)
     cancel = host.cancel(key="month-0", series=True)
     (result,) = Operator(host, timeout_s=0.2).cancel(["month-0"], who="ann", series=True)
     assert (result.done, cancel.done()) == ("unknown", False)
     Operator(host).resume(saga="renew", who="ann")
-    assert cancel.outcome(60).code == "E_CANCELLED"
+    assert cancel.outcome(WAIT_S).code == "E_CANCELLED"
     until(lambda: open_keys(host), ["receipt-0"])
 
 
 def test_an_unknown_key_is_not_reported_as_a_cancelled_series(host):
-    host.cancel(key="cancelled in advance").outcome(60)
+    host.cancel(key="cancelled in advance").outcome(WAIT_S)
     for key in "expired", "cancelled in advance":
         with pytest.raises(DefiniteError, match=r"E_UNKNOWN.*may continue"):
-            host.cancel(key=key, series=True).outcome(60)
+            host.cancel(key=key, series=True).outcome(WAIT_S)
 
 
 def test_an_operator_is_warned_if_more_match_than_the_limit(host, caplog):
     for _ in range(4):
-        host.submit("pay", {}).waiting().answer(60)
+        host.submit("pay", {}).waiting().answer(WAIT_S)
     for _ in range(2):
         assert len(Operator(host).cancel(TransactionQuery(sleeping=True, limit=2), who="ann")) == 2
         assert caplog.text.count("cancel: more transactions match than the limit of 2") == 1

@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 from pydantic import AfterValidator, BaseModel, Field, create_model
 
+from polling import WAIT_S
 from raytx import App, DefiniteError, Flow, IndefiniteError, Tx, connect
 
 ERRORS = {
@@ -65,8 +66,8 @@ def test_whatever_a_validator_raises_is_one_of_the_two_errors(client) -> None:
     for name, error in ERRORS.items():
         expected = IndefiniteError if issubclass(error, OSError) else DefiniteError
         with pytest.raises(expected, match=rf"{name}.*test_start_inputs\.py"):
-            client.start("order", {"note": name}, key="one").answer(60)
-    assert client.start("order", {}, key="one").answer(60)
+            client.start("order", {"note": name}, key="one").answer(WAIT_S)
+    assert client.start("order", {}, key="one").answer(WAIT_S)
 
 
 @pytest.mark.parametrize(
@@ -85,9 +86,9 @@ def test_whatever_a_validator_raises_is_one_of_the_two_errors(client) -> None:
 def test_outdated_code_makes_only_an_invalid_order_a_dead_letter(client, currency, message) -> None:
     outdate(client, currency)
     with pytest.raises(IndefiniteError, match="run the same code"):
-        client.start("order", message, key="valid").answer(60)
+        client.start("order", message, key="valid").answer(WAIT_S)
     with pytest.raises(DefiniteError, match="currency"):
-        client.start("order", {"currency": "XXX"}, key="invalid").answer(60)
+        client.start("order", {"currency": "XXX"}, key="invalid").answer(WAIT_S)
 
 
 def test_the_verdict_waits_for_a_deployment_that_does_not_answer(client, monkeypatch) -> None:
@@ -95,9 +96,9 @@ def test_the_verdict_waits_for_a_deployment_that_does_not_answer(client, monkeyp
         outage.setattr(client.deployment, "ask", lambda *_: [None])
         patient = client.start("order", {"currency": "XXX"}, key="patient")
         with pytest.raises(IndefiniteError, match="did not confirm"):
-            client.start("order", {"currency": "XXX"}, key="hurried", timeout_s=0.1).answer(60)
+            client.start("order", {"currency": "XXX"}, key="hurried", timeout_s=0.1).answer(WAIT_S)
     with pytest.raises(DefiniteError, match="currency"):
-        patient.answer(60)
+        patient.answer(WAIT_S)
 
 
 def test_a_deployment_of_an_earlier_release_is_not_asked(client) -> None:
@@ -117,8 +118,8 @@ def test_a_conflict_names_a_default_factory_only_if_that_is_its_sole_cause(clien
         ("another field", {}, {"note": "gift"}, ""),
         ("empty default", fixed | {"lines": [{}]}, fixed, ""),
     ]:
-        client.start("order", first, key=key).answer(60)
+        client.start("order", first, key=key).answer(WAIT_S)
         with pytest.raises(DefiniteError, match="E_KEY_CONFLICT") as conflict:
-            client.start("order", again, key=key).answer(60)
+            client.start("order", again, key=key).answer(WAIT_S)
         assert (key, "default_factory" in conflict.value.message) == (key, bool(field))
         assert field in conflict.value.message

@@ -10,7 +10,7 @@ import pytest
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
-from polling import until
+from polling import WAIT_S, until
 from raytx import (
     Abort,
     App,
@@ -75,7 +75,7 @@ def client(tmp_path, monkeypatch):
 
 def code_of(start):
     with pytest.raises(DefiniteError) as refused:
-        start().answer(30)
+        start().answer(WAIT_S)
     return refused.value.code
 
 
@@ -89,31 +89,31 @@ async def test_a_repeated_key_starts_nothing(client, saga):
 
 def test_a_start_outlasts_the_outage_that_aborts_a_submit(client, tmp_path):
     Cards.is_down = True
-    transaction = client.start(flow, Order(), key="started").answer(30)
-    assert not client.submit(flow, Order(), key="submitted").outcome(30).committed
-    assert client.start(flow, Order(), key="started").answer(30) == transaction
+    transaction = client.start(flow, Order(), key="started").answer(WAIT_S)
+    assert not client.submit(flow, Order(), key="submitted").outcome(WAIT_S).committed
+    assert client.start(flow, Order(), key="started").answer(WAIT_S) == transaction
     Cards.is_down = False
-    assert client.lookup(key="started").outcome(100).committed
+    assert client.lookup(key="started").outcome(WAIT_S).committed
     assert code_of(lambda: client.start(flow, Order(), key="submitted")) == "E_KEY_ABORTED"
 
 
 def test_a_submit_that_is_still_open_is_not_mistaken_for_a_start(client):
     Cards.is_down = True
-    client.submit(flow, Order(), key="one", deadline_ms=1_000).accepted().answer(30)
+    client.submit(flow, Order(), key="one", deadline_ms=1_000).accepted().answer(WAIT_S)
     assert code_of(lambda: client.start(flow, Order(), key="one")) == "E_KEY_ABORTED"
 
 
 def test_a_key_whose_work_is_done_or_refused_is_acknowledged_again(client):
-    submitted = client.submit(flow, Order(), key="one", deadline_ms=30_000).outcome(30)
-    assert client.start(flow, Order(), key="one").answer(30) == submitted.transaction
-    refused = client.start(flow, Order(amount=0), key="two").answer(30)
-    assert client.lookup(key="two").outcome(30).code == "EMPTY"
-    assert client.start(flow, Order(amount=0), key="two").answer(30) == refused
+    submitted = client.submit(flow, Order(), key="one", deadline_ms=30_000).outcome(WAIT_S)
+    assert client.start(flow, Order(), key="one").answer(WAIT_S) == submitted.transaction
+    refused = client.start(flow, Order(amount=0), key="two").answer(WAIT_S)
+    assert client.lookup(key="two").outcome(WAIT_S).code == "EMPTY"
+    assert client.start(flow, Order(amount=0), key="two").answer(WAIT_S) == refused
 
 
 def test_a_wrong_request_gets_a_definite_error(client):
-    client.start(flow, Order(), key="used").answer(30)
-    client.cancel(key="cancelled").outcome(30)
+    client.start(flow, Order(), key="used").answer(WAIT_S)
+    client.cancel(key="cancelled").outcome(WAIT_S)
     for saga, data, key, code in [
         ("buy", {"amount": "x"}, "new", "E_INVALID_INPUT"),
         ("buy", None, "new", "E_INVALID_INPUT"),
@@ -132,10 +132,10 @@ def test_a_pause_delays_a_start_and_its_timeout_says_to_try_again(client, monkey
     operator.pause(saga="buy", who="ann", reason="stocktaking")
     patient = client.start(flow, Order(), key="patient")
     with pytest.raises(IndefiniteError, match=r"E_PAUSED.*stocktaking.*try again"):
-        client.start(flow, Order(), key="hurried", timeout_s=1).answer(30)
+        client.start(flow, Order(), key="hurried", timeout_s=1).answer(WAIT_S)
     assert not patient.done()
     operator.resume(saga="buy", who="ann", reason="done")
-    assert patient.answer(30)
+    assert patient.answer(WAIT_S)
     assert [found.key for found in client.transactions().answer()] == ["patient"]
 
 
@@ -150,7 +150,7 @@ def test_starts_that_have_to_wait_leave_room_for_the_clients_other_work(client):
     Operator(client).pause(saga="buy", who="ann", reason="stocktaking")
     waiting = [client.start(flow, Order(), key=str(number)) for number in range(200)]
     assert client._connection.waiting <= 8
-    assert client.start("pay", {}, key="other").answer(30)
+    assert client.start("pay", {}, key="other").answer(WAIT_S)
     for handle in waiting:
         handle.add_done_callback(lambda _: None)
     client.close(0)
@@ -167,7 +167,7 @@ def test_code_that_differs_from_the_deployed_code_is_no_fault_of_the_message(cli
 
 def test_a_delayed_start_can_be_cancelled(client):
     client.start(flow, Order(), key="one", at=datetime.now(UTC) + timedelta(days=1))
-    assert client.cancel(key="one").outcome(30).code == "E_CANCELLED"
+    assert client.cancel(key="one").outcome(WAIT_S).code == "E_CANCELLED"
     assert Cards.charges == []
 
 

@@ -15,7 +15,6 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from system.deploy.small_deployment import SmallDeployment
 
-WAIT_S = 60.0
 PAUSE = {"saga": "added_later", "who": "ann", "reason": "a test"}
 
 

@@ -9,6 +9,7 @@ import pytest
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
+from polling import WAIT_S
 from raytx import Abort, App, Flow, Tx, connect
 from raytx.cli.main import cli
 from raytx.console.security import Access
@@ -46,7 +47,7 @@ app = App(services=[], flows=[flow])
 def client(tmp_path_factory):
     with connect(tmp_path_factory.mktemp("data"), app=app, in_process=True) as found:
         for key, (number, customer) in ORDERS.items():
-            found.submit(flow, Order(number=number, customer=customer), key=key).outcome(30)
+            found.submit(flow, Order(number=number, customer=customer), key=key).outcome(WAIT_S)
         yield found
 
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from polling import WAIT_S
 from raytx.deploy.supervisor import ray_worker
 from raytx.deploy.supervisor.fork_server import ForkServer
 
@@ -62,7 +63,7 @@ def start_worker(head: Path, **environment: str) -> dict[str, Any]:
         cwd=head,
         env=os.environ | environment,
         stdout=subprocess.PIPE,
-        timeout=60,
+        timeout=WAIT_S,
         check=True,
     )
     found: dict[str, Any] = json.loads(done.stdout)

@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ import msgspec
 import pytest
 
 from child_processes import ChildProcess
+from polling import WAIT_S
 from raytx.client import connecting
 from raytx.client.client import Client
 from raytx.deploy import gateway_client
@@ -51,7 +51,9 @@ def deploy(tmp_path: Path) -> Iterator[Callable[..., SmallDeployment]]:
 
 
 def committed(client: Client, *keys: str) -> bool:
-    return all(client.submit("open_books", BOOKS, key=key).outcome(20).committed for key in keys)
+    return all(
+        client.submit("open_books", BOOKS, key=key).outcome(WAIT_S).committed for key in keys
+    )
 
 
 @pytest.mark.parametrize("transport", ["direct", "ray"])
@@ -74,7 +76,7 @@ def test_pending_submits_are_sent_once_the_deployment_is_up_again(
         waiting = [client.submit("open_books", BOOKS, key=f"wait-{number}") for number in range(30)]
         process.kill()
     again = deploy(after, answers_all=True)
-    assert all(handle.outcome(20).committed for handle in waiting)
+    assert all(handle.outcome(WAIT_S).committed for handle in waiting)
     assert committed(client, "later")
     assert (client.deployment.run, client.deployment.settings.shards) == (again.record.run, after)
     client.close()
@@ -100,15 +102,15 @@ def test_an_outage_is_logged_but_a_restart_is_not(
     with connect(tmp_path / "data") as client:
         deployment.begin_restart()
         handle = client.submit("open_books", BOOKS, key="wait")
-        assert all(attempts.acquire(timeout=20) for _ in range(5))
+        assert all(attempts.acquire(timeout=WAIT_S) for _ in range(5))
         deployment.end_restart()
-        assert handle.outcome(20).committed
+        assert handle.outcome(WAIT_S).committed
         assert "no deployment runs" not in caplog.text
         deployment.stop()
         client.submit("open_books", BOOKS, key="never")
         while attempts.acquire(blocking=False):
             pass
-        assert all(attempts.acquire(timeout=20) for _ in range(5))
+        assert all(attempts.acquire(timeout=WAIT_S) for _ in range(5))
         assert "no deployment runs" in caplog.text
         client.close(timeout_s=0)
 
@@ -148,13 +150,15 @@ def test_a_deployment_that_does_not_answer_is_reported_at_once(
 
 def test_a_program_exits_although_its_deployment_is_gone(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("raytx.client.outbox.ABSENT_S", 0.01)
+    monkeypatch.setattr("raytx.client.outbox.HAND_OVER_S", 2 * WAIT_S)
     deployment = SmallDeployment(tmp_path / "data")
     client = connect(tmp_path / "data")
     deployment.stop()
     handle = client.submit("open_books", BOOKS, key="never")
-    began_s = time.monotonic()
-    client.close()
-    assert time.monotonic() - began_s < 5
+    closer = threading.Thread(target=client.close, daemon=True)
+    closer.start()
+    closer.join(WAIT_S)
+    assert not closer.is_alive()
     with pytest.raises(IndefiniteError, match="closed"):
         handle.outcome(1)
 
@@ -188,10 +192,10 @@ def test_close_returns_at_any_point_of_a_reconnection(
     again = deploy(keeper=keeper)
     handle = client.submit("open_books", BOOKS)
     submitted.set()
-    assert reached.wait(20)
+    assert reached.wait(WAIT_S)
     closer = threading.Thread(target=client.close, args=[0], daemon=True)
     closer.start()
-    closer.join(20)
+    closer.join(WAIT_S)
     assert (closer.is_alive(), asyncio.all_tasks(loop), handle.done()) == (False, set(), True)
     # This request also makes the gateway accept every connection before it stops.
     assert None not in gateway_client.ask(again.gateway.address, [("users", 0)], 20)
@@ -215,7 +219,7 @@ def test_close_returns_even_if_a_task_ignores_its_cancellation(
     task = connection.run(start())
     closer = threading.Thread(target=client.close, daemon=True)
     closer.start()
-    closer.join(20)
+    closer.join(WAIT_S)
     assert (closer.is_alive(), task.cancelling()) == (False, 1)
 
 
@@ -250,7 +254,7 @@ def test_an_embedded_deployment_waits_for_its_users_to_reconnect(tmp_path: Path,
             assert not deployment.unused.is_set()
         finally:
             slow.kill()
-    assert deployment.unused.wait(60)
+    assert deployment.unused.wait(WAIT_S)
 
 
 @pytest.mark.parametrize("for_any_host", [False, True])
@@ -296,7 +300,7 @@ def test_users_of_an_embedded_deployment_are_notified_when_its_process_is_killed
         process.kill()
         process.wait()
         with pytest.raises(IndefiniteError, match="has stopped"):
-            handle.outcome(20)
+            handle.outcome(WAIT_S)
         with pytest.raises(IndefiniteError, match="has stopped"):
             client.submit("open_books", BOOKS, key="again")
         client.close()

@@ -9,6 +9,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from polling import WAIT_S
 from raytx.deploy import output_relay
 from raytx.deploy.output_relay import OutputRelay
 
@@ -39,7 +40,7 @@ class RelayRig(ExitStack):
         return subprocess.Popen(command, env=environment, stdout=output, stderr=output)
 
     def run(self, *given):
-        assert self.start(*given).wait(120) == 0
+        assert self.start(*given).wait(WAIT_S) == 0
 
     def lines(self):
         read = []
@@ -96,7 +97,7 @@ def test_long_lines_of_many_processes_stay_whole(rig_of):
         "    log_event('crashed', level='ERROR', traceback='x' * size + 'KeyError')"
     )
     for process in [rig.start(f"shard-{number}", program) for number in range(2)]:
-        assert process.wait(120) == 0
+        assert process.wait(WAIT_S) == 0
     tracebacks = [json.loads(line)["traceback"] for line in rig.lines()]
     assert [text[-8:] for text in tracebacks] == ["KeyError"] * 42
 

@@ -4,6 +4,7 @@ import subprocess
 import sys
 
 from containers import NEW_CONTAINER, needs_containers
+from polling import WAIT_S
 from raytx import connect
 from system.client import club
 
@@ -27,8 +28,8 @@ for command in ["status"], ["reload"], ["down"], ["down", "--drain"]:
 def test_every_way_in_says_how_to_reach_the_deployment(tmp_path):
     with connect(tmp_path, app=club.app, in_process=True) as client:
         command = [*NEW_CONTAINER, sys.executable, "-c", PROGRAM, tmp_path]
-        said = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
-        assert client.submit("join", {}).outcome(30).committed
+        said = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=True)
+        assert client.submit("join", {}).outcome(WAIT_S).committed
     lines = said.stdout.splitlines()
     assert len(lines) == 6
     for line in lines:

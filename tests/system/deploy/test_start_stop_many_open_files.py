@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 
 from child_processes import ChildProcess
+from polling import WAIT_S
 from raytx import connect
 from raytx.actors.shop import app as shop
 from raytx.deploy import attachment
@@ -63,7 +64,7 @@ def test_workers_are_forked(server: ForkServer, tmp_path: Path) -> None:  # noqa
 def test_a_program_connects_and_down_stops_its_deployment(tmp_path: Path) -> None:
     with in_a_process(tmp_path / "data", 1) as process:
         with connect(tmp_path / "data") as client:
-            assert client.lookup(key="order-1").outcome(60).committed
+            assert client.lookup(key="order-1").outcome(WAIT_S).committed
         assert bring_down(client.deployment.place)
         assert process.poll() is not None
 

@@ -8,6 +8,7 @@ import pytest
 from typer.testing import CliRunner
 
 from manual import EXAMPLES
+from polling import WAIT_S
 from raytx import Call
 from raytx.cli.main import cli
 
@@ -103,7 +104,7 @@ async def test_simultaneous_calls_with_one_key_take_effect_once(finish, effect):
     async def twice(part, *arguments):
         handler = getattr(service, f"{part}_charge")
         calls = [Call("t-charge", f"t-charge-{part}", attempt, "t", "charge") for attempt in (1, 2)]
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(WAIT_S):
             return await asyncio.gather(*(handler(call, charge, *arguments) for call in calls))
 
     first, second = await twice("prepare")

@@ -6,6 +6,7 @@ from types import ModuleType
 import pytest
 
 from manual import ROOT
+from polling import WAIT_S
 from raytx import App, Event, Flow, connect
 
 OWNERS = [f"owner {number}" for number in range(8)]
@@ -34,18 +35,18 @@ def test_accounts_move_amid_payments_and_sleepers(recipe, tmp_path):
     def codes(sagas, owners, amount=1):
         orders = [(saga, {"owner": owner, "amount": amount}) for owner in owners for saga in sagas]
         handles = [client.submit(*order) for order in orders]
-        return {handle.applied().answer(120).code for handle in handles}
+        return {handle.applied().answer(WAIT_S).code for handle in handles}
 
     held, *others = OWNERS
     with started(1) as client:
         assert codes(["register"], OWNERS[:6], 100) == {""}
-        assert client.submit("slow", {"owner": held, "amount": 1}, key="k").waiting().answer(120)
+        assert client.submit("slow", {"owner": held, "amount": 1}, key="k").waiting().answer(WAIT_S)
     with started(1, 2) as client:
         assert codes(["register"], OWNERS[6:], 100) == codes(["pay", "move", "pay"], others) == {""}
         assert codes(["move"], [held]) == {"E_HELD"}
     with started(1, 2, 3) as client:
-        client.signal(go, True, key="k").answer(120)
-        assert client.lookup(key="k").applied().answer(120).committed
+        client.signal(go, True, key="k").answer(WAIT_S)
+        assert client.lookup(key="k").applied().answer(WAIT_S).committed
         assert {recipe.balance(client, owner, 3) for owner in OWNERS} == {98}
         assert codes(["pay", "move", "pay"], OWNERS) == {""}
         homes = {owner: recipe.home(owner, 3) for owner in OWNERS}

@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+from polling import WAIT_S
+
 COLLECTS_WHILE_LOOKING = """
 import gc, threading
 from raytx.lending.thread_stacks import stack_of
@@ -26,4 +28,4 @@ assert gc.isenabled()
 @pytest.mark.parametrize("look", ["stack_of(thread.ident)", "_is_waiting(thread)"])
 def test_a_garbage_collection_cannot_deadlock_a_look_at_a_stack(look: str) -> None:
     program = COLLECTS_WHILE_LOOKING.format(look=look)
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=WAIT_S)

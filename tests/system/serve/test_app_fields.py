@@ -11,6 +11,7 @@ from starlette.applications import Starlette
 from starlette.routing import Route
 from starlette.testclient import TestClient
 
+from polling import WAIT_S
 from raytx import (
     App,
     Event,
@@ -72,7 +73,7 @@ MISTAKES = [
 @pytest.fixture(scope="module")
 def client(tmp_path_factory):
     with connect(tmp_path_factory.mktemp("fields") / "data", app=app, in_process=True) as found:
-        found.submit(flow, {}, key="open").waiting().answer(60)
+        found.submit(flow, {}, key="open").waiting().answer(WAIT_S)
         yield found
 
 

@@ -10,7 +10,7 @@ import json
 import msgspec
 import pytest
 
-from polling import async_until
+from polling import WAIT_S, async_until
 from raytx.actors.shop import app as shop
 from raytx.client.handle import Outcome, OutcomeKind
 from raytx.orchestrator.definitions.saga import encode_plain
@@ -98,7 +98,7 @@ def sender(log, urls):
 
 
 async def nothing_waits(log):
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(WAIT_S):
         while json.loads((log.directory.path / "webhooks.json").read_text())["waiting"]:
             await asyncio.sleep(0.002)
 

@@ -8,6 +8,8 @@ import json
 import pytest
 from aiohttp import web
 
+from polling import WAIT_S
+
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 
 
@@ -33,7 +35,7 @@ class Receiver:
         return [json.loads(body)["data"]["transaction"] for _, _, body in self.got]
 
     async def wait_for(self, count):
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(WAIT_S):
             while len(self.got) < count:
                 await asyncio.sleep(0.002)
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from polling import WAIT_S
 from raytx.actors.shop import app
 from raytx.client import client as client_module
 from raytx.client.client import Client
@@ -59,7 +60,7 @@ def test_an_invalid_wait_argument_is_refused_by_name(client_of, wait_ms: Any) ->
 def test_a_submit_with_a_wait_is_retried_until_a_full_shard_accepts_it(client_of, refusals) -> None:
     shard = Shard(lambda one: committed(one) if len(shard.submits) > refusals else full(1)(one))
     handle = client_of(shard).submit("open_books", BOOKS, key="k", wait_ms=LONG_MS)
-    assert handle.outcome(20).committed
+    assert handle.outcome(WAIT_S).committed
     assert [one.key for one in shard.submits] == ["k"] * (refusals + 1)
 
 
@@ -71,10 +72,10 @@ def test_a_waiting_submit_is_sent_once_the_client_has_capacity_again(client_of) 
         client.submit("open_books", BOOKS, key="hurried").outcome(0)
     patient = client.submit("open_books", BOOKS, key="patient", wait_ms=LONG_MS)
     with pytest.raises(OverloadedError, match="still full after wait_ms"):
-        client.submit("open_books", BOOKS, key="brief", wait_ms=1).outcome(20)
+        client.submit("open_books", BOOKS, key="brief", wait_ms=1).outcome(WAIT_S)
     assert not patient.done()
     client.abandon(slow)
-    assert patient.outcome(20).committed
+    assert patient.outcome(WAIT_S).committed
     assert [one.key for one in shard.submits if one.key != "slow"] == ["patient"]
 
 
@@ -82,12 +83,12 @@ def test_a_cached_refusal_fails_only_a_submit_without_a_wait(client_of) -> None:
     shard = Shard(full(LONG_MS))
     client = client_of(shard)
     with pytest.raises(OverloadedError, match="full"):
-        client.submit("open_books", BOOKS, key="first").outcome(20)
+        client.submit("open_books", BOOKS, key="first").outcome(WAIT_S)
     with pytest.raises(OverloadedError, match="has reported that it is full"):
         client.submit("open_books", BOOKS, key="hurried").outcome(0)
     patient = client.submit("open_books", BOOKS, key="patient", wait_ms=LONG_MS)
     with pytest.raises(OverloadedError, match="still full after wait_ms"):
-        client.submit("open_books", BOOKS, key="brief", wait_ms=1).outcome(20)
+        client.submit("open_books", BOOKS, key="brief", wait_ms=1).outcome(WAIT_S)
     assert not patient.done()
     assert [one.key for one in shard.submits] == ["first"]
 
@@ -102,7 +103,7 @@ def test_a_submit_waits_for_capacity_but_not_for_a_service_that_is_down(client_o
     client = client_of(shard)
     for key in ("refused by the shard", "refused by the client"):
         with pytest.raises(RefusedForNowError, match="E_UNAVAILABLE"):
-            client.submit("open_books", BOOKS, key=key, wait_ms=LONG_MS).outcome(20)
+            client.submit("open_books", BOOKS, key=key, wait_ms=LONG_MS).outcome(WAIT_S)
     assert len(shard.submits) == 1
 
 
@@ -135,7 +136,7 @@ def test_keys_that_look_alike_are_kept_byte_for_byte(client_of, keys: tuple[str,
     shards = [Shard(committed) for _ in range(3)]
     client = client_of(*shards)
     for key in keys:
-        assert client.submit("open_books", BOOKS, key=key).outcome(20).key == key
+        assert client.submit("open_books", BOOKS, key=key).outcome(WAIT_S).key == key
         partition = hashlib.blake2b(key.encode(), digest_size=8).digest()[0]
         assert shards[partition % len(shards)].submits.pop().key == key
         assert (client.lookup(key=key).key, client.cancel(key=key).key) == (key, key)

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from polling import WAIT_S
 from raytx.client import connection as connection_module
 from raytx.client.connection import Connection
 from raytx.client.handle import Handle
@@ -58,7 +59,7 @@ def test_a_full_shard_gets_no_submit_before_its_retry_delay(talk) -> None:
     connection = talk(shard)
     assert connection.refusal("k", "s") is None
     with pytest.raises(OverloadedError):
-        submit(connection, "k").outcome(5)
+        submit(connection, "k").outcome(WAIT_S)
     refusal = connection.refusal("k", "s")
     assert refusal is not None
     assert 59_000 < refusal.retry_after_ms <= 60_001
@@ -68,27 +69,27 @@ def test_a_full_shard_gets_submits_again_after_its_retry_delay(talk) -> None:
     shard = Shard(full(retry_after_ms=1))
     connection = talk(shard)
     with pytest.raises(OverloadedError):
-        submit(connection, "k").outcome(5)
+        submit(connection, "k").outcome(WAIT_S)
     time.sleep(0.002)
     assert connection.refusal("k", "s") is None
     shard.answer = committed
-    assert submit(connection, "k").outcome(5).committed
+    assert submit(connection, "k").outcome(WAIT_S).committed
 
 
 def test_one_full_shard_does_not_block_the_others(talk) -> None:
     keys = {partition_of_key(f"k{n}") % 2: f"k{n}" for n in range(20)}
     connection = talk(Shard(full()), Shard(committed))
     with pytest.raises(OverloadedError):
-        submit(connection, keys[0]).outcome(5)
+        submit(connection, keys[0]).outcome(WAIT_S)
     assert connection.refusal(keys[0], "s") is not None
     assert connection.refusal(keys[1], "s") is None
-    assert submit(connection, keys[1]).outcome(5).committed
+    assert submit(connection, keys[1]).outcome(WAIT_S).committed
 
 
 def test_a_shard_that_is_full_for_one_saga_still_gets_other_sagas(talk) -> None:
     connection = talk(Shard(full()))
     with pytest.raises(OverloadedError):
-        submit(connection, "k").outcome(5)
+        submit(connection, "k").outcome(WAIT_S)
     assert connection.refusal("k", "s") is not None
     assert connection.refusal("k", "t") is None
 
@@ -108,7 +109,7 @@ def test_a_shard_that_reports_a_service_as_down_gets_no_sagas_using_that_service
     )
     connection = talk(shard)
     with pytest.raises(RefusedForNowError) as told:
-        submit(connection, "k").outcome(5)
+        submit(connection, "k").outcome(WAIT_S)
     refusal = connection.refusal("k2", "s")
     assert refusal is not None
     assert (
@@ -124,7 +125,7 @@ def test_a_shard_can_report_that_it_is_full_before_it_refuses_a_submit(talk) -> 
     shard = Shard(committed)
     connection = talk(shard)
     shard.full_ms = {"s": 60_000}
-    assert submit(connection, "k").outcome(5).committed
+    assert submit(connection, "k").outcome(WAIT_S).committed
     refusal = connection.refusal("k2", "s")
     assert refusal is not None
     assert refusal.retry_after_ms > 59_000
@@ -156,7 +157,7 @@ def test_an_abandoned_submit_is_not_sent_again(talk) -> None:
     assert connection.waiting == 1
     shard.answer = committed
     connection._loop.call_soon_threadsafe(shard.gone.set)
-    assert handles[1].outcome(10).committed
+    assert handles[1].outcome(WAIT_S).committed
     assert [one.key for one in shard.submits].count("given up") == 1
 
 
@@ -168,7 +169,7 @@ def test_an_unreadable_answer_leaves_no_caller_waiting(talk) -> None:
     connection = talk(Newer(silent))
     handle = submit(connection, "k")
     with pytest.raises(IndefiniteError, match="this client has failed"):
-        handle.outcome(10)
+        handle.outcome(WAIT_S)
     with pytest.raises(IndefiniteError, match="this client has failed"):
         submit(connection, "again")
 
@@ -207,7 +208,7 @@ def test_submits_that_wait_for_capacity_are_each_placed_exactly_once(talk, shard
     small = [SmallShard(room=7) for _ in range(shards)]
     connection = talk(*small, waiting_max=20)
     handles = [patient(connection, f"k{number}", 60_000) for number in range(500)]
-    assert all(handle.outcome(30).committed for handle in handles)
+    assert all(handle.outcome(WAIT_S).committed for handle in handles)
     placed = [submit.key for shard in small for submit in shard.submits]
     assert sorted(placed) == sorted(f"k{number}" for number in range(500))
     assert connection.waiting == 0
@@ -219,7 +220,7 @@ def test_no_transaction_begins_if_the_wait_for_capacity_times_out(talk) -> None:
     handles = [patient(connection, f"k{number}", 20) for number in range(3)]
     for handle in handles:
         with pytest.raises(OverloadedError) as told:
-            handle.outcome(10)
+            handle.outcome(WAIT_S)
         assert told.value.retry_after_ms > 0
     # The shard has said when to retry, and the client sends no request before then.
     assert len(shard.submits) <= 3
@@ -228,8 +229,8 @@ def test_no_transaction_begins_if_the_wait_for_capacity_times_out(talk) -> None:
 def test_a_submit_that_waits_for_capacity_does_not_block_others(talk) -> None:
     shard = Shard(lambda submit: full()(submit) if submit.saga == "s" else committed(submit))
     connection = talk(shard, waiting_max=2)
-    waiting = [patient(connection, f"k{number}", 60_000) for number in range(10)]
-    assert patient(connection, "other", 60_000, saga="t").outcome(10).committed
+    waiting = [patient(connection, f"k{number}", 600_000) for number in range(10)]
+    assert patient(connection, "other", 60_000, saga="t").outcome(WAIT_S).committed
     assert connection.refusal("k", "t") is None
     assert not any(handle.done() for handle in waiting)
 
@@ -243,7 +244,7 @@ def test_a_submit_that_waits_for_capacity_can_be_abandoned(talk) -> None:
         time.sleep(0.001)
     shard.answer = committed
     connection.abandon(given_up.number)
-    assert kept.outcome(10).committed
+    assert kept.outcome(WAIT_S).committed
     assert [one.key for one in shard.submits].count("given up") == 1
 
 
@@ -266,7 +267,7 @@ def test_a_waiting_submit_waits_for_its_new_shard_after_resharding(before, after
         connection.run(reshard())
         # The new shard is asked at once, and is left alone after it has refused.
         for number in range(5):
-            assert patient(connection, f"k{number}", 600_000, saga="t").outcome(10).committed
+            assert patient(connection, f"k{number}", 600_000, saga="t").outcome(WAIT_S).committed
         assert [one.key for one in new.submits].count(key) == 1
         assert not waiting.done()
     finally:
@@ -288,7 +289,7 @@ def test_a_refusal_for_another_reason_is_reported_at_once(talk) -> None:
         )
     )
     with pytest.raises(RefusedForNowError, match="E_PAUSED"):
-        patient(connection, "k", 60_000).outcome(10)
+        patient(connection, "k", 600_000).outcome(WAIT_S)
     assert connection.waiting == 0
 
 
@@ -298,7 +299,7 @@ def test_closing_fails_the_submits_that_wait_for_capacity(talk) -> None:
     connection.close()
     for handle in handles:
         with pytest.raises(IndefiniteError, match="closed"):
-            handle.outcome(10)
+            handle.outcome(WAIT_S)
 
 
 def away(submit: SubmitRequest) -> OutcomeMessage:
@@ -307,7 +308,7 @@ def away(submit: SubmitRequest) -> OutcomeMessage:
 
 def test_a_submit_that_was_sent_once_is_refused_while_the_database_is_unavailable(talk) -> None:
     with pytest.raises(RefusedForNowError, match=r"E_UNAVAILABLE.*an earlier submit"):
-        submit(talk(Shard(away)), "k").outcome(5)
+        submit(talk(Shard(away)), "k").outcome(WAIT_S)
 
 
 @pytest.mark.parametrize("first", ["broken", "handed over", "moved"])
@@ -324,7 +325,7 @@ def test_a_submit_that_may_have_begun_waits_for_the_database(talk, first) -> Non
 
     shard = Shard(answer)
     connection = talk(shard)
-    assert submit(connection, "k").outcome(5).committed
+    assert submit(connection, "k").outcome(WAIT_S).committed
 
 
 def refused(code: str, retry_after_ms: int = 0) -> Callable[[SubmitRequest], OutcomeMessage]:
@@ -372,7 +373,7 @@ def test_a_refusal_is_not_definite_if_the_submit_was_sent_twice(
 ) -> None:
     connection = after_a_first_copy(talk, fate, refused(code, retry_after_ms))
     with pytest.raises(IndefiniteError, match=f"E_UNREACHABLE.*{code}.*same key"):
-        submit(connection, "k").outcome(10)
+        submit(connection, "k").outcome(WAIT_S)
 
 
 def test_a_capacity_timeout_is_not_definite_if_the_submit_was_sent_twice(talk, monkeypatch) -> None:
@@ -386,18 +387,18 @@ def test_a_capacity_timeout_is_not_definite_if_the_submit_was_sent_twice(talk, m
     clock.now_s = 2.0
     patient(connection, "wakes the queue", 1_000)
     with pytest.raises(IndefiniteError, match=r"E_UNREACHABLE.*E_OVERLOADED"):
-        handle.outcome(10)
+        handle.outcome(WAIT_S)
 
 
 @pytest.mark.parametrize("code", ["E_KEY_CONFLICT", "E_INVALID_KEY"])
 def test_a_refusal_stays_definite_if_every_copy_of_the_submit_would_get_it(talk, code) -> None:
     with pytest.raises(DefiniteError, match=code):
-        submit(after_a_first_copy(talk, "broken", refused(code)), "k").outcome(10)
+        submit(after_a_first_copy(talk, "broken", refused(code)), "k").outcome(WAIT_S)
 
 
 def test_a_refusal_is_definite_if_the_shard_rejected_the_earlier_copy_of_the_submit(talk) -> None:
     with pytest.raises(OverloadedError):
-        submit(after_a_first_copy(talk, "returned", full()), "k").outcome(10)
+        submit(after_a_first_copy(talk, "returned", full()), "k").outcome(WAIT_S)
 
 
 class ForgetfulShard:
@@ -419,6 +420,6 @@ def test_the_submit_that_opens_a_new_session_is_sent_once(talk) -> None:
     connection = talk(shard)
     for key in ("before", "after"):
         with pytest.raises(RefusedForNowError, match="E_PAUSED"):
-            submit(connection, key).outcome(10)
+            submit(connection, key).outcome(WAIT_S)
         shard.session = "second"
     assert shard.keys == ["before", "after"]

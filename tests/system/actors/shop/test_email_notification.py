@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from pydantic import SecretStr
 
+from polling import WAIT_S
 from providers.mail_server import Mailbox, receiving
 from raytx import Refused
 from raytx.actors.shop.email_notification import EmailNotification, EmailRequest, MailServer
@@ -149,7 +150,7 @@ async def test_an_accepted_message_counts_as_sent_even_if_quit_fails(goodbye: st
 async def test_retries_wait_for_a_slow_send_but_other_messages_do_not() -> None:
     mailbox = Mailbox()
     mailbox.may_answer.clear()
-    async with receiving(mailbox) as port, asyncio.timeout(30):
+    async with receiving(mailbox) as port, asyncio.timeout(WAIT_S):
         sends = service(f"smtp://127.0.0.1:{port}?starttls=no")
         given_up = asyncio.create_task(sends.ask_send(REQUEST))
         await mailbox.received.wait()

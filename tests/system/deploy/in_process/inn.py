@@ -11,6 +11,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
+from polling import WAIT_S
 from raytx import App, Call, Event, Flow, Refused, SerializableService, Service, State, Tx
 
 TESTS = Path(__file__).parents[3]
@@ -79,7 +80,7 @@ app = App(services=[rooms, mail], sagas=[flow])
 
 
 def book(client, room: str, **options):
-    return client.submit("stay", {"room": room}, key=room, **options).applied().answer(60)
+    return client.submit("stay", {"room": room}, key=room, **options).applied().answer(WAIT_S)
 
 
 def booked(client) -> list[str]:
@@ -96,7 +97,7 @@ def run_script(where: Path, text: str, **variables: str) -> subprocess.Completed
     command = [sys.executable, "-W", "error", "program.py"]
     env = environment(**variables)
     ended = subprocess.run(
-        command, cwd=where, env=env, capture_output=True, text=True, timeout=120, check=False
+        command, cwd=where, env=env, capture_output=True, text=True, timeout=WAIT_S, check=False
     )
     assert ended.returncode == 0, ended.stderr
     return ended

@@ -16,6 +16,7 @@ import pytest
 from loguru import logger
 from typer.testing import CliRunner
 
+from polling import WAIT_S
 from raytx import App, connect
 from raytx.cli.main import cli
 from system.deploy.in_process import inn
@@ -44,8 +45,8 @@ def test_a_handlers_traceback_is_logged_and_shown(
     with connect(tmp_path, app=app, in_process=True) as client:
         client.submit("stay", {"room": "R1"}, key="R1")
         # The first failure has been reported once the second attempt begins.
-        assert all(attempts.acquire(timeout=60) for _ in range(2))
-        outcome = client.cancel(key="R1").outcome(60)
+        assert all(attempts.acquire(timeout=WAIT_S) for _ in range(2))
+        outcome = client.cancel(key="R1").outcome(WAIT_S)
     assert "or 1 / 0" in caplog.text
     shown = CliRunner().invoke(cli, ["show", outcome.transaction, "--data", str(tmp_path)])
     assert "ZeroDivisionError" in shown.stdout
@@ -106,7 +107,7 @@ def test_a_pause_in_a_debugger_expires_nothing(tmp_path: Path) -> None:
     # The pause outlasts the flow's time limit, the call's timeout, the watchdog and the deadline.
     time.sleep(7)
     for program in programs:
-        output, _ = program.communicate("continue\n", timeout=60)
+        output, _ = program.communicate("continue\n", timeout=WAIT_S)
         assert output.count("resumed") == 1, output
         assert output.endswith("COMMITTED [0, 0, 0, 0]\n"), output
 
@@ -124,7 +125,7 @@ def test_commands_work_beside_the_program(tmp_path: Path, deployed) -> None:
         assert {one["state"] for one in raytx("status")["actors"]} == {"serving"}
         raytx("pause", "--saga", "stay", "--reason", "a test")
         raytx("signal", "R1", "approval", "{}")
-        shown = raytx("show", handle.outcome(60).transaction)
+        shown = raytx("show", handle.outcome(WAIT_S).transaction)
         assert [step["service"] for step in shown["steps"]] == ["mail", "rooms"]
 
 

@@ -16,6 +16,7 @@ import watchfiles
 from loguru import logger
 from pydantic import BaseModel
 
+from polling import WAIT_S
 from raytx import App, DefiniteError, Flow, SerializableService, State, Tx, connect
 from system.deploy.in_process.inn import Nothing, Stay, app, book, hooks, run_script
 
@@ -160,7 +161,7 @@ def test_logging_that_raises_harms_no_transaction(
             handle = client.submit("stay", {"room": "R2"})
             handle.add_done_callback(lambda _: sys.exit())
             called.set()
-            assert (handle.outcome(60).value, book(client, "R3").value) == ("R2", "R3")
+            assert (handle.outcome(WAIT_S).value, book(client, "R3").value) == ("R2", "R3")
     assert "flow_failed" in next((tmp_path / "logs").iterdir()).read_text()
 
 
@@ -273,7 +274,7 @@ def test_plain_data_has_every_time_as_text(tmp_path: Path) -> None:
     clock = Clock()
     reading = App([clock], [Flow(name="read", input=Nothing, run=read, services=[clock])])
     with connect(tmp_path, app=reading, in_process=True) as client:
-        outcome = client.submit("read", {}).outcome(60)
+        outcome = client.submit("read", {}).outcome(WAIT_S)
         found = [
             outcome.value,
             *outcome.results.values(),

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from polling import WAIT_S
 from raytx import App, Call, Flow, IndefiniteError, Service, Tx, connect
 from system.deploy.in_process import inn
 from system.deploy.in_process.inn import Stay, app, book, booked, hooks, run_script
@@ -109,7 +110,7 @@ os._exit(0)
 """
     run_script(tmp_path, program)
     with connect(tmp_path / "data", app=app, in_process=True) as client:
-        assert client.lookup(key="R2").outcome(60).value == "R2"
+        assert client.lookup(key="R2").outcome(WAIT_S).value == "R2"
 
 
 def test_a_relative_directory_survives_a_change_of_the_working_directory(
@@ -129,7 +130,7 @@ def test_the_caller_shares_no_objects_or_context_with_handlers(tmp_path: Path) -
     with connect(tmp_path, app=app, in_process=True) as client:
         handle = client.submit(inn.flow, stay := Stay(room="R1"))
         stay.room = "changed"
-        assert handle.outcome(60).value == "R1"
+        assert handle.outcome(WAIT_S).value == "R1"
     assert seen == ["", "", ""]
 
 
@@ -140,7 +141,7 @@ def test_retries_go_on_while_a_test_has_frozen_the_time(
     with connect(tmp_path, app=app, in_process=True) as client, monkeypatch.context() as frozen:
         for name in ("monotonic", "perf_counter", "time", "time_ns"):
             frozen.setattr(time, name, lambda now=getattr(time, name)(): now)  # noqa: B008
-        assert client.submit("stay", {"room": "R1"}).outcome(20).value == "R1"
+        assert client.submit("stay", {"room": "R1"}).outcome(WAIT_S).value == "R1"
 
 
 class Courier(Service):

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from polling import WAIT_S
 from raytx import App, DefiniteError, Flow, IndefiniteError, Operator, Settings, Tx, connect
 from raytx.admin.audit import audit
 from raytx.deploy.attachment import attach
@@ -52,7 +53,7 @@ def test_data_and_sleeping_flows_outlive_the_client(tmp_path: Path, settings: Se
         assert client.deployment.settings == settings
         assert book(client, "R1").transaction == first.transaction
         client.signal("approval", key="R2").answer()
-        assert client.lookup(key="R2").outcome(60).value == "R2"
+        assert client.lookup(key="R2").outcome(WAIT_S).value == "R2"
         assert booked(client) == ["R1", "R2"]
     assert audit(tmp_path, app).ok
 
@@ -92,7 +93,7 @@ def test_closing_leaves_no_threads_or_files_open(tmp_path: Path) -> None:
     threads, files = set(threading.enumerate()), len(os.listdir("/dev/fd"))  # noqa: PTH208
     use()
     for thread in set(threading.enumerate()) - threads:
-        thread.join(30)
+        thread.join(WAIT_S)
         assert not thread.is_alive(), thread
     assert len(os.listdir("/dev/fd")) <= files  # noqa: PTH208
 
@@ -161,7 +162,7 @@ def test_the_deploy_check_notices_a_change_that_no_file_shows(tmp_path: Path) ->
         connect(tmp_path, in_process=True)
     with connect(tmp_path, app=app_of_function("R1"), in_process=True) as client:
         client.signal("approval", key="R9").answer()
-        assert client.lookup(key="R9").outcome(60).value == "R9"
+        assert client.lookup(key="R9").outcome(WAIT_S).value == "R9"
 
 
 def test_a_notebook_cell_that_runs_again_replaces_the_deployment(tmp_path: Path) -> None:
@@ -170,10 +171,10 @@ def test_a_notebook_cell_that_runs_again_replaces_the_deployment(tmp_path: Path)
         pending.waiting().answer()
         with connect(tmp_path, app=app_of_function("R1"), in_process=True) as new:
             with pytest.raises(IndefiniteError, match="use the new client"):
-                pending.outcome(60)
+                pending.outcome(WAIT_S)
             old.close()
             new.signal("approval", key="R9").answer()
-            assert new.lookup(key="R9").outcome(60).value == "R9"
+            assert new.lookup(key="R9").outcome(WAIT_S).value == "R9"
 
 
 SHOP = """

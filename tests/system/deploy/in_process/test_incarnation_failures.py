@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from polling import WAIT_S
 from raytx import Client, DefiniteError, IndefiniteError, Settings, connect
 from raytx.admin.audit import audit
 from raytx.deploy.in_process import actor_group
@@ -81,7 +82,7 @@ def test_simulated_crashes_lose_nothing(tmp_path: Path) -> None:
         rooms = []
         while len(restarts(client)) < 2:
             handles = [client.submit("stay", {"room": os.urandom(4).hex()}) for _ in range(5)]
-            rooms += filter(None, (handle.outcome(60).value for handle in handles))
+            rooms += filter(None, (handle.outcome(WAIT_S).value for handle in handles))
         while booked(client) != sorted(rooms):
             assert set(booked(client)) <= set(rooms)
     assert audit(tmp_path, app).ok
@@ -146,10 +147,10 @@ def test_a_stuck_handler_is_named_and_keeps_the_data_locked_until_it_returns(
     monkeypatch.undo()
     hooks.clear()
     blocker.release()
-    assert not poll(place_at(tmp_path).is_taken, operator.not_, 60)
+    assert not poll(place_at(tmp_path).is_taken, operator.not_, WAIT_S)
     with connect(tmp_path, app=app, settings=Settings(), in_process=True) as client:
         # Recovery is still running, so a query is sure to see the booking only once it is applied.
-        assert client.lookup(key="R1").applied().answer(60).value == "R1"
+        assert client.lookup(key="R1").applied().answer(WAIT_S).value == "R1"
         assert booked(client) == ["R1"]
     assert audit(tmp_path, app).ok
 
@@ -176,5 +177,5 @@ def test_an_endless_loop_is_named_and_does_not_run_on_after_the_stop(
         pytest.raises(IndefiniteError, match=r"no progress.*in spin"),
     ):
         book(client, "R1")
-    assert has_ended.wait(60)
-    assert not poll(place_at(tmp_path).is_taken, operator.not_, 60)
+    assert has_ended.wait(WAIT_S)
+    assert not poll(place_at(tmp_path).is_taken, operator.not_, WAIT_S)

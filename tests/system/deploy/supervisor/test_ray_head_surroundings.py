@@ -18,6 +18,7 @@ import grpc
 import pytest
 from ray._common import utils as shared
 
+from polling import WAIT_S
 from raytx.deploy.supervisor import ray_worker
 from raytx.deploy.supervisor.ray_environment import supervisor_environment
 
@@ -182,7 +183,7 @@ def test_an_address_that_cannot_be_joined_is_refused_with_the_reason() -> None:
             env=os.environ | {"RAY_AUTH_MODE": "disabled", "RAY_ADDRESS": ""},
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=WAIT_S,
             check=False,
         )
     assert done.returncode == 0, done.stderr

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from polling import WAIT_S
 from raytx.loadgen.chaos import follower as follower_module
 from raytx.loadgen.chaos.follower import FeedFollower, Seen, feed_problems, read_seen
 
@@ -36,7 +37,7 @@ def test_a_cut_line_and_a_change_that_was_taken_back_are_not_seen(tmp_path) -> N
 
 def test_no_follower_runs_during_a_blackout(tmp_path, monkeypatch) -> None:
     def next_process(previous):
-        deadline_s = time.monotonic() + 30
+        deadline_s = time.monotonic() + WAIT_S
         while follower._process is previous:
             assert time.monotonic() < deadline_s
             time.sleep(0.001)

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from child_processes import ChildProcess
-from polling import until
+from polling import WAIT_S, until
 from raytx.loadgen.chaos.fault_plan import FaultKind, PlannedFault
 from raytx.loadgen.chaos.find_processes import Targets, send
 from raytx.loadgen.chaos.inject import FaultInjector, full_disk, injected, small_disk
@@ -24,7 +24,7 @@ from raytx.loadgen.chaos.recovery_times import await_recoveries
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.processes import identify, is_alive, wait_for_exit
 
-HOLD = "import sys, time; f = open(sys.argv[1], 'a'); print('up', flush=True); time.sleep(60)"
+HOLD = "import sys, time; f = open(sys.argv[1], 'a'); print('up', flush=True); time.sleep(600)"
 SYNC = (
     "import os, sys, time; f = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)\n"
     "print('up', flush=True)\n"
@@ -118,8 +118,8 @@ def test_kill_stop_and_resume_affect_only_the_chosen_process(tmp_path):
         faults = injector.inject(PlannedFault(2, FaultKind.TOGETHER, 0, ("log", "payment")))
         assert [one.killed for one in faults] == [True, True]
         assert [one.took_ms for one in faults] == [1.0, None]
-        assert wait_for_exit(log, 5)
-        assert wait_for_exit(payment, 5)
+        assert wait_for_exit(log, WAIT_S)
+        assert wait_for_exit(payment, WAIT_S)
     [fault] = injector.inject(PlannedFault(3, FaultKind.KILL, 0, ("log",)))
     assert fault.missed
     assert not fault.killed
@@ -131,8 +131,8 @@ def test_killing_an_actor_with_two_processes_kills_both(tmp_path):
     with actor(tmp_path, "log") as first, actor(tmp_path, "log") as second:
         [fault] = injector.inject(PlannedFault(1, FaultKind.KILL, 0, ("log",)))
         assert fault.killed
-        assert wait_for_exit(first, 5)
-        assert wait_for_exit(second, 5)
+        assert wait_for_exit(first, WAIT_S)
+        assert wait_for_exit(second, WAIT_S)
 
 
 def test_a_nested_kill_waits_for_the_successor(tmp_path):
@@ -144,10 +144,10 @@ def test_a_nested_kill_waits_for_the_successor(tmp_path):
             )
         )
         striking.start()
-        assert wait_for_exit(first, 5)
+        assert wait_for_exit(first, WAIT_S)
         with actor(tmp_path, "log") as second:
-            assert wait_for_exit(second, 5)
-            striking.join(5)
+            assert wait_for_exit(second, WAIT_S)
+            striking.join(WAIT_S)
     assert [(one.killed, one.waited, one.took_ms) for one in faults] == [
         (True, False, None),
         (True, True, 1.0),
@@ -168,7 +168,7 @@ def test_healing_resumes_stopped_processes(tmp_path):
         injector.inject(PlannedFault(1, FaultKind.STOP, 60_000, ("log",), hold_ms=60_000))
         assert time.monotonic() - began_s < 60, "neither the pause nor the hold is waited out"
         assert send(log, signal.SIGKILL)
-        assert wait_for_exit(log, 5)
+        assert wait_for_exit(log, WAIT_S)
         assert not send(log, signal.SIGKILL)
 
 
@@ -190,7 +190,7 @@ def test_a_process_dies_at_the_chosen_sync(tmp_path):
             time.sleep(0.5)
             process.stdin.write("\n")
             process.stdin.flush()
-            assert wait_for_exit(victim, 10)
+            assert wait_for_exit(victim, WAIT_S)
         assert process.stdout.read().split() == ["1", "2", "3", "4"]
 
 

@@ -9,6 +9,7 @@ from collections import Counter
 
 import pytest
 
+from polling import WAIT_S
 from raytx.client.handle import Outcome, OutcomeKind
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.measurements import Times
@@ -234,6 +235,6 @@ def test_a_feed_that_fails_while_answers_arrive_ends_the_run_with_its_error():
         ended.set()
 
     threading.Thread(target=end, daemon=True).start()
-    assert ended.wait(10)
+    assert ended.wait(WAIT_S)
     client.close()
     assert len(client.submitted) == 5

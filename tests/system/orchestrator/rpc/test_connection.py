@@ -13,6 +13,7 @@ import msgspec
 import pytest
 import uvloop
 
+from polling import WAIT_S
 from raytx.orchestrator.definitions.settings import Transport
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc import server as endpoint_module
@@ -322,7 +323,7 @@ async def refused(endpoint, sent, *, greeted=False):
     writer.write(sent)
     # The connection ended with unread data
     with contextlib.suppress(ConnectionResetError):
-        assert await asyncio.wait_for(reader.read(), 5) == b""
+        assert await asyncio.wait_for(reader.read(), WAIT_S) == b""
     writer.close()
     (reason,) = endpoint.refused
     return reason
@@ -379,7 +380,7 @@ async def test_an_authenticated_peer_must_also_send_valid_frames(endpoint, sent,
 async def test_a_silent_peer_is_disconnected(endpoint, monkeypatch):
     monkeypatch.setattr(endpoint_module, "HANDSHAKE_S_MAX", 0.02)
     _, reader, writer = await connected(endpoint)
-    assert await asyncio.wait_for(reader.read(), 5) == b""
+    assert await asyncio.wait_for(reader.read(), WAIT_S) == b""
     assert endpoint.refused == {"silent": 1}
     assert endpoint.unauthenticated == 0
     writer.close()
@@ -397,7 +398,7 @@ async def test_unauthenticated_connections_are_limited_and_do_not_block_valid_on
         frame(Handshake(SCHEMA_VERSION, address.incarnation, address.token))
         + frame(Request(7, "echo", b"in"))
     )
-    assert await asyncio.wait_for(reader.readexactly(4), 5)
+    assert await asyncio.wait_for(reader.readexactly(4), WAIT_S)
     for _, _, left in [*crowd, (None, None, writer)]:
         left.close()
 
@@ -417,7 +418,7 @@ async def test_the_process_of_another_user_is_refused(endpoint):
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", CONNECT, address.path[1:], stderr=subprocess.DEVNULL
     )
-    await asyncio.wait_for(process.wait(), 20)
+    await asyncio.wait_for(process.wait(), WAIT_S)
     assert endpoint.refused == {"stranger": 1}
 
 

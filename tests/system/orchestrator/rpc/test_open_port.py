@@ -9,6 +9,7 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 from msgspec.structs import replace
 
+from polling import WAIT_S
 from raytx.deploy.gateway_client import ask
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.rpc import open_port, server
@@ -16,8 +17,6 @@ from raytx.orchestrator.rpc.connection import Session, open_session, pinning_con
 from raytx.orchestrator.rpc.framing import ADDRESSES, encode
 from raytx.orchestrator.rpc.gateway import ForwardedCall, Gateway
 from raytx.orchestrator.rpc.open_port import OpenPort, PortPage
-
-WAIT_S = 60
 
 
 async def well():

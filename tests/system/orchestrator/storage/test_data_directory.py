@@ -10,6 +10,7 @@ import sys
 import msgspec
 
 from child_processes import ChildProcess
+from polling import WAIT_S
 from raytx.deploy.leftovers import clean_up
 from raytx.orchestrator.storage.processes import ProcessId, identify
 from unit.orchestrator.storage.data_directory_fixtures import (
@@ -44,7 +45,7 @@ def test_clean_up_kills_exactly_the_recorded_processes(directory):
     reused = msgspec.structs.replace(other, started=other.started - 1)
     directory.write_record(record_of(owner=dead, own_head=True, processes=[mine, reused]))
     assert clean_up(directory).state == "serving"
-    assert sleepers[0].wait(10) == -9
+    assert sleepers[0].wait(WAIT_S) == -9
     assert sleepers[1].poll() is None
     assert directory.record().state == "stopped"
     assert clean_up(directory) is None
@@ -71,7 +72,7 @@ def test_clean_up_kills_processes_that_hold_files_of_the_head(directory, tmp_pat
         record_of(owner=ProcessId("another boot", "", 1, 1), own_head=True, temp_dir=str(head))
     )
     clean_up(directory)
-    assert worker.wait(10) == -9
+    assert worker.wait(WAIT_S) == -9
     assert driver.poll() is None
     assert not head.exists()
     driver.kill()

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from child_processes import ChildProcess
+from polling import WAIT_S
 from raytx.orchestrator.storage import owner_lock
 from raytx.orchestrator.storage.owner_lock import LockedError, OwnerLock
 from raytx.orchestrator.storage.processes import end_process, identify
@@ -61,7 +62,7 @@ def let_go(process: subprocess.Popen[str]) -> None:
 
 def test_a_live_holder_is_killed(path: Path, holder: subprocess.Popen[str]) -> None:
     OwnerLock(path).release()
-    assert holder.wait(timeout=10) == -signal.SIGKILL
+    assert holder.wait(timeout=WAIT_S) == -signal.SIGKILL
 
 
 def test_a_released_lock_has_no_holder(path: Path) -> None:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from manual import OUTPUTS, block_with, write_examples
+from polling import WAIT_S
 from raytx.orchestrator.storage import system
 
 # Python runs this file at the start of every process that has its folder on the import path.
@@ -84,7 +85,7 @@ def python(tmp_path: Path):
             env=os.environ | {"PYTHONPATH": str(tmp_path / "system"), **variables},
             capture_output=True,
             text=True,
-            timeout=180,
+            timeout=WAIT_S,
             check=False,
         )
         assert ended.returncode == code, ended.stdout + ended.stderr

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from typer.testing import CliRunner
 
+from polling import WAIT_S
 from raytx.cli.main import cli
 from raytx.cli.status import FALLBACK
 from raytx.deploy.attachment import Deployment
@@ -33,7 +34,7 @@ def test_an_agent_that_does_not_answer_is_named(listens, cause) -> None:
 def test_an_agent_that_disconnects_during_its_answer_is_named() -> None:
     with socket.create_server(("127.0.0.1", 0)) as agent, ThreadPoolExecutor() as pool:
         address = f"127.0.0.1:{agent.getsockname()[1]}"
-        scraped = pool.submit(scrape, [address], {}, timeout_s=60)
+        scraped = pool.submit(scrape, [address], {}, timeout_s=WAIT_S)
         with agent.accept()[0] as connection:
             connection.recv(4096)
             connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\n\r\nray_raytx_open 3")

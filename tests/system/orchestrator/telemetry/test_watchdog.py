@@ -18,6 +18,7 @@ import msgspec
 import pytest
 from pydantic import BaseModel
 
+from polling import WAIT_S
 from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.service import Call, Service, State
 from raytx.orchestrator.application.app import App
@@ -47,7 +48,6 @@ from unit.orchestrator.telemetry.recorded_log import RecordedLog
 STUCK_MS = 60_000
 PAUSE_S = STUCK_MS / 1_000 / CHECKS
 SHORT = Settings(stuck_after_ms=1_000)
-WAIT_S = 30
 
 
 class Ends:
@@ -392,7 +392,7 @@ asyncio.run(main())
 @pytest.mark.slow
 def test_a_stuck_process_exits_and_names_its_line(stuck: str, code: int, says: str) -> None:
     program = [sys.executable, "-c", PROCESS.format(stuck=stuck)]
-    ended = subprocess.run(program, capture_output=True, text=True, timeout=60, check=False)
+    ended = subprocess.run(program, capture_output=True, text=True, timeout=WAIT_S, check=False)
     assert ended.returncode == code, ended.stderr
     assert says in ended.stderr
     assert f"in {stuck}" in ended.stderr

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from polling import WAIT_S
 from raytx.loadgen.clients.history import HistoryWriter, read_history
 from raytx.loadgen.clients.snapshot_reader import HELD, SnapshotWatcher
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -58,7 +59,7 @@ def watch(tmp_path, service):
         HistoryWriter(tmp_path / "h", "reader") as history,
         SnapshotWatcher(tmp_path, app, history, pause_s=0.001),
     ):
-        assert service.all_seen.wait(10)
+        assert service.all_seen.wait(WAIT_S)
     return read_history([tmp_path / "h"])
 
 
@@ -87,13 +88,13 @@ def test_a_reader_that_fails_reports_its_error(tmp_path):
         pytest.raises(ValueError, match="damaged"),
         stumbling(tmp_path, history) as watcher,
     ):
-        watcher._thread.join(10)
+        watcher._thread.join(WAIT_S)
 
 
 def test_an_error_of_the_run_itself_is_not_hidden(tmp_path):
     with HistoryWriter(tmp_path / "h", "reader") as history:
         watcher = stumbling(tmp_path, history).__enter__()
-        watcher._thread.join(10)
+        watcher._thread.join(WAIT_S)
         # The run's own error propagates, because `__exit__` does not suppress it.
         watcher.__exit__(KeyError, KeyError("the run's own"), None)
     assert isinstance(watcher._failure, ValueError)

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 import ray
 
+from polling import WAIT_S
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.ray_calls import RayPort
 from raytx.orchestrator.rpc.transport import RemoteOwners
@@ -155,7 +156,7 @@ async def test_a_frozen_shard_does_not_delay_the_others_for_long(monkeypatch):
             return SimpleNamespace(call=lambda _payload: asyncio.Event().wait())
         return deployment.port(actor, method)
 
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(WAIT_S):
         (answer,) = await RemoteOwners(port).ask([inquiry(0), inquiry(1)])
     assert [partition_of(command.transaction) for command in answer.commands] == [0]
 

@@ -9,13 +9,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from polling import WAIT_S
 from raytx.orchestrator.storage import writer_thread as writer_module
 from raytx.orchestrator.storage.writer_thread import QUICK_JOBS, Writer
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
-
-WAIT_S = 10
 
 
 class Clock:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import pytest
 
+from polling import WAIT_S
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.storage.sqlite.schema import create_log
@@ -127,7 +128,7 @@ async def test_appends_wait_for_at_most_one_step_of_a_purge(
     def purge(_store: LogStore, _now_ms: int, limit: int) -> int:
         limits.append(limit)
         started.set()
-        gate.acquire(timeout=10)
+        gate.acquire(timeout=WAIT_S)
         # The fake purge stops eventually, so a purge that blocks others fails the test instead of
         # hanging it.
         return limit if len(limits) < 4 else 0
@@ -136,7 +137,7 @@ async def test_appends_wait_for_at_most_one_step_of_a_purge(
     monkeypatch.setattr(actor_module, "PURGE_EVERY_S", 0.0)
     create_log(tmp_path / "log" / "log.sqlite")
     log = TransactionLog(spec(tmp_path))
-    await asyncio.to_thread(started.wait, 10)
+    await asyncio.to_thread(started.wait, WAIT_S)
     report = asyncio.create_task(
         log.register_store(msgspec.msgpack.encode({"name": "payment", "uuid": "u", "sequence": 5}))
     )
@@ -216,7 +217,7 @@ async def test_a_log_that_cannot_start_serving_exits(
 
     monkeypatch.setattr("os._exit", ended.set_result)
     monkeypatch.setattr("raytx.orchestrator.runtime.actor.collect_garbage_rarely", broken)
-    assert await asyncio.wait_for(ended, 5) == 1
+    assert await asyncio.wait_for(ended, WAIT_S) == 1
     with contextlib.suppress(MemoryError):
         await log._recovering
     log._writer.close()

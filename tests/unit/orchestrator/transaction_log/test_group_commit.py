@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from polling import WAIT_S
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.storage import writer_thread as writer_module
 from raytx.orchestrator.storage.sqlite.schema import create_log
@@ -47,7 +48,7 @@ class GatedStore:
     def append(self, requests: Sequence[AppendRequest], _now_ms: int) -> list[AppendReply]:
         self.groups.append([request.sequence for request in requests])
         self.started.set()
-        assert self.gate.acquire(timeout=10)
+        assert self.gate.acquire(timeout=WAIT_S)
         if self.error is not None:
             raise self.error
         return [AppendReply(1, [], watermark_ms=request.sequence) for request in requests]
@@ -102,7 +103,7 @@ async def test_appends_that_arrive_during_a_commit_share_the_next_commit() -> No
     writer, _, _ = make(store)
     assert writer.thread > 0
     waiting = [writer.append(request(1))]
-    await asyncio.to_thread(store.started.wait, 10)
+    await asyncio.to_thread(store.started.wait, WAIT_S)
     waiting += [writer.append(request(number)) for number in (2, 3, 4)]
     store.gate.release(2)
     replies = await asyncio.gather(*waiting)
@@ -116,7 +117,7 @@ async def test_no_caller_is_answered_before_the_commit() -> None:
     store = GatedStore()
     writer, _, _ = make(store)
     future = writer.append(request(1))
-    await asyncio.to_thread(store.started.wait, 10)
+    await asyncio.to_thread(store.started.wait, WAIT_S)
     assert not future.done()
     store.gate.release()
     await future
@@ -175,7 +176,7 @@ async def test_no_caller_is_answered_if_the_state_cannot_be_reloaded(
 
     monkeypatch.setattr(store.tables, "recover", unreadable)
     future = writer.append(append)
-    await asyncio.wait_for(failed.wait(), 10)
+    await asyncio.wait_for(failed.wait(), WAIT_S)
     assert not future.done()
     assert "cannot be read again" in str(failures)
     writer.close()
@@ -193,7 +194,7 @@ async def test_an_error_while_answering_callers_counts_as_an_unknown_outcome(
 
     monkeypatch.setattr(writer, "_start_next", broken)
     store.gate.release()
-    await asyncio.wait_for(failed.wait(), 5)
+    await asyncio.wait_for(failed.wait(), WAIT_S)
     assert [repr(failure) for failure in failures] == ["KeyError('a bug')"]
     assert not future.done()
     writer.close()
@@ -210,7 +211,7 @@ async def test_after_an_error_of_unknown_outcome_no_caller_is_answered(
     store.error = error
     store.gate.release()
     future: asyncio.Future[Any] = writer.append(request(1))
-    await asyncio.wait_for(failed.wait(), 10)
+    await asyncio.wait_for(failed.wait(), WAIT_S)
     assert failures == [error]
     assert not future.done()
     writer.close()

@@ -16,6 +16,7 @@ import httpx2
 import pytest
 from pydantic import BaseModel
 
+from polling import WAIT_S
 from raytx import HttpService
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.batches.ledger import RowState
@@ -174,7 +175,7 @@ class Office:
 
     async def ask(self, *message, **more) -> Reply:
         self.send(*message, **more)
-        return await asyncio.wait_for(self.replies.get(), 10)
+        return await asyncio.wait_for(self.replies.get(), WAIT_S)
 
     def row(self, number: int = 1) -> RowState | None:
         found = self.store.load([(txn(number), "pay")]).get((txn(number), "pay"))
@@ -240,7 +241,7 @@ async def test_an_unknown_effect_is_undone_twice(office: Office, ended: str) -> 
     # The authorization arrives after its void
     office.cards.open.add(f"{txn(1)}-pay")
     assert office.row() is RowState.ASKED
-    assert (await asyncio.wait_for(office.replies.get(), 10)).status is Status.ACK
+    assert (await asyncio.wait_for(office.replies.get(), WAIT_S)).status is Status.ACK
     assert office.row() is RowState.ROLLED_BACK
     assert [part for part, *_ in office.cards.calls[-2:]] == ["rollback unknown"] * 2
     assert office.cards.open == set()
@@ -251,7 +252,7 @@ async def test_a_repeated_prepare_during_the_rollback_makes_no_call(office: Offi
     await office.ask(Kind.PREPARE)
     office.send(Kind.ROLLBACK)
     office.send(Kind.PREPARE, 2)
-    assert (await asyncio.wait_for(office.replies.get(), 10)).kind is Kind.ROLLBACK
+    assert (await asyncio.wait_for(office.replies.get(), WAIT_S)).kind is Kind.ROLLBACK
     assert (await office.replies.get()).code == "E_LATE_PREPARE"
     assert [part for part, *_ in office.cards.calls].count("prepare") == 1
 
@@ -469,7 +470,7 @@ async def test_a_blocking_library_stops_only_the_external_calls() -> None:
     thread, free = CallThread("calls-test"), threading.Event()
 
     async def blocks() -> str:
-        free.wait(10)
+        free.wait(WAIT_S)
         return "done"
 
     assert await thread.run(lambda: asyncio.sleep(0, "works")) == "works"
@@ -505,7 +506,7 @@ async def test_a_task_that_raises_system_exit_does_not_stop_the_call_thread() ->
     async def exits() -> None:
         raise SystemExit(3)
 
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(WAIT_S):
         with pytest.raises(SystemExit):
             await thread.run(lambda: asyncio.gather(exits()))
         assert await thread.run(lambda: asyncio.sleep(0, "works")) == "works"
@@ -519,13 +520,13 @@ async def test_a_call_abandoned_while_the_thread_was_blocked_never_starts() -> N
 
     async def blocks() -> None:
         blocking.set()
-        free.wait(10)
+        free.wait(WAIT_S)
 
     async def starts() -> None:
         started.append(1)
 
     blocked = asyncio.create_task(thread.run(blocks))
-    await asyncio.to_thread(blocking.wait, 10)
+    await asyncio.to_thread(blocking.wait, WAIT_S)
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(thread.run(starts), 0.01)
     free.set()
@@ -552,7 +553,7 @@ async def test_closing_the_thread_lets_a_cancelled_call_clean_up(monkeypatch, in
             cleaned.append(1)
 
     call = asyncio.create_task(thread.run(waits))
-    await asyncio.to_thread(started.wait, 10)
+    await asyncio.to_thread(started.wait, WAIT_S)
     call.cancel()
     await asyncio.gather(call, return_exceptions=True)
     if in_process:

@@ -1,6 +1,7 @@
 import pytest
 from pydantic import BaseModel
 
+from polling import WAIT_S
 from raytx import App, Flow, Refused, SerializableService, State, connect
 from raytx.testing import ServiceBench, check_service
 
@@ -59,5 +60,5 @@ def test_the_in_process_mode_names_the_line_once(tmp_path, caplog):
 
     app = App(services := [Bank()], [Flow(name="buy", input=Order, run=buy, services=services)])
     with connect(tmp_path, app=app, in_process=True) as client:
-        assert all(client.submit("buy", {}).outcome(120).committed for _ in range(2))
+        assert all(client.submit("buy", {}).outcome(WAIT_S).committed for _ in range(2))
     assert caplog.text.count(LINE) == 1

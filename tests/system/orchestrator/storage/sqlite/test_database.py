@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from child_processes import ChildProcess
+from polling import WAIT_S
 from raytx.orchestrator.storage.processes import ProcessId, end_process, this_process
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase
 from unit.orchestrator.storage.sqlite.database_fixtures import (
@@ -49,7 +50,7 @@ def test_a_live_lock_holder_is_killed_and_its_uncommitted_work_is_discarded(
     path: Path, holder: subprocess.Popen[str]
 ) -> None:
     database = OwnedDatabase(path, "shop", "run")
-    assert holder.wait(timeout=10) == -signal.SIGKILL
+    assert holder.wait(timeout=WAIT_S) == -signal.SIGKILL
     assert database.restarts == 1
     database.close()
     assert items(path) == ["pen"]
@@ -58,7 +59,7 @@ def test_a_live_lock_holder_is_killed_and_its_uncommitted_work_is_discarded(
 def test_a_stopped_holder_is_killed_too(path: Path, holder: subprocess.Popen[str]) -> None:
     holder.send_signal(signal.SIGSTOP)
     OwnedDatabase(path, "shop", "run").close()
-    assert holder.wait(timeout=10) == -signal.SIGKILL
+    assert holder.wait(timeout=WAIT_S) == -signal.SIGKILL
 
 
 def test_a_reused_pid_is_never_killed(holder: subprocess.Popen[str]) -> None:

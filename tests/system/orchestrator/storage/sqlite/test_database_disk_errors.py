@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from polling import WAIT_S
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.owner_lock import OwnerLock
 from raytx.orchestrator.storage.sqlite.database import (
@@ -95,7 +96,7 @@ def test_opening_fails_cleanly_when_file_descriptors_run_out(path: Path, occurre
     before = contents(path)
     # Use a separate process, because Ray's threads in this one would take the free descriptors.
     program = Path(__file__).with_name("few_descriptors.py")
-    needed = subprocess.check_output([sys.executable, program, path], timeout=60)
+    needed = subprocess.check_output([sys.executable, program, path], timeout=WAIT_S)
     assert 2 < int(needed) < 8
     assert contents(path).keys() == before.keys()
     OwnedDatabase(path, "shop", "run").close()

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from polling import WAIT_S
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
 
 SCHEMA = "CREATE TABLE items (number INTEGER PRIMARY KEY, filler BLOB)"
@@ -66,7 +67,7 @@ def test_acknowledged_writes_survive_running_out_of_memory(
         [sys.executable, "-c", GROWING, str(path), str(group)],
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=WAIT_S,
         check=False,
         env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
     )

@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 import pytest
 from pydantic import BaseModel
 
+from polling import WAIT_S
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.batches.work import Handled, Work
 from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallThread
@@ -141,7 +142,7 @@ async def test_an_external_call_that_exits_counts_as_failed(exits: str) -> None:
         provider=Provider("tools", BreakerPolicy()),
     )
     asking.start(work(1, Kind.PREPARE, exits=exits, at="ask", operation="order"))
-    (outcome,) = await asyncio.wait_for(told, 10)
+    (outcome,) = await asyncio.wait_for(told, WAIT_S)
     reply = outcome.reply
     assert (reply.status, reply.code) == (Status.ERROR, "E_SERVICE_ERROR")
 

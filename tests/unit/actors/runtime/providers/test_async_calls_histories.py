@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from pydantic import BaseModel, FutureDatetime
 
+from polling import WAIT_S
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.batches.ledger import RowState
 from raytx.actors.runtime.batches.work import Handled, Work
@@ -111,7 +112,7 @@ class Office:
         self.run([Work(Command(TXN, "ride", kind, 1, 1, "ride", request), "shard")])
 
     async def reply(self) -> Reply:
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(WAIT_S):
             await self.told.wait()
         self.told.clear()
         return self.replies[-1]
