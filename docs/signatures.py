@@ -22,6 +22,8 @@ SPELLINGS: Final = {
     r"_Duration": "int | timedelta",
     r" \| _PlainSaga": "",
     r"\b(FlowService|Participant)\b": "Service",
+    r"Unpack\[FlowOptions\]": "Any",
+    r"Callable\[.*DefinedFlow.*": "Callable[..., Flow]",
     r"\bPending\b": "Awaitable",
     r"lambda _[^:]*:": "lambda *args:",
 }

@@ -625,6 +625,12 @@ def _check_parts(saga: Saga) -> None:
         check_function(f"{where}: `example`", saga.example, "a number")
 
 
+def how_to_list(saga: Saga | str) -> str:
+    """Return the remedy for a flow that its app lacks. A decorated flow has its function's name."""
+    variable = saga if isinstance(saga, str) else getattr(saga, "__name__", saga.name)
+    return f"add it, as in App(flows=[..., {variable}])"
+
+
 def check_function(what: str, function: Any, argument: str) -> None:
     """Refuse anything but a plain function of one argument."""
     if not callable(function):
