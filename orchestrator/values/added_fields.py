@@ -29,7 +29,9 @@ from raytx.orchestrator.values.codec import Codec, codec_of
 from raytx.orchestrator.values.comparison import field_names, is_record
 from raytx.orchestrator.values.notes import same_members
 from raytx.orchestrator.values.plain import (
+    ABSENT,
     decode_plain,
+    differences,
     encode_in_order,
     encode_plain,
     to_plain,
@@ -56,6 +58,12 @@ def extends(codec: Codec, new: bytes, old: bytes) -> bool:
         reduced, stored = (without_offsets(encode_plain(form)) for form in forms)
         return reduced == stored and same_members(new, old) and _gains_members(codec, new, old)
     return False
+
+
+def lost_field(stored: bytes, again: bytes) -> str:
+    """Return a field that a stored value has lost by being read and encoded again, or ""."""
+    changes = differences(decode_plain(stored), decode_plain(again))
+    return next((field for field, now in changes if now is ABSENT), "")
 
 
 def is_same_value(codec: Codec, one: bytes, other: bytes) -> bool:

@@ -277,6 +277,7 @@ def call_of(row: Row, command: Command, kind: Kind = Kind.PREPARE) -> Command:
         row.operation,
         row.request,
         command.traceparent,
+        resolved=command.resolved,
         retried=command.retried,
         identity=command.identity,
     )

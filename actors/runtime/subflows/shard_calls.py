@@ -36,7 +36,7 @@ class ShardCalls(CallsOnSameLoop, Channel[ChildRequest, OutcomeMessage]):
     """Runs handlers on the actor's own loop, where they find this object in `SHARD_CALLS`.
 
     Attributes:
-        paused_until_s: the loop time before which no try may follow the one with this key. A
+        began_s: the loop time at which the try with this key began, from which its pause counts. A
             restart forgets the pauses, because it may have brought a fix.
     """
 
@@ -44,7 +44,7 @@ class ShardCalls(CallsOnSameLoop, Channel[ChildRequest, OutcomeMessage]):
 
     def __init__(self, incarnation: str, shards: int, make_port: MakePort) -> None:
         super().__init__()
-        self.paused_until_s: LruCache[str, float] = LruCache(PAUSES_MAX)
+        self.began_s: LruCache[str, float] = LruCache(PAUSES_MAX)
         ports = (make_port(shard_actor(index), "exchange") for index in range(shards))
         self._name, self._numbers = SUBFLOW_PREFIX + incarnation, count(1)
         self._shards = [BatchingClient(port, self) for port in ports]

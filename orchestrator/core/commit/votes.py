@@ -8,7 +8,7 @@ from raytx.orchestrator.core.commit.attempts import Attempts
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.locks.locking_steps import Executions, describe_locks, execution_of
-from raytx.orchestrator.core.policy import deadlines, failures, holds, locks
+from raytx.orchestrator.core.policy import deadlines, failures, holds, locks, subflows
 from raytx.orchestrator.core.state.not_yet import awaits_turn
 from raytx.orchestrator.core.state.snapshots import (
     first_failing,
@@ -21,7 +21,8 @@ from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import RESUME, Reply, Status
-from raytx.orchestrator.wire.records import TransactionState
+from raytx.orchestrator.wire.records import StepAnswer, TransactionState
+from raytx.orchestrator.wire.subflows import ChildState
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _PREPARING, _VOTE_YES = TransactionState.PREPARING, StepEvent.VOTE_YES
@@ -125,6 +126,8 @@ class Votes:
             execution = execution_of(txn)
             execution.end_waits(progress.step.name)
             has_locks = any(other.has_voted for other in execution.sent)
+        if is_poll and txn.is_subflow(progress.step.service):
+            self._note_report(txn, progress)
         verdict = failures.on_error(
             order_facts(txn, self._call),
             step_facts(txn, progress),
@@ -133,6 +136,14 @@ class Votes:
             asked_ms=reply.retry_after_ms,
         )
         self._call.enforce(txn, verdict, progress)
+
+    def _note_report(self, txn: Transaction, progress: StepProgress) -> None:
+        """Give a parent more time, and find out once whether it would rather not wait for a key."""
+        step, wait = step_facts(txn, progress), txn.waits[progress.step.name]
+        self._call.enforce(txn, subflows.after_report(order_facts(txn, self._call), step))
+        if step.child == ChildState.HELD and wait.has_fallback is None:
+            failure = StepAnswer(step.name, b"", str(ErrorCode.HELD), step.wait_reason)
+            wait.has_fallback = not progress.is_unattended and txn.driver.catches(txn, failure)
 
 
 def _has_only_resumed(txn: Transaction) -> bool:

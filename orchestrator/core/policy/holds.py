@@ -13,6 +13,7 @@ holder that this one waits for, and so on. `on_held_key` decides when the step m
 | the waiter itself | the victim is refused | the victim is refused |
 
 The path ends before a holder that can step aside (see `yielding`), unless it leads to the waiter.
+A subflow's child that `outwaits_holders` gets an offer wherever the table says "final".
 
 A wait also has the time limits of `limits_of`. Without a caller, it has no final limit but the
 step's own `timeout`: such an order is neither aborted nor parked, however long it waits.
@@ -117,6 +118,7 @@ class CaughtRefusal(NamedTuple):
 def limits_of(order: OrderFacts, locks: LockFacts, timeout_ms: int) -> WaitLimits:
     """Set the time limits of a step that meets a hold for the first time."""
     now_ms, has_caller = order.now_ms, order.standing.has_caller
+    gives_up = order.standing.gives_up_on_holders
     left_ms = order.deadline_ms - now_ms if has_caller else order.duration_ms
     fallback_ms = _percent(FALLBACK_PERCENT, min(left_ms, order.first_duration_ms))
     final_ms = _percent(FINAL_PERCENT, left_ms)
@@ -128,7 +130,7 @@ def limits_of(order: OrderFacts, locks: LockFacts, timeout_ms: int) -> WaitLimit
     return WaitLimits(
         since_ms=now_ms,
         fallback_ms=now_ms + fallback_ms if order.may_fall_back else NEVER_MS,
-        final_ms=now_ms + final_ms if has_caller else NEVER_MS,
+        final_ms=now_ms + final_ms if gives_up else NEVER_MS,
         timeout_ms=timeout_ms,
     )
 
@@ -140,13 +142,15 @@ def limits_in_gather(limits: WaitLimits, sibling: WaitLimits) -> WaitLimits:
     return limits._replace(fallback_ms=min(limits.fallback_ms, sibling.fallback_ms))
 
 
-def ruling_from_log(standing: Standing, *, is_asleep: bool, is_awake: bool) -> Ruling | None:
+def ruling_from_log(
+    standing: Standing, limits: WaitLimits, *, is_asleep: bool, is_awake: bool
+) -> Ruling | None:
     """The log was asked about a holder that is not in memory. A sleeper may keep its key for days.
 
     Only an operator can end a hold that the log has lost, so no caller waits for that either.
     """
     if is_asleep or (standing.has_caller and not is_awake):
-        return Ruling.FINAL
+        return limits.offer if standing.outwaits_holders else Ruling.FINAL
     return None
 
 
@@ -273,9 +277,10 @@ def on_aborted_fallback(order: OrderFacts, caught: Sequence[CaughtRefusal]) -> W
     """A flow has caught E_HELD, and has then aborted. A patient one goes back to waiting.
 
     The abort stands after a provider's refusal, such as a declined card. That has nothing to do
-    with the key, and the provider must not be asked again.
+    with the key, and the provider must not be asked again. It also stands in a `do`, whose parent
+    may have a further fallback.
     """
-    if not order.standing.is_patient:
+    if not order.standing.is_patient or order.standing.is_do:
         return None
     for wait, has_failed_call in caught:
         may_wait = order.now_ms < wait.limits.timeout_ms and not has_failed_call
@@ -286,7 +291,7 @@ def on_aborted_fallback(order: OrderFacts, caught: Sequence[CaughtRefusal]) -> W
 
 def keeps_locks_after_offer(standing: Standing, locks: LockFacts) -> bool:
     """Whether an order that has no fallback goes on waiting with its locks, instead of queuing."""
-    return locks.has_called and not standing.is_patient
+    return locks.has_called and not (standing.is_patient or standing.outwaits_holders)
 
 
 def _refusal_as_victim(order: OrderFacts, wait: WaitFacts, path: Sequence[Holder]) -> Refuse | None:
@@ -302,7 +307,7 @@ def _behind_trouble(
     standing: Standing, limits: WaitLimits, path: Sequence[Holder]
 ) -> Refuse | None:
     if any(holder.is_parked for holder in path):
-        if standing.has_caller:
+        if standing.gives_up_on_holders:
             return Refuse(RuleName.PARKED_HOLDER, Ruling.FINAL)
         return _offer(RuleName.PARKED_HOLDER, limits)
     if any(holder.may_take_long for holder in path) and not standing.is_patient:
@@ -319,7 +324,7 @@ def _must_choose_now(
     order: OrderFacts, locks: LockFacts, wait: WaitFacts, path: Sequence[Holder]
 ) -> bool:
     """Whether a later offer of a fallback would need a rerun of its own, and so cost a call."""
-    is_costly = locks.has_called and not order.standing.has_caller
+    is_costly = locks.has_called and not order.standing.gives_up_on_holders
     return is_costly and not _may_keep_locks(order, locks, wait, path)
 
 

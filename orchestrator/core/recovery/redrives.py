@@ -29,7 +29,7 @@ from raytx.orchestrator.core.recovery.operator_actions import problem_of
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.values.plain import ABSENT, decode_plain, differences
+from raytx.orchestrator.values.added_fields import lost_field
 from raytx.orchestrator.wire.identities import redrive_identity
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
@@ -188,10 +188,9 @@ class Redrives:
 
 def _lost_field(saga: Saga, stored: bytes) -> str:
     """Refuse a model that ignores a stored field, since a renamed one would get its default."""
-    for field, now in differences(decode_plain(stored), decode_plain(saga.encode_again(stored))):
-        if now is ABSENT:
-            return (
-                f"its input has the field {field!r}, which version {saga.version} lacks: deploy or "
-                "pin a version that has the field"
-            )
+    if field := lost_field(stored, saga.encode_again(stored)):
+        return (
+            f"its input has the field {field!r}, which version {saga.version} lacks: deploy or "
+            "pin a version that has the field"
+        )
     return ""

@@ -31,6 +31,8 @@ class HoldWait(msgspec.Struct, eq=False):
     execution: Execution | None
     ruling: Ruling | None = None
     is_looked_up: bool = False
+    # Whether the step waits although the log has its holder asleep. Such steps queue separately.
+    is_behind_sleeper: bool = False
     # See `WaitFacts.misses`.
     misses: int = 0
     # When another order first needed one of the waiter's own holds.
@@ -52,9 +54,10 @@ class HoldWait(msgspec.Struct, eq=False):
         )
 
     @property
-    def place(self) -> tuple[str, str]:
+    def place(self) -> tuple[str, str, bool]:
         """The name of the step's queue."""
-        return self.terms.service, conflict_of(self.refusal, self.lock.holder)
+        conflict = conflict_of(self.refusal, self.lock.holder)
+        return self.terms.service, conflict, self.is_behind_sleeper
 
     @property
     def is_victim(self) -> bool:

@@ -7,6 +7,7 @@ from raytx.orchestrator.core.policy.verdicts import RuleName
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.subflows import ChildState
 
 
 def stopping_rules(
@@ -18,6 +19,8 @@ def stopping_rules(
             yield txn.id, RuleName.PAUSED_SERVICE.value
         elif txn.stopped_by and (txn.is_parked or _is_pausing(txn)):
             yield txn.id, txn.stopped_by
+        elif txn.waits and any(wait.child == ChildState.HELD for wait in txn.waits.values()):
+            yield txn.id, RuleName.HELD_KEY.value
 
 
 def _is_postponed(progress: StepProgress, paused: Collection[str]) -> bool:

@@ -1,0 +1,158 @@
+"""The shard's side of the children of subflows: their records, and the answers to their parents."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
+from raytx.orchestrator.core.effects import CoreCall, ReplyTo
+from raytx.orchestrator.core.policy import subflows
+from raytx.orchestrator.core.policy.explanations import describe_unavailable
+from raytx.orchestrator.core.recovery.recovery import Recovery
+from raytx.orchestrator.core.state.hold_waits import HoldWait
+from raytx.orchestrator.core.state.snapshots import first_failing, order_facts, step_facts
+from raytx.orchestrator.core.state.states import Phase, RunState
+from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.values.added_fields import lost_field
+from raytx.orchestrator.wire.messages import (
+    ChildTerms,
+    OutcomeMessage,
+    OutcomeStatus,
+    SubflowCall,
+    SubmitRequest,
+)
+from raytx.orchestrator.wire.records import Begun
+from raytx.orchestrator.wire.subflows import ChildState, labels_of
+
+
+@dataclass(eq=False)
+class Children:
+    """`_chosen` has the version of each flow that new transactions run."""
+
+    _call: CoreCall
+    _protocol: TwoPhaseCommit
+    _recovery: Recovery
+    _sagas: Mapping[tuple[str, int], Saga]
+    _chosen: Mapping[str, Saga]
+
+    def versions_for(self, call: SubflowCall | None, name: str, data: bytes) -> Mapping[str, Saga]:
+        """Return the versions that new transactions run, with an `undo` that can read its input."""
+        if not (call and call.is_undo and name in self._chosen):
+            return self._chosen
+        versions = (saga for saga in self._sagas.values() if saga.name == name)
+        return {name: _undo_for(data, self._chosen[name], versions)}
+
+    def complete(self, begun: Begun, saga: Saga, request: SubmitRequest) -> Begun:
+        """Add what a new child inherits to its record."""
+        assert request.called_by is not None
+        calls_providers = self._protocol.receipts.calls_providers(saga)
+        begun = replace(
+            begun, called_by=replace(request.called_by, calls_providers=calls_providers)
+        )
+        if not ((terms := request.terms) and terms.runs_as):
+            return begun
+        own = saga.has_own_deadline
+        duration_ms = subflows.duration_ms(terms, saga.deadline_ms, has_own_deadline=own)
+        return replace(
+            begun,
+            duration_ms=duration_ms,
+            deadline_ms=begun.began_ms + duration_ms,
+            labels=tuple(sorted((dict(begun.labels) | labels_of(terms)).items())),
+        )
+
+    def on_begun(self, txn: Transaction, begun: Begun) -> None:
+        """Take the stored record, and warn if an `undo` cannot see the whole value of its `do`."""
+        txn.complete_begun(begun)
+        call = begun.called_by
+        if call and call.is_undo and txn.saga and (field := _lost_by(txn.saga, begun.input)):
+            message = (
+                f"version {begun.version} of flow {begun.saga!r} ignores the field {field!r} of "
+                "the value that it undoes: add the field to its input"
+            )
+            self._protocol.delivery.log(txn, "undo_lacks_field", "WARNING", message=message)
+
+    def answer(self, txn: Transaction, caller: ReplyTo, terms: ChildTerms) -> bool:
+        """Report on a child at once; return False if the caller should await its outcome."""
+        if _is_settling(txn) or self.ends_try(txn, terms):
+            return False
+        if terms.is_retried and not txn.lost_run.is_in_doubt:
+            self._recovery.retry_parked(txn)
+            self._call.mark_retried(txn.id)
+        self.report(txn, caller)
+        return True
+
+    def report(self, txn: Transaction, caller: ReplyTo) -> None:
+        state, why = _state_of(txn)
+        answer = OutcomeMessage(caller.number, txn.id, OutcomeStatus.ACCEPTED, [], str(state), why)
+        self._call.answer(caller, answer)
+
+    def ends_try(self, txn: Transaction, terms: ChildTerms) -> bool:
+        """Abort a child if `subflows.on_question` says so, and return whether it does."""
+        if _is_settling(txn) or txn.run_state is RunState.QUEUED:
+            return False
+        hold = _awaited_hold(txn)
+        facts = subflows.ChildFacts(
+            order=order_facts(txn, self._call),
+            has_fault=txn.fault is not None,
+            has_called=txn.driver.has_called(txn),
+            other_version=self._other_version(txn.begun) if txn.fault else 0,
+            hold=hold and hold.facts,
+            hold_message=hold.refusal.message if hold else "",
+        )
+        if abort := subflows.on_question(facts, terms):
+            self._protocol.parking.unpark(txn)
+            self._call.enforce(txn, abort)
+        return abort is not None
+
+    def _other_version(self, begun: Begun) -> int:
+        chosen = self.versions_for(begun.called_by, begun.saga, begun.input).get(begun.saga)
+        return chosen.version if chosen and chosen.version != begun.version else 0
+
+
+def _undo_for(value: bytes, chosen: Saga, versions: Iterable[Saga]) -> Saga:
+    """Pass over a pin if a newer version reads more, and any version that refuses the value."""
+    newest_first = sorted(versions, key=lambda saga: -saga.version)
+    if len(newest_first) == 1:
+        return chosen
+    lost = {saga.version: _lost_by(saga, value) for saga in newest_first}
+    fitting = [saga for saga in (chosen, *newest_first) if lost[saga.version] is not None]
+    whole = (saga for saga in fitting if saga.version >= chosen.version and not lost[saga.version])
+    return next(whole, fitting[0] if fitting else chosen)
+
+
+def _lost_by(undo: Saga, value: bytes) -> str | None:
+    """Return a field that a flow's input drops, or "", or None if it refuses the value."""
+    try:
+        undo.decode_input(value)
+    except Exception:  # noqa: BLE001 - a user's validator may raise anything
+        return None
+    return lost_field(value, undo.encode_again(value))
+
+
+def _is_settling(txn: Transaction) -> bool:
+    """Whether the child is decided, or the log is about to answer its first record or decision."""
+    is_deciding = not txn.is_undecided and txn.run_state is not RunState.PARKED
+    return is_deciding or txn.run_state is RunState.NEW
+
+
+def _awaited_hold(txn: Transaction) -> HoldWait | None:
+    if txn.aside is not None:
+        return txn.aside.wait
+    return next(iter(txn.awaited_holds), None) if txn.waits_for_hold else None
+
+
+def _state_of(txn: Transaction) -> tuple[ChildState, str]:
+    if txn.is_parked:
+        code, message = txn.parked_by
+        why = f"{txn.id} is parked with {code}: {message}"
+        return subflows.state_of_parked(txn.standing, code), why
+    if hold := _awaited_hold(txn):
+        return ChildState.HELD, hold.refusal.message
+    if failing := first_failing(txn):
+        return ChildState.FAILING, describe_unavailable(failing)
+    sent = (one for one in txn.steps.values() if one.phase is Phase.SENT and not one.has_voted)
+    return subflows.state_of_running([step_facts(txn, progress) for progress in sent])
