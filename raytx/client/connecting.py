@@ -25,6 +25,7 @@ from raytx.deploy.attachment import (
     out_of_reach,
 )
 from raytx.deploy.awaited import AwaitedDeployment
+from raytx.deploy.check.left_out import LEFT_OUT
 from raytx.deploy.decimal_context import decimal_context_of
 from raytx.deploy.gateway_client import REJOIN_S
 from raytx.deploy.in_process.hosts import is_hosted, share_or_start
@@ -128,7 +129,7 @@ def _check_deployment(deployment: Deployment, *, may_deploy: bool) -> None:
     # An in-process deployment logs its warnings in this program anyway.
     is_unheard = deployment.owned and not deployment.record.in_process
     for warning in deployment.warnings if is_unheard else ():
-        if warning.startswith((COPIED, UPGRADED)):
+        if warning.startswith((COPIED, UPGRADED, LEFT_OUT)):
             tell_program(logging.WARNING, "%s: %s", deployment.place.data, warning)
     # Every task would repeat its driver's warning.
     if not is_ray_worker():

@@ -24,6 +24,7 @@ import msgspec
 
 from raytx.deploy.check.app_definitions import definitions_of, is_unchanged, stored_definitions
 from raytx.deploy.check.deploy_check import next_requests, obstacles_of, open_steps, unfinished_in
+from raytx.deploy.check.left_out import left_out_warnings
 from raytx.deploy.check.migration_check import (
     MigrationTrials,
     applied_migrations,
@@ -231,13 +232,13 @@ class Checker(ReleaseCheck):
         record = self._place.record()
         before = decode(old) if old else recorded_schemas(record.input_shapes if record else {})
         after = decode(self._ask(_Job.CALLER_SCHEMAS, "imports the app"))
-        one_way = self._ask(_Job.ONE_WAY_MIGRATIONS, "imports the app")
+        of_app = self._ask(_Job.WARNINGS, "imports the app")
         unchecked = [
             f"transaction {txn} is not checked, because the old and the new code both hang or "
             "crash on it"
             for txn in sorted(self._unchecked)
         ]
-        return [*unchecked, *msgspec.json.decode(one_way), *required_field_warnings(before, after)]
+        return [*unchecked, *msgspec.json.decode(of_app), *required_field_warnings(before, after)]
 
     @contextmanager
     def previous_requests(self, only: Collection[str] | None) -> Iterator[str]:
@@ -276,7 +277,7 @@ class _Job(IntEnum):
     CHECK = 3
     TRY_MIGRATIONS = 4
     RETRY_MIGRATIONS = 5
-    ONE_WAY_MIGRATIONS = 6
+    WARNINGS = 6
     CALLER_SCHEMAS = 7
 
 
@@ -390,8 +391,8 @@ class _Worker:
                 return list(migration_obstacles(place, app, self._reporter.progress))
             case _Job.RETRY_MIGRATIONS:
                 return self._trials.obstacles()
-            case _Job.ONE_WAY_MIGRATIONS:
-                return list(one_way_warnings(place, app))
+            case _Job.WARNINGS:
+                return [*one_way_warnings(place, app), *left_out_warnings(place, app)]
             case _Job.CALLER_SCHEMAS:
                 return caller_schemas(app)
             case _Job.OUTLINE | _Job.OUTLINE_AND_SETTINGS:

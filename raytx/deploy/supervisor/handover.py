@@ -13,6 +13,7 @@ from ray.exceptions import RayError
 
 from raytx.deploy.app_outline import AppOutline
 from raytx.deploy.check.check_process import Checker, Outline, release_of
+from raytx.deploy.check.left_out import LEFT_OUT
 from raytx.deploy.check.release_check import DeployClock
 from raytx.deploy.code_copy import DeployedCode, entries_of, fetch_code
 from raytx.deploy.handover import SHARD_S_MAX, Handover, deploy_or_return
@@ -127,7 +128,10 @@ class _HandoverOnRay(Handover[Checker]):
         old, suffix = self._old, uuid.uuid4().hex[:8]
         before = fetch_code(self._place, old.code)
         others = [
-            warning for warning in old.warnings if before is None or warning not in before.warnings
+            warning
+            for warning in old.warnings
+            if (before is None or warning not in before.warnings)
+            and not warning.startswith(LEFT_OUT)
         ]
         return replace(
             old,
