@@ -38,7 +38,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     """The gate runs every release test."""
-    if item.path.parent.name == "release":
+    if item.path.is_relative_to(Path(__file__).with_name("release")):
         item.add_marker("gate")
 
 

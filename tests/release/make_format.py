@@ -2,7 +2,7 @@
 
 From the folder `tests` of this repository, with a Python that has that commit installed (docs/how-to/upgrade.md, "Upgrade raytx"):
 
-    PYTHONPATH=. python release/make_format.py 1
+    PYTHONPATH=. python -m release.make_format 1
 
 Each directory is written by a process of its own, which either closes its deployment or kills it, itself included, while
 transactions are open. What is packed is what raytx needs to go on, without what names the machine.

@@ -2,7 +2,7 @@
 
 From the folder `tests`, with a Python that has a release installed, this stores them in the folder of that release:
 
-    PYTHONPATH=. python release/open_envelopes.py COMMIT
+    PYTHONPATH=. python -m release.open_envelopes COMMIT
 """
 
 import base64
