@@ -1,4 +1,4 @@
-"""Either raytx or a web app's middleware may still be that of commit 24ec799 or 417db3c4 (releases 0.5.0 and 0.6.0)."""
+"""Either raytx or a web app's middleware may still be that of any release since 0.5.0."""
 
 import json
 from itertools import pairwise
@@ -15,9 +15,9 @@ from release.open_envelopes import FLOWS, Tap, events_in, result_through
 from release.stored_formats import lost
 from web_services.web_banks import WebBanksRig
 
-RECORDED = {release: json.loads(stored(release).read_text()) for release in ("24ec799", "417db3c4")}
+RECORDED = {release: json.loads(stored(release).read_text()) for release in ("24ec799", "417db3c4", "ed59cc13")}
 RECORDED_OPEN = {
-    release: json.loads(stored(release, "open_envelopes").read_text()) for release in ("417db3c4",)
+    release: json.loads(stored(release, "open_envelopes").read_text()) for release in ("417db3c4", "ed59cc13")
 }
 
 
