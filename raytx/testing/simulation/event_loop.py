@@ -17,6 +17,12 @@ from raytx.orchestrator.application.app_loop import as_running
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
+# One event leads to this many callbacks only if they schedule each other without end.
+CALLBACKS_MAX = 1_000_000
+
+
+class EndlessLoopError(Exception):
+    """Callbacks have kept a process busy, so its clock cannot advance. The argument is the last."""
 
 
 class Timed(Protocol):
@@ -83,7 +89,7 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
             with as_running(None):
                 self._run_ready(handle)
             return
-        ready = self._ready
+        ready, count = self._ready, 0
         ready.append(handle)
         events._set_running_loop(self)  # noqa: SLF001
         try:
@@ -92,6 +98,9 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
                 callback, context = handle.callback, handle.context
                 if callback is None:
                     continue
+                if (count := count + 1) > CALLBACKS_MAX:
+                    # The owner of a task's callback is the task, which shows its coroutine's line.
+                    raise EndlessLoopError(getattr(callback, "__self__", callback))
                 if context is None:
                     callback(*handle.arguments)
                 else:
