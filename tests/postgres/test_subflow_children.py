@@ -58,6 +58,9 @@ def test_no_label_of_an_app_makes_a_transaction_a_child(log) -> None:
     log.append(child, replace(begun(log.id(NOW), "other"), labels=(("raytx.parent", parent),)))
     with closing(LogReader(log.path.read_log())) as reader:
         assert reader.children([parent]) == [child.transaction]
+        assert [link.transaction for link in reader.child_links([parent])] == [child.transaction]
+        assert reader.possible_parents([parent, child.transaction]) == {parent}
+        assert list(reader.summaries([parent, ""])) == [parent]
         query = TransactionQuery(labels=parse_labels([f"{PARENT_LABEL}={parent}"], "--label"))
         assert [one.transaction for one in reader.find(query)] == [child.transaction]
     with pytest.raises(DefiniteError, match="not a valid name"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import groupby
 from typing import Any
 
 from anyio.from_thread import BlockingPortal
@@ -113,9 +114,11 @@ def write_log(
     directory.create_stores(services)
     store = LogStore(SqliteLogTables(directory.log_path, "run"), "run", 7 * 24 * 3_600_000)
     store.take(TakeRequest(1, 0, "first", [7], 1, "run"), BEGAN_MS)
-    store.append(
-        [AppendRequest(1, 0, "first", 1, [EpochRecord(1, record) for record in records])], BEGAN_MS
-    )
+    # The child of a subflow can begin only once its parent is stored.
+    batches = groupby(records, lambda record: getattr(record, "called_by", None))
+    for number, (_, batch) in enumerate(batches, 1):
+        entries = [EpochRecord(1, record) for record in batch]
+        store.append([AppendRequest(1, 0, "first", number, entries)], BEGAN_MS)
     if paused is not None:
         store.pause(paused, BEGAN_MS)
     store.close()
