@@ -73,30 +73,28 @@ async def routed(tx: Tx, copy: str, operation: str, request: object) -> object:
 
 
 def flows(version: int, count: int, copies: list[Accounts]) -> list[Flow]:
+    @Flow.define(services=copies, name="pay", version=version)
     async def pay(tx: Tx, debit: Account) -> None:
         await routed(tx, home(debit.owner, count), "debit", debit)
 
+    @Flow.define(services=copies, name="move", version=version)
     async def move(tx: Tx, account: Account) -> None:
         target = home(account.owner, count)
         leaving = await routed(tx, target, "leave", (account.owner, target))
         await tx.step(f"{target}.arrive", leaving)
 
+    @Flow.define(services=copies, name="register", version=version)
     async def register(tx: Tx, account: Account) -> None:
         await tx.step(f"{FIRST}.open", account)
         await move(tx, account)
 
-    return [
-        Flow(name=run.__name__, version=version, input=Account, run=run, services=copies)
-        for run in (pay, move, register)
-    ]
+    return [pay, move, register]
 
 
 def make_app(*counts: int) -> App:
     copies = [Accounts(index) for index in range(max(counts))]
     versions = (flows(version, count, copies) for version, count in enumerate(counts, 1))
-    return App(
-        services=copies, flows=[flow for version in versions for flow in version], edition=2027
-    )
+    return App(flows=[flow for version in versions for flow in version], edition=2027)
 
 
 def balance(client: Client, owner: str, count: int) -> int | None:

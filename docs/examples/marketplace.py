@@ -61,28 +61,6 @@ class Label(BaseModel):
     tracking: str
 
 
-async def place(tx: Tx, order: Order) -> Label:
-    """If this function raises, raytx releases the items, the card and the carrier."""
-    await tx.gather(*(tx.step(stock.transact_reserve, basket) for basket in order.baskets))
-
-    total = sum(basket.price_minor for basket in order.baskets)
-    charge = await tx.step(cards.prepare_charge, Charge(card=order.card, amount_minor=total))
-    if charge.verify_at:
-        verdict = await tx.wait(verification, timeout=timedelta(minutes=15))
-        if not verdict.approved:
-            raise Abort("NOT_VERIFIED")
-
-    if total > REVIEW_ABOVE_MINOR:
-        verdict = await tx.wait(review, timeout=timedelta(days=3))
-        if not verdict.approved:
-            raise Abort("REJECTED")
-
-    try:
-        return await tx.step(courier.transact_book, order.address, timeout=timedelta(seconds=5))
-    except StepError:
-        return await tx.step(post.transact_book, order.address)
-
-
 class Stock(SerializableService):
     name = "stock"
 
@@ -132,11 +110,32 @@ def example(number: int) -> Order:
 stock, cards = Stock(), Cards()
 courier, post = Carrier("courier", {"GB"}), Carrier("post", {"GB", "IE"})
 verification, review = Event("verification", Verdict), Event("review", Verdict)
-services, events = [stock, cards, courier, post], [verification, review]
-checkout = Flow(
-    name="checkout", input=Order, run=place, services=services, events=events, example=example
-)
-app = App(services=services, flows=[checkout], edition=2027)
+
+
+@Flow.define(services=[stock, cards, courier, post], events=[verification, review], example=example)
+async def checkout(tx: Tx, order: Order) -> Label:
+    """If this function raises, raytx releases the items, the card and the carrier."""
+    await tx.gather(*(tx.step(stock.transact_reserve, basket) for basket in order.baskets))
+
+    total = sum(basket.price_minor for basket in order.baskets)
+    charge = await tx.step(cards.prepare_charge, Charge(card=order.card, amount_minor=total))
+    if charge.verify_at:
+        verdict = await tx.wait(verification, timeout=timedelta(minutes=15))
+        if not verdict.approved:
+            raise Abort("NOT_VERIFIED")
+
+    if total > REVIEW_ABOVE_MINOR:
+        verdict = await tx.wait(review, timeout=timedelta(days=3))
+        if not verdict.approved:
+            raise Abort("REJECTED")
+
+    try:
+        return await tx.step(courier.transact_book, order.address, timeout=timedelta(seconds=5))
+    except StepError:
+        return await tx.step(post.transact_book, order.address)
+
+
+app = App(flows=[checkout], edition=2027)
 
 
 @asynccontextmanager

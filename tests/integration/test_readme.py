@@ -90,7 +90,7 @@ def test_the_recipes_for_a_new_flow_version_and_an_operator_script_run(tmp_path:
     first = EXAMPLES["approvals"]
     second = patched(first, (ROOT / "docs/how-to/upgrade.md").read_text())
     debit = "    await tx.step(wallets.transact_debit, payment)\n"
-    only_second = second.replace("[flow, flow_2,", "[flow_2,")
+    only_second = second.replace("[withdraw, withdraw_with_fee,", "[withdraw_with_fee,")
     ann = {"owner": "ann", "amount_minor": 100}
 
     def reload(source: str, *, fails: bool = False) -> str:

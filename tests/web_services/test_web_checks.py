@@ -254,7 +254,7 @@ def test_the_guides_flow_passes(site, monkeypatch):
     site.set("STOCK", URL=site.url_of(site.role), SECRET=SECRET, BASE_URL=address)
     monkeypatch.setitem(sys.modules, "web_stock", module := ModuleType("web_stock"))
     exec(EXAMPLES["web_stock"], vars(module))
-    ended = run_test("web_stock:flow")
+    ended = run_test("web_stock:reserve")
     assert ended.exit_code == 0, ended.output
     assert "accepted no request" not in ended.output
 

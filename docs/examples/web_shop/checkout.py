@@ -58,16 +58,6 @@ class Notifications(Service):
         return list(state)
 
 
-async def check_out(tx: Tx, order: Order) -> int:
-    price = await tx.step(inventory.transact_take, order)
-    charge = Charge(reference=order.reference, owner=order.customer, amount=price)
-    await tx.step(payment.transact_charge, charge)
-    shipment = await tx.step(shipping.transact_book, order)
-    await tx.step(shipping.transact_pack, (shipment, order))
-    tx.after_commit(notifications.perform_confirm, order)
-    return shipment
-
-
 def example(n: int) -> Order:
     """Three orders in ten fail, one at each service."""
     return Order(
@@ -80,6 +70,17 @@ def example(n: int) -> Order:
 
 
 inventory, payment, shipping, notifications = Inventory(), Payment(), Shipping(), Notifications()
-services = [inventory, payment, shipping, notifications]
-flow = Flow(name="checkout", input=Order, run=check_out, services=services, example=example)
-app = App(services=services, flows=[flow], edition=2027)
+
+
+@Flow.define(services=[inventory, payment, shipping, notifications], example=example)
+async def checkout(tx: Tx, order: Order) -> int:
+    price = await tx.step(inventory.transact_take, order)
+    charge = Charge(reference=order.reference, owner=order.customer, amount=price)
+    await tx.step(payment.transact_charge, charge)
+    shipment = await tx.step(shipping.transact_book, order)
+    await tx.step(shipping.transact_pack, (shipment, order))
+    tx.after_commit(notifications.perform_confirm, order)
+    return shipment
+
+
+app = App(flows=[checkout], edition=2027)

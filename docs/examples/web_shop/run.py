@@ -8,7 +8,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 from books import problems
-from checkout import example, flow, notifications
+from checkout import checkout, example, notifications
 from servers import HERE, running_services
 
 from raytx import Client, Outcome, connect
@@ -18,7 +18,7 @@ ORDERS = [example(n) for n in range(60)]
 
 def place(client: Client, number: int) -> Outcome[int]:
     order = ORDERS[number]
-    return client.submit(flow, order, key=order.reference).outcome()
+    return client.submit(checkout, order, key=order.reference).outcome()
 
 
 with running_services() as servers, tempfile.TemporaryDirectory() as data:

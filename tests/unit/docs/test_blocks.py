@@ -60,7 +60,7 @@ RUN_BY = {
         "XA_RECOVER_ADMIN",
         "-- purses.sql",
         "python two_databases.py",
-        "two_databases:flow",
+        "two_databases:buy",
     ],
     "web_services/test_web_checks.py": ["GRANT raytx_stock"],
     "integration/test_web_shop.py": ["web_shop/run.py"],
