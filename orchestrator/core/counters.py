@@ -98,6 +98,7 @@ class Counts:
         ended: ms from decision to end, by (saga, code).
         recent: the time (Unix ms), code and transaction of each saga's latest decisions.
         returned_refused: for each flow whose function has returned `Refused`, the last transaction.
+        returned_not_yet: the same for `NotYet`.
         caught_mistakes: for each flow that has caught E_SERVICE_DEFINITION, the first warning.
     """
 
@@ -108,6 +109,7 @@ class Counts:
             lambda: deque(maxlen=RECENT_MAX)
         )
         self.returned_refused: dict[str, str] = {}
+        self.returned_not_yet: dict[str, str] = {}
         self.caught_mistakes: dict[str, str] = {}
         self._codes: dict[str, set[str]] = {}
 

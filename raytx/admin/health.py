@@ -11,7 +11,7 @@ import os
 import shlex
 import shutil
 import time
-from collections import Counter, defaultdict
+from collections import ChainMap, Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -34,7 +34,12 @@ from raytx.deploy.open_votes import database_reports, votes_in
 from raytx.deploy.releases import may_return_to
 from raytx.deploy.reload_requests import reload_in_progress
 from raytx.lending.hazards import Hazard, tagged
-from raytx.orchestrator.core.flows.moves import RAISE_ABORT, RETURNED_REFUSED
+from raytx.orchestrator.core.flows.moves import (
+    RAISE_ABORT,
+    RETURNED_NOT_YET,
+    RETURNED_REFUSED,
+    WAIT_INSTEAD,
+)
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, parked_remedy_of
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.shard.scheduler import LATE_MS
@@ -415,11 +420,13 @@ def own_databases(observed: Observed) -> Iterator[Advice]:
             )
 
 
-def returned_refused(observed: Observed) -> Iterator[Advice]:
-    latest: dict[str, str] = {}
-    for actor in observed.actors:
-        latest |= actor.get("returned_refused") or {}
-    for flow, transaction in sorted(latest.items()):
+def returned_non_results(observed: Observed) -> Iterator[Advice]:
+    def latest(field: str) -> list[tuple[str, str]]:
+        return sorted(ChainMap(*(actor.get(field) or {} for actor in observed.actors)).items())
+
+    for flow, transaction in latest("returned_not_yet"):
+        yield warning(f"flow {flow} {RETURNED_NOT_YET}, as in {transaction}", WAIT_INSTEAD)
+    for flow, transaction in latest("returned_refused"):
         what = f"flow {flow} {RETURNED_REFUSED}, as in {transaction}"
         yield warning(tagged(Hazard.RETURNED_REFUSAL, what), RAISE_ABORT)
 
@@ -801,7 +808,7 @@ RULES = (
     crowded,
     schedules,
     undone,
-    returned_refused,
+    returned_non_results,
     hazards,
     in_doubt,
     lock_waits,

@@ -3,6 +3,7 @@
 from collections.abc import Container, Iterator, Mapping, Sized
 from contextlib import closing
 from functools import cached_property, partial
+from itertools import product
 
 import msgspec
 
@@ -16,7 +17,7 @@ from raytx.admin.subflows import LostSubflow, lost_subflows, undone_step
 from raytx.deploy.own_databases import ServiceDatabases
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.locks.locking_steps import lock_plan
-from raytx.orchestrator.definitions.flow import flows_run_by
+from raytx.orchestrator.definitions.flow import Flow, flows_run_by
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.place import Loss, Place, lost_period
@@ -24,6 +25,9 @@ from raytx.orchestrator.storage.tables import OPEN_STATES
 from raytx.orchestrator.transaction_log.lost_work import LastLoss
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.identities import subflow_identity
+from raytx.orchestrator.wire.ids import began_ms_of, oldest_id
+from raytx.orchestrator.wire.messages import SubflowCall
 from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, StoredTransaction
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
@@ -54,6 +58,8 @@ class DoubtfulWork(msgspec.Struct, frozen=True):
     if_steps_known: AdvisedCommand | None = None
     # Set if a served step was not sent, because its request may have changed.
     if_same_request: AdvisedCommand | None = None
+    # How the keys of its subflows' calls begin, by try. The last entry covers all other tries.
+    subflow_keys: dict[str, str] = {}
 
 
 class Reconciliation(msgspec.Struct, frozen=True):
@@ -155,6 +161,9 @@ class _Providers:
         }
         self.local = {name for name, operation in operations.items() if not operation.asks}
         self.subflows = {service.name for service in services if flows_run_by(service)}
+        self.undo_flows = {
+            (one.name, one.version): one.undo_flows for one in sagas if isinstance(one, Flow)
+        }
         self.databases = set(app.databases if app else ())
         self.asking = {name for name, operation in operations.items() if operation.ask is not None}
         self.by_saga: dict[tuple[str, int], list[str]] = {}
@@ -281,7 +290,25 @@ class _Finder:
             loss_advice.if_not_served(exposure),
             if_steps_known=loss_advice.if_steps_known(exposure),
             if_same_request=loss_advice.if_same_request(exposure, stored),
+            subflow_keys=self._subflow_keys(stored) if exposure.has_same_keys and not step else {},
         )
+
+    def _subflow_keys(self, stored: StoredTransaction) -> dict[str, str]:
+        """The lost run may have reached any subflow, and have made any number of tries."""
+        begun, stages = stored.begun, stored.flow.stages if stored.flow else ()
+        children = self._log.load([], self._log.children([begun.transaction]))
+        calls = [call for child in children if (call := child.begun.called_by)]
+        for service, undo in self._providers.undo_flows.get(
+            (begun.saga, begun.version), {}
+        ).items():
+            steps = [one.name for stage in stages for one in stage.steps if one.service == service]
+            roles = (False, True) if undo else (False,)
+            calls += [SubflowCall("", *place, 1) for place in product(steps or [service], roles)]
+        known = {
+            f"{call.step}/{call.role}.{call.number}": f"{subflow_identity(begun.identity, call)}-"
+            for call in calls
+        }
+        return known and known | {"any other try": oldest_id(began_ms_of(begun.identity))}
 
     def _steps_of(self, stored: StoredTransaction) -> list[str] | None:
         """Name the steps that providers may have served, which only a declared saga has fixed."""

@@ -13,7 +13,7 @@ from raytx.admin.deployed import open_log
 from raytx.admin.forget import Progress, all_matches
 from raytx.client.client import Client
 from raytx.client.handle import Handle
-from raytx.orchestrator.core.policy.redrive_rules import obstacle, successor
+from raytx.orchestrator.core.policy.redrive_rules import has_cancel, obstacle, successor
 from raytx.orchestrator.core.recovery.redrives import ALREADY_REDRIVEN
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, invalid_input
 from raytx.orchestrator.storage.formats import data_version
@@ -31,6 +31,9 @@ _LOADED_AT_ONCE: Final = 32
 READERS_WARNING: Final = (
     "raytx cannot know who has seen an abort through a lookup, a repeated submit or a webhook. "
     "Such a reader may see the same key commit later."
+)
+UNDO_HAS_NOTIFIED: Final = (
+    "a subflow's undo has run after-commit steps, which may have notified the customer"
 )
 _NOT_SENT: Final = "it was not sent, because the deployment stopped answering: repeat the redrive"
 
@@ -87,6 +90,17 @@ def newest_matches(log: LogReader, query: TransactionQuery) -> list[Selected]:
     return found[::-1]
 
 
+def uncancelled_aborts(log: LogReader, query: TransactionQuery) -> list[str]:
+    """Return the aborted matches that no cancel protects from a redrive."""
+    found = []
+    for state in ("aborting", "aborted"):
+        for match in newest_matches(log, replace(query, state=state)):
+            summary, acts = log.lookup(match.transaction), log.all_acts(match.transaction)
+            if summary and summary.code != ErrorCode.CANCELLED and not has_cancel(acts):
+                found.append(match.transaction)
+    return found
+
+
 def other_attempts(log: LogReader, selected: Sequence[Selected]) -> Iterator[str]:
     """Yield the unselected attempts of the selected transactions' keys."""
     known = {match.transaction for match in selected}
@@ -123,7 +137,7 @@ class RedriveRun:
             batch = selected[len(results) : len(results) + BATCH]
             settled = self._settled_by_log(batch)
             answers = self._send([match for match in batch if match.transaction not in settled])
-            found = settled | answers
+            found = settled | answers | self._with_notices(answers)
             results += [found[match.transaction] for match in batch]
             if answers and all(one.done is ActionStatus.UNKNOWN for one in answers.values()):
                 results += [
@@ -144,6 +158,18 @@ class RedriveRun:
                 for match in part:
                     if result := self._judge(log, match, stored.get(match.transaction)):
                         found[match.transaction] = result
+        return found
+
+    def _with_notices(self, answers: dict[str, RedriveResult]) -> dict[str, RedriveResult]:
+        """Say which of the redriven orders an undo has announced as aborted."""
+        found = {}
+        with open_log(self._place) as log:
+            children = log.children([txn for txn, one in answers.items() if not one.message])
+            for child in filter(None, map(log.stored, children)):
+                call, end = child.begun.called_by, child.decided and child.decided.flow
+                if call and call.is_undo and end and end.performs:
+                    parent = call.transaction
+                    found[parent] = replace(answers[parent], message=UNDO_HAS_NOTIFIED)
         return found
 
     def _judge(

@@ -11,7 +11,7 @@ from rich.text import Text
 from raytx.admin.action_results import ActionStatus
 from raytx.admin.number_text import plural
 from raytx.admin.operator import Selection
-from raytx.admin.redrive import READERS_WARNING, RedriveResult, grouped
+from raytx.admin.redrive import READERS_WARNING, UNDO_HAS_NOTIFIED, RedriveResult, grouped
 from raytx.cli.operate import (
     Acting,
     DryRun,
@@ -79,6 +79,8 @@ def _run_if_confirmed(
         return planned
     if others := len(planned) - len(allowed):
         print_note(f"{plural(others, 'other transaction')} cannot be redriven: --dry-run says why")
+    if notified := sum(result.message == UNDO_HAS_NOTIFIED for result in allowed):
+        print_note(f"in {plural(notified, 'transaction')}, {UNDO_HAS_NOTIFIED}")
     print_note(READERS_WARNING)
     done = {one.transaction: one for one in _run(act, confirmed("redrive", allowed), dry_run=False)}
     return [done.get(result.transaction, result) for result in planned]

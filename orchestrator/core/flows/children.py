@@ -12,7 +12,6 @@ from raytx.orchestrator.core.effects import CoreCall, ReplyTo
 from raytx.orchestrator.core.policy import subflows
 from raytx.orchestrator.core.policy.explanations import describe_unavailable
 from raytx.orchestrator.core.recovery.recovery import Recovery
-from raytx.orchestrator.core.state.hold_waits import HoldWait
 from raytx.orchestrator.core.state.snapshots import first_failing, order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase, RunState
 from raytx.orchestrator.core.state.transaction import Transaction
@@ -94,7 +93,7 @@ class Children:
         """Abort a child if `subflows.on_question` says so, and return whether it does."""
         if _is_settling(txn) or txn.run_state is RunState.QUEUED:
             return False
-        hold = _awaited_hold(txn)
+        hold = txn.queued_for
         facts = subflows.ChildFacts(
             order=order_facts(txn, self._call),
             has_fault=txn.fault is not None,
@@ -139,18 +138,12 @@ def _is_settling(txn: Transaction) -> bool:
     return is_deciding or txn.run_state is RunState.NEW
 
 
-def _awaited_hold(txn: Transaction) -> HoldWait | None:
-    if txn.aside is not None:
-        return txn.aside.wait
-    return next(iter(txn.awaited_holds), None) if txn.waits_for_hold else None
-
-
 def _state_of(txn: Transaction) -> tuple[ChildState, str]:
     if txn.is_parked:
         code, message = txn.parked_by
         why = f"{txn.id} is parked with {code}: {message}"
         return subflows.state_of_parked(txn.standing, code), why
-    if hold := _awaited_hold(txn):
+    if hold := txn.queued_for:
         return ChildState.HELD, hold.refusal.message
     if failing := first_failing(txn):
         return ChildState.FAILING, describe_unavailable(failing)

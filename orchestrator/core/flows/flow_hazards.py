@@ -1,4 +1,4 @@
-"""Applies an app's edition to the two hazards of a flow's function.
+"""Applies an app's edition to the hazards of a flow's function.
 
 Only the driver asks, and nothing is stored, so a sleeper replays alike under any edition.
 """
@@ -13,7 +13,13 @@ from raytx.lending.hazards import NO_EDITION, Hazard, HazardRules, is_refusal, t
 from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.counters import Counts
-from raytx.orchestrator.core.flows.moves import RAISE_ABORT, RETURNED_REFUSED, Fail
+from raytx.orchestrator.core.flows.moves import (
+    RAISE_ABORT,
+    RETURNED_NOT_YET,
+    RETURNED_REFUSED,
+    WAIT_INSTEAD,
+    Fail,
+)
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.errors import ErrorCode
@@ -59,6 +65,14 @@ class FlowHazards:
                 self._delivery.log(txn, "returned_refused", "WARNING", message=text)
             latest[name] = txn.id
         return fault_of_refusal(cast("Flow", txn.saga), rules)
+
+    def note_returned_not_yet(self, txn: Transaction) -> None:
+        """Warn once. No released edition refuses this."""
+        name, latest = txn.begun.saga, self._counts.returned_not_yet
+        if name not in latest:
+            text = f"flow {name} {RETURNED_NOT_YET}; {WAIT_INSTEAD}"
+            self._delivery.log(txn, "returned_not_yet", "WARNING", message=text)
+        latest[name] = txn.id
 
     def _rules_of(self, txn: Transaction) -> HazardRules:
         return self._rules.get(txn.begun.saga, NO_EDITION)

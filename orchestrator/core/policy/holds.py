@@ -243,7 +243,11 @@ def victim_of(cycle: Sequence[Holder]) -> tuple[str, Refuse]:
     Every shard makes the same choice.
     """
     waits = [holder.wait for holder in cycle if holder.wait]
-    can_rewind = [waits[place - 1].service in wait.frees for place, wait in enumerate(waits)]
+    can_rewind = [
+        waits[place - 1].service in wait.frees
+        and not is_futile(cycle[place].transaction, wait, cycle[(place + 1) % len(cycle)])
+        for place, wait in enumerate(waits)
+    ]
 
     def rank(place: int) -> tuple[bool, bool, int, bool, str]:
         wait = waits[place]
@@ -262,6 +266,18 @@ def victim_of(cycle: Sequence[Holder]) -> tuple[str, Refuse]:
     place = max(range(len(cycle)), key=rank)
     ruling = Ruling.REWIND if can_rewind[place] else Ruling.DEADLOCK
     return cycle[place].transaction, Refuse(RuleName.DEADLOCK, ruling, heir=cycle[place - 1])
+
+
+def must_follow(wait: HolderWait, holder: Holder) -> tuple[str, ...]:
+    """Return `HolderWait.must_follow` for a waiter that is about to give up its holds."""
+    if holder.wait is None or wait.service in holder.wait.frees:
+        return ()
+    return tuple(dict.fromkeys((holder.transaction, *holder.wait.must_follow)))
+
+
+def is_futile(order: str, wait: HolderWait, holder: Holder) -> bool:
+    """Whether a rewind would only bring the same deadlock back, between holds that none frees."""
+    return order in must_follow(wait, holder)[1:]
 
 
 def on_uncaught_refusal(

@@ -15,7 +15,12 @@ from typing import Final, NamedTuple
 
 from raytx.orchestrator.core.policy.calls import CallBudget
 from raytx.orchestrator.core.policy.facts import NEVER_MS, OrderFacts
-from raytx.orchestrator.core.policy.holds import FALLBACK_MS_MAX, WaitFacts, can_step_aside
+from raytx.orchestrator.core.policy.holds import (
+    FALLBACK_MS_MAX,
+    WaitFacts,
+    can_step_aside,
+    is_futile,
+)
 from raytx.orchestrator.core.policy.standing import Standing
 from raytx.orchestrator.core.policy.verdicts import (
     AbortOrder,
@@ -60,7 +65,7 @@ class AsideFacts(NamedTuple):
 
 
 def on_wanted_hold(
-    wait: WaitFacts, path: Sequence[Holder], wanted_ms: int
+    wait: WaitFacts, path: Sequence[Holder], wanted_ms: int, order: str
 ) -> Dequeue | StepAside | None:
     """Others have needed the holds of a queued flow for `wanted_ms`.
 
@@ -68,8 +73,7 @@ def on_wanted_hold(
     """
     if not path or can_step_aside(path[0].wait, wait.terms.service):
         return None
-    is_slow = any(holder.is_parked or holder.may_take_long for holder in path)
-    if wanted_ms < (SLOW_HOLDER_MS if is_slow else RUNNING_HOLDER_MS):
+    if wanted_ms < _patience_ms(path) or _must_end_deadlock(order, wait, path):
         return None
     if offer := wait.limits.offer:
         return Dequeue(RuleName.STEP_ASIDE, offer)
@@ -122,6 +126,15 @@ def after_deadlock(
     if has_rewound and budget.exceeds_rewinds and standing.is_patient:
         return ParkOrder(RuleName.DEADLOCK, ErrorCode.HELD, _KEEPS_LOSING)
     return StandBack(RuleName.DEADLOCK, VICTIM_PAUSE_MS)
+
+
+def _patience_ms(path: Sequence[Holder]) -> int:
+    is_slow = any(holder.is_parked or holder.may_take_long for holder in path)
+    return SLOW_HOLDER_MS if is_slow else RUNNING_HOLDER_MS
+
+
+def _must_end_deadlock(order: str, wait: WaitFacts, path: Sequence[Holder]) -> bool:
+    return path[-1].transaction == order and is_futile(order, wait.terms, path[0])
 
 
 def _refuse(rule: RuleName, aside: AsideFacts) -> AbortOrder:

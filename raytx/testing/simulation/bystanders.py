@@ -65,6 +65,6 @@ def _is_apps_choice(world: World, begun: Begun, decided: Decided) -> bool:
     """Whether the flow has raised `Abort` with one of raytx's codes, or its time limit expired."""
     if decided.code != ErrorCode.TIMEOUT or not decided.message.startswith("not decided within"):
         is_raised = begun.is_flow and not decided.step and decided.code not in _FAULTS
-        return is_raised or decided.message.startswith("timed out while")
+        return is_raised or Reason.STEP_TIMEOUT in reasons_in(decided.message)
     saga = world.sagas.get((begun.saga, begun.version))
     return saga is not None and saga.has_own_deadline
