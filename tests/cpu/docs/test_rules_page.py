@@ -6,11 +6,11 @@ from unittest.mock import patch
 
 import pytest
 
-from manual import ROOT
 from raytx import Abort, Saga, Step
 from raytx.orchestrator.core.policy import locks, yielding
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.messages import Kind, Status, Tick
+from rules_page import PAGE, table
 from simulation.held_shop import BROKEN, Callee, held_shop
 from unit.orchestrator.core.flows.flow_bench import (
     DAY_MS,
@@ -24,17 +24,9 @@ from unit.orchestrator.core.flows.flow_bench import (
     take,
 )
 
-PAGE = (ROOT / "docs/explanation/rules.md").read_text()
 KINDS = ("submitted", "woken", "started")
 CLIENT_START = "started by `client.start`"
 WATCH_MS = 100_000
-
-
-def table(heading: str) -> dict[str, list[str]]:
-    """Return the cells of the table with this first heading, by the first cell of each row."""
-    lines = PAGE[PAGE.index(f"| {heading} |") :].partition("\n\n")[0].splitlines()[2:]
-    rows = ([cell.strip() for cell in line.strip("|").split("|")] for line in lines)
-    return {first: others for first, *others in rows}
 
 
 def describe(stored, began_ms: int) -> str:

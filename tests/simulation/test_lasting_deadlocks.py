@@ -1,0 +1,21 @@
+"""Flows that keep holds through a wait cannot end their deadlock by giving up later holds."""
+
+from itertools import pairwise
+
+import pytest
+
+from simulation.held_shop import held_shop
+
+
+@pytest.mark.parametrize("shards", [1, 2])
+@pytest.mark.parametrize("flow", ["start", "follow"])
+@pytest.mark.parametrize("ring", ["aba", "abca"])
+def test_one_flow_aborts_instead_of_all_taking_turns(ring, flow, shards):
+    with held_shop(shards) as shop:
+        keys = [
+            shop.order(f"{own} 1000 charge FEES charge {other}", flow, then_ms=0)
+            for own, other in pairwise(ring)
+        ]
+        shop.run_for(10_000)
+        assert sorted(map(shop.end, keys)) == [*["COMMITTED"] * (len(keys) - 1), "E_HELD"]
+        shop.finish()

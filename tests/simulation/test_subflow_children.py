@@ -1,0 +1,178 @@
+"""A parent follows its child, and further tries keep the limits on keys."""
+
+from collections import Counter
+from datetime import timedelta
+from unittest.mock import patch
+
+import pytest
+
+from raytx.orchestrator.core.policy import tries
+from raytx.orchestrator.wire.messages import ActKind
+from raytx.testing.simulation.subflows import excess_keys
+from simulation.box_office import box_office
+
+TIMED = {"deadline_ms": 1_000}
+
+
+@pytest.fixture
+def no_pauses():
+    with patch.object(tries, "pause_ms", lambda *_: 0):
+        yield
+
+
+@pytest.mark.parametrize(
+    ("words", "kind", "end"),
+    [
+        ("raise:once", "submitted", "caught E_SERVICE_UNAVAILABLE"),
+        ("poll:timeout", "started", "caught E_TIMEOUT"),
+        ("bug", "submitted", "E_FLOW_FAILED"),
+    ],
+)
+def test_a_failure_after_a_charge_gets_no_second_try(words, kind, end):
+    with box_office() as office:
+        office.order(f"pay {words}", kind, catches=True)
+        assert (office.watch(10)[0], office.keys()) == (end, 1)
+        office.check()
+
+
+@pytest.mark.parametrize("trouble", ["bug", "raise", "raise:once"])
+def test_a_parked_child_parks_its_parent_and_both_recover_with_the_same_keys(trouble):
+    with box_office(parent={"deadline_ms": 3_000}) as office:
+        office.order(f"pay {trouble}", "started")
+        assert office.watch(20)[0] == "parked"
+        assert "KeyError" in office.stored("order").parked[0].message
+        assert (office.heal(), office.keys()) == ("booked", 1)
+
+
+def test_no_timer_reruns_a_child_whose_sql_steps_would_change_its_call():
+    with box_office(has_sql=True) as office:
+        office.order("insert pay bug", "started", then_s=20)
+        assert (office.state(), office.keys()) == ("parked", 1)
+
+
+def test_a_caller_learns_what_the_child_was_waiting_for():
+    with box_office(parent={"deadline_ms": 3_000}) as office:
+        office.order("poll", then_s=4)
+        assert office.stored("order").decided.message.endswith("waited for bank: clearing")
+
+
+@pytest.mark.parametrize("kind", ["started", "late"])
+def test_work_without_a_caller_outwaits_a_sleeper_without_new_charges(kind):
+    with box_office(has_sql=True, do=TIMED) as office:
+        office.rival("A 900000")
+        office.order("pay A", kind, then_s=15)
+        stored = office.stored("order")
+        assert office.state() == "waits"
+        assert "is held by transaction" in stored.waits[0].message
+        rules = (rule for role in office.shard_roles for rule in office.roles[role].core.stopped_by)
+        assert (stored.begun.transaction, "held_key") in rules
+        office.restart(after=timedelta(days=2))
+        assert (office.heal(), office.keys()) == ("booked", 1)
+
+
+def test_a_child_behind_a_sleeper_steps_aside_for_other_orders():
+    with box_office() as office:
+        office.rival("A 900000")
+        office.order("INVOICE pay A", "started", then_s=3)
+        office.order("INVOICE", key="other", in_subflow=False, then_s=3)
+        assert (office.state("other"), office.state()) == ("booked", "waits")
+        assert (office.heal(), office.keys()) == ("booked", 2)
+
+
+@pytest.mark.parametrize(
+    ("kind", "deadline_ms", "after_s"),
+    [("woken", 30_000, 27), ("submitted", 600_000, 27), ("submitted", 4_000, 3)],
+)
+def test_a_parent_with_a_caller_gets_its_fallback_behind_a_running_holder(
+    kind, deadline_ms, after_s
+):
+    with box_office(parent={"deadline_ms": deadline_ms}) as office:
+        office.rival("A 1 poll")
+        office.order("pay A", kind, catches=True)
+        end, taken_s = office.watch(35)
+        assert (end, office.keys()) == ("caught E_HELD", 1)
+        assert after_s <= taken_s <= after_s + 2
+
+
+def test_a_do_that_gives_up_on_a_key_leaves_the_choice_to_its_parent():
+    with box_office() as office:
+        office.rival("A 900000")
+        office.order("A:abort", "started", catches=True)
+        assert office.state() == "caught TAKEN"
+
+
+@pytest.mark.parametrize("kind", ["submitted", "woken", "started"])
+@pytest.mark.parametrize("trouble", ["poll", "raise"])
+def test_the_deadline_of_do_ends_each_try(kind, trouble):
+    with box_office(do=TIMED) as office:
+        office.order(f"pay {trouble}", kind, then_s=3)
+        assert office.keys() > 1
+        assert office.heal() == "booked"
+
+
+@pytest.mark.parametrize(("frees_rows", "keys"), [(False, 11), (True, 5)])
+def test_a_submitted_order_aborts_when_its_tries_have_used_up_the_keys(no_pauses, frees_rows, keys):
+    with box_office(do={"deadline_ms": 100}, frees_rows=frees_rows) as office:
+        office.order("pay poll", catches=True)
+        assert (office.watch(30)[0], office.keys()) == ("E_FINGERPRINT", keys)
+
+
+def test_each_retry_allows_a_declined_undo_one_more_key(no_pauses):
+    with box_office() as office:
+        office.order("A", undo="decline", then_s=40)
+        office.restart()
+        assert office.keys("decline") == 11
+        office.retry("order")
+        office.run_for(10_000)
+        assert office.keys("decline") == 12
+        history, parent = office.log.contents.transactions, office.stored("order").begun.transaction
+        assert not list(excess_keys(history, {("bank", "call")}, Counter([parent])))
+        (found,) = excess_keys(history, {("bank", "call")}, Counter())
+        assert found.endswith("has called 'decline' under 12 keys")
+
+
+def test_pauses_keep_a_short_outage_from_using_up_the_keys():
+    with box_office() as office:
+        office.order("A", undo="decline", then_s=40)
+        assert office.keys("decline") == 7
+
+
+def test_a_slow_undo_keeps_its_key():
+    with box_office() as office:
+        office.order("A", undo="poll", then_s=40)
+        assert (office.heal(), office.keys("poll")) == ("REJECTED", 1)
+
+
+def test_an_undo_ends_when_an_operator_has_done_its_work_by_hand():
+    with box_office() as office:
+        office.order("A", undo="raise", then_s=75)
+        parent = office.stored("order").begun.transaction
+        office.run_as(office.client, office.client.act, ActKind.RESOLVE, parent, "book", "ops", "x")
+        office.run_for(300)
+        assert office.state(office.child("refund")) == "E_CANCELLED"
+        office.heal()
+        assert len(office.begun("refund")) == 1
+
+
+@pytest.mark.parametrize("retries_parent", [False, True])
+def test_a_retry_moves_a_parked_child_to_the_version_that_fixes_it(retries_parent):
+    with box_office(has_fix=True) as office:
+        office.pin(1)
+        office.order("pay bug", "started", then_s=3)
+        office.pin(2)
+        office.run_for(8_000)
+        assert (office.state(), office.keys()) == ("parked", 1)
+        office.retry("order" if retries_parent else office.child())
+        office.check()
+        assert (office.state(), office.keys()) == ("booked", 2)
+        assert [begun.version for begun in office.begun("book")] == [1, 2]
+
+
+@pytest.mark.parametrize("trouble", ["bug", "A"])
+def test_a_cancel_ends_a_child_that_is_parked_or_waiting(trouble):
+    with box_office() as office:
+        office.rival("A 900000")
+        office.order(f"pay {trouble}", "started", then_s=3)
+        office.cancel("order")
+        assert office.state() == office.state(office.child()) == "E_CANCELLED"
+        office.check()

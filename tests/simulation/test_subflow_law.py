@@ -1,0 +1,101 @@
+"""The tables of `docs/explanation/rules.md` hold in a subflow, but for the page's exceptions."""
+
+import pytest
+
+from rules_page import table
+from simulation.box_office import KINDS, box_office
+
+pytestmark = pytest.mark.slow
+ASLEEP, PARKED, RUNNING = "A 900000", "A 1 raise", "A 1 poll"
+# For each row: the order's words, a rival's words, and a fault of the courier.
+CAUSES = {
+    "A service refuses a step.": ("decline", "", ""),
+    "The flow raises `Abort`.": ("abort", "", ""),
+    "A step reaches its `timeout` of 5 s.": ("ship:timeout", "", "never"),
+    "The flow raises another exception.": ("bug", "", ""),
+    "A handler keeps raising an exception.": ("raise", "", ""),
+    "A service does not answer.": ("ship", "", "never"),
+    "A service does not answer, and the order has locks.": ("A ship", "", "never"),
+    "A handler keeps answering `NotYet`.": ("poll", "", ""),
+    "The same, and the flow sets `deadline_ms=30_000` itself.": ("poll", "", ""),
+    "A call waits under the service's `rate_limit`.": ("ship", "ship", "paused"),
+    "A sleeping flow holds a key that the order needs.": ("A", ASLEEP, ""),
+    "A parked flow holds that key.": ("A", PARKED, ""),
+    "A running flow holds that key for minutes.": ("A", RUNNING, ""),
+}
+EXCEPTIONS = {
+    ("A service does not answer, and the order has locks.", "woken"): "parked",
+    ("A service does not answer, and the order has locks.", "late"): "parked",
+    ("A sleeping flow holds a key that the order needs.", "late"): "waits",
+    ("A sleeping flow holds a key that the order needs.", "started"): "waits",
+    ("A parked flow holds that key.", "late"): "waits",
+}
+COLUMNS = {"submitted": 0, "woken": 1, "late": 1, "started": 2}
+
+
+def directly_and_in_a_subflow(run):
+    return run(in_subflow=False), run(in_subflow=True)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(("cause", "cells"), table("Cause").items())
+def test_when_an_order_aborts(cause, cells, kind):
+    words, rival, fault = CAUSES[cause]
+
+    def run(in_subflow):
+        with box_office(parent={"deadline_ms": 30_000} if "deadline" in cause else {}) as office:
+            if fault:
+                office.disturb_courier(fault)
+            if rival:
+                office.rival(rival, then_s=12 if rival == PARKED else 1.5)
+            office.order(f"pay {words}", kind, in_subflow=in_subflow)
+            return *office.watch(65), office.keys()
+
+    (direct, direct_s, direct_keys), (inside, inside_s, keys) = directly_and_in_a_subflow(run)
+    assert direct.replace("DECLINED", "aborts").replace("NO", "aborts") in cells[COLUMNS[kind]]
+    assert (inside, keys) == (EXCEPTIONS.get((cause, kind), direct), direct_keys)
+    if direct.isupper() and inside == direct:
+        assert abs(inside_s - direct_s) <= 2
+
+
+@pytest.mark.parametrize("order", [order for order in table("Order") if "client" not in order])
+def test_how_long_locks_last(order):
+    kind, _, has_longer_deadline = order.partition(",")
+
+    def run(in_subflow):
+        with box_office(parent={"deadline_ms": 600_000} if has_longer_deadline else {}) as office:
+            office.disturb_courier("never")
+            office.order("A ship", kind, in_subflow=in_subflow)
+            key, began_ms = office.child() if in_subflow else "order", office.now_ms
+            while office.state(key) == "waits":
+                office.run_for(500)
+            return f"{round((office.now_ms - began_ms) / 1_000)} s"
+
+    assert set(directly_and_in_a_subflow(run)) == {table("Order")[order][0]}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("holder", [ASLEEP, PARKED, RUNNING])
+def test_when_a_fallback_is_offered(holder, kind):
+    def run(in_subflow):
+        with box_office() as office:
+            office.rival(holder, then_s=12 if holder == PARKED else 1.5)
+            office.order("pay A:B", kind, in_subflow=in_subflow)
+            return office.watch(20)
+
+    (direct, direct_s), (inside, inside_s) = directly_and_in_a_subflow(run)
+    assert direct == inside == "booked"
+    assert abs(inside_s - direct_s) <= 2
+
+
+@pytest.mark.parametrize(("frees_rows", "keys"), [(False, 11), (True, 5)])
+def test_how_often_a_provider_is_called(frees_rows, keys):
+    def run(in_subflow):
+        options = {"parent": {"deadline_ms": 600_000}, "frees_rows": frees_rows}
+        with box_office(has_sql=True, **options) as office:
+            office.order("insert pay poll", in_subflow=in_subflow)
+            while office.watch(4)[0] == "waits":
+                office.restart()
+            return office.state(), office.keys()
+
+    assert set(directly_and_in_a_subflow(run)) == {("E_FINGERPRINT", keys)}
