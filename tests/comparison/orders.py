@@ -32,6 +32,8 @@ class Verb(StrEnum):
     PAY_LIMITED = auto()
     # Send a mail for the tenant `key` after the commit.
     MAIL = auto()
+    # Run all further actions in a subflow. If that fails, count up `other`, unless it is empty.
+    SUBFLOW = auto()
 
 
 STOCK = 5

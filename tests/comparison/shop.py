@@ -8,6 +8,7 @@ from itertools import count
 import httpx2
 from pydantic import BaseModel
 
+import raytx
 from raytx import (
     Abort,
     App,
@@ -162,6 +163,8 @@ def _reject(retry_after_s: int) -> None:
 
 
 def simulate(workload: Workload) -> Figures:
+    if _has_subflows(workload) and not hasattr(raytx, "Subflow"):
+        return Figures(failure="the release has no subflows")
     outside = Outside(workload.mails_per_s)
     try:
         ended = _scenario(workload, outside).run()
@@ -172,10 +175,20 @@ def simulate(workload: Workload) -> Figures:
 
 async def follow(tx: Tx, script: Script) -> None:
     basis = ""
-    for action in script.actions:
+    for place, action in enumerate(script.actions):
+        if action.verb is Verb.SUBFLOW:
+            await _in_subflow(
+                tx, Script(key=script.key, actions=script.actions[place + 1 :]), action
+            )
+            break
         basis = await _act(tx, Request(order=script.key, action=action, basis=basis)) or basis
     if script.is_stamped:
         tx.start("stamp", Script(key=script.key), key=f"stamp/{script.key}")
+
+
+async def inner(tx: Tx, script: Script) -> Script:
+    await follow(tx, script)
+    return script
 
 
 async def start(tx: Tx, starts: Starts) -> None:
@@ -187,6 +200,15 @@ async def start(tx: Tx, starts: Starts) -> None:
 async def stamp(tx: Tx, script: Script) -> float:
     """Return the time at which the parent committed."""
     return (tx.now - BEGIN).total_seconds()
+
+
+async def _in_subflow(tx: Tx, script: Script, action: Action) -> None:
+    try:
+        await tx.step("inner.prepare", script)
+    except StepError:
+        if not action.other:
+            raise
+        await tx.step("books.write", action.other)
 
 
 async def _act(tx: Tx, request: Request) -> str:
@@ -238,6 +260,10 @@ def _operation(action: Action) -> str:
     }.get(action.verb, "provider.call")
 
 
+def _has_subflows(workload: Workload) -> bool:
+    return any(action.verb is Verb.SUBFLOW for order in workload.orders for action in order.actions)
+
+
 def _app(workload: Workload, outside: Outside) -> App:
     async def tick(tx: Tx, script: Script) -> None:
         outside.now_s = int((tx.now - BEGIN).total_seconds())
@@ -247,11 +273,17 @@ def _app(workload: Workload, outside: Outside) -> App:
     providers = Provider(outside), LimitedProvider(outside), Mailer(outside)
     # Even an idle service costs the simulator time.
     services = [one for one in (Books(), OtherBooks(), Database(), *providers) if one.name in used]
+    children = []
+    if _has_subflows(workload):
+        do = Flow(name="inner", input=Script, run=inner, services=services)
+        children = [do, Flow(name="undo", input=Script, run=stamp, services=[])]
+        services = [*services, raytx.Subflow(do=do, undo=children[1])]
     flows = [
         Flow(name="follow", input=Script, run=follow, services=services),
         Flow(name="start", input=Starts, run=start, services=[]),
         Flow(name="stamp", input=Script, run=stamp, services=[]),
         Flow(name="tick", input=Script, run=tick, services=[]),
+        *children,
     ]
     return App(services=services, flows=flows)
 

@@ -169,4 +169,45 @@ GENERATED_IDS = {
     )
 }
 
-WORKLOADS = CONTENTION | FALLBACKS | SELL_OUTS | BACKLOGS | REJECTIONS | GENERATED_IDS
+
+def in_subflows(workload: Workload, *before: Action, otherwise: str = "") -> Workload:
+    """Move the actions of the measured orders into a subflow."""
+    first = *before, Action(Verb.SUBFLOW, other=otherwise)
+    orders = (
+        order if order.goal is Goal.NONE else order._replace(actions=(*first, *order.actions))
+        for order in workload.orders
+    )
+    return workload._replace(orders=tuple(orders))
+
+
+def behind(*others: Order, deadline_s: int = 30) -> Workload:
+    return Workload((*others, *rush((pay(100), write("ann")), deadline_s, at_s=12)[:4]))
+
+
+_DIRECT = CONTENTION | FALLBACKS | SELL_OUTS | BACKLOGS | REJECTIONS | GENERATED_IDS
+_MOVED = (
+    "opposed",
+    "random, started, 2 shards",
+    "checkouts, outage",
+    "checkouts, 20 s holder",
+    "fallback, outage, started",
+    "fallback that aborts",
+    "sell-out, second choice, started",
+    "backlog, callers overtake",
+)
+_SLEEPER = Order(0, (write("ann"), sleep(60_000)), NO_CALLER, Goal.NONE)
+_SLOW, _REPAIR = slow_holder("ann", 70_000), OUTAGE[1]
+_PAY_AND_FAIL = pay(100), Action(Verb.CALL_BROKEN)
+SUBFLOWS = {f"subflow: {name}": in_subflows(_DIRECT[name]) for name in _MOVED} | {
+    "subflow: sleeper, started": in_subflows(behind(_SLEEPER, deadline_s=NO_CALLER)),
+    "subflow: sleeper, woken late": in_subflows(behind(_SLEEPER, deadline_s=1), sleep(2_000)),
+    "subflow: parked holder, woken late": in_subflows(behind(*OUTAGE, deadline_s=1), sleep(2_000)),
+    "subflow: parent's fallback": in_subflows(behind(_SLOW), otherwise="bob"),
+    "subflow: parent's fallback, woken": in_subflows(behind(_SLOW), sleep(), otherwise="bob"),
+    "subflow: outage, started": in_subflows(Workload((*rush(_PAY_AND_FAIL, NO_CALLER), _REPAIR))),
+    "subflow: outage, woken": in_subflows(Workload((*rush(_PAY_AND_FAIL), _REPAIR)), sleep()),
+    "subflow: short outage": in_subflows(Workload((*rush(_PAY_AND_FAIL, at_s=30), _REPAIR))),
+    "subflow: slow call, started": in_subflows(Workload(rush((pay(34_000),), NO_CALLER)[:2])),
+}
+
+WORKLOADS = _DIRECT | SUBFLOWS

@@ -155,7 +155,7 @@ class BoxOffice(Driven):
         self.order(words, "started", key="rival", in_subflow=False, then_s=then_s)
 
     def disturb_courier(self, fault: str) -> None:
-        self.pending |= {ProviderFault("courier", fault, nth, 70_000): nth for nth in (1, 2)}
+        self.pending[ProviderFault("courier", fault, 1, 70_000)] = 1
 
     def pin(self, version: int) -> None:
         act = Act("", ActKind.PIN, "operator", "", self.wall_ms, saga="book", version=version)

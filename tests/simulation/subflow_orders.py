@@ -1,7 +1,7 @@
-"""Orders that commit one or two subflows, hold a payment, wait, and then commit or abort.
+"""Orders that commit up to three subflows, hold a payment, wait, and then commit or abort.
 
 The subflows write to a database, a web service and state in raytx. One of them also calls a
-provider.
+provider. Another has no undo, and a deadline of its own. Some orders hold a key that subflows need.
 """
 
 import random
@@ -36,6 +36,9 @@ class OrderPlan(NamedTuple):
     wait_ms: int
     accepts_in: str
     aborts: bool
+    # "", "plain" or "paid", for the subflow without an undo.
+    mark: str
+    hold_ms: int
 
 
 @lru_cache(maxsize=4_096)
@@ -50,6 +53,8 @@ def plan_of(_saga: str, number: int) -> OrderPlan:
         wait_ms=draw.choice((0, 20, 20, 600, 3 * DAY_MS)),
         accepts_in=draw.choice(("", "north", "south", "left")),
         aborts=draw.random() < 0.7,
+        mark=draw.choice(("", "", "", "plain", "paid")),
+        hold_ms=draw.choice((0, 0, 0, 0, 3_000, DAY_MS)),
     )
 
 
@@ -82,17 +87,28 @@ async def drop_extra(tx: Tx, data: Input) -> None:
     await tx.step("north.run", _write("north", data.number + 1))
 
 
+async def mark(tx: Tx, data: Input) -> None:
+    if plan_of("", data.number).mark == "paid":
+        await tx.step("carrier.run", Program(salt=data.number), name="mark")
+    await tx.step("north.run", _write("north", data.number))
+
+
 async def order(tx: Tx, data: Input) -> None:
     plan = plan_of("", data.number)
     with suppress(*[StepError] * plan.catches):
         await tx.step(opening.prepare, data)
     if plan.pays:
         await tx.step("carrier.run", Program(salt=data.number), name="pay")
+    if plan.mark:
+        await tx.step(marking.prepare, data)
     if plan.wait_ms:
         with suppress(WaitTimeout):
             await tx.wait(VERDICT, timeout=timedelta(milliseconds=plan.wait_ms))
     if plan.extra:
         await tx.step(extending.prepare, data)
+    if plan.hold_ms:
+        await tx.step("left.run", _write("left", data.number), name="hold")
+        await tx.sleep(timedelta(milliseconds=plan.hold_ms))
     if plan.accepts_in:
         await tx.step(f"{plan.accepts_in}.run", _write(plan.accepts_in, data.number))
     # The id decides, so that a redrive or a repeat after a restore may end differently.
@@ -116,7 +132,8 @@ _STORES = Tables("north"), WebTables("south"), Machine("left")
 _CARRIER = Carrier()
 opening = Subflow(do=_flow(open_order, *_STORES), undo=_flow(cancel_order, *_STORES))
 extending = Subflow(do=_flow(add_extra, _STORES[0], _CARRIER), undo=_flow(drop_extra, _STORES[0]))
-_SERVICES = *_STORES, _CARRIER, opening, extending
+marking = Subflow(do=_flow(mark, _STORES[0], _CARRIER, deadline_ms=5_000), undo=None)
+_SERVICES = *_STORES, _CARRIER, opening, extending, marking
 _ORDER = _flow(order, *_SERVICES, events=[VERDICT], example=_example)
 app = App(
     _SERVICES,
@@ -126,6 +143,7 @@ app = App(
         _flow(launch, example=_example),
         *opening.raytx_flows,
         *extending.raytx_flows,
+        *marking.raytx_flows,
     ],
 )
 

@@ -15,7 +15,7 @@ CAUSES = {
     "The flow raises another exception.": ("bug", "", ""),
     "A handler keeps raising an exception.": ("raise", "", ""),
     "A service does not answer.": ("ship", "", "never"),
-    "A service does not answer, and the order has locks.": ("A ship", "", "never"),
+    "A service does not answer, and the order has locks.": ("A check ship", "", "never"),
     "A handler keeps answering `NotYet`.": ("poll", "", ""),
     "The same, and the flow sets `deadline_ms=30_000` itself.": ("poll", "", ""),
     "A call waits under the service's `rate_limit`.": ("ship", "ship", "paused"),
@@ -49,7 +49,7 @@ def test_when_an_order_aborts(cause, cells, kind):
             if rival:
                 office.rival(rival, then_s=12 if rival == PARKED else 1.5)
             office.order(f"pay {words}", kind, in_subflow=in_subflow)
-            return *office.watch(65), office.keys()
+            return *office.watch(65 if "locks" in cause else 45), office.keys()
 
     (direct, direct_s, direct_keys), (inside, inside_s, keys) = directly_and_in_a_subflow(run)
     assert direct.replace("DECLINED", "aborts").replace("NO", "aborts") in cells[COLUMNS[kind]]
@@ -65,7 +65,7 @@ def test_how_long_locks_last(order):
     def run(in_subflow):
         with box_office(parent={"deadline_ms": 600_000} if has_longer_deadline else {}) as office:
             office.disturb_courier("never")
-            office.order("A ship", kind, in_subflow=in_subflow)
+            office.order("A check ship", kind, in_subflow=in_subflow)
             key, began_ms = office.child() if in_subflow else "order", office.now_ms
             while office.state(key) == "waits":
                 office.run_for(500)
