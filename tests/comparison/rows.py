@@ -8,7 +8,7 @@ from tests.comparison.losses import Verdict, judge, read_accepted
 from tests.comparison.mixes import mix
 from tests.comparison.orders import Workload
 from tests.comparison.shop import simulate
-from tests.comparison.workloads import WORKLOADS
+from tests.comparison.workloads import MOVED_TO_SUBFLOWS, WORKLOADS
 
 MIXES = {f"mix {seed}": mix(seed) for seed in range(200)}
 EVERY_WORKLOAD: dict[str, Workload] = WORKLOADS | MIXES
@@ -19,7 +19,7 @@ ROWS = {name: [name] for name in WORKLOADS} | {
 }
 # The gate leaves out the rows that take the most CPU time.
 _COSTLY = ("opposed, started", "long backlog, other order overtakes", "200 mixes")
-QUICK = [row for row in ROWS if row not in _COSTLY]
+QUICK = [row for row in ROWS if row not in _COSTLY and row not in MOVED_TO_SUBFLOWS]
 
 # The figures of each release, by the name of the workload.
 Releases = Mapping[str, Mapping[str, Figures]]

@@ -198,7 +198,8 @@ _MOVED = (
 _SLEEPER = Order(0, (write("ann"), sleep(60_000)), NO_CALLER, Goal.NONE)
 _SLOW, _REPAIR = slow_holder("ann", 70_000), OUTAGE[1]
 _PAY_AND_FAIL = pay(100), Action(Verb.CALL_BROKEN)
-SUBFLOWS = {f"subflow: {name}": in_subflows(_DIRECT[name]) for name in _MOVED} | {
+MOVED_TO_SUBFLOWS = {f"subflow: {name}": in_subflows(_DIRECT[name]) for name in _MOVED}
+SUBFLOWS = {
     "subflow: sleeper, started": in_subflows(behind(_SLEEPER, deadline_s=NO_CALLER)),
     "subflow: sleeper, woken late": in_subflows(behind(_SLEEPER, deadline_s=1), sleep(2_000)),
     "subflow: parked holder, woken late": in_subflows(behind(*OUTAGE, deadline_s=1), sleep(2_000)),
@@ -210,4 +211,4 @@ SUBFLOWS = {f"subflow: {name}": in_subflows(_DIRECT[name]) for name in _MOVED} |
     "subflow: slow call, started": in_subflows(Workload(rush((pay(34_000),), NO_CALLER)[:2])),
 }
 
-WORKLOADS = _DIRECT | SUBFLOWS
+WORKLOADS = _DIRECT | MOVED_TO_SUBFLOWS | SUBFLOWS
