@@ -39,6 +39,7 @@ def rig(rig, request):
     rig.site.plain.post("/search")(search)
     rig.site.plain.get("/jar")(lambda: (dict(flask.request.cookies), dict(flask.request.args)))
     rig.east.stays_open, rig.east.connections_max, rig.cards = request.param, 1, SlowCards()
+    rig.app_options = {"edition": 2027}
     rig.east.scripts.update(
         get=lambda web: web.get("/accounts/0").json(),
         search=lambda web: web.post("/search").json(),
@@ -135,3 +136,17 @@ def test_a_flow_that_has_written_keeps_its_connection(rig):
     rig.cards.is_up = True
     assert handle.applied().answer(WAIT_S).committed
     assert (rig.balances()[0], rig.site.requests) == (101, ["POST /accounts/0"])
+
+
+def test_without_an_edition_one_connection_serves_one_flow_at_a_time(rig):
+    async def priced(tx):
+        before = await tx.step("east.read", 0)
+        await tx.step("cards.charge", "soup")
+        return [before, await tx.step("east.add", (0, 1))]
+
+    rig.app_options = {}
+    first = rig.submit(priced)
+    until(lambda: len(rig.cards.charges), 1)
+    assert not rig.run(in_cash, deadline_ms=1_500).committed
+    rig.cards.is_up = True
+    assert first.outcome(WAIT_S).value == [100, 101]
