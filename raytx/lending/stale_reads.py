@@ -2,6 +2,9 @@
 
 The transaction's locks show which tables it has written. The query's plan shows which tables it has
 read, also through views and partitions. Of a stored function, only the text can be searched.
+
+Repeating a query takes locks, and even planning it may call its functions. So where the only result
+would be a warning, a service's query is judged by the names in its text.
 """
 
 # ruff: noqa: S608 - the statements contain only quoted literals and the app's own query
@@ -24,7 +27,7 @@ from .loan import Loan
 from .own_sql import literal
 from .psycopg_names import TransactionStatus
 from .session_state import only_reads
-from .statements import Effect, calls_in, is_one_query
+from .statements import Effect, calls_in, is_one_query, names_in
 
 T = TypeVar("T")
 # A schema and a name.
@@ -38,6 +41,16 @@ _SUBSCRIBED: Final = f"{_TABLES} c.oid IN (SELECT srrelid FROM pg_subscription_r
 _IN_FUNCTIONS: Final = """
 SELECT regexp_split_to_table(lower(pg_get_functiondef(oid)), '[^[:alnum:]_]+')
 FROM pg_proc WHERE oid >= 16384 AND prokind = 'f' AND lower(proname) IN ({})"""
+# The relations with these names, and those behind them as views or partitioned tables.
+_NAMED: Final = """WITH RECURSIVE named(oid) AS (
+    SELECT oid FROM pg_class WHERE lower(relname) IN ({})
+    UNION SELECT behind.oid FROM named, LATERAL (
+        SELECT inhrelid FROM pg_inherits WHERE inhparent = named.oid
+        UNION ALL SELECT refobjid FROM pg_class v JOIN pg_rewrite r ON ev_class = v.oid
+        JOIN pg_depend ON classid = 'pg_rewrite'::regclass AND objid = r.oid
+        WHERE v.oid = named.oid AND relkind = 'v' AND refclassid = 'pg_class'::regclass) behind(oid)
+) SELECT nspname::text, relname::text
+FROM named JOIN pg_class USING (oid) JOIN pg_namespace n ON n.oid = relnamespace"""
 _DIGEST: Final = """SELECT sum(hash)::text FROM (
     SELECT hashtextextended(raytx_row::text, {seed}) AS hash FROM ({query}\n) raytx_row) hashes"""
 _READS_SETTINGS: Final = """SELECT 1 FROM pg_proc WHERE CASE
@@ -65,6 +78,10 @@ class OutsideRead:
     text: str
     parameters: Any
 
+    @property
+    def may_be_refused(self) -> bool:
+        return self.loan.lender.rules.refuses(Hazard.STALE_READ)
+
     @cached_property
     def plan(self) -> object:
         ((plan,),) = self.rows(f"EXPLAIN (VERBOSE, FORMAT JSON) {self.text}", self.parameters)
@@ -78,7 +95,7 @@ class OutsideRead:
         written = self.in_flow(lambda: self.loan.link.rows(_WRITTEN))
         if not (written and (tables := self._copies_of(written))):
             return []
-        read = set(_tables_in(self.plan))
+        read = self._tables_read()
         calls = ", ".join(map(literal, calls_in(self.text)))
         words = self.rows(_IN_FUNCTIONS.format(calls)) if calls else []
         return sorted(one[1] for one in tables if one in read or [one[1].lower()] in words)
@@ -134,6 +151,9 @@ class OutsideRead:
             loan.is_sending = False
             link.rows("ROLLBACK TO raytx_repeat; RELEASE raytx_repeat")
 
+    def _tables_read(self) -> set[_Table]:
+        return set(_tables_in(self.plan))
+
     def _copies_of(self, written: list[list[str]]) -> set[_Table]:
         """Return those that the other connection has too. An equal name alone proves nothing."""
         names = ", ".join(literal(row[-1]) for row in written)
@@ -149,6 +169,8 @@ class _ReadOfHandler(OutsideRead):
 
     @cached_property
     def has_same_rows(self) -> bool | None:
+        if not self.may_be_refused:
+            return None
         names = ", ".join(map(literal, calls_in(self.text)))
         if names and self.rows(_VOLATILE.format(names)):
             return None
@@ -177,6 +199,12 @@ class _ReadOfHandler(OutsideRead):
 
         return super().try_on_lent(without_waiting)
 
+    def _tables_read(self) -> set[_Table]:
+        if self.may_be_refused:
+            return super()._tables_read()
+        names = ", ".join(map(literal, names_in(self.text)))
+        return {(schema, name) for schema, name in self.rows(_NAMED.format(names))}
+
 
 class _ReadBesideHandler(_ReadOfHandler):
     """A read in another thread. The handler may wait for it while it blocks the lent connection."""
@@ -186,7 +214,7 @@ class _ReadBesideHandler(_ReadOfHandler):
     def in_flow(self, ask: Callable[[], T]) -> T | None:
         loan, answer, has_begun = self.loan, Future[T | None](), threading.Event()
         # Without an edition, only one step on each connection is delayed.
-        owner = loan if loan.lender.rules.refuses(Hazard.STALE_READ) else loan.link
+        owner = loan if self.may_be_refused else loan.link
         in_turn = super().in_flow
 
         def unless_given_up() -> T | None:
@@ -227,7 +255,7 @@ def check_read(loan: Loan, connection: Any, text: str, parameters: Any) -> None:
         is_stale = read.written_tables and not read.has_same_rows
     except Exception:
         # Without an edition, a check that fails must not fail the handler.
-        if loan.lender.rules.refuses(Hazard.STALE_READ):
+        if read.may_be_refused:
             raise
         return
     if is_stale:

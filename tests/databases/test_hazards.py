@@ -53,11 +53,13 @@ def meets(url, steps_of, mode):
 
 @pytest.fixture
 def is_harmless(steps_of, mode):
-    def run(service, work, kept):
+    def run(service, work, kept, *, only_by_its_rows=False):
         steps = steps_of(service, mode.rules("east.late_lock"))
         steps.run(work)
         assert steps.commit() == kept
-        assert not any("refused from" in text for text in steps.shared.warnings)
+        # Only an edition repeats a query to compare its rows.
+        warns = only_by_its_rows and mode.value[0] is None
+        assert any("refused from" in text for text in steps.shared.warnings) is warns
 
     return run
 
@@ -231,14 +233,48 @@ def test_a_read_by_django_in_a_thread(meets, django_service):
 def test_a_read_that_misses_nothing_is_harmless(url, is_harmless, query):
     sql(url, "CREATE TABLE others ()")
     engine = new_engine(url, "psycopg")
-    is_harmless(Plain(url), lambda db: (db.execute(ADD), on(engine, query)), ["a"])
+    is_harmless(
+        Plain(url),
+        lambda db: (db.execute(ADD), on(engine, query)),
+        ["a"],
+        only_by_its_rows="notes" in query,
+    )
 
 
 @pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
 def test_an_asynchronous_read_that_misses_nothing_is_harmless(url, is_harmless, driver):
     engine, second = new_engine(url, driver), new_engine(url, driver)
     query = f"{COUNT} WHERE name = 'b'"
-    is_harmless(service_on(engine), lambda _: (on(engine, ADD), on(second, query)), ["a"])
+    is_harmless(
+        service_on(engine),
+        lambda _: (on(engine, ADD), on(second, query)),
+        ["a"],
+        only_by_its_rows=True,
+    )
+
+
+@pytest.mark.parametrize("source", ["public.notes", '"All notes"', "parent", "all_notes()"])
+def test_only_an_edition_repeats_or_plans_a_read_or_locks_its_rows(url, meets, source):
+    class Recording(psycopg.Cursor):
+        def execute(self, query, *values):
+            sent.append(query)
+            return super().execute(query, *values)
+
+    def work(db):
+        sent.clear()
+        db.execute(ADD)
+        on(engine, query)
+        assert sum(query in text for text in sent) == 1
+        locks = "SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND relation = 'notes'::regclass"
+        assert db.execute(f"{locks} AND mode = 'SIReadLock'").rowcount == 0
+
+    sql(url, 'CREATE VIEW "All notes" AS TABLE notes')
+    sql(url, "CREATE TABLE parent (); ALTER TABLE notes INHERIT parent")
+    sql(url, "CREATE FUNCTION all_notes() RETURNS SETOF notes STABLE LANGUAGE sql AS 'TABLE notes'")
+    engine = new_engine(url, "psycopg", connect_args={"cursor_factory": Recording})
+    query, sent = f"SELECT count(*) FROM {source}", []
+    service = type("Strict", (Plain,), {"transaction_isolation": "SERIALIZABLE"})(url)
+    meets("stale_read", service, work, "table notes", kept=["a"])
 
 
 def test_a_thread_may_read_while_its_handler_streams(url, is_harmless):

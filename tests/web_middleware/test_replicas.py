@@ -140,6 +140,18 @@ def test_an_unlisted_replica_keeps_its_snapshot(site_of, stack):
     assert site.run(work) == 0
 
 
+def test_a_read_that_cannot_be_corrected_is_not_repeated_for_its_warning(site_of):
+    def work(_):
+        site.execute(note("a"))
+        with transaction_on(site, "west") as execute:
+            execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+            execute(COUNT)
+            return execute("SELECT pg_stat_get_xact_numscans('notes'::regclass)").fetchone()[0]
+
+    site = site_of("flask psycopg")
+    assert (len(site.attempt(work)["warnings"]), site.found) == (1, 1)
+
+
 @pytest.mark.parametrize("stack", STACKS)
 def test_an_unlisted_replica_keeps_its_time_zone(site_of, stack):
     def work(_):
