@@ -1,6 +1,7 @@
 """What an operator is told about a database: before the first deploy, and after a migration."""
 
 import json
+import os
 
 import pytest
 from typer.testing import CliRunner
@@ -79,3 +80,19 @@ def test_a_table_that_lacks_only_its_latest_receipts_has_lost_commits(rig, ops):
     text = ops.command("settle", exit_code=1, as_json=False)
     assert "'east' has lost commits" in text
     assert "dropped" not in text
+
+
+@pytest.mark.parametrize(
+    ("url", "edition", "health"),
+    [
+        (None, None, "warn"),
+        ("", None, "warn"),
+        (lambda: os.environ["UNSET_URL"], None, "warn"),
+        ("no-url", None, "bad"),
+        (None, 2027, "bad"),
+    ],
+)
+@pytest.mark.postgres_only
+def test_only_an_edition_needs_the_url_of_every_database(rig, doctor, url, edition, health):
+    rig.east.url, rig.app_options = url, {"edition": edition}
+    assert [found for found, _ in doctor("database east")] == [health]
