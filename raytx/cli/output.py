@@ -5,6 +5,7 @@ error, 3 deployment unreachable.
 """
 
 import ctypes
+import io
 import json
 import os
 import re
@@ -64,6 +65,11 @@ STATE_STYLES = {
 
 
 def console() -> Console:
+    if isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.encoding.lower().startswith(
+        "utf"
+    ):
+        # Users' text may have characters that this encoding lacks.
+        sys.stdout.reconfigure(errors="backslashreplace")
     return Console(emoji=False, width=None if sys.stdout.isatty() else PIPE_WIDTH, highlight=False)
 
 

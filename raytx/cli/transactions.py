@@ -18,6 +18,7 @@ from raytx.admin.deployed import deployed_app, deployed_names, existing, import_
 from raytx.admin.failing_steps import failing_in
 from raytx.admin.label_names import unknown_label
 from raytx.admin.number_text import age, format_duration
+from raytx.admin.redriven import redriven_attempts
 from raytx.admin.returned_values import one_line, returned_values
 from raytx.admin.timeline import TimelineEvent, log_events
 from raytx.admin.waits import awaited, wait_json
@@ -75,14 +76,20 @@ def list_transactions(
         found = log.find(
             msgspec.structs.replace(query, after=after and log.identify(after, "--after"))
         )
-        values = returned_values(log, found)
+        values, redriven = returned_values(log, found), redriven_attempts(log, found)
         if not found:
             print_note(unknown_code_hint(query.code, log))
             print_note(unknown_label(query, log, lambda: deployed_app(place), is_hint=True))
     # JSON has no NaN or infinity, so these become null, as they do over HTTP.
     finite = msgspec.json.decode(msgspec.json.encode(values))
-    plain = [_summary_json(one) | {"value": finite.get(one.transaction)} for one in found]
-    table = transactions_table(found, time.time_ns() // 1_000_000, output.console().width, values)
+    plain = [
+        _summary_json(one)
+        | {"value": finite.get(one.transaction), "redriven_as": redriven.get(one.transaction, "")}
+        for one in found
+    ]
+    table = transactions_table(
+        found, time.time_ns() // 1_000_000, output.console().width, values, redriven
+    )
     reasons = [] if as_json else [*_parked_messages(found), *_failing_messages(place, found)]
     shown = Group(table, *reasons) if found else "no matching transactions"
     print_result({"transactions": plain}, shown, as_json=as_json)
@@ -93,6 +100,7 @@ def transactions_table(
     now_ms: int,
     width: int,
     values: Mapping[str, Any] | None = None,
+    redriven: Mapping[str, str] | None = None,
 ) -> Table:
     is_wide = width >= WIDE
     cells: dict[str, Callable[[TransactionSummary], Text | str]] = {
@@ -115,8 +123,9 @@ def transactions_table(
     if values:
         lines = {txn: one_line(value, _VALUE_CHARS_MAX) for txn, value in values.items()}
         cells["returned"] = lambda row: Text(lines.get(row.transaction, ""))
-        if not any(map(_reasons, found)):
-            cells = {name: cells[name] for name in cells if name not in ("code", "service/step")}
+    if redriven:
+        # Scripts search these rows for ids and states, so the mark is neither.
+        cells["note"] = lambda row: "redriven" if row.transaction in redriven else ""
     headers = [name for name in cells if width >= _WIDTH_NEEDED.get(name, 0)]
     return output.make_table(
         *headers, rows=([cells[name](summary) for name in headers] for summary in found)

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 from rich.console import Console
 
+from raytx.cli.output import print_result
 from raytx.cli.transactions import transactions_table
 from raytx.orchestrator.transaction_log.reader import TransactionSummary
 from raytx.orchestrator.wire.records import Parked
@@ -92,3 +93,19 @@ def test_a_wide_terminal_shows_more_columns() -> None:
     assert line.split("  ")[0] == ID
     for word in ("place_order v1", "order-1", "2023-11-14T22:10:00.000Z", "inventory/reserve"):
         assert word in line
+
+
+def test_values_and_redrives_only_add_columns_at_the_end() -> None:
+    def headers(*more):
+        table = transactions_table([at(0, state="committed", code="")], NOW, 200, *more)
+        return [column.header for column in table.columns]
+
+    assert headers({ID: 1}, {ID: "new"}) == [*headers(), "returned", "note"]
+
+
+@pytest.mark.parametrize("errors", ["strict", "surrogateescape"])
+def test_text_that_stdout_cannot_encode_is_escaped(errors: str, monkeypatch) -> None:
+    monkeypatch.setattr("sys.stdout", out := io.TextIOWrapper(io.BytesIO(), "ascii", errors))
+    table = transactions_table([at(0, business_key="café")], NOW, 200, {ID: "5 €"})
+    print_result({}, table, as_json=False)
+    assert all(word in out.buffer.getvalue() for word in (rb"caf\xe9", rb"5 \u20ac"))
