@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from raytx.orchestrator.storage.formats import StoreSchemas, schemas_of, stored_schemas
 from raytx.orchestrator.storage.owner_lock import is_locked
 from raytx.orchestrator.storage.place import (
     DIRECTORY_SCHEMA,
@@ -53,21 +54,7 @@ class DataDirectory(Place):
     def create_stores(
         self, services: Iterable[str], progress: Callable[[str], None] = lambda _: None
     ) -> Manifest:
-        known = self.manifest()
-        log = self._create("log", self.log_path, known.log if known else "", create_log, progress)
-        created = dict(known.services) if known else {}
-        for name in services:
-            created[name] = self._create(
-                name,
-                self.service_path(name),
-                created.get(name, ""),
-                partial(create_store, service=name),
-                progress,
-            )
-        manifest = Manifest(DIRECTORY_SCHEMA, log, created)
-        if manifest != known:
-            self.write_manifest(manifest)
-        return manifest
+        return self._create_stores(services, progress, stored_schemas(self))
 
     def open_log(self, run: str) -> SqliteLogTables:
         manifest = self.manifest()
@@ -118,11 +105,19 @@ class DataDirectory(Place):
     def load(
         self, snapshots: Mapping[str, StoreSnapshot], progress: Callable[[str], None]
     ) -> Manifest:
-        manifest = self.create_stores(filter(None, map(service_of, snapshots)))
+        schemas, services = (
+            schemas_of(snapshots[LOG_KIND]),
+            filter(None, map(service_of, snapshots)),
+        )
+        manifest = self._create_stores(services, lambda _: None, schemas)
         for kind, snapshot in snapshots.items():
             progress(kind)
-            name = service_of(kind)
-            with closing(self.open_service(name, "") if name else self.open_log("")) as tables:
+            tables = (
+                SqliteServiceTables(self.service_path(name), name, "", schema=schemas.service)
+                if (name := service_of(kind))
+                else SqliteLogTables(self.log_path, "", schema=schemas.log)
+            )
+            with closing(tables):
                 tables.load(kind, snapshot)
         return manifest
 
@@ -145,6 +140,25 @@ class DataDirectory(Place):
             for path in (self.log_path, *map(self.service_path, services))
             if path.exists() and not path.with_name(f"{path.name}.ballast").exists()
         ]
+
+    def _create_stores(
+        self, services: Iterable[str], progress: Callable[[str], None], schemas: StoreSchemas
+    ) -> Manifest:
+        known, new_log = self.manifest(), partial(create_log, schema=schemas.log)
+        log = self._create("log", self.log_path, known.log if known else "", new_log, progress)
+        created = dict(known.services) if known else {}
+        for name in services:
+            created[name] = self._create(
+                name,
+                self.service_path(name),
+                created.get(name, ""),
+                partial(create_store, service=name, schema=schemas.service),
+                progress,
+            )
+        manifest = Manifest(DIRECTORY_SCHEMA, log, created)
+        if manifest != known:
+            self.write_manifest(manifest)
+        return manifest
 
     def _create(
         self,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import importlib.util
+import logging
 import sys
 import threading
 import time
@@ -50,8 +51,10 @@ from raytx.orchestrator.rpc.framing import Payload, encode
 from raytx.orchestrator.rpc.gateway import ForwardedCall
 from raytx.orchestrator.runtime.own_deployment import is_actor_of
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.formats import conversion_notice
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import ask_to_end, is_local, wait_for_exit
+from raytx.orchestrator.telemetry.event_log import tell_program
 
 # How long an embedded deployment may take to stop after its last user has left.
 END_S_MAX = 40.0
@@ -392,6 +395,8 @@ def _start(
 ) -> Deployment:
     app_path, app, code = app_to_start(place, app_path, app)
     settings = settings or make_settings(**place.settings())
+    if notice := conversion_notice(place):
+        tell_program(logging.WARNING, "%s", notice)
     action = "starting Ray" if address is None else f"joining Ray at {address}"
     _announce(f"{action}, which takes a few seconds")
     quiet_until_s = time.monotonic() + QUIET_S

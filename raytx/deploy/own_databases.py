@@ -216,7 +216,7 @@ def _predates_engines(place: Place) -> bool:
     with suppress(RaytxError):
         if place.exists():
             found = data_version(place)
-            # A copy or a failed start converts the data, but leaves its version.
+            # A failed start may have converted the data, but leaves its version.
             return found.data_format < _FORMAT_WITH_ENGINES or found.raytx in ("0.2.0", "0.3.0")
     return False
 

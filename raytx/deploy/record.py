@@ -159,6 +159,11 @@ def actor_names(record: DeploymentRecord) -> list[str]:
     return [LOG_ACTOR, *services, *(shard_actor(index) for index in range(record.shards))]
 
 
+def marked(record: DeploymentRecord, mark: Callable[[str], str]) -> DeploymentRecord:
+    """Mark a new run and its namespace with a function of `wire.runs`."""
+    return replace(record, run=mark(record.run), namespace=mark(record.namespace))
+
+
 def with_definitions(record: DeploymentRecord, new: Definitions) -> DeploymentRecord:
     """Return the record of a run that begins to serve, remembering the code that it replaces."""
     before, previous = record.definitions, record.previous_code

@@ -79,15 +79,9 @@ def test_a_reader_follows_an_upgrade(stores) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["create_stores", "open_service"])
-def test_an_upgrade_that_is_killed_at_any_statement_can_be_run_again(
-    stores, how, monkeypatch
-) -> None:
+def test_an_upgrade_that_is_killed_at_any_statement_can_be_run_again(stores, monkeypatch) -> None:
     def upgrade() -> None:
-        if how == "create_stores":
-            stores.place.create_stores(["stock"])
-        else:
-            stores.place.open_service("stock", "run").close()
+        stores.place.open_service("stock", "run").close()
 
     found = set()
     for point in itertools.count():
@@ -101,7 +95,7 @@ def test_an_upgrade_that_is_killed_at_any_statement_can_be_run_again(
         assert (stores.rows(_LAYOUT), digests(stores)) == (stores.layout, stores.digests)
         downgrade(stores)
     assert point > 15
-    assert found == ({1} if how == "create_stores" else {1, SCHEMA_VERSION})
+    assert found == {1, SCHEMA_VERSION}
 
 
 def kill_after(patched, point: int) -> None:
@@ -175,6 +169,7 @@ def test_every_table_and_partition_gets_the_identity_that_a_publication_needs(st
 
 def test_an_upgrade_fences_running_owners_and_reports_no_loss(stores) -> None:
     stores.place.create_stores(["stock", "new"])
+    stores.place.open_service("new", "run").close()
     for owner in stores.owners:
         with pytest.raises(SupersededError):
             owner.turn(day=2)
@@ -182,10 +177,30 @@ def test_an_upgrade_fences_running_owners_and_reports_no_loss(stores) -> None:
 
 
 def test_an_older_program_refuses_migrated_tables(stores, monkeypatch) -> None:
-    stores.place.create_stores(["stock"])
+    stores.place.open_log("run").close()
     monkeypatch.setattr(schema, "SCHEMA_VERSION", SCHEMA_VERSION - 1)
     for use in (stores.place.read_log, stores.place.exists, lambda: stores.place.open_log("run")):
         with pytest.raises(
             DefiniteError, match=rf"E_STORE_REFUSED.*version {SCHEMA_VERSION}.*upgrade"
         ):
             use()
+
+
+@pytest.mark.parametrize("older", [1, SCHEMA_VERSION - 1], ids=["lacks tables", "has all tables"])
+def test_the_end_of_a_run_fences_its_owners_and_migrates_nothing(stores, older) -> None:
+    if older > 1:
+        stores.owners = stores.open(Log), stores.open(Service)
+        stores.rows(f"UPDATE deployment SET schema = {older}")
+    stores.place.end_run(["stock"])
+    for owner in stores.owners:
+        with pytest.raises(SupersededError):
+            owner.turn(day=1)
+    assert (version(stores), stores.losses()) == (older, [])
+
+
+def test_an_actor_of_a_replaced_run_neither_migrates_nor_fences(stores) -> None:
+    stores.place.begin_run("of-the-older-release")
+    with pytest.raises(DefiniteError, match="has been restarted"):
+        stores.place.open_log("replaced")
+    stores.owners[0].store.tables.confirm()
+    assert version(stores) == 1

@@ -5,7 +5,7 @@ from typing import Final
 
 from raytx.orchestrator.storage.sqlite.database import create_database
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files
-from raytx.orchestrator.storage.sqlite.migrations import Migration, statements
+from raytx.orchestrator.storage.sqlite.migrations import Migration, no_table_changes, statements
 from raytx.orchestrator.storage.tables import LOG_KIND, service_kind
 
 # This first schema never changes; alter tables with a migration. A change to the record schema also
@@ -158,15 +158,15 @@ LOG_MIGRATIONS: Final[tuple[Migration, ...]] = (
     _WAKES_BY_SAGA,
     _LABELS,
     # Format 10 changes no table, but earlier releases would ignore its new fields.
-    statements(),
+    no_table_changes,
     _VOTES,
     # Formats 14 to 24 change no table, but earlier releases would ignore their new fields.
-    statements(),
-    statements(),
-    statements(),
-    statements(),
-    statements(),
-    statements(),
+    no_table_changes,
+    no_table_changes,
+    no_table_changes,
+    no_table_changes,
+    no_table_changes,
+    no_table_changes,
 )
 # The oldest schema that readers accept: later migrations only added tables and indexes.
 READABLE_LOG_SCHEMA: Final = 3
@@ -202,20 +202,24 @@ STORE_MIGRATIONS: Final[tuple[Migration, ...]] = (
 ) WITHOUT ROWID"""
     ),
     # Formats 8 to 22 change no table of a service, but earlier releases would misread its data.
-    statements(),
-    statements(),
-    statements(),
-    statements(),
-    statements(),
-    statements(),
-    statements(),
-    statements(),
+    no_table_changes,
+    no_table_changes,
+    no_table_changes,
+    no_table_changes,
+    no_table_changes,
+    no_table_changes,
+    no_table_changes,
+    no_table_changes,
 )
 
 
-def create_log(path: Path, files: Files = REAL_FILES) -> str:
-    return create_database(path, LOG_SCHEMA, LOG_KIND, files, LOG_MIGRATIONS)
+def create_log(path: Path, files: Files = REAL_FILES, schema: int | None = None) -> str:
+    return create_database(path, LOG_SCHEMA, LOG_KIND, files, LOG_MIGRATIONS, schema=schema)
 
 
-def create_store(path: Path, service: str, files: Files = REAL_FILES) -> str:
-    return create_database(path, SCHEMA_SQL, service_kind(service), files, STORE_MIGRATIONS)
+def create_store(
+    path: Path, service: str, files: Files = REAL_FILES, schema: int | None = None
+) -> str:
+    return create_database(
+        path, SCHEMA_SQL, service_kind(service), files, STORE_MIGRATIONS, schema=schema
+    )

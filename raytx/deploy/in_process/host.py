@@ -7,6 +7,7 @@ gateway. Clients, including those of this process, then connect as they do to an
 from __future__ import annotations
 
 import ctypes
+import logging
 import threading
 import time
 from collections.abc import Callable
@@ -33,6 +34,7 @@ from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.settings import Settings, make_settings
 from raytx.orchestrator.errors import RaytxError, unreachable_error
 from raytx.orchestrator.rpc.gateway import Gateway
+from raytx.orchestrator.storage.formats import conversion_notice
 from raytx.orchestrator.storage.place import (
     Definitions,
     DeploymentRecord,
@@ -40,7 +42,12 @@ from raytx.orchestrator.storage.place import (
     Place,
     stopped,
 )
-from raytx.orchestrator.telemetry.event_log import EventSink, log_event, send_events_to
+from raytx.orchestrator.telemetry.event_log import (
+    EventSink,
+    log_event,
+    send_events_to,
+    tell_program,
+)
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
 # How long to wait for the services to apply decided transactions. Any that remain are finished at
@@ -169,6 +176,8 @@ class Host:
             place, manifest.log, app, self.app_path, settings, supervision=Supervision(code=code)
         )
         self.record = replace(record, in_process=True, workers={}, warnings=warnings)
+        if notice := conversion_notice(place):
+            tell_program(logging.WARNING, "%s", notice)
         place.begin_run(record.run)
         place.write_record(self.record)
         self._resources.callback(self._note_stop)

@@ -24,7 +24,7 @@ from raytx.deploy.leftovers import (
 )
 from raytx.deploy.own_databases import refuse_connected_original
 from raytx.deploy.ray_logs import keep_logs
-from raytx.deploy.record import POLL_S, actor_names, with_definitions
+from raytx.deploy.record import POLL_S, actor_names, marked, with_definitions
 from raytx.deploy.supervisor.launcher import Launcher, statuses_of
 from raytx.deploy.supervisor.ray_head import (
     Head,
@@ -48,6 +48,7 @@ from raytx.orchestrator.errors import DefiniteError, RaytxError, unreachable_err
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.rpc.ray_calls import RayTransport
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.formats import is_outdated
 from raytx.orchestrator.storage.place import (
     DeploymentRecord,
     DirectoryLock,
@@ -56,6 +57,7 @@ from raytx.orchestrator.storage.place import (
     stopped,
 )
 from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.wire.runs import of_upgrade
 
 _IN_THIS_PROGRAM = Supervision()
 
@@ -244,6 +246,8 @@ def start_deployment(
         refuse_connected_original(place, app, is_takeover=may_still_be_connected(place, last))
         settings = settings or make_settings(**place.settings())
         record = new_record(place, manifest.log, app, app_path, settings, supervision=supervision)
+        if is_outdated(place):
+            record = marked(record, of_upgrade)
         _begin_run(place, record, undo)
         progress("starting Ray" if address is None else f"joining Ray at {address}")
         head = _connect(place, record, app, address, progress, dashboard=dashboard)

@@ -48,9 +48,11 @@ from raytx.orchestrator.rpc.ray_calls import namespace_of
 from raytx.orchestrator.rpc.transport import LOG_ACTOR
 from raytx.orchestrator.shard.actor import Shard
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.formats import conversion_notice
 from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, Place
 from raytx.orchestrator.storage.sqlite.file_system import check_nodes
-from raytx.orchestrator.wire.runs import is_reload
+from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.wire.runs import is_reload, is_upgrade
 
 # The interval between status calls to a starting actor. Polling is needed because Ray provides no
 # event when the actor is ready.
@@ -173,12 +175,21 @@ class Launcher:
             raise config_error(text)
 
     def create_all(self, progress: Callable[[str], None]) -> None:
-        for name in actor_names(self.record):
-            self.create(name)
-        progress(f"starting {len(self._handles)} actors")
+        """Create the actors. In an upgrade, this waits and raises like `await_serving`."""
+        names = actor_names(self.record)
+        progress(f"starting {len(names)} actors")
+        if is_upgrade(self.record.run):
+            self._create_log_last(progress)
+        else:
+            for name in names:
+                self.create(name)
+
+    def announce_conversion(self) -> None:
+        if notice := conversion_notice(self.place):
+            log_event("converting", level="WARNING", message=notice)
 
     def create_standbys(self) -> None:
-        """Create the actors of a reload, which keeps the log."""
+        """Create all actors but the log."""
         for name in actor_names(self.record):
             if name != LOG_ACTOR:
                 self.create(name)
@@ -214,6 +225,14 @@ class Launcher:
     def await_standby(self, progress: Callable[[str], None], polled: Polled) -> None:
         """Like `await_serving`, but wait only until the actors have imported the app."""
         self._await("standby", progress, polled)
+
+    def _create_log_last(self, progress: Callable[[str], None]) -> None:
+        """Let the log convert the data only once every other actor has loaded the app."""
+        self.create_standbys()
+        self.await_standby(lambda _: None, lambda _: None)
+        self.announce_conversion()
+        progress("converting the data")
+        self.create(LOG_ACTOR)
 
     def _await(self, state: str, progress: Callable[[str], None], polled: Polled) -> None:
         patience, waiting, answer = Patience(START_S_MAX), dict(self._handles), None

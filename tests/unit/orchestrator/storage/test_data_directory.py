@@ -76,10 +76,10 @@ def test_a_new_service_gets_its_database_later(directory):
 
 
 def test_an_interrupted_creation_is_resumed(directory, monkeypatch):
-    def fail_at_shipping(path, service):
+    def fail_at_shipping(path, service, schema):
         if service == "shipping":
             raise OSError(28, "No space left on device")
-        return create_store(path, service)
+        return create_store(path, service, schema=schema)
 
     monkeypatch.setattr(data_directory, "create_store", fail_at_shipping)
     assert code_of(directory.create_stores, ["payment", "shipping"]) == (
