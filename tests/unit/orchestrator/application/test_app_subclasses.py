@@ -83,3 +83,11 @@ def test_a_subclass_can_still_declare_an_edition(kind):
     for unknown in (2999, "2027"):
         with pytest.raises(DefiniteError, match="edition: this release"):
             kind([], [], edition=unknown)
+
+
+def test_a_subclass_may_offer_its_services_as_attributes():
+    class Registry(App):
+        def __getattr__(self, name):
+            return self.by_service[name]
+
+    assert Registry([], []).edition is None
