@@ -1,11 +1,13 @@
 """A deploy names the services that an app no longer collects, and says how to keep them."""
 
+import re
+
 import pytest
 from pydantic import BaseModel
 
 from integration.user_programs import run
 from manual import write_examples
-from raytx import App, Flow, SerializableService, State, Tx, connect
+from raytx import App, Flow, SerializableService, State, Subflow, Tx, connect
 
 TOURS = """
 from flexible import miles
@@ -37,12 +39,16 @@ async def visit(tx: Tx, request: Visit) -> None:
     await tx.step("visits.count", request)
 
 
+@Flow.define(services=[Subflow(do=visit, undo=None)])
+async def tour(tx: Tx, request: Visit) -> None: ...
+
+
 @Flow.define(services=[])
 async def idle(tx: Tx, request: Visit) -> None: ...
 
 
 def test_a_service_that_is_left_out_is_reported_once_and_returns_with_its_data(tmp_path, caplog):
-    with connect(tmp_path, app=App(flows=[visit]), in_process=True) as client:
+    with connect(tmp_path, app=App(flows=[tour]), in_process=True) as client:
         client.submit(visit, {}).applied().answer()
     for _ in range(2):
         connect(tmp_path, app=App(flows=[idle]), in_process=True).close()
@@ -51,7 +57,7 @@ def test_a_service_that_is_left_out_is_reported_once_and_returns_with_its_data(t
     ) as client:
         assert client.query("visits", "count").answer() == 1
     connect(tmp_path, app=App(services=[], flows=[idle]), in_process=True).close()
-    assert caplog.text.count("App(..., extra_services=[visits])") == 1
+    assert re.findall(r"extra_services=\[(\w+)", caplog.text) == ["visits"]
 
 
 @pytest.mark.slow
