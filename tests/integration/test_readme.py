@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from integration.user_programs import RUN_S_MAX, run
+from integration.user_programs import run
 from manual import EXAMPLES, OUTPUTS, ROOT, TEXT, blocks, patched, write_examples
+from polling import WAIT_S
 from raytx import Operator, RefusedForNowError, connect
 
 RAYTX = ("-m", "raytx.cli.main")
@@ -106,7 +107,7 @@ def test_the_recipes_for_a_new_flow_version_and_an_operator_script_run(tmp_path:
 
             def approve(key: str) -> set[str]:
                 client.signal("approval", {"approved": True}, key=key).answer()
-                outcome = client.lookup(key=key).outcome(RUN_S_MAX)
+                outcome = client.lookup(key=key).outcome(WAIT_S)
                 assert outcome.committed
                 return set(outcome.results)
 
@@ -122,9 +123,9 @@ def test_the_recipes_for_a_new_flow_version_and_an_operator_script_run(tmp_path:
             withdraw("frozen")
             reload(only_second)
             assert run(tmp_path, "freeze.py") == OUTPUTS["freeze"]
-            assert client.lookup(key="frozen").outcome(RUN_S_MAX).code == "E_CANCELLED"
+            assert client.lookup(key="frozen").outcome(WAIT_S).code == "E_CANCELLED"
             with pytest.raises(RefusedForNowError, match="fraud alert"):
-                client.submit("withdraw", ann).outcome(RUN_S_MAX)
+                client.submit("withdraw", ann).outcome(WAIT_S)
             assert Operator(client).resume(saga="withdraw", who="ann")
             withdraw("resumed")
     finally:

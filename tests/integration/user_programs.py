@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-RUN_S_MAX = 150
+from polling import WAIT_S
 
 
 def run(where: Path, *arguments: str, fails: bool = False) -> list[str]:
@@ -22,7 +22,7 @@ def run(where: Path, *arguments: str, fails: bool = False) -> list[str]:
         env=environment,
         capture_output=True,
         text=True,
-        timeout=RUN_S_MAX,
+        timeout=WAIT_S,
         check=False,
     )
     assert bool(ended.returncode) == fails, ended.stdout + ended.stderr

@@ -221,7 +221,7 @@ def test_the_sql_that_doctor_prints_repairs_missing_grants(site, tmp_path, has_s
 
 def test_doctor_notices_a_member_that_may_not_assume_the_role(site, tmp_path):
     if int(sql(site.url, "SHOW server_version_num")) < 160_000:
-        pytest.skip("needs PostgreSQL 16; see .ci/other-postgres")
+        pytest.skip("needs PostgreSQL 16; see .ci/other-versions")
     site.serve()
     sql(site.url, f"REVOKE SET OPTION FOR {site.role} FROM {site.login}")
     ((_, remedy),) = doctor(tmp_path)
