@@ -172,6 +172,7 @@ def search(site: Site, request: Request) -> Response:
         text=text[:TEXT_LENGTH_MAX],
         found=listed,
         values=site.queries.values(listed),
+        redriven=site.queries.redriven(listed),
         more=more,
     )
 
@@ -199,6 +200,7 @@ def transactions(site: Site, request: Request) -> Response:
         filter_zone=(filters.zone or "UTC") if has_times else site.zone_name(request),
         found=found[: filters.limit],
         values=site.queries.values(found[: filters.limit]),
+        redriven=site.queries.redriven(found[: filters.limit]),
         more=len(found) > filters.limit,
         states=STATES,
         deployed=site.queries.deployed(),

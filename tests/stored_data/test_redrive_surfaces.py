@@ -145,6 +145,7 @@ def test_the_button_redrives_one_transaction_and_the_pages_link_the_attempts(cli
     assert (new in result, new in replaced, "Redrive…" in replaced) == (True, True, False)
     assert old in browser.get(f"/transactions/{new}").text
     assert old not in browser.get("/").text
+    assert f'{new}">redriven</a>' in browser.get("/transactions?state=aborted").text
 
 
 def test_the_bulk_action_covers_what_was_shown_and_what_was_included(client, browser) -> None:
