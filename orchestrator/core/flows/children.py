@@ -63,8 +63,10 @@ class Children:
             labels=tuple(sorted((dict(begun.labels) | labels_of(terms)).items())),
         )
 
-    def on_begun(self, txn: Transaction, begun: Begun) -> None:
+    def on_begun(self, txn: Transaction, begun: Begun | None) -> None:
         """Take the stored record, and warn if an `undo` cannot see the whole value of its `do`."""
+        if begun is None:
+            return
         txn.complete_begun(begun)
         call = begun.called_by
         if call and call.is_undo and txn.saga and (field := _lost_by(txn.saga, begun.input)):
@@ -99,7 +101,7 @@ class Children:
             has_fault=txn.fault is not None,
             has_called=txn.driver.has_called(txn),
             other_version=self._other_version(txn.begun) if txn.fault else 0,
-            hold=hold and hold.facts,
+            hold=hold.facts if hold else None,
             hold_message=hold.refusal.message if hold else "",
         )
         if abort := subflows.on_question(facts, terms):
