@@ -80,18 +80,18 @@ def _take_over(replicas: ReplicaSet, client: Client, kind: FaultKind) -> tuple[f
 
     with (
         psycopg.connect(os.environ["RAYTX_STOCK_URL"], autocommit=True) as db,
-        _repeating(order, CUSTOMERS) as orders_s,
-        _repeating(update, 1) as updates_s,
+        repeating(order, CUSTOMERS) as orders_s,
+        repeating(update, 1) as updates_s,
     ):
         time.sleep(STEADY_S)
         with replicas.lose_active(kind):
             order()
             time.sleep(STEADY_S)
-    return _longest_gap(orders_s), _longest_gap(updates_s)
+    return longest_gap(orders_s), longest_gap(updates_s)
 
 
 @contextmanager
-def _repeating(work: Callable[[], None], threads: int) -> Iterator[list[float]]:
+def repeating(work: Callable[[], None], threads: int) -> Iterator[list[float]]:
     """Repeat some work during a block, and collect the times at which it was done."""
     work()
     times_s, is_over = [time.monotonic()], threading.Event()
@@ -108,7 +108,7 @@ def _repeating(work: Callable[[], None], threads: int) -> Iterator[list[float]]:
         yield times_s
 
 
-def _longest_gap(times_s: list[float]) -> float:
+def longest_gap(times_s: list[float]) -> float:
     return max(later - earlier for earlier, later in pairwise(sorted(times_s)))
 
 
@@ -129,6 +129,16 @@ def _rate(client: Client) -> float:
     return len(works) / place_all(client, works, IN_FLIGHT).wall_s
 
 
+def create_databases(server: PostgresServer) -> None:
+    """Create the app's two databases, and put their URLs into the environment."""
+    for name in ("stock", "wallets"):
+        server.sql(f"CREATE DATABASE {name}")
+        url = server.url.replace("/postgres?", f"/{name}?")
+        os.environ[f"RAYTX_{name.upper()}_URL"] = url
+        with psycopg.connect(url) as db:
+            db.execute(SCHEMA.encode())
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--repeats", type=int, default=5)
@@ -140,12 +150,7 @@ def main() -> None:
         PostgresServer(options.dir, max_prepared_transactions="128", max_connections="200") as own,
     ):
         os.environ.update(XDG_STATE_HOME=folder, PYTHONPATH=str(Path(__file__).parents[1]))
-        for name in ("stock", "wallets"):
-            own.sql(f"CREATE DATABASE {name}")
-            url = own.url.replace("/postgres?", f"/{name}?")
-            os.environ[f"RAYTX_{name.upper()}_URL"] = url
-            with psycopg.connect(url) as db:
-                db.execute(SCHEMA.encode())
+        create_databases(own)
         with ReplicaSet(server.url, APP, Path(folder), servers=[server]) as replicas:
             measure_takeovers(replicas, options.repeats)
         # This replica has no link that can be cut, because such a link slows it down.

@@ -1,7 +1,7 @@
 """Follows the manual through an operator's year, under load from gunicorn.
 
 Run it by name, with -s to see each pause beside the processes' output. It needs the repository's
-history, because it begins on the previous release.
+history, because it begins on a release with an older data format.
 """
 
 import os
@@ -20,6 +20,7 @@ import httpx2
 import psycopg
 import pytest
 
+from benchmarks.releases import OLDER_FORMAT, source_of
 from databases.banks import new_database, sql
 from manual import ROOT
 from polling import until
@@ -29,7 +30,8 @@ from raytx.testing.postgres_server import PostgresServer
 from release.envelopes import banks_server
 from web_services.web_banks import SECRET
 
-PREVIOUS, PREVIOUS_VERSION = "417db3c4", "0.6.0"
+# The version of `OLDER_FORMAT`.
+PREVIOUS_VERSION = "0.6.0"
 PATIENCE_S = 300
 PAUSE_S_MIN = 1.0
 ENTRIES = """CREATE TABLE entries (number int PRIMARY KEY); GRANT ALL ON entries TO app;
@@ -97,7 +99,10 @@ class Operations(ExitStack):
     def start(self, folder):
         self.folder, self.numbers, self.replicas = folder, count(), []
         self.http = self.enter_context(httpx2.Client(trust_env=False, timeout=PATIENCE_S))
-        self.paths = {__version__: _path_of(ROOT), PREVIOUS_VERSION: _path_of(_unpack(folder))}
+        self.paths = {
+            __version__: _path_of(ROOT),
+            PREVIOUS_VERSION: _path_of(source_of(OLDER_FORMAT, folder)),
+        }
         self.server = self.enter_context(PostgresServer(fsync="off"))
         self.services = self.enter_context(banks_server())
         self.databases = [new_database(self.services, ENTRIES) for _ in range(2)]
@@ -140,39 +145,28 @@ class Operations(ExitStack):
         self.replicas.append(new := self.start_replica(version))
         until(lambda: self.probe(new) in ("active", "standby"), timeout_s=PATIENCE_S)
 
-    def roll_out(self):
-        for _ in range(2):
-            self.add_replica()
-            assert self.replicas.pop(0).stop() == 0
-
-    def stop_replicas(self, version=__version__):
-        assert [self.replicas.pop().stop() for _ in range(2)] == [0, 0]
-        self.raytx("down", version=version)
-
-    def upgrade_replicas(self, version):
-        """The data format has changed, so the old replicas must stop first."""
-        early = self.start_replica(version)
-        assert (early.process.wait(PATIENCE_S), "cannot join" in early.output) == (2, True)
-        self.stop_replicas(PREVIOUS_VERSION)
-        self.raytx("backup", str(self.folder / "backup"), version=PREVIOUS_VERSION)
+    def roll_out(self, version=__version__):
         for _ in range(2):
             self.add_replica(version)
+            assert self.replicas.pop(0).stop() == 0
 
-    def raytx(self, *words, version=__version__):
-        command = Program(self, words[0], ["raytx.cli.main", *words], self.paths[version])
+    def stop_replicas(self):
+        assert [self.replicas.pop().stop() for _ in range(2)] == [0, 0]
+        self.raytx("down")
+
+    def upgrade_replicas(self, version):
+        self.raytx("backup", str(self.folder / "backup"))
+        self.replicas.sort(key=lambda replica: self.probe(replica) == "active")
+        self.roll_out(version)
+
+    def raytx(self, *words):
+        command = Program(self, words[0], ["raytx.cli.main", *words], self.paths[__version__])
         assert command.process.wait(PATIENCE_S) == 0, command.output
         return command.output
 
     def entries(self):
         query = "SELECT coalesce(array_agg(number ORDER BY number), '{}') FROM entries"
         return [sql(url, query) for url in self.databases]
-
-
-def _unpack(folder):
-    (tree := folder / PREVIOUS).mkdir()
-    packed = subprocess.run(["git", "archive", PREVIOUS], cwd=ROOT, check=True, capture_output=True)
-    subprocess.run(["tar", "-x", "-C", tree], input=packed.stdout, check=True)
-    return tree
 
 
 def _path_of(tree):

@@ -1,0 +1,128 @@
+"""Runs commands and replicas of earlier releases beside this one. It needs the git history."""
+
+import http.client
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack, closing, suppress
+from itertools import count
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import psutil
+
+from benchmarks.orders import PATIENCE_S
+from raytx.deploy.record import poll
+from raytx.loadgen.chaos.ray_cluster import free_port
+
+# The commits of the previous release, and of the last one with an older data format.
+PREVIOUS: Final = "ed59cc13"
+OLDER_FORMAT: Final = "417db3c4"
+# Stands for the working tree.
+CURRENT: Final = "current"
+_ROOT: Final = Path(__file__).parents[1]
+_HOST: Final = "127.0.0.1"
+
+
+class ReleaseReplica(NamedTuple):
+    process: subprocess.Popen[bytes]
+    log: Path
+    port: int
+
+    def role(self) -> str:
+        """Return the answer of `/ready`, or raise `ChildProcessError` if the replica has exited."""
+        if self.process.poll() is not None:
+            raise ChildProcessError(self.log.read_text())
+        with suppress(OSError), closing(http.client.HTTPConnection(_HOST, self.port, 10)) as page:
+            page.request("GET", "/ready")
+            return page.getresponse().read().decode().strip()
+        return "starting"
+
+    def await_role(self, *roles: str) -> None:
+        if poll(self.role, roles.__contains__, PATIENCE_S) not in roles:
+            raise TimeoutError(self.log.read_text())
+
+    def stop(self) -> int:
+        return _stop(self.process)
+
+
+class ReleaseSite(ExitStack):
+    """The processes of one deployment, which end with the `with` block.
+
+    `app` is an attribute of `module`, a file that imports nothing else from this repository.
+    Sites may share a `folder`, and the releases that were unpacked there.
+    """
+
+    _numbers = count()
+
+    def __init__(self, folder: Path, data: str, module: Path, app: str = "app") -> None:
+        super().__init__()
+        self.data, self.app_path, self._folder = data, f"{module.stem}:{app}", folder
+        self.code = folder / "app"
+        self.code.mkdir(exist_ok=True)
+        shutil.copy(module, self.code)
+
+    def raytx(self, release: str, *words: str) -> str:
+        """Run a command and return its output, or raise `ChildProcessError` if it fails."""
+        process, log = self._spawn(release, words)
+        if process.wait(PATIENCE_S):
+            raise ChildProcessError(log.read_text())
+        return log.read_text()
+
+    def start(self, release: str, *options: str) -> ReleaseReplica:
+        port = free_port(_HOST)
+        words = ["up", "--foreground", "--app", self.app_path, "--listen", f"{_HOST}:{port}"]
+        home = self._folder / f"machine-{next(self._numbers)}"
+        process, log = self._spawn(release, [*words, *options], XDG_STATE_HOME=str(home))
+        return ReleaseReplica(process, log, port)
+
+    def add(self, *releases: str) -> list[ReleaseReplica]:
+        """Start replicas at the same time, and wait until all are ready."""
+        replicas = [self.start(release) for release in releases]
+        for replica in replicas:
+            replica.await_role("active", "standby")
+        return replicas
+
+    def _spawn(
+        self, release: str, words: Sequence[str], **variables: str
+    ) -> tuple[subprocess.Popen[bytes], Path]:
+        log = self._folder / f"{next(self._numbers)}-{release}-{words[0]}.log"
+        tree = source_of(release, self._folder)
+        with log.open("wb") as output:
+            process = subprocess.Popen(  # noqa: S603 - this interpreter, this package
+                [sys.executable, "-m", "raytx.cli.main", *words],
+                env=os.environ | {"PYTHONPATH": str(tree), "RAYTX_DATA": self.data} | variables,
+                cwd=self.code,
+                stdout=output,
+                stderr=output,
+            )
+        self.callback(_stop, process)
+        return process, log
+
+
+def source_of(release: str, folder: Path) -> Path:
+    """Return the source tree of a release, which is unpacked into `folder` if necessary."""
+    if release == CURRENT:
+        return _ROOT
+    if not (tree := folder / release).exists():
+        tree.mkdir()
+        packed = subprocess.check_output(["git", "archive", release], cwd=_ROOT)  # noqa: S603, S607 - a commit
+        subprocess.run(["tar", "-x"], cwd=tree, input=packed, check=True)  # noqa: S607 - on the PATH
+    return tree
+
+
+def hand_over(active: ReleaseReplica, successor: ReleaseReplica, rival: ReleaseReplica) -> None:
+    """Stop the active replica. The rival standby is held back only until it has lost the race."""
+    with ExitStack() as stack:
+        for supervisor in psutil.Process(rival.process.pid).children():
+            supervisor.suspend()
+            stack.callback(supervisor.resume)
+        active.process.terminate()
+        successor.await_role("active")
+
+
+def _stop(process: subprocess.Popen[bytes]) -> int:
+    process.terminate()
+    return process.wait(PATIENCE_S)

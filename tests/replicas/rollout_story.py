@@ -1,0 +1,230 @@
+"""Real replicas of earlier releases and of this one take over from each other, under load.
+
+Run it by name, with -s to see each step. It needs the repository's history.
+"""
+
+import sys
+import time
+from collections import Counter
+from contextlib import contextmanager
+from itertools import count
+from pathlib import Path
+
+import psycopg
+import pytest
+from typer.main import get_command
+from typer.testing import CliRunner
+
+from benchmarks.paired_runs import say
+from benchmarks.releases import CURRENT, OLDER_FORMAT, PREVIOUS, ReleaseSite, hand_over
+from benchmarks.replicas import longest_gap, repeating
+from polling import WAIT_S, until
+from raytx import __version__, connect
+from raytx.cli.main import cli
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.formats import data_version, is_outdated
+from raytx.testing.postgres_server import PostgresServer
+from replicas import rollout_shop
+
+CALLERS = 6
+# Each command, with its exit code on a running and on a stopped deployment of the older format.
+COMMANDS = {
+    "doctor --no-ray": (0, 0),
+    "status": (0, 3),
+    "top --once": (0, 3),
+    "metrics": (0, 3),
+    "list": (0, 0),
+    "show {sleeper}": (0, 0),
+    "holds sales": (0, 0),
+    "watch --for 0.1": (0, 0),
+    "acts": (0, 0),
+    "query sales sold": (0, 3),
+    "export {folder}/export": (0, 0),
+    "changes": (0, 0),
+    "audit": (0, 0),
+    "reconcile": (0, 0),
+    "submit {order} --flow reserve": (0, 3),
+    "start {order} --flow reserve": (0, 3),
+    "signal ended verdict true": (2, 3),
+    "retry ended": (1, 3),
+    "redrive ended --yes": (2, 3),
+    "cancel ended": (1, 3),
+    "resolve ended add --reason test": (1, 3),
+    "forget ended --yes": (0, 3),
+    "pause --flow release --reason test": (0, 3),
+    "resume --flow release": (0, 3),
+    "pin buy --version 1 --reason test": (0, 3),
+    "unpin buy": (0, 3),
+    "catch-up none --skip": (2, 3),
+    "reload --check": (0, 0),
+    "reload": (0, 3),
+    "settle": (0, 0),
+    "settle --accept-loss entries": (0, 0),
+    "backup {folder}/backup": (0, 0),
+    "copy {data} {copy}": (2, 0),
+    "down": (0, 0),
+}
+# These start a deployment, use none, or serve pages from the same readers until they are stopped.
+LEFT_OUT = {"up", "serve", "load", "chaos", "demo", "test", "console"}
+
+
+class RolloutShop:
+    """Places orders, and remembers whether each must commit."""
+
+    def __init__(self, site, server, charges):
+        self.site, self.server, self._charges = site, server, charges
+        self.place, self.commits, self._numbers = place_at(site.data), {}, count()
+        self.order_file = str(charges.with_name("order.json"))
+        Path(self.order_file).write_text('{"key": "x", "input": {"name": "x"}}')
+
+    def connect(self):
+        self.client = self.site.enter_context(connect(self.site.data, start=False))
+
+    def sleepers(self, number=4):
+        names = [f"sleeper-{next(self._numbers)}" for _ in range(number)]
+        for name in names:
+            self.client.submit("buy", {"name": name}, key=name).waiting().answer(WAIT_S)
+        return names
+
+    def wake(self, names):
+        """Accept every other order, and reject the rest."""
+        for at, name in enumerate(names):
+            self.commits[name] = at % 2 == 0
+            self.client.signal("verdict", self.commits[name], key=name).answer(WAIT_S)
+            self.client.lookup(key=name).applied().answer(WAIT_S)
+
+    def buy(self):
+        self.commits[name := f"order-{next(self._numbers)}"] = True
+        outcome = self.client.submit("buy", {"name": name}, key=name).outcome(WAIT_S)
+        assert outcome.committed, outcome
+
+    @contextmanager
+    def under_load(self, step):
+        with repeating(self.buy, CALLERS) as orders_s:
+            time.sleep(2)
+            yield
+            self.buy()
+            time.sleep(2)
+        found, pause_s = data_version(self.place).describe(), longest_gap(orders_s)
+        say(f"{step}: {len(orders_s)} orders, longest pause {pause_s:.1f} s; {found}")
+
+    def check_books(self, *, has_subflow=False, other_entries=()):
+        ended = {name: self.client.lookup(key=name).applied() for name in self.commits}
+        assert {name: one.answer(WAIT_S).committed for name, one in ended.items()} == self.commits
+        sold = [name for name, commits in self.commits.items() if commits]
+        due = [*other_entries, *((name, "sold") for name in sold)]
+        if has_subflow:
+            due += [(name, "reserved") for name in self.commits]
+            due += [(name, "released") for name in self.commits.keys() - sold]
+        until(self._entries, Counter(due))
+        until(lambda: self._calls("captured"), Counter(sold))
+        until(lambda: self._calls("voided"), Counter(self.commits.keys() - sold))
+        assert self._calls("authorized") == Counter(self.commits.keys())
+        assert self.client.query("sales", "sold").answer() == len(sold)
+        until(self.prepared, 0)
+        say(f"{len(sold)} orders have committed once, and {len(ended) - len(sold)} were rejected")
+
+    def prepared(self):
+        return self.server.sql("SELECT count(*) FROM pg_prepared_xacts")
+
+    def _entries(self):
+        with psycopg.connect(self.server.url) as db:
+            return Counter(db.execute("TABLE entries"))
+
+    def _calls(self, what):
+        return Counter(path.name.split()[0] for path in self._charges.glob(f"*.{what}"))
+
+
+@pytest.fixture
+def shop(postgres_installed, request, tmp_path, monkeypatch):
+    (charges := tmp_path / "charges").mkdir()
+    with PostgresServer(fsync="off", max_prepared_transactions="64") as server:
+        server.sql(rollout_shop.SCHEMA)
+        data = (
+            str(tmp_path / "data") if getattr(request, "param", "") == "directory" else server.url
+        )
+        monkeypatch.setenv("CHARGES", str(charges))
+        monkeypatch.setenv("RAYTX_ENTRIES_URL", server.url)
+        with ReleaseSite(tmp_path, data, Path(rollout_shop.__file__)) as site:
+            yield RolloutShop(site, server, charges)
+    sys.modules.pop("rollout_shop", None)
+
+
+def test_replicas_roll_forward_from_the_previous_release_and_back(shop, monkeypatch):
+    monkeypatch.setenv("HAS_SUBFLOW", "1")
+    (old,) = shop.site.add(PREVIOUS)
+    shop.connect()
+    of_old, before = shop.sleepers(), data_version(shop.place)
+    (new,) = shop.site.add(CURRENT)
+    with shop.under_load("forward"):
+        assert old.stop() == 0
+    assert data_version(shop.place) == (__version__, before.data_format) != before
+    shop.wake(of_old[:2])
+    of_new = shop.sleepers()
+    shop.site.raytx(PREVIOUS, "submit", shop.order_file, "--flow", "reserve")
+    shop.site.add(PREVIOUS)
+    with shop.under_load("back"):
+        assert new.stop() == 0
+    assert data_version(shop.place) == before
+    shop.wake(of_old[2:] + of_new)
+    shop.check_books(has_subflow=True, other_entries=[("x", "reserved")])
+    say(shop.site.raytx(PREVIOUS, "audit"))
+
+
+def test_only_a_fit_replica_converts_older_data_and_the_old_standby_exits(shop):
+    (first,) = shop.site.add(OLDER_FORMAT)
+    shop.connect()
+    sleepers = shop.sleepers()
+    unfit = shop.site.start(CURRENT, "--app", "rollout_shop:unfit_app")
+    until(lambda: unfit.role().startswith("unfit"))
+    with shop.under_load("an unfit standby frees the rows, and the old release returns"):
+        first.process.kill()
+        until(lambda: shop.server.sql("SELECT run FROM raytx.deployment").endswith("_fence"))
+        until(shop.prepared, 0)
+        (active,) = shop.site.add(OLDER_FORMAT)
+    assert unfit.stop() == 0
+
+    standby, new = shop.site.add(OLDER_FORMAT, CURRENT)
+    assert is_outdated(shop.place)
+    assert "once it is active, this replica converts" in new.log.read_text()
+    with shop.under_load("forward"):
+        hand_over(active, new, standby)
+    assert (active.process.wait(WAIT_S), is_outdated(shop.place)) == (0, False)
+    assert standby.process.wait(WAIT_S) in (2, 3)
+    assert "upgrade raytx" in standby.log.read_text()
+    with pytest.raises(ChildProcessError, match="upgrade raytx"):
+        shop.site.raytx(OLDER_FORMAT, "submit", shop.order_file, "--flow", "buy")
+    shop.wake(sleepers)
+    shop.check_books()
+    say(shop.site.raytx(CURRENT, "audit"))
+
+
+@pytest.mark.parametrize("shop", ["directory", "postgres"], indirect=True)
+def test_the_older_release_starts_after_every_command(shop, tmp_path, monkeypatch):
+    assert {line.split()[0] for line in COMMANDS} == get_command(cli).commands.keys() - LEFT_OUT
+    site, copy = shop.site, f"{shop.server.url}&schema=copied"
+    monkeypatch.setenv("RAYTX_DATA", site.data)
+    site.callback(site.raytx, CURRENT, "down")
+    site.raytx(OLDER_FORMAT, "up", "--no-dashboard", "--app", site.app_path)
+    shop.connect()
+    sleepers, before, unexpected = shop.sleepers(), data_version(shop.place), []
+    shop.client.submit("release", {"name": "y"}, key="ended").applied().answer(WAIT_S)
+    shop.client.close()
+    for at, state in enumerate(("running", "stopped")):
+        (folder := tmp_path / state).mkdir()
+        for line, exit_codes in COMMANDS.items():
+            words = line.format(
+                sleeper=sleepers[0], order=shop.order_file, folder=folder, data=site.data, copy=copy
+            )
+            done = CliRunner().invoke(cli, words.split(), catch_exceptions=False)
+            if done.exit_code != exit_codes[at] or "Usage:" in done.output:
+                unexpected.append(f"{state}: {line}: {done.exit_code}: {done.output[-400:]}")
+            assert data_version(shop.place) == before, line
+    assert not unexpected, "\n".join(unexpected)
+    for other in (copy, str(tmp_path / "running/backup")):
+        site.raytx(OLDER_FORMAT, "audit", "--data", other)
+    site.raytx(OLDER_FORMAT, "up", "--no-dashboard")
+    shop.connect()
+    shop.wake(sleepers)
+    shop.check_books(other_entries=[("x", "reserved"), ("y", "released")])
+    site.raytx(OLDER_FORMAT, "audit")
