@@ -109,7 +109,7 @@ def test_a_worker_that_dies_ends_the_search_with_advice() -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_signal_inside_a_flow_stops_the_test_without_a_report(number) -> None:
+def test_a_signal_inside_a_flow_stops_the_test_without_a_finding(number) -> None:
     call, pending = FlowRun._call, [number]
 
     async def interrupted(run):
@@ -120,7 +120,8 @@ def test_a_signal_inside_a_flow_stops_the_test_without_a_report(number) -> None:
     command = "test simulation.generated:flow --only simulator --seeds 1"
     with patch.object(FlowRun, "_call", interrupted):
         result = CliRunner().invoke(cli, command.split())
-    assert (result.exit_code, result.stdout) == (130, "")
+    assert result.exit_code == 130
+    assert result.stdout.endswith("interrupted: these are the results so far\n")
 
 
 def swallows_a_signal(seed: int, variation: str) -> Run:

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import gc
+import re
 import warnings
 from datetime import timedelta
+from queue import SimpleQueue
+from unittest.mock import MagicMock
 
 import pytest
 
+from polling import WAIT_S
 from raytx import App, Saga, Service, State, Step, Tx
 from raytx.cli import testing as prove
-from raytx.testing import Options, Simulator, Workload, given, run_all, sweep
+from raytx.testing import Options, Simulator, Workload, given, run_all, run_report, sweep
 from raytx.testing.simulation import crash_sweep, simulator
 from raytx.testing.simulation.event_loop import SimulatedLoop
 from raytx.testing.simulation.guarantees import Guarantee
@@ -131,7 +135,7 @@ def test_raytx_test_names_the_exception_of_a_handler_above_a_short_trace(part, m
     monkeypatch.setattr(crash_sweep, "CASES_MAX", 1)
     monkeypatch.setattr(simulator, "_SHRINK_RUNS_MAX", 0)
     plan = run_all.CheckPlan(f"{__name__}:broken", parts=(part,), seeds=2, pairs=0)
-    (text,) = run_all.to_json(plan, run_all.run_all(plan))["violations"]
+    (text,) = run_report.to_json(plan, run_all.run_all(plan))["violations"]
     assert RAISED_AT in text.partition(" ms  ")[0]
     assert len(text.splitlines()) < 50
 
@@ -142,16 +146,23 @@ def test_a_difference_from_the_serial_run_names_its_likely_cause() -> None:
         scenario.expect("COMMITTED")
 
 
-def test_the_sweep_reports_its_progress(monkeypatch, capsys) -> None:
-    monkeypatch.setattr(prove, "PROGRESS_S", 0)
+def test_every_part_reports_its_progress(monkeypatch) -> None:
     monkeypatch.setattr(crash_sweep, "CASES_MAX", 1)
     monkeypatch.setattr(crash_sweep, "MESSAGE_FAULTS", ())
-    results = prove._run(run_all.CheckPlan(LOCKING, parts=("sweep",), pairs=0))
+    monkeypatch.setattr("raytx.testing.contract.flows.HASH_SEEDS", ())
+    lines = []
+    results = run_all.run_all(run_all.CheckPlan(LOCKING, pairs=0, seeds=1), lines.append)
     runs = sum(results.sweeps["send"].trials.values())
-    heading, *lines = capsys.readouterr().err.splitlines()
-    assert heading == f"{LOCKING}: sweep"
-    assert lines == [f"send: crash sweep, case 1 of 1, {n} runs" for n in range(2, runs + 1)]
-    assert lines
+    assert "send: contract, 2 runs of the flow" in lines
+    assert re.fullmatch(rf"send: crash sweep, {runs} runs; \d schedules, \d+ faults", lines[-1])
+
+
+def test_a_log_gets_the_hint_once_and_the_progress_regularly(monkeypatch) -> None:
+    monkeypatch.setattr(prove, "PROGRESS_S", 0.001)
+    lines = SimpleQueue()
+    with prove._progress_shown(MagicMock(is_terminal=False, print=lines.put), "a hint"):
+        hint, *others = (lines.get(timeout=WAIT_S) for _ in range(3))
+    assert (hint, [line.partition(" s: ")[2] for line in others]) == ("a hint", ["starting"] * 2)
 
 
 def test_an_interrupted_test_does_not_warn_about_coroutines(monkeypatch) -> None:
