@@ -374,7 +374,11 @@ def _sheets(data: bytes, wanted: str | None) -> list[Table]:
                 f"--sheet: there is no sheet {wanted!r}; the sheets are "
                 f"{', '.join(map(repr, names))}"
             )
-        sheets = {name: book.get_sheet_by_name(name) for name in names if wanted in {None, name}}
+        sheets = {
+            name: book.get_sheet_by_name(name, load_merged_cells=False)
+            for name in names
+            if wanted in {None, name}
+        }
     except CalamineError as error:
         raise TableError(f"it is a workbook that cannot be read: {error}") from None
     return [
