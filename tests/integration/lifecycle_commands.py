@@ -9,10 +9,9 @@ from pathlib import Path
 
 from typer.testing import CliRunner
 
+from polling import WAIT_S
 from raytx.cli.main import cli
 from raytx.orchestrator.storage.data_directory import DataDirectory
-
-UP_S_MAX = 120.0
 
 
 class LifecycleCommands:
@@ -30,7 +29,7 @@ class LifecycleCommands:
         command = self.command(*arguments)
         if arguments[0] in {"up", "down"}:
             done = subprocess.run(
-                command, capture_output=True, text=True, timeout=UP_S_MAX, check=False
+                command, capture_output=True, text=True, timeout=WAIT_S, check=False
             )
             code = done.returncode
         else:

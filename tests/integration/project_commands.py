@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 
-RUN_S_MAX = 120.0
+from forked_commands import run_command
 
 
 def raytx(data: Path, *arguments: str, expect: int = 0) -> dict:
-    command = [sys.executable, "-m", "raytx.cli.main", *arguments, "--data", str(data), "--json"]
-    done = subprocess.run(
-        command, cwd=data.parent, capture_output=True, text=True, timeout=RUN_S_MAX, check=False
-    )
+    return result_of(run_command(*arguments, "--data", data, "--json", cwd=data.parent), expect)
+
+
+def result_of(done: subprocess.CompletedProcess[str], expect: int) -> dict:
     assert done.returncode == expect, (
-        f"{arguments}: {done.returncode}\n{done.stdout}\n{done.stderr}"
+        f"{done.args}: {done.returncode}\n{done.stdout}\n{done.stderr}"
     )
     return json.loads(done.stdout or done.stderr.splitlines()[-1])

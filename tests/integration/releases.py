@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import subprocess
 import sys
 import threading
@@ -12,6 +11,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
 
+from forked_commands import run_command
+from integration.project_commands import result_of
 from polling import WAIT_S, until
 from raytx import Client, RaytxError
 from raytx.orchestrator.storage.engines import place_at
@@ -132,7 +133,11 @@ class Releases:
         )
 
     def raytx(self, *words: str, expect: int = 0) -> dict:
-        return finish(self.start(*words), expect)
+        if self.prefix or self.environment:
+            return finish(self.start(*words), expect)
+        return result_of(
+            run_command(*words, "--data", self.data, "--json", cwd=self.folder), expect
+        )
 
     def up(self, *words: str) -> None:
         self.raytx("up", "--app", f"{self.module}:app", "--no-dashboard", *words)
@@ -153,9 +158,10 @@ class Releases:
 
 
 def finish(command: subprocess.Popen[str], expect: int = 0) -> dict:
-    output, errors = command.communicate(timeout=WAIT_S)
-    assert command.returncode == expect, f"{command.args}\n{output}\n{errors}"
-    return json.loads(output or errors.splitlines()[-1])
+    outputs = command.communicate(timeout=WAIT_S)
+    return result_of(
+        subprocess.CompletedProcess(command.args, command.returncode, *outputs), expect
+    )
 
 
 def release_of(client: Client) -> int:

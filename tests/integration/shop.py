@@ -23,7 +23,6 @@ STOCK = 1_000_000
 CREDIT = 1_000_000_000
 # An account with 10 pounds
 POOR = "12748"
-SETTLE_S = 30
 REST_S = 5
 _NUMBERS = itertools.count(1)
 
@@ -94,7 +93,7 @@ class Shop:
 
         It polls, because no event signals the end of a transaction.
         """
-        end_s = time.monotonic() + SETTLE_S
+        end_s = time.monotonic() + WAIT_S
         while True:
             report = audit(self.deployment.data_dir, self.deployment.app).to_json()
             assert report["ok"], report

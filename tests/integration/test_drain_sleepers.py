@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from app_folders import in_own_folder
 from polling import WAIT_S
 from raytx import connect
 from raytx.cli.lifecycle import _report_lines
@@ -22,9 +23,10 @@ def sleepers(place: DataDirectory) -> int:
 
 
 @pytest.mark.slow
-def test_a_drain_leaves_sleepers_asleep(tmp_path: Path) -> None:
+def test_a_drain_leaves_sleepers_asleep(tmp_path: Path, monkeypatch) -> None:
+    app = in_own_folder("system.deploy.check.hostel_flow:app", tmp_path, monkeypatch)
     place = DataDirectory(tmp_path / "data")
-    with connect(place.path, app="system.deploy.check.hostel_flow:app") as client:
+    with connect(place.path, app=app) as client:
         client.submit("stay", {"guest": "waits"})
         assert client.submit("stay", {"guest": "ends"}).outcome(WAIT_S).committed
         end_s = time.monotonic() + WAIT_S

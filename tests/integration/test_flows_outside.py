@@ -12,7 +12,8 @@ import pytest
 from typer.testing import CliRunner
 
 from built_commands import build_cli
-from integration.shop import SETTLE_S, running
+from integration.shop import running
+from polling import WAIT_S
 from raytx import Client, IndefiniteError, Settings, connect
 from raytx.orchestrator.definitions.settings import Transport
 from raytx.orchestrator.storage.place import WEBHOOKS
@@ -20,7 +21,7 @@ from raytx.serve import create_app
 from system.serve.webhook_receiver import SECRET, receiver  # noqa: F401 - a fixture
 from unit.client.market import YES, Order, approval, place_order
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("flows-outside")]
+pytestmark = pytest.mark.slow
 APP = "unit.client.market:app"
 
 
@@ -94,7 +95,7 @@ async def test_an_http_flow_ends_with_a_webhook(client: Client, receiver: Any) -
             transport=httpx2.ASGITransport(api), base_url="http://127.0.0.1"
         ) as http,
     ):
-        async with asyncio.timeout(SETTLE_S):
+        async with asyncio.timeout(WAIT_S):
             while notes.read_note(WEBHOOKS) is None:
                 await asyncio.sleep(0.01)
         headers = {"Idempotency-Key": "http"}
@@ -116,10 +117,10 @@ async def test_an_http_flow_ends_with_a_webhook(client: Client, receiver: Any) -
 def test_closing_a_client_does_not_wait_for_sleeping_flows(client: Client) -> None:
     with connect(client.deployment.data_dir) as other:
         idle, watched = (other.submit(place_order, Order(), key=key) for key in ("idle", "watched"))
-        assert all(handle.waiting().answer(SETTLE_S) for handle in (idle, watched))
+        assert all(handle.waiting().answer(WAIT_S) for handle in (idle, watched))
         applied = watched.applied()
     for ask in (idle.outcome, watched.outcome, applied.answer):
         with pytest.raises(IndefiniteError, match="E_UNREACHABLE"):
             ask()
-    client.signal(approval, YES, key="idle").answer(SETTLE_S)
-    assert client.lookup(key="idle").outcome(SETTLE_S).committed
+    client.signal(approval, YES, key="idle").answer(WAIT_S)
+    assert client.lookup(key="idle").outcome(WAIT_S).committed

@@ -11,7 +11,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from integration.lifecycle_commands import UP_S_MAX, LifecycleCommands
+from integration.lifecycle_commands import LifecycleCommands
+from polling import WAIT_S
 from raytx.deploy.leftovers import processes_of_head
 from raytx.deploy.loopback import is_loopback
 from raytx.doctor.cluster import _ray_settings
@@ -55,7 +56,7 @@ def record(folder):
         shell.setenv("CALLS_FILE", str(folder / "calls"))
         try:
             raytx("up")
-            end_s = time.monotonic() + UP_S_MAX
+            end_s = time.monotonic() + WAIT_S
             while not (folder / "calls").exists():
                 assert time.monotonic() < end_s, "the dashboard did not start"
                 time.sleep(0.1)
@@ -98,7 +99,7 @@ def test_a_plain_ray_program_reaches_the_head_at_its_address(record):
         env=plain | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN_PATH": record.token_path},
         capture_output=True,
         text=True,
-        timeout=UP_S_MAX,
+        timeout=WAIT_S,
         check=False,
     )
     assert done.stdout.split() == ["127.0.0.1"], done.stderr

@@ -18,7 +18,6 @@ from raytx.orchestrator import Settings
 pytestmark = [pytest.mark.slow, pytest.mark.gate]
 
 ORDERS = 300
-SERVING_S = 30
 ROLES = ["orchestrator", "log", "inventory", "payment", "shipping", "notification"]
 
 
@@ -28,7 +27,7 @@ def successor(shop: Shop, role: str, killed: int) -> dict[str, Any]:
     A caller gets its outcome without waiting for the steps after the commit, so the role may still
     be restarting.
     """
-    end_s = time.monotonic() + SERVING_S
+    end_s = time.monotonic() + WAIT_S
     while True:
         statuses = shop.statuses()
         found = [
@@ -69,7 +68,7 @@ def test_a_query_waits_for_a_restarted_service(shop: Shop) -> None:
     request = {"account": POOR}
     before = shop.client.query("payment", "balance", request).answer()
     killed = shop.kill("payment")
-    assert shop.client.query("payment", "balance", request, timeout_s=SERVING_S).answer() == before
+    assert shop.client.query("payment", "balance", request, timeout_s=WAIT_S).answer() == before
     assert successor(shop, "payment", killed)["state"] == "serving"
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from app_folders import in_own_folder
 from polling import WAIT_S
 from raytx import connect
 from raytx.orchestrator.storage.processes import ask_to_end, is_alive
@@ -13,8 +14,11 @@ from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
 
 @pytest.mark.slow
-def test_an_embedded_deployment_stops_even_if_a_handler_has_a_client_open(tmp_path: Path) -> None:
-    with connect(tmp_path / "data", app="integration.renewals:app") as client:
+def test_an_embedded_deployment_stops_even_if_a_handler_has_a_client_open(
+    tmp_path: Path, monkeypatch
+) -> None:
+    app = in_own_folder("integration.renewals:app", tmp_path, monkeypatch)
+    with connect(tmp_path / "data", app=app) as client:
         client.submit("renew", {"data": str(tmp_path / "data"), "month": 1}).outcome(WAIT_S)
         assert wait_until_finished(client.deployment.place, WAIT_S)
         assert client.lookup(key="month-2").outcome(WAIT_S).committed

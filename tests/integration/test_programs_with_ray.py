@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from polling import WAIT_S
 from system.deploy.small_deployment import SmallDeployment
 
 APP = """
@@ -173,7 +174,6 @@ found["a client after Ray was shut down"] = client.submit("open_books", BOOKS).o
 found["a new client after Ray was shut down"] = place()
 Path("found.json").write_text(json.dumps(found))
 '''
-RUN_S_MAX = 300
 
 
 def report_of(program: subprocess.Popen[str]) -> dict[str, Any]:
@@ -204,7 +204,7 @@ def test_two_programs_share_a_deployment_and_ray_tasks_can_place_orders(tmp_path
         assert (loser["started"], loser["placed"]) == (False, True)
         assert winner == loser | {"started": True}
         for program in programs:
-            program.communicate("\n", timeout=RUN_S_MAX)
+            program.communicate("\n", timeout=WAIT_S)
             assert program.returncode == 0
     found = json.loads((where / "found.json").read_text())
     assert {name: told for name, told in found.items() if told is not True} == {}

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from integration.shop import SETTLE_S, running
+from integration.shop import running
+from polling import WAIT_S
 from raytx import Settings
 from sql_example import FILES, own_tables
 
@@ -14,12 +15,12 @@ STOCK = 1_000_000
 @pytest.mark.slow
 def test_plain_sql_sees_each_commit_at_once(head, postgres_url):
     # The wait is long enough not to time out on a busy machine.
-    settings = Settings(apply_wait_ms=SETTLE_S * 1_000)
+    settings = Settings(apply_wait_ms=30_000)
     with (
         own_tables(postgres_url, FILES["stock.sql"]) as (data, other),
         running(data, "warehouse:app", settings) as client,
     ):
         for sold in range(1, 101):
-            outcome = client.submit("sale", {"sku": "screw", "quantity": 1}).outcome(SETTLE_S)
+            outcome = client.submit("sale", {"sku": "screw", "quantity": 1}).outcome(WAIT_S)
             row = other.execute("SELECT available, held FROM stock WHERE sku = 'screw'").fetchone()
             assert (outcome.committed, outcome.applied, row) == (True, True, (STOCK - sold, 0))

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from integration.project_commands import RUN_S_MAX, raytx
+from integration.project_commands import raytx
+from polling import WAIT_S
 from raytx import DefiniteError, connect
 from raytx.deploy import reload
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -80,9 +81,7 @@ def test_deployed_code_keeps_running_until_it_is_reloaded(
 
         def stamp() -> str:
             return (
-                client.submit("send", {"gate": str(gate)})
-                .outcome(RUN_S_MAX)
-                .results["stamp"]["stamp"]
+                client.submit("send", {"gate": str(gate)}).outcome(WAIT_S).results["stamp"]["stamp"]
             )
 
         assert stamp() == "first blue"
@@ -121,7 +120,7 @@ def test_deployed_code_keeps_running_until_it_is_reloaded(
         assert raytx(data, "reload")["reloaded"]
         assert stamp() == "second red"
         closed.touch()
-        assert waiting.outcome(RUN_S_MAX).results == {"stamp": {"stamp": "second red"}}
+        assert waiting.outcome(WAIT_S).results == {"stamp": {"stamp": "second red"}}
     status = raytx(data, "status")
     assert status["code"]["changed"] == []
     assert status["healthy"]

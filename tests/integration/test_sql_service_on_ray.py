@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from integration.shop import SETTLE_S, running
+from integration.shop import running
 from polling import WAIT_S
 from raytx import FaultSettings, Settings, SqlService
 from raytx.admin.audit import audit
@@ -60,11 +60,11 @@ def kill_under_load(client, other) -> None:
     (pid,) = [one["pid"] for one in deployment.statuses() if one["role"] == "stock"]
     line = {"sku": "screw", "quantity": 1}
     handles = [client.submit("sale", line, deadline_ms=600_000) for _ in range(ORDERS)]
-    handles[0].outcome(SETTLE_S)
+    handles[0].outcome(WAIT_S)
     os.kill(pid, signal.SIGKILL)
     assert audit(deployment.data_dir, deployment.app).ok
-    assert all(handle.outcome(SETTLE_S).committed for handle in handles)
-    wait_until_finished(place_at(deployment.data_dir), SETTLE_S)
+    assert all(handle.outcome(WAIT_S).committed for handle in handles)
+    wait_until_finished(place_at(deployment.data_dir), WAIT_S)
     report = audit(deployment.data_dir, deployment.app)
     assert (report.ok, report.committed, report.totals) == (True, ORDERS, {"held": 0})
     level = client.query("stock", "level", {"sku": "screw"}).answer()

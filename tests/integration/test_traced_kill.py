@@ -12,8 +12,9 @@ import pytest
 from opentelemetry import trace
 from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags
 
-from integration.shop import SETTLE_S, Shop, order
+from integration.shop import Shop, order
 from integration.span_tree import Span, parent, problems, spans_of, transactions_spans
+from polling import WAIT_S
 from raytx.admin.timeline import timeline
 from raytx.orchestrator import DefiniteError, FaultSettings, Settings
 
@@ -24,7 +25,7 @@ SLOW_MS = 1_500
 
 def spans(shop: Shop, until: Callable[[Sequence[Span]], bool]) -> list[Span]:
     """Poll until enough spans are written, since no event signals the end of a transaction."""
-    end_s = time.monotonic() + SETTLE_S
+    end_s = time.monotonic() + WAIT_S
     while True:
         found = spans_of(Path(shop.deployment.data_dir, "spans").glob("*.jsonl"))
         if until(found):
@@ -51,7 +52,7 @@ def test_a_trace_remains_a_single_tree_across_a_shard_crash(shop_of: Callable[..
         handle = shop.client.submit("place_order", order(), deadline_ms=600_000)
     spans(shop, held)
     os.kill(pid, signal.SIGKILL)
-    transaction = handle.outcome(SETTLE_S).transaction
+    transaction = handle.outcome(WAIT_S).transaction
     written = spans(
         shop,
         lambda found: (
@@ -79,7 +80,7 @@ def explicit(shop: Shop, written: int) -> None:
         shop.client.submit(
             "place_order", order(), deadline_ms=600_000, traceparent=f"00-{TRACE}-{DRIVER}-00"
         )
-        .outcome(SETTLE_S)
+        .outcome(WAIT_S)
         .transaction
     )
     told = timeline(shop.deployment.data_dir, shop.deployment.app, transaction)

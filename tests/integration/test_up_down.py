@@ -24,7 +24,7 @@ import psutil
 import pytest
 
 from child_processes import ChildProcess
-from integration.lifecycle_commands import UP_S_MAX, LifecycleCommands
+from integration.lifecycle_commands import LifecycleCommands
 from polling import WAIT_S, until
 from raytx import connect
 from raytx.actors.shop import app as shop
@@ -77,7 +77,7 @@ def raytx(tmp_path_factory):
         for name, value in hostile(f"127.0.0.1:{bound.getsockname()[1]}").items():
             shell.setenv(name, value)
         yield found
-        subprocess.run(found.command("down"), capture_output=True, timeout=UP_S_MAX, check=False)
+        subprocess.run(found.command("down"), capture_output=True, timeout=WAIT_S, check=False)
 
 
 @pytest.fixture
@@ -180,7 +180,7 @@ def shard_pid(deployment):
 
 
 def test_an_actor_that_dies_is_restarted_by_the_fork_server(raytx, record):
-    deployment, end_s = attach(raytx.data), time.monotonic() + UP_S_MAX
+    deployment, end_s = attach(raytx.data), time.monotonic() + WAIT_S
     # Kill the actor often enough to use up the workers that Ray started in advance.
     for _ in range(3):
         killed = shard_pid(deployment)
@@ -217,11 +217,11 @@ def test_every_order_gets_its_outcome_after_the_supervisor_is_killed(raytx, reco
         orders = [{**ORDER, "order_id": f"crash-{number}"} for number in range(600)]
         submit = partial(client.submit, "place_order", deadline_ms=600_000)
         handles = [*map(submit, orders[:500])]
-        handles[0].outcome(UP_S_MAX)
+        handles[0].outcome(WAIT_S)
         os.kill(record.owner.pid, signal.SIGKILL)
         assert gone(record.processes)
         handles += map(submit, orders[500:])
-        assert all(handle.outcome(UP_S_MAX).committed for handle in handles)
+        assert all(handle.outcome(WAIT_S).committed for handle in handles)
     assert "the supervisor was killed by signal 9" in str(raytx.json("status")["advice"])
 
 
@@ -251,7 +251,7 @@ def acknowledging(raytx, path, count):
         [sys.executable, "-c", DRIVER, str(raytx.data), str(path), json.dumps(ORDER)]
     )
     try:
-        end_s = time.monotonic() + UP_S_MAX
+        end_s = time.monotonic() + WAIT_S
         while not path.exists() or path.read_text().count("\n") < count:
             assert driver.poll() is None
             assert time.monotonic() < end_s
@@ -283,7 +283,7 @@ def test_up_recovers_after_everything_is_killed_under_load(raytx, record, tmp_pa
     told = told_in(acknowledged)
     assert len(told) >= 300
     # A killed process keeps its lock until it has exited.
-    assert end_process(record.owner, UP_S_MAX) or not is_alive(record.owner)
+    assert end_process(record.owner, WAIT_S) or not is_alive(record.owner)
     raytx("status", expect=3)
     again = raytx.up()
     assert again["run"] != record.run
@@ -348,7 +348,7 @@ def test_up_in_the_foreground_finds_an_app_in_the_working_directory(raytx, tmp_p
         assert raytx.json("status")["healthy"]
         record = raytx.directory.record()
         process.send_signal(signal.SIGTERM)
-        assert process.wait(UP_S_MAX) == 0
+        assert process.wait(WAIT_S) == 0
     assert gone([record.owner, *record.processes])
     assert raytx.json("audit")["ok"]
 
@@ -359,7 +359,7 @@ def test_a_lost_database_is_refused_and_no_process_remains(tmp_path, occurred):
     raytx.directory.create_stores(shop.by_service)
     raytx.directory.service_path("payment").unlink()
     done = subprocess.run(
-        raytx.command("up"), capture_output=True, text=True, timeout=UP_S_MAX, check=False
+        raytx.command("up"), capture_output=True, text=True, timeout=WAIT_S, check=False
     )
     assert done.returncode == 2
     assert "error E_STORE_REFUSED: " in done.stderr

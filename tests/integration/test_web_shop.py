@@ -17,6 +17,7 @@ from unittest.mock import patch
 import psutil
 import pytest
 
+from app_folders import in_own_folder
 from manual import ROOT, block_with
 from polling import until
 from raytx import Settings, connect
@@ -99,7 +100,7 @@ ROUND = [
 
 
 @pytest.mark.parametrize("app", ["checkout:app", "integration.open_shop:app"])
-def test_every_table_matches_the_outcomes_whatever_is_killed(shop, tmp_path, app):
+def test_every_table_matches_the_outcomes_whatever_is_killed(shop, tmp_path, monkeypatch, app):
     def place(order):
         handle = client.submit("checkout", order, key=order.reference, deadline_ms=600_000)
         return handle.applied().answer(800)
@@ -107,7 +108,9 @@ def test_every_table_matches_the_outcomes_whatever_is_killed(shop, tmp_path, app
     orders = [shop.checkout.example(number) for number in range(ORDERS)]
     faults, data = Faults(shop.running, tmp_path / "data"), tmp_path / "data"
     with (
-        connect(data, app=app, settings=Settings(shards=2)) as client,
+        connect(
+            data, app=in_own_folder(app, tmp_path, monkeypatch), settings=Settings(shards=2)
+        ) as client,
         ThreadPoolExecutor(16) as callers,
     ):
         pending = [callers.submit(place, order) for order in orders]

@@ -9,6 +9,7 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
+from app_folders import in_own_folder
 from postgres.copy_command import copy
 from raytx.actors.shop import app
 from raytx.admin.audit import audit
@@ -147,9 +148,10 @@ def test_a_backup_shows_one_moment_while_orders_run(tmp_path, postgres_url):
 
 
 @pytest.mark.slow
-def test_a_copy_includes_the_code_but_not_the_actor_names(tmp_path, postgres_url):
+def test_a_copy_includes_the_code_but_not_the_actor_names(tmp_path, monkeypatch, postgres_url):
+    app = in_own_folder("release.lending:app", tmp_path, monkeypatch)
     source, target = place_at(unpack("bank", tmp_path)), place_at(postgres_url)
-    with closing(CodeCopier(source.path, "release.lending:app", import_path())) as copier:
+    with closing(CodeCopier(source.path, app, import_path())) as copier:
         code = copier.wait()
     source.write_record(replace(source.record(), code=code.digest))
     assert copy(source.data, target.data)[0] == 0

@@ -10,6 +10,7 @@ from pathlib import Path
 import httpx2
 import pytest
 
+from app_folders import in_own_folder
 from child_processes import ChildProcess
 from databases.banks import new_database, sql
 from polling import WAIT_S, until
@@ -103,11 +104,12 @@ def test_stored_work_finishes_once(name: str, app: str, data: Path, till: str, m
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["sql_stadium"])
-def test_a_replica_finishes_stored_work_and_has_the_released_routes(app: str, data: Path, till: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_replica_finishes_stored_work_and_has_the_released_routes(app: str, data: Path, till: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAYTX_METRICS_TOKEN", "secret")
     url, address = place_at(data).data, f"127.0.0.1:{free_port('127.0.0.1')}"
     up = [sys.executable, "-m", "raytx.cli.main", "up", "--foreground", "--data", url, "--app", app, "--listen", address]
-    with ChildProcess(up, cwd=Path(__file__).parents[1]) as replica:
+    in_own_folder(app, tmp_path, monkeypatch)
+    with ChildProcess(up, cwd=tmp_path) as replica:
         until(lambda: replica.poll() is not None or page(address, "/ready") == (200, "active"))
         assert replica.poll() is None
         with connect(url, start=False) as client:
@@ -121,7 +123,8 @@ def test_a_replica_finishes_stored_work_and_has_the_released_routes(app: str, da
 
 def page(address: str, path: str, **headers: str) -> tuple[int, str] | None:
     with suppress(httpx2.TransportError):
-        response = httpx2.get(f"http://{address}{path}", headers=headers, timeout=WAIT_S, trust_env=False)
+        # Without `verify=False`, every poll would load the system's certificates.
+        response = httpx2.get(f"http://{address}{path}", headers=headers, timeout=WAIT_S, trust_env=False, verify=False)
         return response.status_code, response.text.strip()
     return None
 

@@ -19,15 +19,16 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
+from app_folders import in_own_folder
 from child_processes import ChildProcess
 from databases.banks import new_database, sql
-from polling import until
+from polling import WAIT_S, until
 from raytx import Operator, TransactionQuery, connect
 
 ORDERS = int(os.environ.get("RAYTX_REDRIVE_ORDERS", "120"))
 APP = "web_services.refusing_shop:app"
 VICTIMS = ("shard-0", "log", "service-east", "service-cards", "shard-1")
-PATIENCE_S = 120 + ORDERS // 4
+PATIENCE_S = WAIT_S + ORDERS // 4
 
 
 @pytest.fixture
@@ -37,7 +38,6 @@ def cards(rig, server, monkeypatch) -> str:
     monkeypatch.setenv("CARDS_URL", url)
     monkeypatch.setenv("EAST_URL", make_conninfo(rig.urls[0], user="finisher"))
     monkeypatch.setenv("EAST_SITE", rig.site.url)
-    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1]))
     monkeypatch.delitem(sys.modules, "web_services.refusing_shop", raising=False)
     from web_services import refusing_shop  # noqa: PLC0415 - it reads these variables
 
@@ -56,7 +56,8 @@ def result_of(process: ChildProcess) -> dict:
 
 
 @pytest.fixture
-def client(cards, postgres_url):
+def client(cards, postgres_url, tmp_path, monkeypatch):
+    in_own_folder(APP, tmp_path, monkeypatch)
     try:
         result_of(command(postgres_url, "up", "--app", APP, "--shards", "2"))
         with connect(postgres_url, start=False) as found:
@@ -98,6 +99,7 @@ def kill(client, name: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.on_ray
 def test_each_order_is_captured_once_and_cancelled_ones_stay_aborted(
     client, cards, rig, postgres_url
 ) -> None:
