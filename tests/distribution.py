@@ -1,31 +1,23 @@
-"""Spreads a full test run over processes, so that waiting and CPU-bound tests overlap.
+"""Spreads a full test run over processes, and gives each deployment on Ray two cores.
 
 A run of selected files or tests uses a single process.
 """
 
 from __future__ import annotations
 
-import itertools
+import os
+import zlib
 from pathlib import Path
 
 import pytest
 
+TESTS = Path(__file__).resolve().parent
 # Every process collects all tests, so the quick tier gets only one for each of two cores. A whole
 # run gets more, because many of its tests wait for disks and timers.
 QUICK_PROCESSES, PROCESSES = 2, 4
-WAITING = frozenset({"integration", "release"})
-# The longest files start first, so that no core is idle at the end.
-LONGEST = (
-    "test_cluster",
-    "test_up_down",
-    "test_reload",
-    "test_kills",
-    "test_chaos",
-    "test_load",
-    "test_restore_anywhere",
-)
-# The last test on a Ray cluster starts once this share of the other tests has started.
-WAITING_SHARE = 0.6
+CORES_PER_DEPLOYMENT = 2
+# The slow tests of these folders need no marker `on_ray` of their own.
+RAY_FOLDERS = frozenset({"integration", "release", "replicas"})
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
@@ -33,67 +25,50 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     paths = [Path(one).resolve() for one in config.args]
     if paths == [(config.rootpath / one).resolve() for one in config.getini("testpaths")]:
         return QUICK_PROCESSES
-    return PROCESSES if paths == [Path(__file__).resolve().parent] else 0
+    if paths != [TESTS]:
+        return 0
+    return deployments_max() if config.option.markexpr.startswith("on_ray") else PROCESSES
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """The gate runs every release test."""
-    if item.path.is_relative_to(Path(__file__).with_name("release")):
+    """Add the markers that follow from a test's folder. The gate runs every release test."""
+    folder = item.nodeid.removeprefix("tests/").partition("/")[0]
+    if folder == "release":
         item.add_marker("gate")
+    if folder in RAY_FOLDERS and has(item, "slow"):
+        item.add_marker("on_ray")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Put the slow tests last, because they leave their process connected to a Ray head."""
-    slow = [item for item in items if is_slow(item)]
-    items[:] = [*grouped([item for item in items if not is_slow(item)]), *grouped(slow)]
+    """Put the slow tests last, because they may leave their process connected to a Ray head.
 
-
-def is_slow(item: pytest.Item) -> bool:
-    return item.get_closest_marker("slow") is not None
-
-
-def grouped(items: list[pytest.Item]) -> list[pytest.Item]:
-    """Assign each test to a single-process group, and interleave waiting groups with the rest."""
-    groups: dict[str, list[pytest.Item]] = {}
+    Among those, the tests on Ray start first, since they wait for each other. The order is
+    otherwise that of the folders, whose database servers restart whenever a process returns.
+    """
+    items.sort(key=lambda item: (has(item, "slow"), not has(item, "on_ray")))
     for item in items:
-        groups.setdefault(group_of(item), []).append(item)
-    for name, members in groups.items():
-        for item in members:
-            item.add_marker(pytest.mark.xdist_group(f"{name} slow" if is_slow(item) else name))
-    waiting = sorted((one for one in groups.values() if waits(one[0])), key=place)
-    computing = [members for members in groups.values() if not waits(members[0])]
-    return list(itertools.chain.from_iterable(mixed(waiting, computing)))
-
-
-def place(members: list[pytest.Item]) -> int:
-    """Return a group's rank among the groups that use Ray; the longest come first."""
-    name = members[0].path.stem
-    return LONGEST.index(name) if name in LONGEST else len(LONGEST)
+        item.add_marker(pytest.mark.xdist_group(group_of(item)))
 
 
 def group_of(item: pytest.Item) -> str:
-    """Group tests by file, to share fixtures; a long test that shares none is its own group."""
+    """Name the tests that run in one process. Those of a file stay together to share fixtures."""
     file, _, _ = item.nodeid.partition("::")
-    shares = "shop" in item.fixturenames or any(
+    if has(item, "on_ray"):
+        return f"tests on Ray {zlib.crc32(file.encode()) % deployments_max()}"
+    if not has(item, "slow"):
+        return file
+    shares = any(
         fixture.scope == "module"
         for fixtures in item._fixtureinfo.name2fixturedefs.values()
         for fixture in fixtures
     )
-    return item.nodeid if (waits(item) or is_slow(item)) and not shares else file
+    return f"{file if shares else item.nodeid} slow"
 
 
-def waits(item: pytest.Item) -> bool:
-    """Whether the test runs on a real Ray cluster."""
-    return not WAITING.isdisjoint(item.path.parts)
+def deployments_max() -> int:
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    return min(max((cores or 1) // CORES_PER_DEPLOYMENT, 1), PROCESSES)
 
 
-def mixed(
-    waiting: list[list[pytest.Item]], computing: list[list[pytest.Item]]
-) -> list[list[pytest.Item]]:
-    """Merge two lists in order, spreading the first evenly over the start of the second."""
-    placed = [
-        (share * number / len(some), members)
-        for share, some in ((WAITING_SHARE, waiting), (1.0, computing))
-        for number, members in enumerate(some)
-    ]
-    return [members for _, members in sorted(placed, key=lambda one: one[0])]
+def has(item: pytest.Item, marker: str) -> bool:
+    return item.get_closest_marker(marker) is not None

@@ -27,6 +27,7 @@ def kill(client, name: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.on_ray
 def test_the_books_are_exact_and_nothing_stays_prepared(
     new_mysql, postgres_installed, tmp_path, monkeypatch
 ):

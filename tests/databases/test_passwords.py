@@ -42,6 +42,7 @@ def leaks(*folders):
 
 
 @pytest.mark.slow
+@pytest.mark.on_ray
 def test_a_url_in_the_environment_reaches_the_ray_actors_and_nothing_else(server, tmp_path):
     url = new_database(server).replace("@", f":{CANARY}@")
 

@@ -60,6 +60,7 @@ def test_callbacks_follow_a_decision_of_another_process(url, steps_of, decision,
 
 
 @pytest.mark.slow
+@pytest.mark.on_ray
 def test_a_reload_adds_workers_that_run_existing_code(url, tmp_path, monkeypatch):
     def raytx(*words):
         return run(code, "-m", "raytx.cli.main", *words, "--data", str(tmp_path / "data"))

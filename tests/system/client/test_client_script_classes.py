@@ -102,6 +102,7 @@ with connect("data", app=app, in_process=True) as client:
 
 
 @pytest.mark.slow
+@pytest.mark.on_ray
 def test_a_script_on_ray_gets_its_own_classes(tmp_path: Path) -> None:
     (tmp_path / "post.py").write_text(SCRIPT)
     assert run(tmp_path, "post.py", "place('a', app=app, in_process=True); place('b')") == [
