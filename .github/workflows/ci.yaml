@@ -64,5 +64,5 @@ jobs:
       - run: pip install -e '.[test]' --constraint .ci/constraints.txt
       - run: raytx demo --in-process
       - run: >-
-          pytest -k "not postgresql" tests/system/deploy/in_process
+          pytest -W error -k "not postgresql" tests/system/deploy/in_process
           tests/system/orchestrator/storage/test_system_without_linux.py tests/system/test_pytest_plugin.py

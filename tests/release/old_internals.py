@@ -13,8 +13,6 @@ from pathlib import Path
 CORE = "raytx.orchestrator.core"
 # A name that has left the core is looked for in these folders of `orchestrator` too.
 FOLDERS = ("core", "wire")
-# Internal classes outside the core that have a new name.
-RENAMED = {"PostgresLane": "DatabaseLane"}
 _IMPORT = re.compile(
     rf"^( *)from ({re.escape(CORE)}[\w.]*) import (\([^)]*\)|[\w, ]+)", re.MULTILINE
 )
@@ -80,8 +78,6 @@ def relocated(text: str, locations: Locations) -> str:
             f"{indent}from {home} import {name}" for home, name in zip(homes, names, strict=True)
         )
 
-    for old, new in RENAMED.items():
-        text = text.replace(old, new)
     text = _IMPORT.sub(imports, text)
     return _TARGET.sub(lambda found: locations.of(found[1], found[3]) + found[2] + found[3], text)
 
