@@ -30,6 +30,7 @@ class EditionMode(Enum):
 
 
 def check_refusal(name: str, message: str, *words: str) -> None:
-    assert message.endswith(f'[if this is intended, add "{name}" to the App\'s `allow`]'), message
-    assert message.count("[if this is intended") == 1
+    condition = "it has a fallback" if name.endswith("caught_mistake") else "this is intended"
+    assert message.endswith(f'[if {condition}, add "{name}" to the App\'s `allow`]'), message
+    assert message.count("`allow`]") == 1
     assert all(word in message for word in words), message

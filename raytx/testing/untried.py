@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.flow import flows_run_by
-from raytx.testing.contract.check import services_of
+from raytx.testing.contract.clean_run import services_of
 from raytx.testing.contract.report import ContractReport
 from raytx.testing.contract.subflows import family_of
 from raytx.testing.fakes import is_fake

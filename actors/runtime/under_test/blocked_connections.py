@@ -32,13 +32,15 @@ _EVERY_THREAD = 0
 
 # The thread id of each active `with` block.
 _blocked: list[int] = []
+# The advice of each active block, which precedes the usual remedy.
+_advice: list[str] = []
 _allowed: WeakSet[Any] = WeakSet()
 _exemptions: list[Callable[[Any], bool]] = []
 
 
-def blocked_in_process() -> AbstractContextManager[None]:
+def blocked_in_process(advice: str = "") -> AbstractContextManager[None]:
     """Make all connection attempts raise `OutsideCall`, including those in libraries' threads."""
-    return _Blocked(_EVERY_THREAD)
+    return _Blocked(_EVERY_THREAD, advice)
 
 
 def blocked_in_thread() -> AbstractContextManager[None]:
@@ -68,15 +70,17 @@ def outside_call(address: object) -> OutsideCall:
 
 
 class _Blocked:
-    def __init__(self, thread: int) -> None:
-        self._thread = thread
+    def __init__(self, thread: int, advice: str = "") -> None:
+        self._thread, self._advice = thread, advice
 
     def __enter__(self) -> None:
         _install()
         _blocked.append(self._thread)
+        _advice.append(self._advice)
 
     def __exit__(self, *_: object) -> None:
         _blocked.remove(self._thread)
+        _advice.remove(self._advice)
 
 
 def _is_blocked() -> bool:
@@ -84,8 +88,9 @@ def _is_blocked() -> bool:
 
 
 def _refusal(what: str) -> OutsideCall:
+    remedy = next(filter(None, _advice), "") + _REMEDY
     return OutsideCall(
-        f"{what}, but time is simulated here and external calls are blocked: {_REMEDY}"
+        f"{what}, but time is simulated here and external calls are blocked: {remedy}"
     )
 
 

@@ -93,7 +93,7 @@ def refusal_of_mistake(flow: Flow, rules: HazardRules, message: str) -> str:
     text = (
         f"{clipped(message, _CAUSE_CHARS_MAX)}; the flow{location_of(flow.run)} cannot catch this"
     )
-    return rules.refusal(Hazard.CAUGHT_MISTAKE, text)
+    return text + rules.how_to_allow(Hazard.CAUGHT_MISTAKE, "it has a fallback")
 
 
 def warning_of_mistake(flow: Flow, answer: StepAnswer) -> str:

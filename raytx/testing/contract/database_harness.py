@@ -22,6 +22,7 @@ from raytx.actors.runtime.service_kinds import queries_of
 from raytx.actors.runtime.sql.dropped_writes import dropped_writes
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process
 from raytx.lending.hazards import NO_EDITION, HazardRules
+from raytx.lending.loan import Loan
 from raytx.lending.watched_threads import WATCHED
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -32,7 +33,13 @@ from raytx.testing.contract.lane_harness import LaneHarness
 from raytx.testing.contract.postgres_scratch import postgres_scratch
 from raytx.testing.contract.report import ContractReport, Rule
 from raytx.testing.contract.rules import sample_queries
+from raytx.testing.contract.table_contents import TableReader
 from raytx.testing.scratch_servers import server_for
+
+_AFTER_COMMIT = (
+    "an abort would not undo this call, so queue a job or send a message with tx.after_commit, or "
+    "in an on_commit callback. If the call only reads, "
+)
 
 
 class Scratch(Protocol):
@@ -49,6 +56,11 @@ class Scratch(Protocol):
 
     def digests(self) -> dict[str, str] | None:
         """Summarize each table's committed rows, if they can and need to be compared."""
+
+    def reader(self) -> TableReader: ...
+
+    def observing(self, loan: Loan, before: Callable[[str], None]) -> AbstractContextManager[Any]:
+        """Call a function with the text of each of a handler's statements, before it is sent."""
 
 
 @contextmanager
@@ -72,16 +84,30 @@ def database_harnesses(
         found = {}
         for service in services:
             script = schema / f"{service.name}.sql" if schema.is_dir() else schema
-            scratch = stack.enter_context(scratch_for(service, script))
-            harness = DatabaseHarness(service, scratch, rules_of(service.name))
+            new = partial(scratch_for, service, script)
+            harness = DatabaseHarness(
+                service, stack.enter_context(new()), new, rules_of(service.name)
+            )
             found[service.name] = stack.enter_context(closing(harness))
         yield found
 
 
 class DatabaseHarness(LaneHarness):
-    """Never connects to the service's own `url`."""
+    """Never connects to the service's own `url`.
 
-    def __init__(self, service: Any, scratch: Scratch, rules: HazardRules = NO_EDITION) -> None:
+    Attributes:
+        new_scratch: creates another database with the same initial contents.
+        statements: the texts of the handlers' statements.
+    """
+
+    def __init__(
+        self,
+        service: Any,
+        scratch: Scratch,
+        new_scratch: Callable[[], AbstractContextManager[Scratch]],
+        rules: HazardRules = NO_EDITION,
+    ) -> None:
+        self.new_scratch, self.statements = new_scratch, set[str]()
         operations = {
             name: replace(operation, run=partial(self._confined, name, operation.run))
             for name, operation in service.bound.items()
@@ -137,7 +163,8 @@ class DatabaseHarness(LaneHarness):
         loan = WATCHED.get()
         assert loan is not None
         loan.callbacks, self._isolation = [], self._isolation or loan.isolation
-        with blocked_in_process(), dropped_writes() as dropped:
+        observing = self._scratch.observing(loan, self.statements.add)
+        with blocked_in_process(_AFTER_COMMIT), observing, dropped_writes() as dropped:
             result = handler(db, request)
         self._verdicts.expect(Rule.ENDS_SESSIONS, not dropped, name, "".join(dropped[:1]))
         return result

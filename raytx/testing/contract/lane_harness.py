@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+import re
 from collections import defaultdict
 from functools import partial
 from typing import Any
@@ -21,8 +21,14 @@ from raytx.orchestrator.wire.records import StepAnswer
 from raytx.testing.contract.harness import Sample
 from raytx.testing.contract.report import ContractReport, Rule, Verdicts
 
+_MISSING = re.compile(r"does(?: not|n't) exist")
+_NOT_IN_SCHEMA = (
+    "add it to the --schema file. The test leads all of a handler's PostgreSQL connections to the "
+    "scratch database, so that file also needs the tables that it reads from other databases"
+)
 
-class LaneHarness(ABC):
+
+class LaneHarness:
     """Runs one transaction at a time."""
 
     def __init__(self, service: Any, shared: Shared, core: DatabaseCore) -> None:
@@ -74,8 +80,8 @@ class LaneHarness(ABC):
             self._send(Command(transaction, "", kind, 1, 1, "", execution=1))
         self._called, self._undone = {}, ""
 
-    @abstractmethod
-    def report(self) -> ContractReport: ...
+    def report(self) -> ContractReport:
+        return self._verdicts.report(self._service.name, 0, answers={})
 
     def close(self) -> None:
         for lane in self._lanes.values():
@@ -99,7 +105,10 @@ class LaneHarness(ABC):
         else:
             self.note_refusal(step)
         self._called[step.operation] = None
-        problem = f"it failed with {reply.message}: return a result or Refused instead"
+        remedy = (
+            _NOT_IN_SCHEMA if self._lacks_table(reply) else "return a result or Refused instead"
+        )
+        problem = f"it failed with {reply.message}: {remedy}"
         request = decode_plain(step.request)
         self._verdicts.expect(
             Rule.ANSWERS,
@@ -108,6 +117,9 @@ class LaneHarness(ABC):
             problem,
             request=request,
         )
+
+    def _lacks_table(self, reply: Reply) -> bool:
+        return not self._core.prepares_early and bool(_MISSING.search(reply.message))
 
     def _send(self, command: Command) -> Reply:
         self._core.handle(Work(command, "test"))

@@ -6,8 +6,8 @@ A qualified name in the schema file or in a handler still reaches the server's o
 import os
 import re
 import secrets
-from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from copy import copy
 from pathlib import Path
 from typing import Any, Final
@@ -23,8 +23,10 @@ from raytx.actors.runtime.databases.mysql.driver import NOT_CODE, MysqlDriver
 from raytx.actors.runtime.databases.mysql.link import MysqlLink
 from raytx.actors.runtime.databases.mysql.options import driver_options, options_of
 from raytx.actors.runtime.under_test.blocked_connections import outside_call
+from raytx.lending.loan import Loan
 from raytx.lending.watched_threads import WATCHED
 from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.testing.contract.table_contents import TableReader
 from raytx.testing.scratch_database import PREFIX, read_script, schema_error
 
 # The options of the service's own address that change what its statements do.
@@ -39,13 +41,19 @@ _ELSEWHERE: Final = re.compile(
 # A live run holds a lock with the name of its database, from before CREATE until after DROP.
 _ABANDONED: Final = f"""SELECT schema_name FROM information_schema.schemata
 WHERE schema_name REGEXP '^{PREFIX}[0-9a-f]{{16}}$' AND IS_FREE_LOCK(schema_name)"""  # noqa: S608 - a constant
+_COLUMNS: Final = """
+SELECT table_name, concat(table_schema, '.`', replace(table_name, '`', '``'), '`'), column_name,
+    concat('`', replace(column_name, '`', '``'), '`'), column_key = 'PRI'
+FROM information_schema.columns JOIN information_schema.tables USING (table_schema, table_name)
+WHERE table_schema = '{}' AND table_type = 'BASE TABLE' AND table_name NOT REGEXP '^raytx_'
+ORDER BY ordinal_position"""
 
 
 class MysqlScratch:
     """See `Scratch`."""
 
-    def __init__(self, service: Any, options: Mapping[str, Any]) -> None:
-        self.name, self.settings = options["dbname"], copy(service)
+    def __init__(self, service: Any, options: Mapping[str, Any], link: MysqlLink) -> None:
+        self.name, self.settings, self._link = options["dbname"], copy(service), link
         own = {**options, **_settings_of(service)}
         vars(self.settings).update(url="scratch", connection_options=lambda: own)
 
@@ -68,6 +76,18 @@ class MysqlScratch:
     def digests(self) -> None:
         """No other connection can have committed anything."""
 
+    def reader(self) -> TableReader:
+        return TableReader(self._link, _COLUMNS.format(self.name))
+
+    def observing(self, loan: Loan, before: Callable[[str], None]) -> AbstractContextManager[Any]:
+        own = loan.link.driver.query
+
+        def query(sql: Any, *values: Any, **options: Any) -> Any:
+            before(sql if isinstance(sql, str) else bytes(sql).decode("latin-1"))
+            return own(sql, *values, **options)
+
+        return patch.object(loan.link.driver, "query", query)
+
 
 @contextmanager
 def mysql_scratch(service: Any, url: str, schema: Path) -> Iterator[MysqlScratch]:
@@ -89,7 +109,7 @@ def mysql_scratch(service: Any, url: str, schema: Path) -> Iterator[MysqlScratch
             link.rows(f"CREATE DATABASE {name}")
             try:
                 _run_script(server | {"dbname": name}, script, schema)
-                yield MysqlScratch(service, server | {"dbname": name})
+                yield MysqlScratch(service, server | {"dbname": name}, link)
             finally:
                 _drop(server, name)
     except psycopg.Error as error:

@@ -1,7 +1,7 @@
 """A temporary PostgreSQL database with one service's tables, for the contract check."""
 
-from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from copy import copy
 from pathlib import Path
 from typing import Any
@@ -13,10 +13,19 @@ from raytx.actors.runtime.databases.connector import Connector, has_engine, has_
 from raytx.actors.runtime.databases.postgres.connection import link_to
 from raytx.actors.runtime.databases.postgres.engines import usable_engine
 from raytx.actors.runtime.databases.postgres.requirements import check_database
+from raytx.lending.loan import Loan, SentStatement
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.testing.contract.escaped_writes import redirected, table_digests
+from raytx.testing.contract.table_contents import TableReader
 from raytx.testing.scratch_database import filled_database
+
+_COLUMNS = """
+SELECT c.oid::regclass, c.oid::regclass, attname, quote_ident(attname), (attnum = ANY(indkey))::int
+FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
+    LEFT JOIN pg_index ON indrelid = c.oid AND indisprimary
+WHERE relkind = 'r' AND c.oid >= 16384 AND relpersistence <> 't' AND relname !~ '^raytx_'
+    AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
 
 
 class PostgresScratch:
@@ -42,6 +51,17 @@ class PostgresScratch:
 
     def digests(self) -> dict[str, str] | None:
         return table_digests(self._observer)
+
+    def reader(self) -> TableReader:
+        return TableReader(self._observer, _COLUMNS)
+
+    def observing(self, loan: Loan, before: Callable[[str], None]) -> AbstractContextManager[Any]:
+        def observe(_loan: Loan, statement: SentStatement, send: Callable[[], Any]) -> Any:
+            before(statement.text)
+            return send()
+
+        loan.observers.append(observe)
+        return nullcontext()
 
     def close(self) -> None:
         self._observer.close()

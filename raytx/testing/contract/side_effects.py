@@ -48,9 +48,23 @@ _CLOCKS = frozenset(
 _DATES = frozenset({"now", "utcnow", "today"})
 _RANDOM = frozenset({"random", "getrandbits"})
 _OF_A_PROCESS = frozenset({"id", "hash"})
-# These modules may read the clock, because log timestamps and the database driver's timeouts do not
-# affect any result.
-_EXEMPT = frozenset({"logging", "loguru", "psycopg"})
+# These modules may read the clock, because logs, metrics, traces and the database driver's timeouts
+# do not affect any result.
+_EXEMPT = frozenset({"logging", "loguru", "psycopg", "structlog"})
+# These packages also wrap the app's functions, which are not exempt.
+_TELEMETRY = frozenset(
+    {
+        "prometheus_client",
+        "opentelemetry",
+        "sentry_sdk",
+        "statsd",
+        "datadog",
+        "ddtrace",
+        "logfire",
+        "newrelic",
+        "elasticapm",
+    }
+)
 # These modules read the clock or sleep in order to time the app, connections and caches. Code
 # that they call, such as the default of a column, is not exempt.
 _TIMERS = frozenset(
@@ -245,8 +259,11 @@ def _own(frame: FrameType) -> bool:
 def _is_exempt(frame: FrameType | None) -> bool:
     if frame is not None and frame.f_globals.get("__name__") in _TIMERS:
         return True
+    is_in_library = True
     while frame is not None:
-        if frame.f_globals.get("__name__", "").partition(".")[0] in _EXEMPT:
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        if package in _EXEMPT or (package in _TELEMETRY and is_in_library):
             return True
+        is_in_library &= package in sys.stdlib_module_names
         frame = frame.f_back
     return False

@@ -38,12 +38,14 @@ def protocol_checks(probe: Probe, requests: Sequence[WebRequest]) -> Iterator[tu
     lost = replace(_NOWHERE, references=[Reference(0, ("no such field",), segment=0)])
     # An app may redirect every unknown path to its login.
     failing = replace(new([*requests, _NOWHERE]), redirects_succeed=False)
+    # These writes are discarded on purpose, so the middleware must not warn of them.
+    unprepared = replace(new(requests), prepare=None, allows=[*failing.allows, Hazard.WRITE_IN_GET])
     cases: dict[str, tuple[Callable[[], str], str]] = {
         "a valid envelope": (lambda: send(new(requests)), "prepared"),
         "a wrong signature": (lambda: _wrongly_signed(probe, new(requests)), "401"),
         "a late copy": (lambda: _outcome(probe.endpoint, new(requests)), "unclaimed"),
         "two copies at once": (lambda: _twice(probe, new(requests)), "prepared"),
-        "no prepare": (lambda: send(replace(new(requests), prepare=None)), "rolled_back"),
+        "no prepare": (lambda: send(unprepared), "rolled_back"),
         "a failing request": (lambda: send(failing), "rolled_back"),
         "a reference to nothing": (lambda: send(new([*requests, lost])), "refused"),
         "a taken receipt": (lambda: send(new([]), new([], name="b")), "prepared conflict"),

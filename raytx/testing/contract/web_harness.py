@@ -79,7 +79,8 @@ class WebHarness(LaneHarness):
         self._probe, self._operation, self._effects = probe, "", EffectList(service.name, tell)
         # For each operation, the first requests that have written, or else some that were prepared.
         self._writes: dict[str, list[WebRequest]] = {}
-        self._have_written: set[str] = set()
+        # The operations that have written.
+        self.writing: set[str] = set()
         # Later calls need the open transaction, so they are watched as they run: see `answer`.
         self._watched: dict[str, list[bool]] = {}
         self._own_commits: set[str] = set()
@@ -153,7 +154,7 @@ class WebHarness(LaneHarness):
 
     def _note_first(self, envelope: WebEnvelope, reply: WebReply) -> None:
         is_kept = reply.outcome in (WebOutcome.PREPARED, WebOutcome.OPEN)
-        if is_kept and self._operation not in self._have_written:
+        if is_kept and self._operation not in self.writing:
             self._writes[self._operation] = envelope.requests
             if not reply.is_read:
-                self._have_written.add(self._operation)
+                self.writing.add(self._operation)

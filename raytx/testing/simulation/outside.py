@@ -16,6 +16,7 @@ from enum import StrEnum, auto
 from typing import NamedTuple
 
 from raytx.actors.runtime.handlers.operation import Call
+from raytx.lending.hazards import NO_EDITION, Hazard, HazardRules
 from raytx.orchestrator.application.participant import LedgerReader, LedgerRow
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.wire.erasure import ERASED_TEXT
@@ -59,19 +60,19 @@ class ProviderBooks:
     def hold(self, name: str, idempotency_key: str = "") -> None:
         """Record an authorization or reservation; a name is held only once."""
         hold = self.holds.setdefault(name, ProviderHold(*self._step, HoldState.IGNORED))
-        if self._admit(idempotency_key) and hold.state is HoldState.IGNORED:
+        if self._admit("hold", idempotency_key) and hold.state is HoldState.IGNORED:
             self.holds[name] = ProviderHold(*self._step, HoldState.HELD)
 
     def capture(self, name: str, idempotency_key: str = "") -> None:
         """Make the hold with this name final, if there is one."""
         hold = self.holds.get(name)
-        if self._admit(idempotency_key) and hold and hold.state is HoldState.HELD:
+        if self._admit("capture", idempotency_key) and hold and hold.state is HoldState.HELD:
             hold.state = HoldState.CAPTURED
 
     def release(self, name: str, idempotency_key: str = "") -> None:
         """Undo the hold or capture with this name, if there is one."""
         hold = self.holds.get(name)
-        if self._admit(idempotency_key) and hold and hold.state is not HoldState.IGNORED:
+        if self._admit("release", idempotency_key) and hold and hold.state is not HoldState.IGNORED:
             hold.state, hold.released_by = HoldState.RELEASED, hold.released_by or self._step
 
     @contextmanager
@@ -84,7 +85,7 @@ class ProviderBooks:
         finally:
             _opened.reset(token)
 
-    def _admit(self, idempotency_key: str) -> bool:
+    def _admit(self, verb: str, idempotency_key: str) -> bool:  # noqa: ARG002 - for subclasses
         is_new = not idempotency_key or idempotency_key not in self._keys
         self._keys.add(idempotency_key)
         return is_new
@@ -258,7 +259,10 @@ class Outside:
                 yield f"{where}, and nothing undid it: {_describe(row)}"
 
     def wrong_holds(
-        self, decisions: Mapping[str, Decided], still_open: Container[str] = ()
+        self,
+        decisions: Mapping[str, Decided],
+        still_open: Container[str] = (),
+        rules_of: Callable[[str], HazardRules] = lambda _service: NO_EDITION,
     ) -> Iterator[str]:
         """Yield the holds at fake providers that contradict their transaction's decision."""
         for service, books in self.books.items():
@@ -273,10 +277,16 @@ class Outside:
                     continue
                 due = HoldState.CAPTURED if decision is Decision.COMMIT else HoldState.RELEASED
                 effect = Effect(service, hold.transaction, hold.step)
+                rules, advice = rules_of(service), ""
+                if commits and hold.state is HoldState.HELD:
+                    if Hazard.UNCAPTURED_HOLD in rules.allowed:
+                        continue
+                    advice = rules.how_to_allow(Hazard.UNCAPTURED_HOLD, "a later flow captures it")
                 if hold.state is not due and effect not in self._by_hand:
                     yield (
                         f"the provider of {service} has {name!r} {hold.state}, not {due}: step "
                         f"{hold.step} of {hold.transaction}, whose decision is {decision.name}"
+                        f"{advice}"
                     )
 
 

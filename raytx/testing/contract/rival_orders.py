@@ -1,0 +1,78 @@
+"""Sets up the checks in which the examples meet each other's changes: undos and races."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from raytx.lending.hazards import Hazard
+from raytx.orchestrator.app_code.user_code import tracebacks_collected
+from raytx.orchestrator.application.app import App, rules_of
+from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.testing.contract.clean_run import CleanRun
+from raytx.testing.contract.harness import ContractHarness, Setup
+from raytx.testing.contract.reruns import Rerun, calls
+from raytx.testing.contract.subflows import Undone
+from raytx.testing.contract.suspicions import Suspicion
+from raytx.testing.contract.table_contents import cells_of
+from raytx.testing.contract.undos import check_undos, untouched
+
+# The transactions of these checks are numbered from here, well after the opening's.
+_FIRST = 0x100_000
+
+
+def check_rival_orders(
+    app: App,
+    name: str,
+    run: CleanRun,
+    setup: Setup,
+    entries: Sequence[Any],
+    *,
+    databases: Mapping[str, Any],
+) -> list[Suspicion]:
+    """Check one service. `entries` is its journal after the opening, unless it has a database."""
+    orders = [[pair for pair in order if calls(pair.do, name)] for order in run.undone_orders]
+    service: Any = app.by_service[name]
+    # These runs may meet states that the app never has, so its exceptions mean nothing.
+    with tracebacks_collected():
+        if name in app.web_services and name in databases:
+            return [*_unreversed(app, name, orders, databases[name].writing)]
+        if name in databases:
+            return [*_check_database(app, name, run, orders, databases[name])]
+        if not any(orders):
+            return []
+        if external := set(service.external_operations()):
+            return [*_unreversed(app, name, orders, external)]
+        harness = ContractHarness(service, setup, entries).fork()
+
+        def read() -> dict[str, Any]:
+            return {repr(key): decode_plain(value) for key, value in harness.fresh_state().items()}
+
+        rerun = Rerun(app, name, CleanRun(app, setup, {}, {name: harness}, _FIRST))
+        return [*check_undos(app, name, orders, rerun, read)]
+
+
+def _unreversed(
+    app: App, name: str, orders: list[list[Undone]], writing: set[str]
+) -> Iterator[Suspicion]:
+    """Judge a service whose contents the test cannot read by the steps that it has received."""
+    for pair in (pair for order in orders for pair in order if not calls(pair.undo, name)):
+        for step, (service, operation, _) in pair.do.asked.items():
+            if service == name and operation in writing and step in pair.commits:
+                yield from untouched(app, name, pair)
+
+
+def _check_database(
+    app: App, name: str, run: CleanRun, orders: list[list[Undone]], database: Any
+) -> Iterator[Suspicion]:
+    from raytx.testing.contract.races import check_races, racers  # noqa: PLC0415 - psycopg is an extra
+
+    opening = [path for path in run.opening_paths if calls(path, name)]
+    if any(orders):
+        with racers(app, name, database) as (read, racer, _):
+            for path in opening:
+                racer.repeat(path)
+            yield from check_undos(app, name, orders, racer.rerun, lambda: cells_of(read()))
+    if rules_of(app, name).warns_of(Hazard.UNLOCKED_READ):
+        paths = [*run.example_paths, *(pair.undo for order in orders for pair in order)]
+        yield from check_races(app, name, database, opening, [p for p in paths if calls(p, name)])

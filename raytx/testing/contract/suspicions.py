@@ -1,0 +1,41 @@
+"""Likely mistakes that correct apps can resemble. They are warnings unless the check is strict."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import NamedTuple
+
+from raytx.lending.hazards import HAZARDS, Hazard, HazardRules, HazardScope, tagged
+from raytx.testing.contract.report import ContractReport, Finding, Rule
+
+
+class Suspicion(NamedTuple):
+    """`owner` names a service or flow, and `place` is the app's line, in parentheses."""
+
+    owner: str
+    hazard: Hazard
+    place: str
+    text: str
+
+
+def placed(place: str, text: str) -> str:
+    """Begin a text with the app's line, if that is known."""
+    return f"{place.removeprefix(' (').removesuffix(')')}: {text}" if place else text
+
+
+def with_warnings(
+    report: ContractReport, suspicions: Iterable[Suspicion], rules: HazardRules, *, strict: bool
+) -> ContractReport:
+    """Add the first suspicion of each hazard and line."""
+    texts: dict[tuple[Hazard, str], str] = {}
+    for owner, hazard, place, text in suspicions:
+        is_of_flow = HAZARDS[hazard].scope is HazardScope.FLOW
+        if (owner, is_of_flow) == (report.service, report.is_flow) and rules.warns_of(hazard):
+            texts.setdefault((hazard, place), tagged(hazard, placed(place, text)))
+    report = replace(report, notes=(*texts.values(), *report.notes))
+    findings = (
+        Finding(Rule.NO_WARNINGS, report.service, text, None, (), (), f"seed={report.seed}")
+        for text in report.warnings
+    )
+    return replace(report, findings=(*findings, *report.findings)) if strict else report

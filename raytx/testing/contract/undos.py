@@ -1,0 +1,91 @@
+"""Finds an `undo` that forgets a service, or that erases the changes of other orders.
+
+The subflows of all examples commit first. Then the examples are undone, the oldest first, so that
+each `undo` meets the changes of the later orders.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+from raytx.lending.hazards import Hazard
+from raytx.orchestrator.app_code.user_code import location_of
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.wire.sends import OWN_SERVICE
+from raytx.testing.contract.reruns import Rerun, calls, flow_of
+from raytx.testing.contract.subflows import Undone
+from raytx.testing.contract.suspicions import Suspicion
+
+Cells = Mapping[str, Any]
+# A subflow, the input of its undo, and the old and new value of each cell that it has changed.
+_Done = tuple[Undone, bytes, dict[str, tuple[Any, Any]]]
+# A missing key is usually read, and so written back, as one of these.
+_EMPTY: tuple[Any, ...] = (None, 0, "0", "", [], {})
+
+
+def check_undos(
+    app: App,
+    service: str,
+    orders: Sequence[Sequence[Undone]],
+    rerun: Rerun,
+    read: Callable[[], Cells],
+) -> Iterator[Suspicion]:
+    """Compare a service's contents before and after each `do` and `undo`."""
+    # Another order with the same id may already have been undone, so one change is enough.
+    idle, effective = list[Undone](), set[str]()
+    for pair, payload, changes in _commit_all(app, orders, rerun, read):
+        before = read()
+        if not (rerun.repeat(pair.undo, payload) and changes):
+            continue
+        if undone := _changes(before, read()):
+            effective.add(pair.undo.begun.saga)
+        else:
+            idle.append(pair)
+        for key in sorted(changes.keys() & undone.keys()):
+            (old, own), (found, left) = changes[key], undone[key]
+            if found not in (old, own) and (left == old or (old is None and left in _EMPTY)):
+                text = (
+                    f"this undo writes the old value of {key} at {service} back over a later "
+                    "order's change: reverse only its own change, for example by adding the amount"
+                )
+                yield _suspect(app, pair, Hazard.OVERWRITING_UNDO, text)
+    for pair in idle:
+        if pair.undo.begun.saga not in effective or not calls(pair.undo, service):
+            yield from untouched(app, service, pair)
+
+
+def _commit_all(
+    app: App, orders: Sequence[Sequence[Undone]], rerun: Rerun, read: Callable[[], Cells]
+) -> list[_Done]:
+    """Run every `do`, and return them in the order in which they are to be undone."""
+    done: list[_Done] = []
+    for order in orders:
+        first = len(done)
+        for pair in order:
+            before = read()
+            if commit := rerun.repeat(pair.do):
+                value = flow_of(app, pair.do).read_value(commit.end.value)
+                payload = flow_of(app, pair.undo).encode_input(value)
+                done.insert(first, (pair, payload, _changes(before, read())))
+    return done
+
+
+def untouched(app: App, service: str, pair: Undone) -> Iterator[Suspicion]:
+    """Blame an undo, unless it leaves the work to a later step or to a flow that it starts."""
+    if not {service, OWN_SERVICE} & pair.performs_at:
+        text = (
+            f"this undo changes nothing at {service}, so the changes of {pair.do.begun.saga} stay "
+            "there when an order aborts: add a step that reverses them"
+        )
+        yield _suspect(app, pair, Hazard.PARTIAL_UNDO, text)
+
+
+def _changes(before: Cells, after: Cells) -> dict[str, tuple[Any, Any]]:
+    pairs = {key: (before.get(key), after.get(key)) for key in before.keys() | after.keys()}
+    return {key: (old, new) for key, (old, new) in pairs.items() if old != new}
+
+
+def _suspect(app: App, pair: Undone, hazard: Hazard, text: str) -> Suspicion:
+    undo = flow_of(app, pair.undo)
+    return Suspicion(undo.name, hazard, location_of(undo.run), text)

@@ -1,0 +1,222 @@
+"""The contract check warns of costly mistakes with providers and undos, and of no correct code."""
+
+import asyncio
+import sys
+import time
+import uuid
+from contextlib import suppress
+
+import httpx2
+import pytest
+from prometheus_client import Histogram
+from pydantic import BaseModel
+from typer.testing import CliRunner
+
+from raytx import App, Call, Flow, NotYet, Refused, SerializableService, Service, State, Subflow, Tx
+from raytx.cli.main import cli
+from raytx.lending.hazards import hazard_in
+from raytx.testing import check_app, check_service, given, provider_books
+from raytx.testing.contract import flows
+
+
+class Stay(BaseModel):
+    guest: str
+    free_before: int = 0
+
+
+async def provider(verb, call, key=None):
+    await asyncio.sleep(0)
+    getattr(provider_books(), verb)(call.key, call.request_key if key is None else key)
+
+
+def sending(key_of):
+    return lambda verb, call: provider(verb, call, key_of(call))
+
+
+def catching(error, returned=None):
+    async def send(verb, call):
+        try:
+            return await provider(verb, call)
+        except error:
+            return returned
+
+    return send
+
+
+def retrying(key_of):
+    async def send(verb, call):
+        for number in range(1_000):
+            with suppress(ConnectionError):
+                return await provider(verb, call, key_of(call, number))
+        raise ConnectionError
+
+    return send
+
+
+async def unrecorded(_verb, _call): ...
+
+
+async def unawaited(verb, call):
+    provider(verb, call)
+
+
+def deposits(hold=provider, capture=provider, release=provider):
+    class Deposits(Service):
+        name, call_ms_max = "deposits", 2_000
+
+        async def prepare_take(self, call: Call, stay: Stay) -> str | Refused | NotYet:
+            return await hold("hold", call) or "held"
+
+        async def commit_take(self, call: Call, stay: Stay, result: str) -> None:
+            await capture("capture", call)
+
+        async def rollback_take(self, call: Call, stay: Stay, result: str | None) -> None:
+            await release("release", call)
+
+    return Deposits()
+
+
+def app_of(service, step="deposits.take", **options):
+    @Flow.define(services=[service], example=lambda n: Stay(guest=f"guest-{n}"))
+    async def book(tx: Tx, stay: Stay) -> None:
+        await tx.step(step, stay)
+
+    return App(flows=[book], edition=2027, **options)
+
+
+def hazards_of(*reports):
+    assert all(report.ok for report in reports), reports
+    warnings = [text for report in reports for text in report.warnings]
+    assert all("test_suspicions.py, line " in text.partition(": ")[0] for text in warnings)
+    return " ".join(map(hazard_in, warnings))
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize(
+    ("verb", "send", "hazard"),
+    [
+        ("hold", provider, ""),
+        ("hold", sending(lambda call: call.request_key[::-1]), ""),
+        ("hold", retrying(lambda call, _: call.request_key), ""),
+        ("hold", catching(KeyError, Refused("DECLINED")), ""),
+        ("hold", catching(Exception, NotYet("later")), ""),
+        ("capture", retrying(lambda call, _: call.request_key), ""),
+        ("capture", unrecorded, ""),
+        ("hold", unrecorded, "unstable_key"),
+        ("hold", sending(lambda _: ""), "unstable_key"),
+        ("hold", sending(lambda _: uuid.uuid4().hex), "unstable_key"),
+        ("hold", sending(lambda call: call.transaction), "unstable_key"),
+        ("hold", sending(lambda call: f"{call.key}{int(time.time())}"), "unstable_key"),
+        ("hold", retrying(lambda call, number: f"{call.key}{number}"), "unstable_key"),
+        ("capture", sending(lambda call: f"{call.key}{call.attempt}"), "unstable_key"),
+        ("release", sending(lambda _: ""), "unstable_key"),
+        ("hold", catching(Exception, Refused("DECLINED")), "swallowed_error"),
+        ("hold", catching(TimeoutError, Refused("DECLINED")), "swallowed_error"),
+        ("hold", catching(httpx2.HTTPError, Refused("DECLINED")), "swallowed_error"),
+        ("capture", catching(Exception), "swallowed_error"),
+        ("release", catching(OSError), "swallowed_error"),
+        ("release", unawaited, "unawaited_call"),
+    ],
+)
+def test_a_handlers_mistake_with_its_provider_is_named(verb, send, hazard):
+    report = check_service(deposits(**{verb: send}), {"take": [Stay(guest="a")]}, cases=0)
+    assert hazards_of(report) == hazard
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("allow", [[], ["deposits.unstable_key"]])
+def test_a_warning_fails_only_a_strict_test_that_does_not_allow_it(monkeypatch, strict, allow):
+    service, passes = deposits(hold=sending(lambda _: "")), bool(allow) or not strict
+    app = app_of(service, allow=allow)
+    requests = {"take": [Stay(guest="a")]}
+    assert check_service(service, requests, cases=0, allow=allow, strict=strict).ok is passes
+    assert check_app(app, examples=1, cases=0, strict=strict)[0].ok is passes
+    monkeypatch.setattr(flows, "HASH_SEEDS", ())
+    monkeypatch.setattr(
+        sys.modules[__name__], name := f"app{strict}{len(allow)}", app, raising=False
+    )
+    options = ["--only=contract", "--seconds=1e-9", *["--strict"] * strict]
+    result = CliRunner().invoke(cli, ["test", f"{__name__}:{name}", *options])
+    assert result.exit_code == (not passes)
+    assert ('add "deposits.unstable_key"' in result.stdout.partition("\n")[0]) == (not allow)
+
+
+def test_a_hold_may_be_left_to_a_later_flow_if_that_is_allowed():
+    def run(**options):
+        given(app_of(deposits(capture=unrecorded), **options)).submitted(
+            "book", {"guest": "a"}
+        ).run()
+
+    with pytest.raises(AssertionError, match=r'later flow captures it, add "deposits.uncaptured_'):
+        run()
+    run(allow=["deposits.uncaptured_hold"])
+
+
+class Rooms(SerializableService):
+    name = "rooms"
+
+    def transact_count(self, state: State, stay: Stay) -> int:
+        return state.get("free", 0)
+
+    def transact_take(self, state: State, stay: Stay) -> None:
+        state.take("free", 1, floor=None)
+
+    def transact_give(self, state: State, stay: Stay) -> None:
+        state.add("free", 1)
+
+    def transact_reset(self, state: State, stay: Stay) -> None:
+        state["free"] = stay.free_before
+
+    def transact_mark(self, state: State, stay: Stay) -> None:
+        state[stay.guest] = state.get(stay.guest, 0) + 1
+
+
+@pytest.mark.parametrize(
+    ("done", "undone", "hazard"),
+    [
+        ("rooms.take", "rooms.give", ""),
+        ("rooms.mark", "rooms.mark", ""),
+        ("rooms.count", "", ""),
+        ("rooms.take", "start", ""),
+        ("deposits.take", "deposits.take", ""),
+        ("rooms.take", "", "partial_undo"),
+        ("rooms.take", "rooms.count", "partial_undo"),
+        ("deposits.take", "rooms.give", "partial_undo"),
+        ("rooms.take", "rooms.reset", "overwriting_undo"),
+    ],
+)
+def test_a_wrong_undo_is_named(done, undone, hazard):
+    services = [Rooms(), deposits()]
+
+    @Flow.define(services=services)
+    async def reserve(tx: Tx, stay: Stay) -> Stay:
+        free = await tx.step("rooms.count", stay)
+        await tx.step(done, stay)
+        return Stay(guest=stay.guest, free_before=free)
+
+    @Flow.define(services=services)
+    async def cancel(tx: Tx, stay: Stay) -> None:
+        if undone == "start":
+            tx.start("book", stay, key=stay.guest)
+        elif undone:
+            await tx.step(undone, stay)
+
+    reserving = Subflow(do=reserve, undo=cancel)
+    assert (
+        hazards_of(*check_app(app_of(reserving, reserving.prepare), examples=2, cases=0)) == hazard
+    )
+
+
+@pytest.mark.parametrize(("read", "is_ok"), [(int, True), (time.time, False)])
+def test_a_metric_may_read_the_clock_but_the_code_that_it_times_may_not(read, is_ok):
+    @Histogram("seconds", "A duration", registry=None).time()
+    def work():
+        read()
+
+    class Timed(SerializableService):
+        name = "timed"
+
+        def transact_work(self, state: State, stay: Stay) -> None:
+            work()
+
+    assert check_service(Timed(), {"work": [Stay(guest="a")]}).ok is is_ok
