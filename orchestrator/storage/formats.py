@@ -69,6 +69,7 @@ def data_version(place: Place) -> DataVersion:
 
 def schemas_of(log: StoreSnapshot) -> StoreSchemas:
     """Return the schemas with which a copy has the format of this log, in either engine."""
+    # Only SQLite keeps the schema among the meta values. Format 1 counts as format 2.
     if "schema" in log.meta:
         return next(one for one in _SCHEMAS if one.log >= log.meta["schema"])
     version = log.value("SELECT schema FROM deployment")

@@ -9,6 +9,8 @@ from integration.two_machines import site as site
 from raytx import connect
 from raytx.deploy.start_stop import bring_down
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.formats import is_outdated
+from raytx.orchestrator.storage.postgres.snapshot import borrowed
 
 pytestmark = pytest.mark.slow
 
@@ -29,3 +31,23 @@ def test_actors_leave_a_node_that_is_cut_off_from_the_database(site: Site) -> No
     assert place.running().run == run
     assert bring_down(place)
     assert place.running() is None
+
+
+def test_a_start_converts_older_data_but_a_standby_and_a_stop_do_not(site: Site) -> None:
+    def make_older() -> None:
+        with borrowed(place.url) as connection:
+            connection.script("UPDATE deployment SET schema = schema - 1")
+
+    (place := place_at(site.url)).create_stores(())
+    make_older()
+    site.plug_in(site.head)
+    site.plug_in(site.worker)
+    site.write_app(site.worker, "red")
+    up = site.raytx(site.worker, "up --address auto --app ticket_desk:app --working-dir source")
+    assert ("this start converts" in up.stderr, is_outdated(place)) == (True, False)
+    with connect(site.url) as client:
+        draw(client, 1)
+    make_older()
+    site.raytx(site.head, "up --address auto")
+    assert bring_down(place)
+    assert is_outdated(place)

@@ -11,7 +11,10 @@ from raytx.deploy.settle import settle
 from raytx.deploy.start_stop import bring_up
 from raytx.orchestrator.storage.contents import digest_of
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import data_version, is_outdated
+from raytx.orchestrator.storage.formats import NEWEST_SCHEMAS, data_version, is_outdated
+from raytx.orchestrator.storage.postgres.schema import SCHEMA_VERSION
+from raytx.orchestrator.storage.sqlite.migrations import schema_after
+from raytx.orchestrator.storage.sqlite.schema import LOG_MIGRATIONS, STORE_MIGRATIONS
 from raytx.orchestrator.wire.runs import of_fence
 from release import reading
 from release.postgres_dumps import restore
@@ -47,6 +50,11 @@ def layout(place):
             kind: (store.meta["schema"], store.rows(names), digest_of(kind, store))
             for kind, store in stores.items()
         }
+
+
+def test_the_newest_format_has_every_migration():
+    log, service = schema_after(LOG_MIGRATIONS), schema_after(STORE_MIGRATIONS)
+    assert NEWEST_SCHEMAS[1:] == (log, service, SCHEMA_VERSION)
 
 
 @pytest.mark.parametrize("name", SAMPLES)
