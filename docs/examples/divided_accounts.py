@@ -72,6 +72,10 @@ async def routed(tx: Tx, copy: str, operation: str, request: object) -> object:
             copy = error.message
 
 
+def example(number: int) -> Account:
+    return Account(owner=f"owner-{number}", amount=100)
+
+
 def flows(version: int, count: int, copies: list[Accounts]) -> list[Flow]:
     @Flow.define(services=copies, name="pay", version=version)
     async def pay(tx: Tx, debit: Account) -> None:
@@ -83,7 +87,7 @@ def flows(version: int, count: int, copies: list[Accounts]) -> list[Flow]:
         leaving = await routed(tx, target, "leave", (account.owner, target))
         await tx.step(f"{target}.arrive", leaving)
 
-    @Flow.define(services=copies, name="register", version=version)
+    @Flow.define(services=copies, name="register", version=version, example=example)
     async def register(tx: Tx, account: Account) -> None:
         await tx.step(f"{FIRST}.open", account)
         await move(tx, account)

@@ -71,7 +71,7 @@ def test_the_example(server, tmp_path, monkeypatch):
         run(tmp_path, "two_databases.py") == shown.partition("two_databases.py\n")[2].splitlines()
     )
     words = test.replace("postgresql:///postgres", server.url).split()[2:]
-    assert "runs of the flow" in "".join(run(tmp_path, "-m", "raytx.cli.main", *words))
+    assert "runs of the flow" in "".join(run(tmp_path, "-m", "raytx.cli.main", *words, "--strict"))
 
 
 def test_the_wallet_on_mysql_needs_only_the_listed_privileges(mysql, tmp_path, monkeypatch):

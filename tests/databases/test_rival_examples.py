@@ -32,7 +32,7 @@ class Enrolment(BaseModel):
 
 
 class School(DatabaseService):
-    name = "school"
+    name, transaction_isolation = "school", "READ COMMITTED"
 
     def transact_run(
         self, db: Session, request: tuple[list[str], Enrolment]
@@ -77,7 +77,7 @@ def check(request, tmp_path):
 
 
 def hazards_of(reports):
-    assert all(report.ok for report in reports), reports
+    assert all(report.ok for report in reports), "\n".join(map(str, reports))
     warnings = [text for report in reports for text in report.warnings]
     assert all("test_rival_examples.py, line " in text.partition(": ")[0] for text in warnings)
     return " ".join(map(hazard_in, warnings))

@@ -203,5 +203,6 @@ def test_the_manuals_orm_example_keeps_the_contract(postgres_url, tmp_path) -> N
     (tmp_path / "stock.sql").write_text(FILES["stock.sql"])
     command = [sys.executable, "-m", "raytx.cli.main", "test", "orm_warehouse:sale"]
     command += ["--postgres", postgres_url, "--schema", "stock.sql", "--only", "contract"]
+    command += ["--strict"]
     ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stdout + ended.stderr

@@ -159,8 +159,8 @@ def doctor(tmp_path):
     return [(one["found"], one["do"]) for one in checks if one["check"] == "web service notes"]
 
 
-def run_test(target="notes_app:app"):
-    return CliRunner().invoke(cli, ["test", target])
+def run_test(target="notes_app:app", *options):
+    return CliRunner().invoke(cli, ["test", target, *options])
 
 
 FINE = [("its middleware is set up", "")]
@@ -246,6 +246,7 @@ def test_a_correct_service_passes_and_keeps_no_row(site):
     report = site.report()
     assert (report.ok, report.checks[Rule.CONFORMS]) == (True, 9), report
     assert (site.notes(), sql(site.url, "SELECT count(*) FROM raytx_receipts")) == ([], 0)
+    assert site.report().warnings == ()
 
 
 def test_the_guides_flow_passes(site, monkeypatch):
@@ -254,7 +255,7 @@ def test_the_guides_flow_passes(site, monkeypatch):
     site.set("STOCK", URL=site.url_of(site.role), SECRET=SECRET, BASE_URL=address)
     monkeypatch.setitem(sys.modules, "web_stock", module := ModuleType("web_stock"))
     exec(EXAMPLES["web_stock"], vars(module))
-    ended = run_test("web_stock:reserve")
+    ended = run_test("web_stock:reserve", "--strict")
     assert ended.exit_code == 0, ended.output
     assert "accepted no request" not in ended.output
 

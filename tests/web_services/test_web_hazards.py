@@ -227,3 +227,19 @@ def test_a_silent_stream_gets_heartbeats(rig, monkeypatch):
     rig.east.stays_open, beats, before = True, [], rig.balances()[0]
     assert rig.call(script).value == "2"
     assert rig.site.requests == ["POST /accounts/0"] * 2
+
+
+def test_a_read_in_a_call_of_its_own_can_miss_a_callback(rig, caplog):
+    def recount():
+        with rig.site.engine.begin() as db:
+            db.exec_driver_sql("UPDATE accounts SET balance = balance WHERE id = 0")
+
+    def script(web):
+        add(web)
+        web.post("/recount")
+        web.get("/accounts/0")
+
+    rig.site.plain.post("/recount")(lambda: after_commit(recount) or "")
+    rig.east.stays_open = True
+    assert rig.call(script).committed
+    until(lambda: "[missed_work]" in caplog.text, True)

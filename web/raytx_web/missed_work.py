@@ -39,7 +39,6 @@ _MISSED: Final = (
 class _LaterRequest(NamedTuple):
     """`callbacks` counts those that were being held when it read the `tables`."""
 
-    position: int
     request: str
     callbacks: int
     tables: set[str]
@@ -53,7 +52,7 @@ class MissedWork:
         self._later: list[_LaterRequest] = []
 
     @contextmanager
-    def checking(self, position: int, request: Request) -> Iterator[None]:
+    def checking(self, request: Request) -> Iterator[None]:
         """Surround a request that is not the transaction's first."""
         connection, link = self._connection, self._connection.link
         callbacks = len(connection.callbacks)
@@ -63,12 +62,14 @@ class MissedWork:
         if before is None or link.status() is not TransactionStatus.INTRANS:
             return
         read = tables_changed(before.reads, table_counts(link).reads)
-        self._later.append(_LaterRequest(position, str(request), callbacks, read))
+        self._later.append(_LaterRequest(str(request), callbacks, read))
         for name, code in triggers:
             self._compare(f"deferred trigger {name}", self._later[-1:], code)
 
-    def undo(self, position: int) -> None:
-        self._later = [one for one in self._later if one.position < position]
+    def note_undo(self) -> None:
+        """Forget dropped callbacks, but keep the reads: the flow has seen their answers."""
+        held = len(self._connection.callbacks)
+        self._later = [one._replace(callbacks=min(one.callbacks, held)) for one in self._later]
 
     def callbacks(self) -> list[Callable[[], object]]:
         """Return the transaction's callbacks, of which some now report their writes."""

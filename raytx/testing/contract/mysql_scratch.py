@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from copy import copy
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 from unittest.mock import patch
 
 import psycopg
@@ -80,13 +80,14 @@ class MysqlScratch:
         return TableReader(self._link, _COLUMNS.format(self.name))
 
     def observing(self, loan: Loan, before: Callable[[str], None]) -> AbstractContextManager[Any]:
-        own = loan.link.driver.query
+        driver = cast("MysqlLink", loan.link).real
+        own = driver.query
 
         def query(sql: Any, *values: Any, **options: Any) -> Any:
             before(sql if isinstance(sql, str) else bytes(sql).decode("latin-1"))
             return own(sql, *values, **options)
 
-        return patch.object(loan.link.driver, "query", query)
+        return patch.object(driver, "query", query)
 
 
 @contextmanager

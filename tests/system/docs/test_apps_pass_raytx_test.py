@@ -1,0 +1,81 @@
+"""Every app in the manual that needs no server passes all three parts of a strict `raytx test`."""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from manual import EXAMPLES, ROOT, write_examples
+
+_WITH_FAKES = """
+from dataclasses import replace
+
+import delivering, ordering, queued_orders, revising
+from raytx import App, Call, Service
+from raytx.testing import with_fakes
+from test_ordering import FakeKitchen, FakeOrders
+
+
+class FakeRabbit(Service):
+    name = "rabbit"
+
+    async def perform_publish(self, call: Call, order: str) -> None: ...
+
+
+def faked(flow, example, *fakes):
+    return with_fakes(App(flows=[replace(flow, example=example)], edition=2027), *fakes)
+
+
+def order(n):
+    return {"id": f"o{n}", "charge": {"card": "tok_1", "amount_minor": 5}}
+
+
+revisable = faked(revising.create_order, ordering.example, FakeOrders(), FakeKitchen())
+delivery = faked(delivering.deliver, ordering.example, FakeOrders(), FakeKitchen())
+queued = faked(queued_orders.order, order, FakeRabbit())
+"""
+# The tests of their pages give these apps their servers.
+NEED_SERVERS = {"ordering", "points", "queued_orders", "web_stock", "two_databases"}
+NEED_SERVERS |= {"warehouse", "orm_warehouse"}
+DEFINED = {name for name, text in EXAMPLES.items() if re.search(r"\napp = (App|with_f)", text)}
+APPS = [
+    f"{name}:app" for name in [*sorted(DEFINED - NEED_SERVERS), "marketplace", "divided_accounts"]
+]
+APPS += [f"faked:{name}" for name in ("revisable", "delivery", "queued")]
+# The time runs out after a fixed amount of work, so that a busy machine tests as much as any other.
+_COMMAND = """
+from itertools import islice
+from raytx.cli.main import cli
+from raytx.testing import run_all
+
+turns = run_all._turns
+run_all._turns = lambda plan, results: islice(turns(plan, results), 4 * len(results.tested))
+run_all.BATCH = 1
+cli()
+"""
+
+
+def write_apps(folder):
+    write_examples(folder)
+    (folder / "faked.py").write_text(_WITH_FAKES)
+    for example in (ROOT / "docs/examples").glob("*.py"):
+        shutil.copy(example, folder)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("app", APPS)
+def test_the_app_passes(app, tmp_path):
+    write_apps(tmp_path)
+    command = [sys.executable, "-c", _COMMAND, "test", app, "--strict", "--workers=1", "--json"]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    told = json.loads(ended.stdout)
+    assert told["contracts"]
+    assert told["sweeps"]
+    for flow, swept in told["sweeps"].items():
+        assert "COMMITTED" in swept["outcomes"]
+        assert sum(swept["trials"].values()) > swept["trials"]["undisturbed"]
+        assert told["simulator"][flow]["distinct_traces"]
