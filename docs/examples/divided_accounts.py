@@ -67,16 +67,15 @@ async def routed(tx: Tx, copy: str, operation: str, request: object) -> object:
         try:
             return await tx.step(f"{copy}.{operation}", request)
         except StepError as error:
-            if error.code != "ELSEWHERE":
+            if error.code != "ELSEWHERE" or not error.message.startswith("accounts_"):
                 raise
             copy = error.message
 
 
-def example(number: int) -> Account:
-    return Account(owner=f"owner-{number}", amount=100)
-
-
 def flows(version: int, count: int, copies: list[Accounts]) -> list[Flow]:
+    def example(number: int) -> Account:
+        return Account(owner=f"owner-{version}-{number}", amount=100)
+
     @Flow.define(services=copies, name="pay", version=version)
     async def pay(tx: Tx, debit: Account) -> None:
         await routed(tx, home(debit.owner, count), "debit", debit)

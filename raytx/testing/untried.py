@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.flow import flows_run_by
 from raytx.testing.contract.clean_run import services_of
-from raytx.testing.contract.report import ContractReport
+from raytx.testing.contract.report import ContractReport, Rule
 from raytx.testing.contract.subflows import family_of
 from raytx.testing.fakes import is_fake
 
@@ -29,7 +29,7 @@ def never_tried(
         else:
             yield f"flow {name}", "the command names another flow"
     used = {service for name in tested for service in services_of(app, app.saga(name))}
-    checked = {report.service for report in contracts if report.checks and not report.is_flow}
+    checked = {report.service for report in contracts if Rule.ANSWERS in report.checks}
     for name, service in app.by_service.items():
         if flows_run_by(service):
             continue
