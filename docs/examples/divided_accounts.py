@@ -80,7 +80,7 @@ def flows(version: int, count: int, copies: list[Accounts]) -> list[Flow]:
     async def pay(tx: Tx, debit: Account) -> None:
         await routed(tx, home(debit.owner, count), "debit", debit)
 
-    @Flow.define(services=copies, name="move", version=version)
+    @Flow.define(services=copies, name="move", version=version, example=example)
     async def move(tx: Tx, account: Account) -> None:
         target = home(account.owner, count)
         leaving = await routed(tx, target, "leave", (account.owner, target))
@@ -91,7 +91,7 @@ def flows(version: int, count: int, copies: list[Accounts]) -> list[Flow]:
         await tx.step(f"{FIRST}.open", account)
         await move(tx, account)
 
-    return [pay, move, register]
+    return [register, move, pay]
 
 
 def make_app(*counts: int) -> App:

@@ -199,7 +199,8 @@ class Racer(LaneHarness):
         self._scratch, self._thread = scratch, ThreadPoolExecutor(1)
         # It gets an event to set at the end of each pause, and None at the end of each job.
         self._news = SimpleQueue[Event | None]()
-        self._pause, self._meanwhile, self._has_failed = 0, lambda: None, False
+        self._meanwhile: Callable[[], None] = lambda: None
+        self._pause, self._has_failed = 0, False
         self.pauses, self.place, self.is_blocked, self._read = 0, "", False, ""
         operations = {
             operation: replace(bound, run=partial(self._observed, bound.run))
