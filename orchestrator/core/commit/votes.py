@@ -8,7 +8,7 @@ from raytx.orchestrator.core.commit.attempts import Attempts
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.locks.locking_steps import Executions, describe_locks, execution_of
-from raytx.orchestrator.core.policy import deadlines, failures, holds, locks, subflows
+from raytx.orchestrator.core.policy import bugs, deadlines, failures, holds, locks, subflows
 from raytx.orchestrator.core.state.not_yet import awaits_turn
 from raytx.orchestrator.core.state.snapshots import (
     first_failing,
@@ -128,12 +128,9 @@ class Votes:
             has_locks = any(other.has_voted for other in execution.sent)
         if is_poll and txn.is_subflow(progress.step.service):
             self._note_report(txn, progress)
-        verdict = failures.on_error(
-            order_facts(txn, self._call),
-            step_facts(txn, progress),
-            is_poll=is_poll,
-            has_locks=has_locks,
-            asked_ms=reply.retry_after_ms,
+        order, step = order_facts(txn, self._call), step_facts(txn, progress)
+        verdict = bugs.on_error(order, step) or failures.on_error(
+            order, step, is_poll=is_poll, has_locks=has_locks, asked_ms=reply.retry_after_ms
         )
         self._call.enforce(txn, verdict, progress)
 

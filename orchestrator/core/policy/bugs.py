@@ -1,0 +1,45 @@
+"""With the setting `fail_fast`, a bug is neither retried nor offered to a flow's fallback.
+
+A submitted order aborts. Any other work is parked until a restart, which may bring the fix.
+"""
+
+from typing import Final
+
+from raytx.orchestrator.core.policy.facts import OrderFacts, StepFacts
+from raytx.orchestrator.core.policy.standing import LONG_LIVED
+from raytx.orchestrator.core.policy.verdicts import AbortOrder, ParkOrder, ParkStep, RuleName
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.wire.reasons import is_passing_error
+
+# A subflow's child that has aborted with one of these codes has met a bug.
+CODES: Final = (
+    ErrorCode.SERVICE_ERROR,
+    ErrorCode.SERVICE_DEFINITION,
+    ErrorCode.FLOW_FAILED,
+    ErrorCode.BUILDER_FAILED,
+)
+
+
+def on_error(order: OrderFacts, step: StepFacts) -> ParkOrder | AbortOrder | None:
+    """An attempt of an undecided order has failed."""
+    if not (_is_bug(order, step) and step.is_awaited) or order.standing.is_in_doubt:
+        return None
+    message = clipped(f"step {step.name!r} failed at {step.service}: {step.error_message}")
+    if order.standing.kind in LONG_LIVED:
+        return ParkOrder(RuleName.BUG, ErrorCode.SERVICE_ERROR, message, step)
+    where = step.service, step.name, step.tries
+    return AbortOrder(RuleName.BUG, ErrorCode.SERVICE_ERROR, message, *where)
+
+
+def on_late_error(order: OrderFacts, step: StepFacts) -> ParkStep | None:
+    """A commit, a rollback or a step that follows the decision has failed."""
+    if not _is_bug(order, step):
+        return None
+    return ParkStep(RuleName.BUG, step.error_code, step.error_message)
+
+
+def _is_bug(order: OrderFacts, step: StepFacts) -> bool:
+    # A subflow's step only reports on its child, to which this rule applies.
+    has_raised = step.error_code == ErrorCode.SERVICE_ERROR and not step.is_subflow
+    return order.fails_fast and has_raised and not is_passing_error(step.error_message)
