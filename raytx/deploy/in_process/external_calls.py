@@ -51,7 +51,7 @@ class AppLoopThread(CallThread):
                 loop = self._adopted or lend_app_loop()
                 # Name lookups and `asyncio.to_thread` use this executor.
                 if getattr(loop, "_default_executor", None) is None:
-                    loop.set_default_executor(LateExecutor())
+                    loop.set_default_executor(LateExecutor(thread_name_prefix=self._name))
                 self._thread = threading.Thread(
                     target=_run, args=(loop,), name=self._name, daemon=True
                 )
