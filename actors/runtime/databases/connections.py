@@ -23,6 +23,12 @@ PURGED_MAX: Final = 5_000
 FETCHED_AT_ONCE: Final = 2_000
 
 
+class IdleLimit:
+    """`raytx dev` lifts `IDLE_MS_MAX` in its process: no breakpoint stops a server's clock."""
+
+    applies = True
+
+
 class ServerWords(NamedTuple):
     """The parts of messages that name a server's own commands.
 
@@ -56,6 +62,9 @@ class ServerConnection(Protocol):
 
     def votes(self) -> dict[Vote, int]:
         """Return the service's prepared transactions, the oldest first, with their ages in ms."""
+
+    def votes_of_all(self) -> list[tuple[str, str]]:
+        """Return the `store` of every deployment's vote here, and the statement that undoes it."""
 
     def finish(self, vote: Vote, *, commits: bool) -> bool:
         """Commit or roll back a vote, and return False if this database does not have it."""
