@@ -23,6 +23,8 @@ from raytx.orchestrator.storage.processes import ProcessId, end_process, this_pr
 from raytx.orchestrator.storage.system import boot_id
 
 ACQUIRE_S_MAX = 10.0
+# `raytx dev` locks this file of its data directory.
+DEV_LOCK = "dev.lock"
 _RECORD_BYTES = 512
 _UNRECORDED = "an unidentified process"
 # The polling interval, and how long to wait for a holder to release the lock before killing the
@@ -94,6 +96,13 @@ def locked_elsewhere(path: Path) -> ProcessId | None:
 def is_locked(path: Path) -> bool:
     with contextlib.suppress(FileNotFoundError), path.open("r+b") as file:
         return not try_lock(file.fileno(), fcntl.LOCK_SH)
+    return False
+
+
+def is_in_development(data: Path) -> bool:
+    """Whether `raytx dev` is running on a data directory."""
+    with contextlib.suppress(OSError):
+        return is_locked(data / DEV_LOCK)
     return False
 
 

@@ -43,6 +43,7 @@ from raytx.orchestrator.core.flows.moves import (
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, parked_remedy_of
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.shard.scheduler import LATE_MS
+from raytx.orchestrator.storage.owner_lock import is_in_development
 from raytx.orchestrator.storage.place import (
     DeployedRelease,
     DeploymentRecord,
@@ -146,7 +147,9 @@ def observe(
         actors=actors,
         backlog=backlog,
         now_ms=now_ms,
-        without_reserve=place.without_reserve(record.services),
+        without_reserve=()
+        if is_in_development(place.path)
+        else place.without_reserve(record.services),
         free_bytes=shutil.disk_usage(place.path).free,
         unauthenticated=unauthenticated_address(record, os.environ),
         paused=[describe_pause(pause) for pause in pauses.paused],

@@ -14,6 +14,7 @@ from typing import Annotated, Any
 import typer
 
 from raytx.admin.typed_times import parse_age, parse_time, utc_remark
+from raytx.cli.dev.folder import DevFolder
 from raytx.cli.output import Typed, print_note, report_errors, reserve_stdout
 from raytx.client.client import Client
 from raytx.deploy.attachment import attach
@@ -58,6 +59,7 @@ def _note_data(context: typer.Context, data: Path) -> Path:
     source, url = context.get_parameter_source("data"), find_url(data)
     is_typed = source is not None and source.name == "COMMANDLINE"
     Typed.data = (url.text if url else data) if is_typed else None
+    DevFolder(data).share_variables()
     return data
 
 

@@ -337,6 +337,10 @@ def _run_api(
     )
 
 
+def token_in_environment() -> str | None:
+    return _token(None, "", is_optional=True)
+
+
 def _token(file: Path | None, host: str, *, is_optional: bool) -> str | None:
     """Return the token that has every right. It is always optional on a loopback address."""
     token = _secret("--token-file", file, TOKEN_VARIABLE)

@@ -10,6 +10,7 @@ from raytx.testing.simulation.outside import provider_books
 from raytx.testing.simulation.scenario import Ended, Scenario, given
 from raytx.testing.simulation.simulator import Explored, Simulator, explore, tell
 from raytx.testing.simulation.workload import Workload
+from raytx.testing.temporary_servers import temporary_databases
 
 __all__ = [
     "ContractReport",
@@ -31,5 +32,6 @@ __all__ = [
     "provider_books",
     "sweep",
     "tell",
+    "temporary_databases",
     "with_fakes",
 ]

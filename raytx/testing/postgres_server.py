@@ -24,6 +24,8 @@ USER = "postgres"
 PORT = 5432
 START_S_MAX = 120
 POLL_S = 0.01
+# The settings of a server for the databases of several `DatabaseService`s.
+FOR_SERVICES: Mapping[str, Any] = {"max_prepared_transactions": "256", "max_connections": "300"}
 
 
 class PostgresServer:
@@ -55,13 +57,13 @@ class PostgresServer:
         if programs is None:
             raise config_error(
                 "no PostgreSQL server is installed: install the package postgresql, or put its "
-                "initdb on the PATH"
+                "initdb on the PATH (apt install postgresql, or brew install postgresql)"
             )
         self._programs, self._empty = programs, empty
         self._environment = environment or {}
         self._held: list[psutil.Process] = []
-        self.directory = Path(tempfile.mkdtemp(prefix="raytx-pg-", dir=scratch or None))
-        self.url = f"postgresql://{USER}@/{USER}?host={self.directory}"
+        self.directory = self._make_directory(scratch)
+        self.url = self.url_of(USER)
         self._data = self.directory / "data"
         self._settings = {
             "listen_addresses": "",
@@ -80,7 +82,7 @@ class PostgresServer:
         if self._empty:
             return self
         try:
-            self._run("initdb", "-U", USER, "-A", "trust", "-E", "UTF8", "--no-locale", "--no-sync")
+            self._create()
             self._configure()
             self.start()
         except BaseException:
@@ -93,6 +95,9 @@ class PostgresServer:
             self.stop()
         finally:
             shutil.rmtree(self.directory)
+
+    def url_of(self, database: str) -> str:
+        return f"postgresql://{USER}@/{database}?host={self.directory}"
 
     def start(self) -> None:
         """Start the server, and wait until it accepts connections."""
@@ -189,6 +194,12 @@ class PostgresServer:
         """Return the CPU time of the server and all its processes so far, in seconds."""
         server = self._main_process()
         return sum(_cpu_s(process) for process in [server, *server.children()])
+
+    def _make_directory(self, scratch: str) -> Path:
+        return Path(tempfile.mkdtemp(prefix="raytx-pg-", dir=scratch or None))
+
+    def _create(self) -> None:
+        self._run("initdb", "-U", USER, "-A", "trust", "-E", "UTF8", "--no-locale", "--no-sync")
 
     def _main_process(self) -> psutil.Process:
         return psutil.Process(int((self._data / "postmaster.pid").read_text().split()[0]))

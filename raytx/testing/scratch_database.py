@@ -147,7 +147,7 @@ def filled_database(server: DatabaseUrl, schema: Path) -> Iterator[str]:
     try:
         with _created(server, name):
             with closing(PostgresConnection(server, "test", dbname=name)) as connection:
-                _run_script(connection, script, schema)
+                run_script(connection, script, schema)
             yield name
     except psycopg.Error as error:
         raise user_error(server, error) from error
@@ -374,7 +374,7 @@ def read_script(schema: Path, *, is_binary: bool = False) -> str:
         ) from None
 
 
-def _run_script(connection: PostgresConnection, script: str, schema: Path) -> None:
+def run_script(connection: PostgresConnection, script: str, schema: Path) -> None:
     # Run the file with the role's default settings, which handlers also get.
     connection.script("RESET ALL")
     try:
@@ -385,7 +385,7 @@ def _run_script(connection: PostgresConnection, script: str, schema: Path) -> No
             raise
         if (reduced := _without_missing_role(script, error)) != script:
             connection.driver.rollback()
-            _run_script(connection, reduced, schema)
+            run_script(connection, reduced, schema)
             return
         problem = describe(error)
         if position := error.diag.statement_position:

@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Final
 
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.storage.owner_lock import is_in_development
 from raytx.orchestrator.storage.sqlite.disk import Files
 from raytx.orchestrator.storage.sqlite.high_water_mark import mark_path, renew_mark
 from raytx.orchestrator.telemetry.event_log import log_event
@@ -173,11 +174,12 @@ class ReservedSpace:
     """Disk space reserved beside a database, to finish open transactions when the disk is full.
 
     New work may begin only while `held` is true. The space is released when the disk fills up, and
-    reserved again once the disk has room for the whole amount. A `size` of 0 reserves nothing.
+    reserved again once the disk has room for the whole amount. A `size` of 0 reserves nothing, and
+    neither does a database of `raytx dev`.
     """
 
     def __init__(self, files: Files, path: Path, size: int) -> None:
-        self._files, self._size = files, size
+        self._files, self._size = files, 0 if is_in_development(path.parent.parent) else size
         self._path = path.with_name(path.name + ".ballast")
         self._due_ms = 0
         self.held = self._reserve()

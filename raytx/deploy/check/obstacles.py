@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Sequence
 from contextlib import closing
 from typing import Final, NamedTuple
 
-from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.log_rows import load_stored
 from raytx.orchestrator.storage.place import Place
 
@@ -26,10 +26,18 @@ class Obstacle(NamedTuple):
     saga: str = ""
 
 
+class UnfitCodeError(DefiniteError):
+    """The E_CONFIG of a refused deploy, with the ids of all transactions that are in its way."""
+
+    transactions: Collection[str] = ()
+
+
 def refuse(obstacles: Iterable[Obstacle]) -> None:
     """Raise E_CONFIG if there are obstacles, listing each kind once."""
     if obstacles := list(obstacles):
-        raise _refusal(obstacles)
+        error = UnfitCodeError(ErrorCode.CONFIG, _refusal(obstacles))
+        error.transactions = {txn for obstacle in obstacles for txn in obstacle.transactions}
+        raise error
 
 
 def ending_soon(place: Place, transactions: Collection[str], until_ms: float) -> set[str]:
@@ -44,7 +52,7 @@ def ending_soon(place: Place, transactions: Collection[str], until_ms: float) ->
         }
 
 
-def _refusal(obstacles: Sequence[Obstacle]) -> DefiniteError:
+def _refusal(obstacles: Sequence[Obstacle]) -> str:
     kinds: dict[str, list[Obstacle]] = {}
     for obstacle in obstacles:
         kind = (
@@ -55,9 +63,9 @@ def _refusal(obstacles: Sequence[Obstacle]) -> DefiniteError:
         kinds.setdefault(kind, []).append(obstacle)
     lines = [_describe(same) for same in kinds.values()]
     if len(lines) == 1:
-        return config_error(lines[0])
+        return lines[0]
     listed = "".join(f"\n{number}. {line}" for number, line in enumerate(lines, 1))
-    return config_error(f"{len(lines)} obstacles keep the new code from being deployed:{listed}")
+    return f"{len(lines)} obstacles keep the new code from being deployed:{listed}"
 
 
 def _describe(same: Sequence[Obstacle]) -> str:

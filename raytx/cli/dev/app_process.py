@@ -1,0 +1,173 @@
+"""One run of the app under `raytx dev`, from its import until the next save."""
+
+import logging
+import secrets
+import shlex
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from pathlib import Path
+from typing import Final
+
+from starlette.responses import PlainTextResponse
+from starlette.types import Receive, Scope, Send
+
+from raytx.cli.dev.folder import DevFolder
+from raytx.cli.dev.fresh_start import start_afresh
+from raytx.cli.dev.terminal import OrderLines, WarningLines, name_orders, say
+from raytx.cli.options import DATA_DEFAULT
+from raytx.cli.project import load_env, read_project
+from raytx.cli.web import CONSOLE_CONNECTIONS_MAX, WebServer, run_server, token_in_environment
+from raytx.client.client import Client
+from raytx.client.connecting import connect_in_process
+from raytx.console.connection import ConsoleConnection
+from raytx.console.queries import Queries
+from raytx.console.security import Access
+from raytx.console.site import build_site
+from raytx.deploy.check.obstacles import UnfitCodeError
+from raytx.deploy.foreign_votes import foreign_votes
+from raytx.orchestrator.app_code.user_code import traceback_end
+from raytx.orchestrator.application.app import App, load_app
+from raytx.orchestrator.definitions.settings import Settings
+from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.extras import from_extra
+from raytx.orchestrator.values.redaction import redact
+from raytx.serve.app import create_app
+
+# The console has all other paths.
+_API_PATHS: Final = ("/v1/", "/docs", "/openapi.json")
+# An opening transaction that takes longer goes on while the app serves.
+_OPENING_S_MAX: Final = 3.0
+_NOT_RUNNING: Final = "The app is not running. The terminal of `raytx dev` says why.\n"
+
+
+@dataclass(frozen=True)
+class DevRun:
+    """What all runs of the app share. `secret` lets the console's forms outlast a restart."""
+
+    folder: DevFolder
+    server: WebServer
+    app: str | None
+    schema: Path | None
+    secret: str = field(default_factory=secrets.token_urlsafe)
+
+
+def run_app(run: DevRun, *, is_fresh: bool) -> None:
+    """Serve until SIGTERM, or return after saying why the app cannot run."""
+    logger = logging.getLogger("raytx")
+    logger.handlers, logger.propagate = [WarningLines()], False
+    try:
+        _run(run, is_fresh=is_fresh)
+    except UnfitCodeError as error:
+        say(f"The edit does not fit the stored data: {redact(error.message)}", "red")
+        name_orders(run.folder.place, error.transactions)
+        again = shlex.join([*(word for word in sys.argv[1:] if word != "--fresh"), "--fresh"])
+        say(f"Undo the edit, or press Ctrl-C and delete the data with: raytx {again}", "yellow")
+    except RaytxError as error:
+        if error.field == "app" and (cause := error.__cause__):
+            say(_source_of(cause) if isinstance(cause, SyntaxError) else traceback_end(cause))
+        say(f"error {error.code}: {redact(error.message)}", "red")
+
+
+def answer_for_app(run: DevRun) -> None:
+    """Keep requests from hanging while the app cannot run."""
+    answer = PlainTextResponse(_NOT_RUNNING, HTTPStatus.SERVICE_UNAVAILABLE, {"Refresh": "2"})
+    run_server(answer, run.server, connections_max=CONSOLE_CONNECTIONS_MAX, shutdown_s_max=1)
+
+
+def _run(run: DevRun, *, is_fresh: bool) -> None:
+    load_env()
+    folder, (path, schema) = run.folder, read_project(run.app, run.schema)
+    app = load_app(path)
+    if is_fresh:
+        start_afresh(folder, app)
+    _introduce(run, app, _databases(folder, app, schema))
+    orders, settings = OrderLines(folder.place), Settings(fail_fast=True)
+    # The deploy check would run a copy of the previous code, and stop at its breakpoints.
+    with connect_in_process(folder.path, path, settings, copies_code=False) as client:
+        orders.start()
+        opening = threading.Thread(target=_open, args=(folder, client), daemon=True)
+        opening.start()
+        opening.join(_OPENING_S_MAX)
+        _serve(run, client, path)
+
+
+def _databases(folder: DevFolder, app: App, schema: Path | None) -> list[str]:
+    if not app.databases:
+        return []
+    with from_extra("postgres", f"service {min(app.databases)!r}"):
+        from raytx.cli.dev.databases import provide  # noqa: PLC0415 - psycopg is an extra
+    lines = provide(folder, app, schema)
+    foreign = foreign_votes(folder.place, app)
+    return [*lines, *(f"warning   {vote.problem}; {vote.remedy}" for vote in foreign)]
+
+
+def _introduce(run: DevRun, app: App, databases: list[str]) -> None:
+    """Print the addresses and examples, unless the previous run has printed the same."""
+    addresses = f"console   {run.server.url}", f"HTTP API  {run.server.url}docs"
+    text = "\n".join([*addresses, *databases, *_examples(run.folder, app)])
+    if text != run.folder.notes().introduction:
+        run.folder.note(introduction=text)
+        say(text)
+
+
+def _examples(folder: DevFolder, app: App) -> Iterator[str]:
+    data = "" if folder.typed == DATA_DEFAULT else f" --data {shlex.quote(str(folder.typed))}"
+    for flow in app.sagas:
+        # The flow may have no example, or one that cannot be written as JSON.
+        with suppress(RaytxError, ValueError):
+            example = shlex.quote(app.saga(flow.name).sample(0).model_dump_json(by_alias=True))
+            # Some shells' `echo` interprets backslashes.
+            echo = "printf %s" if "\\" in example else "echo"
+            yield f"try       {echo} {example} | raytx submit - --flow {flow.name}{data}"
+            return
+    yield f"try       raytx submit FILE{data}  (a flow's `example` would be shown here)"
+
+
+def _open(folder: DevFolder, client: Client) -> None:
+    """Run each opening transaction until it has committed once."""
+    notes = folder.notes()
+    try:
+        inputs = client.deployment.app.opening_inputs()
+        for number, (flow, data) in list(enumerate(inputs))[notes.opened :]:
+            key = f"opening-{number}.{notes.failed_openings}".removesuffix(".0")
+            if not client.submit(flow.name, data, key=key).outcome().committed:
+                folder.note(failed_openings=notes.failed_openings + 1)
+                return
+            folder.note(opened=number + 1)
+    except RaytxError as error:
+        say(f"The app's opening is incomplete: {redact(error.message)}", "yellow")
+
+
+def _serve(run: DevRun, client: Client, path: str) -> None:
+    place, failures = run.folder.place, list[str]()
+    api = create_app(client, token=token_in_environment())
+    cookie = f"raytx_console_{run.server.listener.getsockname()[1]}"
+    connection = ConsoleConnection(place)
+    console = build_site(Queries(place, path), connection, Access(cookie=cookie, secret=run.secret))
+
+    async def site(scope: Scope, receive: Receive, send: Send) -> None:
+        is_api = scope["type"] == "lifespan" or scope["path"].startswith(_API_PATHS)
+        await (api if is_api else console)(scope, receive, send)
+
+    client.deployment.on_failure(failures.append)
+    connection.start()
+    with closing(connection):
+        say(f"{path} is running. Save a file to restart it, or press Ctrl-C to stop.", "green")
+        run_server(
+            site,
+            run.server,
+            connections_max=CONSOLE_CONNECTIONS_MAX,
+            shutdown_s_max=1,
+            before_shutdown=api.state.end_waits,
+            lifespan=True,
+            until=lambda: bool(failures),
+        )
+    say("\n".join(failures[:1]), "red")
+
+
+def _source_of(error: SyntaxError) -> str:
+    return f'  File "{error.filename}", line {error.lineno}\n    {(error.text or "").strip()}'

@@ -1,0 +1,115 @@
+"""What `raytx dev` prints while the app runs: a line for each order, and each traceback once."""
+
+import logging
+import re
+import threading
+import time
+from collections.abc import Collection
+from typing import Final
+
+import typer
+
+from raytx.admin.deployed import open_log
+from raytx.admin.returned_values import one_line, returned_values
+from raytx.admin.waits import awaited
+from raytx.cli.output import ID_CHARS
+from raytx.orchestrator.limits import escape_control_characters
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.transaction_log.reader import LogReader, TransactionSummary
+from raytx.orchestrator.values.redaction import redact
+
+_POLL_S: Final = 0.05
+_VALUE_CHARS_MAX: Final = 80
+_NAMED_MAX: Final = 10
+# A longer traceback loses its middle, which is usually inside a library.
+_FIRST_LINES, _LAST_LINES = 9, 9
+_COLOURS: Final = {"committed": "green", "aborted": "red", "parked": "yellow"}
+# An order's own line says more than these events.
+_LEFT_OUT: Final = re.compile(r"\S+ (parked|in_doubt) ")
+
+
+def say(text: str, colour: str | None = None) -> None:
+    typer.secho("\n".join(map(escape_control_characters, text.split("\n"))), fg=colour)
+
+
+class WarningLines(logging.Handler):
+    """Prints the records of the logger "raytx", but not again for a retry."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self._seen: set[int] = set()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        text = re.sub(r" attempt=\d+", "", record.getMessage())
+        if hash(text) in self._seen or _LEFT_OUT.match(text):
+            return
+        self._seen.add(hash(text))
+        if (start := text.find('\n  File "')) < 0:
+            say(text, "yellow")
+            return
+        lines = text[start + 1 :].splitlines()
+        if len(lines) > _FIRST_LINES + _LAST_LINES + 1:
+            lines[_FIRST_LINES:-_LAST_LINES] = ["  [...] (`raytx show` has the rest)"]
+        say("\n".join(["Traceback (most recent call last):", *lines]))
+
+
+class OrderLines(threading.Thread):
+    """Prints a line whenever an order ends, falls asleep or is parked.
+
+    Create it before the deployment starts, so that it sees the work that the start resumes.
+    """
+
+    def __init__(self, place: Place) -> None:
+        super().__init__(name="raytx-order-lines", daemon=True)
+        self._place, self._sequence = place, 0
+        self._shown: dict[str, tuple[str, str]] = {}
+        if place.manifest():
+            with open_log(place) as log:
+                self._sequence = log.end.sequence
+
+    def run(self) -> None:
+        with open_log(self._place) as log:
+            while True:
+                changed = {}
+                for record in log.records_after(self._sequence):
+                    self._sequence = changed[record.record.transaction] = record.sequence
+                for order in filter(None, map(log.lookup, changed)):
+                    self._show(log, order)
+                time.sleep(_POLL_S)
+                log.renew()
+
+    def _show(self, log: LogReader, order: TransactionSummary) -> None:
+        state, detail = found = _state_of(log, order)
+        if state and self._shown.get(order.transaction) != found:
+            self._shown[order.transaction] = found
+            line = f"{time.strftime('%X')}  {state:<9}  {_name_of(order)}  {detail}"
+            say(line.rstrip(), _COLOURS.get(state))
+
+
+def name_orders(place: Place, transactions: Collection[str]) -> None:
+    with open_log(place) as log:
+        for order in filter(None, map(log.lookup, sorted(transactions)[:_NAMED_MAX])):
+            say(f"  {_name_of(order)}  {' '.join(_state_of(log, order))}")
+    if len(transactions) > _NAMED_MAX:
+        say(f"  and {len(transactions) - _NAMED_MAX:,} more")
+
+
+def _name_of(order: TransactionSummary) -> str:
+    key = " ".join(redact(order.business_key or order.key).split())
+    return f"{order.saga}  {key or order.transaction[:ID_CHARS]}"
+
+
+def _state_of(log: LogReader, order: TransactionSummary) -> tuple[str, str]:
+    if order.parked_steps:
+        step = order.parked_steps[0]
+        return "parked", f"{_reason(step.code, step.message)}; the next save retries it"
+    if order.code:
+        return "aborted", _reason(order.code, order.message)
+    if order.decided_ms:
+        values = returned_values(log, [order]).values()
+        return "committed", "".join(one_line(value, _VALUE_CHARS_MAX) for value in values)
+    return ("waiting", f"for {awaited(order.wait)}") if order.wait else ("", "")
+
+
+def _reason(code: str, message: str) -> str:
+    return f"{code}: {' '.join(redact(message).split())}" if message else code

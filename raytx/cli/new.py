@@ -1,0 +1,97 @@
+"""`raytx new`: write a small project from the files in `templates/`."""
+
+import json
+import keyword
+import re
+import shlex
+import sys
+from contextlib import suppress
+from importlib import metadata
+from importlib.machinery import PathFinder
+from pathlib import Path
+from string import Template
+from typing import Annotated, Final
+
+import typer
+
+from raytx.cli.options import parse_directory
+from raytx.cli.output import print_note
+from raytx.orchestrator.errors import invalid_input
+
+_TEMPLATES: Final = Path(__file__).with_name("templates")
+_RESERVED: Final = sys.stdlib_module_names | {"raytx", "schema", "test", "tests"}
+_NO_SOURCE: Final = "raytx does not know where it was installed from"
+
+
+def new(
+    folder: Annotated[str, typer.Argument(metavar="FOLDER", help="Folder of the new project.")],
+    *,
+    postgres: Annotated[
+        bool, typer.Option("--postgres", help="Keep the data in two PostgreSQL databases.")
+    ] = False,
+) -> None:
+    """Create a small project with an app and its tests. No file is overwritten.
+
+    Example: raytx new shop
+    """
+    root, source = parse_directory(folder, "FOLDER"), installed_from()
+    files = _files(_package_for(root), source, postgres=postgres)
+    try:
+        if taken := [str(name) for name in files if _is_taken(root, name)]:
+            raise invalid_input(f"FOLDER: {root} already has {', '.join(taken)}: choose another")
+        for name, text in files.items():
+            (root / name).parent.mkdir(parents=True, exist_ok=True)
+            with (root / name).open("x", encoding="utf-8") as file:
+                file.write(text)
+    except OSError as error:
+        raise invalid_input(f"FOLDER: cannot write {error.filename}: {error.strerror}") from None
+    if not source:
+        print_note(f"{_NO_SOURCE}: add it to the dependencies in pyproject.toml")
+    typer.echo("\n".join(f"created {root / name}" for name in files))
+    typer.echo(f"\nNext: cd {shlex.quote(str(root))} && raytx dev")
+
+
+def installed_from() -> str:
+    """Return the URL that the installer has recorded for this copy (PEP 610), or ""."""
+    with suppress(metadata.PackageNotFoundError):
+        if recorded := metadata.distribution("raytx").read_text("direct_url.json"):
+            origin = json.loads(recorded)
+            url: str = origin["url"]
+            if vcs := origin.get("vcs_info"):
+                url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
+            return f"{url}#subdirectory={inner}" if (inner := origin.get("subdirectory")) else url
+    return ""
+
+
+def _package_for(root: Path) -> str:
+    """Derive a name that can be imported, and that hides no other module."""
+    name = re.sub(r"[^a-z0-9]+", "_", root.resolve().name.lower()).strip("_") or "shop"
+    if name[0].isdigit():
+        return f"app_{name}"
+    installed = PathFinder.find_spec(name, [one for one in sys.path if one != str(Path.cwd())])
+    is_taken = keyword.iskeyword(name) or name in _RESERVED or (installed and installed.origin)
+    return f"{name}_app" if is_taken else name
+
+
+def _files(package: str, source: str, *, postgres: bool) -> dict[Path, str]:
+    extras = "[dev,postgres]" if postgres else "[dev]"
+    # A bare name would install whichever project has that name in a registry.
+    unknown = f'# {_NO_SOURCE}. Add "raytx{extras} @ URL".'
+    values = {
+        "package": package,
+        "raytx": json.dumps(f"raytx{extras} @ {source}") + "," if source else unknown,
+        "schema": 'schema = "schema"\n' if postgres else "",
+        "data": "PostgreSQL databases, which `schema/` fills" if postgres else "raytx",
+    }
+    files = {}
+    for kind in _TEMPLATES / "shared", _TEMPLATES / ("postgres" if postgres else "state"):
+        for file in kind.rglob("*.tmpl"):
+            name = str(file.relative_to(kind).with_suffix(""))
+            name = name.replace("dot-", ".").replace("package", package)
+            files[Path(name)] = Template(file.read_text("utf-8")).substitute(values)
+    return dict(sorted(files.items()))
+
+
+def _is_taken(root: Path, name: Path) -> bool:
+    path = root / name
+    return path.exists() or path.is_symlink() or (path.parent != root and path.parent.is_file())
