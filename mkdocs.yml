@@ -59,6 +59,7 @@ nav:
           - how-to/follow-changes.md
           - how-to/use-with-ray.md
       - Development:
+          - how-to/develop.md
           - how-to/in-process.md
           - how-to/test.md
           - how-to/older-styles.md

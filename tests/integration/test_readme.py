@@ -55,7 +55,7 @@ def steady(line: str) -> str:
 
 
 def test_the_manual_shows_the_output_of_its_scripts() -> None:
-    assert OUTPUTS.keys() == {"trip", "travel", "order", "freeze"}
+    assert OUTPUTS.keys() == {"trip", "travel", "order", "freeze", "two_banks"}
     assert all(OUTPUTS.values())
 
 

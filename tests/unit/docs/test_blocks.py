@@ -43,6 +43,8 @@ RUN_BY = {
         "python freeze.py",
         "withdraw_with_fee",
     ],
+    "system/docs/test_front_page.py": ["python two_banks.py"],
+    "system/cli/test_new.py": ["raytx new shop", "raytx new journeys"],
     "smoke/test_readme.py": ["python trip.py"],
     "integration/test_demo.py": ["raytx demo\n", "raytx demo  "],
     "system/docs/test_examples.py": ["+from datetime", "use tx.now"],

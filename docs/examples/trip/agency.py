@@ -1,0 +1,24 @@
+from pydantic import BaseModel
+
+from raytx import Event, Refused, SerializableService, State
+
+
+class Trip(BaseModel):
+    room: str
+    seat: str
+
+
+class Bookings(SerializableService):
+    def __init__(self, name: str) -> None:
+        self.name = name
+        super().__init__()
+
+    def transact_book(self, state: State, item: str) -> str | Refused:
+        if item in state:
+            return Refused("TAKEN", f"{item} is taken")
+        state[item] = "booked"
+        return f"{self.name} {item}"
+
+
+hotel, airline, rail = Bookings("hotel"), Bookings("airline"), Bookings("rail")
+approval = Event("approval", bool)
