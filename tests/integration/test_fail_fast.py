@@ -1,0 +1,151 @@
+"""With `fail_fast`, a bug runs once, whether or not its step is in a subflow."""
+
+from datetime import timedelta
+
+import pytest
+from pydantic import BaseModel
+
+from polling import WAIT_S, until
+from raytx import (
+    App,
+    Call,
+    Flow,
+    NotYet,
+    RateLimited,
+    Refused,
+    SerializableService,
+    Service,
+    Settings,
+    State,
+    StepError,
+    Subflow,
+    Tx,
+)
+from raytx.admin.deployed import open_log
+from raytx.orchestrator.transaction_log.queries import TransactionQuery
+
+FAST = Settings(fail_fast=True)
+# What the next runs of each part raise or return.
+SCRIPT = {}
+each_flow = pytest.mark.parametrize("flow", ["plain", "wrapped"])
+
+
+def play(part):
+    result = SCRIPT[part].pop() if SCRIPT.get(part) else 1
+    if isinstance(result, Exception):
+        raise result
+    return result
+
+
+class Order(BaseModel):
+    sleeps: bool = False
+
+
+class Shelf(SerializableService):
+    name = "shelf"
+
+    def transact_take(self, state: State, order: Order) -> int | Refused:
+        return play("state")
+
+
+class Cards(Service):
+    name, call_ms_max = "cards", 500
+
+    async def prepare_pay(self, call: Call, order: Order) -> int | Refused | NotYet:
+        return play("provider")
+
+    async def commit_pay(self, call: Call, order: Order, result: int) -> None:
+        play("commit")
+
+    async def rollback_pay(self, call: Call, order: Order, result: int | None) -> None: ...
+
+
+shelf, cards = Shelf(), Cards()
+
+
+async def steps(tx: Tx, order: Order) -> Order:
+    play("flow")
+    await tx.step(shelf.transact_take, order)
+    await tx.step(cards.prepare_pay, order)
+    return order
+
+
+child = Subflow(do=Flow.define(services=[shelf, cards])(steps), undo=None)
+
+
+def with_fallback(name, work):
+    async def run(tx: Tx, order: Order) -> str:
+        if order.sleeps:
+            await tx.sleep(timedelta(milliseconds=1))
+        try:
+            await work(tx, order)
+        except StepError:
+            return "fallback"
+        return "done"
+
+    return Flow.define(name=name, services=[shelf, cards, child])(run)
+
+
+wrapped = with_fallback("wrapped", lambda tx, order: tx.step(child.prepare, order))
+app = App(flows=[with_fallback("plain", steps), wrapped])
+
+
+@pytest.fixture(autouse=True)
+def _no_script():
+    SCRIPT.clear()
+
+
+def is_parked(client):
+    with open_log(client.deployment.place) as log:
+        return bool(log.find(TransactionQuery(key="order", parked=True)))
+
+
+@each_flow
+def test_a_bug_aborts_a_submitted_order_although_a_retry_would_succeed(raytx_connect, flow):
+    client = raytx_connect(app, FAST)
+    for part in "state", "provider", "flow":
+        SCRIPT[part] = [NameError("typo")]
+        outcome = client.submit(flow, Order()).outcome(WAIT_S)
+        assert outcome.code == ("E_FLOW_FAILED" if part == "flow" else "E_SERVICE_ERROR")
+        assert "NameError: typo" in outcome.message
+
+
+@each_flow
+def test_other_failures_behave_as_in_production(raytx_connect, flow):
+    client = raytx_connect(app, FAST)
+    SCRIPT["provider"] = [NotYet("soon"), RateLimited(retry_after_ms=1), ConnectionError()]
+    SCRIPT["state"] = [ConnectionError()]
+    assert client.submit(flow, Order()).outcome(WAIT_S).value == "done"
+    SCRIPT["state"] = [Refused("NONE_LEFT")] * 9
+    assert client.submit(flow, Order()).outcome(WAIT_S).value == "fallback"
+
+
+@each_flow
+@pytest.mark.parametrize(
+    ("how", "part"), [("start", "state"), ("submit", "provider"), ("start", "flow")]
+)
+def test_other_work_is_parked_until_a_restart(raytx_connect, flow, how, part):
+    SCRIPT[part] = [NameError("typo")]
+    with raytx_connect(app, FAST) as client:
+        getattr(client, how)(flow, Order(sleeps=how == "submit"), key="order")
+        until(lambda: is_parked(client))
+    assert raytx_connect(app, FAST).lookup(key="order").outcome(WAIT_S).value == "done"
+
+
+def test_a_bug_after_the_decision_parks_only_its_step(raytx_connect):
+    SCRIPT["commit"] = [NameError("typo")] * 3
+    with raytx_connect(app, FAST) as client:
+        assert client.submit("plain", Order(), key="order").outcome(WAIT_S).committed
+        until(lambda: is_parked(client))
+    SCRIPT.clear()
+    client = raytx_connect(app, FAST)
+    until(lambda: not is_parked(client))
+
+
+def test_the_next_start_does_not_inherit_the_setting(raytx_connect):
+    raytx_connect(app, FAST).close()
+    SCRIPT["state"] = [NameError("typo")]
+    client = raytx_connect(app)
+    assert client.submit("plain", Order()).outcome(WAIT_S).value == "done"
+    # Earlier releases refuse a setting that they do not know.
+    assert "fail_fast" not in client.deployment.record.all_settings
