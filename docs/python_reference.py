@@ -45,7 +45,8 @@ SECTIONS: Final = {
     "Errors": """RaytxError DefiniteError RefusedForNowError OverloadedError IndefiniteError
         MissingResultsError ErrorCode""",
     "Testing": """testing.given testing.Scenario testing.Ended testing.ServiceBench
-        testing.SqlServiceBench testing.provider_books testing.check_app testing.with_fakes""",
+        testing.SqlServiceBench testing.provider_books testing.check_app testing.with_fakes
+        testing.temporary_databases""",
     "HTTP API": "serve.create_app serve.Token serve.ray_serve_app serve.error_response",
     "Web middleware": "raytx_web.Join raytx_web.after_commit",
     "Operators": "Operator TransactionQuery TransactionSummary",
@@ -102,6 +103,7 @@ SUMMARIZED: Final = {
     "Tx.after_commit",
     "Tx.sleep",
     "Web.earlier",
+    "temporary_databases",
     "with_fakes",
 }
 # The members of these classes are listed even without a docstring.

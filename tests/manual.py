@@ -30,7 +30,9 @@ def block_with(fragment: str, text: str = TEXT) -> str:
 EXAMPLES = {
     named[1]: source for source in blocks("python") if (named := re.match(r"# (\w+)\.py\n", source))
 }
-EXAMPLES |= {file.stem: file.read_text() for file in ROOT.glob("docs/examples/trip/*.py")}
+# These are linked instead of shown.
+LINKED = {file.stem: file.read_text() for file in ROOT.glob("docs/examples/trip/*.py")}
+EXAMPLES |= LINKED
 # The lines that a script prints, by module name
 OUTPUTS = {
     run[1]: block.splitlines()[1:]

@@ -50,6 +50,7 @@ EXPLANATIONS: Final[Mapping[str, str]] = {
     RuleName.OPERATOR_RETRY: "An operator's retry has allowed one more replacement of a call.",
     # Parking.
     RuleName.FAULT: "The flow has raised an exception, broken a rule or crashed its shard.",
+    RuleName.BUG: "The app's code has raised an exception under `raytx dev` or `fail_fast`.",
     RuleName.FAILING_HANDLER: "A handler keeps raising an exception, perhaps because its provider "
     "is down.",
     RuleName.UNFIT_REQUEST: "A service's code cannot handle the request.",

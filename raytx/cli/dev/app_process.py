@@ -3,6 +3,7 @@
 import logging
 import secrets
 import shlex
+import signal
 import sys
 import threading
 from collections.abc import Iterator
@@ -92,7 +93,11 @@ def _run(run: DevRun, *, is_fresh: bool) -> None:
         opening = threading.Thread(target=_open, args=(folder, client), daemon=True)
         opening.start()
         opening.join(_OPENING_S_MAX)
-        _serve(run, client, path)
+        try:
+            _serve(run, client, path)
+        finally:
+            # Ctrl-C is followed by a SIGTERM, which must not cut the deployment's stop short.
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
 
 def _databases(folder: DevFolder, app: App, schema: Path | None) -> list[str]:
