@@ -13,10 +13,13 @@ from manual import EXAMPLES, ROOT, write_examples
 _WITH_FAKES = """
 from dataclasses import replace
 
+import importlib
 import delivering, ordering, queued_orders, revising
 from raytx import App, Call, Service
 from raytx.testing import with_fakes
-from test_ordering import FakeKitchen, FakeOrders
+
+fakes = importlib.import_module("test_ordering")
+FakeKitchen, FakeOrders = fakes.FakeKitchen, fakes.FakeOrders
 
 
 class FakeRabbit(Service):
