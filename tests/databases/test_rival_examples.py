@@ -5,10 +5,14 @@ import uuid
 
 import pytest
 import sqlalchemy as sa
+from django.db import connection
 from pydantic import BaseModel
+from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from raytx import App, DatabaseService, Flow, Refused, Subflow, Tx
+from databases.stacks import DRIVERS, new_engine
+from django_setup import set_up_django
+from raytx import App, DatabaseService, DjangoService, Flow, Refused, Subflow, Tx
 from raytx.lending.hazards import hazard_in
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.testing import check_app
@@ -48,6 +52,13 @@ class School(DatabaseService):
         return Enrolment(**values)
 
 
+class AsyncSchool(School):
+    async def transact_run(
+        self, db: AsyncSession, request: tuple[list[str], Enrolment]
+    ) -> Enrolment | Refused:
+        return await db.run_sync(super().transact_run, request)
+
+
 def example(n):
     return Enrolment(course=n % 2, pupil=n)
 
@@ -78,6 +89,7 @@ def check(request, tmp_path):
 
 def hazards_of(reports):
     assert all(report.ok for report in reports), "\n".join(map(str, reports))
+    assert "not checked completely" not in str([report.notes for report in reports])
     warnings = [text for report in reports for text in report.warnings]
     assert all("test_rival_examples.py, line " in text.partition(": ")[0] for text in warnings)
     return " ".join(map(hazard_in, warnings))
@@ -127,6 +139,41 @@ def test_an_undo_is_judged_by_the_rows_that_it_leaves(check, undone, hazard):
         await tx.step(taking.prepare, enrolment)
 
     assert hazards_of(check(enrol)) == hazard
+
+
+@pytest.mark.parametrize("check", ["server"], indirect=True)
+@pytest.mark.parametrize("driver", [*map(slow, DRIVERS[:-1]), DRIVERS[-1]])
+def test_examples_race_on_every_kind_of_engine(check, driver):
+    engine = new_engine("postgresql:///school?host=/missing", driver, poolclass=None)
+    kind = AsyncSchool if engine.dialect.is_async else School
+    school = type("Engined", (kind,), {"engine": engine})()
+    reports = check(flow_of("enrol", school, [[READ, WRITE]], example=example))
+    assert hazards_of(reports) == "unlocked_read"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("check", ["server"], indirect=True)
+def test_examples_race_through_django(check):
+    class DjangoSchool(DjangoService):
+        name = "school"
+
+        def transact_run(self, db, request: tuple[list[str], Enrolment]) -> Enrolment:
+            with connection.cursor() as cursor:
+                cursor.execute("SELECT free FROM courses WHERE id = 0")
+                cursor.execute("UPDATE courses SET free = %s - 1", cursor.fetchone())
+            return request[1]
+
+    set_up_django()
+    reports = check(flow_of("enrol", DjangoSchool(), [[]], example=example))
+    assert hazards_of(reports) == "unlocked_read"
+
+
+@pytest.mark.parametrize("check", ["server"], indirect=True)
+def test_a_schema_that_can_run_only_once_costs_a_check_but_fails_none(check, tmp_path):
+    (tmp_path / "school.sql").write_text(f"CREATE ROLE teacher; {SCHEMA}")
+    reports = check(flow_of("enrol", School(), [[READ, WRITE]], example=example))
+    assert (reports[0].ok, reports[0].warnings) == (True, ())
+    assert any("not checked" in note and "already exists" in note for note in reports[0].notes)
 
 
 def test_a_missing_table_is_traced_to_the_schema_file(check):

@@ -7,7 +7,9 @@ new scratch database, with real commits.
 
 from __future__ import annotations
 
+import asyncio
 import re
+import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -24,6 +26,7 @@ from raytx.actors.runtime.databases.lane import Shared
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process
 from raytx.lending.app_errors import whole_stack
 from raytx.lending.escapes import WRITE
+from raytx.lending.greenlets import await_only, in_greenlet
 from raytx.lending.hazards import Hazard
 from raytx.lending.watched_threads import WATCHED
 from raytx.orchestrator.app_code.user_code import app_line
@@ -160,7 +163,7 @@ class _Races:
                 flow, left = turn[0].begun.saga, list(turn)
                 if len(turn) > 1 and flow not in protected:
                     left = left[racer.race(turn[1], pause, partial(rival.repeat, turn[0])) :]
-                    if rival.is_blocked:
+                    if rival.is_blocked or racer.has_outwaited:
                         protected.add(flow)
                 # raytx, too, runs a flow again after a conflict.
                 for path in left:
@@ -192,6 +195,7 @@ class Racer(LaneHarness):
         pauses: how often the latest flow has written after a read without a lock.
         place: the app's line of the read before the latest pause.
         is_blocked: whether a step of the latest flow has waited for a lock in vain.
+        has_outwaited: whether the latest flow's pause has ended before its rival.
     """
 
     def __init__(self, app: App, name: str, scratch: Scratch, first: int) -> None:
@@ -202,6 +206,7 @@ class Racer(LaneHarness):
         self._meanwhile: Callable[[], None] = lambda: None
         self._pause, self._has_failed = 0, False
         self.pauses, self.place, self.is_blocked, self._read = 0, "", False, ""
+        self.has_outwaited = False
         operations = {
             operation: replace(bound, run=partial(self._observed, bound.run))
             for operation, bound in service.bound.items()
@@ -211,7 +216,7 @@ class Racer(LaneHarness):
         self.rerun = Rerun(app, name, CleanRun(app, Setup(0), {name: self}, {}, first))
 
     def repeat(self, path: Path, *, keep: bool = True) -> bool:
-        self.pauses, self._read, self.is_blocked = 0, "", False
+        self.pauses, self._read, self.is_blocked, self.has_outwaited = 0, "", False, False
         return self.rerun.repeat(path, keep=keep) is not None
 
     def race(self, path: Path, pause: int, run_rival: Callable[[], bool]) -> int:
@@ -265,5 +270,15 @@ class Racer(LaneHarness):
                 self._blocking.close()
                 self.place = read
                 self._news.put(paused := Event())
-                paused.wait(PAUSE_S_MAX)
+                self.has_outwaited = not _wait(paused)
                 self._blocking.enter_context(blocked_in_process())
+
+
+def _wait(paused: Event) -> bool:
+    """An `async def` handler shares its event loop with the rival, and so must not block it."""
+    if not ("greenlet" in sys.modules and in_greenlet()):
+        return paused.wait(PAUSE_S_MAX)
+    until_s = time.monotonic() + PAUSE_S_MAX
+    while not paused.is_set() and time.monotonic() < until_s:
+        await_only(asyncio.sleep(0.005))
+    return paused.is_set()

@@ -6,14 +6,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from raytx.lending.hazards import Hazard
-from raytx.orchestrator.app_code.user_code import tracebacks_collected
+from raytx.orchestrator.app_code.user_code import describe_failure, tracebacks_collected
 from raytx.orchestrator.application.app import App, rules_of
 from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.errors import OutsideCall
 from raytx.testing.contract.clean_run import CleanRun
 from raytx.testing.contract.harness import ContractHarness, Setup
 from raytx.testing.contract.reruns import Rerun, calls
 from raytx.testing.contract.subflows import Undone
-from raytx.testing.contract.suspicions import Suspicion
+from raytx.testing.contract.suspicions import Suspicion, unchecked
 from raytx.testing.contract.table_contents import cells_of
 from raytx.testing.contract.undos import check_undos, untouched
 
@@ -32,24 +33,38 @@ def check_rival_orders(
 ) -> list[Suspicion]:
     """Check one service. `entries` is its journal after the opening, unless it has a database."""
     orders = [[pair for pair in order if calls(pair.do, name)] for order in run.undone_orders]
-    service: Any = app.by_service[name]
+    if name not in databases:
+        check = _check_state(app, name, orders, setup, entries)
+    elif name in app.web_services:
+        check = _unreversed(app, name, orders, databases[name].writing)
+    else:
+        check = _check_database(app, name, run, orders, databases[name])
+    found: list[Suspicion] = []
     # These runs may meet states that the app never has, so its exceptions mean nothing.
     with tracebacks_collected():
-        if name in app.web_services and name in databases:
-            return [*_unreversed(app, name, orders, databases[name].writing)]
-        if name in databases:
-            return [*_check_database(app, name, run, orders, databases[name])]
-        if not any(orders):
-            return []
-        if external := set(service.external_operations()):
-            return [*_unreversed(app, name, orders, external)]
-        harness = ContractHarness(service, setup, entries).fork()
+        try:
+            found += check
+        except (Exception, OutsideCall) as error:  # noqa: BLE001 - for example, a second CREATE ROLE
+            found.append(unchecked(name, "undos and concurrent examples", describe_failure(error)))
+    return found
 
-        def read() -> dict[str, Any]:
-            return {repr(key): decode_plain(value) for key, value in harness.fresh_state().items()}
 
-        rerun = Rerun(app, name, CleanRun(app, setup, {}, {name: harness}, _FIRST))
-        return [*check_undos(app, name, orders, rerun, read)]
+def _check_state(
+    app: App, name: str, orders: list[list[Undone]], setup: Setup, entries: Sequence[Any]
+) -> Iterator[Suspicion]:
+    service: Any = app.by_service[name]
+    if not any(orders):
+        return
+    if external := set(service.external_operations()):
+        yield from _unreversed(app, name, orders, external)
+        return
+    harness = ContractHarness(service, setup, entries).fork()
+
+    def read() -> dict[str, Any]:
+        return {repr(key): decode_plain(value) for key, value in harness.fresh_state().items()}
+
+    rerun = Rerun(app, name, CleanRun(app, setup, {}, {name: harness}, _FIRST))
+    yield from check_undos(app, name, orders, rerun, read)
 
 
 def _unreversed(

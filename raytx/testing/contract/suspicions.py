@@ -14,9 +14,15 @@ class Suspicion(NamedTuple):
     """`owner` names a service or flow, and `place` is the app's line, in parentheses."""
 
     owner: str
-    hazard: Hazard
+    # None for a mere note on a service.
+    hazard: Hazard | None
     place: str
     text: str
+
+
+def unchecked(service: str, subject: str, why: str) -> Suspicion:
+    """A check that can only warn must not fail the test when it cannot finish."""
+    return Suspicion(service, None, "", f"{subject} were not checked completely: {why}")
 
 
 def placed(place: str, text: str) -> str:
@@ -28,10 +34,14 @@ def with_warnings(
     report: ContractReport, suspicions: Iterable[Suspicion], rules: HazardRules, *, strict: bool
 ) -> ContractReport:
     """Add the first suspicion of each hazard and line."""
-    texts: dict[tuple[Hazard, str], str] = {}
+    texts: dict[tuple[Hazard | None, str], str] = {}
     for owner, hazard, place, text in suspicions:
-        is_of_flow = HAZARDS[hazard].scope is HazardScope.FLOW
-        if (owner, is_of_flow) == (report.service, report.is_flow) and rules.warns_of(hazard):
+        is_of_flow = hazard is not None and HAZARDS[hazard].scope is HazardScope.FLOW
+        if (owner, is_of_flow) != (report.service, report.is_flow):
+            continue
+        if hazard is None:
+            texts[None, text] = text
+        elif rules.warns_of(hazard):
             texts.setdefault((hazard, place), tagged(hazard, placed(place, text)))
     report = replace(report, notes=(*texts.values(), *report.notes))
     findings = (
