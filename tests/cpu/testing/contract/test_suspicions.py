@@ -4,6 +4,7 @@ import asyncio
 import sys
 import time
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import httpx2
@@ -16,7 +17,7 @@ from raytx import App, Call, Flow, NotYet, Refused, SerializableService, Service
 from raytx.cli.main import cli
 from raytx.lending.hazards import hazard_in
 from raytx.testing import check_app, check_service, given, provider_books
-from raytx.testing.contract import flows
+from raytx.testing.contract import flows, forked
 
 
 class Stay(BaseModel):
@@ -86,6 +87,7 @@ def app_of(service, step="deposits.take", **options):
 
 def hazards_of(*reports):
     assert all(report.ok for report in reports), reports
+    assert "not checked completely" not in str([report.notes for report in reports])
     warnings = [text for report in reports for text in report.warnings]
     assert all("test_suspicions.py, line " in text.partition(": ")[0] for text in warnings)
     return " ".join(map(hazard_in, warnings))
@@ -121,6 +123,45 @@ def hazards_of(*reports):
 def test_a_handlers_mistake_with_its_provider_is_named(verb, send, hazard):
     report = check_service(deposits(**{verb: send}), {"take": [Stay(guest="a")]}, cases=0)
     assert hazards_of(report) == hazard
+
+
+def test_a_handler_may_use_threads_that_the_app_has_already_started():
+    async def send(verb, call):
+        await asyncio.get_running_loop().run_in_executor(threads, provider_books().hold, call.key)
+
+    with ThreadPoolExecutor(1) as threads:
+        report = check_service(deposits(hold=send), {"take": [Stay(guest="a")]}, cases=0)
+    assert hazards_of(report) == "unstable_key"
+
+
+def test_the_failed_calls_do_not_open_the_apps_own_circuit_breaker():
+    errors = []
+
+    async def send(verb, call):
+        if len(errors) >= 2:
+            raise RuntimeError("the breaker is open")
+        try:
+            await provider(verb, call)
+        except OSError as error:
+            errors.append(error)
+            raise
+
+    for _ in range(2):
+        assert hazards_of(*check_app(app_of(deposits(hold=send)), examples=1, cases=0)) == ""
+
+
+@pytest.mark.parametrize("reaction", [lambda: asyncio.Event().wait(), pytest.fail])
+def test_a_handler_that_never_recovers_from_a_failed_call_gets_a_note(monkeypatch, reaction):
+    async def send(verb, call):
+        try:
+            await provider(verb, call)
+        except OSError:
+            await reaction()
+
+    monkeypatch.setattr(forked, "SILENCE_S_MAX", 1)
+    report = check_service(deposits(hold=send), {"take": [Stay(guest="a")]}, cases=0)
+    assert (report.ok, report.warnings) == (True, ())
+    assert any("not checked" in note for note in report.notes)
 
 
 @pytest.mark.parametrize("strict", [False, True])
