@@ -58,7 +58,8 @@ class PrivateServer(PostgresServer):
 
 
 def socket_folder(data: Path) -> Path:
-    return _SOCKETS / f"raytx-{hashlib.sha256(b'%d%b' % (os.getuid(), data)).hexdigest()[:12]}"
+    digest = hashlib.sha256(b"%d%b" % (os.getuid(), bytes(data))).hexdigest()
+    return _SOCKETS / f"raytx-{digest[:12]}"
 
 
 def stop_server(data: Path, *, deletes: bool = False) -> None:
