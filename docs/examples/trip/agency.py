@@ -8,6 +8,10 @@ class Trip(BaseModel):
     seat: str
 
 
+def example(number: int) -> Trip:
+    return Trip(room=f"R{number}", seat="1A")
+
+
 class Bookings(SerializableService):
     def __init__(self, name: str) -> None:
         self.name = name
