@@ -74,8 +74,8 @@ class DevTerminal:
         answer = self.http("POST", f"/v1/sagas/{flow}/{route}", json=data, headers=headers)
         assert answer.is_success, answer.text
 
-    def run_example(self):
-        command = re.search(r"(?m)^try +(.*)", self.text)[1]
+    def run_example(self, options=""):
+        command = re.search(r"(?m)^try +(.*)", self.text)[1] + options
         command = command.replace("| raytx", f"| {sys.executable} -m raytx.cli.main")
         subprocess.run(command, shell=True, cwd=self.folder, check=True, timeout=WAIT_S)
 

@@ -102,6 +102,9 @@ def submit(
     *,
     data: Data = DATA_DEFAULT,
     saga: SagaName = None,
+    key: Annotated[
+        str | None, typer.Option(help="Idempotency key, if the file has only one transaction.")
+    ] = None,
     timeout: Annotated[
         float | None,
         typer.Option(
@@ -128,6 +131,8 @@ def submit(
         Outcomes(keep_all=as_json) as outcomes,
     ):
         count, checked = check_file(stream, file, client, saga)
+        if key is not None:
+            checked = iter([_with_key(next(checked), key, count)])
         with output.progress_bar() as progress:
             missing, why = _collect(submit_all(client, checked, timeout), count, outcomes, progress)
         outcomes.print_all()
@@ -138,6 +143,14 @@ def submit(
             "a transaction with a key runs only once",
         )
     raise typer.Exit(outcomes.exit_code)
+
+
+def _with_key(first: Submission, key: str, count: int) -> Submission:
+    if not key:
+        raise invalid_input("--key: must not be empty")
+    if count > 1 or first.key:
+        raise invalid_input("--key: the file must have only one transaction, without its own key")
+    return first._replace(key=key)
 
 
 def submit_all(

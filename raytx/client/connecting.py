@@ -38,6 +38,7 @@ from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, config_error
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.owner_lock import is_in_development
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import tell_program
 
@@ -105,7 +106,9 @@ def connect(
     # Connecting may import the app's module, whose decimal settings are not the program's.
     with decimal.localcontext():
         directory = named_directory(data)
-        if start and not _is_drivers_app(directory, app):
+        # Between two runs of its app, the directory still belongs to `raytx dev`.
+        is_reserved = not in_process and is_in_development(directory)
+        if start and not (is_reserved or _is_drivers_app(directory, app)):
             client = _connect(directory, app, settings, address, in_process=in_process)
         else:
             client = _join(directory, app, is_lazy=lazy)

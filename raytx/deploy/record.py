@@ -11,11 +11,13 @@ from raytx.deploy.releases import following
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error, unreachable_error
 from raytx.orchestrator.patience import Patience
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor, worker_actors
+from raytx.orchestrator.storage.owner_lock import DEV_LOCK, is_in_development
 from raytx.orchestrator.storage.place import UNCONFIRMED, Definitions, DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_local
 from raytx.orchestrator.telemetry.event_log import log_event
 
 START_S_MAX = 120.0
+_DEV_RESTART_S_MAX = 3.0
 RELOAD_S_MAX = 180.0
 STOP_S_MAX = 30.0
 KILL_S_MAX = 5.0
@@ -82,10 +84,12 @@ def wait_for_deployment(place: Place) -> DeploymentRecord:
     refuse_other_container(place, place.running())
     if (record := await_confirmation(place)) is not None and record.state == UNCONFIRMED:
         raise unreachable_error(describe_unconfirmed(place, record))
+    _wait_for_restart(place)
     record = poll(place.running, lambda now: now is None or now.state == "serving", START_S_MAX)
     if record is None:
+        command = "dev" if (place.path / DEV_LOCK).exists() else "up"
         advice = (
-            ": start one (`raytx up`), or run your program"
+            f": start one (`raytx {command}`), or run your program"
             if place.exists()
             else ", and none has ever run there: check the location (--data), or start one "
             "(`raytx up`)"
@@ -194,3 +198,11 @@ def log_serving(record: DeploymentRecord) -> None:
     log_event("serving", status="serving", address=record.address, run=record.run)
     for text in record.warnings:
         log_event("exposed", level="WARNING", message=text)
+
+
+def _wait_for_restart(place: Place) -> None:
+    """After a save, `raytx dev` has no deployment until it has imported the app."""
+    if is_in_development(place.path) and not poll(place.running, bool, _DEV_RESTART_S_MAX):
+        raise unreachable_error(
+            f"the app on {place.data} is not running: the terminal of `raytx dev` says why"
+        )

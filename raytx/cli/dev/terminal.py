@@ -15,6 +15,7 @@ from raytx.admin.waits import awaited
 from raytx.cli.output import ID_CHARS
 from raytx.orchestrator.limits import escape_control_characters
 from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.telemetry.event_log import SUPERVISOR
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionSummary
 from raytx.orchestrator.values.redaction import redact
 
@@ -26,6 +27,7 @@ _FIRST_LINES, _LAST_LINES = 9, 9
 _COLOURS: Final = {"committed": "green", "aborted": "red", "parked": "yellow"}
 # An order's own line says more than these events.
 _LEFT_OUT: Final = re.compile(r"\S+ (parked|in_doubt) ")
+_FIELDS: Final = re.compile(r"^(\S+) \w+ (?:\w+=\S+ )*?message=")
 
 
 def say(text: str, colour: str | None = None) -> None:
@@ -45,7 +47,7 @@ class WarningLines(logging.Handler):
             return
         self._seen.add(hash(text))
         if (start := text.find('\n  File "')) < 0:
-            say(text, "yellow")
+            say(f"warning: {_FIELDS.sub(_subject, text)}", "yellow")
             return
         lines = text[start + 1 :].splitlines()
         if len(lines) > _FIRST_LINES + _LAST_LINES + 1:
@@ -92,6 +94,10 @@ def name_orders(place: Place, transactions: Collection[str]) -> None:
             say(f"  {_name_of(order)}  {' '.join(_state_of(log, order))}")
     if len(transactions) > _NAMED_MAX:
         say(f"  and {len(transactions) - _NAMED_MAX:,} more")
+
+
+def _subject(fields: re.Match[str]) -> str:
+    return "" if fields[1] == SUPERVISOR else f"{fields[1]}: "
 
 
 def _name_of(order: TransactionSummary) -> str:

@@ -5,6 +5,7 @@ import re
 import signal
 import socket
 import termios
+from concurrent.futures import ThreadPoolExecutor
 
 import psutil
 import psycopg
@@ -92,9 +93,11 @@ def test_a_breakpoint_has_the_terminal_and_a_save_ends_it(project):
         dev.expect("99000")
         dev.type("continue")
         dev.expect("committed  buy  first")
-        dev.submit("buy", "second", "starts", **ORDER)
-        dev.expect("(Pdb)")
-        dev.edit(SERVICES, "breakpoint()", "", "committed  buy  second")
+        with ThreadPoolExecutor() as pool:
+            waiting = pool.submit(dev.run_example, " --key second")
+            dev.expect("(Pdb)")
+            dev.edit(SERVICES, "breakpoint()", "", "committed  buy  second")
+            waiting.result()
         assert termios.tcgetattr(dev._terminal) == settings
 
 
@@ -110,6 +113,8 @@ def test_an_edit_that_does_not_fit_names_the_sleepers_until_a_fresh_start(projec
         shown = dev.edit(APP, "2_500", "2_600", STOPPED)
         assert "buy  sleeper  waiting" in shown
         assert "raytx dev --port 0 --fresh" in shown
+        refusal = run(folder, "-c", "import raytx; raytx.connect()", fails=True)[-1]
+        assert "terminal of `raytx dev`" in refusal
         dev.edit(APP, "2_600", "2_500")
         crash = '__import__("os")._exit(7)'
         assert "exit status 7" in dev.edit(APP, "2_500", crash, "Save a file to start")
@@ -118,6 +123,7 @@ def test_an_edit_that_does_not_fit_names_the_sleepers_until_a_fresh_start(projec
         assert "Holds at providers" in dev.edit(APP, crash, "2_600")
         assert dev.http("GET", "/v1/transactions?key=sleeper").status_code == 404
         assert "Starting from nothing" not in dev.edit(APP, "2_600", "2_700")
+        assert "warning: no flow lists" in dev.edit(APP, "[payments, loyalty,", "[payments,")
 
 
 @pytest.mark.slow
