@@ -14,6 +14,7 @@ from math import isqrt
 from random import Random
 
 from raytx.orchestrator.app_code.user_code import Tracebacks
+from raytx.orchestrator.errors import config_error
 from raytx.testing.budget import checkpoint, left_s
 from raytx.testing.simulation.crash_sweep import (
     PAIRS,
@@ -98,7 +99,10 @@ class SampledSweep:
     def keep_only(self, number: int) -> None:
         """Drop all runs with faults except the one with this number."""
         skipped = number - 1 - self._started
-        self._waiting = islice(self._waiting, skipped, skipped + 1) if skipped >= 0 else iter(())
+        kept = list(islice(self._waiting, skipped, skipped + 1)) if skipped >= 0 else []
+        if skipped >= 0 and not kept and self._has_paths and left_s():
+            raise config_error(f"--sweep-run: this code has no run {number}: omit the option")
+        self._waiting = iter(kept)
         self._started, self.singles, self.pairs = number - 1, 0, 0
 
     @property

@@ -103,7 +103,8 @@ def hazards_of(*reports):
         ("hold", catching(KeyError, Refused("DECLINED")), ""),
         ("hold", catching(Exception, NotYet("later")), ""),
         ("capture", retrying(lambda call, _: call.request_key), ""),
-        ("capture", unrecorded, ""),
+        ("capture", unrecorded, "uncaptured_hold"),
+        ("release", unrecorded, "unreleased_hold"),
         ("hold", unrecorded, "unstable_key"),
         ("hold", sending(lambda _: ""), "unstable_key"),
         ("hold", sending(lambda _: uuid.uuid4().hex), "unstable_key"),
@@ -180,6 +181,16 @@ def test_a_warning_fails_only_a_strict_test_that_does_not_allow_it(monkeypatch, 
     result = CliRunner().invoke(cli, ["test", f"{__name__}:{name}", *options])
     assert result.exit_code == (not passes)
     assert ('add "deposits.unstable_key"' in result.stdout.partition("\n")[0]) == (not allow)
+
+
+def test_a_rollback_must_release_a_hold_whose_answer_was_lost():
+    class Trusting(type(deposits())):
+        async def rollback_take(self, call: Call, stay: Stay, result: str | None) -> None:
+            if result:
+                await provider("release", call)
+
+    (warning,) = check_service(Trusting(), {"take": [Stay(guest="a")]}, cases=0).warnings
+    assert "rollback_take: it leaves the hold if the prepare's answer was lost" in warning
 
 
 def test_a_hold_may_be_left_to_a_later_flow_if_that_is_allowed():
