@@ -105,6 +105,7 @@ def hazards_of(*reports):
         ("capture", retrying(lambda call, _: call.request_key), ""),
         ("capture", unrecorded, "uncaptured_hold"),
         ("release", unrecorded, "unreleased_hold"),
+        ("hold", sending(lambda _: "card and amount"), "unstable_key"),
         ("hold", unrecorded, "unstable_key"),
         ("hold", sending(lambda _: ""), "unstable_key"),
         ("hold", sending(lambda _: uuid.uuid4().hex), "unstable_key"),
@@ -180,6 +181,7 @@ def test_a_warning_fails_only_a_strict_test_that_does_not_allow_it(monkeypatch, 
     options = ["--only=contract", "--seconds=1e-9", *["--strict"] * strict]
     result = CliRunner().invoke(cli, ["test", f"{__name__}:{name}", *options])
     assert result.exit_code == (not passes)
+    assert result.stderr.endswith("passed\n" if passes else "FAILED: see above\n")
     assert ('add "deposits.unstable_key"' in result.stdout.partition("\n")[0]) == (not allow)
 
 
