@@ -29,6 +29,8 @@ def test_a_project_passes_its_own_checks(tmp_path, options, postgres_installed):
     assert new(folder, *options).exit_code == 0
     assert "3 passed" in run(folder, "-m", "pytest")[-1]
     run(folder, "-m", "raytx.cli.main", "test", "--only", "contract", "--strict")
+    if options:
+        run(folder, "-m", "raytx.cli.main", "test", "shop.fakes:app", "--only", "contract")
     run(folder, "-m", "mypy")
     if find_spec("ruff"):
         run(folder, "-m", "ruff", "check")

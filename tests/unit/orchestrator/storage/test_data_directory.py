@@ -29,7 +29,7 @@ from unit.orchestrator.storage.data_directory_fixtures import (
 
 def test_prepare_makes_a_private_directory(directory):
     assert stat.S_IMODE(directory.path.stat().st_mode) == 0o700
-    assert list(directory.path.iterdir()) == []
+    assert [path.name for path in directory.path.iterdir()] == [".gitignore"]
 
 
 def test_a_file_is_refused_as_a_data_directory(tmp_path):
@@ -117,7 +117,7 @@ def test_the_deployment_record_is_private_and_durable(directory):
     record = record_of(processes=[this_process()])
     directory.write_record(record)
     assert directory.record() == record
-    assert [path.name for path in directory.path.iterdir()] == ["deployment.json"]
+    assert {path.name for path in directory.path.iterdir()} == {".gitignore", "deployment.json"}
     assert stat.S_IMODE((directory.path / "deployment.json").stat().st_mode) == 0o600
 
 
