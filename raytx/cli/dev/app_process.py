@@ -85,6 +85,7 @@ def _run(run: DevRun, *, is_fresh: bool) -> None:
     app = load_app(path)
     if is_fresh:
         start_afresh(folder, app)
+    folder.note_other_runs()
     _introduce(run, app, _databases(folder, app, schema))
     orders, settings = OrderLines(folder.place), Settings(fail_fast=True)
     # The deploy check would run a copy of the previous code, and stop at its breakpoints.

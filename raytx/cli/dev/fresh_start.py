@@ -13,6 +13,7 @@ from raytx.orchestrator.storage.place import Place
 
 
 def start_afresh(folder: DevFolder, app: App) -> None:
+    _refuse_real_data(folder)
     place, private = folder.place, socket_folder(folder.path).name
     supplied = [name for name, at in deployed_databases(place).items() if private not in at]
     known = {**databases_without_code(place).databases, **app.databases} if supplied else {}
@@ -22,7 +23,7 @@ def start_afresh(folder: DevFolder, app: App) -> None:
     with ExitStack() as stack:
         stack.callback(place.lock().release)
         if supplied:
-            _roll_back_the_rest(place, App([known[name] for name in supplied], []))
+            _refuse_open_votes(place, App([known[name] for name in supplied], []))
         stop_server(folder.path, deletes=True)
         folder.empty()
     say("Starting from nothing. Holds at providers, such as card authorizations, remain.", "yellow")
@@ -30,11 +31,28 @@ def start_afresh(folder: DevFolder, app: App) -> None:
         say(f"Your own databases keep their rows: {', '.join(supplied)}.", "yellow")
 
 
-def _roll_back_the_rest(place: Place, app: App) -> None:
+def _refuse_real_data(folder: DevFolder) -> None:
+    folder.note_other_runs()
+    if folder.notes().has_other_runs:
+        raise config_error(
+            f"--fresh has deleted nothing: `raytx up` or a program has run on {folder.typed}, so "
+            "it may have real orders. Stop this command, and name a new folder with --data, or "
+            "delete this one yourself"
+        )
+
+
+def _refuse_open_votes(place: Place, app: App) -> None:
+    """A vote that `settle` has left may have committed, perhaps in a copy of this data."""
     with ServiceDatabases(place, app) as databases:
-        databases.ask(lambda one: [one.finish(vote, commits=False) for vote in one.votes()])
+        votes = databases.ask(lambda database: database.votes())
     if problems := [text for name, text in databases.problems.items() if name in app.databases]:
         raise config_error(
             f"--fresh has deleted nothing, because rows could stay locked: {problems[0]}. If that "
             f"database is gone for good, stop this command and delete {place.path}"
+        )
+    if unsettled := [name for name, found in votes.items() if found]:
+        raise config_error(
+            f"--fresh has deleted nothing, because the database of {unsettled[0]!r} has a prepared "
+            "transaction that may have committed: run `raytx settle`, or name a new folder with "
+            "--data"
         )

@@ -1,0 +1,39 @@
+"""`raytx dev` deletes and overwrites only what it has made."""
+
+import pytest
+
+from raytx import DefiniteError, Settings, connect
+from raytx.actors.shop import app
+from raytx.cli.dev.folder import DevFolder
+from raytx.cli.dev.fresh_start import start_afresh
+
+
+def run_app(folder, *, as_dev):
+    connect(folder.path, app=app, in_process=True, settings=Settings(fail_fast=as_dev)).close()
+
+
+@pytest.mark.slow
+def test_the_users_files_in_the_folder_are_kept(tmp_path):
+    (tmp_path / ".gitignore").write_text("mine\n")
+    with (folder := DevFolder(tmp_path)).claim():
+        (tmp_path / "uploads").mkdir()
+        for name in "uploads/photo.png", "customers.json":
+            (tmp_path / name).touch()
+        before = set(tmp_path.rglob("*"))
+        run_app(folder, as_dev=True)
+        start_afresh(folder, app)
+    assert set(tmp_path.rglob("*")) == before | {tmp_path / "lock"}
+    assert (tmp_path / ".gitignore").read_text() == "mine\n"
+
+
+@pytest.mark.slow
+def test_data_that_has_run_outside_development_is_kept(tmp_path):
+    with (folder := DevFolder(tmp_path)).claim():
+        run_app(folder, as_dev=True)
+    run_app(folder, as_dev=False)
+    for _ in range(2):
+        with folder.claim():
+            with pytest.raises(DefiniteError, match="may have real orders"):
+                start_afresh(folder, app)
+            assert folder.place.exists()
+            run_app(folder, as_dev=True)
