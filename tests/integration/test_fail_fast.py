@@ -1,7 +1,10 @@
 """With `fail_fast`, a bug runs once, whether or not its step is in a subflow."""
 
+import sqlite3
 from datetime import timedelta
+from urllib.error import HTTPError
 
+import httpx2
 import pytest
 from pydantic import BaseModel
 
@@ -149,3 +152,30 @@ def test_the_next_start_does_not_inherit_the_setting(raytx_connect):
     assert client.submit("plain", Order()).outcome(WAIT_S).value == "done"
     # Earlier releases refuse a setting that they do not know.
     assert "fail_fast" not in client.deployment.record.all_settings
+
+
+def test_clients_of_earlier_releases_do_not_see_the_setting(raytx_connect):
+    record = raytx_connect(app, FAST).deployment.place.record()
+    assert "fail_fast" not in record.settings | record.later_settings
+    assert record.all_settings["fail_fast"]
+
+
+@pytest.mark.slow
+def test_a_providers_conflict_or_lost_database_is_no_bug(raytx_connect):
+    def answer(status):
+        with pytest.raises(httpx2.HTTPStatusError) as raised:
+            httpx2.Response(status, request=httpx2.Request("POST", "/")).raise_for_status()
+        return raised.value
+
+    def commits_after(error):
+        SCRIPT["provider"] = [error]
+        return client.submit("plain", Order()).outcome(WAIT_S).committed
+
+    client, failed = raytx_connect(app, FAST), sqlite3.OperationalError
+    with HTTPError("/", 409, "Conflict", {}, None) as conflict:
+        for error in answer(409), answer(408), conflict:
+            assert commits_after(error), error
+    for text in "database is locked", "connection failed: refused":
+        assert commits_after(failed(text)), text
+    for bug in answer(404), KeyError(409), failed("no such table: connection"):
+        assert not commits_after(bug), bug
