@@ -167,6 +167,8 @@ def log_calls(batches) -> dict[str, list[tuple]]:
     return {name: [()] for name in plain.split()} | {
         "find": [*zip(queries)],
         "children": [([],), (ids,)],
+        "child_links": [([],), (ids,)],
+        "possible_parents": [([],), (ids,)],
         "with_open_parent": [([],), (ids,)],
         "bound_to": [(keys,)],
         **{name: [*zip(ids)] for name in ("all_acts", "attempts", "newest")},

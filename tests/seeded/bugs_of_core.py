@@ -138,7 +138,7 @@ CORE: Final = (
         (
             Edit(
                 "raytx.orchestrator.core.policy.failures:on_fault",
-                "parks(RuleName.FAULT, order.standing)",
+                "parks(RuleName.FAULT, order.standing) and not is_tried_again",
                 "False",
             ),
         ),

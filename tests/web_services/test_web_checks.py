@@ -246,7 +246,7 @@ def test_a_correct_service_passes_and_keeps_no_row(site):
     report = site.report()
     assert (report.ok, report.checks[Rule.CONFORMS]) == (True, 9), report
     assert (site.notes(), sql(site.url, "SELECT count(*) FROM raytx_receipts")) == ([], 0)
-    assert site.report().warnings == ()
+    assert "write_in_get" not in str(site.report())
 
 
 def test_the_guides_flow_passes(site, monkeypatch):

@@ -113,7 +113,7 @@ def _databases(folder: DevFolder, app: App, schema: Path | None) -> list[str]:
 
 def _introduce(run: DevRun, app: App, databases: list[str]) -> None:
     """Print the addresses and examples, unless the previous run has printed the same."""
-    # The overview's totals begin anew with every save, so link to the list of orders.
+    # The overview's totals are reset by every save, so link to the list of orders.
     addresses = f"console   {run.server.url}transactions", f"HTTP API  {run.server.url}docs"
     text = "\n".join([*addresses, *databases, *_examples(run.folder, app)])
     if text != run.folder.notes().introduction:

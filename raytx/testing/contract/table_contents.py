@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raytx.lending.link import Link
+if TYPE_CHECKING:
+    from raytx.lending.link import Link
 
 
 class Table(NamedTuple):

@@ -30,7 +30,9 @@ SMALL = {"take": [{"quantity": quantity} for quantity in (1, 2, 3)]}
 
 FLOW_RULES = {Rule.DETERMINISTIC, Rule.RUNS, Rule.PREPARES, Rule.RERUNS, Rule.CONFINED}
 SERVICE_RULES = (
-    set(Rule) - FLOW_RULES - {Rule.ENDS_SESSIONS, Rule.CONFORMS, Rule.UNDOES, Rule.STORES}
+    set(Rule)
+    - FLOW_RULES
+    - {Rule.ENDS_SESSIONS, Rule.CONFORMS, Rule.UNDOES, Rule.STORES, Rule.NO_WARNINGS}
 )
 
 

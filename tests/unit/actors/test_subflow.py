@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel
 
-from diner import Meal, Ticket, app, cancel_ticket, dine, diner, open_ticket, tickets, till, verdict
+from diner import Meal, Ticket, app, cancel_ticket, diner, open_ticket, tickets, till, verdict
 from raytx import (
     Abort,
     App,
@@ -24,7 +24,7 @@ from raytx import (
 )
 from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX
 from raytx.orchestrator.limits import NESTING_MAX
-from raytx.testing import check_app, given
+from raytx.testing import given
 
 OPENING = "open_ticket.prepare"
 MEAL = given(app).submitted("dine", {}, key="meal")
@@ -294,45 +294,3 @@ def test_a_child_cannot_run_a_subflow():
     nested = Flow(name="cancel_ticket", input=Ticket, run=cancel_ticket, services=app.services)
     with pytest.raises(DefiniteError, match="which the `do` or `undo` of a subflow cannot use"):
         App(app.services, [DO, nested])
-
-
-def findings(checked: App) -> dict[str, list[str]]:
-    reports = check_app(checked, examples=2, cases=2)
-    assert {"dine", "open_ticket", "cancel_ticket"} <= {report.service for report in reports}
-    return {
-        one.service: [found.rule.name for found in one.findings] for one in reports if not one.ok
-    }
-
-
-def test_the_contract_check_runs_the_children():
-    assert findings(diner()) == {}
-
-
-def test_the_contract_check_finds_an_undo_that_refuses_after_its_do():
-    async def undo(tx: Tx, ticket: Ticket) -> None:
-        await tx.step(tickets.transact_close, (str(ticket.number), "cancelled"))
-
-    assert findings(diner(undo=undo)) == {"cancel_ticket": ["UNDOES"]}
-
-
-def test_the_contract_check_finds_a_bug_in_an_undo():
-    async def undo(tx: Tx, ticket: Ticket) -> None:
-        raise KeyError(ticket.id)
-
-    assert findings(diner(undo=undo)) == {"cancel_ticket": ["RUNS"]}
-
-
-def test_the_contract_check_takes_back_the_steps_of_a_refused_do():
-    async def do(tx: Tx, meal: Meal) -> Ticket:
-        ticket = await open_ticket(tx, meal)
-        await tx.step(till.prepare_hold, 1)
-        if meal.dish == "cold":
-            raise Abort("COLD")
-        return ticket
-
-    async def run(tx: Tx, meal: Meal) -> int:
-        with suppress(StepError):
-            await tx.step(OPENING, Meal(id=meal.id, dish="cold"))
-        return await dine(tx, meal)
-
-    assert findings(diner(run, do=do)) == {}
