@@ -169,6 +169,7 @@ def log_calls(batches) -> dict[str, list[tuple]]:
         "children": [([],), (ids,)],
         "child_links": [([],), (ids,)],
         "possible_parents": [([],), (ids,)],
+        "summaries": [([],), (ids,)],
         "with_open_parent": [([],), (ids,)],
         "bound_to": [(keys,)],
         **{name: [*zip(ids)] for name in ("all_acts", "attempts", "newest")},
