@@ -20,7 +20,7 @@ from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.actors.runtime.sql.sql_methods import adapt_to_sqlalchemy, check_limit, check_timeouts
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.actors.service import Service
-from raytx.lending.hazards import HazardRules
+from raytx.editions.hazards import HazardRules
 from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.application.participant import LedgerReader, LedgerRow, ServiceAudit
 from raytx.orchestrator.definitions.service_kind import ServiceKind

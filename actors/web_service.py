@@ -17,7 +17,7 @@ from raytx.actors.runtime.web_services.definition import (
     signer_of,
     tls_of,
 )
-from raytx.lending.hazards import HazardRules
+from raytx.editions.hazards import HazardRules
 from raytx.orchestrator.errors import config_error
 
 if TYPE_CHECKING:

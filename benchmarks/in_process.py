@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 from benchmarks import orders
 from benchmarks.paired_runs import Figures, compare, parser_for, say
 from benchmarks.stores import FLOW_SHOP, SHOP
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 from raytx.client.connecting import connect
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.workloads.retail import make_baskets, parse_lines

@@ -11,7 +11,7 @@ import msgspec
 import psutil
 
 from benchmarks.run_plan import Measured
-from raytx.admin.audit import AuditReport, audit
+from raytx.admin.audit.auditor import AuditReport, audit
 from raytx.loadgen.clients.cpu_usage import Statuses, status_of
 from raytx.loadgen.workloads.workload import PLACE_ORDER
 from raytx.orchestrator.application.app import App

@@ -35,7 +35,7 @@ from raytx import (
 from raytx.actors.runtime.stored_state.state import encode_value
 from raytx.actors.runtime.stored_state.store import value_crc
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 from raytx.client.client import Client
 from raytx.client.connecting import connect_in_process
 from raytx.deploy.record import poll

@@ -14,10 +14,10 @@ import typer
 
 from raytx.actors.runtime.batches.ledger import EXPIRED_TABLE, TABLE, RowState
 from raytx.actors.runtime.queries import query_server
-from raytx.admin.rule_texts import EXPLANATIONS
+from raytx.admin.timeline.rule_texts import EXPLANATIONS
 from raytx.cli.main import cli
 from raytx.client import query_sender
-from raytx.lending.hazards import HAZARDS
+from raytx.editions.hazards import HAZARDS
 from raytx.orchestrator.core.state.states import (
     RUN_TRANSITIONS,
     STEP_TRANSITIONS,

@@ -12,7 +12,7 @@ from rich.markup import escape
 from rich.panel import Panel
 from rich.table import Column, Table
 
-from raytx.deploy.attachment import Deployment
+from raytx.deploy.connection.attachment import Deployment
 from raytx.deploy.in_process.hosts import InProcessDeployment
 from raytx.loadgen.chaos.find_processes import require_unused
 from raytx.loadgen.chaos.recovery_times import Kill, RecoveryTimer

@@ -13,8 +13,8 @@ from rich.markup import escape
 from rich.progress import BarColumn, TimeElapsedColumn
 from rich.progress import Progress as ProgressBar
 
-from raytx.admin.audit import AuditReport, audit
-from raytx.admin.bottleneck import find_bottleneck
+from raytx.admin.audit.auditor import AuditReport, audit
+from raytx.admin.health.bottleneck import find_bottleneck
 from raytx.client.client import Client, connect
 from raytx.loadgen.capacity_search import find_capacity
 from raytx.loadgen.chaos.during_load import ChaosSummary, inject_during_load

@@ -16,7 +16,7 @@ from string import ascii_lowercase
 from typing import Any, Final, NamedTuple
 
 from raytx.client.client import Client
-from raytx.deploy.attachment import attach
+from raytx.deploy.connection.attachment import attach
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.cpu_usage import CLIENT, status_of
 from raytx.loadgen.clients.event_sender import sending_events

@@ -53,7 +53,7 @@ MOVED = {
     "actors.store": "actors.runtime.stored_state.store",
     "loadgen.result": "loadgen.results.schema",
     "orchestrator.app": "orchestrator.compatibility.old_app",
-    "orchestrator.audit": "admin.audit",
+    "orchestrator.audit": "admin.audit.auditor",
     "orchestrator.config": "orchestrator.definitions.settings",
     "orchestrator.deployment": "orchestrator.storage.data_directory",
     "orchestrator.drain": "deploy.drain",
@@ -105,19 +105,19 @@ MOVED = {
     "orchestrator.app_code.clauses": "orchestrator.compatibility.clauses",
     "orchestrator.runtime.client_loops": "orchestrator.compatibility.client_loops",
     # These modules moved after commit f4e22ed.
-    "actors.runtime.databases.constraints": "lending.constraints",
+    "actors.runtime.databases.constraints": "lending.savepoints.constraints",
     "actors.runtime.databases.engine_links": "lending.engine_links",
     "actors.runtime.databases.escapes": "lending.escapes",
     "actors.runtime.databases.loan": "lending.loan",
-    "actors.runtime.databases.session_state": "lending.session_state",
-    "actors.runtime.sql.sqlalchemy_connection": "lending.sqlalchemy_connection",
+    "actors.runtime.databases.session_state": "lending.settings.session_state",
+    "actors.runtime.sql.sqlalchemy_connection": "lending.orms.sqlalchemy_connection",
     "orchestrator.admin": "admin",
     "orchestrator.client": "client",
     "orchestrator.core.executions": "orchestrator.core.locks.locking_steps",
     "orchestrator.core.lanes": "orchestrator.core.load.outlets",
     "orchestrator.core.trials": "orchestrator.core.recovery.quarantine",
     "orchestrator.deploy": "deploy",
-    "orchestrator.storage.postgres.app_savepoints": "lending.app_savepoints",
+    "orchestrator.storage.postgres.app_savepoints": "lending.savepoints.app_savepoints",
     "orchestrator.storage.postgres.link": "lending.link",
     # These modules moved after commit 417db3c4.
     **{
@@ -135,7 +135,7 @@ MOVED = {
     },
 }
 # Unlike the modules above, these have only ever been imported with the prefix `raytx.`.
-_MOVED_IN_RAYTX = {"admin.settle": "deploy.settle", "web": "web_safety"}
+_MOVED_IN_RAYTX = {"admin.settle": "deploy.databases.settle", "web": "web_safety"}
 # The packages of the user's project that have one of the old names; see `alias`.
 _SHARED: dict[str, ModuleType] = {}
 

@@ -2,7 +2,7 @@
 
 from enum import Enum
 
-from raytx.lending.hazards import HazardRules
+from raytx.editions.hazards import HazardRules
 
 
 class EditionMode(Enum):

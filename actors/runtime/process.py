@@ -13,7 +13,7 @@ from raytx.actors.runtime.providers.rate_limits import IGNORED_RATE_LIMIT, RateL
 from raytx.actors.runtime.service_kinds import operations_of, tables_of
 from raytx.actors.runtime.stored_state.lost_changes import reporting_lost_changes
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.lending.hazards import NO_EDITION, Hazard, HazardRules, tagged
+from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules, tagged
 from raytx.orchestrator.application.app import rules_of
 from raytx.orchestrator.application.participant import Participant, ParticipantSpec
 from raytx.orchestrator.errors import config_error

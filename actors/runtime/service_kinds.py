@@ -12,7 +12,7 @@ from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.queries.query import Query, bind_queries
 from raytx.actors.runtime.stored_state.store import Store
-from raytx.lending.hazards import NO_EDITION, HazardRules
+from raytx.editions.hazards import NO_EDITION, HazardRules
 from raytx.orchestrator.application.participant import ParticipantSpec
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.storage.engines import place_at

@@ -21,7 +21,7 @@ import psutil
 from rich.console import Console
 
 from raytx.actors.service import Service
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 from raytx.loadgen.chaos.chaos_workload import WAIT_MS, LoadOptions
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.find_processes import Targets, require_unused

@@ -14,7 +14,7 @@ from typing import Any, Self
 from rich.console import Console
 from rich.markup import escape
 
-from raytx.deploy.attachment import Deployment
+from raytx.deploy.connection.attachment import Deployment
 from raytx.loadgen.chaos.fault_plan import (
     DISK_KINDS,
     ON_ACTORS,

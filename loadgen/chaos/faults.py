@@ -17,7 +17,7 @@ from pathlib import Path
 
 import ray.util
 
-from raytx.deploy.attachment import attach
+from raytx.deploy.connection.attachment import attach
 from raytx.deploy.record import POLL_S
 from raytx.loadgen.chaos.campaign import ROUND_S, CliDeployment, Fault, set_options
 from raytx.loadgen.chaos.deploys import Deploys, Releases

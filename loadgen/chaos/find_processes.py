@@ -18,7 +18,7 @@ from pathlib import Path
 
 import psutil
 
-from raytx.deploy.leftovers import processes_of_head
+from raytx.deploy.processes.leftovers import processes_of_head
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, unreachable_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import ray
 
-from raytx.deploy.attachment import Deployment
+from raytx.deploy.connection.attachment import Deployment
 from raytx.loadgen.chaos.fault_plan import (
     DATABASE_KINDS,
     LOSES_DRIVER,

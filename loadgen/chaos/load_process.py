@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 
 from raytx.client.client import Client
-from raytx.deploy.attachment import attach
+from raytx.deploy.connection.attachment import attach
 from raytx.loadgen.chaos.chaos_workload import (
     ChaosClient,
     ChaosWorkload,

@@ -4,7 +4,7 @@ import time
 from collections.abc import Iterator
 
 from raytx.actors.runtime.databases.worker_messages import SILENT_S
-from raytx.deploy.attachment import Deployment
+from raytx.deploy.connection.attachment import Deployment
 from raytx.loadgen.chaos.campaign import ROUND_S, Fault
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.ray_cluster import MachineCluster

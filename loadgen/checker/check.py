@@ -13,8 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from raytx.admin.audit import AuditReport, audit
-from raytx.admin.audit_rules import Check
+from raytx.admin.audit.auditor import AuditReport, audit
+from raytx.admin.audit.rules import Check
 from raytx.loadgen.checker.balances import (
     Expected,
     NeverNegativeCheck,

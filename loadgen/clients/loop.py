@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final, NamedTuple, Protocol
 
-from raytx.admin.abort_kinds import AbortKind, abort_kind
+from raytx.admin.health.abort_kinds import AbortKind, abort_kind
 from raytx.client.handle import Outcome
 from raytx.loadgen.clients.measurements import AT_ONCE, NS, Progress, Tally, Times, Watch
 from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer, Feed, Work

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 
-from raytx.admin.abort_kinds import AbortKind, abort_kind
+from raytx.admin.health.abort_kinds import AbortKind, abort_kind
 from raytx.loadgen.clients.measurements import Tally
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.queries import (

@@ -13,7 +13,7 @@ from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
-from raytx.admin.bottleneck import Bottleneck
+from raytx.admin.health.bottleneck import Bottleneck
 from raytx.loadgen.chaos.during_load import ChaosSummary
 from raytx.loadgen.chaos.report import Checked
 from raytx.loadgen.checker.replay import OWN_TABLES

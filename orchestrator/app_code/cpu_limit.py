@@ -20,7 +20,7 @@ from types import CodeType, FrameType
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
-from raytx.lending.thread_stacks import stack_of
+from raytx.lending.concurrency.thread_stacks import stack_of
 from raytx.orchestrator.app_code.interruption import Force, Interruption, Stack, trace_empty_loop
 from raytx.orchestrator.app_code.threads import DEBUGGERS, caller_in_this_thread, module_of
 from raytx.orchestrator.app_code.time_limit import TimeLimit, TookTooLongError

@@ -19,7 +19,7 @@ from threading import get_ident
 from types import CodeType, FrameType
 from typing import Any, Final, NoReturn
 
-from raytx.lending.thread_stacks import frames_from
+from raytx.lending.concurrency.thread_stacks import frames_from
 from raytx.orchestrator.app_code.threads import module_of
 from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.app_code.user_code import app_line, app_test

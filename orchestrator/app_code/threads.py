@@ -10,7 +10,7 @@ from functools import partial
 from types import FrameType
 from typing import Any, Final
 
-from raytx.lending.thread_stacks import stack_of
+from raytx.lending.concurrency.thread_stacks import stack_of
 
 DEBUGGERS: Final = ("bdb", "pydevd", "_pydevd")
 Function = Callable[[], None]

@@ -18,7 +18,7 @@ import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from raytx.lending.thread_stacks import stack_of
+from raytx.lending.concurrency.thread_stacks import stack_of
 from raytx.orchestrator.telemetry.event_log import log_event
 
 # Work counts as stuck after this many checks without progress, spread over `stuck_after_ms`.

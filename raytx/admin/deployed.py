@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from raytx.deploy.app_outline import AppOutline
 from raytx.deploy.code_copy import add_deployed_code, prefer_deployed_code
+from raytx.deploy.connection.app_outline import AppOutline
 from raytx.orchestrator.application.app import App, load_app
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.engines import place_at

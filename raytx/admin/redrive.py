@@ -9,8 +9,8 @@ import msgspec
 from msgspec.structs import replace
 
 from raytx.admin.action_results import ActionResult, ActionStatus, Selected
+from raytx.admin.data.forget import Progress, all_matches
 from raytx.admin.deployed import open_log
-from raytx.admin.forget import Progress, all_matches
 from raytx.client.client import Client
 from raytx.client.handle import Handle
 from raytx.orchestrator.core.policy.redrive_rules import has_cancel, obstacle, successor

@@ -10,8 +10,8 @@ import msgspec
 import typer
 from rich.text import Text
 
-from raytx.admin.audit import AuditReport
-from raytx.admin.backup import (
+from raytx.admin.audit.auditor import AuditReport
+from raytx.admin.data.backup import (
     OWN_DATABASE,
     Backup,
     back_up,

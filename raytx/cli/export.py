@@ -7,10 +7,10 @@ import msgspec
 import typer
 from rich.text import Text
 
-from raytx.admin.backup import unfinished_backups
+from raytx.admin.data.backup import unfinished_backups
+from raytx.admin.data.export import Export
+from raytx.admin.data.export import export as run_export
 from raytx.admin.deployed import existing, import_app
-from raytx.admin.export import Export
-from raytx.admin.export import export as run_export
 from raytx.admin.number_text import plural
 from raytx.cli.backup import interrupted_by_sigterm
 from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Json, app_path, option, parse_directory

@@ -10,7 +10,7 @@ from raytx.actors.runtime.stored_state.store_reader import stored_holds
 from raytx.admin.deployed import existing
 from raytx.cli.options import DATA_DEFAULT, Data, Json
 from raytx.cli.output import make_table, print_note, print_result
-from raytx.deploy.own_databases import deployed_databases
+from raytx.deploy.databases.own_databases import deployed_databases
 from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.values.redaction import redact
 

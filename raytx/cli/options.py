@@ -17,7 +17,7 @@ from raytx.admin.typed_times import parse_age, parse_time, utc_remark
 from raytx.cli.dev.folder import DevFolder
 from raytx.cli.output import Typed, print_note, report_errors, reserve_stdout
 from raytx.client.client import Client
-from raytx.deploy.attachment import attach
+from raytx.deploy.connection.attachment import attach
 from raytx.orchestrator.app_code.import_path import named_path
 from raytx.orchestrator.errors import RaytxError, invalid_input
 from raytx.orchestrator.patience import stretched

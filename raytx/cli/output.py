@@ -28,8 +28,8 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.table import Table
 from rich.text import Text
 
-from raytx.admin.audit import AuditReport
-from raytx.admin.health import describe_loss
+from raytx.admin.audit.auditor import AuditReport
+from raytx.admin.health.diagnosis import describe_loss
 from raytx.admin.number_text import number, plural
 from raytx.orchestrator.errors import DefiniteError, RaytxError
 from raytx.orchestrator.rpc.transport import service_of_worker

@@ -11,13 +11,13 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from raytx.admin.advice import Advice, Severity, incidents
 from raytx.admin.deployed import open_log
-from raytx.admin.health import Observed, advise, apply_rules, is_healthy, observe
-from raytx.admin.locked_rows import locked_rows
+from raytx.admin.health.advice import Advice, Severity, incidents
+from raytx.admin.health.diagnosis import Observed, advise, apply_rules, is_healthy, observe
+from raytx.admin.health.locked_rows import locked_rows
+from raytx.admin.health.schedules import schedule_reports
 from raytx.admin.number_text import number, plural
-from raytx.admin.schedules import schedule_reports
-from raytx.admin.waits import (
+from raytx.admin.transactions.waits import (
     database_lines,
     hold_lines,
     holds_by_service,
@@ -27,11 +27,11 @@ from raytx.admin.waits import (
 from raytx.cli import output
 from raytx.cli.options import DATA_DEFAULT, ActorTimeout, Data, Json, actor_statuses
 from raytx.cli.output import complete_commands, print_result
-from raytx.deploy.app_folder import switched_link
-from raytx.deploy.attachment import Deployment, attach
 from raytx.deploy.code_copy import DeployedCode, read_code
-from raytx.deploy.open_votes import database_reports
+from raytx.deploy.connection.attachment import Deployment, attach
+from raytx.deploy.databases.open_votes import database_reports
 from raytx.deploy.record import describe_restart
+from raytx.deploy.reloads.app_folder import switched_link
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import data_version

@@ -16,15 +16,15 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from raytx.admin.bottleneck import find_bottleneck
 from raytx.admin.deployed import open_log
-from raytx.admin.health import breakers_of, describe_pause
+from raytx.admin.health.bottleneck import find_bottleneck
+from raytx.admin.health.diagnosis import breakers_of, describe_pause
 from raytx.admin.number_text import UNKNOWN, format_duration, number, size
-from raytx.admin.waits import describe_awaited, lock_waiters
+from raytx.admin.transactions.waits import describe_awaited, lock_waiters
 from raytx.cli import output
 from raytx.cli.options import DATA_DEFAULT, ActorTimeout, Data, Json
 from raytx.cli.output import styled_state
-from raytx.deploy.attachment import attach
+from raytx.deploy.connection.attachment import attach
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.storage.engines import place_at

@@ -13,15 +13,15 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from raytx.admin.audit import audit as run_audit
+from raytx.admin.audit.auditor import audit as run_audit
 from raytx.admin.deployed import deployed_app, deployed_names, existing, import_app, open_log
-from raytx.admin.failing_steps import failing_in
-from raytx.admin.label_names import unknown_label
+from raytx.admin.health.failing_steps import failing_in
 from raytx.admin.number_text import age, format_duration
-from raytx.admin.redriven import redriven_attempts
-from raytx.admin.returned_values import one_line, returned_values
-from raytx.admin.timeline import TimelineEvent, log_events
-from raytx.admin.waits import awaited, wait_json
+from raytx.admin.timeline.history import TimelineEvent, log_events
+from raytx.admin.transactions.label_names import unknown_label
+from raytx.admin.transactions.redriven import redriven_attempts
+from raytx.admin.transactions.returned_values import one_line, returned_values
+from raytx.admin.transactions.waits import awaited, wait_json
 from raytx.cli import output
 from raytx.cli.options import (
     DATA_DEFAULT,

@@ -17,19 +17,19 @@ from raytx.client.locate import (
     named_directory,
 )
 from raytx.client.standby import Standby
-from raytx.deploy.attachment import (
+from raytx.deploy.check.left_out import LEFT_OUT
+from raytx.deploy.connection.attachment import (
     END_S_MAX,
     Deployment,
     attach_or_start,
     join_running,
     out_of_reach,
 )
-from raytx.deploy.awaited import AwaitedDeployment
-from raytx.deploy.check.left_out import LEFT_OUT
+from raytx.deploy.connection.awaited import AwaitedDeployment
+from raytx.deploy.connection.gateway_client import REJOIN_S
+from raytx.deploy.databases.own_databases import UPGRADED
 from raytx.deploy.decimal_context import decimal_context_of
-from raytx.deploy.gateway_client import REJOIN_S
 from raytx.deploy.in_process.hosts import is_hosted, share_or_start
-from raytx.deploy.own_databases import UPGRADED
 from raytx.deploy.record import poll, still_starting
 from raytx.deploy.successor import COPIED
 from raytx.orchestrator.app_code.user_code import use_decimal_context

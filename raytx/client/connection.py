@@ -25,9 +25,9 @@ from raytx.client.green_threads import refuse_green_threads
 from raytx.client.handle import AnswerHandle, Handle, Pending, Snapshot, error_of, from_message
 from raytx.client.query_sender import QuerySender, SnapshotQuery, SnapshotReader
 from raytx.client.start_queue import StartQueue
-from raytx.deploy.attachment import Deployment
-from raytx.deploy.gateway_client import GatewayTransport
-from raytx.deploy.wait_reason import WaitReason
+from raytx.deploy.connection.attachment import Deployment
+from raytx.deploy.connection.gateway_client import GatewayTransport
+from raytx.deploy.connection.wait_reason import WaitReason
 from raytx.orchestrator.definitions.settings import Settings, Transport
 from raytx.orchestrator.errors import (
     ErrorCode,

@@ -15,9 +15,9 @@ from raytx.client.client import Client
 from raytx.client.connection import Connection
 from raytx.client.open_clients import CLIENTS
 from raytx.client.outbox import Outbox
-from raytx.deploy.attachment import Deployment, join_running
+from raytx.deploy.connection.attachment import Deployment, join_running
 from raytx.deploy.decimal_context import decimal_context_of
-from raytx.lending.hazards import NO_EDITION, HazardRules
+from raytx.editions.hazards import NO_EDITION, HazardRules
 from raytx.orchestrator.app_code.user_code import use_decimal_context
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.engines import place_at

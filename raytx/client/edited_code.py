@@ -4,9 +4,9 @@ import logging
 import sys
 from pathlib import Path
 
-from raytx.deploy.attachment import Deployment
 from raytx.deploy.code_copy import DeployedCode, read_code
-from raytx.deploy.reload import reload_code
+from raytx.deploy.connection.attachment import Deployment
+from raytx.deploy.reloads.reload import reload_code
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.storage.processes import ProcessId
 from raytx.orchestrator.telemetry.event_log import tell_program

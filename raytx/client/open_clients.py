@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Protocol
 
 from raytx.client.connection import Connection, InheritedConnection
-from raytx.deploy.attachment import Deployment
+from raytx.deploy.connection.attachment import Deployment
 from raytx.orchestrator.rpc.connection import leave_sessions_to_parent
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 from raytx.client.connection import Connection
 from raytx.client.handle import Handle, Pending
-from raytx.lending.hazards import NO_EDITION, Hazard, HazardRules, tagged
+from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules, tagged
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,

@@ -4,7 +4,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
-from raytx.deploy.attachment import Deployment
+from raytx.deploy.connection.attachment import Deployment
 from raytx.deploy.in_process.hosts import share_or_start
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError

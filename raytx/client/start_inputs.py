@@ -13,7 +13,7 @@ import msgspec
 
 from raytx.client.arguments import encoded_data
 from raytx.client.follow import RETRY_S_MAX
-from raytx.deploy.attachment import Deployment
+from raytx.deploy.connection.attachment import Deployment
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
 from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, Saga
 from raytx.orchestrator.errors import (

@@ -13,7 +13,7 @@ from raytx.client.connection import Connection
 from raytx.client.follow import RETRY_S_MAX
 from raytx.client.handle import Handle
 from raytx.client.start_inputs import StartInput, code_differs
-from raytx.deploy.attachment import Deployment
+from raytx.deploy.connection.attachment import Deployment
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,

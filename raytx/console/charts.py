@@ -13,8 +13,8 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from raytx.admin.number_text import format_duration, plain_number, plural, short_number
-from raytx.admin.timeline import Timeline
-from raytx.admin.timeline_chart import Scale, TimelineTrack, TrackPhase, times_of, tracks
+from raytx.admin.timeline.chart import Scale, TimelineTrack, TrackPhase, times_of, tracks
+from raytx.admin.timeline.history import Timeline
 from raytx.orchestrator.telemetry.event_log import Traceback
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 

@@ -11,7 +11,7 @@ import msgspec
 from raytx.admin.operator import TIMEOUT_S, Operator
 from raytx.client.client import Client
 from raytx.console.charts import ChartSample, Point, RecentMetrics
-from raytx.deploy.attachment import Deployment, attach
+from raytx.deploy.connection.attachment import Deployment, attach
 from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError

@@ -14,7 +14,7 @@ from pydantic import BaseModel, PydanticUserError, ValidationError
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
-from raytx.admin.timeline import timeline
+from raytx.admin.timeline.history import timeline
 from raytx.client.spelling import typo_in_event
 from raytx.console.pages import Site
 from raytx.console.security import NAME_DEFAULT, RequestRefused

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from raytx.admin.abort_kinds import AbortKind, abort_kind
+from raytx.admin.health.abort_kinds import AbortKind, abort_kind
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.undone_work import is_failure

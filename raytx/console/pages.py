@@ -14,15 +14,16 @@ from markupsafe import Markup, escape
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
-from raytx.admin import health, number_text
-from raytx.admin.abort_kinds import abort_kind
-from raytx.admin.advice import incidents
+from raytx.admin import number_text
 from raytx.admin.deployed import open_log
-from raytx.admin.health import Observed
+from raytx.admin.health import diagnosis as health
+from raytx.admin.health.abort_kinds import abort_kind
+from raytx.admin.health.advice import incidents
+from raytx.admin.health.diagnosis import Observed
+from raytx.admin.health.schedules import schedule_reports
 from raytx.admin.number_text import UNKNOWN, number, plural, size, zone_of
-from raytx.admin.schedules import schedule_reports
-from raytx.admin.timeline import timeline, tracebacks_of, with_live_state
-from raytx.admin.waits import awaited, describe_lock, lock_waiters, quoted
+from raytx.admin.timeline.history import timeline, tracebacks_of, with_live_state
+from raytx.admin.transactions.waits import awaited, describe_lock, lock_waiters, quoted
 from raytx.console.charts import picture, plots
 from raytx.console.connection import (
     SAMPLE_AGE_MS_MAX,
@@ -34,7 +35,7 @@ from raytx.console.failures import fresh_bugs, raised_in
 from raytx.console.queries import BULK_ACTIONS, LIMIT_MAX, TEXT_LENGTH_MAX, Queries, filters_of
 from raytx.console.search import matches
 from raytx.console.security import NAME_DEFAULT, Access
-from raytx.deploy.open_votes import database_reports
+from raytx.deploy.databases.open_votes import database_reports
 from raytx.orchestrator.errors import aborted_remedy_of, parked_remedy_of
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.telemetry.event_log import failed_attempts, iso

@@ -30,8 +30,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from raytx.deploy.child_process import Reporter, read_result, start_importer
-from raytx.deploy.own_databases import password_warnings
+from raytx.deploy.databases.own_databases import password_warnings
+from raytx.deploy.processes.child_process import Reporter, read_result, start_importer
 from raytx.deploy.unwatched import DRAFT, remove_folder, workshop_for
 from raytx.old_names import is_only_alias
 from raytx.orchestrator.app_code.import_path import (

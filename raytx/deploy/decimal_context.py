@@ -7,7 +7,7 @@ import subprocess
 import sys
 from contextlib import suppress
 
-from raytx.deploy.child_process import Reporter, read_result, start_importer
+from raytx.deploy.processes.child_process import Reporter, read_result, start_importer
 from raytx.orchestrator.app_code.import_path import code_path, import_path
 from raytx.orchestrator.application.app import App, decimals_of, load_app
 from raytx.orchestrator.application.app_decimals import context_with, settings_of

@@ -13,7 +13,7 @@ from functools import partial
 
 import msgspec
 
-from raytx.deploy.attachment import Deployment
+from raytx.deploy.connection.attachment import Deployment
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.rpc.transport import shard_actor
 from raytx.orchestrator.storage.engines import place_at

@@ -12,11 +12,11 @@ from typing import BinaryIO, NamedTuple
 
 import msgspec
 
-from raytx.deploy.child_process import Child, python_path, read_result, start_child
-from raytx.deploy.foreground import Foreground
-from raytx.deploy.gateway_client import ask
-from raytx.deploy.leftovers import clean_up, may_be_of_original, may_have_left_actors
-from raytx.deploy.ray_logs import keep_logs
+from raytx.deploy.connection.gateway_client import ask
+from raytx.deploy.processes.child_process import Child, python_path, read_result, start_child
+from raytx.deploy.processes.foreground import Foreground
+from raytx.deploy.processes.leftovers import clean_up, may_be_of_original, may_have_left_actors
+from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.record import KILL_S_MAX, STOP_S_MAX, poll, refuse_other_container
 from raytx.deploy.supervisor import guardian
 from raytx.deploy.supervisor.ray_environment import supervisor_environment

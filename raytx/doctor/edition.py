@@ -1,7 +1,7 @@
 """Points out an app that declares no edition."""
 
 from raytx.doctor import Diagnosis, Health
-from raytx.lending.hazards import DECLARE_EDITION, NO_EDITION_NOTE
+from raytx.editions.hazards import DECLARE_EDITION, NO_EDITION_NOTE
 from raytx.orchestrator.application.app import App, edition_of
 
 

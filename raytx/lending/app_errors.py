@@ -4,8 +4,8 @@ import sys
 import traceback
 from types import CodeType
 
-from .app_tasks import lineage, stack_of
-from .psycopg_names import ProgrammingError
+from .concurrency.app_tasks import lineage, stack_of
+from .drivers.psycopg_names import ProgrammingError
 
 # The code and the line of each frame, innermost first.
 QuickStack = list[tuple[CodeType, int]]

@@ -13,12 +13,12 @@ from typing import Any, Final
 from asgiref.sync import SyncToAsync
 from django.db.backends.utils import CursorWrapper
 
+from ..editions.hazards import Hazard
 from .app_errors import whole_stack
-from .fresh_rows import cursor_for
-from .hazards import Hazard
 from .loan import LOAN, Loan
-from .session_state import only_reads
-from .stale_reads import OutsideRead, check_read
+from .reads.fresh_rows import cursor_for
+from .reads.stale_reads import OutsideRead, check_read
+from .settings.session_state import only_reads
 from .statements import Effect, text_of
 from .watched_threads import LISTENER, WATCHED, refuse_abandoned_work, watch_threads
 

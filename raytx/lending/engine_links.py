@@ -20,13 +20,13 @@ from weakref import WeakSet
 from sqlalchemy import Engine, NullPool, Pool, event
 from sqlalchemy.util import await_only
 
-from .driver_errors import IN_FAILED_TRANSACTION, ReadOnlySessionError, as_psycopg_errors
-from .greenlets import call_on, in_greenlet, is_on
+from .concurrency.greenlets import call_on, in_greenlet, is_on
+from .drivers.driver_errors import IN_FAILED_TRANSACTION, ReadOnlySessionError, as_psycopg_errors
+from .drivers.proxies import CursorProxy, Proxy
+from .drivers.psycopg_names import Error, TransactionStatus
 from .link import Link, Note, Psycopg2Link, PsycopgLink, as_text, split_statements
 from .loan import LOAN
-from .proxies import CursorProxy, Proxy
-from .psycopg_names import Error, TransactionStatus
-from .sqlalchemy_connection import LentConnection
+from .orms.sqlalchemy_connection import LentConnection
 
 T = TypeVar("T")
 

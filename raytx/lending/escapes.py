@@ -10,11 +10,11 @@ from functools import cache, wraps
 from typing import Any, Final
 from weakref import WeakSet
 
+from ..editions.hazards import Hazard
 from .app_errors import whole_stack
-from .fresh_rows import cursor_for
-from .hazards import Hazard
 from .loan import LOAN, Loan
-from .stale_reads import OutsideRead, check_read
+from .reads.fresh_rows import cursor_for
+from .reads.stale_reads import OutsideRead, check_read
 from .watched_threads import LISTENER, WATCHED, refuse_abandoned_work
 
 # Only PostgreSQL says whether a transaction has written, and it cannot do so in autocommit mode.

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from .driver_errors import RERUN_STATES
-from .hazards import NO_EDITION, HazardRules
+from ..editions.hazards import NO_EDITION, HazardRules
+from .drivers.driver_errors import RERUN_STATES
 
 
 class KeyChecks(Enum):

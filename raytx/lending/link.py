@@ -10,9 +10,9 @@ from importlib import import_module
 from threading import RLock
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from .driver_errors import as_psycopg_errors
-from .proxies import let_psycopg2_take_proxies
-from .psycopg_names import OperationalError, TransactionStatus
+from .drivers.driver_errors import as_psycopg_errors
+from .drivers.proxies import let_psycopg2_take_proxies
+from .drivers.psycopg_names import OperationalError, TransactionStatus
 
 if TYPE_CHECKING:
     import psycopg

@@ -12,17 +12,17 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NoReturn, TypeVar
 
+from ..editions.hazards import Hazard, tagged
 from .app_errors import HazardError, UnsupportedCodeError, quick_stack, whole_stack
-from .app_savepoints import Borrower, SharedSavepoints
-from .app_tasks import Lineage
-from .constraints import Deferrables
-from .driver_errors import IN_FAILED_TRANSACTION, database_error, is_permanent, unwrapped
-from .hazards import Hazard, tagged
+from .concurrency.app_tasks import Lineage
+from .drivers.driver_errors import IN_FAILED_TRANSACTION, database_error, is_permanent, unwrapped
+from .drivers.psycopg_names import DatabaseError, Error, TransactionStatus
 from .lender import KeyChecks, Lender
 from .link import Link
-from .psycopg_names import DatabaseError, Error, TransactionStatus
-from .session_state import KEEP_LOCKS, Mentions, only_reads
-from .shared_settings import SharedSettings
+from .savepoints.app_savepoints import Borrower, SharedSavepoints
+from .savepoints.constraints import Deferrables
+from .settings.session_state import KEEP_LOCKS, Mentions, only_reads
+from .settings.shared_settings import SharedSettings
 from .statements import Effect, text_of
 
 T = TypeVar("T")

@@ -9,15 +9,21 @@ from copy import copy
 from functools import partial
 from typing import Final
 
-from .app_savepoints import SharedSavepoints
-from .constraints import Deferrables, declared_timing
+from .drivers.psycopg_names import Error, TransactionStatus
 from .lender import Lender
 from .link import Link
 from .loan import Loan
-from .own_sql import FORBID_COMMIT, RESET, ROLLBACK, literal
-from .psycopg_names import Error, TransactionStatus
-from .session_state import LOCKS_INTO_TRANSACTION, Mentions, Settings, statement_for, without_own
-from .trigger_settings import TriggerSettings, marks_table
+from .savepoints.app_savepoints import SharedSavepoints
+from .savepoints.constraints import Deferrables, declared_timing
+from .savepoints.own_sql import FORBID_COMMIT, RESET, ROLLBACK, literal
+from .settings.session_state import (
+    LOCKS_INTO_TRANSACTION,
+    Mentions,
+    Settings,
+    statement_for,
+    without_own,
+)
+from .settings.trigger_settings import TriggerSettings, marks_table
 
 # Statements after a handler's own ROLLBACK would commit at once, so they must be read-only. The
 # chained transaction keeps the mode that the server has given to the first one.

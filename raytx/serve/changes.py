@@ -8,7 +8,7 @@ from starlette.requests import ClientDisconnect, Request
 
 from raytx.client.changes import POLL_S, read_page, start_of
 from raytx.client.json_forms import json_commit
-from raytx.deploy.attachment import Deployment
+from raytx.deploy.connection.attachment import Deployment
 from raytx.orchestrator.transaction_log.positions import FeedPosition
 from raytx.serve import requests
 from raytx.serve.documents import ChangeDocument, ChangePage

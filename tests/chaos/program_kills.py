@@ -21,7 +21,7 @@ from pathlib import Path
 
 from polling import WAIT_S
 from raytx import Client, DefiniteError, connect
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.processes import end_process
 from raytx.orchestrator.transaction_log.reader import wait_until_finished

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 from raytx.client.client import Client
 from raytx.loadgen.load import connected
 from raytx.loadgen.load_plan import LoadPlan, Prepared

@@ -9,7 +9,7 @@ import pytest
 
 from conformance.counted_logs import CountedPostgres, CountedSqlite, new_place, rows_read
 from conformance.flow_log import FlowLog, event, flow_begun, step, wait
-from raytx.admin.backup import back_up, loaded
+from raytx.admin.data.backup import back_up, loaded
 from raytx.orchestrator.storage.contents import digest_of
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.days import MANY_KEPT

@@ -10,8 +10,8 @@ from databases.banks import sql, transfer
 from databases.dialects import OnPostgres, on
 from polling import until
 from raytx.actors.runtime.databases.core import DatabaseCore
-from raytx.admin.audit import audit
-from raytx.admin.backup import back_up
+from raytx.admin.audit.auditor import audit
+from raytx.admin.data.backup import back_up
 from raytx.admin.deployed import open_log
 from raytx.admin.operator import Operator
 from raytx.cli.main import cli

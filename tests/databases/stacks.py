@@ -15,7 +15,7 @@ from databases.dialects import on
 from raytx import DatabaseService
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.lane import DatabaseLane, Shared
-from raytx.lending.hazards import NO_EDITION
+from raytx.editions.hazards import NO_EDITION
 from raytx.orchestrator.values.codec import encode_plain
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind

@@ -6,7 +6,7 @@ from databases.banks import sql, transfer
 from databases.incidents import purchase
 from polling import WAIT_S, until
 from raytx import IndefiniteError, ServiceAudit
-from raytx.admin.backup import copy_deployment
+from raytx.admin.data.backup import copy_deployment
 from raytx.orchestrator.storage.engines import place_at
 
 pytestmark = pytest.mark.each_dialect

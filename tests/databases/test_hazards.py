@@ -19,7 +19,7 @@ from hazard_modes import EditionMode, check_refusal
 from polling import WAIT_S
 from raytx import DjangoService
 from raytx.actors.runtime.databases import jobs
-from raytx.lending import stale_reads
+from raytx.lending.reads import stale_reads
 from raytx_web import after_commit
 
 pytestmark = pytest.mark.parametrize("mode", EditionMode, ids=lambda mode: mode.name)

@@ -14,7 +14,7 @@ from raytx.actors.runtime.databases import actor, entries
 from raytx.actors.runtime.databases.jobs import Receipt, Vote
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
 from raytx.admin.deployed import open_log
-from raytx.deploy import own_databases
+from raytx.deploy.databases import own_databases
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import config_error

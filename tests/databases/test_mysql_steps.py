@@ -18,7 +18,7 @@ from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.jobs import FailureCause, Receipt, Vote
 from raytx.actors.runtime.stored_state.store import Retention
-from raytx.lending.hazards import HazardRules
+from raytx.editions.hazards import HazardRules
 from raytx.orchestrator.storage.postgres.app_transaction import Timeouts
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.receipt_names import ChildName

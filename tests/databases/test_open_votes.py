@@ -6,8 +6,8 @@ from databases.banks import new_database, transfer
 from databases.incidents import purchase
 from polling import WAIT_S, until
 from raytx import App, DefiniteError, connect
-from raytx.admin.waits import lock_waiters
-from raytx.deploy.open_votes import finish_votes
+from raytx.admin.transactions.waits import lock_waiters
+from raytx.deploy.databases.open_votes import finish_votes
 from raytx.doctor.own_databases import examine_own_databases
 
 pytestmark = pytest.mark.each_dialect
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.each_dialect
 @pytest.fixture
 def impatient(monkeypatch):
     monkeypatch.setattr("raytx.deploy.in_process.host.FINISH_S_MAX", 0)
-    for module in ("admin.health", "doctor.own_databases", "actors.runtime.metrics"):
+    for module in ("admin.health.diagnosis", "doctor.own_databases", "actors.runtime.metrics"):
         monkeypatch.setattr(f"raytx.{module}.VOTE_AGE_MS_MAX", 0)
 
 
@@ -59,7 +59,7 @@ def test_a_flow_that_returns_during_a_stop_is_not_sealed(rig, ops, impatient):
 
 
 def test_an_old_vote_is_named_everywhere(rig, ops, impatient, caplog, monkeypatch):
-    monkeypatch.setattr("raytx.deploy.open_votes.VOTES_S_MAX", 0)
+    monkeypatch.setattr("raytx.deploy.databases.open_votes.VOTES_S_MAX", 0)
     with ops.stalled("west") as transaction:
         status = ops.command("status")
         assert (status["healthy"], status["databases"]["west"]["prepared"]) == (False, 1)

@@ -11,7 +11,7 @@ from databases.banks import new_database, sql
 from databases.incidents import purchase
 from polling import WAIT_S
 from raytx import DefiniteError
-from raytx.deploy.own_databases import password_warnings
+from raytx.deploy.databases.own_databases import password_warnings
 
 CANARY = "canary-5f1c9e"
 APP = """

@@ -13,10 +13,10 @@ from sqlalchemy.orm import Session
 from databases.stacks import DRIVERS, new_engine
 from django_setup import set_up_django
 from raytx import App, DatabaseService, DjangoService, Flow, Refused, Subflow, Tx
-from raytx.lending.hazards import hazard_in
+from raytx.editions.hazards import hazard_in
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.testing import check_app
-from raytx.testing.contract.database_harness import database_harnesses
+from raytx.testing.databases.database_harness import database_harnesses
 
 SCHEMA = """
 CREATE TABLE courses (id int PRIMARY KEY, free int);

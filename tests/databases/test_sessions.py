@@ -20,8 +20,8 @@ from postgres.pgbouncer import pgbouncer
 from raytx import DjangoService
 from raytx.actors.runtime.databases.jobs import FailureCause
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
-from raytx.lending.constraints import checks_by_name
 from raytx.lending.link import PsycopgLink
+from raytx.lending.savepoints.constraints import checks_by_name
 
 LEDGER = """CREATE TABLE ledger (tenant text, amount int);
 CREATE FUNCTION check_sum() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN

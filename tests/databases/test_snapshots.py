@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from databases.banks import transfer
 from raytx import connect
 from raytx.deploy import record as records
-from raytx.deploy.own_databases import refuse_connected_original
+from raytx.deploy.databases.own_databases import refuse_connected_original
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.testing.postgres_server import PostgresServer

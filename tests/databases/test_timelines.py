@@ -8,8 +8,8 @@ from databases.banks import Bank, Script
 from databases.incidents import purchase
 from polling import WAIT_S
 from raytx import Refused, StepError
-from raytx.admin.timeline import timeline
-from raytx.admin.timeline_chart import tracks
+from raytx.admin.timeline.chart import tracks
+from raytx.admin.timeline.history import timeline
 
 
 def phases(rig, key):

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from polling import WAIT_S
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 from raytx.client.client import Client
 from raytx.orchestrator import Settings, connect
 from raytx.orchestrator.storage.data_directory import DataDirectory

@@ -18,7 +18,7 @@ from integration.console_browser import (
 )
 from integration.shop import running
 from polling import WAIT_S, until
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader

@@ -17,7 +17,7 @@ from integration.console_browser import (
 from integration.shop import running
 from polling import WAIT_S
 from raytx import OutcomeKind, Settings
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 from unit.cli.operator_commands import run

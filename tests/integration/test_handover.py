@@ -27,7 +27,7 @@ from integration.releases import (
 )
 from polling import WAIT_S, until
 from raytx import connect
-from raytx.deploy.reload_requests import wanted_code
+from raytx.deploy.reloads.reload_requests import wanted_code
 
 pytestmark = pytest.mark.slow
 

@@ -13,8 +13,8 @@ import pytest
 
 from integration.lifecycle_commands import LifecycleCommands
 from polling import WAIT_S
-from raytx.deploy.leftovers import processes_of_head
 from raytx.deploy.loopback import is_loopback
+from raytx.deploy.processes.leftovers import processes_of_head
 from raytx.doctor.cluster import _ray_settings
 
 # Replaces the function that queries the metadata addresses, and records the dashboard's calls. The

@@ -11,9 +11,9 @@ import pytest
 
 from polling import WAIT_S, until
 from raytx import connect
-from raytx.admin.audit import AuditReport, audit
+from raytx.admin.audit.auditor import AuditReport, audit
 from raytx.admin.operator import ActionStatus, Operator
-from raytx.admin.timeline import timeline
+from raytx.admin.timeline.history import timeline
 from raytx.client.client import Client
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot

@@ -15,8 +15,8 @@ import pytest
 from integration.shop import POOR, Shop, open_shop, order
 from polling import WAIT_S
 from raytx.actors.shop import place_order
-from raytx.admin.audit import audit
-from raytx.admin.backup import back_up
+from raytx.admin.audit.auditor import audit
+from raytx.admin.data.backup import back_up
 from raytx.orchestrator import DefiniteError, FaultSettings, IndefiniteError, OutcomeKind, Settings
 from raytx.orchestrator.storage.data_directory import DataDirectory
 

@@ -12,7 +12,7 @@ import ray
 from integration.bank_app import NAMESPACE, SILENT, Bank
 from integration.shop import running
 from polling import WAIT_S, until
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 
 APP = "integration.bank_app:app"
 

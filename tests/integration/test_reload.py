@@ -13,7 +13,7 @@ import pytest
 from integration.project_commands import raytx
 from polling import WAIT_S
 from raytx import DefiniteError, connect
-from raytx.deploy import reload
+from raytx.deploy.reloads import reload
 from raytx.orchestrator.storage.data_directory import DataDirectory
 
 pytestmark = pytest.mark.slow

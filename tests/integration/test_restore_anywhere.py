@@ -14,7 +14,7 @@ from integration.billing import Billing, billing, keys  # noqa: F401 - a fixture
 from integration.renewals_app import PERIOD, Books, Cards, Fee, app, approval, ticks
 from polling import WAIT_S, until
 from raytx import TransactionQuery
-from raytx.admin import loss_advice
+from raytx.admin.data import loss_advice
 from raytx.admin.deployed import open_log
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.wire.log_messages import ScheduleState

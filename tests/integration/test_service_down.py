@@ -12,7 +12,7 @@ import pytest
 
 from integration.shop import Shop, order
 from polling import WAIT_S, until
-from raytx.admin.health import Severity, advise, observe
+from raytx.admin.health.diagnosis import Severity, advise, observe
 from raytx.orchestrator import Outcome, Settings
 from raytx.orchestrator.errors import RefusedForNowError
 from raytx.orchestrator.storage.data_directory import DataDirectory

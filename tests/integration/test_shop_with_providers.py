@@ -15,7 +15,7 @@ from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.shop.card_payment import CardPayment
 from raytx.actors.shop.payment_intents import PaymentIntents
 from raytx.actors.shop.with_providers import app, make_app
-from raytx.admin.timeline import timeline
+from raytx.admin.timeline.history import timeline
 from raytx.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.application.participant import ParticipantSpec
 from raytx.orchestrator.definitions.settings import Settings

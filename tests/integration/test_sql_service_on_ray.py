@@ -13,7 +13,7 @@ import pytest
 from integration.shop import running
 from polling import WAIT_S
 from raytx import FaultSettings, Settings, SqlService
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 from sql_example import FILES, PAGE, own_tables

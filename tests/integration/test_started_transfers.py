@@ -12,7 +12,7 @@ from integration.shop import running
 from integration.transfers_app import Transfer, app
 from polling import WAIT_S, until
 from raytx import Settings
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 
 APP, TRANSFERS, KILL_EVERY = "integration.transfers_app:app", 500, 50
 ACCOUNTS = [f"account {number}" for number in range(10)]

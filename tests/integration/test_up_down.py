@@ -28,10 +28,10 @@ from integration.lifecycle_commands import LifecycleCommands
 from polling import WAIT_S, until
 from raytx import connect
 from raytx.actors.shop import app as shop
-from raytx.deploy.attachment import attach
-from raytx.deploy.leftovers import processes_of_head
+from raytx.deploy.connection.attachment import attach
 from raytx.deploy.loopback import is_loopback
-from raytx.deploy.ray_logs import session_of
+from raytx.deploy.processes.leftovers import processes_of_head
+from raytx.deploy.processes.ray_logs import session_of
 from raytx.orchestrator.storage.processes import end_process, is_alive
 from raytx.orchestrator.telemetry.prometheus import TARGETS
 from raytx.orchestrator.transaction_log.reader import LogReader, wait_until_finished

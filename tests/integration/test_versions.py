@@ -14,8 +14,8 @@ from integration import versions_app
 from integration.log_polling import found
 from integration.shop import running
 from polling import WAIT_S, until
-from raytx.admin.audit import audit
-from raytx.admin.timeline import timeline
+from raytx.admin.audit.auditor import audit
+from raytx.admin.timeline.history import timeline
 
 
 @pytest.mark.slow

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from app_folders import in_own_folder
 from postgres.copy_command import copy
 from raytx.actors.shop import app
-from raytx.admin.audit import audit
-from raytx.admin.backup import back_up
+from raytx.admin.audit.auditor import audit
+from raytx.admin.data.backup import back_up
 from raytx.deploy.code_copy import CodeCopier, read_code
 from raytx.deploy.successor import note_copy
 from raytx.deploy.supervisor.cluster import supervise_cluster

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from postgres.postgres_log import PostgresLog
 from raytx.actors.runtime.stored_state.store import Retention
 from raytx.actors.shop import app
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.transaction_log.reader import LogReader

@@ -11,7 +11,7 @@ from polling import WAIT_S, until
 from postgres.dumps import dump
 from postgres.owners import PARTITION, Log, Service, Stores
 from raytx import App
-from raytx.admin.backup import copy_deployment
+from raytx.admin.data.backup import copy_deployment
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres import histories, tables

@@ -18,7 +18,7 @@ from raytx.orchestrator.storage.postgres.log_tables import PostgresLogTables
 from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTables
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.scratch_database import PREFIX
+from raytx.testing.databases.scratch_database import PREFIX
 from raytx.testing.simulation.crash_sweep import Sweep
 from raytx.testing.simulation.postgres_storage import scratch_schema
 from simulation.trips import app as trips

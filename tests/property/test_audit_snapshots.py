@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raytx.admin.audit_rules import ExpectedRows, Found, Verdict, judge
+from raytx.admin.audit.rules import ExpectedRows, Found, Verdict, judge
 from raytx.orchestrator.application.participant import StepState
 from raytx.orchestrator.definitions.saga import Step
 from raytx.orchestrator.wire.ids import make_id

@@ -22,6 +22,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -34,10 +35,11 @@ from orchestrator import Client, Settings, connect
 from polling import WAIT_S
 from release.reading import DIRECTORIES, contents, folder, raytx, unpack, wait_until_ended
 
-try:
-    from raytx.orchestrator.deploy.leftovers import remove_head
-except ModuleNotFoundError:  # the commit that wrote format 1 has it elsewhere
-    from orchestrator.processes import remove_head
+# The commits that have written the formats keep this function in different modules.
+for module in ("raytx.deploy.processes.leftovers", "raytx.orchestrator.deploy.leftovers", "orchestrator.processes"):
+    with suppress(ModuleNotFoundError):
+        remove_head = import_module(module).remove_head
+        break
 
 KEPT_MS = 200 * 365 * 24 * 3_600_000  # else what ended would be purged after a week
 DEADLINE_MS = 5_000  # of what is open when its deployment is killed: over when it is opened again

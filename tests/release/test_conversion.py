@@ -6,8 +6,8 @@ from contextlib import closing
 import pytest
 
 import raytx
-from raytx.admin.backup import back_up, loaded
-from raytx.deploy.settle import settle
+from raytx.admin.data.backup import back_up, loaded
+from raytx.deploy.databases.settle import settle
 from raytx.deploy.start_stop import bring_up
 from raytx.orchestrator.storage.contents import digest_of
 from raytx.orchestrator.storage.engines import place_at

@@ -11,7 +11,7 @@ from psycopg.conninfo import make_conninfo
 from databases.banks import new_database, sql
 from polling import WAIT_S, until
 from raytx import connect
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 from raytx.deploy.start_stop import bring_down
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.replica_set import TAKEOVERS, ReplicaSet

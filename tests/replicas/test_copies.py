@@ -13,7 +13,7 @@ from polling import WAIT_S
 from raytx import connect
 from raytx.deploy import record as records
 from raytx.deploy import remote_control
-from raytx.deploy.leftovers import clean_up
+from raytx.deploy.processes.leftovers import clean_up
 from raytx.deploy.replicas.election import Ballot
 from raytx.deploy.start_stop import bring_down
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError

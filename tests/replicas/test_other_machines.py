@@ -12,10 +12,10 @@ from typer.testing import CliRunner
 from databases.incidents import purchase
 from polling import async_until
 from raytx import connect
-from raytx.admin.health import Observed, standbys
+from raytx.admin.health.diagnosis import Observed, standbys
 from raytx.cli.main import cli
-from raytx.deploy import gateway_client
-from raytx.deploy.settle import free_rows
+from raytx.deploy.connection import gateway_client
+from raytx.deploy.databases.settle import free_rows
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.rpc.framing import encode
 from raytx.orchestrator.rpc.gateway import ForwardedCall, Gateway

@@ -19,7 +19,7 @@ from benchmarks.web_services import served
 from manual import ROOT
 from polling import until
 from raytx import connect
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 from raytx.deploy.start_stop import bring_down
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.replica_set import ReplicaSet

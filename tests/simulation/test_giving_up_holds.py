@@ -4,7 +4,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raytx.admin.waits import lock_wait_lines
+from raytx.admin.transactions.waits import lock_wait_lines
 from raytx.orchestrator.core.locks import holders
 from raytx.orchestrator.core.locks.holders import Holders
 from raytx.orchestrator.core.locks.locking_steps import Executions

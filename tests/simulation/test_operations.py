@@ -8,11 +8,11 @@ import pytest
 
 from raytx import App, Flow, Tx
 from raytx.actors.runtime.migrations.migrator import Migrator
-from raytx.admin import loss_advice
+from raytx.admin.data import loss_advice
 from raytx.deploy.check import release_check
 from raytx.deploy.check.migration_check import MigrationTrials
 from raytx.deploy.check.replay_check import FlowReplay
-from raytx.deploy.handover import Handover
+from raytx.deploy.reloads.handover import Handover
 from raytx.orchestrator.runtime.gate import Gate
 from raytx.orchestrator.shard import relay
 from raytx.orchestrator.transaction_log.lost_work import LastLoss

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from raytx import Abort, App, Event, Flow, Tx
-from raytx.admin import health
-from raytx.admin.undone_work import undone_work
+from raytx.admin.health import diagnosis as health
+from raytx.admin.health.undone_work import undone_work
 from raytx.orchestrator.wire.records import Act, ActKind
 from simulation.club import Entry
 from simulation.club_cluster import driven

@@ -22,7 +22,7 @@ from raytx import (
     Step,
     Tx,
 )
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 from raytx.orchestrator.transaction_log.reader import LogReader, wait_until_finished
 
 ANN, BOB = "ann.lindqvist@example.org", "bob.okonkwo@example.org"

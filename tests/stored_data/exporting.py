@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from raytx.admin.export import export
+from raytx.admin.data.export import export
 from stored_data import clinic
 
 

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 from polling import WAIT_S
 from raytx import App, Event, Flow, Tx, connect
-from raytx.admin.timeline import timeline
+from raytx.admin.timeline.history import timeline
 from stored_data import clinic
 from stored_data.clinic import ANN, Note, Visit, assert_audit_passes, settle
 from stored_data.erasing import forget, places_of

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from polling import WAIT_S, until
 from raytx import App, Call, DefiniteError, Service, connect
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.admin.export import export
+from raytx.admin.data.export import export
 from raytx.cli.main import cli
 from raytx.orchestrator.values.exported import JsonValues
 from raytx.orchestrator.wire.messages import Kind

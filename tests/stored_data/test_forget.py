@@ -22,8 +22,8 @@ from raytx import (
     TransactionQuery,
     connect,
 )
-from raytx.admin.forget import Erasure
-from raytx.admin.timeline import timeline
+from raytx.admin.data.forget import Erasure
+from raytx.admin.timeline.history import timeline
 from raytx.cli.main import cli
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.storage.postgres.tables import PostgresTables

@@ -17,7 +17,7 @@ from polling import WAIT_S, until
 from raytx import Abort, App, DefiniteError, Flow, Operator, Settings, TransactionQuery, Tx, connect
 from raytx.admin import redrive as redrive_module
 from raytx.admin.deployed import open_log
-from raytx.admin.timeline import timeline
+from raytx.admin.timeline.history import timeline
 from raytx.cli.main import cli
 from raytx.orchestrator.core.flows.signals import Signals
 from raytx.orchestrator.core.recovery.redrives import Redrives

@@ -11,10 +11,10 @@ from pydantic import BaseModel, Field, SecretStr
 
 from polling import WAIT_S
 from raytx import App, DefiniteError, Flow, Operator, Saga, Step, Tx, connect
-from raytx.admin.audit import audit
-from raytx.admin.backup import copy_deployment
-from raytx.admin.health import advise, observe
-from raytx.admin.timeline import timeline
+from raytx.admin.audit.auditor import audit
+from raytx.admin.data.backup import copy_deployment
+from raytx.admin.health.diagnosis import advise, observe
+from raytx.admin.timeline.history import timeline
 from raytx.orchestrator.storage.engines import place_at
 from stored_data import clinic
 from stored_data.clinic import ANN, Visit, rooms, till

@@ -8,10 +8,10 @@ import pytest
 from rich.console import Console
 
 from polling import WAIT_S, until
-from raytx.admin.health import advise, observe
-from raytx.admin.timeline import timeline, with_live_state
-from raytx.admin.timeline_chart import tracks
-from raytx.admin.timeline_steps import GrantedLock, HeldKey
+from raytx.admin.health.diagnosis import advise, observe
+from raytx.admin.timeline.chart import tracks
+from raytx.admin.timeline.history import timeline, with_live_state
+from raytx.admin.timeline.steps import GrantedLock, HeldKey
 from raytx.cli.show import render
 from raytx.cli.status import backlog_lines
 from raytx.client.changes import read_page

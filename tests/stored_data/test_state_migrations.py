@@ -14,7 +14,7 @@ from raytx import App, DefiniteError, ServiceAudit, SqlService, State, backward_
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.migrations import migrator
 from raytx.actors.runtime.stored_state.store_reader import SnapshotState
-from raytx.admin.backup import copy_deployment
+from raytx.admin.data.backup import copy_deployment
 from raytx.deploy.check.migration_check import applied_migrations
 from raytx.deploy.in_process import actor_group, host
 from raytx.orchestrator.storage.engines import place_at

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from polling import WAIT_S, until
 from raytx import IndefiniteError, Operator
 from raytx.actors.runtime.stored_state.store import decode_lock, lock_columns
-from raytx.admin.audit import audit
-from raytx.admin.backup import copy_deployment
+from raytx.admin.audit.auditor import audit
+from raytx.admin.data.backup import copy_deployment
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log import eraser
 from raytx.orchestrator.wire.messages import Kind

@@ -20,7 +20,7 @@ from databases.stacks import Note, Plain, Steps, new_engine, service_on
 from polling import until
 from raytx import DjangoService
 from raytx_web import after_commit, decisions
-from raytx_web.lending import turns
+from raytx_web.lending.concurrency import turns
 from raytx_web.reports import warn_once
 from web_middleware.coordinator import request
 from web_middleware.sites import DJANGO_STACKS, STACKS, assert_refused, note

@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 from databases.banks import sql
 from databases.stacks import Note
 from django_setup import model_of
-from raytx_web.lending import turns
+from raytx_web.lending.concurrency import turns
 from web_middleware.sites import (
     DJANGO_STACKS,
     ENGINE_STACKS,

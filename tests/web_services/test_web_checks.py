@@ -34,7 +34,7 @@ from raytx.actors.runtime.web_services.probe import Probe
 from raytx.cli.main import cli
 from raytx.testing import Rule, check_app
 from raytx.testing.contract import web_conformance
-from raytx.testing.contract.web_harness import web_harnesses
+from raytx.testing.databases.web_harness import web_harnesses
 from raytx.testing.postgres_server import PostgresServer
 from raytx_web import Join, participant, receipts
 from raytx_web.envelope import Secrets

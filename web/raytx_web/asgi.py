@@ -15,13 +15,13 @@ from typing import Any, Final
 from .blocked_loop import BLOCKED, LoopPause, SharedLoop
 from .compatibility.late_commits import LeftSessions, OuterCode, hold_response
 from .database import Database
+from .editions.hazards import Hazard, tagged
 from .envelope import PATH, Answer, Envelope, Outcome, Request, Response
 from .inner_requests import AsgiApp, Budget, Message, Receive, Send, call_asgi
-from .lending.app_tasks import lineage, plain_task, task_with_threads
-from .lending.greenlets import is_on
-from .lending.hazards import Hazard, tagged
+from .lending.concurrency.app_tasks import lineage, plain_task, task_with_threads
+from .lending.concurrency.greenlets import is_on
 from .lending.loan import LOAN, Loan
-from .lending.sqlalchemy_connection import turns_of
+from .lending.orms.sqlalchemy_connection import turns_of
 from .outer_middlewares import SKIPPED
 from .outer_sessions import sessions_among, without_outer_changes
 from .own_threads import fulfil, hook_into_executor, use_own_threads

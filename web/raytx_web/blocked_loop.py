@@ -18,10 +18,10 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
 from .envelope import Response
-from .lending.app_tasks import lineage_of
+from .lending.concurrency.app_tasks import lineage_of
+from .lending.drivers.psycopg_names import Error, TransactionStatus
 from .lending.link import Link
 from .lending.loan import Loan
-from .lending.psycopg_names import Error, TransactionStatus
 
 STALL_S_MAX = 0.1
 PREPARE_S_MAX = 1.0

@@ -9,14 +9,14 @@ from dataclasses import replace
 from typing import Any, Final, Protocol, TypeVar
 
 from .blocked_loop import gevent_warning
+from .editions.hazards import HazardRules
 from .lending.app_errors import UnsupportedCodeError
-from .lending.constraints import Deferrables
-from .lending.driver_errors import RERUN_STATES
-from .lending.hazards import HazardRules
+from .lending.drivers.driver_errors import RERUN_STATES
+from .lending.drivers.psycopg_names import Error, TransactionStatus
 from .lending.lender import KeyChecks, Lender
 from .lending.link import Link
 from .lending.loan import Loan
-from .lending.psycopg_names import Error, TransactionStatus
+from .lending.savepoints.constraints import Deferrables
 from .lending.session import LentSession
 from .reports import Warnings, app_line
 

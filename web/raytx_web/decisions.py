@@ -13,8 +13,8 @@ from typing import Final
 
 from .database import Connection, Connections, Database, Loop
 from .envelope import Prepare
-from .lending.driver_errors import text_of
-from .lending.psycopg_names import Error
+from .lending.drivers.driver_errors import text_of
+from .lending.drivers.psycopg_names import Error
 from .receipts import is_committed
 from .reports import LOGGER, warn_once
 

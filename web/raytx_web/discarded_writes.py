@@ -4,12 +4,12 @@ import traceback
 from collections.abc import Callable
 from typing import Any, Final
 
+from .editions.hazards import Hazard
 from .envelope import Request
 from .footprint import TableCounts, table_counts, tables_changed
 from .lending.app_errors import whole_stack
-from .lending.hazards import Hazard
+from .lending.drivers.psycopg_names import TransactionStatus
 from .lending.loan import Loan, SentStatement
-from .lending.psycopg_names import TransactionStatus
 from .lending.statements import Effect
 from .reports import Warnings, app_line
 

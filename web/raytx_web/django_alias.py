@@ -14,13 +14,13 @@ from django.db import connections
 from .callbacks import after_commit
 from .database import Loop
 from .envelope import CannotJoinError
-from .lending.django_caches import without_query_cache
 from .lending.django_escapes import watch_other_connections
-from .lending.driver_errors import ReadOnlySessionError, as_psycopg_errors
+from .lending.drivers.driver_errors import ReadOnlySessionError, as_psycopg_errors
+from .lending.drivers.psycopg_names import TransactionStatus
 from .lending.link import Link, Note, Psycopg2Link, PsycopgLink
 from .lending.loan import Loan
-from .lending.psycopg_names import TransactionStatus
-from .lending.sqlalchemy_connection import LentConnection
+from .lending.orms.django_caches import without_query_cache
+from .lending.orms.sqlalchemy_connection import LentConnection
 
 _REPLACED: Final = (
     "get_new_connection",

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from .database import Connection
 from .envelope import CannotJoinError, Envelope, MalformedError, Prepare, Secrets
-from .lending.own_sql import literal
-from .lending.psycopg_names import Error
+from .lending.drivers.psycopg_names import Error
+from .lending.savepoints.own_sql import literal
 from .receipts import assume_role, table
 
 _NONCE_BYTES: Final = 12

@@ -12,10 +12,10 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from .database import Connection
+from .editions.hazards import Hazard
 from .envelope import Request
 from .footprint import table_counts, tables_changed
-from .lending.hazards import Hazard
-from .lending.psycopg_names import TransactionStatus
+from .lending.drivers.psycopg_names import TransactionStatus
 from .lending.watched_threads import LISTENER
 
 # The deferred triggers of the written tables, each with the code that it may run.

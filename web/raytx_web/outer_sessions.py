@@ -10,9 +10,9 @@ from contextvars import ContextVar
 from inspect import getattr_static
 from typing import Any, Final
 
+from .editions.hazards import Hazard
 from .envelope import Request, Response
 from .inner_requests import Budget
-from .lending.hazards import Hazard
 from .lending.loan import LOAN, Loan
 
 _LEFT: Final = (
@@ -50,7 +50,7 @@ def without_outer_changes(
         or "sqlalchemy.orm" not in sys.modules
     ):
         return call(request, budget, loan)
-    from .lending.sqlalchemy_sessions import unflushed, uses_loan  # noqa: PLC0415 - an extra
+    from .lending.orms.sqlalchemy_sessions import unflushed, uses_loan  # noqa: PLC0415 - an extra
 
     before = {one: unflushed(one) for one in inherited if uses_loan(one, loan)}
     token = _BEFORE.set(before)
@@ -79,7 +79,7 @@ def note_attachment(session: Any, _instance: object) -> None:
         or (loan.orm and loan.orm.knows(session))
     ):
         return
-    from .lending.sqlalchemy_sessions import unflushed, uses_loan  # noqa: PLC0415 - an extra
+    from .lending.orms.sqlalchemy_sessions import unflushed, uses_loan  # noqa: PLC0415 - an extra
 
     if uses_loan(session, loan):
         before[session] = unflushed(session)

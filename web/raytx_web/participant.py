@@ -22,10 +22,10 @@ from .envelope import (
 )
 from .inner_requests import Budget, OverdueError
 from .lending.app_errors import UnsupportedCodeError
-from .lending.driver_errors import database_error, text_of
+from .lending.drivers.driver_errors import database_error, text_of
+from .lending.drivers.psycopg_names import Error, TransactionStatus
 from .lending.escapes import EscapedWriteError
-from .lending.own_sql import literal
-from .lending.psycopg_names import Error, TransactionStatus
+from .lending.savepoints.own_sql import literal
 from .mailbox import ExpiredError, Mailbox
 from .outside_effects import OutsideEffects
 from .reception import Reception

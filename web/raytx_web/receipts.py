@@ -4,7 +4,7 @@
 
 from .envelope import Prepare
 from .lending.link import Link
-from .lending.own_sql import literal
+from .lending.savepoints.own_sql import literal
 
 
 def insertion(prepare: Prepare) -> str:

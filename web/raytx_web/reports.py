@@ -7,7 +7,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
-from .lending.hazards import Hazard, tagged
+from .editions.hazards import Hazard, tagged
 
 LOGGER: Final = logging.getLogger("raytx_web")
 WARNINGS_MAX: Final = 20

@@ -15,11 +15,11 @@ from .callbacks import USED_SESSIONS, running_loop
 from .compatibility.late_commits import refuse_late_commit
 from .database import Loop, as_list
 from .envelope import CannotJoinError
+from .lending.concurrency.greenlets import call_on
 from .lending.engine_links import open_engine_link
-from .lending.greenlets import call_on
 from .lending.link import Link
 from .lending.loan import Loan
-from .lending.sqlalchemy_sessions import JoinedSessions, hook_into_sqlalchemy
+from .lending.orms.sqlalchemy_sessions import JoinedSessions, hook_into_sqlalchemy
 from .outer_sessions import note_attachment
 from .reports import LOGGER
 

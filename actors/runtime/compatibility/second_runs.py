@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from raytx.actors.runtime.databases.jobs import Answer
 from raytx.actors.runtime.databases.postgres.session import AppSession
-from raytx.lending.driver_errors import database_error, may_pass
+from raytx.lending.drivers.driver_errors import database_error, may_pass
 from raytx.lending.lender import KeyChecks, Lender
 
 Result = Answer | BaseException

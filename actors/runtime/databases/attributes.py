@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.actors.runtime.providers.rate_limits import RateLimit
-from raytx.lending.own_sql import ISOLATION_LEVELS
+from raytx.lending.savepoints.own_sql import ISOLATION_LEVELS
 
 QUERIES_MAX: Final = 4
 WORKERS_MAX: Final = 64

@@ -9,8 +9,8 @@ from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.jobs import Receipt, Vote, Waits
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.actors.runtime.stored_state.store import Retention
-from raytx.lending.constraints import Deferrables
 from raytx.lending.link import Link
+from raytx.lending.savepoints.constraints import Deferrables
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.postgres import app_transaction as app

@@ -16,7 +16,7 @@ from raytx.orchestrator.extras import from_extra
 
 if TYPE_CHECKING:
     from raytx.actors.runtime.databases.connections import LaneSession, ServerConnection
-    from raytx.lending.hazards import HazardRules
+    from raytx.editions.hazards import HazardRules
 
 Handler = Callable[[Any], Any]
 # The folders of the dialects, which are also the names of their extras.

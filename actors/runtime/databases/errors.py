@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import psycopg
 
-from raytx.lending.driver_errors import (
+from raytx.lending.drivers.driver_errors import (
     OTHER_DRIVERS,
     chain_of,
     database_error,

@@ -40,11 +40,11 @@ from raytx.actors.runtime.handlers.invocation import (
 )
 from raytx.actors.runtime.handlers.operation import Operation, Refused
 from raytx.actors.runtime.web_services.addresses import ignored_variables
+from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules, hazard_in, tagged
 from raytx.lending.app_errors import HazardError, UnsupportedCodeError
-from raytx.lending.constraints import Deferrables
-from raytx.lending.driver_errors import chain_of, database_error, is_permanent, unwrapped
+from raytx.lending.drivers.driver_errors import chain_of, database_error, is_permanent, unwrapped
 from raytx.lending.escapes import EscapedWriteError
-from raytx.lending.hazards import NO_EDITION, Hazard, HazardRules, hazard_in, tagged
+from raytx.lending.savepoints.constraints import Deferrables
 from raytx.lending.session import LentSession
 from raytx.orchestrator.app_code.user_code import (
     app_line,

@@ -20,7 +20,7 @@ from raytx.actors.runtime.databases.jobs import (
 from raytx.actors.runtime.databases.lane import DatabaseLane, Shared
 from raytx.actors.runtime.handlers.quarantine import CrashMarks
 from raytx.actors.runtime.handlers.suspects import mark_of
-from raytx.lending.constraints import Deferrables
+from raytx.lending.savepoints.constraints import Deferrables
 from raytx.orchestrator.storage.postgres.app_transaction import TransactionLostError
 from raytx.orchestrator.telemetry.watchdog import ProgressCounter, Watchdog
 

@@ -40,7 +40,7 @@ from raytx.actors.runtime.providers.rejections import Rejections
 from raytx.actors.runtime.providers.shared_limit import PausedError, SharedLimit
 from raytx.actors.runtime.providers.turns import Claim, Group, Slots, Turns
 from raytx.actors.runtime.stored_state.cache import LruCache
-from raytx.lending.thread_stacks import stack_of
+from raytx.lending.concurrency.thread_stacks import stack_of
 from raytx.orchestrator.app_code.user_code import (
     describe_failure,
     fresh_context,

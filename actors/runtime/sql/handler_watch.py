@@ -6,11 +6,11 @@ from typing import Any
 
 from raytx.actors.runtime.databases.lender import SQL_SERVICE, watch_connections
 from raytx.actors.runtime.handlers.invocation import RefusedRequest
+from raytx.editions.hazards import HazardRules
 from raytx.lending.app_errors import HazardError
-from raytx.lending.app_savepoints import SharedSavepoints
-from raytx.lending.hazards import HazardRules
 from raytx.lending.link import Link
 from raytx.lending.loan import Loan
+from raytx.lending.savepoints.app_savepoints import SharedSavepoints
 from raytx.lending.watched_threads import watching
 from raytx.orchestrator.app_code.user_code import app_line, location_of
 from raytx.orchestrator.errors import ErrorCode

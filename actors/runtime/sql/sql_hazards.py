@@ -7,7 +7,7 @@ from typing import Any
 
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.sql.handler_watch import HandlerWatch
-from raytx.lending.hazards import HazardRules
+from raytx.editions.hazards import HazardRules
 from raytx.lending.link import PsycopgLink
 
 

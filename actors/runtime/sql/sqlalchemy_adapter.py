@@ -27,15 +27,15 @@ from raytx.actors.runtime.databases.handler_loop import with_time_limit
 from raytx.actors.runtime.databases.lender import SQL_SERVICE
 from raytx.actors.runtime.handlers.operation import NotYet, Refused
 from raytx.actors.runtime.sql.dropped_writes import report_dropped_writes
+from raytx.editions.hazards import Hazard
 from raytx.lending.app_errors import whole_stack
-from raytx.lending.app_savepoints import SharedSavepoints
-from raytx.lending.driver_errors import unwrapped
+from raytx.lending.drivers.driver_errors import unwrapped
 from raytx.lending.engine_links import EngineLink
-from raytx.lending.hazards import Hazard
 from raytx.lending.link import PsycopgLink
 from raytx.lending.loan import HAS_RETURNED, LOAN, Loan
-from raytx.lending.sqlalchemy_connection import LentConnection, turns_of
-from raytx.lending.sqlalchemy_sessions import JoinedSessions, hook_into_sqlalchemy
+from raytx.lending.orms.sqlalchemy_connection import LentConnection, turns_of
+from raytx.lending.orms.sqlalchemy_sessions import JoinedSessions, hook_into_sqlalchemy
+from raytx.lending.savepoints.app_savepoints import SharedSavepoints
 from raytx.lending.watched_threads import WATCHED
 from raytx.orchestrator.app_code.user_code import app_line
 from raytx.orchestrator.telemetry.event_log import log_event

@@ -26,7 +26,7 @@ from raytx.actors.runtime.web_services.open_transaction import (
     new_open,
 )
 from raytx.actors.runtime.web_services.session import CLAIM_BITS
-from raytx.lending.hazards import NO_EDITION, HazardRules
+from raytx.editions.hazards import NO_EDITION, HazardRules
 
 # The stores of probes begin with this, which no deployment's store does.
 _STORE: Final = "probe-"

@@ -53,7 +53,7 @@ from raytx.actors.runtime.web_services.outcomes import (
     summaries,
 )
 from raytx.actors.runtime.web_services.web_hazards import WebHazards
-from raytx.lending.hazards import NO_EDITION, Hazard, HazardRules
+from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules
 from raytx.orchestrator.limits import LOCK_MS_MAX, clipped
 from raytx.orchestrator.storage.postgres.app_transaction import Timeouts, TransactionLostError
 from raytx.orchestrator.telemetry.event_log import log_event

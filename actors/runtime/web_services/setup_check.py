@@ -24,7 +24,7 @@ from raytx.actors.runtime.web_services.envelope import (
 )
 from raytx.actors.runtime.web_services.probe import Probe
 from raytx.actors.runtime.web_services.web_hazards import NO_REDIRECTS, old_middleware
-from raytx.lending.hazards import NO_EDITION, Hazard, HazardRules, hazard_in, is_refusal, tagged
+from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules, hazard_in, is_refusal, tagged
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.postgres.connection import describe

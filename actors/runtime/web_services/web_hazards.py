@@ -11,8 +11,8 @@ from raytx.actors.runtime.web_services.envelope import (
     WebRequest,
 )
 from raytx.actors.runtime.web_services.outcomes import misfit
+from raytx.editions.hazards import OF_MIDDLEWARE, Hazard, HazardRules, tagged
 from raytx.lending.app_errors import whole_stack
-from raytx.lending.hazards import OF_MIDDLEWARE, Hazard, HazardRules, tagged
 from raytx.orchestrator.app_code.user_code import app_line
 
 NO_REDIRECTS: Final = (

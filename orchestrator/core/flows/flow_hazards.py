@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import cast
 
-from raytx.lending.hazards import NO_EDITION, Hazard, HazardRules, is_refusal, tagged
+from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules, is_refusal, tagged
 from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.counters import Counts

@@ -23,10 +23,10 @@ import psycopg
 from psycopg.adapt import AdaptersMap
 from psycopg.pq import TransactionStatus
 
-from raytx.lending.driver_errors import text_of as text_of
-from raytx.lending.own_sql import FORBID_COMMIT, INITIALLY_IMMEDIATE, RESET
-from raytx.lending.own_sql import MUST_NOT_END as MUST_NOT_END
-from raytx.lending.own_sql import ROLLBACK as ROLLBACK
+from raytx.lending.drivers.driver_errors import text_of as text_of
+from raytx.lending.savepoints.own_sql import FORBID_COMMIT, INITIALLY_IMMEDIATE, RESET
+from raytx.lending.savepoints.own_sql import MUST_NOT_END as MUST_NOT_END
+from raytx.lending.savepoints.own_sql import ROLLBACK as ROLLBACK
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection, user_error
 from raytx.orchestrator.storage.postgres.snapshot import PostgresSnapshot
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl

@@ -22,8 +22,8 @@ from psycopg.adapt import Dumper, Loader
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import Format
 
-from raytx.lending.driver_errors import PASSING
-from raytx.lending.driver_errors import may_pass as may_pass
+from raytx.lending.drivers.driver_errors import PASSING
+from raytx.lending.drivers.driver_errors import may_pass as may_pass
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
 from raytx.orchestrator.storage.postgres.pooler import refuse_shared_session
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl

@@ -29,7 +29,7 @@ from raytx.console.queries import Queries
 from raytx.console.security import Access
 from raytx.console.site import build_site
 from raytx.deploy.check.obstacles import UnfitCodeError
-from raytx.deploy.foreign_votes import foreign_votes
+from raytx.deploy.databases.foreign_votes import foreign_votes
 from raytx.orchestrator.app_code.user_code import traceback_end
 from raytx.orchestrator.application.app import App, load_app
 from raytx.orchestrator.definitions.settings import Settings

@@ -18,8 +18,8 @@ from raytx.orchestrator.application.app import App
 from raytx.orchestrator.rpc.http_connections import SECRET_PREFIX
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.testing.scratch_database import read_script, run_script
-from raytx.testing.scratch_servers import server_for
+from raytx.testing.databases.scratch_database import read_script, run_script
+from raytx.testing.databases.scratch_servers import server_for
 
 
 def provide(folder: DevFolder, app: App, schema: Path | None) -> list[str]:

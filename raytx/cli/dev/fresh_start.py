@@ -5,8 +5,8 @@ from contextlib import ExitStack
 from raytx.cli.dev.folder import DevFolder
 from raytx.cli.dev.private_server import socket_folder, stop_server
 from raytx.cli.dev.terminal import say
-from raytx.deploy.own_databases import ServiceDatabases, deployed_databases
-from raytx.deploy.settle import databases_without_code, settle
+from raytx.deploy.databases.own_databases import ServiceDatabases, deployed_databases
+from raytx.deploy.databases.settle import databases_without_code, settle
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.place import Place

@@ -10,8 +10,8 @@ from typing import Final
 import typer
 
 from raytx.admin.deployed import open_log
-from raytx.admin.returned_values import one_line, returned_values
-from raytx.admin.waits import awaited
+from raytx.admin.transactions.returned_values import one_line, returned_values
+from raytx.admin.transactions.waits import awaited
 from raytx.cli.output import ID_CHARS
 from raytx.orchestrator.limits import escape_control_characters
 from raytx.orchestrator.storage.place import Place

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from raytx.actors.runtime.handlers.operation import BoundService, Operation
 from raytx.actors.runtime.migrations.migration_identity import identities_of
 from raytx.deploy.code_copy import fetch_code
-from raytx.deploy.own_databases import address_of
+from raytx.deploy.databases.own_databases import address_of
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.app_styles import styles_of
 from raytx.orchestrator.definitions.flow import Flow

@@ -40,10 +40,10 @@ from raytx.deploy.check.required_fields import (
     recorded_schemas,
     required_field_warnings,
 )
-from raytx.deploy.child_process import Child, Reporter, read_result, start_importer
 from raytx.deploy.code_copy import DeployedCode, entries_of, fetch_code
+from raytx.deploy.databases.open_votes import noted_votes
 from raytx.deploy.launch import worker_counts
-from raytx.deploy.open_votes import noted_votes
+from raytx.deploy.processes.child_process import Child, Reporter, read_result, start_importer
 from raytx.deploy.record import START_S_MAX
 from raytx.orchestrator.app_code.import_path import code_path, import_path
 from raytx.orchestrator.application.app import App, load_app

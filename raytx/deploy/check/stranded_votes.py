@@ -9,8 +9,8 @@ from contextlib import closing, suppress
 
 from raytx.deploy.check.app_definitions import version_key
 from raytx.deploy.check.obstacles import CHUNK_SIZE, Obstacle
-from raytx.deploy.open_votes import live_reports, noted_votes, votes_in
-from raytx.deploy.own_databases import address_of, open_database
+from raytx.deploy.databases.open_votes import live_reports, noted_votes, votes_in
+from raytx.deploy.databases.own_databases import address_of, open_database
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.log_rows import load_stored

@@ -20,14 +20,18 @@ from msgspec.structs import replace
 from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.check.check_process import check_loaded_app
 from raytx.deploy.code_copy import DeployedCode, copy_code, remove_other_code
+from raytx.deploy.databases.open_votes import finish_votes
+from raytx.deploy.databases.own_databases import refuse_connected_original
 from raytx.deploy.decimal_context import decimal_context_of
 from raytx.deploy.in_process.actor_group import ActorGroup
 from raytx.deploy.in_process.loaded_code import digest_of_loaded, imported_files
 from raytx.deploy.in_process.lock_keeper import LOCK_KEEPER
 from raytx.deploy.launch import Supervision, check_settings, launches_of, new_record, prepare_place
-from raytx.deploy.leftovers import clean_up, may_still_be_connected, refuse_surviving_actors
-from raytx.deploy.open_votes import finish_votes
-from raytx.deploy.own_databases import refuse_connected_original
+from raytx.deploy.processes.leftovers import (
+    clean_up,
+    may_still_be_connected,
+    refuse_surviving_actors,
+)
 from raytx.deploy.record import with_definitions
 from raytx.orchestrator.app_code.user_code import with_decimal_context
 from raytx.orchestrator.application.app import App

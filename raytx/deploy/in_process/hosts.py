@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from raytx.deploy.attachment import Deployment, app_to_start
+from raytx.deploy.connection.attachment import Deployment, app_to_start
 from raytx.deploy.in_process.host import Host
 from raytx.deploy.in_process.loop import LIFETIME
 from raytx.orchestrator.application.app import App, load_app, same_app

@@ -4,8 +4,8 @@ from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
-from raytx.deploy.leftovers import remove_head
-from raytx.deploy.ray_logs import keep_logs
+from raytx.deploy.processes.leftovers import remove_head
+from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.place import DirectoryLock, directory_errors
 

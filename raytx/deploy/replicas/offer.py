@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from raytx.deploy.check.obstacles import WAIT_S_MAX
 from raytx.deploy.check.release_check import DeployClock
-from raytx.deploy.handover import SHARD_S_MAX, OutgoingRun
-from raytx.deploy.open_votes import await_callbacks, call_actors
+from raytx.deploy.databases.open_votes import await_callbacks, call_actors
 from raytx.deploy.record import POLL_S
+from raytx.deploy.reloads.handover import SHARD_S_MAX, OutgoingRun
 from raytx.orchestrator.errors import IndefiniteError, unreachable_error
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, shard_actor
 from raytx.orchestrator.storage.place import DeploymentRecord

@@ -12,9 +12,9 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from raytx.deploy.gateway_client import ask
-from raytx.deploy.open_votes import live_reports
-from raytx.deploy.own_databases import open_database
+from raytx.deploy.connection.gateway_client import ask
+from raytx.deploy.databases.open_votes import live_reports
+from raytx.deploy.databases.own_databases import open_database
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.patience import stretched

@@ -30,7 +30,6 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, NoReturn
 
-from raytx.deploy.child_process import Reporter
 from raytx.deploy.code_copy import (
     CodeCopier,
     DeployedCode,
@@ -38,12 +37,13 @@ from raytx.deploy.code_copy import (
     read_code,
     remove_other_code,
 )
-from raytx.deploy.foreground import die_with_parent
+from raytx.deploy.databases.open_votes import finish_votes
 from raytx.deploy.launch import Supervision
-from raytx.deploy.open_votes import finish_votes
-from raytx.deploy.ray_logs import session_of
+from raytx.deploy.processes.child_process import Reporter
+from raytx.deploy.processes.foreground import die_with_parent
+from raytx.deploy.processes.ray_logs import session_of
 from raytx.deploy.record import log_serving
-from raytx.deploy.reload_requests import RELOAD_SIGNAL, note_answered, wanted_code
+from raytx.deploy.reloads.reload_requests import RELOAD_SIGNAL, note_answered, wanted_code
 from raytx.deploy.replicas.folder import ReplicaFolder
 from raytx.deploy.start_stop import supervisor_command
 from raytx.deploy.supervisor.guardian import SERVING_SIGNAL, STABLE_S, backoff_s

@@ -15,15 +15,15 @@ from msgspec.structs import replace
 
 from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.check.check_process import check_deploy
+from raytx.deploy.databases.own_databases import refuse_connected_original
 from raytx.deploy.launch import Supervision, checked_app, new_record, prepare_place
-from raytx.deploy.leftovers import (
+from raytx.deploy.processes.leftovers import (
     clean_up,
     may_be_of_original,
     may_have_left_actors,
     may_still_be_connected,
 )
-from raytx.deploy.own_databases import refuse_connected_original
-from raytx.deploy.ray_logs import keep_logs
+from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.record import POLL_S, actor_names, marked, with_definitions
 from raytx.deploy.supervisor.launcher import Launcher, statuses_of
 from raytx.deploy.supervisor.ray_head import (

@@ -1,4 +1,4 @@
-"""Carries out a reload on Ray, in the order that `deploy.handover` prescribes."""
+"""Carries out a reload on Ray, in the order that `deploy.reloads.handover` prescribes."""
 
 import traceback
 import uuid
@@ -11,15 +11,15 @@ import ray
 from msgspec.structs import replace
 from ray.exceptions import RayError
 
-from raytx.deploy.app_outline import AppOutline
 from raytx.deploy.check.check_process import Checker, Outline, release_of
 from raytx.deploy.check.left_out import LEFT_OUT
 from raytx.deploy.check.release_check import DeployClock
 from raytx.deploy.code_copy import DeployedCode, entries_of, fetch_code
-from raytx.deploy.handover import SHARD_S_MAX, Handover, deploy_or_return
+from raytx.deploy.connection.app_outline import AppOutline
+from raytx.deploy.databases.open_votes import await_callbacks
 from raytx.deploy.launch import app_path_of
-from raytx.deploy.open_votes import await_callbacks
 from raytx.deploy.record import actor_names, log_serving
+from raytx.deploy.reloads.handover import SHARD_S_MAX, Handover, deploy_or_return
 from raytx.deploy.supervisor.deployment import ServingDeployment
 from raytx.deploy.supervisor.launcher import Launcher
 from raytx.deploy.supervisor.ray_head import find_actor, kill_other_runs

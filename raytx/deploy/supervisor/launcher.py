@@ -22,7 +22,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raytx.deploy.check.migration_check import PROGRESS_S
 from raytx.deploy.launch import launches_of, refusal_of
-from raytx.deploy.ray_logs import keep_logs
+from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.record import START_S_MAX, STATUS_S, actor_names, unreachable
 from raytx.deploy.supervisor.ray_head import (
     Head,

@@ -40,10 +40,10 @@ from ray.core.generated.gcs_service_pb2 import GetClusterIdRequest
 from ray.core.generated.gcs_service_pb2_grpc import NodeInfoGcsServiceStub
 from ray.exceptions import RayError
 
-from raytx.deploy.child_process import python_path
-from raytx.deploy.leftovers import processes_of_head, remove_head
 from raytx.deploy.loopback import is_loopback
-from raytx.deploy.ray_logs import keep_logs
+from raytx.deploy.processes.child_process import python_path
+from raytx.deploy.processes.leftovers import processes_of_head, remove_head
+from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.record import actor_names
 from raytx.deploy.supervisor import ray_worker
 from raytx.deploy.supervisor.fork_server import ForkServer

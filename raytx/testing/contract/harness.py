@@ -38,7 +38,7 @@ from raytx.testing.simulation.outside import ProviderBooks
 
 if TYPE_CHECKING:
     from raytx.actors.runtime.handlers.operation import BoundService
-    from raytx.testing.scratch_database import ScratchDatabase
+    from raytx.testing.databases.scratch_database import ScratchDatabase
 
 BEGAN_MS = 1_700_000_000_000
 _REPLIES = msgspec.msgpack.Decoder(ReplyBatch)

@@ -24,10 +24,10 @@ from typing import Any, Final
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.lane import Shared
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process
+from raytx.editions.hazards import Hazard
 from raytx.lending.app_errors import whole_stack
+from raytx.lending.concurrency.greenlets import await_only, in_greenlet
 from raytx.lending.escapes import WRITE
-from raytx.lending.greenlets import await_only, in_greenlet
-from raytx.lending.hazards import Hazard
 from raytx.lending.watched_threads import WATCHED
 from raytx.orchestrator.app_code.user_code import app_line
 from raytx.orchestrator.application.app import App, rules_of
@@ -35,13 +35,13 @@ from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 from raytx.testing.budget import has_time_for
 from raytx.testing.contract.clean_run import CleanRun
-from raytx.testing.contract.database_harness import DatabaseHarness, Scratch
 from raytx.testing.contract.flows import Path
 from raytx.testing.contract.harness import Setup
-from raytx.testing.contract.lane_harness import LaneHarness
 from raytx.testing.contract.reruns import Rerun
 from raytx.testing.contract.suspicions import Suspicion
-from raytx.testing.contract.table_contents import Contents, differing_columns
+from raytx.testing.databases.database_harness import DatabaseHarness, Scratch
+from raytx.testing.databases.lane_harness import LaneHarness
+from raytx.testing.databases.table_contents import Contents, differing_columns
 
 PAUSES_MAX = 4
 LOCK_TIMEOUT_MS = 100

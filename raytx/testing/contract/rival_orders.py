@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from raytx.lending.hazards import Hazard
+from raytx.editions.hazards import Hazard
 from raytx.orchestrator.app_code.user_code import describe_failure, tracebacks_collected
 from raytx.orchestrator.application.app import App, rules_of
 from raytx.orchestrator.definitions.saga import decode_plain
@@ -15,8 +15,8 @@ from raytx.testing.contract.harness import ContractHarness, Setup
 from raytx.testing.contract.reruns import Rerun, calls
 from raytx.testing.contract.subflows import Undone
 from raytx.testing.contract.suspicions import Suspicion, unchecked
-from raytx.testing.contract.table_contents import cells_of
 from raytx.testing.contract.undos import check_undos, untouched
+from raytx.testing.databases.table_contents import cells_of
 
 # The transactions of these checks are numbered from here, well after the opening's.
 _FIRST = 0x100_000

@@ -22,7 +22,7 @@ from raytx.actors.runtime.web_services.envelope import (
     WrongSecretError,
 )
 from raytx.actors.runtime.web_services.probe import Probe
-from raytx.lending.hazards import Hazard
+from raytx.editions.hazards import Hazard
 from raytx.orchestrator.rpc.http_connections import Signer
 
 # How long a write may follow its request, and still be noticed.

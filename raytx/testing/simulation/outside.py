@@ -16,7 +16,7 @@ from enum import StrEnum, auto
 from typing import NamedTuple
 
 from raytx.actors.runtime.handlers.operation import Call
-from raytx.lending.hazards import NO_EDITION, Hazard, HazardRules
+from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules
 from raytx.orchestrator.application.participant import LedgerReader, LedgerRow
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.wire.erasure import ERASED_TEXT

@@ -54,7 +54,7 @@ from raytx.orchestrator.storage.tables import (
     StoreSnapshot,
     service_kind,
 )
-from raytx.testing.scratch_database import (
+from raytx.testing.databases.scratch_database import (
     IDLE_TIMEOUT,
     PREFIX,
     ScratchDatabase,

@@ -11,7 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NoReturn
 
-from raytx.admin.export import export
+from raytx.admin.data.export import export
 from raytx.client.changes import Change, Changes
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.tables import LOG_KIND, StoreSnapshot, service_kind

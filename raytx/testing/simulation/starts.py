@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
 
-from raytx.admin.audit_sends import broken_links
+from raytx.admin.audit.sends import broken_links
 from raytx.orchestrator.application.schedule import Schedule
 from raytx.orchestrator.wire.messages import Parent, Tick
 from raytx.orchestrator.wire.records import (

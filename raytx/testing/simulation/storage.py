@@ -12,7 +12,7 @@ from typing import Any
 
 from raytx.actors.runtime.stored_state.state import decode_value
 from raytx.actors.runtime.stored_state.store_reader import SnapshotState
-from raytx.admin.audit import audit_snapshots
+from raytx.admin.audit.auditor import audit_snapshots
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import LedgerReader, StepState
 from raytx.orchestrator.storage.log_rows import (

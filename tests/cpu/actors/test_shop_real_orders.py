@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from raytx.actors.shop.shipping import Shipping
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 from raytx.testing.benches import ServiceBench
 from unit.actors.shop.shop_in_process import ADDRESS, Shop
 

@@ -21,11 +21,10 @@ from pathlib import Path
 from polling import WAIT_S, until
 from raytx import Client, Settings, connect
 from raytx.orchestrator.core import tx
-from raytx.orchestrator.deploy.leftovers import remove_head
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.testing.postgres_server import PostgresServer
 from release import gallery, gallery_orders
-from release.make_format import KEPT_MS, NOBODY, pack
+from release.make_format import KEPT_MS, NOBODY, pack, remove_head
 from release.postgres_dumps import dump, restore
 from release.reading import contents, folder, raytx, unpack
 

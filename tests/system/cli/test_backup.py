@@ -19,7 +19,7 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
 # This program signals itself as soon as it has copied something.
 KILLED = """
 import os, sys
-from raytx.admin import backup
+from raytx.admin.data import backup
 from raytx.cli.commands import build_cli
 number = int(sys.argv.pop())
 backup._check_room = lambda *_: os.kill(os.getpid(), number)

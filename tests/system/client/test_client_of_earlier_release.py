@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from raytx import Settings
-from raytx.deploy.attachment import attach
+from raytx.deploy.connection.attachment import attach
 from raytx.orchestrator.storage.place import split_settings
 from system.deploy.small_deployment import SmallDeployment
 

@@ -16,7 +16,7 @@ from child_processes import ChildProcess
 from polling import WAIT_S
 from raytx import connect
 from raytx.actors.shop import app as shop
-from raytx.deploy import attachment
+from raytx.deploy.connection import attachment
 from raytx.deploy.start_stop import bring_down
 from raytx.deploy.supervisor import __main__ as supervisor
 from raytx.deploy.supervisor.fork_server import ForkServer

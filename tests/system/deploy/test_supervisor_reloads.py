@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 
 from polling import until
-from raytx.deploy.reload import reload_code
-from raytx.deploy.reload_requests import RELOAD_SIGNAL
+from raytx.deploy.reloads.reload import reload_code
+from raytx.deploy.reloads.reload_requests import RELOAD_SIGNAL
 from raytx.deploy.start_stop import bring_down, bring_up
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError
@@ -295,7 +295,7 @@ def test_a_client_finds_the_copy_of_an_app_that_has_an_old_import_name(tmp_path:
     (shop := tmp_path / "project/actors/trips.py").parent.mkdir(parents=True)
     shop.write_text(APP)
     client = """
-from raytx.deploy.attachment import app_to_start, place_at
+from raytx.deploy.connection.attachment import app_to_start, place_at
 assert app_to_start(place_at("data"), None, None)[2]
 """
     with supervised(shop.parent, tmp_path / "data", "actors.trips:app"):

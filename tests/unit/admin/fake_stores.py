@@ -10,7 +10,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from raytx.admin.audit import AuditReport, audit_snapshots
+from raytx.admin.audit.auditor import AuditReport, audit_snapshots
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import (
     LedgerReader,

@@ -7,8 +7,8 @@ import io
 import msgspec
 from rich.console import Console
 
-from raytx.admin.timeline import Timeline
-from raytx.admin.timeline_steps import StepView
+from raytx.admin.timeline.history import Timeline
+from raytx.admin.timeline.steps import StepView
 from raytx.cli.show import Waterfall
 
 BEGAN = 1_700_000_000_000

@@ -13,11 +13,11 @@ import pytest
 from rich.console import Console
 
 from raytx import OutcomeKind, TransactionQuery
-from raytx.admin.health import Observed, advise
+from raytx.admin.health.diagnosis import Observed, advise
 from raytx.admin.operator import Operator
-from raytx.admin.timeline import join_timeline, timeline, with_live_state
-from raytx.admin.timeline_chart import TrackPhase, tracks
-from raytx.admin.waits import lock_waiters
+from raytx.admin.timeline.chart import TrackPhase, tracks
+from raytx.admin.timeline.history import join_timeline, timeline, with_live_state
+from raytx.admin.transactions.waits import lock_waiters
 from raytx.cli.show import render
 from raytx.cli.status import backlog_lines
 from raytx.cli.top import frame, view

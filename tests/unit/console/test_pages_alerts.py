@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from raytx.admin.health import RULES, Backlog, Observed, breakers_of
+from raytx.admin.health.diagnosis import RULES, Backlog, Observed, breakers_of
 from raytx.console.connection import ConnectionState, ConnectionStatus
 from raytx.console.pages import _PAGES, Alert, FirstSeen, alerts_of
 from unit.console.site import status_of

@@ -5,8 +5,8 @@ from itertools import pairwise
 import pytest
 from rich.console import Console
 
-from raytx.admin import descendants
-from raytx.admin.timeline import timeline
+from raytx.admin.timeline.history import timeline
+from raytx.admin.transactions import descendants
 from raytx.cli.show import render
 from raytx.console.security import Access
 from raytx.orchestrator.storage.data_directory import DataDirectory

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 from raytx.console.security import Access
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.wire.messages import FlowWait, Parent

@@ -5,7 +5,7 @@ import re
 from manual import ROOT
 from raytx.actors import shop
 from raytx.actors.shop import flow, serializable
-from raytx.lending.hazards import EDITIONS
+from raytx.editions.hazards import EDITIONS
 
 # A call with its arguments, which may contain one further level of parentheses.
 APP = re.compile(r"(?:= |return )App\(((?:[^()]|\([^()]*\))*)\)")

@@ -17,7 +17,7 @@ from raytx_web.envelope import CannotJoinError, ConflictError, Prepare, Reason, 
 from raytx_web.footprint import rows_written, tables_written
 from raytx_web.lending.link import Link
 from raytx_web.lending.loan import Loan
-from raytx_web.lending.own_sql import literal
+from raytx_web.lending.savepoints.own_sql import literal
 from raytx_web.receipts import assume_role, table
 
 from .findings import Findings, digest

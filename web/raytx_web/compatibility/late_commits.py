@@ -14,9 +14,9 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from raytx_web.callbacks import USED_SESSIONS
+from raytx_web.editions.hazards import Hazard
 from raytx_web.envelope import CannotJoinError, Envelope, Request, Response
 from raytx_web.inner_requests import AsgiApp, Budget, Message, Receive, Send
-from raytx_web.lending.hazards import Hazard
 from raytx_web.lending.loan import LOAN, Loan
 from raytx_web.outer_sessions import session_of
 
@@ -61,7 +61,7 @@ class LeftSessions:
         is_guessing = is_exposed and loan.lender.rules.warns_of(Hazard.DROPPED_WRITE)
         if request.is_read or not (is_guessing and "sqlalchemy.orm" in sys.modules):
             return call(request, budget, loan)
-        from raytx_web.lending.sqlalchemy_sessions import unflushed, uses_loan  # noqa: PLC0415 - an extra
+        from raytx_web.lending.orms.sqlalchemy_sessions import unflushed, uses_loan  # noqa: PLC0415 - an extra
 
         loan.observers.append((counter := WriteCounter()).note_first_write)
         before = {one: unflushed(one) for one in self._inherited if uses_loan(one, loan)}

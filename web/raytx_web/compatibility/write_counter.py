@@ -5,9 +5,9 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raytx_web.footprint import rows_written
-from raytx_web.lending.app_savepoints import Borrower
+from raytx_web.lending.drivers.psycopg_names import TransactionStatus
 from raytx_web.lending.loan import Loan, SentStatement
-from raytx_web.lending.psycopg_names import TransactionStatus
+from raytx_web.lending.savepoints.app_savepoints import Borrower
 from raytx_web.lending.statements import Effect
 
 # Each count visits every table. After that many, only the driver's `rowcount` is used, which misses

@@ -15,7 +15,7 @@ from raytx.actors.runtime.databases.mysql.requirements import NO_WEB_SERVICE
 from raytx.actors.runtime.databases.mysql.requirements import check_database as check_database
 from raytx.actors.runtime.databases.mysql.requirements import server_of as server_of
 from raytx.actors.runtime.databases.mysql.session import MysqlSession
-from raytx.lending.hazards import HazardRules
+from raytx.editions.hazards import HazardRules
 from raytx.orchestrator.errors import config_error
 
 

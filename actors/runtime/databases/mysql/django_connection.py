@@ -22,8 +22,8 @@ from raytx.actors.runtime.databases.django_adapter import (
 )
 from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
 from raytx.actors.runtime.databases.mysql.options import driver_options
-from raytx.lending.django_caches import without_query_cache
-from raytx.lending.own_sql import MUST_NOT_END
+from raytx.lending.orms.django_caches import without_query_cache
+from raytx.lending.savepoints.own_sql import MUST_NOT_END
 
 _ENDING: Final = ("begin", "commit", "rollback", "close")
 _DISABLED: Final = ("close_if_unusable_or_obsolete", "_set_autocommit", "_commit", "_rollback")

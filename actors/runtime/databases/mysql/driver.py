@@ -11,7 +11,7 @@ from pymysql.constants import CR, ER
 
 from raytx.actors.runtime.databases.dialect import MYSQL
 from raytx.actors.runtime.databases.mysql import errors
-from raytx.lending.hazards import Hazard
+from raytx.editions.hazards import Hazard
 from raytx.lending.loan import HAS_RETURNED, Loan
 
 NAMED_LOCK: Final = "a lock from GET_LOCK would end before the flow commits: lock a row instead"

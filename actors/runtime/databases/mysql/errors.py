@@ -9,7 +9,7 @@ import psycopg
 import pymysql
 from pymysql.constants import ER
 
-from raytx.lending.driver_errors import chain_of, package_of
+from raytx.lending.drivers.driver_errors import chain_of, package_of
 
 # The server has rolled the whole transaction back.
 ROLLED_BACK: Final = "40P01"

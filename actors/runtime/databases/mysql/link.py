@@ -12,7 +12,7 @@ from raytx.actors.runtime.databases.connections import IDLE_MS_MAX
 from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
 from raytx.actors.runtime.databases.mysql.errors import as_psycopg
 from raytx.actors.runtime.databases.mysql.options import NOT_MARIADB, driver_options
-from raytx.lending.driver_errors import ReadOnlySessionError
+from raytx.lending.drivers.driver_errors import ReadOnlySessionError
 from raytx.lending.link import Link
 
 _RESET_CONNECTION: Final = 0x1F

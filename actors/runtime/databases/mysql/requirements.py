@@ -17,7 +17,7 @@ from raytx.actors.runtime.databases.mysql.connection import (
 )
 from raytx.actors.runtime.databases.mysql.link import MysqlLink
 from raytx.actors.runtime.sql.sql_methods import is_async
-from raytx.lending.driver_errors import may_pass
+from raytx.lending.drivers.driver_errors import may_pass
 from raytx.orchestrator.errors import config_error
 
 NO_WEB_SERVICE: Final = (

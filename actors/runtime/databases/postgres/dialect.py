@@ -15,7 +15,7 @@ from raytx.actors.runtime.databases.postgres.connection import options_of as opt
 from raytx.actors.runtime.databases.postgres.engines import link_opener
 from raytx.actors.runtime.databases.postgres.requirements import check_database as check_database
 from raytx.actors.runtime.databases.postgres.session import AppSession
-from raytx.lending.hazards import HazardRules
+from raytx.editions.hazards import HazardRules
 from raytx.lending.link import Link
 
 

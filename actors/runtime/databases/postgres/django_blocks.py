@@ -12,9 +12,9 @@ from psycopg import IntegrityError
 from psycopg.pq import TransactionStatus
 
 from raytx.actors.runtime.databases.django_adapter import CLOSES_IN_BLOCK
-from raytx.lending.app_savepoints import Borrower
 from raytx.lending.lender import KeyChecks
 from raytx.lending.loan import Loan
+from raytx.lending.savepoints.app_savepoints import Borrower
 
 
 class OutermostBlocks(list[Any]):

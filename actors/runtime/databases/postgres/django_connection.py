@@ -29,9 +29,9 @@ from raytx.actors.runtime.databases.postgres.connection import LIBPQ_OPTIONS
 from raytx.actors.runtime.databases.postgres.django_blocks import OutermostBlocks
 from raytx.actors.runtime.databases.postgres.plain_connection import watched
 from raytx.actors.runtime.handlers.operation import Refused
-from raytx.lending.django_caches import without_query_cache
 from raytx.lending.loan import LOAN, Loan
-from raytx.lending.session_state import statement_for, without_own
+from raytx.lending.orms.django_caches import without_query_cache
+from raytx.lending.settings.session_state import statement_for, without_own
 from raytx.lending.statements import Effect
 
 

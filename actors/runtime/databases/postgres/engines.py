@@ -22,7 +22,7 @@ from raytx.actors.runtime.databases.handler_loop import handler_loop
 from raytx.actors.runtime.databases.postgres.connection import link_to, options_of_parts
 from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.actors.runtime.sql.sql_methods import check_sqlalchemy, is_async
-from raytx.lending.driver_errors import ReadOnlySessionError
+from raytx.lending.drivers.driver_errors import ReadOnlySessionError
 from raytx.lending.link import Link
 from raytx.orchestrator.app_code.user_code import describe_failure, location_of
 from raytx.orchestrator.errors import DefiniteError, config_error

@@ -11,9 +11,9 @@ import psycopg
 from psycopg.sql import Identifier
 
 from raytx.lending.app_errors import UnsupportedCodeError
-from raytx.lending.app_savepoints import Borrower
 from raytx.lending.loan import Loan
-from raytx.lending.own_sql import MUST_NOT_END
+from raytx.lending.savepoints.app_savepoints import Borrower
+from raytx.lending.savepoints.own_sql import MUST_NOT_END
 from raytx.lending.statements import Effect
 from raytx.orchestrator.storage.postgres.app_transaction import guarded
 

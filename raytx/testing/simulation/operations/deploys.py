@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from raytx.deploy.check.migration_check import applied_migrations
-from raytx.deploy.handover import deploy_or_return
+from raytx.deploy.reloads.handover import deploy_or_return
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.wire.runs import of_start
 from raytx.testing.simulation.cluster import BOOT_MS, SimulatedCluster

@@ -7,8 +7,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 
-from raytx.deploy.handover import LEASE_MS, SHARD_S_MAX, Handover
 from raytx.deploy.record import POLL_S, START_S_MAX
+from raytx.deploy.reloads.handover import LEASE_MS, SHARD_S_MAX, Handover
 from raytx.orchestrator.errors import ErrorCode, RaytxError, config_error
 from raytx.orchestrator.rpc.transport import service_actor
 from raytx.orchestrator.storage.place import Definitions

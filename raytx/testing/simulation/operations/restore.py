@@ -14,9 +14,9 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from raytx.actors.runtime.handlers.operation import Call
+from raytx.admin.data.loss_advice import RESOLVE_OTHER_STEPS, AdvisedCommand
+from raytx.admin.data.reconcile import DoubtfulWork, reconciliation, unfinished_work
 from raytx.admin.deployed import open_log
-from raytx.admin.loss_advice import RESOLVE_OTHER_STEPS, AdvisedCommand
-from raytx.admin.reconcile import DoubtfulWork, reconciliation, unfinished_work
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.restores import BACKUP_NOTE

@@ -17,7 +17,7 @@ from raytx.deploy.check.deploy_check import next_requests, obstacles_of
 from raytx.deploy.check.migration_check import PROGRESS_S, MigrationTrials
 from raytx.deploy.check.obstacles import Obstacle
 from raytx.deploy.check.release_check import DeployClock, ReleaseCheck
-from raytx.deploy.handover import LEASE_MS
+from raytx.deploy.reloads.handover import LEASE_MS
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.storage.place import Definitions

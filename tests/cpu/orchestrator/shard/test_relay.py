@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from raytx import App, Tx
-from raytx.admin.audit_sends import LinkedTransactions, broken_links
+from raytx.admin.audit.sends import LinkedTransactions, broken_links
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Tick

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from raytx import App, Call, Flow, NotYet, Refused, SerializableService, Service, State, Subflow, Tx
 from raytx.cli.main import cli
-from raytx.lending.hazards import hazard_in
+from raytx.editions.hazards import hazard_in
 from raytx.testing import check_app, check_service, given, provider_books
 from raytx.testing.contract import flows, forked
 

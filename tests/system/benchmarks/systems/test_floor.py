@@ -24,7 +24,7 @@ from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.batches.ledger import Row
 from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.stored_state.store import Retention, Store, row_of, value_crc
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 from raytx.loadgen.workloads.workload import ShopWorkload
 from raytx.orchestrator.application.app import load_app
 from raytx.orchestrator.definitions.saga import Context, Step, decode_plain, encode_plain

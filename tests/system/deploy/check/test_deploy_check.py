@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raytx.admin.backup import back_up, copy_deployment
+from raytx.admin.data.backup import back_up, copy_deployment
 from raytx.deploy.check import check_process, deploy_check
 from raytx.deploy.check.app_definitions import definitions_of, stored_definitions
 from raytx.deploy.check.check_process import check_deploy

@@ -10,7 +10,7 @@ import pytest
 from raytx.deploy.check import check_process
 from raytx.deploy.check.check_process import Checker, release_of
 from raytx.deploy.check.obstacles import ending_soon
-from raytx.deploy.reload import check_reload
+from raytx.deploy.reloads.reload import check_reload
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.wire.records import Decided, Decision, Ended, Parked
 from system.deploy.check.hostel_releases import APP, DEARER, RENAMED, WITH_FEE, Hostel

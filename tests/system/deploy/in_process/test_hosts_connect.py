@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from polling import WAIT_S
 from raytx import App, DefiniteError, Flow, IndefiniteError, Operator, Settings, Tx, connect
-from raytx.admin.audit import audit
-from raytx.deploy.attachment import attach
+from raytx.admin.audit.auditor import audit
+from raytx.deploy.connection.attachment import attach
 from raytx.orchestrator.storage.engines import place_at
 from system.deploy.in_process import inn
 from system.deploy.in_process.inn import Stay, app, book, booked, run_script

@@ -14,7 +14,7 @@ import pytest
 
 from polling import WAIT_S
 from raytx import Client, DefiniteError, IndefiniteError, Settings, connect
-from raytx.admin.audit import audit
+from raytx.admin.audit.auditor import audit
 from raytx.deploy.in_process import actor_group
 from raytx.deploy.record import poll
 from raytx.orchestrator.core.coordinator import Coordinator

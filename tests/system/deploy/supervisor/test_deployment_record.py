@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from raytx import App
 from raytx.deploy.launch import Supervision, new_record
-from raytx.deploy.leftovers import clean_up
+from raytx.deploy.processes.leftovers import clean_up
 from raytx.deploy.start_stop import bring_down
 from raytx.deploy.supervisor.deployment import HostedDeployment, ServingDeployment, start_deployment
 from raytx.orchestrator.definitions.settings import Settings

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from child_processes import ChildProcess
-from raytx.deploy.leftovers import processes_of_head
-from raytx.deploy.ray_logs import keep_logs
+from raytx.deploy.processes.leftovers import processes_of_head
+from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.supervisor import __main__ as supervisor
 
 

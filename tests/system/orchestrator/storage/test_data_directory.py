@@ -11,7 +11,7 @@ import msgspec
 
 from child_processes import ChildProcess
 from polling import WAIT_S
-from raytx.deploy.leftovers import clean_up
+from raytx.deploy.processes.leftovers import clean_up
 from raytx.orchestrator.storage.processes import ProcessId, identify
 from unit.orchestrator.storage.data_directory_fixtures import (
     code_of,

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from polling import WAIT_S
 from raytx.cli.main import cli
 from raytx.cli.status import FALLBACK
-from raytx.deploy.attachment import Deployment
+from raytx.deploy.connection.attachment import Deployment
 from raytx.orchestrator.telemetry.prometheus import has_samples, scrape
 from system.deploy.small_deployment import in_a_process
 from unit.orchestrator.telemetry.prometheus_fixtures import status_of_a_shard

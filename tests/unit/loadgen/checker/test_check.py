@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from raytx.actors.shop import app
-from raytx.admin.audit import AuditReport
-from raytx.admin.audit_rules import Check, Violation
+from raytx.admin.audit.auditor import AuditReport
+from raytx.admin.audit.rules import Check, Violation
 from raytx.loadgen.checker.check import Limits, add_audit, check
 from raytx.loadgen.checker.lost_replies import count_lost, delays_ms
 from raytx.loadgen.checker.report import CheckReport, Invariant

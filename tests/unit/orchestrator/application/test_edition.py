@@ -8,7 +8,7 @@ from pydantic import RootModel
 
 from hazard_modes import EditionMode, check_refusal
 from raytx import App, DatabaseService, DefiniteError, Flow, RateLimit, SerializableService, State
-from raytx.lending.hazards import Hazard
+from raytx.editions.hazards import Hazard
 from raytx.orchestrator.application.app import rules_of
 from raytx.testing import with_fakes
 from raytx.testing.fakes import in_memory

@@ -15,7 +15,7 @@ from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.stored_state.state import BatchState, OperationState
 from raytx.actors.runtime.stored_state.store import Retention, Store
 from raytx.actors.service import Service, State
-from raytx.admin.timeline_steps import shown_value
+from raytx.admin.timeline.steps import shown_value
 from raytx.orchestrator.definitions.saga import Saga, decode_plain, encode_plain
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables

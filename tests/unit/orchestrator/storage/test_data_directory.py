@@ -11,7 +11,7 @@ import sysconfig
 import msgspec
 import pytest
 
-from raytx.deploy.leftovers import clean_up
+from raytx.deploy.processes.leftovers import clean_up
 from raytx.orchestrator.app_code.import_path import import_path
 from raytx.orchestrator.definitions.settings import FaultSettings, Settings
 from raytx.orchestrator.errors import DefiniteError

@@ -19,7 +19,7 @@ from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLo
 from raytx.actors.runtime.providers.provider import Delay, Provider, rate_limit_of, requested_delay
 from raytx.actors.runtime.providers.turns import Claim, Group, Slots, Turns
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
-from raytx.admin.health import Observed, advise
+from raytx.admin.health.diagnosis import Observed, advise
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.rpc.http_connections import HttpAnswer, UnknownEffectError

@@ -10,8 +10,8 @@ from typing import Any
 from integration import versions_app
 from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.stored_state.store import Retention
-from raytx.admin.audit import audit
-from raytx.admin.timeline import timeline
+from raytx.admin.audit.auditor import audit
+from raytx.admin.timeline.history import timeline
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.definitions.saga import decode_plain

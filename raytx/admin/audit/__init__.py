@@ -1,0 +1,1 @@
+"""Checks every transaction against the log and all ledgers; begin with `auditor`."""

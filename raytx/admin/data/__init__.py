@@ -1,0 +1,1 @@
+"""Backups, exports and erasures, and the reconciliation after a restore."""

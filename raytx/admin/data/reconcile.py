@@ -1,0 +1,352 @@
+"""Lists what an operator must compare with each provider after a failover or restore."""
+
+from collections.abc import Container, Iterator, Mapping, Sized
+from contextlib import closing
+from functools import cached_property, partial
+from itertools import product
+
+import msgspec
+
+from raytx.actors.service import Service
+from raytx.admin.data import loss_advice
+from raytx.admin.data.forget import all_matches
+from raytx.admin.data.loss_advice import AdvisedCommand, Exposure, OpenCall
+from raytx.admin.deployed import open_log
+from raytx.admin.number_text import plural
+from raytx.admin.transactions.subflows import LostSubflow, lost_subflows, undone_step
+from raytx.deploy.databases.own_databases import ServiceDatabases
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.core.locks.locking_steps import lock_plan
+from raytx.orchestrator.definitions.flow import Flow, flows_run_by
+from raytx.orchestrator.definitions.settings import make_settings
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.storage.place import Loss, Place, lost_period
+from raytx.orchestrator.storage.tables import OPEN_STATES
+from raytx.orchestrator.transaction_log.lost_work import LastLoss
+from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.identities import subflow_identity
+from raytx.orchestrator.wire.ids import began_ms_of, oldest_id
+from raytx.orchestrator.wire.messages import SubflowCall
+from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, StoredTransaction
+from raytx.orchestrator.wire.sends import OWN_SERVICE
+
+
+class DoubtfulWork(msgspec.Struct, frozen=True):
+    """A transaction, or one step after its decision, that may have been served or cancelled.
+
+    `due_ms` is the earliest time at which a provider may have served it. The idempotency keys that
+    the provider got begin with `provider_key`. If that is None, the keys are unknown, and the
+    provider can only find the work by its time and content. `committed_in` lists the services
+    whose own databases have committed the work, which can therefore not be cancelled.
+    `if_steps_known` spares the manual work of `if_served`, but the operator must fill in its STEP.
+    """
+
+    transaction: str
+    key: str
+    saga: str
+    business_key: str
+    labels: dict[str, str]
+    step: str
+    services: list[str]
+    due_ms: int
+    provider_key: str | None
+    if_served: AdvisedCommand
+    if_cancelled: AdvisedCommand | None
+    otherwise: AdvisedCommand
+    committed_in: list[str] = []
+    if_steps_known: AdvisedCommand | None = None
+    # Set if a served step was not sent, because its request may have changed.
+    if_same_request: AdvisedCommand | None = None
+    # How the keys of its subflows' calls begin, by try. The last entry covers all other tries.
+    subflow_keys: dict[str, str] = {}
+
+
+class Reconciliation(msgspec.Struct, frozen=True):
+    """The losses that are not closed, the services with providers, and the work to check.
+
+    Unless an operator retries the `sleeping` work, it or its children are parked when it wakes.
+    """
+
+    losses: list[Loss]
+    services: list[str]
+    parked: list[DoubtfulWork]
+    sleeping: list[DoubtfulWork]
+    # Why the receipts of a service's own database could not be read.
+    problems: list[str] = []
+    # The keys of the other undecided work that may have been served, and is under way.
+    retried: list[str] = []
+    subflows: list[LostSubflow] = []
+
+
+def reconciliation(
+    place: Place, app: App | None, now_ms: int, retention_ms: int = 0
+) -> Reconciliation:
+    """Read what must be compared. Without the app, the services of most work are unknown."""
+    losses, providers = place.open_losses(), _Providers(app)
+    retention_ms = retention_ms or make_settings(**place.settings()).retention_ms
+    with open_log(place) as log:
+        finder = _Finder(
+            log, place, providers, _open_calls(place, providers), now_ms, retention_ms=retention_ms
+        )
+        parked, sleeping = (
+            sorted(found, key=_order) for found in (finder.parked(), finder.sleeping())
+        )
+        listed = {work.transaction for work in (*parked, *sleeping)}
+        problems, retried = [], finder.under_way(listed)
+        subflows, has_subflows = [], bool(losses and providers.subflows)
+        if app is not None and (parked or sleeping or has_subflows):
+            with ServiceDatabases(place, app) as databases:
+                if has_subflows:
+                    subflows = list(lost_subflows(log, databases, lost_period(losses)))
+                parked = [_with_receipts(work, log, databases) for work in parked]
+                sleeping = [_with_receipts(work, log, databases) for work in sleeping]
+            problems = list(databases.problems.values())
+    services = {name for names in providers.by_saga.values() for name in names}
+    services.update(name for work in parked for name in work.services)
+    return Reconciliation(losses, sorted(services), parked, sleeping, problems, retried, subflows)
+
+
+def unfinished_work(place: Place, now_ms: int) -> str:
+    """Say what still depends on the open losses, or return "" if they can be closed."""
+    found = reconciliation(place, None, now_ms)
+    kinds: dict[str, Sized] = {
+        "parked item": found.parked,
+        "unchecked sleeping transaction": found.sleeping,
+        "unfinished retried transaction": found.retried,
+    }
+    return ", ".join(plural(len(items), kind) for kind, items in kinds.items() if items)
+
+
+def _with_receipts(work: DoubtfulWork, log: LogReader, databases: ServiceDatabases) -> DoubtfulWork:
+    stored = log.stored(work.transaction) if databases.reached and not work.step else None
+    if stored and work.if_cancelled and undone_step(log, databases, stored):
+        # The lost run has aborted, so nothing that a provider has served is left to keep.
+        cancel = work.if_cancelled
+        return msgspec.structs.replace(
+            work, if_served=cancel, if_steps_known=None, otherwise=cancel
+        )
+    if not (stored and (committed := databases.committed_in(stored.begun, log.watermark_ms))):
+        return work
+    adapted = partial(loss_advice.if_committed, has_same_keys=work.provider_key is not None)
+    return msgspec.structs.replace(
+        work,
+        committed_in=committed,
+        if_served=adapted(work.if_served),
+        if_cancelled=None,
+        otherwise=adapted(work.otherwise),
+    )
+
+
+def _by_hand(work: DoubtfulWork) -> DoubtfulWork:
+    """Give the only advice for a flow whose subflow an operator has resolved."""
+    command = " ".join(filter(None, ("raytx resolve", work.transaction, work.step)))
+    first = "undo its subflow by hand" if work.step else "finish or undo the order by hand"
+    advice = AdvisedCommand(f"{command} --reason served", "nothing", first)
+    return msgspec.structs.replace(
+        work, if_served=advice, if_cancelled=None, otherwise=advice, if_steps_known=None
+    )
+
+
+class _Providers:
+    """How an app's sagas use other systems. The sagas are keyed by name and version."""
+
+    def __init__(self, app: App | None) -> None:
+        services, sagas = (app.services, app.sagas) if app else ((), ())
+        operations = {
+            (service.name, name): operation
+            for service in services
+            if isinstance(service, Service)
+            for name, operation in service.bound.items()
+        }
+        self.local = {name for name, operation in operations.items() if not operation.asks}
+        self.subflows = {service.name for service in services if flows_run_by(service)}
+        self.undo_flows = {
+            (one.name, one.version): one.undo_flows for one in sagas if isinstance(one, Flow)
+        }
+        self.databases = set(app.databases if app else ())
+        self.asking = {name for name, operation in operations.items() if operation.ask is not None}
+        self.by_saga: dict[tuple[str, int], list[str]] = {}
+        self.provider_steps: dict[tuple[str, int], list[str]] = {}
+        self.after_abort: dict[tuple[str, int], list[str]] = {}
+        # An `ask_x` gets no `Call`, so its keys may be made from the transaction's id.
+        self.with_own_keys: set[tuple[str, int]] = set()
+        # A rerun of these sagas may replace a step, and so pay under another name.
+        self.gated: set[tuple[str, int]] = set()
+        for saga in sagas:
+            key, used = (saga.name, saga.version), saga.operations()
+            if app and lock_plan(saga, app.serializable).gated:
+                self.gated.add(key)
+            names = {
+                operation[0]
+                for operation, performs in used.items()
+                if performs or operation not in self.local
+            }
+            names.update(self.databases.intersection(operation[0] for operation in used))
+            self.by_saga[key] = sorted(names - {OWN_SERVICE, *self.subflows})
+            self.provider_steps[key] = [
+                step.name
+                for step in saga.commit_steps
+                if step.is_performed or (step.service, step.operation) not in self.local
+            ]
+            self.after_abort[key] = [step.name for step in saga.abort_performs]
+            if not self.asking.isdisjoint(used):
+                self.with_own_keys.add(key)
+
+
+class _Finder:
+    def __init__(
+        self,
+        log: LogReader,
+        place: Place,
+        providers: _Providers,
+        open_calls: Mapping[str, list[OpenCall]],
+        now_ms: int,
+        *,
+        retention_ms: int,
+    ) -> None:
+        self._log, self._providers, self._open_calls = log, providers, open_calls
+        losses, self._all_losses = place.open_losses(), place.losses()
+        self._loss = LastLoss(at_ms=losses[-1].at_ms if losses else 0, losses=tuple(losses))
+        self._now_ms = now_ms
+        self._may_lack_receipts = any(loss.at_ms - loss.kept_ms > retention_ms for loss in losses)
+
+    def parked(self) -> Iterator[DoubtfulWork]:
+        query = TransactionQuery(parked=True, code=ErrorCode.FAILOVER.value)
+        for summary, stored in self._matches(query):
+            for parked in stored.parked:
+                if parked.code == ErrorCode.FAILOVER:
+                    work = self._work(summary, stored, parked.step, parked.service)
+                    yield _by_hand(work) if parked.service in self._providers.subflows else work
+
+    def sleeping(self) -> Iterator[DoubtfulWork]:
+        at_ms = self._loss.at_ms
+        for summary, stored in self._undecided:
+            if stored.sleeper and stored.checked_loss_ms < at_ms:
+                yield self._work(summary, stored, WHOLE_TRANSACTION, "")
+
+    def under_way(self, listed: Container[str]) -> list[str]:
+        return [
+            summary.key
+            for summary, stored in self._undecided
+            if stored.served != () and summary.transaction not in listed
+        ]
+
+    @cached_property
+    def _undecided(self) -> list[tuple[TransactionSummary, StoredTransaction]]:
+        """The undecided transactions that are in doubt."""
+        at_ms = self._loss.at_ms
+        found = self._matches(TransactionQuery(state="preparing")) if at_ms else ()
+        return [
+            (summary, stored)
+            for summary, stored in found
+            if stored.begun.due_ms or stored.begun.began_ms < at_ms
+        ]
+
+    def _matches(
+        self, query: TransactionQuery
+    ) -> Iterator[tuple[TransactionSummary, StoredTransaction]]:
+        for summary in all_matches(self._log, query):
+            if stored := self._log.stored(summary.transaction):
+                yield summary, stored
+
+    def _work(
+        self, summary: TransactionSummary, stored: StoredTransaction, step: str, service: str
+    ) -> DoubtfulWork:
+        begun, providers = stored.begun, self._providers
+        saga = begun.saga, begun.version
+        services = [service] if step else providers.by_saga.get(saga, [])
+        due_ms = stored.decided.at_ms if stored.decided else self._loss.earliest_ms(stored)
+        # If a provider has served work that was not due, some clock was wrong.
+        is_early = due_ms >= self._loss.at_ms > 0
+        served_ms = self._loss.losses[-1].kept_ms if is_early else due_ms
+        # A flow without external steps only starts others, which are checked in their turn.
+        # A service's own database recognises a repeated order by its receipt.
+        is_local = saga in providers.by_saga and providers.databases.issuperset(services)
+        # An order that began after every loss is parked only because it has a lost run's receipt.
+        lost = lost_period(self._loss.losses or self._all_losses)
+        is_repeat = not (step or begun.due_ms or is_local) and begun.began_ms > lost.until_ms > 0
+        due_ms = lost.since_ms if is_repeat else due_ms
+        exposure = Exposure(
+            begun.transaction,
+            step,
+            is_local or (not is_repeat and self._has_same_keys(stored, served_ms)),
+            0 if is_local else max(self._now_ms, _timer_ms(stored)) - served_ms,
+            stored.sleeper is not None,
+            stored.checked_loss_ms >= self._loss.at_ms > 0,
+            self._open_calls.get(begun.transaction, []),
+            providers.after_abort.get(saga, [step.name for step in begun.after_abort]),
+            sum(parked.code == ErrorCode.FAILOVER for parked in stored.parked),
+            [] if is_local else self._steps_of(stored),
+            self._may_lack_receipts and not providers.databases.isdisjoint(services),
+            is_repeat,
+        )
+        prefix = f"{begun.identity}-{step}-" if step else f"{begun.identity}-"
+        return DoubtfulWork(
+            *(begun.transaction, begun.key, begun.saga, summary.business_key, summary.labels),
+            *(step, services, due_ms, prefix if exposure.has_same_keys else None),
+            loss_advice.if_served(exposure),
+            loss_advice.if_cancelled(exposure),
+            loss_advice.if_not_served(exposure),
+            if_steps_known=loss_advice.if_steps_known(exposure),
+            if_same_request=loss_advice.if_same_request(exposure, stored),
+            subflow_keys=self._subflow_keys(stored) if exposure.has_same_keys and not step else {},
+        )
+
+    def _subflow_keys(self, stored: StoredTransaction) -> dict[str, str]:
+        """The lost run may have reached any subflow, and have made any number of tries."""
+        begun, stages = stored.begun, stored.flow.stages if stored.flow else ()
+        children = self._log.load([], self._log.children([begun.transaction]))
+        calls = [call for child in children if (call := child.begun.called_by)]
+        for service, undo in self._providers.undo_flows.get(
+            (begun.saga, begun.version), {}
+        ).items():
+            steps = [one.name for stage in stages for one in stage.steps if one.service == service]
+            roles = (False, True) if undo else (False,)
+            calls += [SubflowCall("", *place, 1) for place in product(steps or [service], roles)]
+        known = {
+            f"{call.step}/{call.role}.{call.number}": f"{subflow_identity(begun.identity, call)}-"
+            for call in calls
+        }
+        return known and known | {"any other try": oldest_id(began_ms_of(begun.identity))}
+
+    def _steps_of(self, stored: StoredTransaction) -> list[str] | None:
+        """Name the steps that providers may have served, which only a declared saga has fixed."""
+        begun = stored.begun
+        may_replace = begun.has_no_caller and (begun.saga, begun.version) in self._providers.gated
+        if begun.is_flow or may_replace:
+            return None
+        # A parked saga commits all its steps or none, even if its retry names no step.
+        unnamed: list[str] | None = None if stored.sleeper else []
+        return self._providers.provider_steps.get((begun.saga, begun.version), unnamed)
+
+    def _has_same_keys(self, stored: StoredTransaction, served_ms: int) -> bool:
+        begun = stored.begun
+        if not begun.due_ms or stored.decided is not None:
+            return True
+        began_ms = min(begun.due_ms, served_ms)
+        is_derived = begun.identity != begun.transaction and began_ms >= self._log.other_keys_ms
+        return is_derived and (begun.saga, begun.version) not in self._providers.with_own_keys
+
+
+def _open_calls(place: Place, providers: _Providers) -> dict[str, list[OpenCall]]:
+    """Return the steps whose rollback may reach a provider, by transaction."""
+    manifest, found = place.manifest(), dict[str, list[OpenCall]]()
+    for service in manifest.services if manifest else ():
+        with closing(place.read_service(service)) as store:
+            query = f"SELECT txn, step, operation FROM {store.prefix}ledger"  # noqa: S608 - constants
+            for txn, step, operation in store.stream(f"{query} WHERE state IN {OPEN_STATES}"):
+                if (service, operation) not in providers.local:
+                    call = OpenCall(step, (service, operation) in providers.asking)
+                    found.setdefault(txn, []).append(call)
+    return found
+
+
+def _timer_ms(stored: StoredTransaction) -> int:
+    """Return when a sleeper wakes if no event can wake it earlier, and otherwise 0."""
+    wait = stored.sleeper.wait if stored.sleeper else None
+    return wait.until_ms if wait and not wait.event else 0
+
+
+def _order(work: DoubtfulWork) -> tuple[int, str, str]:
+    return work.due_ms, work.key, work.step

@@ -1,0 +1,1 @@
+"""Detects a deployment's problems, and recommends remedies; begin with `diagnosis`."""

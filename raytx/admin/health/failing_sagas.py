@@ -1,0 +1,68 @@
+"""Finds the sagas whose recent transactions abort for technical reasons.
+
+A transaction is recent if it is among the last 100 of its saga that a shard has decided since it
+started, and was decided in the last 15 minutes. An abort is not technical if it has one of the
+app's own codes, or E_CANCELLED, E_TOO_LITTLE, E_HELD or E_WAIT_TIMEOUT.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from raytx.admin.health.abort_kinds import AbortKind, abort_kind
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.reasons import unavailable_service_in
+
+RECENT_MINUTES: Final = 15
+# The same share as in the alert RaytxFailing.
+FAILED_SHARE_MAX: Final = 0.05
+_OUT_OF_TIME: Final = frozenset(
+    {ErrorCode.TIMEOUT, ErrorCode.SERVICE_UNAVAILABLE, ErrorCode.UNAVAILABLE}
+)
+
+
+class FailingSaga(NamedTuple):
+    saga: str
+    failed: int
+    decided: int
+    # The most frequent code comes first.
+    codes: Sequence[str]
+    # The latest transaction that aborted with that code, and its message if it is known.
+    example: str
+    message: str = ""
+    # When that transaction began in Unix ms, or 0 if that is not known.
+    began_ms: int = 0
+    # The service that caused its abort, if that is known.
+    service: str = ""
+
+    @property
+    def unavailable_service(self) -> str:
+        return unavailable_service_in(self.message)
+
+    def is_explained_by_restart(self, restarted_ms: int) -> bool:
+        """Whether the transactions ran out of time, and the latest was open during a restart."""
+        is_outage = abort_kind(self.codes[0], self.message) is AbortKind.OUTAGE
+        return (
+            is_outage and _OUT_OF_TIME.issuperset(self.codes) and 0 < self.began_ms < restarted_ms
+        )
+
+
+def failing_sagas(statuses: Sequence[Mapping[str, Any]], now_ms: int) -> Iterator[FailingSaga]:
+    """Every deploy replaces the shards, so all of their decisions belong to the running release."""
+    recent: defaultdict[str, list[tuple[int, str, str]]] = defaultdict(list)
+    for status in statuses:
+        for saga, decisions in (status.get("recent_decisions") or {}).items():
+            recent[saga] += [
+                decision
+                for decision in decisions
+                if abs(now_ms - decision[0]) < RECENT_MINUTES * 60_000
+            ]
+    for saga, decisions in sorted(recent.items()):
+        failed = [decision[1:] for decision in sorted(decisions) if _is_technical(decision[1])]
+        if len(failed) > FAILED_SHARE_MAX * len(decisions):
+            codes = [code for code, _ in Counter(code for code, _ in failed).most_common()]
+            yield FailingSaga(saga, len(failed), len(decisions), codes, dict(failed)[codes[0]])
+
+
+def _is_technical(code: str) -> bool:
+    return abort_kind(code) is not AbortKind.BUSINESS

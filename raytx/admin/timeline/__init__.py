@@ -1,0 +1,1 @@
+"""What has happened to one transaction, and why; begin with `history`."""

@@ -1,0 +1,1 @@
+"""Looks up the labels, results, waits and relatives of transactions."""

@@ -1,0 +1,32 @@
+"""What committed flows have returned, redacted for the lists of transactions."""
+
+import json
+from collections.abc import Iterable
+from typing import Any, Final
+
+from raytx.admin.timeline.steps import shown_value
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.transaction_log.queries import TransactionSummary
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.values.redaction import redact
+
+# Lists leave out larger values, so that a page stays small and quick.
+LISTED_BYTES_MAX: Final = 4_096
+
+
+def returned_values(log: LogReader, listed: Iterable[TransactionSummary]) -> dict[str, Any]:
+    """Return the values by transaction. A flow that has returned None is left out."""
+    values = {
+        stored.begun.transaction: _shown(stored.decided.flow.value)
+        for stored in log.with_values(listed)
+        if stored.decided and stored.decided.flow
+    }
+    return {transaction: value for transaction, value in values.items() if value is not None}
+
+
+def _shown(value: bytes) -> Any:
+    return f"{len(value)} bytes" if len(value) > LISTED_BYTES_MAX else redact(shown_value(value))
+
+
+def one_line(value: object, chars_max: int) -> str:
+    return clipped(json.dumps(value, ensure_ascii=False), chars_max)

@@ -1,0 +1,1 @@
+"""How a client reaches a running deployment; begin with `attachment`."""

@@ -1,0 +1,428 @@
+"""A running deployment as its clients see it.
+
+Clients do not use Ray. They find the deployment through the data directory, and send requests
+through the deployment's gateway.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import importlib.util
+import logging
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from raytx.deploy.code_copy import add_deployed_code, fetch_code, prefer_deployed_code
+from raytx.deploy.connection.app_outline import AppOutline
+from raytx.deploy.connection.gateway_client import RECORD_S_MAX, ask, silence_of
+from raytx.deploy.connection.wait_reason import WaitReason
+from raytx.deploy.record import (
+    START_S_MAX,
+    STATUS_S,
+    STOP_S_MAX,
+    RecordWatch,
+    actor_names,
+    describe_other_container,
+    poll,
+    unreachable,
+    wait_for_deployment,
+)
+from raytx.deploy.start_stop import bring_up
+from raytx.deploy.successor import check_successor
+from raytx.orchestrator.application.app import App, load_app, not_importable, same_app
+from raytx.orchestrator.application.input_shape import Shape
+from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings, make_settings
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    RaytxError,
+    config_error,
+)
+from raytx.orchestrator.patience import stretched
+from raytx.orchestrator.rpc.framing import Payload, encode
+from raytx.orchestrator.rpc.gateway import ForwardedCall
+from raytx.orchestrator.runtime.own_deployment import is_actor_of
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.formats import conversion_notice
+from raytx.orchestrator.storage.place import DeploymentRecord, Place
+from raytx.orchestrator.storage.processes import ask_to_end, is_local, wait_for_exit
+from raytx.orchestrator.telemetry.event_log import tell_program
+
+# How long an embedded deployment may take to stop after its last user has left.
+END_S_MAX = 40.0
+# The maximum number of consecutive starts that may fail because another program has locked the
+# directory.
+ATTEMPTS_MAX = 5
+# A start that takes longer than this shows its stages on a terminal.
+QUIET_S = 8.0
+# The extra time allowed for the gateway's answer, beyond the timeout for the slowest actor.
+_ANSWER_S = 1.0
+
+
+class Deployment:
+    """A deployment that runs in a process of its own.
+
+    Attributes:
+        owned: whether this program started the deployment. Only then does `stop` stop it.
+        used: whether this program keeps an embedded deployment alive. This is false for programs
+            that only inspect the deployment, and for the deployment's own actors.
+        namespace: the Ray namespace of the actors. Like `run`, it changes at every start.
+        address: the address of Ray's GCS.
+        dashboard: the dashboard's URL, or "". The dashboard may start responding a few seconds
+            after the deployment does.
+        input_shapes: the fields of each saga's input. This is None while the client is
+            disconnected, because the code may have been replaced in the meantime.
+        wait_reason: why the client's requests cannot reach the deployment now.
+    """
+
+    def __init__(
+        self,
+        place: Place,
+        record: DeploymentRecord,
+        app: App,
+        *,
+        owned: bool = False,
+        used: bool = False,
+    ) -> None:
+        self.data_dir, self.app, self.app_path, self.owned = place.path, app, record.app, owned
+        self.place, self.used = place, used or owned
+        self._joined = False
+        self.input_shapes: dict[str, Shape] | None = None
+        self.wait_reason = WaitReason()
+        self.update(record)
+
+    def __repr__(self) -> str:
+        data = self.place.data
+        return f"Deployment(data={data!r}, namespace={self.namespace!r}, owned={self.owned})"
+
+    def update(self, record: DeploymentRecord) -> None:
+        self.record = record
+        self.namespace, self.address, self.run = record.namespace, record.address, record.run
+        self.dashboard, self.warnings = record.dashboard, record.warnings
+        self.settings = Settings.model_validate(record.all_settings)
+        self._watch = RecordWatch(self.place, record, _ANSWER_S)
+
+    def connected(self, record: DeploymentRecord | None) -> None:
+        """Record the run that the client is connected to. None means the connection is lost."""
+        self.input_shapes = None if record is None else record.input_shapes
+
+    def current_input_shapes(self) -> dict[str, Shape]:
+        """Return `input_shapes`. While disconnected, return the shapes of the latest run."""
+        if (shapes := self.input_shapes) is not None:
+            return shapes
+        record = None
+        with contextlib.suppress(RaytxError):
+            record = self._watch.running(RECORD_S_MAX)
+        return (record or self.record).input_shapes
+
+    def on_failure(self, listener: Callable[[str], None]) -> None:
+        """Have a deployment in this process report why it cannot continue.
+
+        Clients learn of the end of any other deployment through their connections.
+        """
+
+    def objection(self, record: DeploymentRecord) -> str:  # noqa: ARG002 - for a lazy client
+        """Say why the client must not follow the deployment to a run, or return ""."""
+        return ""
+
+    def for_child_process(self) -> Deployment:
+        return Deployment(self.place, self.record, self.app, used=self.used)
+
+    @property
+    def actor_names(self) -> list[str]:
+        return actor_names(self.record)
+
+    def actor(self, name: str) -> Any:
+        """Return an actor's Ray handle, joining the deployment's cluster if necessary.
+
+        Raises:
+            DefiniteError: E_CONFIG: this process is connected to another Ray cluster.
+            IndefiniteError: E_UNREACHABLE: the actor is not running.
+        """
+        if self.record.in_process:
+            raise config_error(f"the deployment on {self.place.data} runs without Ray actors")
+        if self.record.has_replicas and not is_local(self.record.owner):
+            raise config_error(f"only programs on {self.record.host} can join that replica's Ray")
+        from raytx.deploy.supervisor.ray_head import find_actor, join  # noqa: PLC0415 - Ray takes a second to import
+
+        if not self._joined:
+            join(self.address, Path(self.record.token_path) if self.record.token_path else None)
+            self._joined = True
+        return find_actor(self.namespace, name)
+
+    def ask(
+        self, calls: Sequence[tuple[str, str, Payload]], timeout_s: float
+    ) -> list[bytes | None]:
+        """Make concurrent calls through the gateway. Each call is (actor, method, argument).
+
+        The result is None for a call that was not answered in time. Such a call may still have run.
+        """
+        return self._ask([("call", encode(ForwardedCall(*call))) for call in calls], timeout_s)
+
+    def statuses(self, timeout_s: float | None = None) -> list[dict[str, Any]]:
+        """Return {role, name, pid, node, epoch, state, restarts, detail} for each actor.
+
+        An actor that does not answer in time has the state "unreachable". By default, the
+        actors get 5 s, or longer on a busy machine.
+        """
+        timeout_s = stretched(STATUS_S) if timeout_s is None else timeout_s
+        (answer,) = self._ask(
+            [("statuses", int(timeout_s * 1000))], timeout_s + stretched(_ANSWER_S)
+        )
+        found: list[dict[str, Any]] = [] if answer is None else msgspec.msgpack.decode(answer)
+        return found or [
+            unreachable(name, silence_of(self.record, "the deployment"))
+            for name in self.actor_names
+        ]
+
+    def scrape(self, timeout_s: float = STATUS_S) -> str:
+        """Return all nodes' metrics in Prometheus's text format.
+
+        A failure to read a node's metrics is reported as a comment in the text.
+        """
+        (answer,) = self._ask([("scrape", int(timeout_s * 1000))], timeout_s + stretched(_ANSWER_S))
+        return "# no answer from the supervisor\n" if answer is None else answer.decode()
+
+    def serves(self) -> bool:
+        """Return whether the deployment is still serving and has not restarted."""
+        record = self._watch.running()
+        return record is not None and (record.state, record.run) == ("serving", self.run)
+
+    def wait_for_end(self) -> None:
+        wait_for_exit(self.record.owner, stretched(END_S_MAX))
+
+    def server_pids(self) -> dict[str, int]:
+        """Return the pids of a private head's GCS and raylet, or nothing on a joined cluster."""
+        return dict(self.record.servers)
+
+    def stop(self) -> None:
+        """Stop the deployment if this program started it, otherwise detach. Idempotent.
+
+        Accepted transactions are durable, and continue at the next start on the data directory.
+        """
+        if self.owned:
+            self.owned = False
+            ask_to_end(self.record.owner, STOP_S_MAX)
+        self.detach()
+
+    def detach(self) -> None:
+        """Leave the Ray cluster, if this process joined it. The deployment keeps running."""
+        if self._joined:
+            from raytx.deploy.supervisor.ray_head import leave  # noqa: PLC0415 - as above
+
+            self._joined = False
+            leave()
+
+    def _ask(self, requests: Sequence[tuple[str, Payload]], timeout_s: float) -> list[bytes | None]:
+        current = self._watch.running()
+        if current is not None and current.gateway is not None and current != self.record:
+            self.update(current)
+        return ask(self.record.gateway, requests, timeout_s)
+
+
+def attach(data_dir: Path | str) -> Deployment:
+    """Find the deployment on a data directory. If it is still starting, wait for it.
+
+    Attaching does not keep an embedded deployment alive. The app comes from the deployed copy,
+    unless this process has already imported it.
+
+    Raises:
+        DefiniteError: E_DATA_DIR; E_CONFIG if another version of raytx runs on the directory.
+        IndefiniteError: E_UNREACHABLE if no deployment runs on the directory.
+    """
+    wait_for_deployment(place := place_at(data_dir))
+    prefer_deployed_code(place)
+    return _attach(place, used=False)
+
+
+def attach_or_start(
+    data_dir: Path | str,
+    app_path: str | None,
+    app: App | None,
+    settings: Settings | None = None,
+    *,
+    address: str | None = None,
+) -> Deployment:
+    """Find the deployment on a data directory, or start an embedded one.
+
+    If several processes try at once, one of them starts the deployment and the others attach to it.
+    Without `app_path`, the app that runs or last ran on the directory is used. `settings` and
+    `address` apply only if this call starts the deployment.
+
+    Raises:
+        DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
+        IndefiniteError: E_UNREACHABLE.
+    """
+    place, refused = place_at(data_dir), 0
+    while True:
+        try:
+            return _find(place, app_path) or _start(place, app_path, app, settings, address)
+        except DefiniteError as error:
+            refused += 1
+            if error.code != ErrorCode.DATA_DIR_IN_USE or refused == ATTEMPTS_MAX:
+                raise
+        poll(place.is_taken, lambda is_taken: not is_taken or bool(place.running()), START_S_MAX)
+
+
+def join_running(place: Place, app_path: str | None) -> Deployment:
+    """Find the deployment on a data location and keep it alive, but never start one.
+
+    Raises:
+        DefiniteError: E_DATA_DIR, also if the deployment has moved; E_CONFIG.
+        IndefiniteError: E_UNREACHABLE if no deployment runs there.
+    """
+    while (found := _find(place, app_path)) is None:
+        check_successor(place)
+        wait_for_deployment(place)
+    return found
+
+
+def app_to_start(place: Place, app_path: str | None, app: App | None) -> tuple[str, App, str]:
+    """Return the path and the app to start, and the copy of the code if the app comes from one.
+
+    By default, the app that ran last is started again.
+    """
+    last = place.record()
+    app_path = app_path or (last.app if last else None)
+    if app_path is None:
+        raise config_error(
+            f"app: no deployment has ever run on {place.data}: give the app as "
+            "package.module:attribute"
+        )
+    code = "" if app else add_deployed_code(place, app_path)
+    return app_path, app or load_app(app_path), code
+
+
+def other_app(place: Place, record: DeploymentRecord, app_path: str) -> str:
+    """Say that a deployment runs another app than this one, or return ""."""
+    if same_app(app_path, record.app):
+        return ""
+    return f"app: the deployment on {place.data} runs {record.app!r}, not {app_path!r}"
+
+
+def out_of_reach(place: Place, record: DeploymentRecord) -> str:
+    """Say why only another machine can use a running deployment, or return ""."""
+    is_private = record.in_process or (record.gateway and record.gateway.path)
+    if not is_private or is_local(record.owner):
+        return ""
+    if not place.is_shared:
+        return describe_other_container(place, record)
+    how = "inside a program" if record.in_process else "with a private Ray head"
+    stop = "run `raytx down`" if record.keeper else "stop the programs that use it"
+    return (
+        f"the deployment on {place.data} runs on {record.host} {how}, so only that machine or "
+        f"container can reach it. To share it, {stop}, start it with `raytx up --foreground "
+        "--listen HOST:PORT`, and connect with start=False"
+    )
+
+
+def app_of(place: Place, record: DeploymentRecord) -> App:
+    """Import a deployment's app, from this program's files or else from the deployed copy."""
+    if not record.app:
+        return AppOutline(record)
+    sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
+    add_deployed_code(place, record.app)
+    try:
+        return load_app(record.app)
+    except DefiniteError as error:
+        if clash := _name_clash(place, record):
+            raise DefiniteError(
+                error.code, f"{error.message}; {clash}", field=error.field
+            ) from error.__cause__
+        raise
+
+
+def _attach(place: Place, *, used: bool) -> Deployment:
+    record = wait_for_deployment(place)
+    if record.protocol != PROTOCOL_VERSION or record.gateway is None:
+        raise config_error(
+            f"another version of raytx runs on {place.data} (protocol {record.protocol}, this "
+            f"program has {PROTOCOL_VERSION}): use that version, or restart the deployment with "
+            "this version (`raytx down`, `raytx up`)"
+        )
+    if why := out_of_reach(place, record):
+        raise config_error(why)
+    return Deployment(place, record, app_of(place, record), used=used)
+
+
+def _name_clash(place: Place, record: DeploymentRecord) -> str:
+    """Describe a module of this program that has the name of the app's, but other contents."""
+    name = record.app.partition(":")[0].partition(".")[0]
+    with contextlib.suppress(RaytxError, OSError, ImportError, ValueError):
+        spec, code = importlib.util.find_spec(name), fetch_code(place, record.code)
+        if not (spec and spec.origin and code and code.files):
+            return ""
+        digest = hashlib.sha256(Path(spec.origin).read_bytes()).hexdigest()
+        if all(file.sha256 != digest for file in code.files.values()):
+            return (
+                f"this program's module {name!r} ({spec.origin}) is not the deployed module of the "
+                "same name. If the two are unrelated, rename one"
+            )
+    return ""
+
+
+def _find(place: Place, app_path: str | None) -> Deployment | None:
+    record = place.running()
+    if record is None:
+        return None
+    if app_path and not record.app:
+        raise not_importable()
+    if app_path is not None and (why := other_app(place, record, app_path)):
+        raise config_error(why)
+    try:
+        return _attach(place, used=not is_actor_of(record.namespace))
+    except IndefiniteError:
+        if place.running() is not None:
+            raise
+        # The deployment has just stopped.
+        return None
+
+
+def _start(
+    place: Place,
+    app_path: str | None,
+    app: App | None,
+    settings: Settings | None,
+    address: str | None,
+) -> Deployment:
+    app_path, app, code = app_to_start(place, app_path, app)
+    settings = settings or make_settings(**place.settings())
+    if notice := conversion_notice(place):
+        tell_program(logging.WARNING, "%s", notice)
+    action = "starting Ray" if address is None else f"joining Ray at {address}"
+    _announce(f"{action}, which takes a few seconds")
+    quiet_until_s = time.monotonic() + QUIET_S
+
+    def progress(text: str) -> None:
+        if time.monotonic() > quiet_until_s:
+            _announce(text)
+
+    record, guardian = bring_up(
+        place,
+        app_path,
+        settings,
+        address=address,
+        dashboard=False,
+        embedded=True,
+        code=code,
+        progress=progress,
+    )
+    # Reap the guardian when it exits, so that it does not remain a zombie.
+    threading.Thread(target=guardian.wait, name="raytx-supervisor", daemon=True).start()
+    return Deployment(place, record, app, owned=True)
+
+
+def _announce(text: str) -> None:
+    """Tell a person at a terminal why the program pauses. Logs and pipes get nothing."""
+    # A program may have closed or replaced its stderr.
+    with contextlib.suppress(AttributeError, OSError, ValueError):
+        if sys.stderr.isatty():
+            sys.stderr.write(f"raytx: {text}\n")

@@ -1,0 +1,76 @@
+"""Stands in for a deployment that `connect(..., lazy=True)` could not reach yet."""
+
+from __future__ import annotations
+
+from raytx.deploy.connection.attachment import Deployment, app_of, other_app, out_of_reach
+from raytx.deploy.decimal_context import decimal_context_of
+from raytx.orchestrator.app_code.user_code import use_decimal_context
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
+from raytx.orchestrator.errors import unreachable_error
+from raytx.orchestrator.storage.place import (
+    DIRECTORY_SCHEMA,
+    DeploymentRecord,
+    Place,
+    split_settings,
+)
+from raytx.orchestrator.storage.processes import this_process
+
+
+class AwaitedDeployment(Deployment):
+    """Has a record that names no run, so the client follows the first real one as a restart.
+
+    Without `app`, the program has no models until it has reached the deployment.
+    """
+
+    def __init__(self, place: Place, app_path: str, app: App | None) -> None:
+        self._given = app
+        super().__init__(place, _record_without_run(app_path), app, used=True)  # type: ignore[arg-type]
+
+    @property
+    def app(self) -> App:
+        """The app. It is imported in the thread that first needs it, and not on the event loop."""
+        if self._given is None:
+            if not self.run:
+                raise unreachable_error(
+                    f"nothing was sent, because {self.wait_reason.text}. To have requests wait "
+                    "instead, pass app= to connect"
+                )
+            app, self.app_path = app_of(self.place, self.record), self.record.app
+            use_decimal_context(decimal_context_of(app, self.app_path))
+            self._given = app
+        return self._given
+
+    @app.setter
+    def app(self, app: App) -> None:
+        self._given = app
+
+    def objection(self, record: DeploymentRecord) -> str:
+        """Make the checks that `connect` could not, before the first request is sent."""
+        if self.run:
+            return ""
+        mismatch = self.app_path and other_app(self.place, record, self.app_path)
+        return mismatch or out_of_reach(self.place, record)
+
+    def for_child_process(self) -> Deployment:
+        child = AwaitedDeployment(self.place, self.app_path, self._given)
+        child.update(self.record)
+        return child
+
+
+def _record_without_run(app_path: str) -> DeploymentRecord:
+    settings = Settings()
+    return DeploymentRecord(
+        schema=DIRECTORY_SCHEMA,
+        protocol=PROTOCOL_VERSION,
+        state="starting",
+        namespace="",
+        run="",
+        app=app_path,
+        app_path=[],
+        **split_settings(settings),
+        owner=this_process(),
+        keeper=True,
+        services=[],
+        shards=settings.shards,
+    )

@@ -1,0 +1,1 @@
+"""Finds and finishes the prepared transactions in the services' own databases."""

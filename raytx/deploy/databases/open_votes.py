@@ -1,0 +1,158 @@
+"""Finishes the votes in the services' own databases before a stop, and notes those that remain.
+
+A vote is a prepared transaction, which keeps its rows locked for every program.
+"""
+
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from raytx.deploy.connection.gateway_client import ask
+from raytx.deploy.databases.own_databases import ServiceDatabases
+from raytx.deploy.record import POLL_S
+from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.patience import Patience, stretched
+from raytx.orchestrator.rpc.gateway import ForwardedCall
+from raytx.orchestrator.rpc.transport import service_actor, shard_actor
+from raytx.orchestrator.shard.waiting_submits import Freeze
+from raytx.orchestrator.storage.place import DeploymentRecord, Place
+from raytx.orchestrator.telemetry.event_log import log_event
+
+# How long a stop waits for the votes, and for an actor's answer; see `Patience`.
+VOTES_S_MAX: Final = 7.0
+ANSWER_S_MAX: Final = 5.0
+# A stop or a reload waits this long for Django's `on_commit` callbacks.
+CALLBACKS_S_MAX: Final = 20.0
+_CALLBACKS_POLL_S: Final = 0.1
+_FREEZE: Final = msgspec.msgpack.encode(Freeze(60_000, None, delays_seals=True))
+_NOTE: Final = "votes.json"
+
+
+class OpenVote(NamedTuple):
+    service: str
+    database: str
+    transaction: str
+    age_ms: int
+
+    def describe(self) -> str:
+        return (
+            f"transaction {self.transaction} has been prepared for {self.age_ms // 1_000:,} s in "
+            f"{self.database} (service {self.service}), and keeps its rows locked"
+        )
+
+
+def finish_votes(place: Place, record: DeploymentRecord) -> None:
+    """Stop a serving deployment from sealing, wait for its votes, and log those that remain."""
+    if not (record.definitions and (databases := record.definitions.databases)):
+        return
+    freeze = partial(
+        call_actors, record, list(map(shard_actor, range(record.shards))), "freeze", _FREEZE
+    )
+    freeze()
+    await_callbacks(record, freeze)
+    is_quiet = _stop_sealing(record)
+    is_quiet &= _release_unsealed(record, databases)
+    reports = live_reports(record)
+    call_actors(record, map(service_actor, reports), "save_mark", b"")
+    votes = votes_in(reports)
+    known = [name for name in reports if is_quiet and not reports[name]["problem"]]
+    left = [vote.describe() for vote in votes]
+    left += [
+        f"{at} may have prepared transactions" for n, at in databases.items() if n not in known
+    ]
+    for text in left:
+        message = f"{text}: start the deployment again, or run `raytx settle`"
+        log_event("votes_left", level="ERROR", message=message)
+    note_votes(place, {name: [v.transaction for v in votes if v.service == name] for name in known})
+
+
+def await_callbacks(record: DeploymentRecord, keep_frozen: Callable[[], object]) -> None:
+    """Let the callbacks of the committed flows finish, while the shards seal nothing new."""
+    actors = list(map(service_actor, record.definitions.databases if record.definitions else ()))
+    until_s = time.monotonic() + stretched(CALLBACKS_S_MAX)
+    while actors and any(call_actors(record, actors, "has_callbacks", b"")):
+        if time.monotonic() >= until_s:
+            message = f"on_commit callbacks are abandoned after {CALLBACKS_S_MAX:g} s"
+            log_event("database_warning", level="WARNING", message=message)
+            return
+        keep_frozen()
+        time.sleep(_CALLBACKS_POLL_S)
+
+
+def live_reports(record: DeploymentRecord) -> dict[str, Mapping[str, Any]]:
+    limit_s = stretched(ANSWER_S_MAX)
+    (answer,) = ask(record.gateway, [("statuses", int(limit_s * 1_000))], 2 * limit_s)
+    return database_reports(msgspec.msgpack.decode(answer) if answer else ())
+
+
+def database_reports(statuses: Iterable[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
+    """Return what each serving `DatabaseService` says about its database."""
+    return {status["role"]: status["database"] for status in statuses if status.get("database")}
+
+
+def votes_in(reports: Mapping[str, Mapping[str, Any]]) -> list[OpenVote]:
+    return [
+        OpenVote(service, report["name"], vote["transaction"], vote["age_ms"])
+        for service, report in reports.items()
+        for vote in report["votes"]
+    ]
+
+
+def open_votes(databases: ServiceDatabases) -> dict[str, list[OpenVote]]:
+    """Return each service's votes, the oldest first."""
+    found = databases.ask(lambda database: (database.name, database.votes()))
+    return {
+        service: [OpenVote(service, address, vote.transaction, votes[vote]) for vote in votes]
+        for service, (address, votes) in found.items()
+    }
+
+
+def note_votes(place: Place, transactions: Mapping[str, list[str]]) -> None:
+    """Record which votes the last run has left, for the services at which that is certain."""
+    with suppress(RaytxError):
+        if record := place.record():
+            place.write_note(_NOTE, {"run": record.run, "services": transactions})
+
+
+def noted_votes(place: Place) -> dict[str, list[str]]:
+    note, record = place.read_note(_NOTE), place.record()
+    return note["services"] if note and record and note["run"] == record.run else {}
+
+
+def _stop_sealing(record: DeploymentRecord) -> bool:
+    patience = Patience(VOTES_S_MAX)
+    while True:
+        # A shard waits for its votes for most of a second before it answers.
+        answers = call_actors(record, map(shard_actor, range(record.shards)), "freeze", _FREEZE)
+        is_quiet = None not in answers and not any(answers)
+        if is_quiet or patience.is_over():
+            return is_quiet
+        time.sleep(POLL_S)
+
+
+def _release_unsealed(record: DeploymentRecord, services: Iterable[str]) -> bool:
+    """Free the rows of the flows that have called a web service, and wait for running requests."""
+    patience, actors = Patience(VOTES_S_MAX), list(map(service_actor, services))
+    while any(call_actors(record, actors, "release_unsealed", b"")):
+        if patience.is_over():
+            return False
+        time.sleep(POLL_S)
+    return True
+
+
+def call_actors(
+    record: DeploymentRecord,
+    actors: Iterable[str],
+    method: str,
+    payload: bytes | int,
+    limit_s: float = 0,
+) -> list[bytes | None]:
+    """Call actors through the gateway. The answer is None for those that do not reply in time."""
+    calls = (msgspec.msgpack.encode(ForwardedCall(actor, method, payload)) for actor in actors)
+    return ask(
+        record.gateway, [("call", call) for call in calls], limit_s or stretched(ANSWER_S_MAX)
+    )

@@ -1,0 +1,1 @@
+"""Starts a deployment's processes, relays their output, and cleans up after them."""

@@ -1,0 +1,1 @@
+"""Replaces the code of a running deployment; begin with `reload`."""

@@ -1,0 +1,1 @@
+"""Lets a handler's tasks and threads share one connection."""

@@ -1,0 +1,1 @@
+"""Hides the differences between PostgreSQL's drivers."""

@@ -1,0 +1,1 @@
+"""Makes the connections, sessions and caches of ORMs follow a loan."""

@@ -1,0 +1,1 @@
+"""Detects and corrects the reads that miss a flow's writes."""

@@ -1,0 +1,1 @@
+"""Turns the app's commits and rollbacks into savepoints."""

@@ -1,0 +1,1 @@
+"""Keeps the settings of borrowers apart, although they share one session."""

@@ -1,0 +1,1 @@
+"""Scratch databases, and the harnesses that drive services on them."""

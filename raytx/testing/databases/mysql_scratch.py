@@ -1,0 +1,167 @@
+"""A temporary MySQL database with one service's tables, for the contract check.
+
+A qualified name in the schema file or in a handler still reaches the server's other databases.
+"""
+
+import os
+import re
+import secrets
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from copy import copy
+from pathlib import Path
+from typing import Any, Final, cast
+from unittest.mock import patch
+
+import psycopg
+import pymysql
+from pymysql.constants import CLIENT
+
+from raytx.actors.runtime.databases.dialect import MYSQL, name_in_options, name_of
+from raytx.actors.runtime.databases.mysql.connection import MysqlConnection
+from raytx.actors.runtime.databases.mysql.driver import NOT_CODE, MysqlDriver
+from raytx.actors.runtime.databases.mysql.link import MysqlLink
+from raytx.actors.runtime.databases.mysql.options import driver_options, options_of
+from raytx.actors.runtime.under_test.blocked_connections import outside_call
+from raytx.lending.loan import Loan
+from raytx.lending.watched_threads import WATCHED
+from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.testing.databases.scratch_database import PREFIX, read_script, schema_error
+from raytx.testing.databases.table_contents import TableReader
+
+# The options of the service's own address that change what its statements do.
+_SETTINGS: Final = ("charset", "collation", "sql_mode", "init_command")
+_DELIMITER: Final = re.compile(r"^delimiter[ \t]+(\S+)[ \t\r]*$", re.IGNORECASE | re.MULTILINE)
+_NO_DATABASE: Final = re.compile(r"^([^/]*//[^/?]*)/?(?=\?|$)")
+# With these statements, a dump would change the server or a real database.
+_ELSEWHERE: Final = re.compile(
+    r"(?:^|;)(?:\s|/\*!\d*)*(use\b|(?:create|drop)\s+(?:database|schema)|set\s+(?:@@)?global)",
+    re.IGNORECASE | re.MULTILINE,
+)
+# A live run holds a lock with the name of its database, from before CREATE until after DROP.
+_ABANDONED: Final = f"""SELECT schema_name FROM information_schema.schemata
+WHERE schema_name REGEXP '^{PREFIX}[0-9a-f]{{16}}$' AND IS_FREE_LOCK(schema_name)"""  # noqa: S608 - a constant
+_COLUMNS: Final = """
+SELECT table_name, concat(table_schema, '.`', replace(table_name, '`', '``'), '`'), column_name,
+    concat('`', replace(column_name, '`', '``'), '`'), column_key = 'PRI'
+FROM information_schema.columns JOIN information_schema.tables USING (table_schema, table_name)
+WHERE table_schema = '{}' AND table_type = 'BASE TABLE' AND table_name NOT REGEXP '^raytx_'
+ORDER BY ordinal_position"""
+
+
+class MysqlScratch:
+    """See `Scratch`."""
+
+    def __init__(self, service: Any, options: Mapping[str, Any], link: MysqlLink) -> None:
+        self.name, self.settings, self._link = options["dbname"], copy(service), link
+        own = {**options, **_settings_of(service)}
+        vars(self.settings).update(url="scratch", connection_options=lambda: own)
+
+    def check(self) -> None:
+        self.settings.check_database()
+
+    @contextmanager
+    def confining(self) -> Iterator[None]:
+        """Block the connections that the app has opened before the test, and so to real data."""
+        own = vars(pymysql.Connection)["_execute_command"]
+
+        def execute(connection: Any, *arguments: Any) -> Any:
+            if WATCHED.get() and not isinstance(connection, MysqlDriver):
+                raise outside_call(connection.host_info)
+            return own(connection, *arguments)
+
+        with patch.object(pymysql.Connection, "_execute_command", execute):
+            yield
+
+    def digests(self) -> None:
+        """No other connection can have committed anything."""
+
+    def reader(self) -> TableReader:
+        return TableReader(self._link, _COLUMNS.format(self.name))
+
+    def observing(self, loan: Loan, before: Callable[[str], None]) -> AbstractContextManager[Any]:
+        driver = cast("MysqlLink", loan.link).real
+        own = driver.query
+
+        def query(sql: Any, *values: Any, **options: Any) -> Any:
+            before(sql if isinstance(sql, str) else bytes(sql).decode("latin-1"))
+            return own(sql, *values, **options)
+
+        return patch.object(driver, "query", query)
+
+
+@contextmanager
+def mysql_scratch(service: Any, url: str, schema: Path) -> Iterator[MysqlScratch]:
+    """Create a database on the server of `--mysql`, run the schema file in it, and drop it."""
+    # mysqldump writes binary values as they are, including those in raytx's own receipts.
+    script = read_script(schema, is_binary=True)
+    name, server = PREFIX + secrets.token_hex(8), server_at(url)
+    if found := _ELSEWHERE.search(re.sub(NOT_CODE, " ", script)):
+        problem = f"it has the statement {found[1].upper()}, which would reach beyond the scratch "
+        advice = "database: run mysqldump with --set-gtid-purged=OFF, and without --databases"
+        raise schema_error(schema, problem + advice)
+    try:
+        with closing(MysqlLink(server)) as link:
+            link.limit_reads(None)
+            link.rows(f"DO GET_LOCK('{name}', 0)")
+            for (abandoned,) in link.rows(_ABANDONED):
+                with suppress(psycopg.Error):
+                    _drop(server, abandoned)
+            link.rows(f"CREATE DATABASE {name}")
+            try:
+                _run_script(server | {"dbname": name}, script, schema)
+                yield MysqlScratch(service, server | {"dbname": name}, link)
+            finally:
+                _drop(server, name)
+    except psycopg.Error as error:
+        raise config_error(
+            f"--mysql: {name_of(server)}: {error}; the test needs a user with all privileges on "
+            f"`{PREFIX}%`.*"
+        ) from None
+
+
+def server_at(url: str) -> dict[str, Any]:
+    try:
+        # Every user may open this database, and the test needs no other.
+        options = options_of("", _NO_DATABASE.sub(r"\1/information_schema", url))
+    except DefiniteError as error:
+        raise config_error(f"--mysql: {error.message.partition('`url`: ')[2]}") from None
+    if "password" in options:
+        raise config_error(
+            "--mysql: other users can read a password on a command line: use MYSQL_PWD"
+        )
+    return options | {"password": os.environ.get("MYSQL_PWD", "")}
+
+
+def _settings_of(service: Any) -> dict[str, Any]:
+    # A function for the URL may fetch a secret.
+    if not callable(service.url):
+        with suppress(DefiniteError):
+            if name_in_options(own := service.connection_options()) == MYSQL:
+                return {name: own[name] for name in _SETTINGS if name in own}
+    return {}
+
+
+def _run_script(options: Mapping[str, Any], script: str, schema: Path) -> None:
+    first, *rest = _DELIMITER.split(script)
+    parts = [first]
+    for delimiter, text in zip(rest[::2], rest[1::2], strict=True):
+        parts += [text] if delimiter == ";" else text.split(delimiter)
+    arguments = driver_options(options) | {"client_flag": CLIENT.MULTI_STATEMENTS}
+    try:
+        with closing(pymysql.connect(**arguments, autocommit=True)) as db, db.cursor() as cursor:
+            for part in filter(str.strip, parts):
+                cursor.execute(part.encode(errors="surrogateescape"))
+                while cursor.nextset():
+                    pass
+    except pymysql.Error as error:
+        raise schema_error(schema, str(error.args[-1])) from None
+
+
+def _drop(server: Mapping[str, Any], name: str) -> None:
+    """Roll back what an interrupted run has prepared first, since it would prevent the DROP."""
+    with closing(MysqlConnection(MysqlLink({**server, "dbname": name}), name)) as connection:
+        for vote in connection.votes():
+            connection.finish(vote, commits=False)
+        connection.rows("SET lock_wait_timeout = 10")
+        connection.rows(f"DROP DATABASE {name}")
