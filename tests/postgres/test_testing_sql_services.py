@@ -19,7 +19,7 @@ from raytx.cli.main import cli
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.testing import Options, Rule, Simulator, Workload, check_app
 from raytx.testing.databases.scratch_database import PREFIX, scratch_database
-from raytx.testing.simulation.postgres_storage import scratch_schema
+from raytx.testing.simulation.stores.postgres_storage import scratch_schema
 
 PAGE = (Path(__file__).parents[2] / "docs/how-to/older-styles.md").read_text()
 SCHEMA, SOURCE = (

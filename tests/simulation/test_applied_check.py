@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from raytx.orchestrator.wire.records import Decided, Decision
-from raytx.testing.simulation.process import Network
+from raytx.testing.simulation.processes.process import Network
 
 
 @pytest.mark.parametrize(("charge", "fails"), [("COMMITTED", False), ("ROLLED_BACK", True)])

@@ -9,8 +9,8 @@ from raytx.orchestrator.core.locks.held_keys import HeldKeys
 from raytx.orchestrator.core.policy import holds
 from raytx.orchestrator.wire.records import Begun, Decided, Decision
 from raytx.testing import Options
-from raytx.testing.simulation.bystanders import lost_work
-from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.checks.bystanders import lost_work
+from raytx.testing.simulation.checks.guarantees import Guarantee
 from simulation import waiters
 from simulation.generated import BLOCK
 from simulation.transfers import simulator

@@ -11,10 +11,10 @@ from pydantic import BaseModel
 from raytx import App, Refused, Saga, Service, State, Step
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.testing import Options
-from raytx.testing.simulation.cluster import SimulatedCluster
-from raytx.testing.simulation.process import NetworkMessage
-from raytx.testing.simulation.schedule import BOOT_MS, at_rest, settle
-from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.testing.simulation.clusters.cluster import SimulatedCluster
+from raytx.testing.simulation.clusters.seeded_random import SeededRandom
+from raytx.testing.simulation.exploration.schedule import BOOT_MS, at_rest, settle
+from raytx.testing.simulation.processes.process import NetworkMessage
 from raytx.testing.simulation.simulator import run_opening
 
 # Long enough for a commit to finish and for deferred commands to be sent.

@@ -9,7 +9,7 @@ from raytx.actors.runtime.stored_state import erasure
 from raytx.actors.runtime.stored_state.store import Retention
 from raytx.client.connection import Connection
 from raytx.orchestrator.rpc.transport import RemoteOwners
-from raytx.testing.simulation.erasures import Erasures
+from raytx.testing.simulation.stores.erasures import Erasures
 from simulation.hunt import FOCUSED_ON_DISK_EVERY, run_case
 from simulation.planted import SEEDS_MAX, is_found
 

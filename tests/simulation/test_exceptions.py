@@ -5,10 +5,10 @@ from unittest.mock import patch
 import pytest
 
 from raytx.orchestrator.errors import InvariantViolation
-from raytx.testing.simulation import invariants
-from raytx.testing.simulation.cluster import SimulatedCluster
-from raytx.testing.simulation.operator import SimulatedOperator
-from raytx.testing.simulation.storage import JournalStores
+from raytx.testing.simulation.callers.operator import SimulatedOperator
+from raytx.testing.simulation.checks import invariants
+from raytx.testing.simulation.clusters.cluster import SimulatedCluster
+from raytx.testing.simulation.stores.storage import JournalStores
 from simulation.planted import is_found
 
 

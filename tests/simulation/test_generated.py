@@ -12,8 +12,8 @@ from raytx.actors.runtime.locking.locks import Entry, LockTable
 from raytx.actors.runtime.migrations.migrator import Migrator
 from raytx.actors.runtime.stored_state import erasure
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation import schedule
-from raytx.testing.simulation.situations import Situation
+from raytx.testing.simulation.exploration import schedule
+from raytx.testing.simulation.exploration.situations import Situation
 from simulation import programs
 from simulation.generated import Input, simulator
 from simulation.hunt import report

@@ -10,7 +10,7 @@ from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.wire.records import Staged
 from raytx.testing import Options
-from raytx.testing.simulation.service import INQUIRIES_ASLEEP_MAX, SimulatedService
+from raytx.testing.simulation.processes.service import INQUIRIES_ASLEEP_MAX, SimulatedService
 
 SLEEPER = make_id(5, 7, 1, 1)
 

@@ -22,10 +22,10 @@ from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.messages import FlowWait
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, Signalled, Staged, Woken
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation import invariants
-from raytx.testing.simulation.guarantees import Guarantee
-from raytx.testing.simulation.step_checks import StepChecks
-from raytx.testing.simulation.waits import wrong_events
+from raytx.testing.simulation.callers.waits import wrong_events
+from raytx.testing.simulation.checks import invariants
+from raytx.testing.simulation.checks.guarantees import Guarantee
+from raytx.testing.simulation.checks.step_checks import StepChecks
 from raytx.testing.simulation.workload import Signal, sample_bodies
 from seeded.patching import Edit
 from simulation import generated

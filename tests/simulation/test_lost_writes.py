@@ -11,12 +11,12 @@ from raytx.actors.shop.serializable import app
 from raytx.orchestrator.storage.memory.tables import Turn
 from raytx.orchestrator.wire.ids import PARTITIONS
 from raytx.testing import Options, given
-from raytx.testing.simulation import process
-from raytx.testing.simulation.cluster import SimulatedCluster
-from raytx.testing.simulation.schedule import at_rest
-from raytx.testing.simulation.seeded_random import SeededRandom
-from raytx.testing.simulation.storage import empty_journals
-from raytx.testing.simulation.world import ViolationError
+from raytx.testing.simulation.clusters.cluster import SimulatedCluster
+from raytx.testing.simulation.clusters.seeded_random import SeededRandom
+from raytx.testing.simulation.clusters.world import ViolationError
+from raytx.testing.simulation.exploration.schedule import at_rest
+from raytx.testing.simulation.processes import process
+from raytx.testing.simulation.stores.storage import empty_journals
 from seeded.bugs import BUGS
 from seeded.catch import hunt, simulator
 from seeded.patching import Bug, Edit

@@ -17,7 +17,7 @@ from raytx.orchestrator.runtime.gate import Gate
 from raytx.orchestrator.shard import relay
 from raytx.orchestrator.transaction_log.lost_work import LastLoss
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation.log import SimulatedLog
+from raytx.testing.simulation.processes.log import SimulatedLog
 from simulation.generated import DAY_MS, Input
 from simulation.programs import Carrier, Machine, Op, Program, Receipt
 

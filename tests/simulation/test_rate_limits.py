@@ -17,7 +17,7 @@ from raytx.actors.runtime.providers.turns import Turns
 from raytx.orchestrator.core.commit.parking import Parking
 from raytx.orchestrator.wire.messages import Kind
 from raytx.testing import Simulator, Workload, explore, given, provider_books
-from raytx.testing.simulation.scripted_cluster import ScriptedCluster
+from raytx.testing.simulation.clusters.scripted_cluster import ScriptedCluster
 
 HOUR_MS = 3_600_000
 
@@ -25,7 +25,7 @@ HOUR_MS = 3_600_000
 @pytest.fixture
 def low_rates(monkeypatch) -> None:
     """Simulate low limits as declared, so that a few orders make a long queue."""
-    monkeypatch.setattr("raytx.testing.simulation.service.CALLS_PER_S_MIN", 0)
+    monkeypatch.setattr("raytx.testing.simulation.processes.service.CALLS_PER_S_MIN", 0)
 
 
 class Ticket(BaseModel):

@@ -24,9 +24,9 @@ from raytx.orchestrator.core.recovery.fencing import UnknownTransactions
 from raytx.orchestrator.wire.messages import Kind
 from raytx.testing import Options, Simulator, Workload, explore, sweep, tell
 from raytx.testing.run_all import CheckPlan, run_all
-from raytx.testing.simulation.cluster import SimulatedCluster
-from raytx.testing.simulation.schedule import settle
-from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.testing.simulation.clusters.cluster import SimulatedCluster
+from raytx.testing.simulation.clusters.seeded_random import SeededRandom
+from raytx.testing.simulation.exploration.schedule import settle
 from simulation.trips import app as trips
 
 SAGAS = [

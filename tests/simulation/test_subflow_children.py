@@ -8,7 +8,7 @@ import pytest
 
 from raytx.orchestrator.core.policy import tries
 from raytx.orchestrator.wire.messages import ActKind
-from raytx.testing.simulation.subflows import excess_keys
+from raytx.testing.simulation.checks.subflows import excess_keys
 from simulation.box_office import box_office
 
 TIMED = {"deadline_ms": 1_000}

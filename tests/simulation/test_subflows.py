@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from diner import app, verdict
 from raytx.orchestrator.wire.records import Decision
 from raytx.testing import Options, Simulator, Workload, given
-from raytx.testing.simulation.situations import Situation
-from raytx.testing.simulation.subflows import repeated_dos, wrong_undos
+from raytx.testing.simulation.checks.subflows import repeated_dos, wrong_undos
+from raytx.testing.simulation.exploration.situations import Situation
 from simulation import subflow_orders
 
 

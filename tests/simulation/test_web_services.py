@@ -9,7 +9,7 @@ from raytx.actors.runtime.databases.sweeper import Sweeper
 from raytx.actors.runtime.web_services.early_vote import EarlyVote
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.testing import Options
-from raytx.testing.simulation.situations import Situation
+from raytx.testing.simulation.exploration.situations import Situation
 from simulation import generated_open
 from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.open_web import SimulatedOpenDatabase

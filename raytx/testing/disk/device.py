@@ -26,7 +26,7 @@ from pathlib import Path
 from random import Random
 from typing import Final, Literal, NamedTuple, Protocol, Self, cast
 
-from raytx.testing.simulation.world import Crashed
+from raytx.testing.simulation.clusters.world import Crashed
 
 Operation = Literal["write", "sync", "truncate", "create", "rename", "remove", "sync_directory"]
 SECTOR: Final = 512

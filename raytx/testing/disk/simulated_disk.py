@@ -5,7 +5,7 @@ from pathlib import Path
 from raytx.orchestrator.storage.sqlite.disk import Connection, Files
 from raytx.testing.disk.device import Device
 from raytx.testing.disk.sqlite_vfs import SimulatedFiles, open_connection
-from raytx.testing.simulation.world import Crashed
+from raytx.testing.simulation.clusters.world import Crashed
 
 __all__ = ["Crashed", "SimulatedDisk", "SimulatedFiles"]
 

@@ -33,7 +33,7 @@ from raytx.orchestrator.storage.sqlite.disk import (
     sqlite_error,
 )
 from raytx.testing.disk.device import Device, FileHandle
-from raytx.testing.simulation.world import Crashed
+from raytx.testing.simulation.clusters.world import Crashed
 
 _NAME: Final = "raytx-simulated"
 _numbers = itertools.count(1)

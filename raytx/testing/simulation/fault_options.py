@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 
 from raytx.orchestrator.errors import config_error
-from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.testing.simulation.clusters.seeded_random import SeededRandom
 
 OPEN_MAX = 4_096
 # Schedules with contention start at one of this many sample inputs.

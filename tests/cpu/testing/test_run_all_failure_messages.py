@@ -16,8 +16,8 @@ from raytx import App, Saga, Service, State, Step, Tx
 from raytx.cli import testing as prove
 from raytx.testing import Options, Simulator, Workload, given, run_all, run_report, sweep
 from raytx.testing.simulation import crash_sweep, simulator
-from raytx.testing.simulation.event_loop import SimulatedLoop
-from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.checks.guarantees import Guarantee
+from raytx.testing.simulation.processes.event_loop import SimulatedLoop
 from unit.testing import parcels
 from unit.testing.parcels import Parcel, Register, app_of, approval
 

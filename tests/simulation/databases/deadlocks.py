@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 from raytx.actors.runtime.databases.jobs import Blocker, Vote
 from raytx.orchestrator.wire.messages import A_WORKER
-from raytx.testing.simulation.cluster import SimulatedCluster
-from raytx.testing.simulation.guarantees import Guarantee
-from raytx.testing.simulation.shard import SimulatedShard
-from raytx.testing.simulation.situations import Situation
+from raytx.testing.simulation.checks.guarantees import Guarantee
+from raytx.testing.simulation.clusters.cluster import SimulatedCluster
+from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation.processes.shard import SimulatedShard
 from simulation.databases.service import SimulatedDatabaseService
 
 LOOK_EVERY_MS = 60

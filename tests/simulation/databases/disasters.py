@@ -6,8 +6,8 @@ from collections.abc import Sized
 from functools import partial
 
 from raytx.actors.runtime.databases.jobs import Vote
-from raytx.testing.simulation.cluster import SimulatedCluster
-from raytx.testing.simulation.database_model import Moment
+from raytx.testing.simulation.clusters.cluster import SimulatedCluster
+from raytx.testing.simulation.stores.database_model import Moment
 from simulation.databases.server import Contents
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from raytx.orchestrator.rpc.transport import service_of_worker
-from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from simulation.databases.server import (
     Blocked,
     OpenTransaction,

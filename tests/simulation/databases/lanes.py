@@ -19,8 +19,8 @@ from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.receipt_names import OrderName
-from raytx.testing.simulation.process import SimulatedProcess
-from raytx.testing.simulation.situations import Situation
+from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation.processes.process import SimulatedProcess
 from simulation.databases.server import Blocked, OpenTransaction, Outdated, RowWait, Savepoint
 
 VOTES_MAX = 100

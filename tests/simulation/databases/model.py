@@ -3,7 +3,7 @@
 from dataclasses import replace
 from functools import partial
 
-from raytx.testing.simulation.storage import empty_journals
+from raytx.testing.simulation.stores.storage import empty_journals
 from simulation.databases.checks import DatabaseChecks
 from simulation.databases.deadlocks import DeadlockWatch
 from simulation.databases.disasters import moments_from_now

@@ -25,12 +25,12 @@ from raytx.orchestrator.wire.messages import (
     Reply,
     Status,
 )
-from raytx.testing.simulation.guarantees import Guarantee
-from raytx.testing.simulation.place import SimulatedPlace
-from raytx.testing.simulation.process import Network, SimulatedProcess
-from raytx.testing.simulation.service import SimulatedService
-from raytx.testing.simulation.shard import SimulatedShard
-from raytx.testing.simulation.situations import Situation
+from raytx.testing.simulation.checks.guarantees import Guarantee
+from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation.processes.process import Network, SimulatedProcess
+from raytx.testing.simulation.processes.service import SimulatedService
+from raytx.testing.simulation.processes.shard import SimulatedShard
+from raytx.testing.simulation.stores.place import SimulatedPlace
 from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.open_web import SimulatedOpenDatabase
 from simulation.databases.web import SimulatedWebDatabase

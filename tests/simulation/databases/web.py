@@ -28,7 +28,7 @@ from raytx.actors.runtime.web_services.envelope import (
     WebResponse,
 )
 from raytx.orchestrator.wire.receipt_names import OrderName
-from raytx.testing.simulation.situations import Situation
+from raytx.testing.simulation.exploration.situations import Situation
 from simulation.databases.lanes import DELAYS_MS, LOST, Done, SimulatedDatabase
 from simulation.databases.server import Blocked, OpenTransaction, Prepared, Savepoint
 

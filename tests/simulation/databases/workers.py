@@ -14,8 +14,12 @@ from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.orchestrator.application.participant import Participant, ParticipantSpec
 from raytx.orchestrator.rpc.transport import service_actor, service_of_worker
-from raytx.testing.simulation.guarantees import Guarantee
-from raytx.testing.simulation.process import NetworkMessage, SimulatedCall, SimulatedProcess
+from raytx.testing.simulation.checks.guarantees import Guarantee
+from raytx.testing.simulation.processes.process import (
+    NetworkMessage,
+    SimulatedCall,
+    SimulatedProcess,
+)
 from simulation.databases.lanes import Done, SimulatedDatabase
 from simulation.databases.open_web import SimulatedOpenDatabase
 from simulation.databases.web import SimulatedWebDatabase

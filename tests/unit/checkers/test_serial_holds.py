@@ -10,7 +10,7 @@ from pydantic import BaseModel
 from raytx import App, Flow, SerializableService, State, StepError, Tx
 from raytx.checkers.serial_replay import replay_serially
 from raytx.testing import given
-from raytx.testing.simulation import isolation
+from raytx.testing.simulation.checks import isolation
 
 
 class Count(BaseModel):

@@ -23,11 +23,11 @@ from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.rpc.transport import service_actor, shard_actor
 from raytx.orchestrator.values.json_styles import NO_STYLES
 from raytx.orchestrator.wire.messages import ClientBatch
-from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.clusters.cluster import SimulatedCluster
+from raytx.testing.simulation.clusters.seeded_random import SeededRandom
 from raytx.testing.simulation.fault_options import Options
-from raytx.testing.simulation.process import Ports
-from raytx.testing.simulation.seeded_random import SeededRandom
-from raytx.testing.simulation.storage import empty_journals
+from raytx.testing.simulation.processes.process import Ports
+from raytx.testing.simulation.stores.storage import empty_journals
 
 DAY_MS = 24 * 3_600_000
 

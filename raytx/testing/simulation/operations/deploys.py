@@ -8,8 +8,10 @@ from raytx.deploy.check.migration_check import applied_migrations
 from raytx.deploy.reloads.handover import deploy_or_return
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.wire.runs import of_start
-from raytx.testing.simulation.cluster import BOOT_MS, SimulatedCluster
-from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.checks.guarantees import Guarantee
+from raytx.testing.simulation.clusters.cluster import BOOT_MS, SimulatedCluster
+from raytx.testing.simulation.clusters.world import Crashed
+from raytx.testing.simulation.exploration.situations import Situation
 from raytx.testing.simulation.operations.handover import (
     SimulatedHandover,
     follow,
@@ -23,11 +25,9 @@ from raytx.testing.simulation.operations.releases import (
     with_flaw,
 )
 from raytx.testing.simulation.operations.supervisor import SimulatedSupervisor
-from raytx.testing.simulation.place import SimulatedPlace
-from raytx.testing.simulation.process import RESTART_MS
-from raytx.testing.simulation.situations import Situation
+from raytx.testing.simulation.processes.process import RESTART_MS
+from raytx.testing.simulation.stores.place import SimulatedPlace
 from raytx.testing.simulation.workload import Workload
-from raytx.testing.simulation.world import Crashed
 
 POLL_MS = 200
 # How long the actors of two runs may outlive a killed supervisor, before its successor cleans up.

@@ -4,7 +4,7 @@ import re
 
 from raytx.orchestrator.wire.messages import Parent, SubflowCall
 from raytx.orchestrator.wire.records import Begun
-from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 
 # What a redrive adds to a lineage.
 NEXT_ATTEMPT = "+redrive"

@@ -12,7 +12,7 @@ from zlib import crc32
 
 from raytx.actors.runtime.migrations.state_migrations import StateMigration
 from raytx.orchestrator.application.app import App
-from raytx.testing.simulation.event_loop import SimulatedLoop
+from raytx.testing.simulation.processes.event_loop import SimulatedLoop
 from raytx.testing.simulation.workload import released
 
 # The values of `Options.bad_migration`.

@@ -24,19 +24,19 @@ from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import ActKind, Kind
 from raytx.orchestrator.wire.records import Act, Begun, Decision, Record, Signalled
-from raytx.testing.simulation.aimed_cluster import AimedCluster
-from raytx.testing.simulation.cluster import BOOT_MS, SimulatedCluster
-from raytx.testing.simulation.database_model import Moment
-from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.callers.operator import WHO, WHY
+from raytx.testing.simulation.callers.redrives import RedrivingOperator
+from raytx.testing.simulation.checks.guarantees import Guarantee
+from raytx.testing.simulation.clusters.aimed_cluster import AimedCluster
+from raytx.testing.simulation.clusters.cluster import BOOT_MS, SimulatedCluster
+from raytx.testing.simulation.exploration.situations import Situation
 from raytx.testing.simulation.operations.orders import key_of, lineage_of, parent_or_self
 from raytx.testing.simulation.operations.payments import Payments, ProviderRequest, request_of
 from raytx.testing.simulation.operations.releases import with_flaw
-from raytx.testing.simulation.operator import WHO, WHY
-from raytx.testing.simulation.place import SimulatedPlace
-from raytx.testing.simulation.redrives import RedrivingOperator
-from raytx.testing.simulation.shard import SimulatedShard
-from raytx.testing.simulation.situations import Situation
-from raytx.testing.simulation.storage import InitialState
+from raytx.testing.simulation.processes.shard import SimulatedShard
+from raytx.testing.simulation.stores.database_model import Moment
+from raytx.testing.simulation.stores.place import SimulatedPlace
+from raytx.testing.simulation.stores.storage import InitialState
 from raytx.testing.simulation.workload import Signal, Workload
 
 LOOK_EVERY_MS = 400

@@ -22,13 +22,13 @@ from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.storage.place import Definitions
 from raytx.orchestrator.wire.runs import of_start
-from raytx.testing.simulation.cluster import SimulatedCluster
-from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.checks.guarantees import Guarantee
+from raytx.testing.simulation.clusters.cluster import SimulatedCluster
+from raytx.testing.simulation.clusters.world import Crashed
+from raytx.testing.simulation.exploration.situations import Situation
 from raytx.testing.simulation.operations.releases import SimulatedRelease
-from raytx.testing.simulation.place import SimulatedPlace
-from raytx.testing.simulation.process import SimulatedProcess
-from raytx.testing.simulation.situations import Situation
-from raytx.testing.simulation.world import Crashed
+from raytx.testing.simulation.processes.process import SimulatedProcess
+from raytx.testing.simulation.stores.place import SimulatedPlace
 
 # The faults cannot end during a reload, so a supervisor that takes longer than this is killed.
 FAULTY_MS_MAX = 2 * LEASE_MS

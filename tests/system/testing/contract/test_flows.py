@@ -18,8 +18,8 @@ from raytx.testing.contract import flows
 from raytx.testing.contract.events import bodies_of
 from raytx.testing.run_all import CheckPlan, run_all
 from raytx.testing.simulation import crash_sweep
-from raytx.testing.simulation.client import SimulatedClient
-from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.callers.client import SimulatedClient
+from raytx.testing.simulation.checks.guarantees import Guarantee
 from unit.testing import parcels
 from unit.testing.parcels import Carrier, Parcel, Register, Verdict, app, app_of, approval
 

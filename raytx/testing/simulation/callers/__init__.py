@@ -1,0 +1,1 @@
+"""The simulated clients, operators and readers that use a cluster."""

@@ -1,0 +1,147 @@
+"""A simulated operator: retries, cancels, resolves, redrives, pauses, erases and exports."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+
+from raytx.orchestrator.definitions.saga import Step
+from raytx.orchestrator.wire.erasure import ForgetRequest
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
+from raytx.orchestrator.wire.messages import ActKind
+from raytx.orchestrator.wire.records import Act, Ended, LoggedStep, Parked, Record, Resolved
+from raytx.testing.simulation.callers.readers import plan_readers
+from raytx.testing.simulation.callers.redrives import RedrivingOperator
+from raytx.testing.simulation.checks.guarantees import Guarantee
+from raytx.testing.simulation.clusters.cluster import SimulatedCluster
+
+WHO, WHY = "operator", "because"
+# This delay exceeds the maximum delay of any message.
+LATER_MS = 15_000
+_ACTIONS = (ActKind.RETRY, ActKind.RETRY, ActKind.RESOLVE, ActKind.CANCEL, ActKind.PAUSE)
+
+
+class SimulatedOperator:
+    """The operator actions of one cluster, and the checks on them."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+        # Steps that the log records as resolved but that their ledgers do not confirm yet.
+        self._resolved: set[tuple[str, str]] = set()
+        # The Parked records stored so far. They are tracked because a retried append contains them
+        # again.
+        self._stored_parked: set[Parked] = set()
+        self._paused: set[tuple[str, str]] = set()
+        cluster.on_stored.append(self.stored)
+        cluster.plan_faults("act", cluster.options.acts, self._act)
+        self._erases = cluster.stores.log_journal is None and cluster.options.erasures > 0
+        if self._erases:
+            cluster.plan_faults("erasure", cluster.options.erasures, self._erase)
+        plan_readers(cluster)
+        if cluster.options.redrive:
+            RedrivingOperator(cluster)
+
+    def stored(self, records: Iterable[tuple[Record, AppendResult]]) -> None:
+        """Check appended records: no resolution contradicts the decision, and none is lost."""
+        for record, result in records:
+            if result.status is not AppendStatus.STORED:
+                continue
+            if isinstance(record, Resolved):
+                self._check(record)
+            elif isinstance(record, Parked) and not record.is_wait:
+                self._parked(record)
+            elif isinstance(record, Ended) and self._erases:
+                self._erase_at_once(record.transaction)
+
+    def _parked(self, record: Parked) -> None:
+        cluster, step = self._cluster, (record.transaction, record.step)
+        if not record.code:
+            self._resolved.discard(step)
+        elif step not in self._resolved:
+            self._stored_parked.add(record)
+            if cluster.rng.hits("resolve", cluster.options.resolve):
+                resolve = partial(self._ask, ActKind.RESOLVE, *step)
+                cluster.after(cluster.rng.between("resolved", 1, 800), None, resolve)
+        elif record not in self._stored_parked:
+            cluster.violation(Guarantee.INTACT, f"{' '.join(step)} is parked after it was resolved")
+
+    def resume_all(self) -> None:
+        """End all pauses, once no more faults happen."""
+        for saga, service in sorted(self._paused):
+            # Resume several times, because a pause whose answer was lost may still be retried.
+            for later_ms in (0, LATER_MS, 2 * LATER_MS):
+                self._resume_after(later_ms, saga, service)
+
+    def _resume_after(self, delay_ms: int, saga: str, service: str) -> None:
+        self._cluster.after(delay_ms, None, partial(self._change, ActKind.RESUME, saga, service))
+
+    def _check(self, record: Resolved) -> None:
+        cluster = self._cluster
+        decided = cluster.decisions.get(record.transaction)
+        resolved = f"{record.transaction} {record.step} is resolved as {record.decision.name}"
+        if decided is None or decided.decision is not record.decision:
+            found = decided.decision.name if decided else "missing"
+            cluster.violation(Guarantee.DECIDED, f"{resolved}, but the decision is {found}")
+        if (record.transaction, record.step) not in cluster.parked:
+            cluster.violation(Guarantee.DECIDED, f"{resolved}, but was never parked")
+        if record.awaited:
+            self._resolved.add((record.transaction, record.step))
+
+    def _act(self) -> None:
+        cluster = self._cluster
+        log = cluster.served_log()
+        if log is None:
+            return
+        kind = cluster.rng.pick("kind of act", _ACTIONS)
+        stored = [
+            stored
+            for stored in log.transactions.values()
+            if (stored.begun.saga, stored.begun.version) in cluster.sagas
+        ]
+        if not stored:
+            return
+        target = cluster.rng.pick("acted on", stored)
+        chosen, stages = target.begun, target.flow.stages if target.flow else []
+        steps: list[Step | LoggedStep] = [*cluster.sagas[chosen.saga, chosen.version].steps]
+        steps += [step for stage in stages for step in stage.steps]
+        step = cluster.rng.pick(
+            "acted on", steps or [LoggedStep("none", cluster.app.services[0].name, "")]
+        )
+        if kind is not ActKind.PAUSE:
+            self._ask(kind, chosen.transaction, step.name)
+            return
+        what = cluster.rng.pick("paused", ((chosen.saga, ""), ("", step.service)))
+        self._paused.add(what)
+        self._change(kind, *what)
+        self._resume_after(cluster.rng.between("paused for", 50, 3_000), *what)
+
+    def _erase(self) -> None:
+        """Ask to erase about half of the transactions. The log must refuse the open ones."""
+        cluster, rng = self._cluster, self._cluster.rng
+        chosen = [
+            txn for txn in cluster.stores.read_log().transactions if rng.between("gone", 0, 1)
+        ]
+        self._forget(chosen, compacts=rng.between("compact", 0, 1) > 0)
+
+    def _erase_at_once(self, transaction: str) -> None:
+        """Race an erasure against the last messages of its transaction."""
+        if self._cluster.faulty and self._cluster.rng.hits("prompt erasure", 0.8):
+            self._forget([transaction], compacts=False)
+
+    def _forget(self, transactions: list[str], *, compacts: bool) -> None:
+        cluster = self._cluster
+        request = ForgetRequest(transactions, WHO, WHY, cluster.wall_ms, compacts)
+        cluster.plan(0, lambda: cluster.client.forget(request))
+
+    def _ask(self, kind: ActKind, transaction: str, step: str) -> None:
+        client = self._cluster.client
+        if client is not None:
+            self._cluster.run_as(client, partial(client.act, kind, transaction, step, WHO, WHY))
+
+    def _change(self, kind: ActKind, saga: str, service: str) -> None:
+        client = self._cluster.client
+        if client is None:
+            self._cluster.after(100, None, partial(self._change, kind, saga, service))
+        else:
+            act = Act("", kind, WHO, WHY, self._cluster.wall_ms, "", saga, service)
+            self._cluster.run_as(client, partial(client.pause, act))

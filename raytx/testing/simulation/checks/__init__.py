@@ -1,0 +1,1 @@
+"""What must hold during a schedule and at its end; begin with `guarantees`."""

@@ -1,0 +1,70 @@
+"""Checks that no transaction aborts because of another one's trouble.
+
+Such an abort leaves the books right, so no other check notices it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from math import inf
+
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.transaction_log.reader import StoredRecord
+from raytx.orchestrator.wire.reasons import Reason, reasons_in
+from raytx.orchestrator.wire.records import Begun, Decided, Staged, Woken
+from raytx.testing.simulation.clusters.world import World
+
+# Like the app's own codes, these mean a refusal, a cancel or an expired wait.
+_LISTED = (ErrorCode.TOO_LITTLE, ErrorCode.TOO_LARGE, ErrorCode.CANCELLED, ErrorCode.WAIT_TIMEOUT)
+_UNLISTED = frozenset(ErrorCode).difference(_LISTED)
+# These aborts name no step, but are never a flow's own choice.
+_FAULTS = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY, ErrorCode.FINGERPRINT, ErrorCode.QUARANTINED)
+_HOLDER = re.compile(r"is held by transaction (\w+)")
+
+
+def lost_work(world: World, records: Sequence[StoredRecord]) -> Iterator[str]:
+    """Find work without a caller that has aborted for a reason that the manual does not list."""
+    begun: dict[str, tuple[Begun, int]] = {}
+    # The position up to which each flow has slept with a hold.
+    slept_until: dict[str, float] = {}
+    # A flow that has logged a step's refusal has caught it, and chooses whether to abort later.
+    caught: set[tuple[str, str]] = set()
+    for stored in records:
+        record, txn = stored.record, stored.record.transaction
+        if isinstance(record, Staged) and record.part:
+            caught.update((txn, answered.step.name) for answered in record.part.steps)
+        if isinstance(record, Begun) and record.has_no_caller:
+            begun[txn] = record, stored.sequence
+        elif isinstance(record, Staged) and (record.part or txn in slept_until):
+            slept_until[txn] = inf if record.wait else slept_until.get(txn, 0)
+        elif isinstance(record, Woken) and slept_until.get(txn) == inf:
+            slept_until[txn] = stored.sequence
+        elif isinstance(record, Decided) and record.code in _UNLISTED and txn in begun:
+            first, since = begun[txn]
+            holder = _HOLDER.search(record.message) if record.code == ErrorCode.HELD else None
+            if holder is None:
+                is_listed = _is_apps_choice(world, first, record)
+            else:
+                is_listed = slept_until.get(holder[1], 0) > since or (txn, record.step) in caught
+                has_slept = slept_until.get(txn, 0) > 0 and slept_until.get(holder[1], 0) > 0
+                is_listed |= has_slept and Reason.DEADLOCK in reasons_in(record.message)
+            if not is_listed:
+                yield f"{txn} has no caller, but was aborted with {record.code}: {record.message}"
+
+
+def harmed(world: World, bystanders: Iterable[Begun]) -> Iterator[str]:
+    """Find the aborts among the transactions that the workload expects to commit."""
+    for begun in bystanders:
+        if (decided := world.decisions.get(begun.transaction)) and decided.code:
+            why = f"{decided.code}: {decided.message}"
+            yield f"without any fault, the good order {begun.transaction} was aborted with {why}"
+
+
+def _is_apps_choice(world: World, begun: Begun, decided: Decided) -> bool:
+    """Whether the flow has raised `Abort` with one of raytx's codes, or its time limit expired."""
+    if decided.code != ErrorCode.TIMEOUT or not decided.message.startswith("not decided within"):
+        is_raised = begun.is_flow and not decided.step and decided.code not in _FAULTS
+        return is_raised or Reason.STEP_TIMEOUT in reasons_in(decided.message)
+    saga = world.sagas.get((begun.saga, begun.version))
+    return saga is not None and saga.has_own_deadline

@@ -1,0 +1,1 @@
+"""Whole simulated deployments, with their clock and limits; begin with `cluster`."""

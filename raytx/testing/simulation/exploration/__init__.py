@@ -1,0 +1,1 @@
+"""Runs schedules, and steers them towards rare situations; begin with `schedule`."""

@@ -1,0 +1,1 @@
+"""The production actors in simulated processes; begin with `process`."""

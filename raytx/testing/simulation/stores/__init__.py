@@ -1,0 +1,1 @@
+"""The durable data of a simulated cluster; begin with `storage`."""

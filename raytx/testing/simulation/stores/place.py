@@ -1,0 +1,60 @@
+"""The data location of a simulated cluster, for the production code that reads a `Place`."""
+
+from __future__ import annotations
+
+from typing import Any, NoReturn
+
+from raytx.orchestrator.storage.place import (
+    DIRECTORY_SCHEMA,
+    Definitions,
+    DeploymentRecord,
+    Manifest,
+    Place,
+)
+from raytx.orchestrator.storage.processes import ProcessId
+from raytx.orchestrator.storage.tables import StoreSnapshot
+from raytx.testing.simulation.stores.storage import Stores
+
+
+class SimulatedPlace(Place):
+    """Reads a cluster's stores. `deployed` describes the release that the record names."""
+
+    def __init__(self, stores: Stores, deployed: Definitions | None = None) -> None:
+        super().__init__("/simulated")
+        self._stores, self._deployed = stores, deployed
+        self._services = [name for name in stores.names if name != "log"]
+
+    def exists(self) -> bool:
+        return True
+
+    def manifest(self) -> Manifest:
+        return Manifest(DIRECTORY_SCHEMA, "", dict.fromkeys(self._services, ""))
+
+    def record(self) -> DeploymentRecord:
+        return DeploymentRecord(
+            *(DIRECTORY_SCHEMA, 0, "serving", "", "", ""),
+            app_path=[],
+            settings={},
+            owner=ProcessId("", "", 0, 0),
+            keeper=True,
+            services=self._services,
+            shards=0,
+            definitions=self._deployed,
+        )
+
+    def read_log(self) -> StoreSnapshot:
+        return self._stores.read_sql("log")
+
+    def read_service(self, name: str) -> StoreSnapshot:
+        return self._stores.read_sql(name)
+
+    def read_note(self, name: str) -> Any:
+        return self._stores.notes.get(name)
+
+    def write_note(self, name: str, value: object) -> None:
+        self._stores.notes[name] = value
+
+    def _unsupported(self, *_: object, **__: object) -> NoReturn:
+        raise NotImplementedError("only the simulated actors open and change the stores")
+
+    create_stores = open_log = open_service = read_all = load = _unsupported
