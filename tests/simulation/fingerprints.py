@@ -1,4 +1,4 @@
-"""Digests of everything that the shards' cores do, to show that a restructuring changes nothing.
+"""Digests of all that the cores of shards and databases do, to show that a change keeps behaviour.
 
 Record the digests before and after a change, and compare the two files:
 
@@ -32,6 +32,8 @@ from msgspec.structs import asdict
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
+from raytx.actors.runtime.databases.core import DatabaseCore, DatabaseEffects
+from raytx.actors.runtime.databases.jobs import Job, Purge
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects
 from raytx.testing.simulation import simulator
@@ -45,7 +47,7 @@ commands = typer.Typer(help=__doc__, rich_markup_mode=None, pretty_exceptions_en
 
 
 class Fingerprint:
-    """The digest of all results that any `Coordinator` returns, with its next timer after each."""
+    """The digest of every `Coordinator`'s results and timers, and every `DatabaseCore`'s effects."""
 
     def __init__(self, *, keeps_lines: bool = False) -> None:
         self.calls = 0
@@ -71,6 +73,7 @@ class Fingerprint:
             for name, method in list(vars(Coordinator).items()):
                 if callable(method) and not name.startswith("_") and name != "check":
                     stack.enter_context(patch.object(Coordinator, name, self._observed(method)))
+            stack.enter_context(patch.object(DatabaseCore, "take_effects", self._taking_effects()))
             stack.enter_context(
                 patch.object(simulator, "_opened", self._paused()(simulator._opened))
             )
@@ -93,6 +96,19 @@ class Fingerprint:
                 shown = _stable(result) if isinstance(result, Effects) else result
                 self.add(repr((core._call.now_ms, method.__name__, shown, core.next_due_ms)))
             return result
+
+        return observe
+
+    def _taking_effects(self) -> Callable[[DatabaseCore], DatabaseEffects]:
+        take_effects = DatabaseCore.take_effects
+
+        def observe(core: DatabaseCore) -> DatabaseEffects:
+            effects = take_effects(core)
+            if any(effects) and not self._is_paused:
+                jobs = [(lane, _stable_job(job)) for lane, job, _ in effects.jobs]
+                replies = [(one.work.peer, one.reply) for one in effects.replies]
+                self.add(repr((core.now_ms, core.service, jobs, replies, effects.inquiries)))
+            return effects
 
         return observe
 
@@ -167,6 +183,12 @@ def _stable(effects: Effects) -> dict[str, Any]:
         "log_events": [event._replace(traceback="") for event in effects.log_events],
     }
     return {name: value for name, value in fields.items() if value}
+
+
+def _stable_job(job: Job) -> object:
+    if isinstance(job, Purge):
+        return job.retention.watermark_ms, sorted(job.retention.exempt), job.losses
+    return job
 
 
 def _digests_in(recording: str) -> dict[str, list[str]]:
