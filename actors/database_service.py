@@ -7,7 +7,12 @@ from collections.abc import Callable, Iterable, Mapping
 from inspect import isfunction
 from typing import TYPE_CHECKING, Any, Final
 
-from raytx.actors.runtime.databases.actor import DatabaseActor
+from raytx.actors.runtime.database_actor import DatabaseActor
+from raytx.actors.runtime.databases.adapters.sql_methods import (
+    adapt_to_sqlalchemy,
+    check_limit,
+    check_timeouts,
+)
 from raytx.actors.runtime.databases.attributes import ignored_attributes, value_of
 from raytx.actors.runtime.databases.dialect import (
     dialect_named,
@@ -17,7 +22,6 @@ from raytx.actors.runtime.databases.dialect import (
     name_in_url,
 )
 from raytx.actors.runtime.handlers.binding import definition_error
-from raytx.actors.runtime.sql.sql_methods import adapt_to_sqlalchemy, check_limit, check_timeouts
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.actors.service import Service
 from raytx.editions.hazards import HazardRules
@@ -30,7 +34,7 @@ from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.storage.tables import StoreSnapshot
 
 if TYPE_CHECKING:
-    from raytx.actors.runtime.databases.connections import LaneSession
+    from raytx.actors.runtime.databases.port import LaneSession
 
 CONNECTIONS_MAX: Final = 1_000
 
@@ -227,7 +231,7 @@ class DjangoService(DatabaseService):
 
     def __init__(self, url: str | Callable[[], str] | None = None) -> None:
         with from_extra("django", "a DjangoService"):
-            from raytx.actors.runtime.databases.django_adapter import adapt_to_django
+            from raytx.actors.runtime.databases.adapters.django_adapter import adapt_to_django
 
         if not isinstance(self.alias, str):
             raise definition_error(type(self), "alias", "must be a key of Django's DATABASES")
@@ -236,8 +240,8 @@ class DjangoService(DatabaseService):
 
     def connection_options(self) -> Mapping[str, Any]:
         """Return the options from the service's URL, or else from Django's settings."""
+        from raytx.actors.runtime.databases.adapters.django_adapter import options_of_alias
         from raytx.actors.runtime.databases.connector import has_url
-        from raytx.actors.runtime.databases.django_adapter import options_of_alias
 
         options = options_of_alias(self.name, self.alias)
         own = super().connection_options() if has_url(self) else options
@@ -251,6 +255,6 @@ class DjangoService(DatabaseService):
 
     def isolation_level(self) -> str:
         """Return the isolation level in the alias's `OPTIONS`, if it has one."""
-        from raytx.actors.runtime.databases.django_adapter import isolation_of_alias
+        from raytx.actors.runtime.databases.adapters.django_adapter import isolation_of_alias
 
         return isolation_of_alias(self.alias)

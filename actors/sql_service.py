@@ -5,7 +5,11 @@
 from collections.abc import Iterable
 from typing import Any, Final
 
-from raytx.actors.runtime.sql.sql_methods import adapt_to_sqlalchemy, check_limit, check_timeouts
+from raytx.actors.runtime.databases.adapters.sql_methods import (
+    adapt_to_sqlalchemy,
+    check_limit,
+    check_timeouts,
+)
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.actors.service import Service
 from raytx.orchestrator.application.participant import LedgerReader, LedgerRow, ServiceAudit

@@ -10,7 +10,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 from raytx.actors.database_service import DatabaseService
-from raytx.actors.runtime.web_services.definition import (
+from raytx.actors.runtime.databases.web.definition import (
     base_url_of,
     check_definition,
     check_staying_open,
@@ -21,12 +21,12 @@ from raytx.editions.hazards import HazardRules
 from raytx.orchestrator.errors import config_error
 
 if TYPE_CHECKING:
-    from raytx.actors.runtime.databases.connections import LaneSession
+    from raytx.actors.runtime.databases.port import LaneSession
     from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
-    from raytx.actors.runtime.web_services.envelope import WebEndpoint
+    from raytx.actors.runtime.databases.web.envelope import WebEndpoint
 
 if TYPE_CHECKING or find_spec("httpx2"):
-    from raytx.actors.runtime.web_services.client import Web
+    from raytx.actors.runtime.databases.web.client import Web
 else:
     # The name must exist without the extra, for `from raytx import *`.
     Web = type("Web", (), {})
@@ -123,7 +123,7 @@ class WebService(DatabaseService):
         Raises:
             DefiniteError: E_CONFIG if `base_url` or `secret` is missing or invalid.
         """
-        from raytx.actors.runtime.web_services.envelope import WebEndpoint
+        from raytx.actors.runtime.databases.web.envelope import WebEndpoint
 
         return WebEndpoint(
             base_url_of(self), signer_of(self), self.statement_timeout_ms, tls_of(self)
@@ -132,6 +132,6 @@ class WebService(DatabaseService):
     def _raytx_session(
         self, connection: DatabaseConnection, warn: Callable[[str], None], rules: HazardRules, /
     ) -> LaneSession:
-        from raytx.actors.runtime.web_services.session import WebSession
+        from raytx.actors.runtime.databases.web.session import WebSession
 
         return WebSession(connection, self, warn, rules)

@@ -26,8 +26,8 @@ from benchmarks.stages import Stages
 from benchmarks.stores import SHOP, BaselineStores
 from benchmarks.systems.floor import write_history
 from raytx import Client, TransactionQuery, connect
-from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.stored_state.store import Retention
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import Work
 from raytx.admin.deployed import open_log
 from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.check.deploy_check import check_app, next_requests

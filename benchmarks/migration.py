@@ -32,7 +32,7 @@ from raytx import (
     State,
     Tx,
 )
-from raytx.actors.runtime.stored_state.state import encode_value
+from raytx.actors.runtime.handler_state.state import encode_value
 from raytx.actors.runtime.stored_state.store import value_crc
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.admin.audit.auditor import audit

@@ -31,9 +31,9 @@ from benchmarks.stores import (
     SHOP,
     BaselineStores,
 )
-from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.stored_state.state import BatchState, OperationState
-from raytx.actors.runtime.stored_state.store import Retention
+from raytx.actors.runtime.handler_state.state import BatchState, OperationState
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import Work
 from raytx.client.handle import from_message
 from raytx.loadgen.workloads.workload import ShopWorkload
 from raytx.orchestrator.app_code.cpu_limit import thread_limit

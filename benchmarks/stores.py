@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Any, Self
 
 from benchmarks.orders import WEEK_MS
-from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.service_kinds import runner_of
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import Work
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.loadgen.workloads.workload import ShopWorkload
 from raytx.orchestrator.application.app import App, load_app
 from raytx.orchestrator.definitions.saga import Context, Saga, encode_plain

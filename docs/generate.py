@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import typer
 
-from raytx.actors.runtime.batches.ledger import EXPIRED_TABLE, TABLE, RowState
 from raytx.actors.runtime.queries import query_server
+from raytx.actors.runtime.steps.ledger import EXPIRED_TABLE, TABLE, RowState
 from raytx.admin.timeline.rule_texts import EXPLANATIONS
 from raytx.cli.main import cli
 from raytx.client import query_sender

@@ -24,14 +24,19 @@ OLD_NAMES = frozenset({"actors", "loadgen", "orchestrator"})
 # The modules that earlier releases had directly in `actors/runtime/`, by their folder.
 _RUNTIME_FOLDERS = {
     "handlers": "operation plain_handlers quarantine",
-    "batches": "batch ledger unsynced in_doubt inquirer",
-    "stored_state": "state quantities store store_reader cache open_rows erasure settled_state",
-    "queries": "query query_server views",
+    "batches": "batch unsynced in_doubt erasure",
+    "handler_state": "state quantities cache",
+    "steps": "ledger locks",
+    "stored_state": "store store_reader open_rows",
+    "queries": "query query_server views settled_state",
     "migrations": "state_migrations migration_identity migrator held_values",
     "providers": "async_calls provider",
-    "sql": "sql_methods sql_runner sqlalchemy_adapter",
+    "sql": "sql_runner",
+    "databases.adapters": "sql_methods",
+    "databases.postgres": "sqlalchemy_adapter",
     "under_test": "local blocked_connections virtual_time_loop fault_injection",
-    "locking": "claims contests keys_used locks wounds",
+    "locking": "claims contests keys_used",
+    "inquiries": "inquirer wounds",
 }
 # The modules of `orchestrator/application/` that earlier releases had in `orchestrator/runtime/`.
 _APPLICATION = (
@@ -42,7 +47,7 @@ MOVED = {
     "actors.bank_accounts": "actors.bank.accounts",
     "actors.fields": "actors.models",
     "actors.inventory": "actors.shop.inventory",
-    "actors.ledger": "actors.runtime.batches.ledger",
+    "actors.ledger": "actors.runtime.steps.ledger",
     "actors.notification": "actors.shop.notification",
     "actors.operation": "actors.runtime.handlers.operation",
     "actors.orders": "actors.shop",
@@ -119,6 +124,9 @@ MOVED = {
     "orchestrator.deploy": "deploy",
     "orchestrator.storage.postgres.app_savepoints": "lending.savepoints.app_savepoints",
     "orchestrator.storage.postgres.link": "lending.link",
+    # Ray has stored these names for a running deployment of 0.7.0, to restart its actors.
+    "actors.runtime.databases.actor": "actors.runtime.database_actor",
+    "actors.runtime.databases.worker_actor": "actors.runtime.worker_actor",
     # These modules moved after commit 417db3c4.
     **{
         f"actors.runtime.databases.{name}": f"actors.runtime.databases.postgres.{name}"

@@ -17,7 +17,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 COVERED = (
     *(f"orchestrator/{name}" for name in ("core/*", "definitions/*", "wire/*", "retry.py")),
-    "actors/runtime/batches/ledger.py",
+    "actors/runtime/steps/ledger.py",
     "actors/runtime/batches/batch.py",
     "actors/runtime/stored_state/store.py",
     *(

@@ -16,29 +16,29 @@ import msgspec
 from msgspec.structs import replace
 
 from raytx.actors.runtime.batches.batch import BatchRunner, run_batch
+from raytx.actors.runtime.batches.erasure import erase
 from raytx.actors.runtime.batches.in_doubt import InDoubtTracker
-from raytx.actors.runtime.batches.inquirer import Inquirer, first_open_steps
-from raytx.actors.runtime.batches.ledger import Key, answer
 from raytx.actors.runtime.batches.unsynced import commits_to_redo, expects_sync
-from raytx.actors.runtime.batches.work import UNASKED, Handled, Work, finish_first
 from raytx.actors.runtime.handlers.operation import Operation
+from raytx.actors.runtime.inquiries.inquirer import Inquirer, first_open_steps
+from raytx.actors.runtime.inquiries.service_parts import ServiceParts
+from raytx.actors.runtime.inquiries.wounds import WoundSender
 from raytx.actors.runtime.locking.reports import HeldRefusals, carried_locks
 from raytx.actors.runtime.locking.runner import SerializableRunner
-from raytx.actors.runtime.locking.wounds import WoundSender
 from raytx.actors.runtime.metrics import ServiceMeter
 from raytx.actors.runtime.migrations.migrator import Migrator, migration_record
 from raytx.actors.runtime.migrations.state_migrations import pending_migrations
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.providers.async_calls import AsyncCalls
-from raytx.actors.runtime.providers.outside_calls import REPORT_AFTER_MS, Report, working
+from raytx.actors.runtime.providers.outside_calls import Report, working
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.queries.query import Query
 from raytx.actors.runtime.queries.query_server import QueryServer, SnapshotAt, refuse_all
 from raytx.actors.runtime.queries.views import Stamps, UndoLog, View
 from raytx.actors.runtime.service_kinds import queries_of, runner_of
-from raytx.actors.runtime.service_parts import ServiceParts
-from raytx.actors.runtime.stored_state.erasure import erase
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Key, Retention, answer
+from raytx.actors.runtime.steps.work import REPORT_AFTER_MS, UNASKED, Handled, Work, finish_first
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.runtime.subflows.shard_calls import ShardCalls
 from raytx.actors.runtime.under_test.fault_injection import FaultyService
 from raytx.orchestrator.application.participant import Participant, ParticipantSpec

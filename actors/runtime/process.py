@@ -4,14 +4,14 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from raytx.actors.runtime.databases.jobs import Database
+from raytx.actors.runtime.databases.protocol.jobs import Database
+from raytx.actors.runtime.handlers.lost_changes import reporting_lost_changes
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.handlers.quarantine import Quarantine
 from raytx.actors.runtime.providers.async_calls import CallThread
 from raytx.actors.runtime.providers.provider import has_bare_rate_limit, rate_limit_of
 from raytx.actors.runtime.providers.rate_limits import IGNORED_RATE_LIMIT, RateLimit
 from raytx.actors.runtime.service_kinds import operations_of, tables_of
-from raytx.actors.runtime.stored_state.lost_changes import reporting_lost_changes
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules, tagged
 from raytx.orchestrator.application.app import rules_of
@@ -87,7 +87,7 @@ class ServiceProcess(Process):
         failed: Callable[[BaseException], None],
     ) -> Database:
         """Return the database of a `DatabaseService`, whose `service_identity` is `store`."""
-        from raytx.actors.runtime.databases import lane, threads  # noqa: PLC0415 - psycopg is an extra
+        from raytx.actors.runtime.databases.lanes import lane, threads  # noqa: PLC0415 - psycopg is an extra
 
         shared = lane.Shared(service, store, operations, self.rules)
         return threads.ThreadedDatabase(shared, watchdog, failed)

@@ -6,11 +6,11 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.ledger import Key
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.queries.query import Query, bind_queries
+from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.editions.hazards import NO_EDITION, HazardRules
 from raytx.orchestrator.application.participant import ParticipantSpec

@@ -12,9 +12,9 @@ from opentelemetry import trace
 from opentelemetry.trace import Span, SpanKind, StatusCode
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batches.work import Handled
+from raytx.actors.runtime.handler_state.state import State
 from raytx.actors.runtime.handlers.operation import Operation
-from raytx.actors.runtime.stored_state.state import State
+from raytx.actors.runtime.steps.work import Handled
 from raytx.orchestrator.telemetry.tracer import Tracer, failed, open_tracer, remote_span
 from raytx.orchestrator.wire.messages import Command, Kind, Status
 from raytx.orchestrator.wire.trace_context import parse

@@ -21,7 +21,7 @@ from benchmarks import orders
 from benchmarks.inspection import check_audit, size_of
 from benchmarks.run_plan import Measured, Plan, data_directory
 from benchmarks.stores import BaselineStores
-from raytx.actors.runtime.batches.ledger import Key, Row, RowState
+from raytx.actors.runtime.steps.ledger import Key, Row, RowState
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.shop import card_fingerprint
 from raytx.loadgen.clients.cpu_usage import CLIENT

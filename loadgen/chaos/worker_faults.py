@@ -3,7 +3,7 @@
 import time
 from collections.abc import Iterator
 
-from raytx.actors.runtime.databases.worker_messages import SILENT_S
+from raytx.actors.runtime.databases.lanes.worker_messages import SILENT_S
 from raytx.deploy.connection.attachment import Deployment
 from raytx.loadgen.chaos.campaign import ROUND_S, Fault
 from raytx.loadgen.chaos.fault_plan import FaultKind

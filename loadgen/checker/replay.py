@@ -18,7 +18,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from raytx.actors.runtime.stored_state.state import BatchState, OperationState, encode_value
+from raytx.actors.runtime.handler_state.state import BatchState, OperationState, encode_value
 from raytx.actors.service import NotYet, Operation, Refused, Service, State
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import LedgerView

@@ -7,13 +7,13 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from math import inf
 from typing import Any, NamedTuple
 
-from raytx.actors.runtime.stored_state.quantities import (
+from raytx.actors.runtime.handler_state.quantities import (
     TooLittle,
     check_amount,
     check_floor,
     checked_quantity,
 )
-from raytx.actors.runtime.stored_state.state import (
+from raytx.actors.runtime.handler_state.state import (
     BatchState,
     OperationState,
     decode_value,

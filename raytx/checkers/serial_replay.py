@@ -23,8 +23,8 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from raytx.actors.runtime.stored_state.quantities import TooLittle, shown
-from raytx.actors.runtime.stored_state.state import BatchState, Items, QueryState, decode_value
+from raytx.actors.runtime.handler_state.quantities import TooLittle, shown
+from raytx.actors.runtime.handler_state.state import BatchState, Items, QueryState, decode_value
 from raytx.actors.runtime.under_test.fault_injection import REFUSED_BY_TEST, SIMULATED_DECLINE
 from raytx.actors.service import NotYet, Refused, Service
 from raytx.checkers.serial_holds import HeldChange, SerialHolds, SerialState, removed_by

@@ -7,7 +7,7 @@ from raytx.orchestrator.application.app import App, rules_of
 def examine_web_services(app: App) -> list[Diagnosis]:
     if not app.web_services:
         return []
-    from raytx.actors.runtime.web_services import setup_check  # noqa: PLC0415 - psycopg is an extra
+    from raytx.actors.runtime.databases.web import setup_check  # noqa: PLC0415 - psycopg is an extra
 
     findings = []
     for name, service in app.web_services.items():

@@ -11,17 +11,17 @@ from typing import Any, Self
 from msgspec.structs import replace
 from pydantic import BaseModel, ValidationError
 
+from raytx.actors.runtime.handler_state.holds import Holds
+from raytx.actors.runtime.handler_state.quantities import AmountError
+from raytx.actors.runtime.handler_state.state import BatchState, OperationState, QueryState, State
 from raytx.actors.runtime.handlers.invocation import RefusedRequest, call_outside, run_handler
-from raytx.actors.runtime.locking.changes import applied, hold_of, steps_of
-from raytx.actors.runtime.locking.holds import Holds
+from raytx.actors.runtime.handlers.lost_changes import reporting_lost_changes
 from raytx.actors.runtime.locking.keys_used import KeysUsed
-from raytx.actors.runtime.locking.locks import Entry, LockRow, LockSet, LockTable
 from raytx.actors.runtime.locking.runner import lock_row
 from raytx.actors.runtime.migrations.state_migrations import migrated_copy
 from raytx.actors.runtime.queries.query import find_query
-from raytx.actors.runtime.stored_state.lost_changes import reporting_lost_changes
-from raytx.actors.runtime.stored_state.quantities import AmountError
-from raytx.actors.runtime.stored_state.state import BatchState, OperationState, QueryState, State
+from raytx.actors.runtime.steps.changes import applied, hold_of, steps_of
+from raytx.actors.runtime.steps.locks import Entry, LockRow, LockSet, LockTable
 from raytx.actors.service import NotYet, Operation, Refused, Service
 from raytx.actors.sql_service import SqlService
 from raytx.orchestrator.app_code.cpu_limit import thread_limit

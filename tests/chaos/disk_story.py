@@ -12,7 +12,7 @@ import random
 import sqlite3
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raytx.actors.runtime.stored_state.store import Retention
+from raytx.actors.runtime.steps.ledger import Retention
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.transaction_log.reader import LogReader

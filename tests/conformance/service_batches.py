@@ -10,9 +10,9 @@ from unittest.mock import patch
 from conformance.engines import DAY_MS, HOUR_MS, START_MS, TEXTS, check_successor, same
 from conformance.shelf import SHELF
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.ledger import Key, Row
-from raytx.actors.runtime.batches.work import UNASKED, Work
-from raytx.actors.runtime.stored_state.store import Retention, Store, row_of
+from raytx.actors.runtime.steps.ledger import Key, Retention, Row
+from raytx.actors.runtime.steps.work import UNASKED, Work
+from raytx.actors.runtime.stored_state.store import Store, row_of
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.storage.tables import StoreFullError, SupersededError
 from raytx.orchestrator.wire.ids import began_ms_of, make_id

@@ -12,7 +12,7 @@ import pytest
 from conformance.engines import DAY_MS, START_MS, TEXTS, same
 from conformance.log_batches import CODES, SAGAS, STEPS, id_of, run_log
 from conformance.service_batches import run_service
-from raytx.actors.runtime.batches.ledger import RowState
+from raytx.actors.runtime.steps.ledger import RowState
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery
 from raytx.orchestrator.transaction_log.reader import ReadPosition

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from databases.banks import sql, transfer
 from databases.dialects import OnPostgres, on
 from polling import until
-from raytx.actors.runtime.databases.core import DatabaseCore
+from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.admin.audit.auditor import audit
 from raytx.admin.data.backup import back_up
 from raytx.admin.deployed import open_log

@@ -13,8 +13,8 @@ from sqlalchemy.util import greenlet_spawn
 
 from databases.dialects import on
 from raytx import DatabaseService
-from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.lane import DatabaseLane, Shared
+from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
+from raytx.actors.runtime.databases.protocol import jobs
 from raytx.editions.hazards import NO_EDITION
 from raytx.orchestrator.values.codec import encode_plain
 from raytx.orchestrator.wire.ids import make_id

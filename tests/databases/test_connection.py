@@ -8,10 +8,10 @@ import psycopg
 import pytest
 
 from databases.banks import new_database
-from raytx.actors.runtime.databases.jobs import Receipt, Seal, Vote
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection, options_of
 from raytx.actors.runtime.databases.postgres.session import AppSession
-from raytx.actors.runtime.stored_state.store import Retention
+from raytx.actors.runtime.databases.protocol.jobs import Receipt, Seal, Vote
+from raytx.actors.runtime.steps.ledger import Retention
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.postgres.app_transaction import Timeouts
 from raytx.orchestrator.wire.ids import oldest_id

@@ -4,7 +4,7 @@ import pytest
 
 from databases.banks import transfer
 from polling import WAIT_S
-from raytx.actors.runtime.databases.lane import DatabaseLane
+from raytx.actors.runtime.databases.lanes.lane import DatabaseLane
 from raytx.actors.runtime.handlers.suspects import CRASHES_MAX
 
 pytestmark = pytest.mark.each_dialect

@@ -17,7 +17,7 @@ from databases.banks import sql
 from databases.stacks import AsyncOrm, Plain, new_engine, service_on
 from django_setup import set_up_django
 from raytx import Abort, DjangoService, Refused
-from raytx.actors.runtime.databases.jobs import FailureCause
+from raytx.actors.runtime.databases.protocol.jobs import FailureCause
 from raytx.lending.concurrency import turns
 
 NOTE = "INSERT INTO notes VALUES (concat('{}', current_setting('my.tenant', true)))".format

@@ -16,7 +16,7 @@ from databases.banks import sql, transfer
 from databases.stacks import DRIVERS, AsyncOrm, Note, Orm, Plain, new_engine, service_on
 from polling import WAIT_S
 from raytx import DatabaseService, DefiniteError
-from raytx.actors.runtime.databases.jobs import Answer, FailureCause
+from raytx.actors.runtime.databases.protocol.jobs import Answer, FailureCause
 
 every_driver = pytest.mark.parametrize("driver", DRIVERS)
 END_OTHERS = """SELECT count(pg_terminate_backend(pid, 60000)) FROM pg_stat_activity

@@ -18,7 +18,7 @@ from django_setup import set_up_django
 from hazard_modes import EditionMode, check_refusal
 from polling import WAIT_S
 from raytx import DjangoService
-from raytx.actors.runtime.databases import jobs
+from raytx.actors.runtime.databases.protocol import jobs
 from raytx.lending.reads import stale_reads
 from raytx_web import after_commit
 

@@ -10,9 +10,10 @@ from databases.banks import Script, sql, transfer
 from databases.incidents import purchase
 from polling import WAIT_S, until
 from raytx import Abort, DefiniteError, Settings, connect
-from raytx.actors.runtime.databases import actor, entries
-from raytx.actors.runtime.databases.jobs import Receipt, Vote
+from raytx.actors.runtime import database_actor as actor
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
+from raytx.actors.runtime.databases.protocol import entries
+from raytx.actors.runtime.databases.protocol.jobs import Receipt, Vote
 from raytx.admin.deployed import open_log
 from raytx.deploy.databases import own_databases
 from raytx.orchestrator.core.flows.driver import FlowDriver

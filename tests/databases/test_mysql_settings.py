@@ -15,10 +15,10 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from databases.banks import SCHEMA, Bank, MysqlBank, Script, transfer
 from databases.dialects import OnMysql, new_database, sql
 from raytx import App, DefiniteError, Flow, WebService
-from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.connector import Connector
-from raytx.actors.runtime.databases.lane import DatabaseLane, Shared
+from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
 from raytx.actors.runtime.databases.mysql.link import check_version
+from raytx.actors.runtime.databases.protocol import jobs
 from raytx.doctor.database_servers import examine_servers
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.testing.contract import flows

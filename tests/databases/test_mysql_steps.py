@@ -14,10 +14,10 @@ from databases.dialects import OnMysql, new_database, sql
 from databases.stacks import Note
 from polling import until
 from raytx import DatabaseService, Refused
-from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.connector import Connector
-from raytx.actors.runtime.databases.jobs import FailureCause, Receipt, Vote
-from raytx.actors.runtime.stored_state.store import Retention
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.jobs import FailureCause, Receipt, Vote
+from raytx.actors.runtime.steps.ledger import Retention
 from raytx.editions.hazards import HazardRules
 from raytx.orchestrator.storage.postgres.app_transaction import Timeouts
 from raytx.orchestrator.wire.ids import oldest_id

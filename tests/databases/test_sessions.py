@@ -18,8 +18,8 @@ from django_setup import set_up_django
 from polling import until
 from postgres.pgbouncer import pgbouncer
 from raytx import DjangoService
-from raytx.actors.runtime.databases.jobs import FailureCause
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
+from raytx.actors.runtime.databases.protocol.jobs import FailureCause
 from raytx.lending.link import PsycopgLink
 from raytx.lending.savepoints.constraints import checks_by_name
 

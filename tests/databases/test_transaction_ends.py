@@ -20,7 +20,7 @@ from databases.stacks import DRIVERS, Note, Plain, new_engine, service_on
 from django_setup import set_up_django
 from postgres.pgbouncer import pgbouncer
 from raytx import DjangoService
-from raytx.actors.runtime.databases.jobs import Answer, FailureCause
+from raytx.actors.runtime.databases.protocol.jobs import Answer, FailureCause
 
 NOTE = "INSERT INTO notes VALUES (concat('{}', current_setting('my.tenant', true)))".format
 TENANT = "SET LOCAL my.tenant = '{}'".format

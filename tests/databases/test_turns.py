@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
 
 from databases.banks import sql
 from databases.stacks import AsyncOrm, Note, new_engine, service_on
-from raytx.actors.runtime.databases.jobs import FailureCause
+from raytx.actors.runtime.databases.protocol.jobs import FailureCause
 from raytx.lending.concurrency import turns
 
 LOCK = text("SELECT balance FROM purses FOR UPDATE")

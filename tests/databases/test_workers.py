@@ -11,8 +11,8 @@ from databases.banks import sql, transfer
 from databases.stacks import Plain
 from integration.user_programs import run
 from polling import until
-from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.attributes import ignored_attributes, workers_of
+from raytx.actors.runtime.databases.protocol import jobs
 from raytx.lending.loan import LOAN
 
 SOURCE = Path(__file__).with_name("workers_app.py").read_text()

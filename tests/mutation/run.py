@@ -25,7 +25,12 @@ sys.path.insert(0, str(ROOT / "tests"))
 from mutation.forks import Test, first_failure, measure  # noqa: E402
 from mutation.mutants import Mutant, mutants_of  # noqa: E402
 
-MUTATED = ("orchestrator/core", "actors/runtime/batches/ledger.py", "actors/runtime/locking")
+MUTATED = (
+    "orchestrator/core",
+    "actors/runtime/steps",
+    "actors/runtime/handler_state/holds.py",
+    "actors/runtime/locking",
+)
 # The parts of the quick tier that run this code. Tests that start other processes would run the
 # unchanged code there.
 QUICK_TESTS = (

@@ -15,7 +15,7 @@ from pydantic import BaseModel
 
 from orm_suites.comparison import Result
 from raytx import App, Flow, Refused, Tx, connect
-from raytx.actors.runtime.databases.lane import Shared
+from raytx.actors.runtime.databases.lanes.lane import Shared
 
 URL = os.environ["ORM_SUITE_URL"]
 RESULTS = Path(os.environ["ORM_SUITE_RESULTS"])

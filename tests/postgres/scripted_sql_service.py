@@ -11,9 +11,10 @@ from pydantic import BaseModel
 
 from raytx import FaultSettings, NotYet, Refused, ServiceAudit, SqlService
 from raytx.actors.runtime.batches.batch import run_batch
-from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.sql.sql_runner import SqlBatchRunner, queries_on, with_connection
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import Work
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.runtime.under_test.fault_injection import FaultyService
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.app_tables import AppTables

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from postgres.postgres_log import PostgresLog
-from raytx.actors.runtime.stored_state.store import Retention
+from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.shop import app
 from raytx.admin.audit.auditor import audit
 from raytx.orchestrator.storage.engines import place_at

@@ -5,8 +5,8 @@ from contextlib import closing
 import pytest
 
 from postgres.postgres_log import PostgresLog
-from raytx.actors.runtime.batches.ledger import finished
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention, finished
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import Ended, Parked

@@ -5,8 +5,8 @@ from enum import StrEnum
 
 import pytest
 
-from raytx.actors.runtime.stored_state.cache import GUESSES_MAX, KeyGuesser
-from raytx.actors.runtime.stored_state.state import BatchState, OperationState
+from raytx.actors.runtime.handler_state.cache import GUESSES_MAX, KeyGuesser
+from raytx.actors.runtime.handler_state.state import BatchState, OperationState
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.values.codec import encode_plain

@@ -8,7 +8,8 @@ from collections.abc import Callable
 import pytest
 
 from chaos.disk_story import HOUR_MS, NOW, Lives, State, Story, states_of, with_frequent_checkpoints
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.reader import LogReader

@@ -10,9 +10,10 @@ from pydantic import BaseModel
 
 from property.memory_directory import RESERVED_BYTES, memory_directory
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.stored_state.state import BatchState, OperationState
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.handler_state.state import BatchState, OperationState
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import Work
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import NotYet, Refused, Service, State
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from typing import Final
 
-from raytx.actors.runtime.batches.ledger import Action, RowState
+from raytx.actors.runtime.steps.ledger import Action, RowState
 from raytx.orchestrator.wire.messages import Kind
 from seeded.patching import Bug, Cell, Edit
 
 _BATCH_RUNNER = "raytx.actors.runtime.batches.batch:BatchRunner"
 _MEMORY_TABLES = "raytx.orchestrator.storage.memory.tables:MemoryTables"
 _STORE = "raytx.actors.runtime.stored_state.store:Store"
-_INQUIRER = "raytx.actors.runtime.batches.inquirer:Inquirer"
+_INQUIRER = "raytx.actors.runtime.inquiries.inquirer:Inquirer"
 _SERVICE_ACTOR = "raytx.actors.runtime.actor:ServiceActor"
 _ASYNC_CALLS = "raytx.actors.runtime.providers.async_calls:AsyncCalls"
 _KEYS_USED = "raytx.actors.runtime.locking.keys_used:KeysUsed"
 _SERIALIZABLE_RUNNER = "raytx.actors.runtime.locking.runner:SerializableRunner"
-_LOCK_TABLE = "raytx.actors.runtime.locking.locks:LockTable"
+_LOCK_TABLE = "raytx.actors.runtime.steps.locks:LockTable"
 _VIEW = "raytx.actors.runtime.queries.views:View"
 _OPERATION = "raytx.actors.runtime.handlers.operation:Operation"
 

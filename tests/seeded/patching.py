@@ -21,7 +21,7 @@ from types import CodeType, FunctionType
 from typing import Any
 from unittest.mock import patch
 
-from raytx.actors.runtime.batches.ledger import TABLE, Action, RowState
+from raytx.actors.runtime.steps.ledger import TABLE, Action, RowState
 from raytx.orchestrator.wire.messages import Kind
 
 # The source of functions that are already patched, so that a second edit can build on it.

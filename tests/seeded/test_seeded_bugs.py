@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.actors.runtime.batches.ledger import Action, RowState, decide
+from raytx.actors.runtime.steps.ledger import Action, RowState, decide
 from raytx.orchestrator.wire.messages import Command, Kind
 from raytx.testing import Options
 from seeded.bugs import BUGS
@@ -42,7 +42,7 @@ def test_every_seeded_bug_applies_to_the_current_source() -> None:
 def test_an_edit_is_reverted_afterwards() -> None:
     command = Command("0" * 32, "pay", Kind.PREPARE, 1, 1, "pay")
     edit = Edit(
-        "raytx.actors.runtime.batches.ledger:decide",
+        "raytx.actors.runtime.steps.ledger:decide",
         "if row is None:",
         "if row is None and command.attempt > 1:",
     )
@@ -56,12 +56,10 @@ def test_an_edit_is_reverted_afterwards() -> None:
 def test_a_second_edit_of_one_function_adds_to_the_first() -> None:
     edits = (
         Edit(
-            "raytx.actors.runtime.batches.ledger:decide",
-            "if row is None:",
-            "if row is None or True:",
+            "raytx.actors.runtime.steps.ledger:decide", "if row is None:", "if row is None or True:"
         ),
         Edit(
-            "raytx.actors.runtime.batches.ledger:decide",
+            "raytx.actors.runtime.steps.ledger:decide",
             "return TABLE[None, command.kind]",
             "return Action.ACK",
         ),
@@ -77,7 +75,7 @@ def test_a_second_edit_of_one_function_adds_to_the_first() -> None:
 
 def test_an_edit_that_does_not_match_the_source_is_an_error() -> None:
     for old in ("no such text", "row"):
-        edit = Edit("raytx.actors.runtime.batches.ledger:decide", old, "")
+        edit = Edit("raytx.actors.runtime.steps.ledger:decide", old, "")
         with pytest.raises(LookupError, match="adapt the seeded bug"), edit.applied():
             pass
 
@@ -85,7 +83,7 @@ def test_an_edit_that_does_not_match_the_source_is_an_error() -> None:
 def test_an_edit_that_uses_an_undefined_name_is_an_error() -> None:
     for new in ("Nothing()", "[Nothing for _ in ()]"):
         edit = Edit(
-            "raytx.actors.runtime.batches.ledger:decide",
+            "raytx.actors.runtime.steps.ledger:decide",
             "return TABLE[None, command.kind]",
             f"return {new}",
         )

@@ -32,8 +32,8 @@ from msgspec.structs import asdict
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from raytx.actors.runtime.databases.core import DatabaseCore, DatabaseEffects
-from raytx.actors.runtime.databases.jobs import Job, Purge
+from raytx.actors.runtime.databases.protocol.core import DatabaseCore, DatabaseEffects
+from raytx.actors.runtime.databases.protocol.jobs import Job, Purge
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects
 from raytx.testing.simulation import simulator
@@ -47,7 +47,7 @@ commands = typer.Typer(help=__doc__, rich_markup_mode=None, pretty_exceptions_en
 
 
 class Fingerprint:
-    """The digest of every `Coordinator`'s results and timers, and every `DatabaseCore`'s effects."""
+    """The digest of each `Coordinator`'s results and timers, and each `DatabaseCore`'s effects."""
 
     def __init__(self, *, keeps_lines: bool = False) -> None:
         self.calls = 0

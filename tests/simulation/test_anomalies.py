@@ -16,7 +16,7 @@ import pytest
 from pydantic import BaseModel
 
 from raytx import Abort, App, Flow, SerializableService, Service, State, Tx
-from raytx.actors.runtime.locking.locks import LockTable
+from raytx.actors.runtime.steps.locks import LockTable
 from raytx.testing import check_service, given
 
 SERVICES = ("north", "south")

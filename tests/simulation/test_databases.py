@@ -6,11 +6,11 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.actor import DatabaseActor
-from raytx.actors.runtime.databases.core import DatabaseCore
-from raytx.actors.runtime.databases.entries import SqlEntry
-from raytx.actors.runtime.databases.sweeper import Sweeper
+from raytx.actors.runtime.database_actor import DatabaseActor
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.core import DatabaseCore
+from raytx.actors.runtime.databases.protocol.entries import SqlEntry
+from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptChecks

@@ -3,10 +3,10 @@
 import threading
 from unittest.mock import patch
 
+from raytx.actors.runtime.batches import erasure
 from raytx.actors.runtime.locking import runner
-from raytx.actors.runtime.locking.locks import LockTable
-from raytx.actors.runtime.stored_state import erasure
-from raytx.actors.runtime.stored_state.store import Retention
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.locks import LockTable
 from raytx.client.connection import Connection
 from raytx.orchestrator.rpc.transport import RemoteOwners
 from raytx.testing.simulation.stores.erasures import Erasures

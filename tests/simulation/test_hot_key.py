@@ -16,8 +16,9 @@ import msgspec
 import pytest
 
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.work import Work, finish_first
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import Work, finish_first
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import NotYet, Refused, State
 from raytx.actors.shop import open_books, place_order
 from raytx.actors.shop.inventory import Inventory, Reserved, ReserveRequest

@@ -5,10 +5,10 @@ from unittest.mock import patch
 
 import pytest
 
-from raytx.actors.runtime.batches.work import Work
+from raytx.actors.runtime.handler_state.state import encode_quantity
 from raytx.actors.runtime.locking.keys_used import KeysUsed
-from raytx.actors.runtime.locking.locks import Entry, LockTable, net_of
-from raytx.actors.runtime.stored_state.state import encode_quantity
+from raytx.actors.runtime.steps.locks import Entry, LockTable, net_of
+from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.wire.messages import Command, Kind, LockWait, Reply, Status
 from raytx.testing.simulation.checks.needless_waits import NeedlessWait, WaitCheck
 from simulation.planted import is_found

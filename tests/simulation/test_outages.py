@@ -5,8 +5,8 @@ from unittest.mock import patch
 
 import pytest
 
-from raytx.actors.runtime.databases.sweeper import Sweeper
-from raytx.actors.runtime.web_services import outcomes
+from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
+from raytx.actors.runtime.databases.web import outcomes
 from raytx.orchestrator.core.flows import driver
 from raytx.orchestrator.core.policy import calls, failures, locks
 from raytx.orchestrator.core.state.execution import Execution

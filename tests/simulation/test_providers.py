@@ -8,10 +8,10 @@ from unittest.mock import patch
 
 import pytest
 
-from raytx.actors.runtime.batches import ledger
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.providers.async_calls import AsyncCalls
 from raytx.actors.runtime.providers.outside_calls import OutsideCalls
+from raytx.actors.runtime.steps import ledger
 from raytx.actors.service import Call
 from raytx.testing import Simulator, Workload, check_app, explore, given, sweep, tell
 from raytx.testing.simulation.checks.guarantees import Guarantee

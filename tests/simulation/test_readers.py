@@ -4,7 +4,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raytx.actors.runtime.stored_state import settled_state
+from raytx.actors.runtime.queries import settled_state
 from raytx.client.changes import Change, Changes
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.transaction_log import commits, positions

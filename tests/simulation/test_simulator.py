@@ -15,8 +15,8 @@ import pytest
 from typer.testing import CliRunner
 
 from raytx import Saga
-from raytx.actors.runtime.batches import ledger
-from raytx.actors.runtime.batches.ledger import Action
+from raytx.actors.runtime.steps import ledger
+from raytx.actors.runtime.steps.ledger import Action
 from raytx.actors.shop import app as shop
 from raytx.cli.main import cli
 from raytx.orchestrator.application.app import App

@@ -4,9 +4,9 @@ from itertools import islice
 
 import pytest
 
-from raytx.actors.runtime.databases.core import DatabaseCore
-from raytx.actors.runtime.databases.sweeper import Sweeper
-from raytx.actors.runtime.web_services.early_vote import EarlyVote
+from raytx.actors.runtime.databases.protocol.core import DatabaseCore
+from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
+from raytx.actors.runtime.databases.web.early_vote import EarlyVote
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.testing import Options
 from raytx.testing.simulation.exploration.situations import Situation

@@ -6,11 +6,11 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.jobs import FailureCause
-from raytx.actors.runtime.databases.pool import WorkerPool
-from raytx.actors.runtime.databases.worker import Worker
-from raytx.actors.runtime.databases.worker_messages import REFUSED, Assignment, Ping
+from raytx.actors.runtime.databases.lanes.pool import WorkerPool
+from raytx.actors.runtime.databases.lanes.worker import Worker
+from raytx.actors.runtime.databases.lanes.worker_messages import REFUSED, Assignment, Ping
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.jobs import FailureCause
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.wire.messages import Command, Kind
 from raytx.testing import Options

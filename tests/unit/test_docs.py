@@ -10,7 +10,7 @@ from types import ModuleType
 import pytest
 
 from raytx.actors.models import REFUSALS, RefusalCode
-from raytx.actors.runtime.batches.ledger import TABLE, RowState
+from raytx.actors.runtime.steps.ledger import TABLE, RowState
 from raytx.loadgen.chaos.fault_plan import ON_ACTORS, PLANNED
 from raytx.orchestrator.core.state.transaction import TRANSITIONS
 from raytx.orchestrator.errors import CATALOGUE, ErrorCode

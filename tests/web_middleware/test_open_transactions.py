@@ -12,7 +12,7 @@ import uvicorn
 
 from databases.banks import BanksRig
 from polling import until
-from raytx.actors.runtime.web_services import open_transaction
+from raytx.actors.runtime.databases.web import open_transaction
 from raytx_web import mailbox
 from web_middleware.coordinator import SECRET
 from web_middleware.sites import STACKS, note

@@ -27,10 +27,10 @@ from databases.banks import new_database, sql
 from manual import EXAMPLES, block_with
 from providers.loyalty import BUNDLED_NODE
 from raytx import Abort, App, Flow, Tx, Web, WebService, connect
-from raytx.actors.runtime.databases.lane import Shared
+from raytx.actors.runtime.databases.lanes.lane import Shared
 from raytx.actors.runtime.databases.postgres.connection import RECEIPTS_TABLE
-from raytx.actors.runtime.web_services.envelope import WebRequest
-from raytx.actors.runtime.web_services.probe import Probe
+from raytx.actors.runtime.databases.web.envelope import WebRequest
+from raytx.actors.runtime.databases.web.probe import Probe
 from raytx.cli.main import cli
 from raytx.testing import Rule, check_app
 from raytx.testing.contract import web_conformance

@@ -7,7 +7,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from polling import WAIT_S
-from raytx.actors.runtime.web_services import envelope as wire
+from raytx.actors.runtime.databases.web import envelope as wire
 from raytx.orchestrator.rpc.http_connections import Signer
 
 ENVELOPE = wire.WebEnvelope(7, "session", 1, 1, None, [])

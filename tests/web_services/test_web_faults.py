@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from databases.banks import ONCE, sql, transfer
 from polling import WAIT_S, until
 from raytx import Abort, RetryPolicy, StepError
-from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.lane import DatabaseLane, Shared
+from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
+from raytx.actors.runtime.databases.protocol import jobs
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.values.codec import encode_plain
 from raytx.orchestrator.wire.messages import Command, Kind

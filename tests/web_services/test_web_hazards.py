@@ -11,7 +11,7 @@ import pytest
 from hazard_modes import EditionMode, check_refusal
 from polling import until
 from raytx import StepError
-from raytx.actors.runtime.web_services import open_transaction, setup_check
+from raytx.actors.runtime.databases.web import open_transaction, setup_check
 from raytx_web import after_commit, mailbox
 
 HERE = "test_web_hazards.py, line"

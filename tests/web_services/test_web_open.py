@@ -16,8 +16,8 @@ from polling import WAIT_S, until
 from postgres.pgbouncer import pgbouncer
 from raytx import Abort, DefiniteError, Refused, StepError
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
-from raytx.actors.runtime.web_services import open_transaction, setup_check
-from raytx.actors.runtime.web_services.envelope import WebEndpoint
+from raytx.actors.runtime.databases.web import open_transaction, setup_check
+from raytx.actors.runtime.databases.web.envelope import WebEndpoint
 from raytx.orchestrator.rpc.http_connections import Signer
 from raytx.testing.postgres_server import PostgresServer
 from raytx_web import after_commit, envelope, reception

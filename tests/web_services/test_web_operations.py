@@ -12,7 +12,7 @@ from databases.banks import sql, transfer
 from polling import WAIT_S, until
 from raytx import Settings
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
-from raytx.actors.runtime.stored_state.store import Retention
+from raytx.actors.runtime.steps.ledger import Retention
 from raytx.orchestrator.wire.ids import began_ms_of
 
 ROWS = "SELECT array(SELECT txn FROM raytx_receipts ORDER BY txn)"

@@ -1,1 +1,1 @@
-"""A service's side of the commit protocol: batches of messages, the ledger, and inquiries."""
+"""A service's side of the commit protocol, which runs messages in batches."""

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable
 from heapq import nsmallest
 from itertools import islice
 
-from raytx.actors.runtime.batches.ledger import Key
+from raytx.actors.runtime.steps.ledger import Key
 from raytx.orchestrator.retry import RetryPolicy
 
 ASK_AGAIN_MS_MAX = 60_000

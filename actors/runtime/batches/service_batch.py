@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from raytx.actors.runtime.batches import ledger
-from raytx.actors.runtime.batches.ledger import Key, Row
-from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.locking.locks import LockRow
+from raytx.actors.runtime.handler_state.state import BatchState
 from raytx.actors.runtime.queries.views import Before
-from raytx.actors.runtime.stored_state.state import BatchState
+from raytx.actors.runtime.steps import ledger
+from raytx.actors.runtime.steps.ledger import Key, Row
+from raytx.actors.runtime.steps.locks import LockRow
+from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.app_code.user_code import context_maker
 from raytx.orchestrator.wire.messages import Command, Reply

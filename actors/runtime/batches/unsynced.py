@@ -15,8 +15,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raytx.actors.runtime.locking.locks import LockTable
-from raytx.actors.runtime.stored_state.store import Retention
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.locks import LockTable
 from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import (

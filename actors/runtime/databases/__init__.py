@@ -1,1 +1,1 @@
-"""The runtime of a `DatabaseService`, whose votes are prepared transactions of PostgreSQL."""
+"""The runtime of a `DatabaseService`, whose votes are its database's prepared transactions."""

@@ -9,14 +9,17 @@ from typing import Any
 
 import psycopg
 
-from raytx.actors.runtime.databases.connections import ServerConnection
+from raytx.actors.runtime.databases.adapters.sql_methods import (
+    class_of_connection,
+    methods_with_connection,
+)
 from raytx.actors.runtime.databases.dialect import (
     DatabaseServer,
     dialect_of,
     dialect_of_options,
     name_of,
 )
-from raytx.actors.runtime.sql.sql_methods import class_of_connection, methods_with_connection
+from raytx.actors.runtime.databases.port import ServerConnection
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.postgres.connection import describe
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, cast
 from raytx.orchestrator.extras import from_extra
 
 if TYPE_CHECKING:
-    from raytx.actors.runtime.databases.connections import LaneSession, ServerConnection
+    from raytx.actors.runtime.databases.port import LaneSession, ServerConnection
     from raytx.editions.hazards import HazardRules
 
 Handler = Callable[[Any], Any]

@@ -9,9 +9,9 @@ import msgspec
 from msgspec.structs import replace
 from pydantic import BaseModel, ValidationError
 
+from raytx.actors.runtime.handler_state.quantities import AmountError, TooLittle
+from raytx.actors.runtime.handler_state.state import OperationState
 from raytx.actors.runtime.handlers.operation import NotYet, Operation, Refused
-from raytx.actors.runtime.stored_state.quantities import AmountError, TooLittle
-from raytx.actors.runtime.stored_state.state import OperationState
 from raytx.orchestrator.app_code.user_code import describe_failure, is_app_error, traceback_end
 from raytx.orchestrator.definitions.no_result import NOT_AN_EXCEPTION
 from raytx.orchestrator.definitions.saga import describe

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from raytx.actors.runtime.batches.ledger import Key
+from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.telemetry.event_log import log_event

@@ -5,13 +5,13 @@ from functools import partial
 
 import msgspec
 
-from raytx.actors.runtime.batches import ledger
-from raytx.actors.runtime.batches.ledger import Key
-from raytx.actors.runtime.locking.changes import bounds_without, changes_without, hold_of, tangle_of
-from raytx.actors.runtime.locking.escrow import Amounts, Stake
-from raytx.actors.runtime.locking.locks import LockRow, LockTable
-from raytx.actors.runtime.locking.stored_form import completed, split
-from raytx.actors.runtime.stored_state.quantities import AMOUNT_MAX, shown
+from raytx.actors.runtime.handler_state.quantities import AMOUNT_MAX, shown
+from raytx.actors.runtime.steps import ledger
+from raytx.actors.runtime.steps.changes import bounds_without, changes_without, hold_of, tangle_of
+from raytx.actors.runtime.steps.escrow import Amounts, Stake
+from raytx.actors.runtime.steps.ledger import Key
+from raytx.actors.runtime.steps.locks import LockRow, LockTable
+from raytx.actors.runtime.steps.stored_form import completed, split
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import HOLD, NO_FIELDS, Command

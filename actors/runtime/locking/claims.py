@@ -13,8 +13,8 @@ every entry whose amounts it first waited for has left, and it still cannot run.
 from collections.abc import Mapping
 from typing import Any, Final
 
-from raytx.actors.runtime.locking.escrow import KeyUse, Stake
-from raytx.actors.runtime.locking.locks import Blocker, Entry, LockSet, LockTable, covers
+from raytx.actors.runtime.steps.escrow import KeyUse, Stake
+from raytx.actors.runtime.steps.locks import Blocker, Entry, LockSet, LockTable, covers
 
 # A waiter tolerates as many setbacks as there are waiters, but at least this many. If the limit
 # were fixed, all waiters in a long queue would reach the limit, and would then run strictly one at

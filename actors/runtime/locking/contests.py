@@ -9,8 +9,8 @@ from heapq import nsmallest
 from operator import attrgetter
 from typing import Any
 
-from raytx.actors.runtime.locking.locks import NOTHING, Blocker, Entry, LockTable
-from raytx.actors.runtime.stored_state.quantities import shown
+from raytx.actors.runtime.handler_state.quantities import shown
+from raytx.actors.runtime.steps.locks import NOTHING, Blocker, Entry, LockTable
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import Inquiry
 

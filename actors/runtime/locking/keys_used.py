@@ -14,10 +14,29 @@ from typing import Any, NoReturn
 import msgspec
 from pydantic import BaseModel
 
+from raytx.actors.runtime.handler_state.quantities import (
+    AMOUNT_MAX,
+    TooLittle,
+    check_amount,
+    check_floor,
+    show_value,
+    shown,
+    with_lock,
+)
+from raytx.actors.runtime.handler_state.state import (
+    BatchState,
+    Items,
+    OperationState,
+    check_new_key,
+    checked_key,
+    decode_value,
+    encode_quantity,
+    refuse_late_use,
+)
 from raytx.actors.runtime.handlers.invocation import RefusedRequest, run_handler
 from raytx.actors.runtime.handlers.operation import Operation, Refused
-from raytx.actors.runtime.locking.escrow import NO_STAKE, UNBOUNDED, Amounts, Stake
-from raytx.actors.runtime.locking.locks import (
+from raytx.actors.runtime.steps.escrow import NO_STAKE, UNBOUNDED, Amounts, Stake
+from raytx.actors.runtime.steps.locks import (
     ALL_KEYS,
     EXCLUSIVE,
     SHARED,
@@ -28,25 +47,6 @@ from raytx.actors.runtime.locking.locks import (
     LockTable,
     Writes,
     covers,
-)
-from raytx.actors.runtime.stored_state.quantities import (
-    AMOUNT_MAX,
-    TooLittle,
-    check_amount,
-    check_floor,
-    show_value,
-    shown,
-    with_lock,
-)
-from raytx.actors.runtime.stored_state.state import (
-    BatchState,
-    Items,
-    OperationState,
-    check_new_key,
-    checked_key,
-    decode_value,
-    encode_quantity,
-    refuse_late_use,
 )
 from raytx.orchestrator.app_code.cpu_limit import CpuLimit
 from raytx.orchestrator.app_code.time_limit import SPECULATION_S_MAX, TookTooLongError

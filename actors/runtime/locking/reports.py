@@ -5,11 +5,11 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Any, Final
 
-from raytx.actors.runtime.batches.ledger import Key
-from raytx.actors.runtime.batches.work import Handled
-from raytx.actors.runtime.locking.holds import Holds
-from raytx.actors.runtime.locking.locks import LockTable
-from raytx.actors.runtime.stored_state.quantities import shown
+from raytx.actors.runtime.handler_state.holds import Holds
+from raytx.actors.runtime.handler_state.quantities import shown
+from raytx.actors.runtime.steps.ledger import Key
+from raytx.actors.runtime.steps.locks import LockTable
+from raytx.actors.runtime.steps.work import Handled
 from raytx.actors.runtime.stored_state.store_reader import lock_modes
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import BUILT_IN, LockWait

@@ -10,9 +10,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raytx.actors.runtime.locking.locks import LockRow, Writes
-from raytx.actors.runtime.stored_state.quantities import shown
-from raytx.actors.runtime.stored_state.state import decode_value, encode_quantity
+from raytx.actors.runtime.handler_state.quantities import shown
+from raytx.actors.runtime.handler_state.state import decode_value, encode_quantity
+from raytx.actors.runtime.steps.locks import LockRow, Writes
 
 HOLDERS_SHOWN_MAX: Final = 5
 # Migrates one encoded entry, and returns the encoded entries that replace it.

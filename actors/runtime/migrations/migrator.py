@@ -11,8 +11,6 @@ from functools import partial
 from typing import Any, Final
 
 from raytx.actors.runtime.batches.batch import BatchRunner, run_batch
-from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.locking.locks import LockRow
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.migrations.held_values import HeldValues
 from raytx.actors.runtime.migrations.migration_identity import (
@@ -27,7 +25,10 @@ from raytx.actors.runtime.migrations.state_migrations import (
     migrated_copy,
 )
 from raytx.actors.runtime.service_kinds import runner_of
-from raytx.actors.runtime.stored_state.store import Retention, Store, lock_columns
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.locks import LockRow
+from raytx.actors.runtime.steps.work import Work
+from raytx.actors.runtime.stored_state.store import Store, lock_columns
 from raytx.orchestrator.core.locks.locking_steps import EXECUTIONS_PER_WAKE
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.transport import RETRY_S, RemoteOwners, call_until_answered

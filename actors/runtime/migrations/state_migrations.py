@@ -12,8 +12,8 @@ from contextlib import closing, contextmanager, suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from raytx.actors.runtime.handler_state.state import BatchState, OperationState, decode_value
 from raytx.actors.runtime.handlers.binding import definition_error
-from raytx.actors.runtime.locking.locks import Writes
 from raytx.actors.runtime.migrations.held_values import HeldKeyError, HeldValues
 from raytx.actors.runtime.migrations.migration_identity import (
     COMPATIBLE,
@@ -22,7 +22,7 @@ from raytx.actors.runtime.migrations.migration_identity import (
     identities_of,
     name_of,
 )
-from raytx.actors.runtime.stored_state.state import BatchState, OperationState, decode_value
+from raytx.actors.runtime.steps.locks import Writes
 from raytx.actors.runtime.stored_state.store import value_crc
 from raytx.orchestrator.app_code.user_code import (
     ContextMaker,

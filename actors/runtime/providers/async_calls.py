@@ -14,15 +14,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from raytx.actors.runtime.batches.batch import NOT_CALLED
-from raytx.actors.runtime.batches.ledger import Key
-from raytx.actors.runtime.batches.work import Handled, Work
+from raytx.actors.runtime.handler_state.cache import LruCache
 from raytx.actors.runtime.handlers.invocation import RefusedRequest, call_outside
 from raytx.actors.runtime.handlers.operation import NotYet, Operation
 from raytx.actors.runtime.handlers.quarantine import CALLING
 from raytx.actors.runtime.providers.outside_calls import (
     FINISHERS,
-    REPORT_AFTER_MS,
     OutsideCalls,
     Report,
     RunningCall,
@@ -39,7 +36,8 @@ from raytx.actors.runtime.providers.rate_limits import PAUSE_MS_DEFAULT, RateLim
 from raytx.actors.runtime.providers.rejections import Rejections
 from raytx.actors.runtime.providers.shared_limit import PausedError, SharedLimit
 from raytx.actors.runtime.providers.turns import Claim, Group, Slots, Turns
-from raytx.actors.runtime.stored_state.cache import LruCache
+from raytx.actors.runtime.steps.ledger import Key
+from raytx.actors.runtime.steps.work import NOT_CALLED, Handled, Work
 from raytx.lending.concurrency.thread_stacks import stack_of
 from raytx.orchestrator.app_code.user_code import (
     describe_failure,
@@ -59,7 +57,6 @@ from raytx.orchestrator.wire.messages import Command, Kind
 __all__ = [
     "CALLS_AT_ONCE_MAX",
     "CLOSE_S_MAX",
-    "REPORT_AFTER_MS",
     "AsyncCalls",
     "CallThread",
     "CallsOnSameLoop",

@@ -9,17 +9,13 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from raytx.actors.runtime.batches import ledger
-from raytx.actors.runtime.batches.batch import NOT_CALLED
-from raytx.actors.runtime.batches.ledger import Key
-from raytx.actors.runtime.batches.work import UNASKED, Work
+from raytx.actors.runtime.steps import ledger
+from raytx.actors.runtime.steps.ledger import Key
+from raytx.actors.runtime.steps.work import NOT_CALLED, REPORT_AFTER_MS, UNASKED, Work
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import AWAITS_TURN
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 
-# When a message has waited this long, its sender receives a report that the message is still being
-# processed.
-REPORT_AFTER_MS = 250
 FINISHERS = (Kind.COMMIT, Kind.ROLLBACK)
 
 

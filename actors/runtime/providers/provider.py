@@ -9,8 +9,8 @@ from http import HTTPStatus
 from typing import Final, NamedTuple
 from urllib.error import URLError
 
+from raytx.actors.runtime.handler_state.cache import LruCache
 from raytx.actors.runtime.providers.rate_limits import PAUSE_MS_DEFAULT, RateLimit, RateLimited
-from raytx.actors.runtime.stored_state.cache import LruCache
 from raytx.orchestrator.core.load.circuit_breaker import QUIET_PROBES, Breaker, BreakerState
 from raytx.orchestrator.core.load.service_limits import BreakerReport
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy

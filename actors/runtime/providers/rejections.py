@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from typing import Final, NamedTuple
 
-from raytx.actors.runtime.batches.ledger import Key
+from raytx.actors.runtime.handler_state.cache import LruCache
 from raytx.actors.runtime.providers.provider import Delay
 from raytx.actors.runtime.providers.turns import Turns
-from raytx.actors.runtime.stored_state.cache import LruCache
+from raytx.actors.runtime.steps.ledger import Key
 from raytx.orchestrator.retry import RetryPolicy
 
 # A step waits this much longer than the provider has asked, so that the retries spread out.

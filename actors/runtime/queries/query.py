@@ -8,6 +8,7 @@ from typing import Any, cast
 import msgspec
 from pydantic import BaseModel, ValidationError, model_validator
 
+from raytx.actors.runtime.handler_state.state import State
 from raytx.actors.runtime.handlers.binding import (
     answer_model_of,
     check_state_method,
@@ -20,7 +21,6 @@ from raytx.actors.runtime.handlers.binding import (
 from raytx.actors.runtime.handlers.invocation import describe_raised
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.actors.runtime.handlers.plain_handlers import adapted, has_box
-from raytx.actors.runtime.stored_state.state import State
 from raytx.orchestrator.app_code.user_code import (
     describe_failure,
     fresh_context,

@@ -9,11 +9,11 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
+from raytx.actors.runtime.handler_state.holds import Holds
+from raytx.actors.runtime.handler_state.state import QueryState, State
 from raytx.actors.runtime.handlers.quarantine import MarkSlot, Quarantine, mark_of_query
-from raytx.actors.runtime.locking.holds import Holds
 from raytx.actors.runtime.queries.query import Query, find_query
 from raytx.actors.runtime.queries.views import View
-from raytx.actors.runtime.stored_state.state import QueryState, State
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.user_code import location_of

@@ -11,14 +11,14 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, NamedTuple, Self
 from weakref import WeakSet
 
-from raytx.actors.runtime.batches.ledger import Key, Row, RowState
+from raytx.actors.runtime.handler_state.state import BatchState, OperationState, QueryState
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.handlers.quarantine import MarkSlot, Quarantine
 from raytx.actors.runtime.handlers.suspects import Mark, mark_of
-from raytx.actors.runtime.locking.changes import decided_writes
-from raytx.actors.runtime.locking.locks import LockRow, LockTable, Writes
 from raytx.actors.runtime.queries.query import failed_read
-from raytx.actors.runtime.stored_state.state import BatchState, OperationState, QueryState
+from raytx.actors.runtime.steps.changes import decided_writes
+from raytx.actors.runtime.steps.ledger import Key, Row, RowState
+from raytx.actors.runtime.steps.locks import LockRow, LockTable, Writes
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.app_code.user_code import context_maker, is_app_error
 from raytx.orchestrator.errors import DefiniteError, ErrorCode

@@ -1,1 +1,1 @@
-"""The runner of a `SqlService`, and the SQL adapters that a `DatabaseService` uses too."""
+"""The runner of a `SqlService`."""

@@ -5,8 +5,8 @@ from dataclasses import replace
 from functools import wraps
 from typing import Any
 
+from raytx.actors.runtime.databases.adapters.handler_watch import HandlerWatch
 from raytx.actors.runtime.handlers.operation import Operation
-from raytx.actors.runtime.sql.handler_watch import HandlerWatch
 from raytx.editions.hazards import HazardRules
 from raytx.lending.link import PsycopgLink
 

@@ -8,14 +8,14 @@ from functools import partial, wraps
 from typing import Any, Final, Protocol, cast
 
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.ledger import Key, answer
-from raytx.actors.runtime.batches.work import Handled, Work
+from raytx.actors.runtime.handler_state.state import BatchState, OperationState
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.queries.query import Query, bind_queries
 from raytx.actors.runtime.queries.query_server import QUERY_S_MAX
-from raytx.actors.runtime.stored_state.state import BatchState, OperationState
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Key, Retention, answer
+from raytx.actors.runtime.steps.work import Handled, Work
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError, ErrorCode

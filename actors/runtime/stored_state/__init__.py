@@ -1,1 +1,1 @@
-"""A service's state as its handlers see it, and the store that keeps it."""
+"""The store that keeps a service's state, ledger and locks."""

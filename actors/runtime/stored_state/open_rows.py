@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 
-from raytx.actors.runtime.batches.ledger import Key, Row
+from raytx.actors.runtime.steps.ledger import Key, Row
 
 
 class OpenRows:

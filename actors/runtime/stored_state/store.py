@@ -17,12 +17,12 @@ from typing import Final
 
 import msgspec
 
-from raytx.actors.runtime.batches.ledger import Key, Row, RowState
-from raytx.actors.runtime.locking.locks import LockRow
-from raytx.actors.runtime.locking.stored_form import completed
-from raytx.actors.runtime.stored_state.cache import KeyGuesser, LruCache, RecentIds
+from raytx.actors.runtime.handler_state.cache import KeyGuesser, LruCache, RecentIds
+from raytx.actors.runtime.handler_state.state import Items, paged
+from raytx.actors.runtime.steps.ledger import Key, Retention, Row, RowState
+from raytx.actors.runtime.steps.locks import LockRow
+from raytx.actors.runtime.steps.stored_form import completed
 from raytx.actors.runtime.stored_state.open_rows import OpenRows
-from raytx.actors.runtime.stored_state.state import Items, paged
 from raytx.orchestrator.storage.tables import (
     ALL_ROWS,
     Columns,
@@ -32,7 +32,7 @@ from raytx.orchestrator.storage.tables import (
     is_whole_lock,
     lock_row,
 )
-from raytx.orchestrator.wire.ids import began_ms_of, kept_from_ms
+from raytx.orchestrator.wire.ids import kept_from_ms
 
 # The size limits of the caches.
 STATE_ENTRIES_MAX = 50_000
@@ -51,35 +51,6 @@ _MISS: Final = b"\xc1"
 
 _encode = msgspec.msgpack.Encoder().encode
 decode_lock = msgspec.msgpack.Decoder(LockRow).decode
-
-
-class Retention(msgspec.Struct, frozen=True):
-    """Which ledger rows may be purged, as determined by the log. The watermark only rises.
-
-    Attributes:
-        watermark_ms: transactions that began before this time (Unix ms) have ended.
-        exempt: older transactions that have not ended; none of their rows is purged. One entry
-            may stand for all deferred transactions; see `kept_from_ms`.
-    """
-
-    watermark_ms: int = 0
-    exempt: frozenset[str] = frozenset()
-
-    def has_expired(self, transaction: str) -> bool:
-        return began_ms_of(transaction) < self.watermark_ms and transaction not in self.exempt
-
-    def joined(self, watermark_ms: int, exempt: Iterable[str]) -> Retention:
-        """Merge another sender's retention into this one; the newer watermark wins.
-
-        If the watermarks are equal, the exempt sets are combined. This is needed because a shard
-        whose clock is behind may begin a transaction below the watermark, and the other shards
-        learn of that transaction only later.
-        """
-        if watermark_ms > self.watermark_ms:
-            return Retention(watermark_ms, frozenset(exempt))
-        if watermark_ms < self.watermark_ms or self.exempt.issuperset(exempt):
-            return self
-        return Retention(watermark_ms, self.exempt.union(exempt))
 
 
 def row_crc(row: Row) -> int:

@@ -11,10 +11,10 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from raytx.actors.runtime.batches.ledger import Row, RowState
-from raytx.actors.runtime.locking.holds import Holds
-from raytx.actors.runtime.locking.locks import EXCLUSIVE, INSERT, SHARED, LockRow, LockTable
-from raytx.actors.runtime.stored_state.state import QueryState, State, paged
+from raytx.actors.runtime.handler_state.holds import Holds
+from raytx.actors.runtime.handler_state.state import QueryState, State, paged
+from raytx.actors.runtime.steps.ledger import Row, RowState
+from raytx.actors.runtime.steps.locks import EXCLUSIVE, INSERT, SHARED, LockRow, LockTable
 from raytx.actors.runtime.stored_state.store import intact_locks, lock_of, row_of, value_crc
 from raytx.orchestrator.application.participant import (
     LedgerRow,

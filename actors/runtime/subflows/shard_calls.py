@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import msgspec
 
+from raytx.actors.runtime.handler_state.cache import LruCache
 from raytx.actors.runtime.providers.async_calls import CallsOnSameLoop
-from raytx.actors.runtime.stored_state.cache import LruCache
 from raytx.orchestrator.rpc.batching import BatchingClient, Channel
 from raytx.orchestrator.rpc.transport import MakePort, shard_actor
 from raytx.orchestrator.wire.ids import partition_of_key

@@ -15,8 +15,8 @@ from typing import Any
 
 from pydantic import BaseModel
 
+from raytx.actors.runtime.handler_state.state import State
 from raytx.actors.runtime.handlers.operation import Operation, Refused
-from raytx.actors.runtime.stored_state.state import State
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status

@@ -12,18 +12,18 @@ from typing import Any
 import msgspec
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batches.ledger import Key, RowState
-from raytx.actors.runtime.batches.work import Handled, Work
+from raytx.actors.runtime.handler_state.state import QueryState, State, paged
 from raytx.actors.runtime.handlers.invocation import call_outside
+from raytx.actors.runtime.handlers.lost_changes import reporting_lost_changes
 from raytx.actors.runtime.handlers.operation import BoundService, Operation
-from raytx.actors.runtime.locking.locks import LockRow
-from raytx.actors.runtime.locking.stored_form import completed
 from raytx.actors.runtime.providers.outside_calls import OutsideCalls, call_failed
 from raytx.actors.runtime.queries.query import Query
 from raytx.actors.runtime.service_kinds import operations_of, queries_of, runner_of
-from raytx.actors.runtime.stored_state.lost_changes import reporting_lost_changes
-from raytx.actors.runtime.stored_state.state import QueryState, State, paged
-from raytx.actors.runtime.stored_state.store import Retention, Store, lock_of
+from raytx.actors.runtime.steps.ledger import Key, Retention, RowState
+from raytx.actors.runtime.steps.locks import LockRow
+from raytx.actors.runtime.steps.stored_form import completed
+from raytx.actors.runtime.steps.work import Handled, Work
+from raytx.actors.runtime.stored_state.store import Store, lock_of
 from raytx.actors.runtime.stored_state.store_reader import ledger_row, locked_steps
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context, is_app_error

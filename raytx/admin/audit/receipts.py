@@ -7,7 +7,7 @@ the ledgers, both are read between two readings of the log.
 from collections.abc import Callable, Collection, Iterator
 from typing import NamedTuple
 
-from raytx.actors.runtime.databases.jobs import Receipt, Vote
+from raytx.actors.runtime.databases.protocol.jobs import Receipt, Vote
 from raytx.admin.audit.rules import Check, Violation
 from raytx.admin.number_text import plural
 from raytx.orchestrator.application.participant import ServiceAudit

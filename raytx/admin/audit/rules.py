@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raytx.actors.runtime.batches.ledger import Row
+from raytx.actors.runtime.steps.ledger import Row
 from raytx.actors.runtime.stored_state.store import decode_lock
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import LedgerReader, LedgerRow, StepState

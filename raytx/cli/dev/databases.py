@@ -8,9 +8,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from raytx.actors.runtime.databases.connections import IdleLimit
 from raytx.actors.runtime.databases.connector import has_engine, has_url, url_variable
 from raytx.actors.runtime.databases.dialect import POSTGRES
+from raytx.actors.runtime.databases.port import IdleLimit
 from raytx.cli.dev.folder import DevFolder
 from raytx.cli.dev.private_server import PrivateServer, socket_folder
 from raytx.cli.dev.terminal import say

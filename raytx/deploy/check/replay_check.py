@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 
 from pydantic import BaseModel, ValidationError
 
-from raytx.actors.runtime.batches.ledger import Row, RowState
-from raytx.actors.runtime.locking.locks import LockRow
+from raytx.actors.runtime.steps.ledger import Row, RowState
+from raytx.actors.runtime.steps.locks import LockRow
 from raytx.deploy.check.app_definitions import handler_kind, named_tuples_of, operation_of
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.user_code import describe_failure, is_app_error

@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from raytx.actors.runtime.batches.ledger import Row, RowState
-from raytx.actors.runtime.locking.changes import applied, hold_of, steps_of
-from raytx.actors.runtime.locking.locks import LockRow, LockSet, Writes
-from raytx.actors.runtime.stored_state.settled_state import unapplied_votes
+from raytx.actors.runtime.queries.settled_state import unapplied_votes
+from raytx.actors.runtime.steps.changes import applied, hold_of, steps_of
+from raytx.actors.runtime.steps.ledger import Row, RowState
+from raytx.actors.runtime.steps.locks import LockRow, LockSet, Writes
 from raytx.actors.runtime.stored_state.store import intact_locks
 from raytx.deploy.check.obstacles import CHUNK_SIZE, Obstacle
 from raytx.orchestrator.application.app import App

@@ -6,7 +6,7 @@ and operate on transactions. It has no models or handlers.
 
 from typing import NoReturn
 
-from raytx.actors.runtime.databases.actor import DatabaseActor
+from raytx.actors.runtime.database_actor import DatabaseActor
 from raytx.actors.service import Service
 from raytx.orchestrator.application.app import App, not_importable
 from raytx.orchestrator.application.participant import Participant

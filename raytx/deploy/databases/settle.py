@@ -17,7 +17,7 @@ from uuid import uuid4
 import msgspec
 
 from raytx.actors.database_service import DatabaseService
-from raytx.actors.runtime.databases.jobs import Vote
+from raytx.actors.runtime.databases.protocol.jobs import Vote
 from raytx.deploy.databases.open_votes import note_votes
 from raytx.deploy.databases.own_databases import (
     ServiceDatabases,

@@ -167,6 +167,6 @@ def _database_problem(place: PostgresPlace, service: Any) -> str:
 
 
 def _web_problem(service: Any) -> str:
-    from raytx.actors.runtime.web_services.setup_check import reach_problem
+    from raytx.actors.runtime.databases.web.setup_check import reach_problem
 
     return reach_problem(service)

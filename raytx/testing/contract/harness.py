@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import msgspec
 from pydantic import BaseModel
 
-from raytx.actors.runtime.locking.locks import LockRow
-from raytx.actors.runtime.sql.dropped_writes import dropped_writes
+from raytx.actors.runtime.databases.adapters.dropped_writes import dropped_writes
+from raytx.actors.runtime.steps.locks import LockRow
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_thread
 from raytx.actors.runtime.under_test.local import LocalService
 from raytx.orchestrator.application.participant import HandlerCall, LocalParticipant, Participant

@@ -21,8 +21,8 @@ from queue import SimpleQueue
 from threading import Event
 from typing import Any, Final
 
-from raytx.actors.runtime.databases.core import DatabaseCore
-from raytx.actors.runtime.databases.lane import Shared
+from raytx.actors.runtime.databases.lanes.lane import Shared
+from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process
 from raytx.editions.hazards import Hazard
 from raytx.lending.app_errors import whole_stack

@@ -4,9 +4,9 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from raytx.actors.runtime.locking.locks import LockRow
-from raytx.actors.runtime.stored_state.quantities import shown
-from raytx.actors.runtime.stored_state.state import decode_value
+from raytx.actors.runtime.handler_state.quantities import shown
+from raytx.actors.runtime.handler_state.state import decode_value
+from raytx.actors.runtime.steps.locks import LockRow
 
 
 class PreparedStep(NamedTuple):

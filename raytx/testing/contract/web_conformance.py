@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raytx.actors.runtime.web_services.envelope import (
+from raytx.actors.runtime.databases.web.envelope import (
     EndpointError,
     Reference,
     WebEndpoint,
@@ -21,7 +21,7 @@ from raytx.actors.runtime.web_services.envelope import (
     WebRequest,
     WrongSecretError,
 )
-from raytx.actors.runtime.web_services.probe import Probe
+from raytx.actors.runtime.databases.web.probe import Probe
 from raytx.editions.hazards import Hazard
 from raytx.orchestrator.rpc.http_connections import Signer
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from pathlib import PurePath
 from typing import Final
 
-from raytx.actors.runtime.web_services.envelope import EFFECTS, WebEffect, WebReply
+from raytx.actors.runtime.databases.web.envelope import EFFECTS, WebEffect, WebReply
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.values.redaction import redact
 

@@ -13,13 +13,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
-from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.core import DatabaseCore
+from raytx.actors.runtime.databases.adapters.dropped_writes import dropped_writes
 from raytx.actors.runtime.databases.dialect import POSTGRES
-from raytx.actors.runtime.databases.lane import Shared
+from raytx.actors.runtime.databases.lanes.lane import Shared
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.actors.runtime.queries.query import NoRequest
 from raytx.actors.runtime.service_kinds import queries_of
-from raytx.actors.runtime.sql.dropped_writes import dropped_writes
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process
 from raytx.editions.hazards import NO_EDITION, HazardRules
 from raytx.lending.loan import Loan

@@ -7,11 +7,11 @@ from collections import defaultdict
 from functools import partial
 from typing import Any
 
-from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.core import CONSTRAINT_ATTEMPTS, DatabaseCore
-from raytx.actors.runtime.databases.lane import DatabaseLane, Shared
-from raytx.actors.runtime.databases.sweeper import Sweeper
+from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.core import CONSTRAINT_ATTEMPTS, DatabaseCore
+from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
+from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import ErrorCode

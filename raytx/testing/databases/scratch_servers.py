@@ -4,8 +4,11 @@ import inspect
 from contextlib import suppress
 from typing import Any, Final
 
+from raytx.actors.runtime.databases.adapters.sql_methods import (
+    class_of_connection,
+    methods_with_connection,
+)
 from raytx.actors.runtime.databases.dialect import MYSQL, POSTGRES, name_in_options
-from raytx.actors.runtime.sql.sql_methods import class_of_connection, methods_with_connection
 from raytx.orchestrator.errors import DefiniteError, config_error
 
 _OF_DRIVER: Final = {"psycopg": POSTGRES, "pymysql": MYSQL}

@@ -10,11 +10,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raytx.actors.runtime.databases.core import DatabaseCore
-from raytx.actors.runtime.databases.lane import Shared
+from raytx.actors.runtime.databases.lanes.lane import Shared
 from raytx.actors.runtime.databases.postgres.connection import literal
-from raytx.actors.runtime.web_services.addresses import ignored_variables
-from raytx.actors.runtime.web_services.envelope import (
+from raytx.actors.runtime.databases.protocol.core import DatabaseCore
+from raytx.actors.runtime.databases.web.addresses import ignored_variables
+from raytx.actors.runtime.databases.web.envelope import (
     Replies,
     WebEndpoint,
     WebEnvelope,
@@ -22,8 +22,8 @@ from raytx.actors.runtime.web_services.envelope import (
     WebReply,
     WebRequest,
 )
-from raytx.actors.runtime.web_services.probe import Probe
-from raytx.actors.runtime.web_services.setup_check import mistakes_of
+from raytx.actors.runtime.databases.web.probe import Probe
+from raytx.actors.runtime.databases.web.setup_check import mistakes_of
 from raytx.editions.hazards import NO_EDITION, HazardRules
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.errors import config_error

@@ -13,7 +13,7 @@ import pytest
 from pydantic import SecretStr
 
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.ledger import RowState
+from raytx.actors.runtime.steps.ledger import RowState
 from raytx.actors.runtime.stored_state.store import Store, row_of
 from raytx.actors.runtime.under_test.local import LocalService
 from raytx.actors.shop import app

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raytx.actors.runtime.databases.jobs import Vote
+from raytx.actors.runtime.databases.protocol.jobs import Vote
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import BUILT_IN
 from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raytx.actors.runtime.databases.jobs import Blocker, Vote
+from raytx.actors.runtime.databases.protocol.jobs import Blocker, Vote
 from raytx.orchestrator.wire.messages import A_WORKER
 from raytx.testing.simulation.checks.guarantees import Guarantee
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster

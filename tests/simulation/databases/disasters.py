@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sized
 from functools import partial
 
-from raytx.actors.runtime.databases.jobs import Vote
+from raytx.actors.runtime.databases.protocol.jobs import Vote
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.stores.database_model import Moment
 from simulation.databases.server import Contents

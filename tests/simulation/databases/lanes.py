@@ -7,13 +7,13 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from raytx.actors.runtime.batches.work import UNASKED
-from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.attributes import isolation_of
-from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Vote
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.jobs import Answer, Failure, FailureCause, Vote
 from raytx.actors.runtime.handlers.invocation import encode_result, read_request
 from raytx.actors.runtime.handlers.operation import Operation, Refused
-from raytx.actors.runtime.stored_state.store import Retention
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import UNASKED
 from raytx.actors.runtime.under_test.fault_injection import SIMULATED_FAILURE
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.rpc.transport import service_of_worker

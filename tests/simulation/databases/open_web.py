@@ -6,8 +6,8 @@ From its first step until its seal, a transaction occupies one of two workers. T
 
 from functools import partial
 
-from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.jobs import FailureCause
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.jobs import FailureCause
 from raytx.orchestrator.wire.messages import A_WORKER
 from simulation.databases.lanes import LOST, SimulatedDatabase
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raytx.actors.runtime.databases.jobs import Receipt
+from raytx.actors.runtime.databases.protocol.jobs import Receipt
 from raytx.actors.runtime.under_test.fault_injection import SIMULATED_FAILURE
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.log_tables import LogContents

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from typing import NamedTuple
 
-from raytx.actors.runtime.databases.jobs import Blocker, Receipt, Vote, Waits
+from raytx.actors.runtime.databases.protocol.jobs import Blocker, Receipt, Vote, Waits
 from raytx.orchestrator.wire.messages import Command
 
 # In PostgreSQL, a newcomer gets a free row ahead of its waiters only by winning a race.

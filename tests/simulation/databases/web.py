@@ -10,13 +10,17 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Receipt, Vote
-from raytx.actors.runtime.handlers.invocation import read_request
-from raytx.actors.runtime.under_test.fault_injection import SIMULATED_FAILURE
-from raytx.actors.runtime.web_services import outcomes
-from raytx.actors.runtime.web_services.early_vote import EarlyVote, EarlyWrite
-from raytx.actors.runtime.web_services.envelope import (
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.jobs import (
+    Answer,
+    Failure,
+    FailureCause,
+    Receipt,
+    Vote,
+)
+from raytx.actors.runtime.databases.web import outcomes
+from raytx.actors.runtime.databases.web.early_vote import EarlyVote, EarlyWrite
+from raytx.actors.runtime.databases.web.envelope import (
     EndpointError,
     NoAnswerError,
     NoMiddlewareError,
@@ -27,6 +31,8 @@ from raytx.actors.runtime.web_services.envelope import (
     WebRequest,
     WebResponse,
 )
+from raytx.actors.runtime.handlers.invocation import read_request
+from raytx.actors.runtime.under_test.fault_injection import SIMULATED_FAILURE
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.testing.simulation.exploration.situations import Situation
 from simulation.databases.lanes import DELAYS_MS, LOST, Done, SimulatedDatabase

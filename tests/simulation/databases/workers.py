@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.jobs import Vote
-from raytx.actors.runtime.databases.worker_actor import DatabaseWorker, WorkerSpec
-from raytx.actors.runtime.databases.worker_messages import MESSAGES, Assignment
+from raytx.actors.runtime.databases.lanes.worker_messages import MESSAGES, Assignment
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.jobs import Vote
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.process import ServiceProcess
+from raytx.actors.runtime.worker_actor import DatabaseWorker, WorkerSpec
 from raytx.orchestrator.application.participant import Participant, ParticipantSpec
 from raytx.orchestrator.rpc.transport import service_actor, service_of_worker
 from raytx.testing.simulation.checks.guarantees import Guarantee

@@ -5,9 +5,10 @@ from typing import Any
 import pytest
 
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.stored_state.state import BatchState, OperationState
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.handler_state.state import BatchState, OperationState
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import Work
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import NotYet, Refused, Service, State
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import Participant

@@ -17,7 +17,7 @@ from benchmarks.stores import BaselineStores
 from benchmarks.systems import rivals
 from benchmarks.systems.raytx import last_prepared, served_again
 from benchmarks.systems.rivals import AsyncPort, ThreadedPort
-from raytx.actors.runtime.batches.ledger import Row, RowState
+from raytx.actors.runtime.steps.ledger import Row, RowState
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.client.handle import Handle, Outcome, OutcomeKind
 from raytx.loadgen.clients.cpu_usage import Usage

@@ -3,7 +3,7 @@
 import msgspec
 
 from manual import block_with
-from raytx.actors.runtime.web_services.envelope import WebEnvelope, WebOutcome, WebReply
+from raytx.actors.runtime.databases.web.envelope import WebEnvelope, WebOutcome, WebReply
 from raytx_web.envelope import parse
 from raytx_web.references import resolved
 

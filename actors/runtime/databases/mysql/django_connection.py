@@ -12,14 +12,14 @@ from django.db.backends.utils import typecast_time
 from django.db.transaction import atomic
 from pymysql.constants import FIELD_TYPE
 
-from raytx.actors.runtime.databases.dialect import Handler
-from raytx.actors.runtime.databases.django_adapter import (
+from raytx.actors.runtime.databases.adapters.django_adapter import (
     CLOSES_IN_BLOCK,
     CallbackBlock,
     checked_call,
     refuse_after_return,
     without_other_aliases,
 )
+from raytx.actors.runtime.databases.dialect import Handler
 from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
 from raytx.actors.runtime.databases.mysql.options import driver_options
 from raytx.lending.orms.django_caches import without_query_cache

@@ -8,10 +8,10 @@ import psycopg
 from psycopg.pq import TransactionStatus
 from pymysql.constants import COMMAND
 
-from raytx.actors.runtime.databases.connections import IDLE_MS_MAX
 from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
 from raytx.actors.runtime.databases.mysql.errors import as_psycopg
 from raytx.actors.runtime.databases.mysql.options import NOT_MARIADB, driver_options
+from raytx.actors.runtime.databases.port import IDLE_MS_MAX
 from raytx.lending.drivers.driver_errors import ReadOnlySessionError
 from raytx.lending.link import Link
 

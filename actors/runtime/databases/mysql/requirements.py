@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import psycopg
 
+from raytx.actors.runtime.databases.adapters.sql_methods import is_async
 from raytx.actors.runtime.databases.attributes import ignored_attributes, isolation_of
 from raytx.actors.runtime.databases.connector import handlers_of, has_engine
 from raytx.actors.runtime.databases.dialect import DatabaseServer, name_of
@@ -16,7 +17,6 @@ from raytx.actors.runtime.databases.mysql.connection import (
     MysqlConnection,
 )
 from raytx.actors.runtime.databases.mysql.link import MysqlLink
-from raytx.actors.runtime.sql.sql_methods import is_async
 from raytx.lending.drivers.driver_errors import may_pass
 from raytx.orchestrator.errors import config_error
 

@@ -9,8 +9,8 @@ from sqlalchemy.exc import InvalidRequestError
 
 from raytx.actors.runtime.databases.dialect import Handler
 from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
+from raytx.actors.runtime.databases.postgres.sqlalchemy_adapter import load_objects
 from raytx.actors.runtime.handlers.operation import Refused
-from raytx.actors.runtime.sql.sqlalchemy_adapter import load_objects
 
 _SECOND: Final = "on MySQL, a step has only one connection: pass `db` to this code"
 _ENDED: Final = (

@@ -7,9 +7,9 @@ from typing import Any
 
 import psycopg
 
+from raytx.actors.runtime.databases.adapters.lender import lender_of
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.dialect import DatabaseServer, Handler
-from raytx.actors.runtime.databases.lender import lender_of
 from raytx.actors.runtime.databases.postgres.connection import LIBPQ_OPTIONS, DatabaseConnection
 from raytx.actors.runtime.databases.postgres.connection import options_of as options_of
 from raytx.actors.runtime.databases.postgres.engines import link_opener
@@ -54,7 +54,7 @@ def with_sqlalchemy(kind: type | None, db: Any, handler: Handler) -> Any:
         return handler(db)
     from sqlalchemy.orm import Session
 
-    from raytx.actors.runtime.sql.sqlalchemy_adapter import call_with
+    from raytx.actors.runtime.databases.postgres.sqlalchemy_adapter import call_with
 
     return call_with(kind or Session, db, handler)
 

@@ -11,7 +11,7 @@ from typing import Any, SupportsIndex
 from psycopg import IntegrityError
 from psycopg.pq import TransactionStatus
 
-from raytx.actors.runtime.databases.django_adapter import CLOSES_IN_BLOCK
+from raytx.actors.runtime.databases.adapters.django_adapter import CLOSES_IN_BLOCK
 from raytx.lending.lender import KeyChecks
 from raytx.lending.loan import Loan
 from raytx.lending.savepoints.app_savepoints import Borrower

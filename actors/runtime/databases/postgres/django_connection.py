@@ -17,14 +17,14 @@ from django.db.backends.signals import connection_created
 from django.db.transaction import TransactionManagementError, atomic
 from psycopg.adapt import AdaptersMap
 
-from raytx.actors.runtime.databases.dialect import Handler
-from raytx.actors.runtime.databases.django_adapter import (
+from raytx.actors.runtime.databases.adapters.django_adapter import (
     CAUGHT,
     CallbackBlock,
     checked_call,
     refuse_after_return,
     without_other_aliases,
 )
+from raytx.actors.runtime.databases.dialect import Handler
 from raytx.actors.runtime.databases.postgres.connection import LIBPQ_OPTIONS
 from raytx.actors.runtime.databases.postgres.django_blocks import OutermostBlocks
 from raytx.actors.runtime.databases.postgres.plain_connection import watched

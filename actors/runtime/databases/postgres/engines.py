@@ -15,13 +15,13 @@ from typing import Any, Final
 
 import psycopg
 
+from raytx.actors.runtime.databases.adapters.handler_loop import handler_loop
+from raytx.actors.runtime.databases.adapters.sql_methods import check_sqlalchemy, is_async
 from raytx.actors.runtime.databases.attributes import value_of
 from raytx.actors.runtime.databases.connector import Connector, handlers_of, has_engine, has_url
 from raytx.actors.runtime.databases.dialect import name_of
-from raytx.actors.runtime.databases.handler_loop import handler_loop
 from raytx.actors.runtime.databases.postgres.connection import link_to, options_of_parts
 from raytx.actors.runtime.handlers.binding import definition_error
-from raytx.actors.runtime.sql.sql_methods import check_sqlalchemy, is_async
 from raytx.lending.drivers.driver_errors import ReadOnlySessionError
 from raytx.lending.link import Link
 from raytx.orchestrator.app_code.user_code import describe_failure, location_of
@@ -149,7 +149,7 @@ def _check_handlers(service: Any, engine: Any) -> None:
 
 
 def _opener(engine: Any, *, is_named: bool) -> Callable[[], Link]:
-    from raytx.actors.runtime.sql.sqlalchemy_adapter import install_hooks
+    from raytx.actors.runtime.databases.postgres.sqlalchemy_adapter import install_hooks
     from raytx.lending.engine_links import open_engine_link
 
     install_hooks()

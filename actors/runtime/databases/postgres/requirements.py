@@ -10,9 +10,9 @@ from psycopg.conninfo import make_conninfo
 
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.dialect import name_of
-from raytx.actors.runtime.databases.jobs import without_votes
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
 from raytx.actors.runtime.databases.postgres.engines import link_opener
+from raytx.actors.runtime.databases.protocol.jobs import without_votes
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.postgres.connection import describe, may_pass
 

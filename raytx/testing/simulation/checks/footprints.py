@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from raytx.actors.runtime.locking.locks import KeyRange, covers
+from raytx.actors.runtime.steps.locks import KeyRange, covers
 
 
 @dataclass(slots=True)

@@ -9,7 +9,7 @@ from functools import partial
 from itertools import chain
 from typing import Any, NamedTuple
 
-from raytx.actors.runtime.stored_state.state import BatchState, QueryState, encode_value
+from raytx.actors.runtime.handler_state.state import BatchState, QueryState, encode_value
 from raytx.checkers import list_append
 from raytx.checkers.list_append import Observed, Operations, Read
 from raytx.checkers.serial_replay import QueryAnswer, TakenSnapshot, replay_serially

@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from enum import StrEnum
 from math import inf
 
-from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.locking import locks
-from raytx.actors.runtime.stored_state.quantities import AMOUNT_MAX
-from raytx.actors.runtime.stored_state.state import decode_value
+from raytx.actors.runtime.handler_state.quantities import AMOUNT_MAX
+from raytx.actors.runtime.handler_state.state import decode_value
+from raytx.actors.runtime.steps import locks
+from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.wire.ids import begin_order
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from raytx.actors.runtime.locking.locks import Entry
+from raytx.actors.runtime.steps.locks import Entry
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.wire.messages import Command, Kind
 

@@ -16,13 +16,13 @@ from operator import attrgetter
 from typing import Any
 
 from raytx.actors.runtime.batches.batch import BatchRunner, Runs
-from raytx.actors.runtime.batches.ledger import Key
 from raytx.actors.runtime.batches.service_batch import ServiceBatch
-from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.locking.changes import steps_of
-from raytx.actors.runtime.locking.locks import ALL_KEYS, Entry, KeyRange, LockTable, Writes, covers
-from raytx.actors.runtime.stored_state.quantities import TooLittle, with_lock
-from raytx.actors.runtime.stored_state.state import State
+from raytx.actors.runtime.handler_state.quantities import TooLittle, with_lock
+from raytx.actors.runtime.handler_state.state import State
+from raytx.actors.runtime.steps.changes import steps_of
+from raytx.actors.runtime.steps.ledger import Key
+from raytx.actors.runtime.steps.locks import ALL_KEYS, Entry, KeyRange, LockTable, Writes, covers
+from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import ALL_ROWS, key_range

@@ -7,10 +7,12 @@ from contextlib import contextmanager
 from math import inf
 from types import ModuleType
 
-from raytx.actors.runtime.batches import in_doubt, inquirer, unsynced
-from raytx.actors.runtime.locking import claims, locks, runner
+from raytx.actors.runtime.batches import in_doubt, unsynced
+from raytx.actors.runtime.inquiries import inquirer
+from raytx.actors.runtime.locking import claims
 from raytx.actors.runtime.migrations import migrator
 from raytx.actors.runtime.queries import query_server, views
+from raytx.actors.runtime.steps import locks
 from raytx.actors.runtime.stored_state import store
 from raytx.orchestrator.core import coordinator
 from raytx.orchestrator.core.commit import finishing
@@ -87,7 +89,7 @@ _OTHER_LIMITS = (
     ("in_doubt.ASK_AGAIN_MS_MAX", in_doubt, "ASK_AGAIN_MS_MAX", 2_000),
     ("migrator.HOLDERS_PER_CALL", migrator, "HOLDERS_PER_CALL", 1),
     ("claims.LONG_WAIT_MS", claims, "LONG_WAIT_MS", 5),
-    ("runner.SLICE_MS", runner, "SLICE_MS", 1),
+    ("runner.SLICE_MS", locks, "SLICE_MS", 1),
     ("store.KEYS_PAGE", store, "KEYS_PAGE", 2),
     ("store.READ_AHEAD_MAX", store, "READ_AHEAD_MAX", 1),
     ("store.READ_TRANSACTIONS_MAX", store, "READ_TRANSACTIONS_MAX", 1),

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator
 
-from raytx.actors.runtime.locking.locks import Entry, LockTable
+from raytx.actors.runtime.steps.locks import Entry, LockTable
 from raytx.actors.runtime.stored_state.store import decode_lock
 from raytx.orchestrator.core.flows.parts import StepIdentity
 from raytx.orchestrator.errors import ErrorCode

@@ -15,15 +15,16 @@ from zlib import crc32
 from pydantic import BaseModel
 
 from raytx.actors.runtime.actor import ServiceActor
-from raytx.actors.runtime.batches import inquirer
+from raytx.actors.runtime.handler_state.state import State
 from raytx.actors.runtime.handlers.operation import Call, NotYet, Operation, Refused
+from raytx.actors.runtime.inquiries import inquirer
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.providers.async_calls import CallsOnSameLoop, CallThread
-from raytx.actors.runtime.providers.outside_calls import REPORT_AFTER_MS, RunningCall
+from raytx.actors.runtime.providers.outside_calls import RunningCall
 from raytx.actors.runtime.providers.provider import requested_delay
 from raytx.actors.runtime.providers.rate_limits import RateLimit, RateLimited
 from raytx.actors.runtime.service_kinds import operations_of
-from raytx.actors.runtime.stored_state.state import State
+from raytx.actors.runtime.steps.work import REPORT_AFTER_MS
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.runtime.subflows.operation import SubflowOperation
 from raytx.actors.runtime.under_test.fault_injection import REFUSED_BY_TEST, SIMULATED_FAILURE

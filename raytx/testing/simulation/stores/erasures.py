@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 
-from raytx.actors.runtime.locking.locks import LockRow, LockTable
+from raytx.actors.runtime.steps.locks import LockRow, LockTable
 from raytx.orchestrator.application.participant import LedgerReader, LedgerRow
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.erasure import ERASED_TEXT, erased

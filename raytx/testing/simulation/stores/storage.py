@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from raytx.actors.runtime.stored_state.state import decode_value
+from raytx.actors.runtime.handler_state.state import decode_value
 from raytx.actors.runtime.stored_state.store_reader import SnapshotState
 from raytx.admin.audit.auditor import audit_snapshots
 from raytx.orchestrator.application.app import App

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.stored_state.store import Retention, Store, value_crc
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.stored_state.store import Store, value_crc
 from raytx.actors.shop import app
 from raytx.admin.audit.auditor import AuditReport, audit
 from raytx.admin.timeline.history import timeline

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from polling import async_until
 from raytx.actors.runtime import actor as actor_module
-from raytx.actors.runtime.batches import inquirer
+from raytx.actors.runtime.inquiries import inquirer
 from raytx.actors.runtime.queries import query_server, views
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import ErrorCode

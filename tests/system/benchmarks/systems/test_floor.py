@@ -21,9 +21,9 @@ from benchmarks.systems import floor as history_module
 from benchmarks.systems.floor import OrderWriter, write_history
 from benchmarks.systems.rivals import Money, Outbox, Parcels, Stock
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.ledger import Row
-from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.stored_state.store import Retention, Store, row_of, value_crc
+from raytx.actors.runtime.steps.ledger import Retention, Row
+from raytx.actors.runtime.steps.work import Work
+from raytx.actors.runtime.stored_state.store import Store, row_of, value_crc
 from raytx.admin.audit.auditor import audit
 from raytx.loadgen.workloads.workload import ShopWorkload
 from raytx.orchestrator.application.app import load_app

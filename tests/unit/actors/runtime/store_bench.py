@@ -2,7 +2,7 @@
 
 import pytest
 
-from raytx.actors.runtime.batches.ledger import prepared
+from raytx.actors.runtime.steps.ledger import prepared
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.storage.sqlite.schema import create_store

@@ -7,7 +7,7 @@ import pytest
 from raytx import App, InvariantViolation
 from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.stored_state.store import Retention
+from raytx.actors.runtime.steps.ledger import Retention
 from raytx.orchestrator.application.participant import ParticipantSpec
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.rpc.transport import RemoteOwners

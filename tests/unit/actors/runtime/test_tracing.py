@@ -10,8 +10,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from pydantic import BaseModel
 
 from raytx import FaultSettings
-from raytx.actors.runtime.batches.work import Handled, Work
 from raytx.actors.runtime.handlers.binding import bind_operations
+from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.tracing import ServiceSpans, open_service_spans
 from raytx.actors.runtime.under_test.fault_injection import FaultyService
 from raytx.actors.shop import app

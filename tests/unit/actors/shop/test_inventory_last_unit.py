@@ -7,9 +7,9 @@ from collections.abc import Callable
 from pydantic import BaseModel
 
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.ledger import RowState
-from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.stored_state.store import Retention, Store, row_of
+from raytx.actors.runtime.steps.ledger import Retention, RowState
+from raytx.actors.runtime.steps.work import Work
+from raytx.actors.runtime.stored_state.store import Store, row_of
 from raytx.actors.service import Refused, Service, State
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.storage.memory.journal import Journal

@@ -8,9 +8,9 @@ import pytest
 from pydantic import BaseModel
 
 from raytx import Call, Service
-from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop
 from raytx.actors.runtime.providers.provider import Provider
+from raytx.actors.runtime.steps.work import Work
 from raytx.admin.health.abort_kinds import abort_kind
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.definitions.saga import encode_plain

@@ -10,10 +10,11 @@ from pydantic import BaseModel
 from conformance.engines import MemoryEngine
 from raytx import Abort, Flow, NotYet, Saga, Step, Tx
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.work import Work
+from raytx.actors.runtime.handler_state.state import QueryState, State
 from raytx.actors.runtime.locking.runner import SerializableRunner
-from raytx.actors.runtime.stored_state.state import QueryState, State
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import Work
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import Service
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo

@@ -11,9 +11,10 @@ import pytest
 from pydantic import BaseModel, SecretBytes, SecretStr, ValidationError
 
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.stored_state.state import BatchState, OperationState
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.handler_state.state import BatchState, OperationState
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import Work
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import Service, State
 from raytx.admin.timeline.steps import shown_value
 from raytx.orchestrator.definitions.saga import Saga, decode_plain, encode_plain

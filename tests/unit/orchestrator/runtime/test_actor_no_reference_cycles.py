@@ -15,9 +15,10 @@ from pathlib import Path
 import msgspec
 
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.providers.async_calls import CallThread
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import Work
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.shop import payment
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.definitions.settings import Settings

@@ -6,8 +6,8 @@ import itertools
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raytx.actors.runtime.batches.ledger import Row, RowState, finished, prepared
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention, Row, RowState, finished, prepared
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot

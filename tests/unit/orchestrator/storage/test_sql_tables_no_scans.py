@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Literal
 
 import pytest
 
-from raytx.actors.runtime.batches.ledger import Row, RowState
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention, Row, RowState
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.storage.sqlite.disk import RealFiles
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot

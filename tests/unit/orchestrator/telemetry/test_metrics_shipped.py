@@ -11,7 +11,7 @@ import pytest
 import yaml
 
 from raytx.actors.runtime import metrics as meter
-from raytx.actors.runtime.databases import worker_actor
+from raytx.actors.runtime import worker_actor
 from raytx.cli.status import ALERTS, GRAFANA, shipped
 from raytx.orchestrator.shard import metrics as shard_meter
 from raytx.orchestrator.telemetry import metrics as figures

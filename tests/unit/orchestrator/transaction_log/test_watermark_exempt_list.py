@@ -10,10 +10,11 @@ from pydantic import BaseModel
 
 from raytx import Call, Service, State
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.handlers.quarantine import CrashMarks, MarkSlot, Quarantine
 from raytx.actors.runtime.handlers.suspects import Mark
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import Work
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.tables import PURGE_ROWS_MAX
 from raytx.orchestrator.storage.tables import StoreFullError

@@ -9,11 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 from raytx.actors.runtime.batches.batch import run_batch
-from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.handlers import invocation
-from raytx.actors.runtime.locking.changes import decided_writes
-from raytx.actors.runtime.locking.locks import CHAIN_MAX
-from raytx.actors.runtime.locking.runner import SLICE_MS
+from raytx.actors.runtime.steps.changes import decided_writes
+from raytx.actors.runtime.steps.locks import CHAIN_MAX, SLICE_MS
+from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.wire.messages import Caution, Committing, Status, first_execution
 from unit.actors.runtime.locking.locking_rig import chained, rig_with

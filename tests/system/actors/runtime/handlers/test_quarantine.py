@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from child_processes import ChildProcess
 from raytx.actors.runtime.handlers.quarantine import CrashMarks, MarkSlot, Quarantine
 from raytx.actors.runtime.handlers.suspects import CRASHES_MAX, Mark
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.memory.journal import Journal

@@ -19,13 +19,13 @@ from pydantic import BaseModel
 from polling import WAIT_S
 from raytx import HttpService
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.ledger import RowState
-from raytx.actors.runtime.batches.work import Handled, Work
 from raytx.actors.runtime.handlers import invocation
 from raytx.actors.runtime.handlers.invocation import RefusedRequest
 from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop, CallThread
 from raytx.actors.runtime.providers.provider import Provider, is_unreachable
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention, RowState
+from raytx.actors.runtime.steps.work import Handled, Work
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import Call, NotYet, Refused, Service, State
 from raytx.deploy.in_process.external_calls import AppLoopThread
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raytx.actors.runtime.batches.batch import BatchRunner, run_batch
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables

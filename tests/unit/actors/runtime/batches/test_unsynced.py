@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 
 from conformance.engines import MemoryEngine, SqliteEngine
+from raytx.actors.runtime.batches.erasure import erase
 from raytx.actors.runtime.batches.unsynced import UNSYNCED_MESSAGES_MAX, commits_to_redo
-from raytx.actors.runtime.stored_state.erasure import erase
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.wire.erasure import EraseRequest

@@ -1,10 +1,10 @@
 """The core and the sweeper of a `DatabaseService`, whose jobs a test answers by hand."""
 
-from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.core import DatabaseCore
-from raytx.actors.runtime.databases.sweeper import Sweeper
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.core import DatabaseCore
+from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
 from raytx.actors.runtime.handlers.suspects import Suspects
+from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.messages import SEAL, Command, Kind
 

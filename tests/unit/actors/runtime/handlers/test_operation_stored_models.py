@@ -37,8 +37,9 @@ from pydantic import (
 from pydantic.alias_generators import to_camel, to_pascal
 
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import Work
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import Service, State
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.saga import Saga, Step

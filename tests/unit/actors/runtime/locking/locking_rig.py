@@ -9,10 +9,11 @@ from msgspec.structs import replace
 
 from conformance.engines import MemoryEngine
 from raytx.actors.runtime.batches.batch import run_batch
-from raytx.actors.runtime.batches.work import Work
+from raytx.actors.runtime.handler_state.state import QueryState
 from raytx.actors.runtime.locking.runner import SerializableRunner
-from raytx.actors.runtime.stored_state.state import QueryState
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import Work
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.wire.messages import Caution, Reply
 from unit.actors.scripted_services import NOW_MS, Vault, brief, commit, prepare, txn
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raytx.actors.runtime.locking.claims import LONG_WAIT_MS, SETBACKS_MIN, Claims
-from raytx.actors.runtime.locking.escrow import NO_STAKE
-from raytx.actors.runtime.locking.locks import Blocker, Entry, LockSet, LockTable
+from raytx.actors.runtime.steps.escrow import NO_STAKE
+from raytx.actors.runtime.steps.locks import Blocker, Entry, LockSet, LockTable
 from raytx.orchestrator.wire.messages import Caution
 
 

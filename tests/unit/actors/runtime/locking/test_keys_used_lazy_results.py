@@ -11,9 +11,10 @@ from pydantic import BaseModel, field_serializer, model_validator
 from conformance.engines import MemoryEngine
 from raytx import SerializableService, State
 from raytx.actors.runtime.batches.batch import run_batch
-from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.locking.runner import SerializableRunner
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import Work
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.wire.messages import Reply, Status
 from unit.actors.scripted_services import (
     NOW_MS,

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from conformance.engines import SqliteEngine
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.migrations.migrator import _decisions
-from raytx.actors.runtime.stored_state.store import Retention
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.under_test.fault_injection import FaultyService
 from raytx.actors.service import NotYet, Refused
 from raytx.orchestrator.definitions.settings import FaultSettings

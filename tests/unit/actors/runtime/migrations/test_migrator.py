@@ -9,10 +9,11 @@ import pytest
 
 from conformance.engines import SqliteEngine
 from raytx.actors.runtime.batches.batch import run_batch
-from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.migrations.migrator import Migrator
 from raytx.actors.runtime.service_kinds import runner_of
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import Work
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.storage.tables import STATE_MIGRATIONS
 from raytx.orchestrator.storage.writer_thread import Writer
 from unit.actors.scripted_services import NOW_MS, Stack, Vault, prepare

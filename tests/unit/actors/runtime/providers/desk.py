@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from pydantic import BaseModel
 
 from raytx import Call, NotYet, RateLimit, Service
-from raytx.actors.runtime.batches.work import Handled, Work
 from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop
 from raytx.actors.runtime.providers.provider import Provider
+from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.definitions.saga import encode_plain

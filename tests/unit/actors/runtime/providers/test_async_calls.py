@@ -7,10 +7,10 @@ import asyncio
 import pytest
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batches.work import UNASKED, Handled, Work
 from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop
-from raytx.actors.runtime.providers.outside_calls import REPORT_AFTER_MS, OutsideCalls
+from raytx.actors.runtime.providers.outside_calls import OutsideCalls
 from raytx.actors.runtime.providers.provider import Provider
+from raytx.actors.runtime.steps.work import REPORT_AFTER_MS, UNASKED, Handled, Work
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Service, State
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy

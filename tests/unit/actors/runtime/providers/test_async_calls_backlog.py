@@ -7,9 +7,9 @@ import asyncio
 import pytest
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop
 from raytx.actors.runtime.providers.provider import Provider
+from raytx.actors.runtime.steps.work import Work
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Call, Service
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from raytx import NotYet, RateLimit, RateLimited
-from raytx.actors.runtime.batches.work import Handled, Work
 from raytx.actors.runtime.providers.turns import Claim, Group, Slots, Turns
+from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.wire.messages import Command, Kind
 from unit.actors.runtime.providers.desk import EMPTY, SLOTS, Desk, HttpStatusError, Void, taking

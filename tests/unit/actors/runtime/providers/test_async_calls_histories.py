@@ -12,11 +12,11 @@ from pydantic import BaseModel, FutureDatetime
 
 from polling import WAIT_S
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.ledger import RowState
-from raytx.actors.runtime.batches.work import Handled, Work
 from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop
 from raytx.actors.runtime.providers.provider import Provider
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention, RowState
+from raytx.actors.runtime.steps.work import Handled, Work
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import Service, State
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.definitions.saga import encode_plain

@@ -7,9 +7,9 @@ import sqlite3
 import msgspec
 import pytest
 
-from raytx.actors.runtime.batches.ledger import RowState, finished, tombstone
-from raytx.actors.runtime.stored_state.cache import LruCache, RecentIds
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.handler_state.cache import LruCache, RecentIds
+from raytx.actors.runtime.steps.ledger import Retention, RowState, finished, tombstone
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.application.participant import ServiceAudit, StepState
 from raytx.orchestrator.errors import DefiniteError

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from raytx import Abort, StepError, StepFailed
-from raytx.actors.runtime.stored_state.quantities import AMOUNT_MAX
+from raytx.actors.runtime.handler_state.quantities import AMOUNT_MAX
 from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.limits import LOCK_MS_MAX

@@ -13,10 +13,10 @@ import pytest
 from pydantic import BaseModel, ConfigDict, StrictInt
 
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.batches.ledger import RowState
-from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.handlers.operation import NotYet, Refused
-from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.steps.ledger import Retention, RowState
+from raytx.actors.runtime.steps.work import Work
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.service import Service, State
 from raytx.cli.submit import Submission, read_submissions
 from raytx.orchestrator.application.app import App

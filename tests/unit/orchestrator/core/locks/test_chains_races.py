@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from raytx import App, Flow, StepError, Tx
-from raytx.actors.runtime.batches.ledger import answer
+from raytx.actors.runtime.steps.ledger import answer
 from raytx.deploy.check.app_definitions import definitions_of, version_key
 from raytx.deploy.check.replay_check import NextRequests, Replay
 from raytx.orchestrator.core.effects import ReplyTo

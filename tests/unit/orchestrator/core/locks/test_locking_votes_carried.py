@@ -7,7 +7,7 @@ import pytest
 
 from raytx import Flow, StepError, Tx
 from raytx.actors.runtime.batches.batch import run_batch
-from raytx.actors.runtime.stored_state.store import Retention
+from raytx.actors.runtime.steps.ledger import Retention
 from raytx.orchestrator.core.commit.inquiries import answer_unknown
 from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.core.policy.isolation import RESTARTS_BEFORE_STRICT

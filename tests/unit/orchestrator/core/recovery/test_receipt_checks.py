@@ -4,10 +4,10 @@ import pytest
 from psycopg import Connection
 
 from raytx import Abort, DatabaseService, Flow, StepError
-from raytx.actors.runtime.batches import ledger
-from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.core import DatabaseCore
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.core import DatabaseCore
+from raytx.actors.runtime.steps import ledger
+from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.core.recovery.receipt_checks import ANSWER_MS_MAX, RESEND_MS
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.ids import make_id

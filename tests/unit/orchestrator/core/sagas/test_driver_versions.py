@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from integration import versions_app
-from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.stored_state.store import Retention
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import Work
 from raytx.admin.audit.auditor import audit
 from raytx.admin.timeline.history import timeline
 from raytx.orchestrator.application.app import App

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from raytx.actors.runtime.batches.batch import BatchRunner, run_batch
-from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.stored_state.store import Retention
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.storage.sqlite.disk_failure import REFILL_EVERY_MS, is_full
 from raytx.orchestrator.storage.tables import StoreError, StoreFullError
 from raytx.orchestrator.wire.messages import Kind, Status

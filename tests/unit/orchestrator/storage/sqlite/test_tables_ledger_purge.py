@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from raytx.actors.runtime.batches.ledger import finished, tombstone
-from raytx.actors.runtime.stored_state.store import Retention
+from raytx.actors.runtime.steps.ledger import Retention, finished, tombstone
 from raytx.orchestrator.storage.sqlite.tables import PURGE_ROWS_MAX
 from raytx.orchestrator.wire.messages import Kind
 from unit.actors.runtime.store_bench import command, held, path, purging, put, store, txn  # noqa: F401 - fixtures

@@ -1,1 +1,0 @@
-"""Code that only the services of earlier releases need."""

@@ -1,0 +1,277 @@
+"""The Ray actor of a `DatabaseService`: connects its core to the shards and to its database.
+
+The service's store in the deployment has no ledger. It gives each of the service's processes a new
+epoch, and keeps the number of the latest receipt and the steps that may have caused crashes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from raytx.actors.runtime.actor import ServiceActor
+from raytx.actors.runtime.databases.lanes.pool import PoolOwner, WorkerPool
+from raytx.actors.runtime.databases.lanes.queries import QueryPool
+from raytx.actors.runtime.databases.protocol.core import DatabaseCore
+from raytx.actors.runtime.databases.protocol.jobs import Database, JobRunner
+from raytx.actors.runtime.databases.protocol.sweeper import SWEEP_MS, TICK_MS, Sweeper
+from raytx.actors.runtime.handlers.suspects import SUSPECTS, Suspects
+from raytx.actors.runtime.queries.query import Query
+from raytx.actors.runtime.service_kinds import queries_of
+from raytx.actors.runtime.steps.ledger import Key
+from raytx.actors.runtime.steps.work import Handled, Work
+from raytx.orchestrator.definitions.flow import frees_rows_in_outages
+from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.rpc.transport import worker_actors
+from raytx.orchestrator.storage.place import Loss, lost_period
+from raytx.orchestrator.storage.restores import RECEIPT_MARK
+from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
+from raytx.orchestrator.wire.identities import service_identity
+from raytx.orchestrator.wire.log_messages import RedoReply
+from raytx.orchestrator.wire.messages import (
+    CommandBatch,
+    Inquiry,
+    QueryBatch,
+    QueryReply,
+    Reply,
+    Status,
+    first_ticket,
+)
+from raytx.orchestrator.wire.runs import is_replica
+
+# A silent shard must not make the calls with inquiries pile up.
+INQUIRY_CALLS_MAX: Final = 64
+# How often to look whether an operator has closed the log's losses.
+LOSSES_READ_MS: Final = 5_000
+
+
+class DatabaseActor(ServiceActor):
+    _core: DatabaseCore
+    _sweeper: Sweeper
+    _lanes: Database
+    _database: JobRunner
+    _query_pool: QueryPool | None = None
+    _saved_mark = _inquiry_calls = 0
+
+    async def close(self) -> None:
+        await self.save_mark()
+        await super().close()
+
+    async def save_mark(self, _: bytes = b"") -> bytes:
+        """Store the latest receipt's number now, because the deployment is about to stop."""
+        if self._state == "serving":
+            await self._save_mark()
+        return b""
+
+    async def release_unsealed(self, _: bytes = b"") -> bytes:
+        """Roll back what a web service has prepared early; return a true value until it is done."""
+        if self._state != "serving" or not self._core.prepares_early:
+            return b""
+        self._call(self._core.stop)
+        if not all(map(self._core.is_live, self._core.by_lane.values())):
+            return b"1"
+        # The report must not list the votes that are gone. A running survey may still see them.
+        for _survey in range(2):
+            self._call(self._sweeper.sweep)
+            while self._sweeper.is_surveying:  # noqa: ASYNC110 - no event
+                await asyncio.sleep(TICK_MS / 10_000)
+        return b""
+
+    async def has_callbacks(self, _: bytes = b"") -> bytes:
+        """Return a true value if ending the service now might lose `on_commit` callbacks."""
+        if self._state != "serving":
+            return b""
+        if isinstance(self._database, WorkerPool) and not await self._database.refresh():
+            return b"1"
+        report = self._database.report()
+        return b"1" if report["committed" if self._core.outage else "callbacks"] else b""
+
+    async def _stand_by(self, data: str, run: str) -> None:
+        if is_replica(run):
+            from raytx.actors.runtime.databases.lanes import lane, threads  # noqa: F401, PLC0415 - now, instead of while callers wait
+        await super()._stand_by(data, run)
+
+    async def _recover(self, held: list[Key], redo: RedoReply) -> None:
+        """Look for votes and predecessors. The actor serves even if the database is down."""
+        await super()._recover(held, redo)
+        service: Any = self._service
+        tables = self._store.tables
+        self._saved_mark = mark = int(tables.meta(RECEIPT_MARK, 0))
+        ticket = first_ticket(tables.epoch)
+        self._core = DatabaseCore(
+            service.name,
+            service.connections_max,
+            ticket,
+            mark,
+            self._suspects(),
+            prepares_early=service.raytx_prepares_early,
+        )
+        # Apps from before editions may use a single connection to serve one flow at a time.
+        self._core.suspends_readers = service.connections_max > 1 or self._process.rules.has_edition
+        self._sweeper = Sweeper(self._core, frees_rows=frees_rows_in_outages(service))
+        self._has_result = asyncio.Event()
+        await self._learn_losses()
+        store = service_identity(redo.deployment, service.name)
+        self._database = self._lanes = self._process.open_database(
+            service, store, self._runner.operations, self._watchdog, self._failed
+        )
+        if (quarantine := self._runner.quarantine) is not None:
+            with suppress(OSError):
+                self._lanes.use_marks(quarantine.marks)
+        if names := worker_actors(service.name, self._spec.workers):
+            owner = PoolOwner(store, tables.epoch, self._process.new_id(), service.connections_max)
+            self._database = self._open_pool(names, owner)
+        self._spawn(self._sweep_regularly()).add_done_callback(lambda _: self._disconnect())
+        self._spawn(self._await_closing())
+        await self._has_result.wait()
+
+    def _suspects(self) -> Suspects:
+        """Take over the suspects of the service's own crashes. Those of workers join them."""
+
+        def save(value: bytes) -> None:
+            self._writer.run(partial(self._store.save_meta, SUSPECTS, value), lambda _: None)
+
+        suspects = self._runner.quarantine or Suspects(self._spec.name, self._spec.run, {}, save)
+        suspects.save = save
+        return suspects
+
+    def _open_pool(self, names: list[str], owner: PoolOwner) -> WorkerPool:
+        transport, refused = self._settings.transport, self._endpoint.refused
+        make_port = self._process.port_maker(self._deployment, transport, refused)
+        ports = {name: make_port(name, "work") for name in names}
+        return WorkerPool(self._lanes, ports, owner, self._spawn, self._process.stretched)
+
+    async def _learn_losses(self) -> None:
+        def read() -> list[Loss] | None:
+            with suppress(OSError, RaytxError):
+                return self._process.log_losses(self._spec)
+            return None
+
+        while (losses := await self._writer.result(read)) is None:  # noqa: ASYNC110 - no event
+            await asyncio.sleep(SWEEP_MS / 1_000)
+        self._sweeper.losses, self._core.lost = losses, lost_period(losses)
+
+    async def _await_closing(self) -> None:
+        while self._sweeper.losses:
+            await asyncio.sleep(LOSSES_READ_MS / 1_000)
+            await self._learn_losses()
+
+    def _disconnect(self) -> None:
+        self._database.close()
+        if self._query_pool is not None:
+            self._query_pool.close()
+
+    async def _answer(self, batch: QueryBatch) -> list[QueryReply]:
+        if batch.position is not None or (self._state != "serving" and not await self._serves()):
+            return await super()._answer(batch)
+        self._query_pool = self._query_pool or QueryPool(self._service, self._queries())
+        return await self._query_pool.answer(batch.queries)
+
+    def _queries(self) -> Mapping[str, Query]:
+        return queries_of(self._service, self._lanes)
+
+    def _locks_in_memory(self) -> dict[str, Any]:
+        if self._state != "serving":
+            return {}
+        self._core.now_ms = int(self._monotonic_s() * 1_000)
+        report = {"name": self._database.name, **self._sweeper.report(), **self._database.report()}
+        committed = self._core.votes.keys() & report.pop("committed")
+        report["prepared"] -= len(committed)
+        report["votes"] = [
+            vote
+            for vote in report["votes"]
+            if (vote["transaction"], vote["execution"]) not in committed
+        ]
+        return {"database": report}
+
+    def _metrics(self) -> dict[str, Any]:
+        self._meter.database = self._locks_in_memory().get("database")
+        return super()._metrics()
+
+    def _may_purge_by(self, batch: CommandBatch) -> bool:
+        return self._state == "serving" and bool(batch.commands)
+
+    def _enqueue(self, works: list[Work]) -> None:
+        self._active.set()
+        self._call(self._sweeper.handle, works)
+
+    async def _attend_waiting(self) -> None:
+        while True:
+            if not self._sweeper.needs_ticks:
+                self._active.clear()
+                await self._active.wait()
+            await asyncio.sleep(TICK_MS / 1_000)
+            self._call(self._core.free_lanes)
+            self._call(self._sweeper.tick)
+
+    async def _sweep_regularly(self) -> None:
+        saving, was_down = None, False
+        while True:
+            self._call(self._sweeper.sweep)
+            await asyncio.sleep(SWEEP_MS / 1_000)
+            if (is_down := bool(self._core.outage)) != was_down:
+                was_down = is_down
+                self._log_outage()
+            # The sweep must go on while the deployment's own storage is slow.
+            if self._core.mark > self._saved_mark and (saving is None or saving.done()):
+                saving = self._spawn(self._save_mark())
+
+    def _log_outage(self) -> None:
+        name, outage = self._spec.name, self._core.outage
+        if outage:
+            log_event("unreached", level="WARNING", service=name, message=outage)
+        else:
+            message = f"{self._database.name} answers again"
+            log_event("reached", level="WARNING", service=name, message=message)
+
+    async def _save_mark(self) -> None:
+        if (mark := self._core.mark) > self._saved_mark:
+            await self._writer.result(partial(self._store.save_meta, RECEIPT_MARK, b"%d" % mark))
+            self._saved_mark = mark
+
+    def _on_result(self, then: Callable[[Any], None], result: Any) -> None:
+        self._has_result.set()
+        self._call(then, result)
+
+    def _call(self, function: Callable[..., None], *arguments: Any) -> None:
+        """Call into the core, and carry out its effects."""
+        core = self._core
+        core.now_ms, core.retention = int(self._monotonic_s() * 1_000), self._retention
+        try:
+            function(*arguments)
+        except Exception as error:  # noqa: BLE001 - the core's memory may be inconsistent
+            self._exit(error)
+        jobs, replies, inquiries = core.take_effects()
+        for lane, job, then in jobs:
+            self._database.run(lane, job, partial(self._on_result, then))
+        if replies:
+            self._sweeper.note_sent(replies)
+            self._report(replies)
+        if inquiries and self._inquiry_calls < INQUIRY_CALLS_MAX:
+            self._inquiry_calls += 1
+            self._spawn(self._inquire(inquiries))
+
+    async def _inquire(self, inquiries: list[Inquiry]) -> None:
+        self._meter.inquiries += len(inquiries)
+        self._meter.wounds += sum(inquiry.wound for inquiry in inquiries)
+        self._obey(await self._owner.ask_holders(inquiries))
+        self._inquiry_calls -= 1
+
+    def _deliver(self, outcomes: list[Handled]) -> None:
+        by_peer: dict[str, list[Reply]] = {}
+        for outcome in outcomes:
+            reply = outcome.reply
+            assert reply is not None
+            self._meter.answers[reply.kind][reply.status] += 1
+            if reply.status is Status.VIOLATION:
+                self._log_reply("violation", "ERROR", reply, reply.kind.name)
+            elif debug_enabled():
+                self._log_reply("step", "DEBUG", reply, f"{reply.kind.name} {reply.status.name}")
+            by_peer.setdefault(outcome.work.peer, []).append(reply)
+        for peer, replies in by_peer.items():
+            self._server.put(
+                peer, replies if self._faults is None else self._faults.filter_replies(replies)
+            )

@@ -1,0 +1,529 @@
+"""Runs the jobs of one lane, and turns every error into a `Failure`."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextvars import copy_context
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, Protocol, TypeVar, cast
+
+import psycopg
+from psycopg.errors import InvalidSavepointSpecification
+from psycopg.pq import TransactionStatus
+
+from raytx.actors.runtime.databases.adapters.errors import is_nowait
+from raytx.actors.runtime.databases.attributes import ignored_attributes, isolation_of, refusal_for
+from raytx.actors.runtime.databases.connector import Connector
+from raytx.actors.runtime.databases.port import LaneSession, ServerConnection
+from raytx.actors.runtime.databases.postgres.second_runs import with_second_run
+from raytx.actors.runtime.databases.postgres.session import AppSession
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.jobs import (
+    NO_SLOT,
+    Answer,
+    Failure,
+    FailureCause,
+    Vote,
+    without_slot,
+    without_votes,
+)
+from raytx.actors.runtime.databases.web.addresses import ignored_variables
+from raytx.actors.runtime.handlers.invocation import (
+    RefusedRequest,
+    encode_result,
+    log_failure,
+    raised_refusal,
+    read_request,
+)
+from raytx.actors.runtime.handlers.operation import Operation, Refused
+from raytx.actors.runtime.steps.work import UNASKED
+from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules, hazard_in, tagged
+from raytx.lending.app_errors import HazardError, UnsupportedCodeError
+from raytx.lending.drivers.driver_errors import chain_of, database_error, is_permanent, unwrapped
+from raytx.lending.escapes import EscapedWriteError
+from raytx.lending.savepoints.constraints import Deferrables
+from raytx.lending.session import LentSession
+from raytx.orchestrator.app_code.user_code import (
+    app_line,
+    describe_failure,
+    fresh_context,
+    location_of,
+    traceback_end,
+)
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.orchestrator.limits import WARNINGS_MAX, clipped
+from raytx.orchestrator.storage.postgres import app_transaction as app
+from raytx.orchestrator.storage.postgres.connection import describe, may_pass
+from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.messages import Command
+
+T = TypeVar("T")
+
+FIRING_EARLY_MAX: Final = 1_000
+_FIRES_EARLY: Final = (
+    "some flows write under different settings, and must fire their deferred triggers after each "
+    "step, where the triggers miss the rows of later steps: let the service's role create or use "
+    "the table raytx_marks, and let a handler fire triggers only with a statement SET CONSTRAINTS "
+    "ALL IMMEDIATE of its own"
+)
+_OF_TRIGGERS: Final = (FailureCause.MISFIT, FailureCause.INVALID, FailureCause.CONSTRAINT)
+
+
+class MovableSession(Protocol):
+    """The session of a web service, whose reads leave nothing in a transaction."""
+
+    def suspend(self) -> bytes | None:
+        """See `jobs.Suspend`. The session stays usable."""
+
+    def resume(self, suspended: bytes) -> None: ...
+
+
+class DatabaseSettings(Protocol):
+    """The attributes of a `DatabaseService` that its lanes need."""
+
+    name: str
+    connections_max: int
+    lock_timeout_ms: int
+    statement_timeout_ms: int
+    raytx_prepares_early: bool
+
+    def _raytx_session(
+        self, connection: Any, warn: Callable[[str], None], rules: HazardRules, /
+    ) -> LaneSession: ...
+
+    def connection_options(self) -> Mapping[str, Any]: ...
+
+    def isolation_level(self) -> str: ...
+
+
+@dataclass(eq=False)
+class Shared:
+    """What the lanes of one service have in common. `store` is its `service_identity`."""
+
+    service: DatabaseSettings
+    store: str
+    operations: Mapping[str, Operation]
+    rules: HazardRules = NO_EDITION
+    deferrables: Deferrables = field(default_factory=Deferrables)
+    # The receipt's number and the callbacks of each vote that this process has sealed.
+    sealed: dict[Vote, tuple[int, list[Callable[[], object]]]] = field(default_factory=dict)
+    # The votes that have committed, and whose callbacks are running.
+    calling_back: set[Vote] = field(default_factory=set)
+    warnings: list[str] = field(default_factory=list)
+    # The identities of the latest flows whose deferred triggers cannot wait for the seal.
+    firing_early: deque[str] = field(default_factory=lambda: deque(maxlen=FIRING_EARLY_MAX))
+
+    def __post_init__(self) -> None:
+        self.connector, self.lock = Connector(self.service), threading.Lock()
+        for text in ignored_attributes(self.service):
+            self.warn(tagged(Hazard.IGNORED_SETTING, text))
+        for text in ignored_variables(self.service):
+            self.warn(text)
+
+    @property
+    def name(self) -> str:
+        return self.connector.name
+
+    def warn(self, text: str) -> None:
+        """Log a fault in the app's code once, and keep it for the status."""
+        if hazard_in(text) in self.rules.allowed:
+            return
+        text += self.note_on_engine()
+        if text not in self.warnings and len(self.warnings) < WARNINGS_MAX:
+            self.warnings.append(text)
+            log_event("database_warning", level="WARNING", service=self.service.name, message=text)
+
+    def note_on_engine(self) -> str:
+        unused = self.connector.unused
+        return f" (the present `engine` is ignored: {unused})" if unused else ""
+
+    def report(self) -> dict[str, Any]:
+        """See `Database.report`."""
+        with self.lock:
+            waiting = {vote for vote, (_, callbacks) in self.sealed.copy().items() if callbacks}
+            running = self.calling_back.copy()
+        return {
+            "warnings": self.warnings.copy(),
+            "callbacks": len(waiting | running),
+            "committed": list(running),
+        }
+
+
+class _UnreachableError(Exception):
+    """No connection could be opened. The argument says why."""
+
+
+class DatabaseLane:
+    """One connection, which is opened when it is needed; used from one thread.
+
+    `is_common` says that the lane finishes the votes of all flows, so it must not wait for the app.
+    """
+
+    def __init__(self, shared: Shared, *, is_common: bool = False) -> None:
+        self._shared, self._service, self._is_common = shared, shared.service, is_common
+        self._session: LaneSession | None = None
+        self._is_open = self._is_handling = False
+        self._identity = ""
+
+    @property
+    def runs_app_code(self) -> bool:
+        """Whether a handler is running, and not waiting for the server. Any thread may ask."""
+        session = self._session
+        if not (self._is_handling and session):
+            return False
+        return not session.is_waiting()
+
+    def do(self, job: jobs.Job) -> Any:
+        try:
+            return self._or_rerun(self._do(job))
+        except _UnreachableError as error:
+            return Failure(FailureCause.UNREACHABLE, ErrorCode.UNAVAILABLE, clipped(str(error)))
+        except (app.TransactionMisusedError, InvalidSavepointSpecification) as error:
+            self.close()
+            misuse = app.MUST_NOT_END if isinstance(error, psycopg.Error) else error
+            message = f"a handler of service {self._service.name!r} {misuse}"
+            return Failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message)
+        except (psycopg.Error, app.TransactionLostError) as error:
+            self.close()
+            text = app.text_of(error) if isinstance(error, psycopg.Error) else f"the step {error}"
+            message = f"{self._shared.name}: {text.strip().splitlines()[0]}"
+            return Failure(FailureCause.LOST, ErrorCode.UNAVAILABLE, clipped(message))
+
+    def read(self, timeouts: app.Timeouts, query: Callable[..., T], *arguments: Any) -> T | Refused:
+        """See `AppSession.read`. Raises `TransactionLostError` if the database does not answer."""
+
+        def read_in(session: LaneSession) -> T | Refused:
+            try:
+                return session.read(timeouts, query, *arguments)
+            except Exception as error:
+                if (refusal := self._refusal_for(error)) is not None:
+                    return refusal
+                if (plain := unwrapped(error)) is error:
+                    raise
+                raise plain from None
+
+        if self._is_open:
+            # A query's time limit has interrupted the previous call.
+            self.close()
+        self._is_open = True
+        try:
+            found = self._connected(read_in)
+        except _UnreachableError as error:
+            raise app.TransactionLostError(str(error)) from None
+        self._is_open = False
+        return found
+
+    def close(self) -> None:
+        session, self._session, self._is_open = self._session, None, False
+        if session is not None:
+            session.close()
+
+    def _do(self, job: jobs.Job) -> Any:  # noqa: PLR0911 - one for each job
+        if isinstance(job, jobs.Run):
+            return fresh_context().run(self._run, job)
+        if isinstance(job, jobs.Undo):
+            return self._current().undo(job.position)
+        if isinstance(job, jobs.Suspend):
+            return cast("MovableSession", self._current()).suspend()
+        if isinstance(job, jobs.Seal):
+            return self._seal(job)
+        if isinstance(job, jobs.Finish):
+            return self._end(job)
+        if isinstance(job, jobs.CallBack):
+            return self._call_back(job.votes)
+        return self._connected(lambda session: self._do_alone(session, job))
+
+    def _or_rerun(self, result: T) -> T | Failure:
+        """Let a flow run again if it may succeed once its deferred triggers fire early."""
+        if not (isinstance(result, Failure) and isinstance(self._session, LentSession)):
+            return result
+        triggers = self._session.triggers
+        if result.cause not in _OF_TRIGGERS or triggers.fires_early or not triggers.are_mixed:
+            return result
+        with self._shared.lock:
+            self._shared.firing_early.append(self._identity)
+        self._shared.warn(_FIRES_EARLY)
+        return Failure(FailureCause.CONFLICT, "", result.message)
+
+    def _do_alone(self, session: LaneSession, job: jobs.Job) -> Any:
+        """Run a job that needs no open transaction, and so can be repeated on a new connection."""
+        connection, service = session.connection, self._service
+        match job:
+            case jobs.Begin():
+                return self._begin(session, job)
+            case jobs.Survey():
+                if not (votes_max := connection.votes_max()):
+                    raise _UnreachableError(without_votes(service.name, service.connections_max))
+                connection.announce()
+                _create_receipts(connection)
+                self._shared.deferrables = connection.deferrables()
+                votes, tickets = connection.votes(), connection.tickets()
+                may_interrupt = not service.raytx_prepares_early or connection.may_signal()
+                return jobs.Surveyed(
+                    votes, tickets, connection.top(), votes_max, connection.waits(), may_interrupt
+                )
+            case jobs.FindReceipt(prefix):
+                return connection.find(prefix)
+            case jobs.FindWaits():
+                return connection.waits()
+            case jobs.Interrupt(interrupted, ends):
+                connection.interrupt(interrupted, ends=ends)
+            case jobs.Purge(retention, losses):
+                connection.purge(retention, losses)
+        return None
+
+    def _begin(self, session: LaneSession, begin: jobs.Begin) -> jobs.Began:
+        service, identity = self._service, begin.identity
+        self._is_open, session.deferrables = True, self._shared.deferrables
+        timeouts = app.Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
+        isolation = isolation_of(service) or service.isolation_level()
+        began, self._identity = session.begin(begin.ticket, identity, timeouts, isolation), identity
+        if begin.suspended:
+            cast("MovableSession", session).resume(begin.suspended)
+        if isinstance(session, LentSession):
+            with self._shared.lock:
+                session.triggers.fires_early = identity in self._shared.firing_early
+        return began
+
+    def _run(self, run: jobs.Run) -> Answer | Failure:
+        session, attempt = self._current(), partial(self._attempt, run)
+        result = with_second_run(session, attempt) if isinstance(session, AppSession) else attempt()
+        if isinstance(result, jobs.StepFailedError):
+            return result.failure
+        if isinstance(result, BaseException):
+            return self._failure_of(run.command, unwrapped(result))
+        return result
+
+    def _attempt(self, run: jobs.Run) -> Answer | BaseException:
+        session, command = self._current(), run.command
+        session.deferrables = self._shared.deferrables
+        session.enter_step(run)
+        self._is_handling = True
+        try:
+            answer = self._answer(session, command)
+        except app.TransactionLostError:
+            raise
+        except BaseException as error:  # noqa: BLE001 - a handler may raise anything
+            session.undo(command.position)
+            if isinstance(error, jobs.StepFailedError):
+                return error
+            if (refusal := self._refusal_for(error)) is not None:
+                return Answer(b"", refusal.code, refusal.message)
+            return error
+        finally:
+            self._is_handling = False
+        if answer.code:
+            session.undo(command.position)
+        return answer
+
+    def _answer(self, session: LaneSession, command: Command) -> Answer:
+        if (operation := self._shared.operations.get(command.operation)) is None:
+            message = f"service {self._service.name!r} has no operation {command.operation!r}"
+            raise RefusedRequest(ErrorCode.SERVICE_DEFINITION, message)
+        request = read_request(operation, command, accepted=False)
+        result = session.call(lambda db: operation.start(command, db, request, UNASKED))
+        if isinstance(result, Refused):
+            return Answer(b"", result.code, result.message)
+        encoded, _ = encode_result(operation, result)
+        session.keep()
+        return Answer(encoded)
+
+    def _refusal_for(self, error: BaseException) -> Refused | None:
+        """An outage or a conflict is no answer, even if the app wraps it in a listed class."""
+        cause = database_error(error)
+        is_passing = cause and may_pass(cause) and not is_nowait(cause)
+        if (
+            is_passing
+            or _unsupported(error)
+            or isinstance(error, RefusedRequest | EscapedWriteError)
+        ):
+            return None
+        return refusal_for(self._service, error)
+
+    def _failure_of(self, command: Command, error: BaseException) -> Failure:
+        error = raised_refusal(error) or error
+        if isinstance(error, RefusedRequest):
+            return Failure(FailureCause.MISFIT, *error.args)
+        if message := self._misfit(command, error):
+            return Failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, clipped(message))
+        if isinstance(error, RaytxError):
+            return Failure(FailureCause.RAISED, error.code, clipped(redact(error.message)))
+        if (original := database_error(error)) and app.is_conflict(original):
+            return _conflict(original)
+        if isinstance(original, psycopg.errors.QueryCanceled):
+            # The service itself cancels the statements of flows that give way, so log nothing.
+            return Failure(FailureCause.RAISED, ErrorCode.SERVICE_ERROR, describe_failure(error))
+        cause = FailureCause.INVALID if original and is_permanent(original) else FailureCause.RAISED
+        if isinstance(original, psycopg.IntegrityError):
+            cause = FailureCause.CONSTRAINT
+        return Failure(
+            cause, ErrorCode.SERVICE_ERROR, log_failure(self._service.name, command, error)
+        )
+
+    def _misfit(self, command: Command, error: BaseException) -> str:
+        """Describe an error that says that the app's code cannot run in a step, if it does."""
+        if isinstance(error, EscapedWriteError):
+            self._shared.warn(str(error))
+            return str(error)
+        if (found := _unsupported(error)) is None:
+            return ""
+        handler = self._shared.operations[command.operation].run
+        place = app_line(found.stack) or location_of(handler)
+        place += self._shared.note_on_engine() if isinstance(found, HazardError) else ""
+        return str(redact(found.describe(place)))
+
+    def _seal(self, seal: jobs.Seal) -> Failure | None:
+        receipt = seal.receipt
+        try:
+            callbacks = self._current().seal(seal)
+        except jobs.StepFailedError as error:
+            return error.failure
+        except psycopg.Error as error:
+            is_second = isinstance(error, psycopg.IntegrityError) and "raytx_receipts" in str(error)
+            if is_second or app.is_conflict(error):
+                return _conflict(error)
+            if error.sqlstate == NO_SLOT:
+                return without_slot(app.text_of(error))
+            advice = self._current().seal_advice()
+            is_trial = advice and isinstance(error, psycopg.errors.ReadOnlySqlTransaction)
+            if isinstance(error, InvalidSavepointSpecification) or (
+                may_pass(error) and not is_trial
+            ):
+                raise
+            if isinstance(error, psycopg.NotSupportedError):
+                advice = self._current().connection.words.unpreparable
+            message = (
+                f"the database of {self._service.name!r} refused to prepare the transaction: "
+                f"{app.text_of(error)}{advice}"
+            )
+            return Failure(
+                FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, clipped(redact(message))
+            )
+        self._is_open = False
+        # A receipt that a web service has inserted must be read to prove the commit.
+        number = 0 if self._service.raytx_prepares_early else receipt.number
+        self._shared.sealed[Vote(receipt.transaction, receipt.execution)] = number, callbacks
+        return None
+
+    def _end(self, end: jobs.Finish) -> jobs.Finished:
+        if self._is_open:
+            self._current().rollback()
+            self._is_open = False
+        for execution in end.rollbacks:
+            self._finish(Vote(end.transaction, execution), commits=False)
+        number = end.commit and self._finish(Vote(end.transaction, end.commit), commits=True)
+        if end.commit and not number:
+            return jobs.Finished(0, self._current().connection.words.rollback)
+        return jobs.Finished(number)
+
+    def _finish(self, vote: Vote, *, commits: bool) -> int:
+        """Finish a vote, and return the number of its receipt if it has committed."""
+        existed = self._connected(lambda session: session.connection.finish(vote, commits=commits))
+        return self._conclude(vote, commits=commits, existed=existed)
+
+    def _call_back(self, votes: tuple[Vote, ...]) -> list[Vote]:
+        prepared = self._connected(lambda session: session.connection.votes())
+        for vote in votes:
+            if vote in self._shared.sealed and vote not in prepared:
+                self._conclude(vote, commits=True, existed=False)
+        return [vote for vote in votes if vote in self._shared.sealed]
+
+    def _conclude(self, vote: Vote, *, commits: bool, existed: bool) -> int:
+        """Forget a finished vote. If this lane has not found it, its receipt shows the outcome."""
+        number, callbacks = self._shared.sealed.get(vote, (0, []))
+        if commits and not (existed and number):
+            number = self._connected(
+                lambda session: session.connection.number_of(vote, needs_seal=True)
+            )
+        # Another lane may be finishing the same vote, and only one of them gets its callbacks.
+        with self._shared.lock:
+            calls_back = self._shared.sealed.pop(vote, None) and commits and number and callbacks
+            if calls_back:
+                self._shared.calling_back.add(vote)
+        if calls_back:
+            self._start_callbacks(vote, callbacks)
+        return number if commits else 0
+
+    def _start_callbacks(self, vote: Vote, callbacks: list[Callable[[], object]]) -> None:
+        def call_all() -> None:
+            for callback in callbacks:
+                self._call_after_commit(vote, callback)
+            self._shared.calling_back.discard(vote)
+
+        if self._is_common:
+            # A callback may wait for a row of the next vote in this lane's queue.
+            name = f"database-{self._service.name}-callbacks"
+            threading.Thread(None, copy_context().run, name, (call_all,), daemon=True).start()
+            return
+        self._is_handling = True
+        call_all()
+        self._is_handling = False
+
+    def _call_after_commit(self, vote: Vote, callback: Callable[[], object]) -> None:
+        try:
+            with app.without_values():
+                fresh_context().run(callback)
+        except BaseException as error:  # noqa: BLE001 - the transaction has committed regardless
+            log_event(
+                "handler_failed",
+                level="ERROR",
+                transaction=vote.transaction,
+                service=self._service.name,
+                code=ErrorCode.SERVICE_ERROR,
+                message=f"an on_commit callback raised {describe_failure(error)}",
+                traceback=traceback_end(error),
+            )
+
+    def _current(self) -> LaneSession:
+        if self._session is None:
+            raise app.TransactionLostError("lost its connection")
+        return self._session
+
+    def _connected(self, work: Callable[[LaneSession], T]) -> T:
+        """Do repeatable work, and use a new connection if the old one turns out to be broken."""
+        if (session := self._session) is not None:
+            try:
+                return work(session)
+            except psycopg.Error:
+                if session.connection.link.status() is not TransactionStatus.UNKNOWN:
+                    raise
+            self.close()
+        self._session = self._connect()
+        return work(self._session)
+
+    def _connect(self) -> LaneSession:
+        shared = self._shared
+        try:
+            connection = shared.connector.connect(shared.store)
+            return self._service._raytx_session(connection, shared.warn, shared.rules)  # noqa: SLF001 - hidden from the app's subclasses
+        except DefiniteError as error:
+            raise _UnreachableError(error.message) from None
+        except psycopg.Error as error:
+            raise _UnreachableError(f"cannot reach {shared.name}: {describe(error)}") from None
+
+
+def _create_receipts(connection: ServerConnection) -> None:
+    try:
+        connection.create_table()
+    except psycopg.errors.InsufficientPrivilege:
+        raise _UnreachableError(
+            "the table raytx_receipts is missing, perhaps after a migration, and the service's "
+            "role may not create it: grant the role CREATE on its schema"
+        ) from None
+
+
+def _unsupported(raised: BaseException) -> UnsupportedCodeError | None:
+    return next((one for one in chain_of(raised) if isinstance(one, UnsupportedCodeError)), None)
+
+
+def _conflict(error: psycopg.Error) -> Failure:
+    cause = FailureCause.CONFLICT
+    if isinstance(error, psycopg.errors.SerializationFailure):
+        cause = FailureCause.STALE
+    elif isinstance(error, psycopg.errors.LockNotAvailable) and not is_nowait(error):
+        cause = FailureCause.LOCKED
+    return Failure(cause, "", clipped(app.text_of(error)))

@@ -1,0 +1,249 @@
+"""The `JobRunner` of a service with workers, which runs each transaction in one of them.
+
+Surveys, interrupts, receipt checks, queries and repeated commits stay in the service's process. To
+the core, a lost worker looks like a lost connection: the sweeper ends its sessions and finds its
+votes.
+
+A transaction goes to the worker with the fewest open ones, and all of its steps run there. A worker
+that cannot reach the database gets no work. If a worker is lost after a seal, the service's process
+finishes the vote, and the `on_commit` callbacks run when the worker is back, unless its process has
+died.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+from typing import Any, Final, NamedTuple
+
+from msgspec.msgpack import encode
+
+from raytx.actors.runtime.databases.lanes.worker_messages import (
+    PENDING,
+    PING_S,
+    REFUSED,
+    REPORTS,
+    SILENT_S,
+    Assignment,
+    Generation,
+    Ping,
+    WorkerReport,
+    decode_result,
+    lost,
+    why_unreachable,
+)
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.orchestrator.errors import IndefiniteError
+from raytx.orchestrator.rpc.transport import ActorPort
+from raytx.orchestrator.telemetry.event_log import log_event
+
+RECONNECT_S: Final = 0.2
+Done = Callable[[Any], None]
+Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
+
+
+class PoolOwner(NamedTuple):
+    """The service's process. `store` is its `service_identity`."""
+
+    store: str
+    epoch: int
+    process: str
+    connections_max: int
+
+
+@dataclass(eq=False)
+class _Link:
+    """One generation of one worker. Once it is lost, it gets no more jobs."""
+
+    name: str
+    port: ActorPort
+    generation: Generation
+    is_up: bool = False
+    is_lost: bool = False
+    problem: str = ""
+    report: WorkerReport = field(default_factory=WorkerReport)
+    restarts: int = 0
+    open: int = 0
+
+
+@dataclass(eq=False, slots=True)
+class _Placed:
+    """A transaction in a worker. `is_awaited` says that the first job has no result yet."""
+
+    link: _Link
+    lane: int
+    ticket: int
+    queue: deque[tuple[jobs.TransactionJob, Done]] = field(default_factory=deque)
+    is_awaited: bool = False
+
+
+class WorkerPool:
+    """Spreads transactions over the workers. While none is usable, all but suspects run `local`."""
+
+    def __init__(
+        self,
+        local: jobs.Database,
+        ports: Mapping[str, ActorPort],
+        owner: PoolOwner,
+        spawn: Spawn,
+        stretched: Callable[[float], float],
+    ) -> None:
+        self._local, self._owner, self._spawn, self._stretched = local, owner, spawn, stretched
+        self._loop, self._numbers = asyncio.get_running_loop(), count(1)
+        self._links = {name: _Link(name, port, self._generation()) for name, port in ports.items()}
+        self._placed: dict[int, _Placed] = {}
+        self._shortages, self._is_closed = 0, False
+        for name in ports:
+            spawn(self._watch(name))
+
+    @property
+    def name(self) -> str:
+        return self._local.name
+
+    def run(self, lane: int, job: jobs.Job, done: Done) -> None:
+        if isinstance(job, jobs.Begin) and (usable := self._usable()):
+            # A tie goes to the first worker, so that none exceeds its share of the connections.
+            link = min(usable, key=lambda link: link.open)
+            link.open += 1
+            self._placed[lane] = _Placed(link, lane, job.ticket)
+        elif isinstance(job, jobs.Begin) and job.is_suspect:
+            why = "no worker is usable, and a step that may have killed one runs nowhere else"
+            self._loop.call_soon(done, lost(why))
+            return
+        if (placed := self._placed.get(lane)) is None:
+            self._local.run(lane, job, done)
+            return
+        assert isinstance(job, jobs.TransactionJob)
+        placed.queue.append((job, done))
+        if len(placed.queue) == 1:
+            self._send(placed)
+
+    def report(self) -> dict[str, Any]:
+        """See `JobRunner.report`. The workers' parts are as old as their last pings."""
+        found = self._local.report()
+        for link in self._links.values():
+            found["warnings"] += link.report.warnings
+            if link.problem:
+                found["warnings"].append(f"{link.name} gets no work: {link.problem}")
+            if link.is_up:
+                found["callbacks"] += link.report.callbacks
+                found["committed"] += link.report.committed
+        return found | {"warnings": list(dict.fromkeys(found["warnings"]))}
+
+    async def refresh(self) -> bool:
+        """Bring the report up to date. Return False if a worker has been too slow to answer."""
+        pings = self._ping_all()
+        return not (pings and (await asyncio.wait(pings, timeout=PING_S))[1])
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._local.close()
+
+    def _usable(self) -> list[_Link]:
+        return [link for link in self._links.values() if link.is_up and not link.problem]
+
+    def _send(self, placed: _Placed) -> None:
+        job, _ = placed.queue[0]
+        if placed.link.is_up:
+            placed.is_awaited = True
+            self._spawn(self._assign(placed, next(self._numbers), job))
+        elif isinstance(job, jobs.Finish):
+            self._local.run(jobs.FINISH_LANE, job, partial(self._deliver, placed))
+        else:
+            self._settle(placed, lost(f"{placed.link.name} does not answer"))
+
+    async def _assign(self, placed: _Placed, number: int, job: jobs.TransactionJob) -> None:
+        """Send a job once, and poll the worker until it has the result."""
+        link = placed.link
+        assignment = partial(Assignment, link.generation, placed.lane, placed.ticket, number)
+        answer = await self._call(link, assignment(job, self._local.deferrables))
+        while answer == PENDING:
+            answer = await self._call(link, assignment(None, ()))
+        if answer != REFUSED:
+            self._settle(placed, result := decode_result(job, answer))
+            if problem := why_unreachable(result):
+                # A worker that fails at once looks idle, so it would get every new transaction.
+                link.problem, self._shortages = problem, self._shortages + 1
+
+    def _settle(self, placed: _Placed, result: object) -> None:
+        placed.is_awaited = False
+        self._loop.call_soon(self._deliver, placed, result)
+
+    def _deliver(self, placed: _Placed, result: object) -> None:
+        if self._is_closed:
+            return
+        job, done = placed.queue.popleft()
+        if isinstance(job, jobs.Finish):
+            placed.link.open -= 1
+            del self._placed[placed.lane]
+        elif placed.queue:
+            self._send(placed)
+        done(result)
+
+    async def _call(self, link: _Link, message: Ping | Assignment) -> bytes:
+        """Return a worker's answer, or `REFUSED` if the link is lost by then."""
+        answer = REFUSED
+        if not link.is_lost:
+            with suppress(IndefiniteError):
+                answer = await link.port.call(encode(message))
+        if answer == REFUSED:
+            self._lose(link)
+        return REFUSED if link.is_lost else answer
+
+    def _lose(self, link: _Link) -> None:
+        failure = lost(f"{link.name} does not answer")._replace(cause=jobs.FailureCause.WORKER_LOST)
+        if link.is_up:
+            log_event("worker_lost", level="WARNING", service=link.name, message=failure.message)
+        link.is_up, link.is_lost, link.problem = False, True, "it does not answer its service"
+        for placed in self._placed.values():
+            if placed.link is link and placed.is_awaited:
+                self._settle(placed, failure)
+
+    async def _watch(self, name: str) -> None:
+        while True:
+            await self._ping(link := self._links[name])
+            await asyncio.sleep(PING_S if link.is_up else RECONNECT_S)
+            if link.is_lost:
+                new = self._links[name] = _Link(name, link.port, self._generation())
+                new.problem, new.report, new.restarts = link.problem, link.report, link.restarts
+
+    def _generation(self) -> Generation:
+        return Generation(self._owner.epoch, next(self._numbers), self._owner.process)
+
+    def _ping_all(self) -> list[asyncio.Task[None]]:
+        return [self._spawn(self._ping(link)) for link in self._links.values() if link.is_up]
+
+    async def _ping(self, link: _Link) -> None:
+        shortages = self._shortages + self._local.shortages
+        ping = Ping(link.generation, self._owner.store, self._share(link), shortages, link.restarts)
+        # Do not cancel a slow ping, because the transport reconnects only when a call times out.
+        silence = self._loop.call_later(self._stretched(SILENT_S), self._lose_if_up, link)
+        try:
+            answer = await self._call(link, ping)
+        finally:
+            silence.cancel()
+        if answer == REFUSED:
+            return
+        report, before = REPORTS.decode(answer), self._usable()
+        link.restarts += link.report.process not in ("", report.process)
+        link.is_up, link.report, link.problem = True, report, report.problem
+        if usable := self._usable():
+            self._local.spare(0)
+        if len(usable) > len(before):
+            # Tell each worker its new share of the connections.
+            self._ping_all()
+
+    def _lose_if_up(self, link: _Link) -> None:
+        """Give up on a silent worker, unless it may still be importing the app."""
+        if link.is_up:
+            self._lose(link)
+
+    def _share(self, link: _Link) -> int:
+        if link not in (usable := self._usable()):
+            return 0
+        return len(range(usable.index(link), self._owner.connections_max, len(usable)))

@@ -1,0 +1,584 @@
+"""Runs the steps, seals and decisions of a service in its own database, without I/O or a clock.
+
+The steps of an execution share one open transaction, which its seal turns into a vote. The service
+may drop an open transaction at any time: the next message then names a ticket that no longer
+exists, and the flow runs again. A vote is finished only on a shard's word. Every message names its
+execution, so a stale shard can do no harm and needs no fence.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.entries import SqlEntry
+from raytx.actors.runtime.databases.protocol.jobs import (
+    Answer,
+    Failure,
+    FailureCause,
+    Receipt,
+    Vote,
+)
+from raytx.actors.runtime.databases.protocol.lane_queue import LaneQueue
+from raytx.actors.runtime.databases.protocol.lost_receipts import describe_lost_receipts
+from raytx.actors.runtime.handlers.suspects import Suspects, mark_of
+from raytx.actors.runtime.steps import ledger
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.actors.runtime.steps.locks import age_of
+from raytx.actors.runtime.steps.work import Handled, Work
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.messages import (
+    ALL_EXECUTIONS,
+    BUILT_IN,
+    NO_FIELDS,
+    RECEIPT,
+    SEAL,
+    UNDO,
+    Command,
+    Inquiry,
+    Kind,
+    Status,
+)
+from raytx.orchestrator.wire.receipt_names import CommittedVote, LostPeriod, OrderName
+
+# A permanent error refuses its step at this attempt. Earlier ones may only have lost a race.
+CONSTRAINT_ATTEMPTS: Final = 3
+# How many flows are remembered whose open transaction a web app has ended.
+EXPIRED_MAX: Final = 1_000
+# A flow keeps its lane at a web service between two steps that follow each other this closely.
+IDLE_MS: Final = 50
+_PERMANENT: Final = (FailureCause.CONSTRAINT, FailureCause.INVALID)
+_CONFLICTS: Final = (FailureCause.LOCKED, FailureCause.STALE, FailureCause.CONFLICT)
+_MAY_HAVE_PREPARED: Final = (FailureCause.LOST, FailureCause.WORKER_LOST)
+_MISTAKES: Final = (ErrorCode.SERVICE_DEFINITION, ErrorCode.INVALID_INPUT, ErrorCode.TOO_LARGE)
+_DONE: Final = Answer(NO_FIELDS)
+
+
+class DatabaseEffects(NamedTuple):
+    """What the actor must do. Each job comes with its lane, and a function for its result."""
+
+    jobs: list[tuple[int, jobs.Job, Callable[[Any], None]]]
+    replies: list[Handled]
+    inquiries: list[Inquiry]
+
+
+class DatabaseCore:
+    """The caller sets `now_ms` and `retention` before each call, and then takes the effects.
+
+    Attributes:
+        votes: when each transaction that is, or may be, prepared was sealed.
+        mark: the highest number of a receipt that is known to have committed.
+        has_lost: whether the database lacks that receipt.
+        has_receipts: whether the database has any receipt of the service.
+        lost: the period whose commits the log has lost.
+        outage: why the database cannot be used, or "".
+        reruns: the steps whose flows are told to run again at the next tick, which paces them.
+        prepares_early: whether a step prepares its transaction at once, as a web service does.
+        may_interrupt: whether a step that waits for a lock can be cancelled.
+        suspends_readers: whether a flow that has only read gives its lane to a queued one.
+        is_stopping: whether new transactions are turned away, because the deployment is stopping.
+    """
+
+    def __init__(
+        self,
+        service: str,
+        lanes: int,
+        first_ticket: int,
+        mark: int,
+        suspects: Suspects | None = None,
+        *,
+        prepares_early: bool = False,
+    ) -> None:
+        self.prepares_early, self.is_stopping, self.may_interrupt = prepares_early, False, True
+        self.suspends_readers = True
+        self._suspects = suspects or Suspects(service, "", {}, lambda _: None)
+        self.service, self.now_ms, self.retention = service, 0, Retention()
+        self.effects = DatabaseEffects([], [], [])
+        self.entries: dict[str, SqlEntry] = {}
+        self.votes: dict[Vote, int] = {}
+        self.mark, self.has_lost, self.lost = mark, False, LostPeriod()
+        self.outage, self.knows_votes, self.has_receipts = "it has not answered yet", False, False
+        self.reruns: list[Handled] = []
+        # The entry on each lane that is in use. It may have been dropped or suspended.
+        self.by_lane: dict[int, SqlEntry] = {}
+        self.next_ticket = self._number = first_ticket
+        self.queue = LaneQueue(lanes, self.by_lane.values(), self.is_live)
+        self._free = list(reversed(range(lanes)))
+        self._expired: deque[str] = deque(maxlen=EXPIRED_MAX)
+        # The commits and rollbacks that wait for a running `Finish` of their transaction.
+        self._ending: dict[str, list[Work]] = {}
+
+    def take_effects(self) -> DatabaseEffects:
+        effects, self.effects = self.effects, DatabaseEffects([], [], [])
+        return effects
+
+    def handle(self, work: Work) -> None:
+        if work.command.operation == RECEIPT:
+            self._check_receipt(work)
+        elif work.command.kind is Kind.PREPARE:
+            self._accept(work)
+        elif work.command.kind is Kind.PERFORM:
+            message = f"service {self.service!r} is a DatabaseService, which has no perform_ steps"
+            self._reply(work, Status.ERROR, ErrorCode.SERVICE_ERROR, message)
+        else:
+            self._finish(work)
+
+    def is_live(self, entry: SqlEntry) -> bool:
+        return self.entries.get(entry.transaction) is entry
+
+    def drop(self, entry: SqlEntry) -> None:
+        """Free an entry's lane without finishing any vote, as a restart of the service would."""
+        self._end(entry, jobs.Finish(entry.transaction))
+
+    def stop(self) -> None:
+        """Roll back the unsealed transactions. Those of a web service would outlive the process."""
+        self.is_stopping = True
+        for entry in list(self.entries.values()):
+            if not entry.is_sealed:
+                self.drop(entry)
+
+    def note_top(self, top: int, mark_before: int) -> None:
+        """Compare the highest receipt with the mark from before the database was asked."""
+        self.has_lost, self.mark = top < mark_before, max(self.mark, top)
+        self.has_receipts = top > 0
+
+    def free_lanes(self) -> None:
+        """Make room for queued flows, if others are idle or too many wait for the same holder."""
+        may_suspend = self.prepares_early and self.suspends_readers
+        if may_suspend and any(entry.is_queued for entry in self.entries.values()):
+            for entry in filter(self._may_suspend, self.by_lane.values()):
+                self._suspend(entry)
+        for entry in self.queue.crowds.surplus(self.entries.values(), self.now_ms):
+            assert entry.lock is not None
+            # A request that cannot be cancelled would still get the row, only to be rolled back.
+            entry.is_surplus = True
+            if self.may_interrupt:
+                message = f"a row that is locked by {entry.lock.holder}"
+                self._fail(entry, Failure(FailureCause.CONFLICT, "", message))
+        self._grant_lanes()
+
+    def problem(self) -> tuple[str, str] | None:
+        """Return the code and message with which new steps are turned away, if they are."""
+        subject = f"the database of service {self.service!r}"
+        if self.outage:
+            return ErrorCode.UNAVAILABLE, f"{subject} is unavailable: {self.outage}"
+        if not self.has_lost:
+            return None
+        message = describe_lost_receipts(self.service, has_receipts=self.has_receipts)
+        return ErrorCode.STORE_REFUSED, message
+
+    def report(self, entry: SqlEntry) -> None:
+        """Tell the shard what the unanswered steps are waiting for."""
+        entry.is_reported = True
+        self.queue.crowds.note(entry, self.now_ms)
+        for position, work in entry.works.items():
+            if position >= len(entry.answers):
+                self._tell(entry, work)
+
+    def end_wait(self, entry: SqlEntry) -> None:
+        """Tell the shard that a step has its lock, so that a wound does not restart its flow."""
+        lock, entry.lock = entry.lock, None
+        if lock and (work := entry.next_work):
+            self._tell(entry, work)
+
+    def _check_receipt(self, work: Work) -> None:
+        """Look for an order's receipt, or commit the vote that another receipt has proven."""
+        command = work.command
+        job: jobs.Job = jobs.FindReceipt(command.identity)
+        if command.request:
+            proven = msgspec.msgpack.decode(command.request, type=CommittedVote)
+            job = jobs.Finish(proven.transaction, commit=proven.execution)
+        if self.outage and (problem := self.problem()):
+            self._reply(work, Status.NOT_SERVING, *problem)
+        else:
+            self.effects.jobs.append((jobs.FINISH_LANE, job, partial(self._on_checked, work)))
+
+    def _on_checked(self, work: Work, found: Receipt | jobs.Finished | Failure | None) -> None:
+        if isinstance(found, Failure):
+            self._reply(work, Status.NOT_SERVING, found.code, found.message)
+            return
+        if isinstance(found, jobs.Finished) and found.number:
+            # The proven vote has now committed here too, so a retry must not bypass this database.
+            self._reply(work, Status.YES, result=work.command.request)
+            return
+        vote = None
+        if isinstance(found, Receipt):
+            vote = CommittedVote(found.transaction, found.execution, found.sealed_ms)
+        self._reply(work, Status.YES, result=msgspec.msgpack.encode(vote))
+
+    def _accept(self, work: Work) -> None:
+        command = work.command
+        entry = self.entries.get(command.transaction)
+        if entry is not None and entry.execution > command.execution:
+            message = "the step has been prepared again by a later execution"
+            self._reply(work, Status.NO, ErrorCode.LATE_PREPARE, message)
+            return
+        if entry is None or entry.execution < command.execution:
+            entry = None
+            self._end_before(command)
+        if self._needs_rerun(entry, command):
+            self._reply(work, Status.DOUBTED)
+        elif entry is None and self.is_stopping:
+            message = f"service {self.service!r} is stopping"
+            self._reply(work, Status.NOT_SERVING, ErrorCode.UNAVAILABLE, message)
+        elif entry is None and (problem := self.problem()):
+            self._reply(work, Status.NOT_SERVING, *problem)
+        else:
+            self._add(entry or self._new_entry(work), work)
+
+    def _needs_rerun(self, entry: SqlEntry | None, command: Command) -> bool:
+        """Whether an execution's transaction is gone, or its name may be taken by a lost step."""
+        if entry is not None:
+            return command.ticket not in (0, entry.ticket)
+        vote = Vote(command.transaction, command.execution)
+        return bool(command.ticket) or (self.prepares_early and vote in self.votes)
+
+    def _end_before(self, command: Command) -> None:
+        """Roll back the earlier executions, which can no longer be decided."""
+        end = self._end_of(command.transaction, command.execution - 1, commits=False)
+        if (earlier := self.entries.get(command.transaction)) or end.rollbacks:
+            self._end(earlier, end)
+
+    def _new_entry(self, work: Work) -> SqlEntry:
+        command, transaction = work.command, work.command.transaction
+        age = age_of(transaction, work.peer.partition("/")[0])
+        entry = self.entries[transaction] = SqlEntry(
+            transaction, command.execution, self.next_ticket, command.epoch, self.now_ms, age
+        )
+        self.next_ticket += 1
+        return entry
+
+    def _add(self, entry: SqlEntry, work: Work) -> None:
+        position = work.command.position
+        before = entry.works.get(position)
+        if before is None or before.command.attempt <= work.command.attempt:
+            entry.works[position] = work
+        if (
+            before is not None
+            or entry.is_reported
+            or (position and position - 1 not in entry.works)
+        ):
+            self._tell(entry, work)
+        self._advance(entry)
+
+    def _advance(self, entry: SqlEntry) -> None:
+        """Work through the entry's steps, until one has to wait for a lane or for the database."""
+        while self.is_live(entry) and entry.busy_ms is None and (work := entry.next_work):
+            command = work.command
+            if entry.lane is None:
+                entry.busy_ms = self.now_ms
+                suspects = self._suspects
+                crashes = 0 if suspects.is_empty else suspects.crashes_of(entry.transaction)
+                entry.note_queued(command, crashes)
+                self.queue.add(entry)
+                self._grant_lanes()
+            elif command.operation == SEAL:
+                self._seal(entry, command)
+            elif command.operation == UNDO:
+                self._undo(entry, msgspec.msgpack.decode(command.request, type=list[str]))
+            elif why := self._quarantine(command):
+                self._fail(entry, Failure(FailureCause.MISFIT, ErrorCode.QUARANTINED, why))
+            elif entry.past is None:
+                self._start(entry, jobs.Run(command, self._early_number()), self._on_ran)
+            elif answer := entry.past_answer(command):
+                self._answer(entry, answer)
+            else:
+                self._refuse_second_commit(entry, f"a different request for {command.step!r}")
+
+    def _may_suspend(self, entry: SqlEntry) -> bool:
+        if entry.lane is None or entry.busy_ms is not None or entry.idle_ms is None:
+            return False
+        return (
+            self.now_ms - entry.idle_ms >= IDLE_MS
+            and self.is_live(entry)
+            and not (entry.is_sealed or entry.past is not None)
+            and not self.queue.keeps_others_out(entry, self.now_ms)
+        )
+
+    def _suspend(self, entry: SqlEntry) -> None:
+        assert entry.lane is not None
+        entry.idle_ms, entry.busy_ms = None, self.now_ms
+        self.effects.jobs.append((entry.lane, jobs.Suspend(), partial(self._on_suspended, entry)))
+
+    def _on_suspended(self, entry: SqlEntry, suspended: bytes | Failure | None) -> None:
+        """Free the lane of a flow that has only read. Its next step queues for another one."""
+        entry.busy_ms, entry.is_reported = None, False
+        if suspended is None or entry.next_work or not self.is_live(entry):
+            self._advance(entry)
+        elif isinstance(suspended, Failure):
+            self.drop(entry)
+        else:
+            assert entry.lane is not None
+            lane, entry.lane, entry.suspended = entry.lane, None, suspended
+            end = jobs.Finish(entry.transaction)
+            self.effects.jobs.append((lane, end, lambda _: self._free_lane(lane)))
+
+    def _free_lane(self, lane: int) -> None:
+        if self.by_lane.pop(lane, None):
+            self._free.append(lane)
+            self._grant_lanes()
+
+    def _grant_lanes(self) -> None:
+        while entry := self.queue.take(self.now_ms):
+            self.end_wait(entry)
+            entry.lane, entry.lane_ms = self._free.pop(), self.now_ms
+            self.by_lane[entry.lane] = entry
+            command, is_suspect = entry.works[len(entry.answers)].command, entry.crashes > 0
+            # A suspect first finds out whether its worker is alive, or it might be blamed again.
+            first = (
+                None if is_suspect or self.problem() or command.operation in BUILT_IN else command
+            )
+            begin = jobs.Begin(
+                entry.ticket,
+                command.identity,
+                first,
+                self.mark,
+                is_suspect,
+                self._early_number(),
+                entry.suspended,
+            )
+            self._start(entry, begin, partial(self._on_began, self.mark))
+
+    def _early_number(self) -> int:
+        return self._next_number() if self.prepares_early else 0
+
+    def _next_number(self) -> int:
+        self._number = max(self._number, self.mark) + 1
+        return self._number
+
+    def _quarantine(self, command: Command) -> str:
+        """Return why a step must not run, or ""."""
+        # `command.retried` is set in every attempt after a restore, so it lifts no quarantine.
+        return "" if self._suspects.is_empty else self._suspects.refusal(mark_of(command))
+
+    def _on_began(self, mark_before: int, entry: SqlEntry, began: jobs.Began) -> None:
+        self.note_top(began.top, mark_before)
+        receipt = entry.receipt = began.receipt
+        if problem := self.problem():
+            self._fail(entry, Failure(FailureCause.UNREACHABLE, *problem))
+        elif began.failure:
+            self._fail(entry, began.failure)
+        elif began.answer:
+            self._on_ran(entry, began.answer)
+        elif receipt and self.lost.proves(
+            receipt.transaction, entry.transaction, self.retention.watermark_ms, receipt.sealed_ms
+        ):
+            self._replay(entry, receipt)
+
+    def _replay(self, entry: SqlEntry, receipt: Receipt) -> None:
+        if entry.answers:
+            # The receipt has appeared since the entry was suspended, and must answer every step.
+            self._fail(entry, Failure(FailureCause.CONFLICT, "", "the order has a receipt"))
+            return
+        entry.replay(receipt)
+        command = entry.works[0].command
+        if not receipt.steps:
+            self._refuse_second_commit(entry, "answers that it no longer has")
+        # An operator's retry accepts another input, if it leads to the same requests.
+        elif not (command.retried or entry.repeats_input(OrderName.decode(command.identity))):
+            self._refuse_second_commit(entry, "a different input")
+
+    def _undo(self, entry: SqlEntry, names: list[str]) -> None:
+        if stays := entry.tangled_with(set(names)):
+            message = (
+                f"step {stays!r} ran in the database of {self.service!r} after a step of a failed "
+                "tx.gather or tx.attempt, so that block cannot be undone: run the two one after "
+                "the other"
+            )
+            self._answer(entry, Answer(b"", ErrorCode.FLOW_FAILED.value, message))
+            return
+        first = min(map(entry.kept.pop, names))
+        if entry.past is None:
+            self._start(entry, jobs.Undo(first), self._answer)
+        else:
+            self._answer(entry, None)
+
+    def _seal(self, entry: SqlEntry, command: Command) -> None:
+        if entry.past is not None and not entry.repeats_past():
+            self._refuse_second_commit(entry, "different steps")
+            return
+        order, number = OrderName.decode(command.identity), self._next_number()
+        # A lost run of release 0.3.0 may still have this order prepared.
+        former = order.former if self.lost.until_ms and entry.receipt is None else ""
+        receipt = Receipt(order.name, *entry.vote, number, entry.encoded_steps(order), former)
+        self.votes.setdefault(entry.vote, self.now_ms)
+        self._start(entry, jobs.Seal(receipt, entry.receipt), self._answer)
+
+    def _refuse_second_commit(self, entry: SqlEntry, difference: str) -> None:
+        assert entry.receipt is not None
+        message = (
+            f"the database of {self.service!r} has already committed this order, as transaction "
+            f"{entry.receipt.transaction} and with {difference}"
+        )
+        self._fail(entry, Failure(FailureCause.MISFIT, ErrorCode.FAILOVER, message))
+
+    def _start(self, entry: SqlEntry, job: jobs.Job, then: Callable[[SqlEntry, Any], None]) -> None:
+        assert entry.lane is not None
+        entry.busy_ms = self.now_ms
+        self.effects.jobs.append((entry.lane, job, partial(self._on_result, entry, job, then)))
+
+    def _on_result(
+        self, entry: SqlEntry, job: jobs.Job, then: Callable[[SqlEntry, Any], None], result: Any
+    ) -> None:
+        entry.busy_ms, entry.lock, entry.is_reported = None, None, False
+        entry.idle_ms = self.now_ms
+        is_crash = isinstance(result, Failure) and result.cause is FailureCause.WORKER_LOST
+        if is_crash and (step := jobs.step_of(job)):
+            self._suspects.note_crash([mark_of(step)])
+        if self.is_live(entry):
+            (self._fail if isinstance(result, Failure) else then)(entry, result)
+            self._advance(entry)
+
+    def _on_ran(self, entry: SqlEntry, answer: Answer) -> None:
+        if entry.crashes:
+            command = entry.works[len(entry.answers)].command
+            self._suspects.note_replies([ledger.answer(command, Status.YES)])
+            entry.crashes = self._suspects.crashes_of(entry.transaction)
+        self._answer(entry, answer)
+
+    def _answer(self, entry: SqlEntry, answer: Answer | None) -> None:
+        self._tell(entry, entry.note_answer(answer or _DONE))
+
+    def _fail(self, entry: SqlEntry, failure: Failure) -> None:
+        if failure.cause is FailureCause.EXPIRED:
+            failure = self._after_expiry(entry, failure)
+        (cause, code, message, retry_after_ms), work = failure, entry.works[len(entry.answers)]
+        command, is_seal = work.command, work.command.operation == SEAL
+        if (
+            cause is FailureCause.LOCKED
+            and command.has_called
+            and not (is_seal or entry.is_surplus)
+        ):
+            # A rerun might replace the call, so `_advance` repeats the step in this transaction.
+            return
+        if self._is_answer(failure, command):
+            self._answer(entry, Answer(b"", str(code), message))
+            return
+        if self.prepares_early and cause in _MAY_HAVE_PREPARED:
+            self.votes.setdefault(entry.vote, self.now_ms)
+        del entry.works[command.position]
+        self.report(entry)
+        if cause is FailureCause.MISFIT:
+            self._reply(work, Status.NO, code, message, has_committed=entry.past is not None)
+        elif cause in _CONFLICTS or is_seal:
+            # Unlike a retry, a rerun frees the votes in the other databases at once.
+            is_stale = cause is FailureCause.STALE
+            reply = ledger.answer(command, Status.DOUBTED, code, message, is_stale=is_stale)
+            self.reruns.append(Handled(work, reply))
+        else:
+            status = Status.NOT_SERVING if cause is FailureCause.UNREACHABLE else Status.ERROR
+            self._reply(work, status, code, message, retry_after_ms=retry_after_ms)
+        is_usable = cause in (FailureCause.RAISED, *_PERMANENT, FailureCause.MISFIT)
+        if not (is_usable and entry.works) or command.operation in BUILT_IN:
+            self.drop(entry)
+
+    def _after_expiry(self, entry: SqlEntry, failure: Failure) -> Failure:
+        """Run a flow again once. If it is too slow again, it probably always is."""
+        command = entry.works[len(entry.answers)].command
+        if entry.transaction in self._expired and not (command.may_park or command.has_no_caller):
+            return Failure(FailureCause.MISFIT, ErrorCode.TIMEOUT, failure.message)
+        self._expired.append(entry.transaction)
+        return failure._replace(cause=FailureCause.CONFLICT)
+
+    def _is_answer(self, failure: Failure, command: Command) -> bool:
+        """Whether a failure refuses its step like a handler, so that the execution goes on."""
+        if command.may_park:
+            return False
+        if failure.cause in _PERMANENT:
+            return command.attempt >= CONSTRAINT_ATTEMPTS
+        is_mistake = failure.cause is FailureCause.MISFIT and failure.code in _MISTAKES
+        # A flow that caught this would run again, get other ids, and so fail again without end.
+        return self.prepares_early and is_mistake and command.operation != SEAL
+
+    def _finish(self, work: Work) -> None:
+        command = work.command
+        transaction, commits = command.transaction, command.kind is Kind.COMMIT
+        if not self._suspects.is_empty and (commits or command.execution == ALL_EXECUTIONS):
+            self._suspects.forget(transaction)
+        end = self._end_of(transaction, command.execution, commits=commits)
+        entry = self.entries.get(transaction)
+        if entry is not None and (commits or entry.execution <= command.execution):
+            self._end(entry, end, work)
+        elif not self.knows_votes and (problem := self.problem()):
+            self._reply(work, Status.NOT_SERVING, *problem)
+        elif transaction in self._ending:
+            self._ending[transaction].append(work)
+            self._reply(work, Status.WORKING)
+        else:
+            self._end(None, end, work)
+
+    def _end_of(self, transaction: str, execution: int, *, commits: bool) -> jobs.Finish:
+        known = (vote.execution for vote in self.votes if vote.transaction == transaction)
+        if commits:
+            return jobs.Finish(
+                transaction, tuple(number for number in known if number != execution), execution
+            )
+        return jobs.Finish(transaction, tuple(number for number in known if number <= execution))
+
+    def _end(self, entry: SqlEntry | None, end: jobs.Finish, work: Work | None = None) -> None:
+        """Drop an entry and finish votes. On the entry's lane, this follows any running seal."""
+        lane = jobs.FINISH_LANE
+        if entry is not None:
+            del self.entries[entry.transaction]
+            lane = lane if entry.lane is None else entry.lane
+            if entry.lock and entry.lane is not None:
+                self.interrupt((entry.ticket,))
+        if lane != jobs.FINISH_LANE or end.rollbacks or end.commit:
+            self._ending.setdefault(end.transaction, [])
+            self.effects.jobs.append((lane, end, partial(self._on_ended, lane, end, work)))
+        elif work is not None:
+            self._reply(work, Status.ACK)
+
+    def interrupt(self, tickets: tuple[int, ...], *, ends: bool = False) -> None:
+        if tickets:
+            job = jobs.Interrupt(tickets, ends)
+            self.effects.jobs.append((jobs.WATCH_LANE, job, lambda _: None))
+
+    def _on_ended(
+        self, lane: int, end: jobs.Finish, work: Work | None, result: jobs.Finished | Failure
+    ) -> None:
+        self._free_lane(lane)
+        waiting = self._ending.pop(end.transaction, [])
+        if isinstance(result, Failure):
+            status = (
+                Status.NOT_SERVING if result.cause is FailureCause.UNREACHABLE else Status.ERROR
+            )
+            for message in filter(None, (work, *waiting)):
+                self._reply(message, status, result.code, result.message)
+            return
+        for execution in (*end.rollbacks, end.commit):
+            self.votes.pop(Vote(end.transaction, execution), None)
+        self.mark = max(self.mark, result.number)
+        if work is not None:
+            is_missing = bool(end.commit and not result.number)
+            self._acknowledge(work, is_missing=is_missing, rollback=result.rollback)
+        for message in waiting:
+            self._finish(message)
+
+    def _acknowledge(self, work: Work, *, is_missing: bool, rollback: str = "") -> None:
+        command = work.command
+        if not is_missing or command.resolved or self.retention.has_expired(command.transaction):
+            self._reply(work, Status.ACK)
+            return
+        message = (
+            f"the database of {self.service!r} has neither the prepared transaction nor its "
+            f"receipt: it was restored or replaced, somebody ran {rollback}, or the receipt "
+            "expired before raytx's data was restored. Enter the changes by hand unless the tables "
+            "have them, and then resolve this step"
+        )
+        if self.prepares_early:
+            message += ". After a restore, they may instead have a write that the flow had undone"
+        self._reply(work, Status.VIOLATION, ErrorCode.VIOLATION, message)
+
+    def _tell(self, entry: SqlEntry, work: Work) -> None:
+        self.effects.replies.append(Handled(work, entry.reply_to(work.command)))
+
+    def _reply(self, work: Work, status: Status, *why: str, **more: Any) -> None:
+        if work.peer:
+            reply = ledger.answer(work.command, status, *why, **more)
+            self.effects.replies.append(Handled(work, reply))

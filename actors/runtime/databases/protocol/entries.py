@@ -1,0 +1,161 @@
+"""The steps of one execution in a service's own database, without I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import msgspec
+
+from raytx.actors.runtime.databases.protocol.jobs import Answer, Receipt, Vote
+from raytx.actors.runtime.steps import ledger
+from raytx.actors.runtime.steps.work import Work
+from raytx.orchestrator.wire.ids import fingerprint_of
+from raytx.orchestrator.wire.messages import BUILT_IN, SEAL, Command, LockWait, Reply, Status
+from raytx.orchestrator.wire.receipt_names import OrderName
+
+
+class RecordedStep(NamedTuple):
+    """A step as its receipt stores it. `is_kept` says whether its changes commit."""
+
+    fingerprint: bytes
+    answer: Answer
+    is_kept: bool
+
+
+# A receipt stores the fingerprint of its order's input like that of a step with this name.
+_INPUT = "(input)"
+_RECORDED = msgspec.msgpack.Decoder(dict[str, RecordedStep])
+
+
+@dataclass(eq=False, slots=True)
+class SqlEntry:
+    """One open transaction, from its first step until its vote is finished. Times are monotonic."""
+
+    transaction: str
+    execution: int
+    ticket: int
+    epoch: int
+    began_ms: int
+    # Serializable services use the same order. Otherwise, a deadlock that involves both kinds of
+    # service might have no waiter that is older than its holder.
+    age: tuple[int, str, str]
+    # These fields decide when the entry gets a lane. The kind is the first step's operation, and
+    # the others are the `Command` fields of the step that needs the lane.
+    kind: str = ""
+    has_no_caller: bool = False
+    has_called: bool = False
+    lost_calls: int = 0
+    # How many processes have died during one of the flow's steps that has yet to answer.
+    crashes: int = 0
+    # The latest message at each position, and the answers to the first positions.
+    works: dict[int, Work] = field(default_factory=dict)
+    answers: list[Answer] = field(default_factory=list)
+    # The positions of the steps whose changes are in the transaction, by name.
+    kept: dict[str, int] = field(default_factory=dict)
+    lane: int | None = None
+    lane_ms: int = 0
+    # What the steps had left in their session when the entry gave up its lane; see `Suspend`.
+    suspended: bytes = b""
+    # When the latest job ended; None once the lane has been asked to suspend the entry since then.
+    idle_ms: int | None = None
+    # Since when the entry has been waiting for a lane or a job; None while it is idle.
+    busy_ms: int | None = None
+    lock: LockWait | None = None
+    # Whether the entry must give its lane to others as soon as its wait times out.
+    is_surplus: bool = False
+    # Whether the shard knows why the unanswered steps are taking long.
+    is_reported: bool = False
+    # The receipt that the seal must replace. If `past` is set, the receipt proves that the order
+    # has already committed here, so its steps are answered from `past` and no handler runs.
+    receipt: Receipt | None = None
+    past: dict[str, RecordedStep] | None = None
+
+    @property
+    def vote(self) -> Vote:
+        return Vote(self.transaction, self.execution)
+
+    @property
+    def is_sealed(self) -> bool:
+        last = self.works.get(len(self.answers) - 1)
+        return last is not None and last.command.operation == SEAL and not self.answers[-1].code
+
+    @property
+    def is_queued(self) -> bool:
+        return self.lane is None and self.busy_ms is not None
+
+    @property
+    def next_work(self) -> Work | None:
+        return self.works.get(len(self.answers))
+
+    def note_queued(self, command: Command, crashes: int) -> None:
+        self.crashes = crashes
+        self.kind, self.has_no_caller = self.kind or command.operation, command.has_no_caller
+        self.has_called, self.lost_calls = command.has_called, command.lost_calls
+
+    def note_answer(self, answer: Answer) -> Work:
+        """Record the answer to the next step, and return that step's message."""
+        work = self.works[len(self.answers)]
+        self.answers.append(answer)
+        self.is_surplus = False
+        if not answer.code and work.command.operation not in BUILT_IN:
+            self.kept[work.command.step] = work.command.position
+        return work
+
+    def tangled_with(self, undone: Collection[str]) -> str | None:
+        """Name a step that must stay, but that would be rolled back together with these."""
+        first = min(self.kept[name] for name in undone)
+        return next((n for n, at in self.kept.items() if at > first and n not in undone), None)
+
+    def replay(self, receipt: Receipt) -> None:
+        self.past = _RECORDED.decode(receipt.steps) if receipt.steps else {}
+
+    def repeats_input(self, order: OrderName) -> bool:
+        """Whether the receipt is for this input. Release 0.3.0 had the input in the identity."""
+        assert self.receipt is not None
+        if recorded := (self.past or {}).get(_INPUT):
+            return recorded.fingerprint.hex() == order.fingerprint
+        return self.receipt.identity in (order.name, order.former)
+
+    def past_answer(self, command: Command) -> Answer | None:
+        """Return the answer in the receipt, if the step had the same request then."""
+        found = (self.past or {}).get(command.step)
+        return found.answer if found and found.fingerprint == _fingerprint(command) else None
+
+    def repeats_past(self) -> bool:
+        return self.kept.keys() == {
+            name for name, step in (self.past or {}).items() if step.is_kept
+        }
+
+    def encoded_steps(self, order: OrderName) -> bytes:
+        commands = (self.works[at].command for at in range(len(self.answers)))
+        steps = {
+            command.step: RecordedStep(_fingerprint(command), answer, command.step in self.kept)
+            for command, answer in zip(commands, self.answers, strict=True)
+        }
+        given = RecordedStep(bytes.fromhex(order.fingerprint), Answer(b""), is_kept=False)
+        return msgspec.msgpack.encode({_INPUT: given} | (self.past or steps))
+
+    def reply_to(self, command: Command) -> Reply:
+        """Return a step's vote, or say what the step is waiting for."""
+        if command.position > len(self.answers):
+            return ledger.answer(command, Status.WORKING, ticket=self.ticket)
+        if command.position == len(self.answers):
+            ticket = self.ticket if self.lock else 0
+            return ledger.answer(command, Status.WORKING, lock=self.lock, ticket=ticket)
+        result, code, message = self.answers[command.position]
+        return ledger.answer(
+            command,
+            Status.NO if code else Status.YES,
+            code,
+            message,
+            result=result,
+            ticket=self.ticket,
+            has_locks=True,
+            has_committed=self.past is not None,
+        )
+
+
+def _fingerprint(command: Command) -> bytes:
+    return fingerprint_of(command.operation, command.request)

@@ -1,0 +1,311 @@
+"""The jobs that a service gives to its own database, and their results.
+
+A *lane* is one connection, which runs its jobs in order. Each open transaction has a lane to
+itself. Any job may give a `Failure` instead of the result that its docstring names.
+"""
+
+from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from typing import Any, Final, NamedTuple, Protocol
+
+from raytx.actors.runtime.handlers.quarantine import CrashMarks
+from raytx.actors.runtime.steps.ledger import Retention
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.wire.messages import Command, Wire
+
+# These lanes run no handlers, so lock waits cannot delay them. The others are numbered from 0.
+FINISH_LANE: Final = -1
+WATCH_LANE: Final = -2
+# The SQLSTATE of a PREPARE for which all of `max_prepared_transactions` are in use.
+NO_SLOT: Final = "53200"
+
+
+class Vote(NamedTuple):
+    """A prepared transaction."""
+
+    transaction: str
+    execution: int
+
+
+class Answer(NamedTuple):
+    """A step's result or, if `code` is set, its refusal."""
+
+    result: bytes
+    code: str = ""
+    message: str = ""
+
+
+class Receipt(NamedTuple):
+    """The row that commits together with a flow's changes, and so proves that they committed.
+
+    Attributes:
+        identity: names the order, and stays the same if a restore makes the order begin again.
+        number: rises with every seal, so the highest one shows whether commits were lost.
+        steps: the steps and their answers, as `entries` encodes them.
+        former: another identity with which a new receipt must conflict; it is not stored.
+        sealed_ms: when the database stored the row, in Unix ms; 0 unless it was looked up.
+    """
+
+    identity: str
+    transaction: str
+    execution: int
+    number: int
+    steps: bytes
+    former: str = ""
+    sealed_ms: int = 0
+
+
+class FailureCause(Enum):
+    """Why a job has failed. After the last six, an open transaction is unusable."""
+
+    # The handler raised, violated a constraint, or caused another error of the database that a
+    # retry will not cure. Its step was undone.
+    RAISED = auto()
+    CONSTRAINT = auto()
+    INVALID = auto()
+    # The request, the result or the whole transaction can never be accepted.
+    MISFIT = auto()
+    # A lock timeout. Unless it ended a seal, only its step was undone.
+    LOCKED = auto()
+    # A serialization failure.
+    STALE = auto()
+    # A deadlock, a lock that the app would not wait for, or a second receipt for the same order.
+    CONFLICT = auto()
+    # A web app has ended a transaction that stayed open for too long.
+    EXPIRED = auto()
+    # The connection or the transaction was lost. A seal or a commit may still have taken effect.
+    LOST = auto()
+    # The same, because the worker has stopped answering during the job, which may have killed it.
+    WORKER_LOST = auto()
+    UNREACHABLE = auto()
+
+
+class Failure(NamedTuple):
+    cause: FailureCause
+    code: str
+    message: str
+    retry_after_ms: int = 0
+
+
+def without_votes(service: str, connections_max: int) -> str:
+    return (
+        f"service {service!r} needs prepared transactions, but its database server has "
+        f"max_prepared_transactions = 0: set it to at least {connections_max} on the standbys and "
+        "then on the primary, and restart them"
+    )
+
+
+def without_slot(text: str) -> Failure:
+    """Describe a failed PREPARE. The flow runs again, which frees its slots in other databases."""
+    message = (
+        f"its database cannot prepare another transaction ({text}): raise PostgreSQL's "
+        "max_prepared_transactions, or lower the services' connections_max"
+    )
+    return Failure(FailureCause.CONFLICT, ErrorCode.UNAVAILABLE, clipped(message))
+
+
+class StepFailedError(Exception):
+    """Ends a handler with a failure that its session has already classified."""
+
+    def __init__(self, failure: Failure) -> None:
+        super().__init__(failure.message)
+        self.failure = failure
+
+
+class Begin(Wire, frozen=True, tag=True):
+    """Open a transaction whose session is named by the ticket. The result is a `Began`.
+
+    Attributes:
+        first: a step to run in the same job, which saves two hand-offs between threads.
+        mark: the receipt that the database must not have lost for `first` to run.
+        is_suspect: whether one of the flow's steps may have killed a process.
+        number: the `Run.number` of `first`.
+        suspended: the result of `Suspend`, if the earlier steps ran on another lane.
+    """
+
+    ticket: int
+    identity: str
+    first: Command | None = None
+    mark: int = 0
+    is_suspect: bool = False
+    number: int = 0
+    suspended: bytes = b""
+
+    def then(self, result: object) -> "Run | None":
+        """Return the job of the first step, unless the core must see this result first."""
+        is_usual = isinstance(result, Began) and not result.receipt and result.top >= self.mark
+        return Run(self.first, self.number) if self.first and is_usual else None
+
+
+class Began(NamedTuple):
+    """The committed receipt with the order's identity, and the highest number of any receipt."""
+
+    receipt: Receipt | None
+    top: int
+    # One of these is the result of `Begin.first`, if that step has run.
+    answer: Answer | None = None
+    failure: Failure | None = None
+
+    def with_result(self, ran: Answer | Failure) -> "Began":
+        return self._replace(failure=ran) if isinstance(ran, Failure) else self._replace(answer=ran)
+
+
+class Run(Wire, frozen=True, tag=True):
+    """Call a handler in a savepoint, which a refusal rolls back. The result is an `Answer`."""
+
+    command: Command
+    # The number for the receipt, if the step prepares its transaction at once.
+    number: int = 0
+
+
+class Undo(Wire, frozen=True, tag=True):
+    """Roll back the step at this position and all later ones."""
+
+    position: int
+
+
+class Suspend(Wire, frozen=True, tag=True):
+    """Return what `Begin` needs to continue a web service's steps on any lane, or None.
+
+    The result is None if the steps have a write, which only this lane can seal.
+    """
+
+
+class Seal(Wire, frozen=True, tag=True):
+    """Delete the receipt that `Begin` found, insert a new one, and prepare the transaction."""
+
+    receipt: Receipt
+    replaces: Receipt | None
+
+
+class Finish(Wire, frozen=True, tag=True):
+    """Roll back the lane's open transaction, and finish the votes of these executions.
+
+    Missing votes are skipped. The result is a `Finished`.
+    """
+
+    transaction: str
+    rollbacks: tuple[int, ...] = ()
+    commit: int = 0
+
+
+class Finished(NamedTuple):
+    """`number` is that of the receipt of the execution to commit, or 0 if there is no receipt.
+
+    In that case, `rollback` names the statement with which somebody may have ended the vote.
+    """
+
+    number: int
+    rollback: str = ""
+
+
+class FindReceipt(NamedTuple):
+    """Return the committed `Receipt` with the highest number and this identity prefix, or None."""
+
+    prefix: str
+
+
+class Survey(NamedTuple):
+    """Create the table of receipts if it is missing, and return a `Surveyed`."""
+
+
+class Surveyed(NamedTuple):
+    """The service's votes with their ages in ms, and the tickets of its open transactions.
+
+    Both include those of other processes. `votes_max` is the server's limit on votes.
+    """
+
+    votes: dict[Vote, int]
+    tickets: list[int]
+    top: int
+    votes_max: int
+    waits: "Waits | None" = None
+    # Whether the service may cancel the statements that its steps cause.
+    may_interrupt: bool = True
+
+
+class FindWaits(NamedTuple):
+    """Return `Waits`: the blockers of each session that waits for a lock."""
+
+
+# A ticket, a vote, or the description of a session that does not belong to the service.
+# `A_WORKER` blocks an envelope that no worker has begun, and waits for the flows that occupy one.
+Blocker = int | Vote | str
+Waits = dict[Blocker, list[Blocker]]
+
+
+class Interrupt(NamedTuple):
+    """Cancel the running statements of these tickets or, with `ends`, end their sessions."""
+
+    tickets: tuple[int, ...]
+    ends: bool = False
+
+
+class Purge(NamedTuple):
+    """Delete some expired receipts, but never the one with the highest number.
+
+    A receipt also stays if it was sealed during one of the log's open `losses`.
+    """
+
+    retention: Retention
+    losses: Sequence[Loss] = ()
+
+
+class CallBack(NamedTuple):
+    """Run the `on_commit` callbacks of each vote that another process has committed.
+
+    The result is a list of the votes that are still prepared.
+    """
+
+    votes: tuple[Vote, ...]
+
+
+# These jobs can be sent to a worker.
+TransactionJob = Begin | Run | Undo | Suspend | Seal | Finish
+Job = TransactionJob | FindReceipt | Survey | FindWaits | Interrupt | Purge | CallBack
+
+
+def step_of(job: Job) -> Command | None:
+    """Return the step whose handler a job may run."""
+    return job.command if isinstance(job, Run) else job.first if isinstance(job, Begin) else None
+
+
+class JobRunner(Protocol):
+    """Runs jobs in a service's own database, from this process or through workers."""
+
+    @property
+    def name(self) -> str:
+        """Identifies the database to operators, without its password."""
+
+    def run(self, lane: int, job: Job, done: Callable[[Any], None]) -> None:
+        """Queue a job. `done` later receives the result on the event loop."""
+
+    def report(self) -> dict[str, Any]:
+        """Return what only the lanes know.
+
+        "warnings" describes faults in the app's code. "callbacks" counts the votes with `on_commit`
+        callbacks that have not finished, and "committed" lists those that lock nothing any more.
+        """
+
+    def close(self) -> None:
+        """Drop the queued jobs, and close the connections, without waiting."""
+
+
+class Database(JobRunner, Protocol):
+    """This process's lanes to a service's own database.
+
+    Attributes:
+        deferrables: the `Deferrables` that the service's latest survey has found.
+        shortages: how often a connection could not be opened.
+    """
+
+    deferrables: tuple[bool, ...]
+    shortages: int
+
+    def use_marks(self, marks: CrashMarks) -> None:
+        """From now on, keep a mark set while a handler runs."""
+
+    def spare(self, kept: int) -> None:
+        """Close the connections of the idle lanes, except those numbered below `kept`."""

@@ -1,0 +1,142 @@
+"""Chooses which waiting flow gets the next free lane.
+
+The oldest flow goes first, with these exceptions:
+
+- Work without a caller gets only one in `SHARE` lanes that come free while others are waiting, and
+  always leaves as large a share of all lanes to those others.
+- A flow whose calls keep being replaced after serialization failures runs *alone*. Waiting for a
+  row would not help it, because its snapshot is older than the wait.
+- A flow that one more crash would put in quarantine runs alone too, so that the crash is its own.
+- Flows that wait for a stuck row are limited by `Crowds`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from heapq import heappop, heappush
+from operator import attrgetter
+from typing import Final
+
+from raytx.actors.runtime.databases.protocol.crowds import SHARE, Crowds
+from raytx.actors.runtime.databases.protocol.entries import SqlEntry
+from raytx.actors.runtime.handlers.suspects import CRASHES_MAX
+
+# After this many lost calls, a flow runs alone among those with the same first operation, and then
+# among all. The first rerun keeps nobody out, or rare conflicts would slow a busy service down.
+ALONE_IN_KIND, ALONE = 2, 3
+# A flow that has had its lane for this long keeps nobody out, because its call may hang.
+ALONE_MS_MAX: Final = 5_000
+
+_Heap = list[tuple[tuple[int, str, str], int, SqlEntry]]
+
+
+class LaneQueue:
+    """`running` is a live view of the entries that have lanes."""
+
+    def __init__(
+        self, lanes: int, running: Collection[SqlEntry], is_live: Callable[[SqlEntry], bool]
+    ) -> None:
+        self.crowds, self._running, self._is_live = Crowds(lanes), running, is_live
+        self._lanes = self._lanes_max = lanes
+        self._first: _Heap = []
+        self._last: _Heap = []
+        # How many lanes have gone to the first queue since the last queue got one.
+        self._passes = 0
+
+    def limit(self, votes_max: int) -> None:
+        self._lanes_max = min(max(votes_max, 1), self._lanes)
+
+    def add(self, entry: SqlEntry) -> None:
+        # A flow that has already cost a call is finishing an order, with or without a caller.
+        # One that must run alone has to keep new orders out, which only the first queue can do.
+        may_wait = entry.has_no_caller and not (entry.has_called or _level(entry))
+        heappush(self._last if may_wait else self._first, (entry.age, entry.ticket, entry))
+
+    def take(self, now_ms: int) -> SqlEntry | None:
+        """Remove and return the entry that may begin now, if there is one."""
+        if len(self._running) >= self._lanes_max or not (self._first or self._last):
+            return None
+        rivals = _Rivals(self._recent(now_ms))
+        first = self._next(self._first, rivals)
+        is_due = self._last and (first is None or self._passes >= SHARE - 1)
+        if is_due and not self._full_share() and (last := self._next(self._last, rivals)):
+            if first:
+                self.add(first)
+            self._passes = 0
+            return last
+        self._passes += bool(first and self._last)
+        return first
+
+    def to_wound(self, queued: Collection[SqlEntry], now_ms: int) -> set[SqlEntry]:
+        """Return the running entries for which an older, queued entry is waiting."""
+        found: set[SqlEntry] = set()
+        recent = list(self._recent(now_ms))
+        for entry in sorted(queued, key=attrgetter("age")):
+            ahead = self._ahead_of(entry) or [e for e in recent if _Rivals([e]).exclude(entry)]
+            found.update(other for other in ahead or self._running if entry.age < other.age)
+            if not ahead:
+                break
+        return found
+
+    def keeps_others_out(self, entry: SqlEntry, now_ms: int) -> bool:
+        return _level(entry) >= ALONE_IN_KIND and entry in self._recent(now_ms)
+
+    def _next(self, heap: _Heap, rivals: _Rivals) -> SqlEntry | None:
+        """Remove the oldest entry that may begin. One that waits to be alone becomes a rival."""
+        found, passed_over = None, []
+        while heap and found is None:
+            entry = (queued := heappop(heap))[2]
+            if not self._is_live(entry):
+                continue
+            if self._ahead_of(entry):
+                passed_over.append(queued)
+            elif rivals.exclude(entry):
+                passed_over.append(queued)
+                if _level(entry) >= ALONE_IN_KIND:
+                    rivals.add(entry)
+            else:
+                found = entry
+        for queued in passed_over:
+            heappush(heap, queued)
+        return found
+
+    def _ahead_of(self, entry: SqlEntry) -> list[SqlEntry]:
+        """Return the running entries that have used up a share to which this entry is limited."""
+        crowd = self.crowds.ahead_of(entry, self._running)
+        if _is_on_trial(entry):
+            crowd = crowd or list(filter(_is_on_trial, self._running))
+        return crowd or (self._full_share() if entry.has_no_caller else [])
+
+    def _full_share(self) -> list[SqlEntry]:
+        """Return the running entries without a caller, if they have all the lanes that they may."""
+        found = [entry for entry in self._running if entry.has_no_caller]
+        return found if len(found) >= self._lanes_max - max(self._lanes_max // SHARE, 1) else []
+
+    def _recent(self, now_ms: int) -> Iterator[SqlEntry]:
+        return (entry for entry in self._running if now_ms - entry.lane_ms < ALONE_MS_MAX)
+
+
+def _is_on_trial(entry: SqlEntry) -> bool:
+    return entry.crashes >= CRASHES_MAX - 1
+
+
+def _level(entry: SqlEntry) -> int:
+    return ALONE if _is_on_trial(entry) else entry.lost_calls
+
+
+class _Rivals:
+    """The highest `_level` among some entries, for each first operation."""
+
+    def __init__(self, entries: Iterable[SqlEntry]) -> None:
+        self._levels: dict[str, int] = {}
+        for entry in entries:
+            self.add(entry)
+
+    def add(self, entry: SqlEntry) -> None:
+        self._levels[entry.kind] = max(self._levels.get(entry.kind, 0), _level(entry))
+
+    def exclude(self, entry: SqlEntry) -> bool:
+        return any(
+            max(level, _level(entry)) >= (ALONE_IN_KIND if kind == entry.kind else ALONE)
+            for kind, level in self._levels.items()
+        )

@@ -1,0 +1,299 @@
+"""Makes sure that no row of a service's own database stays locked, without I/O or a clock.
+
+Each tick looks at the steps that wait, and wounds the younger holders. That breaks the deadlocks
+across databases, which no single server can see. Each sweep asks the shards about old open and
+prepared transactions, says which of them other programs are waiting for, and ends the sessions that
+nobody owns any more.
+"""
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, Final
+
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.core import DatabaseCore
+from raytx.actors.runtime.databases.protocol.entries import SqlEntry
+from raytx.actors.runtime.databases.protocol.jobs import Blocker, Failure, Vote, Waits
+from raytx.actors.runtime.steps import ledger
+from raytx.actors.runtime.steps.work import REPORT_AFTER_MS, Handled, Work
+from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.wire.messages import (
+    A_CONNECTION,
+    A_ROW,
+    A_WORKER,
+    Command,
+    Inquiry,
+    Kind,
+    LockWait,
+    Reply,
+    Status,
+    seal_name,
+)
+
+TICK_MS: Final = 50
+SWEEP_MS: Final = 1_000
+# The status lists at most this many votes, the oldest first.
+VOTES_SHOWN_MAX: Final = 100
+
+
+class Sweeper:
+    """Adds its jobs, replies and inquiries to the effects of the core."""
+
+    def __init__(self, core: DatabaseCore, *, frees_rows: bool = False) -> None:
+        self._frees_rows = frees_rows
+        # The transactions for whose rows other programs were waiting at the last sweep.
+        self._blocking: list[str] = []
+        self._core, self._step = core, seal_name(core.service)
+        self._is_finding_waits = self.is_surveying = False
+        # The tickets of the sessions that had no entry at the last sweep.
+        self._strays: set[int] = set()
+        self._first_ticket = core.next_ticket
+        # The log's losses. No receipt is purged until they are known.
+        self.losses: list[Loss] | None = None
+        # The messages without any reply, by their `id`, and when they arrived.
+        self._silent: dict[int, tuple[Work, int]] = {}
+
+    @property
+    def needs_ticks(self) -> bool:
+        return bool(self._core.entries or self._core.by_lane or self._core.reruns or self._silent)
+
+    def handle(self, works: list[Work]) -> None:
+        for work in works:
+            if work.peer:
+                self._silent[id(work)] = work, self._core.now_ms
+            self._core.handle(work)
+
+    def note_sent(self, replies: list[Handled]) -> None:
+        for outcome in replies:
+            self._silent.pop(id(outcome.work), None)
+
+    def tick(self) -> None:
+        core = self._core
+        core.effects.replies.extend(core.reruns)
+        core.reruns.clear()
+        slow = [entry for entry in core.entries.values() if self._has_waited(entry, TICK_MS)]
+        if queued := [entry for entry in slow if entry.lane is None]:
+            self._wait_for_lanes(queued)
+        for entry in slow:
+            if not entry.is_reported and self._has_waited(entry, REPORT_AFTER_MS):
+                core.report(entry)
+        self._report_silent()
+        running = {
+            entry: entry.busy_ms
+            for entry in core.by_lane.values()
+            if self._has_waited(entry, TICK_MS)
+        }
+        if running and not self._is_finding_waits:
+            self._is_finding_waits = True
+            self._watch(jobs.FindWaits(), partial(self._on_waits, running))
+
+    def sweep(self) -> None:
+        core = self._core
+        for entry in core.entries.values():
+            if core.now_ms - entry.began_ms >= SWEEP_MS and not entry.is_queued:
+                self._ask_about(entry)
+        if not self.is_surveying:
+            self.is_surveying = True
+            sealed = [entry for entry in core.by_lane.values() if entry.is_sealed]
+            self._watch(jobs.Survey(), partial(self._on_survey, core.mark, set(core.votes), sealed))
+
+    def report(self) -> dict[str, Any]:
+        """Describe the database for the service's status."""
+        core = self._core
+        unsealed = [entry for entry in core.entries.values() if entry.vote not in core.votes]
+        oldest = sorted(core.votes, key=core.votes.__getitem__)[:VOTES_SHOWN_MAX]
+        return {
+            "open": sum(entry.lane is not None for entry in unsealed),
+            "waiting": sum(entry.is_queued or entry.lock is not None for entry in unsealed),
+            "prepared": len(core.votes),
+            "votes": [
+                vote._asdict() | {"age_ms": core.now_ms - core.votes[vote]} for vote in oldest
+            ],
+            "problem": (core.problem() or ("", ""))[1],
+            "has_lost": core.has_lost,
+            "mark": core.mark,
+            "blocking": [] if self._frees_rows else self._blocking,
+        }
+
+    def _report_silent(self) -> None:
+        """Keep a slow commit, or a long row of quick steps, from looking like a dead service."""
+        replies = self._core.effects.replies
+        self.note_sent(replies)
+        for work, since_ms in self._silent.values():
+            if self._core.now_ms - since_ms >= REPORT_AFTER_MS:
+                replies.append(Handled(work, self._working(work.command)))
+
+    def _working(self, command: Command) -> Reply:
+        """A report on a waiting step must name the lock, or the shard takes the wait for over."""
+        entry = self._core.entries.get(command.transaction)
+        waiting = entry.next_work if entry and entry.lock else None
+        if entry and waiting and _place_of(waiting.command) == _place_of(command):
+            return entry.reply_to(command)
+        return ledger.answer(command, Status.WORKING)
+
+    def _wait_for_lanes(self, queued: list[SqlEntry]) -> None:
+        holders = list(self._core.by_lane.values())
+        wounded = self._core.queue.to_wound(queued, self._core.now_ms)
+        for holder in holders:
+            if self._core.now_ms - holder.began_ms >= TICK_MS:
+                self._contest(holder, wound=holder in wounded)
+        lock = LockWait(A_CONNECTION, holders[0].transaction)
+        for entry in queued:
+            # The holders change often, and the shard hears of that only when it asks again.
+            is_new, entry.lock = entry.lock is None, lock
+            if is_new:
+                self._core.report(entry)
+
+    def _on_waits(self, running: dict[SqlEntry, int | None], waits: Waits | Failure) -> None:
+        self._is_finding_waits, core = False, self._core
+        core.interrupt(tuple(entry.ticket for entry in running if not core.is_live(entry)))
+        if isinstance(waits, Failure):
+            return
+        owners = self._owners()
+        wounds: dict[SqlEntry, bool] = {}
+        current = [
+            entry for entry, ms in running.items() if core.is_live(entry) and entry.busy_ms == ms
+        ]
+        granted = [entry for entry in current if entry.lock and not waits.get(entry.ticket)]
+        for entry in granted:
+            core.end_wait(entry)
+        for entry in (entry for entry in current if waits.get(entry.ticket)):
+            ahead = list(_blockers(entry.ticket, waits))
+            root = next((blocker for blocker in ahead if blocker not in waits), ahead[0])
+            key = A_WORKER if ahead[0] == A_WORKER else A_ROW
+            if entry.lock != (lock := LockWait(key, _name_of(owners.get(root, root)))):
+                entry.lock = lock
+                core.report(entry)
+            for other in filter(None, map(owners.get, ahead)):
+                # Outside a cycle, a session that waits too will move on when the root does.
+                if other.ticket not in waits or entry.ticket in ahead:
+                    wounds[other] = wounds.get(other) or entry.age < other.age
+        for holder, wound in wounds.items():
+            # A wound must not overtake the news that its holder no longer waits.
+            if holder not in granted:
+                self._contest(holder, wound=wound)
+
+    def _owners(self) -> dict[Blocker, SqlEntry]:
+        """Map blockers to their entries. A web service holds an entry's rows as a vote."""
+        live = list(filter(self._core.is_live, self._core.by_lane.values()))
+        owners: dict[Blocker, SqlEntry] = {entry.ticket: entry for entry in live}
+        if self._core.prepares_early:
+            owners.update((entry.vote, entry) for entry in live)
+        return owners
+
+    def _contest(self, holder: SqlEntry, *, wound: bool) -> None:
+        """Tell a holder's shard that others are waiting, unless the holder will soon be done."""
+        core = self._core
+        is_slow = core.now_ms - core.votes.get(holder.vote, holder.began_ms) >= REPORT_AFTER_MS
+        if core.is_live(holder) and (is_slow or (wound and holder.vote not in core.votes)):
+            self._ask_about(holder, is_contested=True, wound=wound)
+
+    def _on_survey(
+        self, mark: int, known: set[Vote], sealed: list[SqlEntry], found: jobs.Surveyed | Failure
+    ) -> None:
+        self.is_surveying, core = False, self._core
+        if isinstance(found, Failure):
+            core.outage, self._blocking = found.message, []
+            return
+        core.outage, core.knows_votes, core.may_interrupt = "", True, found.may_interrupt
+        self._note_programs(found.waits or {})
+        core.note_top(found.top, mark)
+        core.queue.limit(found.votes_max)
+        self._note_votes(found.votes, known)
+        self._end_strays(found.tickets)
+        for entry in filter(core.is_live, sealed):
+            if entry.vote not in found.votes:
+                # An operator has settled the vote, so the shard may never send a decision.
+                core.drop(entry)
+        if core.retention.watermark_ms and self.losses is not None:
+            self._watch(jobs.Purge(core.retention, self.losses), lambda _: None)
+
+    def _note_programs(self, waits: Waits) -> None:
+        """Report the holders that other programs wait for, so that the stalled ones give way."""
+        owners = self._owners()
+        programs = (key for key in waits if isinstance(key, str) and key != A_WORKER)
+        ahead = (one for key in programs for one in _blockers(key, waits))
+        found = dict.fromkeys(owners[one] for one in ahead if one in owners)
+        holders = [
+            entry
+            for entry in found
+            if self._core.now_ms - entry.began_ms >= SWEEP_MS and not entry.is_sealed
+        ]
+        self._blocking = [entry.transaction for entry in holders]
+        for entry in holders:
+            self._ask_about(entry, is_contested=self._frees_rows, blocks_program=True)
+
+    def _note_votes(self, found: dict[Vote, int], known: set[Vote]) -> None:
+        """Adopt the database's list of votes, and ask about those that have no entry."""
+        core = self._core
+        owned = {entry.vote for entry in core.by_lane.values()}
+        for vote in known - found.keys() - owned:
+            core.votes.pop(vote, None)
+        for vote, age_ms in found.items():
+            if vote not in known:
+                core.votes.setdefault(vote, core.now_ms - age_ms)
+            if vote in core.votes and vote not in owned:
+                # Any owner may answer. After a restore, the vote's own epoch may be too high.
+                inquiry = Inquiry(vote.transaction, self._step, 1, vote.execution, is_sealed=True)
+                core.effects.inquiries.append(inquiry)
+
+    def _end_strays(self, tickets: list[int]) -> None:
+        """End the sessions of predecessors, of broken connections, and of handlers that hang."""
+        core, before = self._core, self._strays
+        live = {entry.ticket for entry in core.by_lane.values() if core.is_live(entry)}
+        # A higher ticket belongs to a successor.
+        self._strays = {ticket for ticket in tickets if ticket < core.next_ticket} - live
+        stale = (
+            ticket
+            for ticket in sorted(self._strays)
+            if ticket < self._first_ticket or ticket in before
+        )
+        core.interrupt(tuple(stale), ends=True)
+
+    def _ask_about(
+        self,
+        entry: SqlEntry,
+        *,
+        is_contested: bool = False,
+        wound: bool = False,
+        blocks_program: bool = False,
+    ) -> None:
+        # The answer would end earlier executions too, so their votes count as well.
+        is_sealed = any(vote.transaction == entry.transaction for vote in self._core.votes)
+        self._core.effects.inquiries.append(
+            Inquiry(
+                entry.transaction,
+                self._step,
+                entry.epoch,
+                entry.execution,
+                wound,
+                is_contested=is_contested,
+                is_carried=not is_sealed,
+                is_sealed=is_sealed,
+                blocks_program=blocks_program,
+            )
+        )
+
+    def _has_waited(self, entry: SqlEntry, least_ms: int) -> bool:
+        return entry.busy_ms is not None and self._core.now_ms - entry.busy_ms >= least_ms
+
+    def _watch(self, job: jobs.Job, then: Any) -> None:
+        self._core.effects.jobs.append((jobs.WATCH_LANE, job, then))
+
+
+def _blockers(waiter: Blocker, waits: Waits) -> Iterator[Blocker]:
+    """Yield every session that a waiter depends on. In a deadlock, that includes the waiter."""
+    found = list(dict.fromkeys(waits[waiter]))
+    for node in found:
+        yield node
+        found += [other for other in waits.get(node, ()) if other not in found]
+
+
+def _name_of(holder: SqlEntry | Blocker) -> str:
+    if isinstance(holder, SqlEntry | Vote):
+        return holder.transaction
+    return holder if isinstance(holder, str) else "a session that is being closed"
+
+
+def _place_of(command: Command) -> tuple[Kind, int, int]:
+    return command.kind, command.execution, command.position

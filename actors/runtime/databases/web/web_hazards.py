@@ -1,0 +1,80 @@
+"""Applies an app's edition to the requests of one `WebService` session."""
+
+from collections.abc import Callable
+from typing import Final
+
+from raytx.actors.runtime.databases.web.envelope import (
+    AFTER_A_FORM,
+    REDIRECTS,
+    WebEnvelope,
+    WebReply,
+    WebRequest,
+)
+from raytx.actors.runtime.databases.web.outcomes import misfit
+from raytx.editions.hazards import OF_MIDDLEWARE, Hazard, HazardRules, tagged
+from raytx.lending.app_errors import whole_stack
+from raytx.orchestrator.app_code.user_code import app_line
+
+NO_REDIRECTS: Final = (
+    "the app's middleware is too old for `redirects_mean_success`: upgrade raytx-web to 0.7.0 on "
+    "every replica"
+)
+_KEYED: Final = (
+    "a writing request has an Idempotency-Key{}, so a cached answer could stand for a write that "
+    "was rolled back: send no key, unless the app keeps its keys in the same database"
+)
+_CAUGHT: Final = (
+    "a handler has caught the redirect ({}) of a writing request{}, whose writes were rolled back: "
+    "if this app's redirects mean success, set `redirects_mean_success = True` on the service"
+)
+
+
+class WebHazards:
+    """Its checks raise `StepFailedError`, or else warn."""
+
+    def __init__(self, rules: HazardRules, warn: Callable[[str], None] | None) -> None:
+        self._rules, self._warn = rules, warn
+        # Describes a redirect that has rolled back some writes of the running step.
+        self._redirect = ""
+
+    def enter_step(self) -> None:
+        self._redirect = ""
+
+    def check_requests(self, requests: list[WebRequest]) -> None:
+        """Raytx does not replace the key, because that would defeat the app's own use of it."""
+        names = (name.lower() for one in requests if one.writes for name, _ in one.headers)
+        hazard = Hazard.IDEMPOTENCY_KEY
+        if hazard not in self._rules.allowed and any(n.endswith("idempotency-key") for n in names):
+            self._meet(hazard, _KEYED.format(app_line(whole_stack())))
+
+    def check_reply(self, envelope: WebEnvelope, reply: WebReply) -> None:
+        """Call this before the handler gets the responses."""
+        if problem := old_middleware(self._rules, reply):
+            self._meet(Hazard.OLD_MIDDLEWARE, problem)
+        if not reply.responses or (status := reply.responses[-1].status) not in AFTER_A_FORM:
+            return
+        if envelope.redirects_succeed and REDIRECTS not in reply.knows:
+            raise misfit(NO_REDIRECTS)
+        if reply.has_written and not envelope.redirects_succeed:
+            self._redirect = _CAUGHT.format(status, app_line(whole_stack()))
+
+    def check_success(self) -> None:
+        if self._redirect:
+            self._meet(Hazard.CAUGHT_REDIRECT, self._redirect)
+
+    def _meet(self, hazard: Hazard, text: str) -> None:
+        if self._rules.refuses(hazard):
+            raise misfit(self._rules.refusal(hazard, text))
+        if self._warn and self._rules.warns_of(hazard):
+            self._warn(tagged(hazard, text))
+
+
+def old_middleware(rules: HazardRules, reply: WebReply) -> str:
+    """Describe a middleware that would ignore a part of the edition."""
+    missing = [one for one in OF_MIDDLEWARE if one not in reply.knows and one not in rules.allowed]
+    if not missing:
+        return ""
+    return (
+        f"the app's middleware cannot detect {', '.join(missing)}: upgrade raytx-web to 0.7.0 on "
+        "every replica"
+    )

@@ -1,0 +1,1 @@
+"""`State`, as handlers see it, with its quantities and holds."""

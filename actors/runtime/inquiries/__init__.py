@@ -1,0 +1,1 @@
+"""The background jobs that ask shards about a service's open steps."""

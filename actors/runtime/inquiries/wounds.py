@@ -1,0 +1,72 @@
+"""Sends the wounds of a serializable service to the shards.
+
+A wound asks a younger transaction to give up its locks, because an older transaction is waiting for
+those locks.
+"""
+
+from typing import Any
+
+from raytx.actors.runtime.inquiries.service_parts import ServiceParts
+from raytx.actors.runtime.locking.runner import SerializableRunner
+from raytx.orchestrator.wire.messages import Inquiry
+
+# The status lists at most this many steps that wait for a lock.
+WAITS_SHOWN_MAX = 100
+
+
+class WoundSender:
+    """Sends each new wound once, and repeats the wounds while steps wait for locks."""
+
+    def __init__(self, parts: ServiceParts, runner: SerializableRunner) -> None:
+        self._parts, self._runner = parts, runner
+        self._unsent: list[Inquiry] = []
+        self._is_sending = self._is_repeating = False
+        # The steps that were waiting when the wounds were last resent.
+        self._waits: list[dict[str, Any]] = []
+
+    def send_new(self) -> None:
+        """Send the wounds of the batch that has just finished."""
+        self._unsent += self._runner.contests.new_wounds(self._runner.fence.epochs)
+        if self._unsent and not self._is_sending:
+            self._is_sending = True
+            self._parts.spawn(self._send_unsent())
+
+    def repeat(self) -> None:
+        """Resend the wounds, and ask about every holder that another transaction needs.
+
+        This is needed because a holder's shard may have crashed.
+        """
+        if len(self._runner.locks.entries) > 1:
+            self._parts.spawn(self._repeat())
+
+    def oldest_waits(self, *, is_batch_running: bool) -> list[dict[str, Any]]:
+        """List the steps that wait for a lock; during a batch, the list may be out of date."""
+        if not self._runner.locks.waiting:
+            return []
+        return self._waits if is_batch_running else self._runner.contests.waits(WAITS_SHOWN_MAX)
+
+    async def _send_unsent(self) -> None:
+        """Send the unsent wounds, one call at a time. If a shard hangs, `repeat` still works."""
+        while self._unsent:
+            wounds, self._unsent = self._unsent, []
+            await self._ask_holders(wounds)
+        self._is_sending = False
+
+    async def _repeat(self) -> None:
+        # Do not queue a second job while the first is still waiting for the writer.
+        if self._is_repeating:
+            return
+        self._is_repeating = True
+        inquiries, self._waits = await self._parts.writer.result(
+            lambda: (
+                self._runner.contests.repeated(self._runner.fence.epochs),
+                self._runner.contests.waits(WAITS_SHOWN_MAX),
+            )
+        )
+        self._is_repeating = False
+        if inquiries:
+            await self._ask_holders(inquiries)
+
+    async def _ask_holders(self, inquiries: list[Inquiry]) -> None:
+        self._parts.meter.wounds += sum(inquiry.wound for inquiry in inquiries)
+        self._parts.obey(await self._parts.owner.ask_holders(inquiries))

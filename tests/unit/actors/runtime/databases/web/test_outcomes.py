@@ -1,0 +1,56 @@
+import pytest
+
+from raytx.actors.runtime.databases.web import envelope as wire
+from raytx.actors.runtime.databases.web.outcomes import failure_of_error, failure_of_reply
+
+
+def cause_of(outcome, statuses=(), sqlstate="", *, is_prepared=False, waited_ms=0):
+    prepare, request = wire.Prepare("", "", "", ("",) * 5), wire.WebRequest("POST", "/")
+    envelope = wire.WebEnvelope(1, "", 2_000, 10_000, prepare, [request] * 2)
+    responses = [wire.WebResponse(status) for status in statuses]
+    reply = wire.WebReply(wire.WebOutcome(outcome), "", sqlstate, responses)
+    failure = failure_of_reply(envelope, reply, is_prepared=is_prepared, waited_ms=waited_ms)
+    return failure and failure.cause.name
+
+
+@pytest.mark.parametrize(
+    ("outcome", "statuses", "cause"),
+    [
+        ("prepared", (200, 201), None),
+        ("rolled_back", (200, 409), None),
+        ("rolled_back", (500,), None),
+        ("rolled_back", (200, 200), "LOST"),
+        ("rolled_back", (200,), "LOST"),
+        ("rolled_back", (), "LOST"),
+        ("prepared", (200,), "LOST"),
+        ("prepared", (200, 409), "LOST"),
+        ("error", (), "LOST"),
+        ("refused", (), "MISFIT"),
+        ("unclaimed", (), "RAISED"),
+    ],
+)
+def test_a_handler_gets_only_responses_that_fit_the_outcome(outcome, statuses, cause):
+    assert cause_of(outcome, statuses, is_prepared=True) == cause
+
+
+def test_only_a_real_wait_for_a_free_name_is_repeated_in_the_same_execution():
+    assert cause_of("conflict", (), "55P03", waited_ms=2_000) == "LOCKED"
+    assert cause_of("conflict", (), "55P03", waited_ms=2_000, is_prepared=True) == "CONFLICT"
+    assert cause_of("conflict", (), "55P03") == "CONFLICT"
+    assert cause_of("conflict", (), "40001") == "STALE"
+
+
+@pytest.mark.parametrize(
+    ("error", "cause"),
+    [
+        (wire.CannotConnectError(""), "RAISED"),
+        (wire.WrongSecretError("", 401), "RAISED"),
+        (wire.NoMiddlewareError("", 404), "RAISED"),
+        (wire.NoMiddlewareError("", 200), "LOST"),
+        (wire.NoMiddlewareError("", 504), "LOST"),
+        (wire.NoAnswerError(""), "LOST"),
+        (wire.RejectedError("", 413), "MISFIT"),
+    ],
+)
+def test_an_envelope_that_may_have_run_is_lost(error, cause):
+    assert failure_of_error(error).cause.name == cause

@@ -1,0 +1,94 @@
+"""Which holders a serializable service asks about, and how it reports its waiters."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
+
+from raytx.actors.runtime.batches.batch import run_batch
+from raytx.actors.runtime.inquiries.wounds import WoundSender
+from raytx.actors.runtime.steps.work import Work
+from raytx.orchestrator.wire.messages import Inquiry
+from unit.actors.runtime.locking.locking_rig import chained, rig_with
+from unit.actors.scripted_services import NOW_MS, commit, prepare, rollback, txn
+
+
+def about(number: int, key: str, *, wound: bool) -> Inquiry:
+    return Inquiry(txn(number), "s", 1, 1, wound, key, True)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "key"),
+    [
+        (["put x 1", "put a 1"], ["get y", "get a"], "a"),
+        (["get b", "get a"], ["put y 1", "get b", "put a 1"], "a"),
+        (["get b", "put c/1 1"], ["get b", "put y 1", "first c/"], "c/1"),
+        (["get b", "scan c/"], ["get b", "put c/1 1"], ""),
+    ],
+)
+def test_the_first_of_a_chain_is_asked_about_with_the_contested_key(first, second, key) -> None:
+    rig = rig_with("put a 0")
+    rig.send(chained(1, *first), chained(2, *second), chained(3, "put y 2"), chained(4, "get z"))
+    assert rig.runner.contests.repeated({3: 1}) == [
+        replace(about(1, key, wound=False), is_carried=True)
+    ]
+
+
+@pytest.mark.parametrize(("line", "wounded"), [("put a 1", [3, 4]), ("get a", [])])
+def test_a_waiter_wounds_each_younger_holder_that_conflicts_with_it_once(line, wounded) -> None:
+    rig = rig_with("put a 0")
+    rig.send(*(prepare(number, "get a") for number in (1, 3, 4)))
+    rig.send(prepare(2, line))
+    contests, wounds = rig.runner.contests, [about(n, "a", wound=True) for n in wounded]
+    assert (contests.new_wounds({3: 1}), contests.new_wounds({3: 1})) == (wounds, [])
+    oldest = [about(1, "a", wound=False)] if wounded else []
+    assert contests.repeated({3: 1}) == [*oldest, *wounds]
+
+
+def test_waits_and_reruns_are_measured() -> None:
+    rig = rig_with("put a 0")
+    rig.send(*(chained(number, "add a 1") for number in (1, 2, 3)), prepare(4, "add a 1"))
+    locks, runner = rig.runner.locks, rig.runner
+    assert (locks.holding, locks.waiting, locks.locked_keys, runner.reruns) == (3, 1, 1, 0)
+    rig.send(rollback(1))
+    works = [Work(commit(number), "shard") for number in (2, 3)]
+    run_batch(runner, rig.store, works, rig.retention, NOW_MS + 30)
+    assert (runner.reruns, sum(runner.wait_ms.counts), runner.wait_ms.sum) == (2, 1, 30)
+
+
+async def test_new_wounds_are_sent_one_call_at_a_time_and_repeated() -> None:
+    rig, calls, obeyed, jobs = rig_with("put a 0"), [], [], []
+
+    async def ask_holders(inquiries):
+        calls.append([inquiry.transaction for inquiry in inquiries])
+        return len(calls)
+
+    parts = SimpleNamespace(
+        owner=SimpleNamespace(ask_holders=ask_holders),
+        writer=SimpleNamespace(result=lambda job: asyncio.sleep(0, job())),
+        meter=SimpleNamespace(wounds=0),
+        spawn=jobs.append,
+        obey=obeyed.append,
+    )
+    sender = WoundSender(parts, rig.runner)
+    for holder, waiter, key in ((7, 1, "a"), (8, 2, "b"), (9, 3, "c")):
+        rig.send(prepare(holder, f"put {key} 1"))
+        sender.send_new()
+        rig.send(prepare(waiter, f"put {key} 1"))
+        sender.send_new()
+        assert len(jobs) == 1
+        if holder > 7:
+            await jobs.pop()
+    assert (calls, obeyed, parts.meter.wounds) == ([[txn(7), txn(8)], [txn(9)]], [1, 2], 3)
+    waits = sender.oldest_waits(is_batch_running=False)
+    first = {"transaction": txn(1), "step": "s", "since_ms": NOW_MS, "key": "a", "holder": txn(7)}
+    assert (waits[0], len(waits), sender.oldest_waits(is_batch_running=True)) == (first, 3, [])
+    for _ in range(2):
+        sender.repeat()
+        sender.repeat()
+        await asyncio.gather(jobs.pop(), jobs.pop())
+    assert calls[2:] == [[txn(7), txn(8), txn(9)]] * 2
+    assert sender.oldest_waits(is_batch_running=True) == waits
