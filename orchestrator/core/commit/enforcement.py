@@ -22,22 +22,22 @@ from raytx.orchestrator.core.policy.verdicts import (
     AbortOrder,
     AnyVerdict,
     AskAgain,
-    ComeBack,
     Dequeue,
     Enqueue,
     Extend,
     FailStep,
-    GiveWay,
+    FreeHolds,
+    FreeLocks,
     KeepLocks,
     ParkOrder,
     ParkStep,
+    PauseFlow,
     Refuse,
     Replace,
     Rerun,
+    ResumeFlow,
     Retry,
     Rewind,
-    StandBack,
-    StepAside,
     StopReplacing,
     WaitAgain,
 )
@@ -47,9 +47,9 @@ from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode, InvariantViolation
 from raytx.orchestrator.wire.messages import Caution
 
-_PAUSES: Final = (GiveWay, AskAgain, Enqueue, StandBack, StepAside)
-_RERUNS: Final = (Rerun, GiveWay, Enqueue)
-_COSTLY_RERUNS: Final = (Replace, Rewind, StepAside)
+_PAUSES: Final = (FreeLocks, AskAgain, Enqueue, PauseFlow, FreeHolds)
+_RERUNS: Final = (Rerun, FreeLocks, Enqueue)
+_COSTLY_RERUNS: Final = (Replace, Rewind, FreeHolds)
 
 
 @dataclass(eq=False)
@@ -71,13 +71,13 @@ class Enforcement:
             return
         self._note_rule(txn, verdict)
         match verdict:
-            case Retry() | FailStep() | GiveWay() | ParkStep():
+            case Retry() | FailStep() | FreeLocks() | ParkStep():
                 assert progress is not None
                 self._on_step(txn, verdict, progress)
-            case Refuse() | AskAgain() | Enqueue() | Dequeue() | StepAside():
+            case Refuse() | AskAgain() | Enqueue() | Dequeue() | FreeHolds():
                 assert progress is not None
                 self._on_hold(txn, verdict, _wait_of(txn, progress.step.name))
-            case Replace() | StopReplacing() | WaitAgain() | Rewind() | StandBack() | ComeBack():
+            case Replace() | StopReplacing() | WaitAgain() | Rewind() | PauseFlow() | ResumeFlow():
                 self._through_driver(txn, verdict)
             case _:
                 self._on_order(txn, verdict)
@@ -95,7 +95,7 @@ class Enforcement:
     def _on_step(
         self,
         txn: Transaction,
-        verdict: Retry | FailStep | GiveWay | ParkStep,
+        verdict: Retry | FailStep | FreeLocks | ParkStep,
         progress: StepProgress,
     ) -> None:
         match verdict:
@@ -103,7 +103,7 @@ class Enforcement:
                 self._delivery.retry_at(txn, progress, verdict.after_ms)
             case FailStep():
                 self._prepares.fail_step(txn, progress, verdict)
-            case GiveWay():
+            case FreeLocks():
                 if verdict.after_ms is not None:
                     self._delivery.retry_at(txn, progress, verdict.after_ms)
                 self._executions.suspend(txn, progress)
@@ -113,7 +113,7 @@ class Enforcement:
     def _on_hold(
         self,
         txn: Transaction,
-        verdict: Refuse | AskAgain | Enqueue | Dequeue | StepAside,
+        verdict: Refuse | AskAgain | Enqueue | Dequeue | FreeHolds,
         wait: HoldWait,
     ) -> None:
         match verdict:
@@ -125,7 +125,7 @@ class Enforcement:
                 self._held_keys.enqueue_waiter(txn, wait, verdict.after_ms)
             case Dequeue():
                 self._held_keys.dequeue_waiter(txn, wait, verdict)
-            case StepAside():
+            case FreeHolds():
                 self._held_keys.step_aside(txn, wait)
                 self._rewind(txn, wait.refusal.message)
 
@@ -149,7 +149,7 @@ class Enforcement:
     def _through_driver(
         self,
         txn: Transaction,
-        verdict: Replace | StopReplacing | WaitAgain | Rewind | StandBack | ComeBack,
+        verdict: Replace | StopReplacing | WaitAgain | Rewind | PauseFlow | ResumeFlow,
     ) -> None:
         match verdict:
             case Replace():
@@ -161,10 +161,10 @@ class Enforcement:
                 self._held_keys.wait_again(txn, _wait_of(txn, verdict.step))
             case Rewind():
                 self._rewind(txn, verdict.message)
-            case StandBack():
-                txn.driver.stand_back(txn, verdict.after_ms)
-            case ComeBack():
-                txn.driver.come_back(txn)
+            case PauseFlow():
+                txn.driver.pause_flow(txn, verdict.after_ms)
+            case ResumeFlow():
+                txn.driver.resume_flow(txn)
 
     def _rewind(self, txn: Transaction, message: str) -> None:
         txn.driver.begin_rewind(txn)

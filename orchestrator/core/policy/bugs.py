@@ -6,7 +6,7 @@ A submitted order aborts. Any other work is parked until a restart, which may br
 from typing import Final
 
 from raytx.orchestrator.core.policy.facts import OrderFacts, StepFacts
-from raytx.orchestrator.core.policy.standing import LONG_LIVED
+from raytx.orchestrator.core.policy.standing import WOKEN_OR_STARTED
 from raytx.orchestrator.core.policy.verdicts import AbortOrder, ParkOrder, ParkStep, RuleName
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
@@ -26,7 +26,7 @@ def on_error(order: OrderFacts, step: StepFacts) -> ParkOrder | AbortOrder | Non
     if not (_is_bug(order, step) and step.is_awaited) or order.standing.is_in_doubt:
         return None
     message = clipped(f"step {step.name!r} failed at {step.service}: {step.error_message}")
-    if order.standing.kind in LONG_LIVED:
+    if order.standing.kind in WOKEN_OR_STARTED:
         return ParkOrder(RuleName.BUG, ErrorCode.SERVICE_ERROR, message, step)
     where = step.service, step.name, step.tries
     return AbortOrder(RuleName.BUG, ErrorCode.SERVICE_ERROR, message, *where)

@@ -4,7 +4,7 @@ The step either waits, or gets E_HELD with a `Ruling`. That depends on the *path
 holder that this one waits for, and so on. `on_held_key` decides when the step meets the hold, and
 `in_queue` whenever the path changes. `on_uncaught_refusal` follows if the flow has no fallback.
 
-| The path has | SUBMITTED or WOKEN | STARTED or DELAYED |
+| The path has | SUBMITTED or WOKEN | STARTED |
 |---|---|---|
 | a sleeping holder, in first place | final | final |
 | a parked holder | final | offer of a fallback |
@@ -290,13 +290,13 @@ def on_uncaught_refusal(
 
 
 def on_aborted_fallback(order: OrderFacts, caught: Sequence[CaughtRefusal]) -> WaitAgain | None:
-    """A flow has caught E_HELD, and has then aborted. A patient one goes back to waiting.
+    """A flow has caught E_HELD, and has then aborted. A started one goes back to waiting.
 
     The abort stands after a provider's refusal, such as a declined card. That has nothing to do
     with the key, and the provider must not be asked again. It also stands in a `do`, whose parent
     may have a further fallback.
     """
-    if not order.standing.is_patient or order.standing.is_do:
+    if not order.standing.is_started or order.standing.is_do:
         return None
     for wait, has_failed_call in caught:
         may_wait = order.now_ms < wait.limits.timeout_ms and not has_failed_call
@@ -307,7 +307,7 @@ def on_aborted_fallback(order: OrderFacts, caught: Sequence[CaughtRefusal]) -> W
 
 def keeps_locks_after_offer(standing: Standing, locks: LockFacts) -> bool:
     """Whether an order that has no fallback goes on waiting with its locks, instead of queuing."""
-    return locks.has_called and not (standing.is_patient or standing.outwaits_holders)
+    return locks.has_called and not (standing.is_started or standing.outwaits_holders)
 
 
 def _refusal_as_victim(order: OrderFacts, wait: WaitFacts, path: Sequence[Holder]) -> Refuse | None:
@@ -326,7 +326,7 @@ def _behind_trouble(
         if standing.gives_up_on_holders:
             return Refuse(RuleName.PARKED_HOLDER, Ruling.FINAL)
         return _offer(RuleName.PARKED_HOLDER, limits)
-    if any(holder.may_take_long for holder in path) and not standing.is_patient:
+    if any(holder.may_take_long for holder in path) and not standing.is_started:
         return _offer(RuleName.SLOW_HOLDER, limits)
     return None
 
@@ -371,7 +371,7 @@ def _wait_again(standing: Standing, wait: WaitFacts) -> WaitAgain | None:
         return WaitAgain(RuleName.NO_FALLBACK, wait.step)
     # Another member of a deadlock may have a fallback, so each is its victim before any aborts.
     is_victim = wait.ruling in (Ruling.REWIND, Ruling.DEADLOCK)
-    if is_victim and standing.is_patient and not wait.terms.is_stuck:
+    if is_victim and standing.is_started and not wait.terms.is_stuck:
         return WaitAgain(RuleName.DEADLOCK, wait.step)
     return None
 

@@ -18,7 +18,7 @@ from typing import Final
 
 from raytx.orchestrator.core.policy.calls import CallBudget
 from raytx.orchestrator.core.policy.facts import NEVER_MS, LockFacts, OrderFacts, StepFacts
-from raytx.orchestrator.core.policy.verdicts import GiveWay, Rerun, RuleName
+from raytx.orchestrator.core.policy.verdicts import FreeLocks, Rerun, RuleName
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.wire.ids import is_id
@@ -42,12 +42,12 @@ CHAIN_WAIT_MS_MAX: Final = 15_000
 
 def on_stall(
     order: OrderFacts, locks: LockFacts, stalled: StepFacts, budget: CallBudget
-) -> GiveWay | None:
+) -> FreeLocks | None:
     if not locks.has_sent_steps:
         return None
     if not (locks.is_needed or _has_locked_rows_too_long(order, locks)):
         return None
-    return GiveWay(RuleName.STALL, _pause_ms(order, stalled, budget))
+    return FreeLocks(RuleName.STALL, _pause_ms(order, stalled, budget))
 
 
 def is_stalled_by_silence(locks: LockFacts, attempt: int) -> bool:
@@ -57,7 +57,7 @@ def is_stalled_by_silence(locks: LockFacts, attempt: int) -> bool:
 
 def on_wound(
     order: OrderFacts, waiter: StepFacts | None, budget: CallBudget, *, frees_rows: bool
-) -> GiveWay | Rerun:
+) -> FreeLocks | Rerun:
     """Rerun at once, unless a flow with `frees_rows_in_outages` would so use up its five calls.
 
     `waiter` is the step that waits for a lock, but only if a rerun may replace a call.
@@ -70,7 +70,7 @@ def on_wound(
     if pause_ms <= 0:
         return Rerun(RuleName.WOUND)
     step_left_ms = max(waiter.timeout_ms - order.now_ms, 0)
-    return GiveWay(RuleName.WOUND, min(pause_ms, step_left_ms // WOUND_PAUSE_PARTS))
+    return FreeLocks(RuleName.WOUND, min(pause_ms, step_left_ms // WOUND_PAUSE_PARTS))
 
 
 def on_chain_wait(
@@ -93,13 +93,13 @@ def must_pause_for_database(step: StepFacts, code: str, budget: CallBudget) -> b
     return may_last and not step.has_voted and budget.pause_ms > 0
 
 
-def pause_for_database(order: OrderFacts, step: StepFacts, budget: CallBudget) -> GiveWay:
-    return GiveWay(RuleName.DATABASE_OUTAGE, _pause_ms(order, step, budget))
+def pause_for_database(order: OrderFacts, step: StepFacts, budget: CallBudget) -> FreeLocks:
+    return FreeLocks(RuleName.DATABASE_OUTAGE, _pause_ms(order, step, budget))
 
 
 def _has_locked_rows_too_long(order: OrderFacts, locks: LockFacts) -> bool:
-    # A patient flow keeps its rows, because the limit on locks only parks it.
-    if not order.has_databases or order.standing.is_patient:
+    # A started flow keeps its rows, because the limit on locks only parks it.
+    if not order.has_databases or order.standing.is_started:
         return False
     locked_ms = order.now_ms + LOCK_MS_MAX - locks.expires_ms
     return locked_ms >= STALL_MS_MAX
@@ -110,7 +110,7 @@ def _pause_ms(order: OrderFacts, step: StepFacts, budget: CallBudget) -> int | N
     pause_ms = budget.pause_ms
     if not (order.has_databases and pause_ms):
         return None
-    end_ms = min(step.timeout_ms, NEVER_MS if order.standing.is_patient else order.deadline_ms)
+    end_ms = min(step.timeout_ms, NEVER_MS if order.standing.is_started else order.deadline_ms)
     began_ms = step.first_sent_ms or order.now_ms
     last_try_ms = end_ms - (end_ms - began_ms) // LAST_TRY_PARTS
     if order.now_ms < last_try_ms:

@@ -24,13 +24,13 @@ from raytx.orchestrator.core.policy.holds import (
 from raytx.orchestrator.core.policy.standing import Standing
 from raytx.orchestrator.core.policy.verdicts import (
     AbortOrder,
-    ComeBack,
     Dequeue,
+    FreeHolds,
     ParkOrder,
+    PauseFlow,
+    ResumeFlow,
     RuleName,
     Ruling,
-    StandBack,
-    StepAside,
 )
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Holder
@@ -66,7 +66,7 @@ class AsideFacts(NamedTuple):
 
 def on_wanted_hold(
     wait: WaitFacts, path: Sequence[Holder], wanted_ms: int, order: str
-) -> Dequeue | StepAside | None:
+) -> Dequeue | FreeHolds | None:
     """Others have needed the holds of a queued flow for `wanted_ms`.
 
     In a chain of waiters, only the foremost one steps aside, because that lets the rest continue.
@@ -77,27 +77,27 @@ def on_wanted_hold(
         return None
     if offer := wait.limits.offer:
         return Dequeue(RuleName.STEP_ASIDE, offer)
-    return StepAside(RuleName.STEP_ASIDE)
+    return FreeHolds(RuleName.STEP_ASIDE)
 
 
-def after_stepping_aside(aside: AsideFacts | None, now_ms: int) -> StandBack | None:
+def after_stepping_aside(aside: AsideFacts | None, now_ms: int) -> PauseFlow | None:
     """The rewind is logged. Without `aside`, the flow's turn has come in the meantime."""
     due_ms = now_ms if aside is None else min(aside.wait.limits.final_ms, aside.timeout_ms)
-    return StandBack(RuleName.STEP_ASIDE, max(due_ms - now_ms, 0)) if due_ms < NEVER_MS else None
+    return PauseFlow(RuleName.STEP_ASIDE, max(due_ms - now_ms, 0)) if due_ms < NEVER_MS else None
 
 
-def on_turn_aside(aside: AsideFacts, turn: Dequeue) -> AbortOrder | ComeBack:
+def on_turn_aside(aside: AsideFacts, turn: Dequeue) -> AbortOrder | ResumeFlow:
     """The flow has no fallback, so a final refusal needs no replay, which would charge again."""
     if turn.ruling is Ruling.FINAL:
         return _refuse(turn.rule, aside)
-    return ComeBack(turn.rule)
+    return ResumeFlow(turn.rule)
 
 
-def on_time_aside(aside: AsideFacts) -> AbortOrder | ParkOrder | ComeBack:
+def on_time_aside(aside: AsideFacts) -> AbortOrder | ParkOrder | ResumeFlow:
     """A flow has stood aside until the first of its time limits."""
     if aside.wait.limits.final_ms <= aside.timeout_ms:
         return _refuse(RuleName.HOLD_TIME_LIMIT, aside)
-    return aside.end_of_timeout or ComeBack(RuleName.STEP_TIMEOUT)
+    return aside.end_of_timeout or ResumeFlow(RuleName.STEP_TIMEOUT)
 
 
 def has_time_for_heir(order: OrderFacts) -> bool:
@@ -121,11 +121,11 @@ def awaits_heir(victim: str, heir: Holder, latest: Holder | None, waited_ms: int
 
 def after_deadlock(
     standing: Standing, budget: CallBudget, *, has_rewound: bool
-) -> StandBack | ParkOrder:
+) -> PauseFlow | ParkOrder:
     """A victim has freed its keys, by a rewind or by its own fallback."""
-    if has_rewound and budget.exceeds_rewinds and standing.is_patient:
+    if has_rewound and budget.exceeds_rewinds and standing.is_started:
         return ParkOrder(RuleName.DEADLOCK, ErrorCode.HELD, _KEEPS_LOSING)
-    return StandBack(RuleName.DEADLOCK, VICTIM_PAUSE_MS)
+    return PauseFlow(RuleName.DEADLOCK, VICTIM_PAUSE_MS)
 
 
 def _patience_ms(path: Sequence[Holder]) -> int:

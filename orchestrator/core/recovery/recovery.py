@@ -40,7 +40,7 @@ from raytx.orchestrator.core.policy.loss_rules import (
     permits,
     served_step,
 )
-from raytx.orchestrator.core.policy.standing import LONG_LIVED
+from raytx.orchestrator.core.policy.standing import WOKEN_OR_STARTED
 from raytx.orchestrator.core.state.driver import Drivers
 from raytx.orchestrator.core.state.not_yet import restore_waits
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
@@ -153,7 +153,7 @@ class Recovery:
         self._call.enforce(txn, deadlines.after_parking(self._call.now_ms))
         stored = StoredTransaction(txn.begun, TransactionState.PREPARING)
         txn.move_run(RunEvent.QUEUE)
-        if txn.trust is Trust.QUARANTINED and txn.standing.kind in LONG_LIVED:
+        if txn.trust is Trust.QUARANTINED and txn.standing.kind in WOKEN_OR_STARTED:
             txn.set_trust(Trust.SUSPECT)
             self._trials.request(txn, stored)
         else:

@@ -30,5 +30,5 @@ def _is_postponed(progress: StepProgress, paused: Collection[str]) -> bool:
 
 def _is_pausing(txn: Transaction) -> bool:
     is_suspended = txn.execution is not None and txn.execution.stalled is not None
-    has_yielded = txn.aside is not None or txn.driver.stands_back(txn)
+    has_yielded = txn.aside is not None or txn.driver.is_pausing(txn)
     return txn.is_undecided and (is_suspended or has_yielded)
