@@ -29,7 +29,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raytx.admin.audit.auditor import AuditReport
-from raytx.admin.health.diagnosis import describe_loss
+from raytx.admin.health.deployment_rules import describe_loss
 from raytx.admin.number_text import number, plural
 from raytx.orchestrator.errors import DefiniteError, RaytxError
 from raytx.orchestrator.rpc.transport import service_of_worker

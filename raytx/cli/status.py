@@ -13,8 +13,9 @@ from rich.text import Text
 
 from raytx.admin.deployed import open_log
 from raytx.admin.health.advice import Advice, Severity, incidents
-from raytx.admin.health.diagnosis import Observed, advise, apply_rules, is_healthy, observe
+from raytx.admin.health.diagnosis import advise, apply_rules, is_healthy
 from raytx.admin.health.locked_rows import locked_rows
+from raytx.admin.health.observation import Observed, observe
 from raytx.admin.health.schedules import schedule_reports
 from raytx.admin.number_text import number, plural
 from raytx.admin.transactions.waits import (

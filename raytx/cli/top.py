@@ -18,7 +18,7 @@ from rich.text import Text
 
 from raytx.admin.deployed import open_log
 from raytx.admin.health.bottleneck import find_bottleneck
-from raytx.admin.health.diagnosis import breakers_of, describe_pause
+from raytx.admin.health.observation import breakers_of, describe_pause
 from raytx.admin.number_text import UNKNOWN, format_duration, number, size
 from raytx.admin.transactions.waits import describe_awaited, lock_waiters
 from raytx.cli import output

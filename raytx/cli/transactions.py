@@ -19,8 +19,7 @@ from raytx.admin.health.failing_steps import failing_in
 from raytx.admin.number_text import age, format_duration
 from raytx.admin.timeline.history import TimelineEvent, log_events
 from raytx.admin.transactions.label_names import unknown_label
-from raytx.admin.transactions.redriven import redriven_attempts
-from raytx.admin.transactions.returned_values import one_line, returned_values
+from raytx.admin.transactions.listed import one_line, redriven_attempts, returned_values
 from raytx.admin.transactions.waits import awaited, wait_json
 from raytx.cli import output
 from raytx.cli.options import (

@@ -16,10 +16,10 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from raytx.admin import number_text
 from raytx.admin.deployed import open_log
-from raytx.admin.health import diagnosis as health
+from raytx.admin.health import diagnosis, observation
 from raytx.admin.health.abort_kinds import abort_kind
 from raytx.admin.health.advice import incidents
-from raytx.admin.health.diagnosis import Observed
+from raytx.admin.health.observation import Observed
 from raytx.admin.health.schedules import schedule_reports
 from raytx.admin.number_text import UNKNOWN, number, plural, size, zone_of
 from raytx.admin.timeline.history import timeline, tracebacks_of, with_live_state
@@ -259,7 +259,7 @@ def services(site: Site, request: Request) -> Response:
         deployed=deployed,
         pauses=site.queries.pauses(),
         pins=site.queries.pins(),
-        breakers=health.breakers_of(site.statuses),
+        breakers=observation.breakers_of(site.statuses),
         rows={
             name: _service_metrics(window, name, has_locks=has_locks) for name in deployed.services
         },
@@ -436,7 +436,7 @@ def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> It
         problem = "Waiting for the actors to report their state"
         remedy = f"if this persists, check them with `raytx status --data {data}`"
         yield Alert("no statuses", "info" if is_new else "warn", problem, remedy)
-    advice = health.apply_rules(observed)
+    advice = diagnosis.apply_rules(observed)
     for one in incidents(one for one in advice if observed.actors or one.rule in _RULES_WHILE_DOWN):
         cause, aborted = one.cause, urlencode(one.cause.aborted)
         yield Alert(

@@ -22,7 +22,7 @@ from starlette.types import ASGIApp
 
 from raytx.actors.runtime.queries.query import NoRequest
 from raytx.admin.deployed import open_log
-from raytx.admin.transactions.returned_values import LISTED_BYTES_MAX
+from raytx.admin.transactions.listed import LISTED_BYTES_MAX
 from raytx.client import json_forms
 from raytx.client.client import Client
 from raytx.client.connecting import connect

@@ -31,7 +31,8 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from chaos.shop_experiment import PATIENCE_S, conclude, make_parser, run_on_shop
-from raytx.admin.health.diagnosis import advise, observe
+from raytx.admin.health.diagnosis import advise
+from raytx.admin.health.observation import observe
 from raytx.client.client import Client
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.measurements import Tally

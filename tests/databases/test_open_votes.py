@@ -16,7 +16,7 @@ pytestmark = pytest.mark.each_dialect
 @pytest.fixture
 def impatient(monkeypatch):
     monkeypatch.setattr("raytx.deploy.in_process.host.FINISH_S_MAX", 0)
-    for module in ("admin.health.diagnosis", "doctor.own_databases", "actors.runtime.metrics"):
+    for module in ("admin.health.service_rules", "doctor.own_databases", "actors.runtime.metrics"):
         monkeypatch.setattr(f"raytx.{module}.VOTE_AGE_MS_MAX", 0)
 
 

@@ -9,7 +9,8 @@ from typer.testing import CliRunner
 
 from postgres.owners import Log, Stores
 from raytx.actors.shop import app as shop
-from raytx.admin.health.diagnosis import Observed, advise
+from raytx.admin.health.diagnosis import advise
+from raytx.admin.health.observation import Observed
 from raytx.cli.main import cli
 from raytx.console.security import Access
 from raytx.doctor.database import examine_database, judge

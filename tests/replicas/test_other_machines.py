@@ -12,7 +12,8 @@ from typer.testing import CliRunner
 from databases.incidents import purchase
 from polling import async_until
 from raytx import connect
-from raytx.admin.health.diagnosis import Observed, standbys
+from raytx.admin.health.deployment_rules import standbys
+from raytx.admin.health.observation import Observed
 from raytx.cli.main import cli
 from raytx.deploy.connection import gateway_client
 from raytx.deploy.databases.settle import free_rows

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from raytx import Abort, App, Event, Flow, Tx
-from raytx.admin.health import diagnosis as health
+from raytx.admin.health import observation, order_rules
 from raytx.admin.health.undone_work import undone_work
 from raytx.orchestrator.wire.records import Act, ActKind
 from simulation.club import Entry
@@ -121,8 +121,8 @@ def test_ticks_behind_an_open_tick_name_it_as_their_cause(overlap, missed, days,
         cluster.restart(after=days * DAY + HOUR)
         (first,) = cluster.begun("slow")
         actors = [status_of(cluster), status_of(cluster, "shard-0")]
-        observed = health.Observed(actors=actors, now_ms=cluster.wall_ms)
-    found = [*health.schedules(observed), *health.undone(observed)]
+        observed = observation.Observed(actors=actors, now_ms=cluster.wall_ms)
+    found = [*order_rules.schedules(observed), *order_rules.undone(observed)]
     for advice, cause in zip(found, causes, strict=True):
         assert cause in advice.what + advice.do
         assert f"`raytx show {first.transaction}`" in advice.do

@@ -13,7 +13,8 @@ from polling import WAIT_S
 from raytx import App, DefiniteError, Flow, Operator, Saga, Step, Tx, connect
 from raytx.admin.audit.auditor import audit
 from raytx.admin.data.backup import copy_deployment
-from raytx.admin.health.diagnosis import advise, observe
+from raytx.admin.health.diagnosis import advise
+from raytx.admin.health.observation import observe
 from raytx.admin.timeline.history import timeline
 from raytx.orchestrator.storage.engines import place_at
 from stored_data import clinic

@@ -8,7 +8,8 @@ import pytest
 from rich.console import Console
 
 from polling import WAIT_S, until
-from raytx.admin.health.diagnosis import advise, observe
+from raytx.admin.health.diagnosis import advise
+from raytx.admin.health.observation import observe
 from raytx.admin.timeline.chart import tracks
 from raytx.admin.timeline.history import timeline, with_live_state
 from raytx.admin.timeline.steps import GrantedLock, HeldKey

@@ -520,11 +520,11 @@ def _flow_steps(
     if decided and decided.decision is Decision.COMMIT:
         roles = dict.fromkeys(steps.keys() - commits, Role.ABANDONED)
         if sealed := decided.sealed:
-            # A receipt stands for these steps; see `audit_receipts`.
+            # A receipt stands for these steps; see `receipts`.
             steps = {
                 name: planned for name, planned in steps.items() if planned.service not in sealed
             }
-        # Starts and signals have no ledger rows; see `audit_sends`.
+        # Starts and signals have no ledger rows; see `sends`.
         performs = [step for step in end.performs if step.service != OWN_SERVICE]
         steps |= _logged(performs, Role.AFTER_COMMIT)
     else:

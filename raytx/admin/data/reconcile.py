@@ -268,18 +268,19 @@ class _Finder:
         is_repeat = not (step or begun.due_ms or is_local) and begun.began_ms > lost.until_ms > 0
         due_ms = lost.since_ms if is_repeat else due_ms
         exposure = Exposure(
-            begun.transaction,
-            step,
-            is_local or (not is_repeat and self._has_same_keys(stored, served_ms)),
-            0 if is_local else max(self._now_ms, _timer_ms(stored)) - served_ms,
-            stored.sleeper is not None,
-            stored.checked_loss_ms >= self._loss.at_ms > 0,
-            self._open_calls.get(begun.transaction, []),
-            providers.after_abort.get(saga, [step.name for step in begun.after_abort]),
-            sum(parked.code == ErrorCode.FAILOVER for parked in stored.parked),
-            [] if is_local else self._steps_of(stored),
-            self._may_lack_receipts and not providers.databases.isdisjoint(services),
-            is_repeat,
+            transaction=begun.transaction,
+            step=step,
+            has_same_keys=is_local or (not is_repeat and self._has_same_keys(stored, served_ms)),
+            age_ms=0 if is_local else max(self._now_ms, _timer_ms(stored)) - served_ms,
+            is_asleep=stored.sleeper is not None,
+            was_retried=stored.checked_loss_ms >= self._loss.at_ms > 0,
+            open_calls=self._open_calls.get(begun.transaction, []),
+            after_abort=providers.after_abort.get(saga, [step.name for step in begun.after_abort]),
+            parked_steps=sum(parked.code == ErrorCode.FAILOVER for parked in stored.parked),
+            steps=[] if is_local else self._steps_of(stored),
+            may_lack_receipts=self._may_lack_receipts
+            and not providers.databases.isdisjoint(services),
+            is_repeat=is_repeat,
         )
         prefix = f"{begun.identity}-{step}-" if step else f"{begun.identity}-"
         return DoubtfulWork(

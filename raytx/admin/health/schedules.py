@@ -81,14 +81,14 @@ def stuck_tick(statuses: Sequence[Mapping[str, Any]], schedule: str, tick: str) 
 
 def _report(state: Mapping[str, Any], running: Mapping[str, Any]) -> ScheduleReport:
     return ScheduleReport(
-        state["name"],
-        state["rule"],
-        running.get("saga", ""),
-        running.get("next_ms", 0),
-        state["tick_ms"],
-        state["transaction"],
-        state["outcome"] or ("OPEN" if state["transaction"] else ""),
-        running.get("code", ""),
-        running.get("message", ""),
-        running.get("behind", ""),
+        name=state["name"],
+        rule=state["rule"],
+        saga=running.get("saga", ""),
+        next_ms=running.get("next_ms", 0),
+        last_ms=state["tick_ms"],
+        transaction=state["transaction"],
+        outcome=state["outcome"] or ("OPEN" if state["transaction"] else ""),
+        code=running.get("code", ""),
+        message=running.get("message", ""),
+        behind=running.get("behind", ""),
     )

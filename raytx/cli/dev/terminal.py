@@ -10,7 +10,7 @@ from typing import Final
 import typer
 
 from raytx.admin.deployed import open_log
-from raytx.admin.transactions.returned_values import one_line, returned_values
+from raytx.admin.transactions.listed import one_line, returned_values
 from raytx.admin.transactions.waits import awaited
 from raytx.cli.output import ID_CHARS
 from raytx.orchestrator.limits import escape_control_characters

@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from raytx.admin.health.diagnosis import Observed, advise, describe_loss
+from raytx.admin.health.deployment_rules import describe_loss
+from raytx.admin.health.diagnosis import advise
+from raytx.admin.health.observation import Observed
 from raytx.console.security import Access
 from raytx.orchestrator.errors import CATALOGUE, ErrorCode, parked_remedy_of
 from raytx.orchestrator.storage.data_directory import DataDirectory

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from raytx.admin.health.diagnosis import Observed
+from raytx.admin.health.observation import Observed
 from raytx.orchestrator.transaction_log.queries import Backlog
 
 NOW_MS = 1_000_000

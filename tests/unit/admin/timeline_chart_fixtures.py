@@ -1,4 +1,4 @@
-"""Shared by the tests of `timeline_chart.py` in tests/unit and tests/cpu."""
+"""Shared by the tests of `timeline/chart.py` in tests/unit and tests/cpu."""
 
 from __future__ import annotations
 

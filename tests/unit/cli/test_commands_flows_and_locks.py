@@ -13,7 +13,8 @@ import pytest
 from rich.console import Console
 
 from raytx import OutcomeKind, TransactionQuery
-from raytx.admin.health.diagnosis import Observed, advise
+from raytx.admin.health.diagnosis import advise
+from raytx.admin.health.observation import Observed
 from raytx.admin.operator import Operator
 from raytx.admin.timeline.chart import TrackPhase, tracks
 from raytx.admin.timeline.history import join_timeline, timeline, with_live_state

@@ -4,9 +4,11 @@ from dataclasses import replace
 
 import pytest
 
-from raytx.admin.health.diagnosis import RULES, Backlog, Observed, breakers_of
+from raytx.admin.health.diagnosis import RULES
+from raytx.admin.health.observation import Observed, breakers_of
 from raytx.console.connection import ConnectionState, ConnectionStatus
 from raytx.console.pages import _PAGES, Alert, FirstSeen, alerts_of
+from raytx.orchestrator.transaction_log.queries import Backlog
 from unit.console.site import status_of
 
 ATTACHED = ConnectionStatus(ConnectionState.ATTACHED, 5, "")

@@ -1,4 +1,4 @@
-"""The tests of `timeline_chart.py` that take seconds of CPU time."""
+"""The tests of `timeline/chart.py` that take seconds of CPU time."""
 
 from __future__ import annotations
 

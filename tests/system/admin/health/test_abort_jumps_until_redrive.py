@@ -5,7 +5,8 @@ from importlib import import_module
 
 from polling import WAIT_S
 from raytx import TransactionQuery, connect
-from raytx.admin.health.diagnosis import advise, observe
+from raytx.admin.health.diagnosis import advise
+from raytx.admin.health.observation import observe
 from raytx.admin.operator import Operator
 from raytx.console.security import Access
 from unit.console.page_text import read, text_of

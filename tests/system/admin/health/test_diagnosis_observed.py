@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from polling import WAIT_S
 from raytx import App, Call, Flow, Saga, Service, Step, Tx, connect
-from raytx.admin.health.diagnosis import advise, observe
+from raytx.admin.health.diagnosis import advise
+from raytx.admin.health.observation import observe
 from raytx.orchestrator.storage.processes import this_process
 from system.client.club import Member
 

@@ -7,8 +7,9 @@ import pytest
 from msgspec.structs import replace
 
 from raytx.admin.health.abort_jumps import SHOWN_MS, abort_jumps
-from raytx.admin.health.diagnosis import Observed, advise, is_healthy
+from raytx.admin.health.diagnosis import advise, is_healthy
 from raytx.admin.health.failing_sagas import FailingSaga
+from raytx.admin.health.observation import Observed
 from raytx.deploy.reloads.releases import following
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import Definitions, DeployedRelease

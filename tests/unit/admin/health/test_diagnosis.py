@@ -8,17 +8,11 @@ from typing import Any
 import pytest
 
 from raytx.admin.health.abort_jumps import AbortJump
-from raytx.admin.health.diagnosis import (
-    RESTARTS_MAX,
-    RULES,
-    Observed,
-    Severity,
-    advise,
-    describe_pause,
-    is_healthy,
-    unauthenticated_address,
-)
+from raytx.admin.health.advice import Severity
+from raytx.admin.health.deployment_rules import RESTARTS_MAX
+from raytx.admin.health.diagnosis import RULES, advise, is_healthy
 from raytx.admin.health.failing_sagas import FailingSaga
+from raytx.admin.health.observation import Observed, describe_pause, unauthenticated_address
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import DeployedRelease, DeploymentRecord, Loss

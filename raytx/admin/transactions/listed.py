@@ -1,4 +1,4 @@
-"""What committed flows have returned, redacted for the lists of transactions."""
+"""Details for the lists of transactions: redacted return values, and the attempts of redrives."""
 
 import json
 from collections.abc import Iterable
@@ -30,3 +30,12 @@ def _shown(value: bytes) -> Any:
 
 def one_line(value: object, chars_max: int) -> str:
     return clipped(json.dumps(value, ensure_ascii=False), chars_max)
+
+
+def redriven_attempts(log: LogReader, listed: Iterable[TransactionSummary]) -> dict[str, str]:
+    """Return the id of the newest attempt for each listed abort that was redriven."""
+    aborted = [one for one in listed if one.state == "aborted"]
+    # A redrive takes over the key, so one query rules out most aborts.
+    bound = set(log.bound_to([one.key for one in aborted]).values())
+    ids = (one.transaction for one in aborted if one.transaction not in bound)
+    return {txn: newest for txn in ids if (newest := log.newest(txn)) != txn}

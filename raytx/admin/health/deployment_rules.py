@@ -1,0 +1,221 @@
+"""The health rules for a deployment's storage, processes and configuration.
+
+A counted loss of commits makes the deployment unhealthy for a day, and is then a warning until an
+operator closes it. A loss that is only possible is a warning from the start.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from raytx.admin.health.advice import Advice, Severity, problem, warning
+from raytx.admin.health.observation import Observed
+from raytx.admin.health.parts import ACTORS, LOSS, STORAGE, log_role, part_of
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.storage.place import Loss, ReplicaRole
+from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.erasure import COMPACTION
+
+FREE_BYTES_MIN = 1 << 30
+RESTARTS_MAX = 5
+CRASH_SHOWN_MS = 24 * 3_600_000
+
+
+def describe_loss(loss: Loss) -> Advice:
+    what = "may have lost commits; no running actor could count them"
+    if loss.is_counted:
+        what = f"lost {loss.decisions:,} decisions in {loss.turns:,} confirmed commits"
+    elif loss.turns:
+        what = f"lost at least {loss.turns:,} confirmed commits, and an unknown number of decisions"
+    return Advice(
+        Severity.BAD if loss.turns else Severity.WARN,
+        f"a failover or restore of the database at {iso(loss.at_ms)} {what}",
+        f"outcomes reported to callers between {iso(loss.kept_ms)} and the failover or restore "
+        "may no longer be valid: look up their keys and compare with external systems first, "
+        "because a lost key runs again if it is submitted; `raytx reconcile` lists what to compare",
+    )
+
+
+def database_away(observed: Observed) -> Iterator[Advice]:
+    waiting = [actor for actor in observed.actors if actor.get("waiting_for")]
+    if waiting and waiting[0]["waiting_for"] == COMPACTION:
+        yield problem(
+            f"{log_role(waiting[0])} is waiting for {COMPACTION}",
+            "wait: transactions continue when `raytx forget` has rebuilt that database",
+            disrupts=[STORAGE],
+        )
+    elif waiting:
+        yield problem(
+            f"the database is unavailable or full: {', '.join(map(log_role, waiting))} "
+            f"waiting for {waiting[0]['waiting_for']}",
+            "start the server, promote its standby or free disk space (`raytx doctor`). "
+            "Leave the deployment running: transactions continue automatically",
+            disrupts=[STORAGE],
+        )
+    elif observed.unreadable:
+        yield problem(
+            f"the database is unavailable: {observed.unreadable}",
+            "run `raytx doctor` to check the connection",
+            disrupts=[STORAGE],
+        )
+
+
+def lost_commits(observed: Observed) -> Iterator[Advice]:
+    for loss in reversed(observed.losses):
+        if loss.at_ms not in observed.closed_losses:
+            severity, what, do, *_ = describe_loss(loss)
+            yield Advice(
+                severity if loss.is_recent(observed.now_ms) else Severity.WARN,
+                what,
+                f"{do}. Work stays in doubt until you run `raytx reconcile --close`",
+                disrupts=[LOSS],
+            )
+
+
+def unreachable(observed: Observed) -> Iterator[Advice]:
+    silent = _in_state(observed, "unreachable")
+    if len(silent) == len(observed.actors) > 1:
+        yield problem(
+            "no actor answers",
+            "the supervisor or Ray is down, or cannot be reached from here: check the network and "
+            "the supervisor's output (logs/keeper.log); `raytx up` replaces one that has exited"
+            if observed.replicas is None
+            else "no replica is active, or it cannot be reached from here: check the network and "
+            "the replicas' output, and start one if none is running",
+            disrupts=[ACTORS],
+        )
+        return
+    for actor in silent:
+        yield problem(
+            f"{actor['name']} does not answer",
+            "a killed process is restarted within seconds; if this persists, read "
+            f"logs/{log_role(actor)}-*.jsonl, then `raytx down` and `raytx up`",
+            disrupts=[part_of(actor)],
+            depends_on=[STORAGE],
+        )
+
+
+def refused(observed: Observed) -> Iterator[Advice]:
+    deploy = "run `raytx reload`" if observed.replicas is None else "replace the replica"
+    for actor in _in_state(observed, "refused"):
+        is_code = (actor.get("refusal") or {}).get("code") == ErrorCode.CONFIG
+        yield problem(
+            f"{actor['name']} is not serving: {actor.get('detail') or 'it refused its database'}",
+            f"its data is intact: remove the cause, and {deploy}"
+            if is_code
+            else "restore the newest backup of the whole data directory, never a part of it, "
+            "then `raytx up`",
+            disrupts=[part_of(actor)],
+        )
+
+
+def full_disk(observed: Observed) -> Iterator[Advice]:
+    for name in observed.without_reserve:
+        yield problem(
+            f"the disk of {name} is full: new transactions are refused ({ErrorCode.DISK_FULL})",
+            "free disk space; open transactions finish using reserved space, and new ones are then "
+            "accepted automatically",
+            disrupts=[STORAGE],
+        )
+    free_bytes = None if observed.without_reserve else observed.free_bytes
+    if free_bytes is not None and free_bytes < FREE_BYTES_MIN:
+        yield warning(
+            f"the disk of the data directory has only {free_bytes >> 20} MiB left",
+            "free disk space, or lower retention_ms",
+        )
+
+
+def deploying(observed: Observed) -> Iterator[Advice]:
+    if observed.deploying is None:
+        return
+    stage = f"release {observed.deploying} is starting beside release {observed.release}"
+    if not observed.deploying:
+        stage = "`raytx reload` is checking the new code"
+    elif observed.deploying == observed.release:
+        stage = f"release {observed.release} is taking over"
+    yield warning(f"a deploy is in progress: {stage}", "wait; any other reload waits for this one")
+
+
+def recovering(observed: Observed) -> Iterator[Advice]:
+    for actor in _in_state(observed, "recovering"):
+        detail = actor.get("detail")
+        yield warning(
+            f"{actor['name']} is recovering"
+            f"{f': {detail}' if isinstance(detail, str) and detail else ''}",
+            f"wait; if this persists, read logs/{log_role(actor)}-*.jsonl",
+            brief=f"{actor['name']} is recovering",
+            depends_on=[STORAGE],
+        )
+
+
+def restarting(observed: Observed) -> Iterator[Advice]:
+    if observed.crash and observed.now_ms - observed.restarted_ms < CRASH_SHOWN_MS:
+        yield warning(
+            f"the deployment crashed ({observed.crash}), and restarted by itself at "
+            f"{iso(observed.restarted_ms)}",
+            "find the cause in logs/keeper.log, logs/ray and the system's log",
+        )
+    for actor in observed.actors:
+        if (actor.get("restarts") or 0) >= RESTARTS_MAX:
+            yield warning(
+                f"{actor['name']} was restarted {actor['restarts']} times",
+                f"find the cause in logs/{log_role(actor)}-*.jsonl (events stuck, crashed, fatal) "
+                "and in Ray's logs",
+            )
+
+
+def unguarded(observed: Observed) -> Iterator[Advice]:
+    yield from standbys(observed)
+    if observed.has_lost_guardian:
+        yield warning(
+            "the guardian process has died, so nothing would restart the supervisor after a crash",
+            "at a quiet time, run `raytx down` and then `raytx up`",
+        )
+
+
+def standbys(observed: Observed) -> Iterator[Advice]:
+    if observed.replicas is None:
+        return
+    if all(replica.role != ReplicaRole.STANDBY for replica in observed.replicas):
+        yield warning(
+            "no standby is ready to take over",
+            "start another replica, or read the log of the one that is not ready",
+        )
+    for role, address in observed.replicas:
+        if role == ReplicaRole.UNFIT:
+            yield warning(
+                f"the replica at {address} cannot take over",
+                "the event replica_unfit in its output says why; correct its code or its settings",
+            )
+
+
+def paused(observed: Observed) -> Iterator[Advice]:
+    if observed.is_inspected:
+        yield problem(
+            "the deployment was started with --paused: no transaction begins or continues",
+            "when the inspection is over, run `raytx down` and then `raytx up`",
+        )
+    for what in observed.paused:
+        yield warning(f"paused: {what}", "run `raytx resume` to lift the pause")
+
+
+def pinned(observed: Observed) -> Iterator[Advice]:
+    for pin in observed.pins:
+        yield warning(
+            f"pinned: new transactions of {pin.saga} run version {pin.version} (by "
+            f"{redact(pin.who)} since {iso(pin.at_ms)}: {redact(pin.reason)})",
+            f"run `raytx unpin {pin.saga}` to return to the highest version",
+        )
+
+
+def unauthenticated(observed: Observed) -> Iterator[Advice]:
+    if observed.unauthenticated:
+        yield warning(
+            f"Ray at {observed.unauthenticated} needs no token, and other machines can reach it",
+            "start the cluster with RAY_AUTH_MODE=token, or block its ports: "
+            "anyone who can reach them can run any code",
+        )
+
+
+def _in_state(observed: Observed, state: str) -> list[Mapping[str, Any]]:
+    return [actor for actor in observed.actors if actor["state"] == state]

@@ -1,0 +1,186 @@
+"""Reads the state of a deployment that the health rules judge."""
+
+import os
+import shutil
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from raytx.admin.deployed import open_log
+from raytx.admin.health.abort_jumps import AbortJump, abort_jumps
+from raytx.admin.health.failing_sagas import FailingSaga, failing_sagas
+from raytx.deploy.code_copy import fetch_code
+from raytx.deploy.loopback import is_loopback
+from raytx.deploy.reloads.reload_requests import reload_in_progress
+from raytx.orchestrator.errors import IndefiniteError
+from raytx.orchestrator.storage.owner_lock import is_in_development
+from raytx.orchestrator.storage.place import (
+    Definitions,
+    DeployedRelease,
+    DeploymentRecord,
+    Loss,
+    Place,
+    ReplicaReport,
+    SagaDefinition,
+)
+from raytx.orchestrator.storage.processes import is_alive, is_local
+from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.transaction_log.queries import NO_BACKLOG, Backlog
+from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.log_messages import Pause, Pin
+from raytx.orchestrator.wire.records import StoredTransaction
+
+_AFTER_THE_DECISION = ("after_commit", "after_abort")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Observed:
+    """The observed state of a deployment.
+
+    If `unreadable` is set, it says why the data could not be read, and only `actors` is known.
+
+    `without_reserve` lists the databases that have used up their reserved space on a full disk.
+    `unauthenticated` is the address of the Ray cluster, if other machines can reach the cluster
+    without a token. `is_inspected` is true if the deployment was started with `--paused`.
+    """
+
+    actors: Sequence[Mapping[str, Any]]
+    backlog: Backlog = NO_BACKLOG
+    now_ms: int = 0
+    without_reserve: Sequence[str] = ()
+    free_bytes: int | None = None
+    unauthenticated: str = ""
+    paused: Sequence[str] = ()
+    pins: Sequence[Pin] = ()
+    losses: Sequence[Loss] = ()
+    # The times of the losses that operators have closed.
+    closed_losses: Sequence[int] = ()
+    unreadable: str = ""
+    is_inspected: bool = False
+    # The transactions whose holds have refused steps.
+    holders: Sequence[StoredTransaction] = ()
+    failing_sagas: Sequence[FailingSaga] = ()
+    # The digests of the running code and of the code to which a reload can return, or "".
+    release: str = ""
+    previous_release: str = ""
+    releases: Sequence[DeployedRelease] = ()
+    abort_jumps: Sequence[AbortJump] = ()
+    # See `reload_in_progress`.
+    deploying: str | None = None
+    # See `DeploymentRecord`.
+    crash: str = ""
+    restarted_ms: int = 0
+    has_lost_guardian: bool = False
+    # None unless the deployment runs as replicas.
+    replicas: Sequence[ReplicaReport] | None = None
+    # The sagas that are refused while a service is down, by service.
+    refused_without: Mapping[str, Sequence[str]] = field(default_factory=dict)
+
+
+def observe(
+    place: Place, record: DeploymentRecord, actors: Sequence[Mapping[str, Any]]
+) -> Observed:
+    now_ms, guardian = time.time_ns() // 1_000_000, record.guardian
+    releases = record.definitions.releases if record.definitions else []
+    try:
+        with open_log(place) as log:
+            backlog, pauses = log.backlog(now_ms), log.pauses()
+            reports = filter(None, (actor.get("held_refusals") for actor in actors))
+            holders = list(filter(None, (log.stored(report["holder"]) for report in reports)))
+            sagas = [
+                saga._replace(message=found.message, began_ms=found.began_ms, service=found.service)
+                if (found := log.lookup(saga.example))
+                else saga
+                for saga in failing_sagas(actors, now_ms)
+            ]
+            jumps = list(abort_jumps(log, releases, now_ms))
+        losses, deploying = place.losses(), reload_in_progress(place, record)
+        replicas = place.replicas() if record.has_replicas else None
+        previous = fetch_code(place, record.previous_code) if sagas or jumps else None
+    except IndefiniteError as error:
+        return Observed(actors=actors, now_ms=now_ms, unreadable=error.message)
+    return Observed(
+        actors=actors,
+        backlog=backlog,
+        now_ms=now_ms,
+        without_reserve=()
+        if is_in_development(place.path)
+        else place.without_reserve(record.services),
+        free_bytes=shutil.disk_usage(place.path).free,
+        unauthenticated=unauthenticated_address(record, os.environ),
+        paused=[describe_pause(pause) for pause in pauses.paused],
+        pins=pauses.pins,
+        losses=losses,
+        closed_losses=pauses.closed_losses,
+        holders=holders,
+        failing_sagas=sagas,
+        release=record.code,
+        previous_release=previous.digest
+        if previous
+        and previous.files
+        and not (record.in_process or record.has_replicas)
+        and [previous.digest] == [release.code for release in releases[-2:-1]]
+        else "",
+        releases=releases,
+        abort_jumps=jumps,
+        deploying=deploying,
+        replicas=replicas,
+        crash=record.crash,
+        restarted_ms=record.restarted_ms,
+        has_lost_guardian=bool(guardian and is_local(guardian) and not is_alive(guardian)),
+        refused_without=refused_without(record.definitions, pauses.pins),
+        is_inspected=bool(record.all_settings.get("paused")),
+    )
+
+
+def describe_pause(pause: Pause) -> str:
+    what = f"service {pause.service}" if pause.service else f"flow {pause.saga}"
+    reason = f": {redact(pause.reason)}" if pause.reason else ""
+    return f"{what} (by {redact(pause.who)} since {iso(pause.at_ms)}{reason})"
+
+
+def unauthenticated_address(record: DeploymentRecord, environment: Mapping[str, str]) -> str:
+    """Return the address of a joined Ray cluster if it is open to others without a token.
+
+    Returns "" otherwise.
+    """
+    secured = (
+        record.own_head or record.token_path or environment.get("RAY_AUTH_MODE", "") == "token"
+    )
+    host = record.address.rpartition(":")[0]
+    return "" if secured or not host or is_loopback(host) else record.address
+
+
+def breakers_of(statuses: Sequence[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
+    """Return, for each service, the worst circuit breaker state that any shard reports.
+
+    If several shards report the same state, the oldest report is used.
+    """
+    worst: dict[str, Mapping[str, Any]] = {}
+    for status in statuses:
+        for service, report in (status.get("breakers") or {}).items():
+            worst[service] = max(worst.get(service, report), report, key=_badness)
+    return worst
+
+
+def _badness(report: Mapping[str, Any]) -> tuple[int, int]:
+    return ("closed", "half_open", "open").index(report["state"]), -report["since_ms"]
+
+
+def refused_without(definitions: Definitions | None, pins: Iterable[Pin]) -> dict[str, list[str]]:
+    """Return the sagas that are refused while each service is down; see `Needs.required`."""
+    found: defaultdict[str, list[str]] = defaultdict(list)
+    for name, saga in sorted(_chosen(definitions.sagas if definitions else {}, pins).items()):
+        prepares = (step for step in saga.steps.values() if step.kind not in _AFTER_THE_DECISION)
+        for service in {step.service for step in prepares}:
+            found[service].append(name)
+    return dict(found)
+
+
+def _chosen(sagas: dict[str, SagaDefinition], pins: Iterable[Pin]) -> dict[str, SagaDefinition]:
+    """Return the version of each saga that new transactions run."""
+    pinned = {f"{pin.saga} {pin.version}" for pin in pins}
+    preferred_last = sorted(sagas, key=lambda key: (key in pinned, int(key.rpartition(" ")[2])))
+    return {key.rpartition(" ")[0]: sagas[key] for key in preferred_last}

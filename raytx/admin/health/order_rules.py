@@ -1,0 +1,338 @@
+"""The health rules for orders that are refused, late, parked or aborted."""
+
+import shlex
+from collections import ChainMap, Counter, defaultdict
+from collections.abc import Iterator, Mapping
+
+from raytx.admin.health.abort_jumps import AbortJump
+from raytx.admin.health.abort_kinds import AbortKind, abort_kind
+from raytx.admin.health.advice import Advice, problem, warning
+from raytx.admin.health.failing_sagas import RECENT_MINUTES
+from raytx.admin.health.failing_steps import Failing, failing_in
+from raytx.admin.health.observation import Observed
+from raytx.admin.health.parts import (
+    ACTORS,
+    LOSS,
+    STORAGE,
+    aborts_part,
+    delays,
+    failing_at,
+    locks_part,
+    outages,
+    service_part,
+)
+from raytx.admin.health.schedules import schedule_reports
+from raytx.admin.health.undone_work import undone_groups, undone_work
+from raytx.admin.number_text import plural
+from raytx.deploy.databases.open_votes import database_reports
+from raytx.deploy.reloads.releases import may_return_to
+from raytx.editions.hazards import Hazard, tagged
+from raytx.orchestrator.core.flows.moves import (
+    RAISE_ABORT,
+    RETURNED_NOT_YET,
+    RETURNED_REFUSED,
+    WAIT_INSTEAD,
+)
+from raytx.orchestrator.errors import ErrorCode, parked_remedy_of
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.shard.scheduler import LATE_MS
+from raytx.orchestrator.storage.place import DeployedRelease
+from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.transaction_log.queries import OVERDUE_MS
+from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.reasons import Reason, reasons_in
+
+REFUSAL_SHOWN_MS = 60_000
+MESSAGE_CHARS_SHOWN = 500
+# Remedies for refusals that are not the caller's fault. The refusals may already have stopped when
+# an operator reads this advice.
+_REFUSAL_REMEDIES: dict[str, str] = {
+    ErrorCode.OVERLOADED: "callers can retry with the same key; find the slow service with `raytx "
+    "top`, or raise open_transactions_max",
+    ErrorCode.UNAVAILABLE: "callers can retry with the same key once the service is back",
+    ErrorCode.DISK_FULL: "callers can retry with the same key once the disk has space",
+}
+# Work that is parked with these codes continues by itself once its service is back.
+_RETRIED_AFTER_OUTAGE = (
+    ErrorCode.SERVICE_UNAVAILABLE,
+    ErrorCode.SERVICE_ERROR,
+    ErrorCode.UNAVAILABLE,
+    ErrorCode.TIMEOUT,
+)
+# What to do about a schedule that will not continue by itself.
+_SCHEDULE_REMEDIES: dict[str, str] = {
+    ErrorCode.SCHEDULE_HELD: "if the clock is right, run `raytx catch-up {name}`, with --skip to "
+    "drop all missed ticks",
+    ErrorCode.INVALID_INPUT: "fix its `input` function and run `raytx reload`, or drop the tick "
+    "with `raytx catch-up {name} --skip-tick {tick}`",
+    ErrorCode.KEY_CONFLICT: "another transaction has the tick's key: drop the tick with "
+    "`raytx catch-up {name} --skip-tick {tick}`",
+}
+
+
+def jumps(observed: Observed) -> Iterator[Advice]:
+    for jump in observed.abort_jumps:
+        saga, example = jump.saga, jump.example
+        aborted = {"saga": jump.orders[0], "code": jump.orders[1], "since": iso(jump.since_ms)}
+        aborted |= {"until": iso(jump.until_ms)} if jump.until_ms else {}
+        deploy = "a deploy that has since been replaced" if jump.until_ms else "a deploy"
+        brief = (
+            f"aborts of {saga} jumped from {jump.share_before:.0%} to "
+            f"{jump.aborted / jump.decided:.0%} after {deploy}: {example.code}"
+        )
+        message = clipped(redact(example.message), MESSAGE_CHARS_SHOWN)
+        # A release whose handlers raise makes their service fail, and an outage makes orders abort.
+        service = [service_part(example.service)]
+        yield warning(
+            f"{brief}{f' ({message})' if message else ''}. The deploy was at "
+            f"{iso(jump.deployed_ms)}, and {jump.aborted:,} of {jump.decided:,} sampled "
+            "transactions have aborted",
+            _jump_remedy(observed, jump, aborted),
+            jump.deployed_ms,
+            brief,
+            disrupts=[aborts_part(saga, example.code)]
+            + (service if jump.kind is AbortKind.BUG and not jump.until_ms else []),
+            depends_on=[*service, *delays(observed)] if jump.kind is AbortKind.OUTAGE else (),
+            aborted=aborted,
+        )
+
+
+def _jump_remedy(observed: Observed, jump: AbortJump, aborted: Mapping[str, str]) -> str:
+    options = (
+        f"--{'flow' if name == 'saga' else name} {shlex.quote(value)}"
+        for name, value in aborted.items()
+    )
+    redrive = f"`raytx redrive {' '.join(options)} --dry-run` lists the orders that can run again"
+    if jump.until_ms:
+        return f"if that release was at fault, {redrive}"
+    doubt = "a sell-out can look the same, but " if jump.kind is AbortKind.BUSINESS else ""
+    return f"{doubt}if the release is at fault, {_way_back(observed, jump.good)}. Then {redrive}"
+
+
+def _way_back(observed: Observed, good: DeployedRelease | None = None) -> str:
+    """Say how to return to a good release, by default the one before the running release."""
+    before = observed.releases[-2] if observed.releases[1:] else None
+    good = good or before
+    if good is not None and not may_return_to(observed.releases, good):
+        return "deploy a fix: the release before this one was rolled back"
+    if good is not None and before is not None and good.identity != before.identity:
+        return f"put back the code of release {good.code or good.source}, and deploy it"
+    if observed.previous_release:
+        return f"`raytx reload --previous` returns to release {observed.previous_release}"
+    return "put the previous code back and deploy it"
+
+
+def returned_non_results(observed: Observed) -> Iterator[Advice]:
+    def latest(field: str) -> list[tuple[str, str]]:
+        return sorted(ChainMap(*(actor.get(field) or {} for actor in observed.actors)).items())
+
+    for flow, transaction in latest("returned_not_yet"):
+        yield warning(f"flow {flow} {RETURNED_NOT_YET}, as in {transaction}", WAIT_INSTEAD)
+    for flow, transaction in latest("returned_refused"):
+        what = f"flow {flow} {RETURNED_REFUSED}, as in {transaction}"
+        yield warning(tagged(Hazard.RETURNED_REFUSAL, what), RAISE_ABORT)
+
+
+def overdue(observed: Observed) -> Iterator[Advice]:
+    if not (count := observed.backlog.overdue):
+        return
+    late = f"more than {OVERDUE_MS // 1_000} s after the deadline"
+    what = f"{plural(count, 'transaction')} still undecided {late}"
+    ages_ms = (
+        actor.get("serving_ms") for actor in observed.actors if actor["name"].startswith("shard-")
+    )
+    # Deadlines also pass while a shard is down, so a new shard gets the same time to react.
+    if any(age_ms is not None and age_ms < OVERDUE_MS for age_ms in ages_ms):
+        yield warning(what, "wait: a shard has just started, and aborts expired transactions")
+    else:
+        yield problem(
+            what,
+            "a shard or the log is stalled: read logs/shard-*.jsonl and logs/log-*.jsonl",
+            brief=f"{plural(count, 'transaction')} past the deadline",
+            depends_on=[STORAGE, ACTORS],
+        )
+
+
+def aborting(observed: Observed) -> Iterator[Advice]:
+    release = f" under release {observed.release}" if observed.release else ""
+    ages_ms = (actor.get("serving_ms") for actor in observed.actors)
+    restarted_ms = max((observed.now_ms - age for age in ages_ms if age is not None), default=0)
+    for saga in observed.failing_sagas:
+        cause = f"If this began with a deploy, {_way_back(observed)}"
+        is_outage = abort_kind(saga.codes[0], saga.message) is AbortKind.OUTAGE
+        if saga.is_explained_by_restart(restarted_ms):
+            cause = "It ran out of time during a crash or restart; such orders need a new key"
+        elif service := saga.unavailable_service:
+            cause = (
+                f"Check the system behind {service}, and its address; such orders need a new key"
+            )
+        example = f" ({clipped(redact(saga.message), MESSAGE_CHARS_SHOWN)})" if saga.message else ""
+        yield warning(
+            f"{saga.failed:,} of {plural(saga.decided, 'recent transaction')} of {saga.saga} "
+            f"aborted for technical reasons{release}: {saga.codes[0]}{example}"
+            + "".join(f", {code}" for code in saga.codes[1:]),
+            f"`raytx show {saga.example}` has the details. {cause}",
+            brief=f"{saga.failed:,} of {plural(saga.decided, 'recent transaction')} of {saga.saga} "
+            "aborted",
+            depends_on=[
+                aborts_part(saga.saga, saga.codes[0]),
+                service_part(saga.service),
+                *([*delays(observed), locks_part(saga.service)] if is_outage else ()),
+            ],
+        )
+
+
+def refusals(observed: Observed) -> Iterator[Advice]:
+    overloaded: dict[str, str] = {}
+    latest: dict[str, tuple[int, str]] = {}
+    counts = Counter[str]()
+    for actor in observed.actors:
+        overloaded |= actor.get("overloaded") or {}
+        for code, (count, at_ms, message) in (actor.get("refusals") or {}).items():
+            counts[code] += count
+            latest[code] = max(latest.get(code, (0, "")), (at_ms, message))
+    for saga, why in sorted(overloaded.items()):
+        yield warning(
+            f"new transactions of {saga} are refused ({ErrorCode.OVERLOADED}): {why}",
+            _REFUSAL_REMEDIES[ErrorCode.OVERLOADED],
+            brief=f"new transactions of {saga} are refused",
+            depends_on=delays(observed),
+        )
+    for code, (at_ms, message) in sorted(latest.items()):
+        is_reported = code == ErrorCode.OVERLOADED and overloaded
+        age_ms = max(observed.now_ms - at_ms, 0)
+        if code in _REFUSAL_REMEDIES and age_ms < REFUSAL_SHOWN_MS and not is_reported:
+            yield warning(
+                f"{plural(counts[code], 'submit')} refused with {code} since the shards started, "
+                f"the last one {age_ms // 1_000} s ago"
+                + (f": {redact(message)}" if message else ""),
+                _REFUSAL_REMEDIES[code],
+                brief=f"{plural(counts[code], 'submit')} refused with {code}",
+                depends_on=[STORAGE] if code == ErrorCode.DISK_FULL else delays(observed),
+            )
+
+
+def parked(observed: Observed) -> Iterator[Advice]:
+    """Warn of parked work. With E_FAILOVER, such work makes the deployment unhealthy instead."""
+    at_least = "at least " if observed.backlog.parked_more else ""
+    for (service, code), count in sorted(observed.backlog.parked.items()):
+        where = f" at {service}" if service else ""
+        message = observed.backlog.parked_messages.get((service, code), "")
+        example = f" ({clipped(message, MESSAGE_CHARS_SHOWN)})" if message else ""
+        yield (problem if code == ErrorCode.FAILOVER else warning)(
+            f"{at_least}{count} parked{where}: {code or 'no code'}{example}",
+            f"`raytx list --parked` lists them; {parked_remedy_of(code)}",
+            brief=f"{at_least}{count} parked{where}"
+            + f" with {code}" * (code == ErrorCode.FAILOVER),
+            depends_on=[LOSS]
+            if code == ErrorCode.FAILOVER
+            else [service_part(service)] * (code in _RETRIED_AFTER_OUTAGE),
+        )
+
+
+def failing(observed: Observed) -> Iterator[Advice]:
+    steps_of: defaultdict[tuple[str, str, bool], list[Failing]] = defaultdict(list)
+    for failure in (failures := failing_in(observed.actors)):
+        steps_of[failure.service, failure.code, failure.is_decided].append(failure)
+    for (service, code, is_decided), steps in sorted(steps_of.items()):
+        worst = max(steps, key=lambda step: step.attempts)
+        is_down = Reason.PROVIDER_DOWN in reasons_in(worst.message)
+        then = "and parked if they keep failing" if is_decided else "so fix that service"
+        yield warning(
+            f"{plural(len(steps), 'step')} of {'' if is_decided else 'un'}decided transactions "
+            f"failing at {service}: {code} ({clipped(worst.message, MESSAGE_CHARS_SHOWN)})",
+            f"`raytx show {worst.transaction}` has the details; the steps are retried "
+            f"automatically, {then}",
+            brief=f"{plural(len(steps), 'step')} failing at {service}"
+            + " after the decision" * is_decided,
+            as_cause=f"{service} is unavailable" if is_down else f"{service} keeps failing",
+            disrupts=[service_part(service)],
+            depends_on=[service_part(service)],
+        )
+    reports = database_reports(observed.actors)
+    stalled = {one.transaction: one for one in failures if one.is_locking and not one.is_decided}
+    for service, report in reports.items():
+        if found := [stalled[one] for one in report.get("blocking", ()) if one in stalled]:
+            yield warning(
+                f"ordinary requests to {service} wait for the rows of {plural(len(found), 'flow')} "
+                f"that {found[0].service} is holding up",
+                f"fix {found[0].service}. To free such rows at once, at the cost of repeated calls "
+                f"to providers, set frees_rows_in_outages = True on {service}",
+                brief=f"ordinary requests to {service} wait for the rows of "
+                f"{plural(len(found), 'flow')} (see frees_rows_in_outages)",
+                depends_on=[service_part(found[0].service)],
+            )
+
+
+def deferred(observed: Observed) -> Iterator[Advice]:
+    for outlet, count in observed.backlog.deferred.items():
+        yield warning(
+            f"{plural(count, 'committed transaction')} waiting on disk for the after-commit step "
+            f"{outlet}",
+            "the service is failing or too slow; `raytx list --state committing` lists them. They "
+            "continue automatically, and new transactions are not affected",
+            brief=f"{plural(count, 'committed transaction')} waiting for {outlet}",
+            depends_on=[service_part(outlet.partition(".")[0])],
+        )
+
+
+def crowded(observed: Observed) -> Iterator[Advice]:
+    for saga in sorted({saga for actor in observed.actors for saga in actor.get("crowded") or ()}):
+        yield warning(
+            f"no more sleeping flows of {saga} can wake, because too many are awake and unfinished",
+            f"`raytx list --flow {saga} --state open --no-sleeping` lists them; fix their "
+            "cause, or raise open_transactions_max. Other flows are unaffected",
+            brief=f"sleeping flows of {saga} cannot wake",
+            depends_on=outages(observed),
+        )
+
+
+def schedules(observed: Observed) -> Iterator[Advice]:
+    for report in schedule_reports(observed.actors):
+        if report.code:
+            is_stuck = report.code in _SCHEDULE_REMEDIES
+            remedy = _SCHEDULE_REMEDIES.get(report.code, "the tick is retried automatically")
+            yield (problem if is_stuck else warning)(
+                f"schedule {report.name} cannot start its tick of {iso(report.next_ms)} "
+                f"({report.code}): {clipped(report.message, MESSAGE_CHARS_SHOWN)}",
+                remedy.format(name=report.name, tick=report.next_tick),
+            )
+        elif report.behind and observed.now_ms - report.next_ms > LATE_MS:
+            yield warning(
+                f"the ticks of schedule {report.name} since {iso(report.next_ms)} are queued "
+                f"behind the previous tick, {report.behind}, which is still open",
+                f"`raytx show {report.behind}` says what it is waiting for. The schedule's "
+                f"`overlap` "
+                "policy starts the next tick when that transaction has ended",
+                report.next_ms,
+            )
+
+
+def undone(observed: Observed) -> Iterator[Advice]:
+    groups = undone_groups(observed.actors)
+    for entries, (what, do) in zip(groups, undone_work(observed.actors), strict=True):
+        name, code, count = entries[0].name, entries[0].code, sum(one.count for one in entries)
+        is_recent = observed.now_ms - entries[-1].at_ms < RECENT_MINUTES * 60_000
+        causes = delays(observed) if is_recent and abort_kind(code) is AbortKind.OUTAGE else []
+        yield warning(
+            what,
+            do,
+            brief=f"{plural(count, 'started transaction')} of {name} to redrive",
+            depends_on=[aborts_part(name, code), *causes],
+        )
+
+
+def unfinished(observed: Observed) -> Iterator[Advice]:
+    count = observed.backlog.unfinished
+    awake = " --no-sleeping" if observed.backlog.sleepers else ""
+    if count:
+        yield warning(
+            f"{count} decided but not finished, the oldest for "
+            f"{observed.backlog.oldest_unfinished_ms // 1_000} s: their prepared steps are "
+            "still held",
+            f"`raytx list --state open{awake}` lists them; `raytx show ID` says which service has "
+            "not acknowledged",
+            observed.now_ms - observed.backlog.oldest_unfinished_ms,
+            f"{count} decided but not finished",
+            depends_on=[*outages(observed), *failing_at(observed, is_decided=True)],
+        )

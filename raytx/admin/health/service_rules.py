@@ -1,0 +1,171 @@
+"""The health rules for services: their outages, limits, databases and locks."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from raytx.admin.health.advice import Advice, problem, warning
+from raytx.admin.health.failing_steps import failing_in
+from raytx.admin.health.observation import Observed
+from raytx.admin.health.parts import (
+    STORAGE,
+    database_part,
+    delays,
+    locks_part,
+    log_role,
+    outages,
+    service_part,
+)
+from raytx.admin.number_text import format_duration, plural
+from raytx.admin.transactions.waits import awaited, lock_waiters
+from raytx.deploy.databases.open_votes import database_reports, votes_in
+from raytx.editions.hazards import DECLARE_EDITION, Hazard, preview, refused_names, tagged
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
+from raytx.orchestrator.telemetry.metrics import total
+from raytx.orchestrator.wire.sends import OWN_SERVICE
+
+LOCK_WAIT_MS_MAX = 10_000
+# A shorter wait for a rate limit is the ordinary smoothing of a burst.
+TURN_WAIT_MS_MAX = 5_000
+_REFERENCE = "see docs/reference/editions.md"
+
+
+def breakers(observed: Observed) -> Iterator[Advice]:
+    reports_of: defaultdict[str, list[Mapping[str, Any]]] = defaultdict(list)
+    for actor in observed.actors:
+        for service, report in (actor.get("breakers") or {}).items():
+            # A silent shard is reported as such, and not as the service of starts and signals.
+            if report["state"] != "closed" and service != OWN_SERVICE:
+                reports_of[service].append(report)
+    for service, reports in sorted(reports_of.items()):
+        since_ms = min(report["since_ms"] for report in reports)
+        since_s = max((observed.now_ms - since_ms) // 1_000, 0)
+        effect = "steps that need it wait, including after-commit steps"
+        if sagas := ", ".join(observed.refused_without.get(service, ())):
+            effect = f"new transactions of {sagas} are refused ({ErrorCode.UNAVAILABLE})"
+        yield problem(
+            f"{service} has been down for {since_s} s ({reports[0]['last_error']}): {effect}",
+            f"read logs/{service}-*.jsonl and fix the service; its circuit breaker then closes "
+            "automatically, and open transactions continue",
+            since_ms,
+            effect if sagas else f"steps that need {service} wait",
+            f"{service} has been down for {since_s} s",
+            disrupts=[service_part(service)],
+            depends_on=[STORAGE, database_part(service), service_part(service)],
+        )
+
+
+def rate_limits(observed: Observed) -> Iterator[Advice]:
+    for actor in observed.actors:
+        report = actor.get("rate_limit")
+        if not report or report["waited_ms"] + report["paused_ms"] < TURN_WAIT_MS_MAX:
+            continue
+        rate, paused_s = report["calls_per_s"], -(-report["paused_ms"] // 1_000)
+        what = f"{actor['role']} has {plural(report['waiting'], 'call')} waiting for a rate limit"
+        what += f" of {rate:g} per second" if rate else ""
+        what += f"; its provider has asked for a pause of another {paused_s} s" if paused_s else ""
+        yield warning(
+            what,
+            "the calls continue automatically; if orders time out, raise their deadline_ms"
+            if rate and not paused_s
+            else "the calls continue automatically; if the limit applies to all of them, set the "
+            "service's `rate_limit = RateLimit(calls_per_s=...)` below it",
+        )
+
+
+def own_databases(observed: Observed) -> Iterator[Advice]:
+    for service, report in database_reports(observed.actors).items():
+        if report["problem"]:
+            yield problem(
+                report["problem"],
+                "see docs/how-to/operate-databases.md",
+                disrupts=[database_part(service), service_part(service)],
+            )
+        for text in report.get("warnings", ()):
+            yield warning(f"service {service}: {text}", "see docs/how-to/own-databases.md")
+        if old := [vote for vote in votes_in({service: report}) if vote.age_ms >= VOTE_AGE_MS_MAX]:
+            more = f", as do {len(old) - 1} more" if old[1:] else ""
+            yield problem(
+                old[0].describe() + more,
+                "`raytx settle --dry-run` says why, and `raytx settle` frees the rows",
+                observed.now_ms - old[0].age_ms,
+                f"{plural(len(old), 'prepared transaction')} locking rows at {service}",
+                depends_on=[database_part(service), *delays(observed)],
+            )
+
+
+def in_doubt(observed: Observed) -> Iterator[Advice]:
+    for actor in observed.actors:
+        count = int(total(actor.get("figures"), "in_doubt"))
+        if count:
+            yield warning(
+                f"{count} prepared but undecided at {log_role(actor)} for longer than "
+                "in_doubt_after_ms",
+                "the service asks for the decision automatically; if this persists, another step "
+                "is failing or paused, or a shard is stalled: `raytx list --state preparing` lists "
+                "the transactions, and `raytx show ID` says what each is waiting for",
+                brief=f"{plural(count, 'step')} held at {log_role(actor)}",
+                depends_on=delays(observed),
+            )
+
+
+def lock_waits(observed: Observed) -> Iterator[Advice]:
+    waiters = lock_waiters(observed.actors)
+    longest = {blocked.service: blocked for blocked in reversed(waiters)}
+    counts, holders = Counter(one.service for one in waiters), {one.holder for one in waiters}
+    failures = [one for one in failing_in(observed.actors) if one.transaction in holders]
+    causes = [*(service_part(one.service) for one in failures), *outages(observed)]
+    for service, waiter in sorted(longest.items()):
+        if observed.now_ms - waiter.since_ms >= LOCK_WAIT_MS_MAX:
+            yield warning(
+                f"long lock wait: {waiter.describe(observed.now_ms)}",
+                f"`raytx show {waiter.holder}` says what the holder is waiting for; cancel it "
+                "only if it cannot continue, since a queue drains by itself"
+                if waiter.is_held_by_transaction
+                else "find the holder among that database's sessions or prepared transactions",
+                waiter.since_ms,
+                f"{plural(counts[service], 'step')} waiting for locks at {service}",
+                disrupts=[locks_part(service)],
+                depends_on=causes if waiter.is_held_by_transaction else (),
+            )
+
+
+def held_keys(observed: Observed) -> Iterator[Advice]:
+    holders = {stored.begun.transaction: stored for stored in observed.holders}
+    for actor in observed.actors:
+        if not (found := actor.get("held_refusals")):
+            continue
+        holder, about = found["holder"], ""
+        if (stored := holders.get(holder)) is not None:
+            if not (wait := stored.flow and stored.flow.wait):
+                # Steps wait for a holder that is awake, and `lock_waits` reports them.
+                continue
+            waited = format_duration(max(observed.now_ms - wait.since_ms, 0))
+            about = f" ({stored.begun.saga}, waiting for {awaited(wait)} for {waited})"
+        yield warning(
+            f"{log_role(actor)} refused {plural(found['steps'], 'step')} in "
+            f"{found['within_ms'] // 60_000} min: {holder}{about} holds key {found['key']}",
+            f"if this is a count, use state.take and state.add; `raytx cancel {holder}` frees it",
+        )
+
+
+def hazards(observed: Observed) -> Iterator[Advice]:
+    """Preview an edition. Other rules show the warnings of databases and of returned refusals."""
+    found: defaultdict[str, list[str]] = defaultdict(list)
+    mistakes: dict[str, str] = {}
+    for actor in observed.actors:
+        mistakes |= actor.get("caught_mistakes") or {}
+        for flow in actor.get("returned_refused") or ():
+            found[flow].append(tagged(Hazard.RETURNED_REFUSAL, ""))
+        for text in actor.get("warnings") or ():
+            found[actor["role"]].append(text)
+            yield warning(f"service {actor['role']}: {text}", _REFERENCE)
+    for flow, text in sorted(mistakes.items()):
+        found[flow].append(text)
+        yield warning(text, _REFERENCE)
+    for service, report in database_reports(observed.actors).items():
+        found[service] += report.get("warnings", ())
+    # A single warning already ends with its hazard's name.
+    if len(names := refused_names(found)) > 1:
+        yield warning(preview(names), f"fix or allow each of them, and {DECLARE_EDITION}")
