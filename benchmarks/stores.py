@@ -91,16 +91,16 @@ class BaselineStores:
 
     def begun(self, saga: Saga, key: str, payload: bytes, business_key: str, at_ms: int) -> Begun:
         return Begun(
-            self.new_id(key, at_ms),
-            key,
-            fingerprint_of(saga.name, payload),
-            saga.name,
-            saga.version,
-            payload,
-            at_ms,
-            at_ms + DEADLINE_MS,
-            DEADLINE_MS,
-            business_key,
+            transaction=self.new_id(key, at_ms),
+            key=key,
+            fingerprint=fingerprint_of(saga.name, payload),
+            saga=saga.name,
+            version=saga.version,
+            input=payload,
+            began_ms=at_ms,
+            deadline_ms=at_ms + DEADLINE_MS,
+            duration_ms=DEADLINE_MS,
+            business_key=business_key,
         )
 
     def append(self, records: Sequence[Record]) -> list[AppendResult]:

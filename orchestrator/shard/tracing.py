@@ -91,14 +91,14 @@ class _Open:
             {"raytx.events_not_kept": self.dropped_events} if self.dropped_events else {}
         )
         return WholeSpan(
-            name,
-            under,
-            span_id,
-            self.began_ns,
-            max(self.began_ns, self.ended_ns),
-            {**self.attributes, **dropped_events},
-            self.events,
-            self.error,
+            name=name,
+            under=under,
+            span_id=span_id,
+            began_ns=self.began_ns,
+            ended_ns=max(self.began_ns, self.ended_ns),
+            attributes={**self.attributes, **dropped_events},
+            events=self.events,
+            error=self.error,
         )
 
 

@@ -368,16 +368,18 @@ def backlog_of(sql: StoreSnapshot, now_ms: int) -> Backlog:
     parked = find(sql, TransactionQuery(parked=True, limit=PARKED_MAX + 1))
     steps = [step for summary in parked[:PARKED_MAX] for step in summary.parked_steps]
     return Backlog(
-        len(rows),
-        overdue,
-        len(unfinished_ms),
-        max(unfinished_ms, default=0),
-        Counter((step.service, step.code) for step in steps),
-        len(parked) > PARKED_MAX,
-        _by_step([record for records in waits.values() for record in records]),
-        without_deferred(sleepers),
-        {(step.service, step.code): redact(step.message) for step in reversed(steps)},
-        deferred_by_outlet(sleepers),
+        open=len(rows),
+        overdue=overdue,
+        unfinished=len(unfinished_ms),
+        oldest_unfinished_ms=max(unfinished_ms, default=0),
+        parked=Counter((step.service, step.code) for step in steps),
+        parked_more=len(parked) > PARKED_MAX,
+        waiting=_by_step([record for records in waits.values() for record in records]),
+        sleepers=without_deferred(sleepers),
+        parked_messages={
+            (step.service, step.code): redact(step.message) for step in reversed(steps)
+        },
+        deferred=deferred_by_outlet(sleepers),
     )
 
 

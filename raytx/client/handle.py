@@ -666,21 +666,21 @@ def from_message(
     if message.status is OutcomeStatus.REJECTED:
         return None, error_of(message)
     outcome: Outcome = Outcome(
-        message.transaction,
-        key,
-        _KINDS[message.status],
-        message.code,
-        message.message,
-        message.service,
-        message.step,
-        message.attempts,
-        tuple(message.results),
-        message.incomplete,
-        message.applied or message.status is OutcomeStatus.ACTED,
-        message.value,
-        value_type,
-        message.is_forgotten,
-        message.redrive_of,
+        transaction=message.transaction,
+        key=key,
+        status=_KINDS[message.status],
+        code=message.code,
+        message=message.message,
+        service=message.service,
+        step=message.step,
+        attempts=message.attempts,
+        encoded=tuple(message.results),
+        results_missing=message.incomplete,
+        applied=message.applied or message.status is OutcomeStatus.ACTED,
+        encoded_value=message.value,
+        value_type=value_type,
+        forgotten=message.is_forgotten,
+        redrive_of=message.redrive_of,
     )
     return outcome, None
 

@@ -540,15 +540,15 @@ def _read(
         for entry in sorted(entries, key=lambda entry: order.get(str(entry.resolve()), len(order)))
     ]
     code = DeployedCode(
-        "",
-        places,
-        files,
-        links,
-        _steps_of(app),
-        _warnings(left_out)
+        digest="",
+        entries=places,
+        files=files,
+        links=links,
+        sagas=_steps_of(app),
+        warnings=_warnings(left_out)
         + password_warnings(app, {file.source: contents[at].data for at, file in files.items()}),
-        working_dir or "",
-        [*search_path],
+        working_dir=working_dir or "",
+        search_path=[*search_path],
     )
     digest = hashlib.sha256(
         msgspec.json.encode([places, {place: file.sha256 for place, file in files.items()}])

@@ -302,14 +302,14 @@ class ServiceBench:
         transaction, name, refused = command.transaction, command.step, isinstance(result, Refused)
         self._payloads[transaction, name] = command.request, encoded
         self.rows[transaction, name] = LedgerRow(
-            transaction,
-            name,
-            name,
-            "REFUSED" if refused else state,
-            decode_plain(command.request),
-            decode_with_types(encoded),
-            result.code if refused else "",
-            result.message if refused else "",
+            transaction=transaction,
+            step=name,
+            operation=name,
+            state="REFUSED" if refused else state,
+            request=decode_plain(command.request),
+            result=decode_with_types(encoded),
+            code=result.code if refused else "",
+            message=result.message if refused else "",
             attempts=1,
             prepared_ms=1,
             finished_ms=0,

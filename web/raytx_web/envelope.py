@@ -254,24 +254,24 @@ def parse(body: bytes) -> Envelope:
             f"a transaction may have at most {REQUESTS_MAX:,} requests, not {count:,}"
         )
     return Envelope(
-        _number(fields.get("claim"), "claim", 0, 2**63 - 1),
-        _text(fields.get("session"), _SQL_TEXT, "session"),
-        _number(fields.get("lock_timeout_ms"), "lock_timeout_ms", 1, _INT_MAX),
-        _number(fields.get("timeout_ms"), "timeout_ms", 1, _INT_MAX),
-        None if fields.get("prepare") is None else _prepare(fields["prepare"]),
-        [
+        claim=_number(fields.get("claim"), "claim", 0, 2**63 - 1),
+        session=_text(fields.get("session"), _SQL_TEXT, "session"),
+        lock_timeout_ms=_number(fields.get("lock_timeout_ms"), "lock_timeout_ms", 1, _INT_MAX),
+        timeout_ms=_number(fields.get("timeout_ms"), "timeout_ms", 1, _INT_MAX),
+        prepare=None if fields.get("prepare") is None else _prepare(fields["prepare"]),
+        requests=[
             _request(request, at, redirects_succeed=fields.get("redirects_succeed") is True)
             for at, request in enumerate(requests)
         ],
-        fields.get("checks_keys") is True,
-        None if fields.get("open") is None else _open(_typed(fields["open"], dict, "open")),
-        kept,
-        HazardRules(
+        checks_keys=fields.get("checks_keys") is True,
+        open=None if fields.get("open") is None else _open(_typed(fields["open"], dict, "open")),
+        kept=kept,
+        rules=HazardRules(
             _names(fields, "refuses"),
             _names(fields, "allows"),
             _typed(fields.get("service", ""), str, "service"),
         ),
-        fields.get("lists_effects") is True,
+        lists_effects=fields.get("lists_effects") is True,
     )
 
 

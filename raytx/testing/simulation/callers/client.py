@@ -316,13 +316,13 @@ def _as_message(handle: Handle) -> OutcomeMessage:
         )
     status = OutcomeStatus.__members__.get(outcome.status, OutcomeStatus.ACTED)
     return OutcomeMessage(
-        handle.number,
-        outcome.transaction,
-        status,
-        list(outcome.encoded),
-        outcome.code,
-        outcome.message,
-        outcome.service,
-        outcome.step,
+        number=handle.number,
+        transaction=outcome.transaction,
+        status=status,
+        results=list(outcome.encoded),
+        code=outcome.code,
+        message=outcome.message,
+        service=outcome.service,
+        step=outcome.step,
         value=outcome.encoded_value,
     )

@@ -146,20 +146,20 @@ def run_schedule(
     cluster.stores.close()
     statuses = [answer.outcome.status for answer in cluster.answers]
     run = Run(
-        rng.seed,
-        options,
-        [draw for draw in rng.fired if draw[0] != _TRANSACTION],
-        statuses.count(OutcomeStatus.COMMITTED),
-        statuses.count(OutcomeStatus.ABORTED),
-        bool(cluster.worked),
-        cluster.trace,
-        violation,
-        cluster.coverage.marks,
-        lead_up,
-        [draw for draw in rng.fired if draw[0] == _TRANSACTION],
-        cluster.submits,
-        cluster.reached,
-        cluster.moments,
+        seed=rng.seed,
+        options=options,
+        fired=[draw for draw in rng.fired if draw[0] != _TRANSACTION],
+        committed=statuses.count(OutcomeStatus.COMMITTED),
+        aborted=statuses.count(OutcomeStatus.ABORTED),
+        worked=bool(cluster.worked),
+        trace=cluster.trace,
+        violation=violation,
+        marks=cluster.coverage.marks,
+        lead_up=lead_up,
+        transactions=[draw for draw in rng.fired if draw[0] == _TRANSACTION],
+        submits=cluster.submits,
+        reached=cluster.reached,
+        moments=cluster.moments,
     )
     cluster.dismantle()
     return run
