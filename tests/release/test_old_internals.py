@@ -32,6 +32,16 @@ def test_a_name_is_taken_from_its_present_module(tmp_path, old, new):
     assert relocated(old.replace("~", CORE), Locations(tmp_path)) == new.replace("~", CORE)
 
 
+@pytest.mark.parametrize(("old", "new"), [
+    ("from raytx.deploy.settle import settle", "from raytx.deploy.databases.settle import settle"),
+    ("from raytx.deploy import settle", "from raytx.deploy.databases import settle"),
+    ("from raytx.admin.gone import settle", "from raytx.admin.gone import settle"),
+    ("from raytx.testing import given", "from raytx.testing import given")])
+def test_a_name_is_followed_within_its_package_unless_it_was_exported(tmp_path, old, new):
+    write(tmp_path / "raytx", {"deploy/databases/settle.py": "def settle(): ...", "testing/scenario.py": "def given(): ..."})
+    assert relocated(old, Locations(tmp_path)) == new
+
+
 def test_only_the_cores_own_tests_are_left_out(tmp_path):
     uses_a_constant = f"from {CORE}.parking import FAULT_ATTEMPTS"
     kept = ["tests/simulation/test_a.py", "tests/unit/orchestrator/core/bench.py", "tests/unit/orchestrator/shard/test_b.py"]
