@@ -201,6 +201,9 @@ class DatabaseService(Service):
     def _raytx_ignored_settings(self) -> list[str]:
         return [*super()._raytx_ignored_settings(), *ignored_attributes(self)]
 
+    def _raytx_ignored_variables(self) -> list[str]:
+        return []
+
     def _own_url(self) -> object:
         try:
             return value_of(self.url)

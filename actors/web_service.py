@@ -129,6 +129,11 @@ class WebService(DatabaseService):
             base_url_of(self), signer_of(self), self.statement_timeout_ms, tls_of(self)
         )
 
+    def _raytx_ignored_variables(self) -> list[str]:
+        from raytx.actors.runtime.databases.web.addresses import ignored_variables
+
+        return list(ignored_variables(self))
+
     def _raytx_session(
         self, connection: DatabaseConnection, warn: Callable[[str], None], rules: HazardRules, /
     ) -> LaneSession:

@@ -13,10 +13,10 @@ from functools import partial
 from typing import Any, Final
 
 from raytx.actors.runtime.actor import ServiceActor
+from raytx.actors.runtime.databases.lanes.job_runner import Database, JobRunner
 from raytx.actors.runtime.databases.lanes.pool import PoolOwner, WorkerPool
 from raytx.actors.runtime.databases.lanes.queries import QueryPool
 from raytx.actors.runtime.databases.protocol.core import DatabaseCore
-from raytx.actors.runtime.databases.protocol.jobs import Database, JobRunner
 from raytx.actors.runtime.databases.protocol.sweeper import SWEEP_MS, TICK_MS, Sweeper
 from raytx.actors.runtime.handlers.suspects import SUSPECTS, Suspects
 from raytx.actors.runtime.queries.query import Query

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from raytx.actors.runtime.databases.protocol.jobs import Database
+from raytx.actors.runtime.databases.lanes.job_runner import Database
 from raytx.actors.runtime.handlers.lost_changes import reporting_lost_changes
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.handlers.quarantine import Quarantine

@@ -26,7 +26,7 @@ _STATEMENT: Final = re.compile(r"""(?:'[^']*'|"[^"]*"|[^;])+""")
 
 
 class Link(ABC):
-    """A connection in autocommit mode. Whatever its driver is, it raises psycopg's errors.
+    """A connection in autocommit mode. With any driver for PostgreSQL, it raises psycopg's errors.
 
     Attributes:
         driver: the psycopg connection, unless the link uses another driver.
@@ -45,9 +45,10 @@ class Link(ABC):
     def rows(self, statements: str) -> list[list[str]]:
         """Run statements, and return the last one's rows as text."""
 
-    @abstractmethod
     def status(self) -> TransactionStatus:
         """Return the state of the transaction, which is UNKNOWN if the connection is closed."""
+        # Only PostgreSQL reports it.
+        return TransactionStatus.IDLE
 
     @abstractmethod
     def close(self) -> None: ...

@@ -408,7 +408,8 @@ class SqlServiceBench(ServiceBench):
     def __init__(self, service: SqlService, url: str) -> None:
         with from_extra("postgres", "SqlServiceBench"):
             from raytx.actors.runtime.sql.sql_runner import Savepoint, with_connection  # noqa: PLC0415 - psycopg is an extra
-            from raytx.orchestrator.storage.postgres.app_transaction import Timeouts, begin_test  # noqa: PLC0415 - psycopg is an extra
+            from raytx.orchestrator.storage.app_sql import Timeouts  # noqa: PLC0415 - psycopg is an extra
+            from raytx.orchestrator.storage.postgres.app_transaction import begin_test  # noqa: PLC0415 - psycopg is an extra
 
         super().__init__(service)
         found = find_url(url)

@@ -28,7 +28,7 @@ from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.handlers import invocation
 from raytx.lending.link import PsycopgLink
-from raytx.orchestrator.storage.postgres.app_transaction import Timeouts
+from raytx.orchestrator.storage.app_sql import Timeouts
 from raytx.orchestrator.values.codec import encode_plain
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind

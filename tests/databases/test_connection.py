@@ -12,8 +12,8 @@ from raytx.actors.runtime.databases.postgres.connection import DatabaseConnectio
 from raytx.actors.runtime.databases.postgres.session import AppSession
 from raytx.actors.runtime.databases.protocol.jobs import Receipt, Seal, Vote
 from raytx.actors.runtime.steps.ledger import Retention
+from raytx.orchestrator.storage.app_sql import Timeouts
 from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.storage.postgres.app_transaction import Timeouts
 from raytx.orchestrator.wire.ids import oldest_id
 
 HOUR_MS = 3_600_000

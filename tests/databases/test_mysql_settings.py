@@ -7,7 +7,6 @@ from types import ModuleType
 from urllib.parse import quote
 from uuid import uuid4
 
-import psycopg
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -17,6 +16,7 @@ from databases.dialects import OnMysql, new_database, sql
 from raytx import App, DefiniteError, Flow, WebService
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
+from raytx.actors.runtime.databases.mysql.errors import UnfitServer
 from raytx.actors.runtime.databases.mysql.link import check_version
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.doctor.database_servers import examine_servers
@@ -194,7 +194,7 @@ def test_a_web_service_is_refused():
     ("version", "words"), [("10.11.19-MariaDB-0+deb12u1", "MariaDB"), ("8.0.40", "8.4 or later")]
 )
 def test_other_servers_are_refused(version, words):
-    with pytest.raises(psycopg.NotSupportedError, match=words):
+    with pytest.raises(UnfitServer, match=words):
         check_version(version)
 
 

@@ -19,7 +19,7 @@ from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import FailureCause, Receipt, Vote
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.editions.hazards import HazardRules
-from raytx.orchestrator.storage.postgres.app_transaction import Timeouts
+from raytx.orchestrator.storage.app_sql import Timeouts
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.receipt_names import ChildName
 from raytx_web import after_commit

@@ -7,21 +7,19 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from typing import Any
 
-import psycopg
-
+from raytx.actors.runtime.databases.adapters.errors import diagnose_or_raise
 from raytx.actors.runtime.databases.adapters.sql_methods import (
     class_of_connection,
     methods_with_connection,
 )
 from raytx.actors.runtime.databases.dialect import (
-    DatabaseServer,
+    OF_DRIVER,
     dialect_of,
     dialect_of_options,
     name_of,
 )
-from raytx.actors.runtime.databases.port import ServerConnection
+from raytx.actors.runtime.databases.port import DatabaseServer, ServerConnection
 from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.storage.postgres.connection import describe
 
 
 class Connector:
@@ -38,7 +36,7 @@ class Connector:
         self._choosing = threading.Lock()
 
     def connect(self, store: str = "") -> ServerConnection:
-        """Raises `psycopg.Error`, or `DefiniteError` if the service's settings are wrong."""
+        """Raises the dialect's error, or `DefiniteError` if the service's settings are wrong."""
         with self._choosing:
             self._open = self._open or dialect_of_options(self.current_options()).opener_for(self)
         return self._open(store)
@@ -55,8 +53,8 @@ def server_of(service: Any) -> DatabaseServer:
     try:
         with closing(Connector(service).connect()) as connection:
             return dialect_of(connection).server_of(connection, name)
-    except psycopg.Error as error:
-        problem = f"service {service.name!r} cannot use {name}: {describe(error)}"
+    except Exception as error:  # noqa: BLE001 - only a dialect knows its errors
+        problem = f"service {service.name!r} cannot use {name}: {diagnose_or_raise(error).summary}"
         raise config_error(f"{problem}; check its `url`", "url") from None
 
 
@@ -79,5 +77,5 @@ def handlers_of(service: Any) -> Iterator[tuple[str, type]]:
     for name, method in methods_with_connection(service):
         kind = class_of_connection(method)
         modules = " ".join(base.__module__ for base in kind.__mro__)
-        if name.startswith("transact_") or re.search("psycopg|pymysql|sqlalchemy", modules):
+        if name.startswith("transact_") or re.search("|".join((*OF_DRIVER, "sqlalchemy")), modules):
             yield name, kind

@@ -1,21 +1,39 @@
-"""The connection and the session that each dialect gives to a lane."""
+"""All that a *dialect* must supply, so that a `DatabaseService` can run on its kind of server.
+
+The server needs savepoints, and prepared transactions that outlive a crash and that any session
+can finish. A dialect is a folder beside this file, with:
+
+- a module `dialect`, whose functions make it a `Dialect`;
+- a subclass each of `ServerConnection` and `LaneSession`. Their methods with a body are optional;
+- the folder's name in the attribute `raytx_dialect` of the classes of its `ServerConnection`, its
+  errors and its handlers' `db`, and under the key "dialect" of its connection options.
+
+Outside that folder, add an extra of the same name to `pyproject.toml`, and the URL schemes, driver
+and Django vendor to `dialect.py`. `raytx test` also needs a scratch database in
+`raytx/testing/databases/`. A `WebService` always uses PostgreSQL, so refuse any service that has
+`raytx_prepares_early`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from enum import Enum, auto
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from raytx.actors.runtime.databases.protocol import jobs
-from raytx.actors.runtime.databases.protocol.jobs import Receipt, Vote, Waits
+from raytx.actors.runtime.databases.protocol.jobs import FailureCause, Receipt, Vote, Waits
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.actors.runtime.steps.ledger import Retention
-from raytx.lending.link import Link
-from raytx.lending.savepoints.constraints import Deferrables
+from raytx.editions.hazards import HazardRules
 from raytx.orchestrator.limits import LOCK_MS_MAX
+from raytx.orchestrator.storage.app_sql import Timeouts
 from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.storage.postgres import app_transaction as app
 
 T = TypeVar("T")
+Handler = Callable[[Any], Any]
+Warn = Callable[[str], None] | None
+Attempted = jobs.Answer | BaseException
 
 # The server frees the rows of a frozen process soon after a shard would have given up.
 IDLE_MS_MAX: Final = LOCK_MS_MAX + 5_000
@@ -23,48 +41,59 @@ PURGED_MAX: Final = 5_000
 FETCHED_AT_ONCE: Final = 2_000
 
 
-class IdleLimit:
-    """`raytx dev` lifts `IDLE_MS_MAX` in its process: no breakpoint stops a server's clock."""
+class Dialect(Protocol):
+    """Functions that receive bad settings raise E_CONFIG, without quoting a password."""
 
-    applies = True
+    def options_of(self, service: str, url: str) -> dict[str, Any]:
+        """Parse a URL into connection options. "host", "port" and "dbname" name the database."""
 
+    def options_of_django(self, service: str, wrapper: Any) -> dict[str, Any]: ...
 
-class ServerWords(NamedTuple):
-    """The parts of messages that name a server's own commands.
+    def isolation_of_django(self, options: Mapping[str, Any]) -> str:
+        """Return the level that an alias's `OPTIONS` choose, in lower case, or ""."""
 
-    Attributes:
-        rollback: the statement that rolls a vote back.
-        end_sessions: how to end the sessions whose numbers take the place of `{}`.
-        unpreparable: ends the message about a transaction that uses an unsupported feature.
-    """
+    def check_database(self, service: Any) -> None:
+        """Raise E_CONFIG if the server answers, but cannot be used. This changes nothing.
 
-    rollback: str
-    end_sessions: str
-    unpreparable: str = ""
+        A server that is down passes, because the other databases may have votes to finish.
+        """
+
+    def server_of(self, connection: Any, database: str) -> DatabaseServer: ...
+
+    def opener_for(self, connector: Any) -> Callable[[str], ServerConnection]:
+        """Return a function that connects with `connector.current_options()`, given a *store*."""
+
+    def session_on(self, on: Any, service: Any, warn: Warn, rules: HazardRules, /) -> LaneSession:
+        """Make a session on a `ServerConnection`. `warn` reports a fault in the app's code."""
+
+    def diagnose(self, error: BaseException) -> Diagnosis | None:
+        """Classify an exception, or return None if it is not one of this dialect's errors."""
+
+    def with_sqlalchemy(self, kind: type | None, db: Any, handler: Handler) -> Any:
+        """Call a handler with this class of `db`. Only a step's own connection is replaced."""
+
+    def with_django(self, service: Any, db: Any, handler: Handler) -> Any:
+        """Call a handler while Django uses `db`, if that is a step's own connection."""
 
 
 class ServerConnection(Protocol):
-    """One service's votes, receipts and sessions in its database.
+    """One service's votes, receipts and sessions. Every method may raise the dialect's errors.
 
-    Every method may raise `psycopg.Error`. A purge keeps the service's newest receipt, which shows
-    whether the database has lost commits, and the receipts from the lost window of each open loss.
+    Services may share a database, so each of these is marked with the service's id, its *store*.
     """
 
-    @property
-    def link(self) -> Link: ...
-
-    @property
-    def words(self) -> ServerWords: ...
+    words: ServerWords
 
     def close(self) -> None: ...
 
-    def votes_max(self) -> int: ...
+    def is_closed(self) -> bool:
+        """Whether the connection has ended, so that a failed job may be repeated on a new one."""
 
     def votes(self) -> dict[Vote, int]:
         """Return the service's prepared transactions, the oldest first, with their ages in ms."""
 
     def votes_of_all(self) -> list[tuple[str, str]]:
-        """Return the `store` of every deployment's vote here, and the statement that undoes it."""
+        """Return the store of every deployment's vote here, and the statement that undoes it."""
 
     def finish(self, vote: Vote, *, commits: bool) -> bool:
         """Commit or roll back a vote, and return False if this database does not have it."""
@@ -72,15 +101,13 @@ class ServerConnection(Protocol):
     def has_table(self) -> bool: ...
 
     def create_table(self) -> None:
-        """Create the table of receipts. A role that may not do so can use an existing one."""
-
-    def deferrables(self) -> Deferrables: ...
+        """Create `raytx_receipts` if it is missing. A store's identities and ids are unique."""
 
     def top(self) -> int:
         """Return the highest number of a receipt, or 0."""
 
     def number_of(self, vote: Vote, *, needs_seal: bool = False) -> int:
-        """Return the number of the receipt that a vote has committed, or 0."""
+        """Return the number of a vote's committed receipt, or 0. Only web apps leave out a seal."""
 
     def find(self, prefix: str) -> Receipt | None:
         """Return the latest receipt with this prefix or encoded `OrderName`, without its steps."""
@@ -93,16 +120,14 @@ class ServerConnection(Protocol):
     def children(self, first: str) -> list[list[str]]:
         """Return the identity and id of each receipt of a subflow's child, from this id on."""
 
-    def purge(self, retention: Retention, losses: Iterable[Loss]) -> None: ...
+    def purge(self, retention: Retention, losses: Iterable[Loss]) -> None:
+        """See `jobs.Purge`. Delete at most `PURGED_MAX` receipts, and wait for no lock."""
 
     def announce(self) -> None:
         """Show every other session that the service is running."""
 
-    def is_watched(self, silent_s_max: int) -> bool:
-        """Whether a session has just called `announce`."""
-
     def watchers(self, silent_s_max: int) -> set[int]:
-        """Return the server's numbers for the sessions that show the service to be running."""
+        """Return the server's numbers for the sessions that have recently called `announce`."""
 
     def tickets(self) -> list[int]:
         """Return the tickets of the open transactions of all of the service's processes."""
@@ -110,48 +135,142 @@ class ServerConnection(Protocol):
     def interrupt(self, tickets: Iterable[int], *, ends: bool) -> None:
         """See `jobs.Interrupt`."""
 
-    def may_signal(self) -> bool:
-        """Whether `interrupt` reaches the sessions of other roles."""
-
     def waits(self) -> Waits: ...
+
+    def is_watched(self, silent_s_max: int) -> bool:
+        return bool(self.watchers(silent_s_max))
+
+    def votes_max(self) -> int:
+        return sys.maxsize
+
+    def deferrables(self) -> tuple[bool, ...]:
+        """Return the database's kinds of deferrable constraint, for `LaneSession.deferrables`."""
+        return ()
+
+    def may_signal(self) -> bool:
+        """Whether `interrupt` reaches the sessions of a web app."""
+        return False
 
 
 class LaneSession(Protocol):
-    """A connection that runs one execution's steps after another's.
+    """Runs one execution's steps after another's, on the `connection` that its subclass sets.
 
-    Methods may raise `psycopg.Error` and `TransactionLostError`.
+    Methods may raise the dialect's errors, or `TransactionLostError`.
     """
 
-    deferrables: Deferrables
+    connection: ServerConnection
+    deferrables: Any = None
 
-    @property
-    def connection(self) -> ServerConnection: ...
+    def begin(self, ticket: int, identity: str, limits: Timeouts, isolation: str, /) -> jobs.Began:
+        """See `jobs.Begin`. The server must end the transaction after `IDLE_MS_MAX` of silence."""
 
-    def begin(
-        self, ticket: int, identity: str, timeouts: app.Timeouts, isolation: str, /
-    ) -> jobs.Began: ...
-
-    def read(self, timeouts: app.Timeouts, query: Callable[..., T], /, *arguments: Any) -> T: ...
-
-    def enter_step(self, run: jobs.Run) -> None: ...
+    def enter_step(self, run: jobs.Run) -> None:
+        """Set the savepoint for the command's position."""
 
     def call(self, handler: Callable[[Any], T]) -> T | Refused:
-        """Call the latest step's handler, after which the lane calls `keep` or `undo`."""
+        """Call the step's handler with a `db` on which it cannot end the transaction.
 
-    def keep(self) -> None: ...
+        If its SQL raises, remove any values from the exception, and have one of the dialect's
+        errors among its causes. The lane then calls `keep` or `undo`.
+        """
+
+    def keep(self) -> None:
+        """Raise if the step cannot be kept although its handler has succeeded."""
 
     def undo(self, position: int) -> None: ...
 
     def seal(self, seal: jobs.Seal) -> list[Callable[[], object]]:
         """Turn the steps into a vote, and return the functions to call after its commit."""
 
-    def seal_advice(self) -> str:
-        """Explain why the database may have refused the seal."""
-
     def rollback(self) -> None:
-        """Undo all steps, unless they have been sealed."""
+        """Undo all steps unless they have been sealed, and reset the session."""
+
+    def read(self, limits: Timeouts, query: Callable[..., T], /, *arguments: Any) -> T:
+        """Like `call`, but in a read-only transaction of its own, with one snapshot."""
 
     def is_waiting(self) -> bool:
         """Whether a server has yet to answer. Any thread may ask."""
 
-    def close(self) -> None: ...
+    def close(self) -> None:
+        self.connection.close()
+
+    def run_step(self, attempt: Callable[[], Attempted]) -> Attempted:
+        """`attempt` runs the step, and undoes it unless it succeeds, so it may be called again."""
+        return attempt()
+
+    def seal_advice(self) -> str:
+        """Explain why the database may have refused the seal."""
+        return ""
+
+    def why_fire_early(self) -> str:
+        """Return a warning if a failed flow should run again after a call of `fire_early`."""
+        return ""
+
+    def fire_early(self) -> None:
+        """Fire the open transaction's deferred triggers after each step, and not at the seal."""
+        return
+
+
+class Diagnosis(NamedTuple):
+    """What a database's error means. A lane ends its connection if raytx's own statement fails."""
+
+    # The exception itself, or its translation if it comes from one of the app's other drivers.
+    error: Exception
+    # What it does to a handler's step: RAISED, CONSTRAINT, INVALID, LOCKED, STALE or CONFLICT.
+    cause: FailureCause
+    # Whether it is an outage or a conflict, which the service's `refusals` must not match.
+    may_pass: bool
+    # Its text without any row's values, and one line for an operator.
+    text: str
+    summary: str
+    case: SpecialCase | None = None
+
+
+class SpecialCase(Enum):
+    """The errors that get a treatment of their own. A server need not have all of them."""
+
+    # `interrupt`, or a time limit, has ended the statement.
+    CANCELLED = auto()
+    # The app has chosen not to wait for a lock, so `refusals` may match after all.
+    NOWAIT = auto()
+    # The service's role lacks a privilege.
+    DENIED = auto()
+    # Another session is finishing the same vote.
+    VOTE_BUSY = auto()
+    # A handler has destroyed its step's savepoint.
+    NO_SAVEPOINT = auto()
+    # These explain a failed seal: the order has a receipt, all of `votes_max` are in use, the
+    # steps have used a feature that cannot be prepared, or a trigger was not allowed to write.
+    SECOND_RECEIPT = auto()
+    NO_SLOT = auto()
+    UNPREPARABLE = auto()
+    READ_ONLY = auto()
+
+
+class ServerWords(NamedTuple):
+    """The parts of messages that name a server's own commands."""
+
+    # The statement that rolls a vote back.
+    rollback: str
+    # How to end the sessions whose numbers take the place of `{}`.
+    end_sessions: str
+    # The end of the message for `SpecialCase.UNPREPARABLE`.
+    unpreparable: str = ""
+
+
+class DatabaseServer(NamedTuple):
+    """What `raytx doctor` reports about the server of a service's database."""
+
+    # The same for all databases of one server, whichever address leads to it.
+    identity: str
+    # None if the server has no limit on prepared transactions.
+    votes_max: int | None
+    database: str
+    # The settings with which a crash can lose votes, each with its remedy.
+    risks: tuple[tuple[str, str], ...] = ()
+
+
+class IdleLimit:
+    """`raytx dev` lifts `IDLE_MS_MAX` in its process: no breakpoint stops a server's clock."""
+
+    applies = True

@@ -19,14 +19,13 @@ from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.postgres.app_tables import AppTables
-from raytx.orchestrator.storage.postgres.app_transaction import (
-    AppTransaction,
+from raytx.orchestrator.storage.app_sql import (
     Timeouts,
     TransactionLostError,
     TransactionMisusedError,
-    is_conflict,
 )
+from raytx.orchestrator.storage.postgres.app_tables import AppTables
+from raytx.orchestrator.storage.postgres.app_transaction import AppTransaction, is_conflict
 from raytx.orchestrator.storage.postgres.tables import RETRY_S_MAX, RETRY_S_MIN
 from raytx.orchestrator.wire.messages import Reply, Status
 

@@ -17,7 +17,7 @@ the role lacks USAGE on its schema.
 
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from typing import Any, Final, NamedTuple, NoReturn, TypeVar, cast
+from typing import Any, Final, NoReturn, TypeVar, cast
 
 import psycopg
 from psycopg.adapt import AdaptersMap
@@ -27,10 +27,12 @@ from raytx.lending.drivers.driver_errors import text_of as text_of
 from raytx.lending.savepoints.own_sql import FORBID_COMMIT, INITIALLY_IMMEDIATE, RESET
 from raytx.lending.savepoints.own_sql import MUST_NOT_END as MUST_NOT_END
 from raytx.lending.savepoints.own_sql import ROLLBACK as ROLLBACK
+from raytx.orchestrator.storage.app_sql import Timeouts as Timeouts
+from raytx.orchestrator.storage.app_sql import TransactionLostError as TransactionLostError
+from raytx.orchestrator.storage.app_sql import TransactionMisusedError
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection, user_error
 from raytx.orchestrator.storage.postgres.snapshot import PostgresSnapshot
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.orchestrator.storage.tables import StoreError
 
 T = TypeVar("T")
 
@@ -53,25 +55,6 @@ JOIN pg_locks ON relation = conrelid AND pid = pg_backend_pid() AND mode = 'RowE
 WHERE oid IN ({triggers})"""
 _SAVEPOINT: Final = "SAVEPOINT raytx_handler"
 _ENDING_METHODS: Final = ("commit", "rollback", "close")
-
-
-class Timeouts(NamedTuple):
-    """PostgreSQL's `lock_timeout` and `statement_timeout`."""
-
-    lock_ms: int
-    statement_ms: int
-
-    @property
-    def statements(self) -> str:
-        return f"SET lock_timeout = {self.lock_ms}; SET statement_timeout = {self.statement_ms}"
-
-
-class TransactionLostError(StoreError):
-    """The database transaction has ended without committing anything, and may be run again."""
-
-
-class TransactionMisusedError(TransactionLostError):
-    """The app's code ended the transaction, and would do so again on a retry."""
 
 
 class AppTransaction:
@@ -162,12 +145,16 @@ class AppTransaction:
         )
 
     def _new_session(self) -> str:
-        return f"{RESET}; {self._settings}; {self.timeouts.statements}; {FORBID_COMMIT}"
+        return f"{RESET}; {self._settings}; {set_timeouts(self.timeouts)}; {FORBID_COMMIT}"
 
     def _release(self, after: str, then: str = "") -> None:
         _, remaining = self.connection.first_row(f"{after}; {RELEASE}; {then}")
         if remaining:
             self.connection.script(remaining)
+
+
+def set_timeouts(limits: Timeouts) -> str:
+    return f"SET lock_timeout = {limits.lock_ms}; SET statement_timeout = {limits.statement_ms}"
 
 
 def check_open(status: TransactionStatus) -> None:

@@ -58,10 +58,12 @@ def database_error(raised: BaseException) -> Error | None:
     return None
 
 
-def unwrapped(error: BaseException) -> BaseException:
+def unwrapped(
+    error: BaseException, find: Callable[..., Exception | None] = database_error
+) -> BaseException:
     """Replace an ORM's copy of a database error with the original, which is shorter."""
     is_copy = package_of(error) in _ORMS and error.__cause__ is not None
-    if is_copy and (original := database_error(error)):
+    if is_copy and (original := find(error)):
         original.__suppress_context__ = True
         return original.with_traceback(error.__traceback__)
     return error

@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any, Final, cast
 from unittest.mock import patch
 
-import psycopg
 import pymysql
 from pymysql.constants import CLIENT
 
 from raytx.actors.runtime.databases.dialect import MYSQL, name_in_options, name_of
 from raytx.actors.runtime.databases.mysql.connection import MysqlConnection
 from raytx.actors.runtime.databases.mysql.driver import NOT_CODE, MysqlDriver
+from raytx.actors.runtime.databases.mysql.errors import MysqlError
 from raytx.actors.runtime.databases.mysql.link import MysqlLink
 from raytx.actors.runtime.databases.mysql.options import driver_options, options_of
 from raytx.actors.runtime.under_test.blocked_connections import outside_call
@@ -105,7 +105,7 @@ def mysql_scratch(service: Any, url: str, schema: Path) -> Iterator[MysqlScratch
             link.limit_reads(None)
             link.rows(f"DO GET_LOCK('{name}', 0)")
             for (abandoned,) in link.rows(_ABANDONED):
-                with suppress(psycopg.Error):
+                with suppress(MysqlError):
                     _drop(server, abandoned)
             link.rows(f"CREATE DATABASE {name}")
             try:
@@ -113,7 +113,7 @@ def mysql_scratch(service: Any, url: str, schema: Path) -> Iterator[MysqlScratch
                 yield MysqlScratch(service, server | {"dbname": name}, link)
             finally:
                 _drop(server, name)
-    except psycopg.Error as error:
+    except MysqlError as error:
         raise config_error(
             f"--mysql: {name_of(server)}: {error}; the test needs a user with all privileges on "
             f"`{PREFIX}%`.*"

@@ -32,14 +32,10 @@ from psycopg.pq import TransactionStatus
 
 from raytx.actors.runtime.under_test.blocked_connections import allow
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error, unreachable_error
+from raytx.orchestrator.storage.app_sql import Timeouts
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
-from raytx.orchestrator.storage.postgres.app_transaction import (
-    READ_ONLY,
-    ROLLBACK,
-    AppTransaction,
-    Timeouts,
-)
+from raytx.orchestrator.storage.postgres.app_transaction import READ_ONLY, ROLLBACK, AppTransaction
 from raytx.orchestrator.storage.postgres.connection import (
     PostgresConnection,
     describe,

@@ -2,23 +2,21 @@
 
 import inspect
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 
 from raytx.actors.runtime.databases.adapters.sql_methods import (
     class_of_connection,
     methods_with_connection,
 )
-from raytx.actors.runtime.databases.dialect import MYSQL, POSTGRES, name_in_options
+from raytx.actors.runtime.databases.dialect import MYSQL, OF_DRIVER, POSTGRES, name_in_options
 from raytx.orchestrator.errors import DefiniteError, config_error
-
-_OF_DRIVER: Final = {"psycopg": POSTGRES, "pymysql": MYSQL}
 
 
 def server_for(service: Any, *, has_postgres: bool, has_mysql: bool) -> str:
     """Return the service's dialect, which is also the name of the option for its server."""
     for _, method in methods_with_connection(service):
         driver = inspect.getmodule(class_of_connection(method))
-        if found := _OF_DRIVER.get(getattr(driver, "__name__", "").partition(".")[0]):
+        if found := OF_DRIVER.get(getattr(driver, "__name__", "").partition(".")[0]):
             return found
     # A function for the URL may fetch a secret, so it is called only if there is a choice.
     if not callable(service.url) or (has_postgres and has_mysql):

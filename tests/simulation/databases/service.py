@@ -9,8 +9,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from raytx.actors.runtime.database_actor import DatabaseActor
+from raytx.actors.runtime.databases.lanes.job_runner import Database
 from raytx.actors.runtime.databases.protocol.core import DatabaseCore
-from raytx.actors.runtime.databases.protocol.jobs import Database, Vote
+from raytx.actors.runtime.databases.protocol.jobs import Vote
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.service_kinds import operations_of
 from raytx.orchestrator.application.participant import Participant, ParticipantSpec

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+from raytx.actors.runtime.databases.lanes.job_runner import Database
 from raytx.actors.runtime.databases.lanes.worker_messages import MESSAGES, Assignment
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import Vote
@@ -48,7 +49,7 @@ class SimulatedWorker(SimulatedProcess, ServiceProcess):
         operations: Mapping[str, Operation],
         _watchdog: object,
         _failed: object,
-    ) -> jobs.Database:
+    ) -> Database:
         kind = _CheckedWebLanes if service.raytx_prepares_early else _CheckedLanes
         if getattr(service, "stays_open", False):
             kind = _CheckedOpenLanes

@@ -1,41 +1,42 @@
-"""Classifies the errors of the app's statements, and removes the values that they quote."""
+"""Finds the database's error behind an exception, and removes the values that it quotes."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from traceback import clear_frames
 from typing import Any, Final
 
-import psycopg
-
-from raytx.lending.drivers.driver_errors import (
-    OTHER_DRIVERS,
-    chain_of,
-    database_error,
-    package_of,
-    source_of,
-)
+from raytx.actors.runtime.databases.dialect import dialect_of
+from raytx.actors.runtime.databases.port import Diagnosis
+from raytx.lending.drivers.driver_errors import OTHER_DRIVERS, chain_of, package_of
 from raytx.orchestrator.storage.postgres import app_transaction as app
 
 _CONSTRAINT_CLASSES: Final = ("Violation)", "ViolationError)", "IntegrityError)")
 
 
-def is_nowait(error: psycopg.Error) -> bool:
-    """Whether the app has chosen not to wait for a lock.
+def diagnosis_in(raised: BaseException) -> Diagnosis | None:
+    """Classify the nearest database error that has led to a handler's exception."""
+    return next(filter(None, (dialect_of(one).diagnose(one) for one in chain_of(raised))), None)
 
-    A lock timeout has the same SQLSTATE, but comes from another of the server's functions.
-    """
-    is_timeout = source_of(error) == "ProcessInterrupts"
-    return isinstance(error, psycopg.errors.LockNotAvailable) and not is_timeout
+
+def diagnose_or_raise(error: Exception) -> Diagnosis:
+    """Classify the failure of one of raytx's own statements, and raise any other error again."""
+    if (found := dialect_of(error).diagnose(error)) is None or found.error is not error:
+        raise error
+    return found
+
+
+def original_of(raised: BaseException) -> Exception | None:
+    return found.error if (found := diagnosis_in(raised)) else None
 
 
 @contextmanager
-def without_values() -> Iterator[None]:
-    """Like `app_transaction.without_values`, but also for the errors of the app's own engine."""
+def without_values(*, in_engines: bool = True) -> Iterator[None]:
+    """Strip the errors of psycopg, which any handler may use, and of the app's own engines."""
     try:
         with app.without_values():
             yield
     except BaseException as raised:
-        for error in chain_of(raised):
+        for error in chain_of(raised) if in_engines else ():
             if package_of(error) in (*OTHER_DRIVERS, "sqlalchemy"):
                 _strip(error)
         raise
@@ -54,8 +55,8 @@ def _strip(error: Any) -> None:
     if package_of(error) == "asyncpg":
         error.detail = error.hint = None
     is_copy = package_of(error) in OTHER_DRIVERS or error.__cause__ is not None
-    if is_copy and (original := database_error(error)):
-        error.args = (app.text_of(original),)
+    if is_copy and (found := diagnosis_in(error)):
+        error.args = (found.text,)
     elif error.args and " Original exception was: " in str(error.args[0]):
         own, _, copied = error.args[0].partition(" Original exception was: ")
         line = copied.partition("\n")[0]

@@ -11,7 +11,7 @@ from raytx.lending.escapes import watch_engines
 from raytx.lending.lender import KeyChecks, Lender
 from raytx.lending.watched_threads import watch_threads
 from raytx.orchestrator.app_code.user_code import app_line
-from raytx.orchestrator.storage.postgres.app_transaction import TransactionMisusedError
+from raytx.orchestrator.storage.app_sql import TransactionMisusedError
 
 SERVICE: Final = Lender(
     app_line, TransactionMisusedError, 'use a DatabaseService with transaction_isolation = "{}"'

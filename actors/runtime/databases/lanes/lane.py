@@ -1,5 +1,7 @@
 """Runs the jobs of one lane, and turns every error into a `Failure`."""
 
+# ruff: noqa: BLE001 - a handler may raise anything, and only a dialect knows its errors
+
 from __future__ import annotations
 
 import threading
@@ -10,27 +12,29 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar, cast
 
-import psycopg
-from psycopg.errors import InvalidSavepointSpecification
-from psycopg.pq import TransactionStatus
-
-from raytx.actors.runtime.databases.adapters.errors import is_nowait
+from raytx.actors.runtime.databases.adapters.errors import (
+    diagnose_or_raise,
+    diagnosis_in,
+    original_of,
+    without_values,
+)
 from raytx.actors.runtime.databases.attributes import ignored_attributes, isolation_of, refusal_for
 from raytx.actors.runtime.databases.connector import Connector
-from raytx.actors.runtime.databases.port import LaneSession, ServerConnection
-from raytx.actors.runtime.databases.postgres.second_runs import with_second_run
-from raytx.actors.runtime.databases.postgres.session import AppSession
+from raytx.actors.runtime.databases.port import (
+    Attempted,
+    Diagnosis,
+    LaneSession,
+    ServerConnection,
+    SpecialCase,
+)
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import (
-    NO_SLOT,
     Answer,
     Failure,
     FailureCause,
     Vote,
-    without_slot,
     without_votes,
 )
-from raytx.actors.runtime.databases.web.addresses import ignored_variables
 from raytx.actors.runtime.handlers.invocation import (
     RefusedRequest,
     encode_result,
@@ -42,10 +46,10 @@ from raytx.actors.runtime.handlers.operation import Operation, Refused
 from raytx.actors.runtime.steps.work import UNASKED
 from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules, hazard_in, tagged
 from raytx.lending.app_errors import HazardError, UnsupportedCodeError
-from raytx.lending.drivers.driver_errors import chain_of, database_error, is_permanent, unwrapped
+from raytx.lending.drivers.driver_errors import chain_of, unwrapped
 from raytx.lending.escapes import EscapedWriteError
 from raytx.lending.savepoints.constraints import Deferrables
-from raytx.lending.session import LentSession
+from raytx.lending.savepoints.own_sql import MUST_NOT_END
 from raytx.orchestrator.app_code.user_code import (
     app_line,
     describe_failure,
@@ -55,8 +59,11 @@ from raytx.orchestrator.app_code.user_code import (
 )
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.limits import WARNINGS_MAX, clipped
-from raytx.orchestrator.storage.postgres import app_transaction as app
-from raytx.orchestrator.storage.postgres.connection import describe, may_pass
+from raytx.orchestrator.storage.app_sql import (
+    Timeouts,
+    TransactionLostError,
+    TransactionMisusedError,
+)
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import Command
@@ -64,12 +71,6 @@ from raytx.orchestrator.wire.messages import Command
 T = TypeVar("T")
 
 FIRING_EARLY_MAX: Final = 1_000
-_FIRES_EARLY: Final = (
-    "some flows write under different settings, and must fire their deferred triggers after each "
-    "step, where the triggers miss the rows of later steps: let the service's role create or use "
-    "the table raytx_marks, and let a handler fire triggers only with a statement SET CONSTRAINTS "
-    "ALL IMMEDIATE of its own"
-)
 _OF_TRIGGERS: Final = (FailureCause.MISFIT, FailureCause.INVALID, FailureCause.CONSTRAINT)
 
 
@@ -94,6 +95,8 @@ class DatabaseSettings(Protocol):
     def _raytx_session(
         self, connection: Any, warn: Callable[[str], None], rules: HazardRules, /
     ) -> LaneSession: ...
+
+    def _raytx_ignored_variables(self) -> list[str]: ...
 
     def connection_options(self) -> Mapping[str, Any]: ...
 
@@ -121,7 +124,7 @@ class Shared:
         self.connector, self.lock = Connector(self.service), threading.Lock()
         for text in ignored_attributes(self.service):
             self.warn(tagged(Hazard.IGNORED_SETTING, text))
-        for text in ignored_variables(self.service):
+        for text in self.service._raytx_ignored_variables():  # noqa: SLF001
             self.warn(text)
 
     @property
@@ -173,28 +176,31 @@ class DatabaseLane:
     def runs_app_code(self) -> bool:
         """Whether a handler is running, and not waiting for the server. Any thread may ask."""
         session = self._session
-        if not (self._is_handling and session):
-            return False
-        return not session.is_waiting()
+        return self._is_handling and session is not None and not session.is_waiting()
 
     def do(self, job: jobs.Job) -> Any:
         try:
             return self._or_rerun(self._do(job))
         except _UnreachableError as error:
             return Failure(FailureCause.UNREACHABLE, ErrorCode.UNAVAILABLE, clipped(str(error)))
-        except (app.TransactionMisusedError, InvalidSavepointSpecification) as error:
-            self.close()
-            misuse = app.MUST_NOT_END if isinstance(error, psycopg.Error) else error
+        except TransactionLostError as error:
+            text = f"the step {error}"
+            misuse = str(error) if isinstance(error, TransactionMisusedError) else ""
+        except Exception as error:
+            found = diagnose_or_raise(error)
+            text, misuse = (
+                found.text,
+                MUST_NOT_END if found.case is SpecialCase.NO_SAVEPOINT else "",
+            )
+        self.close()
+        if misuse:
             message = f"a handler of service {self._service.name!r} {misuse}"
             return Failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message)
-        except (psycopg.Error, app.TransactionLostError) as error:
-            self.close()
-            text = app.text_of(error) if isinstance(error, psycopg.Error) else f"the step {error}"
-            message = f"{self._shared.name}: {text.strip().splitlines()[0]}"
-            return Failure(FailureCause.LOST, ErrorCode.UNAVAILABLE, clipped(message))
+        message = f"{self._shared.name}: {text.strip().splitlines()[0]}"
+        return Failure(FailureCause.LOST, ErrorCode.UNAVAILABLE, clipped(message))
 
-    def read(self, timeouts: app.Timeouts, query: Callable[..., T], *arguments: Any) -> T | Refused:
-        """See `AppSession.read`. Raises `TransactionLostError` if the database does not answer."""
+    def read(self, timeouts: Timeouts, query: Callable[..., T], *arguments: Any) -> T | Refused:
+        """See `LaneSession.read`. Raises `TransactionLostError` if the server does not answer."""
 
         def read_in(session: LaneSession) -> T | Refused:
             try:
@@ -202,7 +208,7 @@ class DatabaseLane:
             except Exception as error:
                 if (refusal := self._refusal_for(error)) is not None:
                     return refusal
-                if (plain := unwrapped(error)) is error:
+                if (plain := unwrapped(error, original_of)) is error:
                     raise
                 raise plain from None
 
@@ -213,7 +219,7 @@ class DatabaseLane:
         try:
             found = self._connected(read_in)
         except _UnreachableError as error:
-            raise app.TransactionLostError(str(error)) from None
+            raise TransactionLostError(str(error)) from None
         self._is_open = False
         return found
 
@@ -239,14 +245,13 @@ class DatabaseLane:
 
     def _or_rerun(self, result: T) -> T | Failure:
         """Let a flow run again if it may succeed once its deferred triggers fire early."""
-        if not (isinstance(result, Failure) and isinstance(self._session, LentSession)):
+        if not (isinstance(result, Failure) and result.cause in _OF_TRIGGERS and self._session):
             return result
-        triggers = self._session.triggers
-        if result.cause not in _OF_TRIGGERS or triggers.fires_early or not triggers.are_mixed:
+        if not (warning := self._session.why_fire_early()):
             return result
         with self._shared.lock:
             self._shared.firing_early.append(self._identity)
-        self._shared.warn(_FIRES_EARLY)
+        self._shared.warn(warning)
         return Failure(FailureCause.CONFLICT, "", result.message)
 
     def _do_alone(self, session: LaneSession, job: jobs.Job) -> Any:
@@ -260,7 +265,7 @@ class DatabaseLane:
                     raise _UnreachableError(without_votes(service.name, service.connections_max))
                 connection.announce()
                 _create_receipts(connection)
-                self._shared.deferrables = connection.deferrables()
+                self._shared.deferrables = Deferrables(*connection.deferrables())
                 votes, tickets = connection.votes(), connection.tickets()
                 may_interrupt = not service.raytx_prepares_early or connection.may_signal()
                 return jobs.Surveyed(
@@ -279,35 +284,34 @@ class DatabaseLane:
     def _begin(self, session: LaneSession, begin: jobs.Begin) -> jobs.Began:
         service, identity = self._service, begin.identity
         self._is_open, session.deferrables = True, self._shared.deferrables
-        timeouts = app.Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
+        timeouts = Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
         isolation = isolation_of(service) or service.isolation_level()
         began, self._identity = session.begin(begin.ticket, identity, timeouts, isolation), identity
         if begin.suspended:
             cast("MovableSession", session).resume(begin.suspended)
-        if isinstance(session, LentSession):
-            with self._shared.lock:
-                session.triggers.fires_early = identity in self._shared.firing_early
+        with self._shared.lock:
+            if identity in self._shared.firing_early:
+                session.fire_early()
         return began
 
     def _run(self, run: jobs.Run) -> Answer | Failure:
-        session, attempt = self._current(), partial(self._attempt, run)
-        result = with_second_run(session, attempt) if isinstance(session, AppSession) else attempt()
+        result = self._current().run_step(partial(self._attempt, run))
         if isinstance(result, jobs.StepFailedError):
             return result.failure
         if isinstance(result, BaseException):
-            return self._failure_of(run.command, unwrapped(result))
+            return self._failure_of(run.command, unwrapped(result, original_of))
         return result
 
-    def _attempt(self, run: jobs.Run) -> Answer | BaseException:
+    def _attempt(self, run: jobs.Run) -> Attempted:
         session, command = self._current(), run.command
         session.deferrables = self._shared.deferrables
         session.enter_step(run)
         self._is_handling = True
         try:
             answer = self._answer(session, command)
-        except app.TransactionLostError:
+        except TransactionLostError:
             raise
-        except BaseException as error:  # noqa: BLE001 - a handler may raise anything
+        except BaseException as error:
             session.undo(command.position)
             if isinstance(error, jobs.StepFailedError):
                 return error
@@ -334,13 +338,10 @@ class DatabaseLane:
 
     def _refusal_for(self, error: BaseException) -> Refused | None:
         """An outage or a conflict is no answer, even if the app wraps it in a listed class."""
-        cause = database_error(error)
-        is_passing = cause and may_pass(cause) and not is_nowait(cause)
-        if (
-            is_passing
-            or _unsupported(error)
-            or isinstance(error, RefusedRequest | EscapedWriteError)
-        ):
+        found = diagnosis_in(error)
+        if found and found.may_pass and found.case is not SpecialCase.NOWAIT:
+            return None
+        if _unsupported(error) or isinstance(error, RefusedRequest | EscapedWriteError):
             return None
         return refusal_for(self._service, error)
 
@@ -352,17 +353,15 @@ class DatabaseLane:
             return Failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, clipped(message))
         if isinstance(error, RaytxError):
             return Failure(FailureCause.RAISED, error.code, clipped(redact(error.message)))
-        if (original := database_error(error)) and app.is_conflict(original):
-            return _conflict(original)
-        if isinstance(original, psycopg.errors.QueryCanceled):
+        found = diagnosis_in(error)
+        cause = found.cause if found else FailureCause.RAISED
+        if found and cause in jobs.CONFLICTS:
+            return Failure(cause, "", clipped(found.text))
+        if found and found.case is SpecialCase.CANCELLED:
             # The service itself cancels the statements of flows that give way, so log nothing.
-            return Failure(FailureCause.RAISED, ErrorCode.SERVICE_ERROR, describe_failure(error))
-        cause = FailureCause.INVALID if original and is_permanent(original) else FailureCause.RAISED
-        if isinstance(original, psycopg.IntegrityError):
-            cause = FailureCause.CONSTRAINT
-        return Failure(
-            cause, ErrorCode.SERVICE_ERROR, log_failure(self._service.name, command, error)
-        )
+            return Failure(cause, ErrorCode.SERVICE_ERROR, describe_failure(error))
+        message = log_failure(self._service.name, command, error)
+        return Failure(cause, ErrorCode.SERVICE_ERROR, message)
 
     def _misfit(self, command: Command, error: BaseException) -> str:
         """Describe an error that says that the app's code cannot run in a step, if it does."""
@@ -382,32 +381,31 @@ class DatabaseLane:
             callbacks = self._current().seal(seal)
         except jobs.StepFailedError as error:
             return error.failure
-        except psycopg.Error as error:
-            is_second = isinstance(error, psycopg.IntegrityError) and "raytx_receipts" in str(error)
-            if is_second or app.is_conflict(error):
-                return _conflict(error)
-            if error.sqlstate == NO_SLOT:
-                return without_slot(app.text_of(error))
-            advice = self._current().seal_advice()
-            is_trial = advice and isinstance(error, psycopg.errors.ReadOnlySqlTransaction)
-            if isinstance(error, InvalidSavepointSpecification) or (
-                may_pass(error) and not is_trial
-            ):
-                raise
-            if isinstance(error, psycopg.NotSupportedError):
-                advice = self._current().connection.words.unpreparable
-            message = (
-                f"the database of {self._service.name!r} refused to prepare the transaction: "
-                f"{app.text_of(error)}{advice}"
-            )
-            return Failure(
-                FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, clipped(redact(message))
-            )
+        except Exception as error:
+            return self._failed_seal(diagnose_or_raise(error))
         self._is_open = False
         # A receipt that a web service has inserted must be read to prove the commit.
         number = 0 if self._service.raytx_prepares_early else receipt.number
         self._shared.sealed[Vote(receipt.transaction, receipt.execution)] = number, callbacks
         return None
+
+    def _failed_seal(self, found: Diagnosis) -> Failure:
+        """Raise the error again if it leaves open whether the transaction was prepared."""
+        if found.case is SpecialCase.SECOND_RECEIPT:
+            return Failure(FailureCause.CONFLICT, "", clipped(found.text))
+        if found.cause in jobs.CONFLICTS:
+            return Failure(found.cause, "", clipped(found.text))
+        if found.case is SpecialCase.NO_SLOT:
+            return jobs.without_slot(found.text)
+        advice = self._current().seal_advice()
+        is_explained = advice and found.case is SpecialCase.READ_ONLY
+        if found.case is SpecialCase.NO_SAVEPOINT or (found.may_pass and not is_explained):
+            raise found.error
+        if found.case is SpecialCase.UNPREPARABLE:
+            advice = self._current().connection.words.unpreparable
+        subject = f"the database of {self._service.name!r}"
+        message = f"{subject} refused to prepare the transaction: {found.text}{advice}"
+        return Failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, clipped(redact(message)))
 
     def _end(self, end: jobs.Finish) -> jobs.Finished:
         if self._is_open:
@@ -465,9 +463,9 @@ class DatabaseLane:
 
     def _call_after_commit(self, vote: Vote, callback: Callable[[], object]) -> None:
         try:
-            with app.without_values():
+            with without_values(in_engines=False):
                 fresh_context().run(callback)
-        except BaseException as error:  # noqa: BLE001 - the transaction has committed regardless
+        except BaseException as error:
             log_event(
                 "handler_failed",
                 level="ERROR",
@@ -480,7 +478,7 @@ class DatabaseLane:
 
     def _current(self) -> LaneSession:
         if self._session is None:
-            raise app.TransactionLostError("lost its connection")
+            raise TransactionLostError("lost its connection")
         return self._session
 
     def _connected(self, work: Callable[[LaneSession], T]) -> T:
@@ -488,8 +486,8 @@ class DatabaseLane:
         if (session := self._session) is not None:
             try:
                 return work(session)
-            except psycopg.Error:
-                if session.connection.link.status() is not TransactionStatus.UNKNOWN:
+            except Exception as error:
+                if not (diagnose_or_raise(error) and session.connection.is_closed()):
                     raise
             self.close()
         self._session = self._connect()
@@ -502,14 +500,17 @@ class DatabaseLane:
             return self._service._raytx_session(connection, shared.warn, shared.rules)  # noqa: SLF001 - hidden from the app's subclasses
         except DefiniteError as error:
             raise _UnreachableError(error.message) from None
-        except psycopg.Error as error:
-            raise _UnreachableError(f"cannot reach {shared.name}: {describe(error)}") from None
+        except Exception as error:
+            summary = diagnose_or_raise(error).summary
+            raise _UnreachableError(f"cannot reach {shared.name}: {summary}") from None
 
 
 def _create_receipts(connection: ServerConnection) -> None:
     try:
         connection.create_table()
-    except psycopg.errors.InsufficientPrivilege:
+    except Exception as error:
+        if diagnose_or_raise(error).case is not SpecialCase.DENIED:
+            raise
         raise _UnreachableError(
             "the table raytx_receipts is missing, perhaps after a migration, and the service's "
             "role may not create it: grant the role CREATE on its schema"
@@ -518,12 +519,3 @@ def _create_receipts(connection: ServerConnection) -> None:
 
 def _unsupported(raised: BaseException) -> UnsupportedCodeError | None:
     return next((one for one in chain_of(raised) if isinstance(one, UnsupportedCodeError)), None)
-
-
-def _conflict(error: psycopg.Error) -> Failure:
-    cause = FailureCause.CONFLICT
-    if isinstance(error, psycopg.errors.SerializationFailure):
-        cause = FailureCause.STALE
-    elif isinstance(error, psycopg.errors.LockNotAvailable) and not is_nowait(error):
-        cause = FailureCause.LOCKED
-    return Failure(cause, "", clipped(app.text_of(error)))

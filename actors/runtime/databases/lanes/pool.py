@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.msgpack import encode
 
+from raytx.actors.runtime.databases.lanes.job_runner import Database
 from raytx.actors.runtime.databases.lanes.worker_messages import (
     PENDING,
     PING_S,
@@ -87,7 +88,7 @@ class WorkerPool:
 
     def __init__(
         self,
-        local: jobs.Database,
+        local: Database,
         ports: Mapping[str, ActorPort],
         owner: PoolOwner,
         spawn: Spawn,

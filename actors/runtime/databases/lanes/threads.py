@@ -21,7 +21,7 @@ from raytx.actors.runtime.databases.protocol.jobs import (
 from raytx.actors.runtime.handlers.quarantine import CrashMarks
 from raytx.actors.runtime.handlers.suspects import mark_of
 from raytx.lending.savepoints.constraints import Deferrables
-from raytx.orchestrator.storage.postgres.app_transaction import TransactionLostError
+from raytx.orchestrator.storage.app_sql import TransactionLostError
 from raytx.orchestrator.telemetry.watchdog import ProgressCounter, Watchdog
 
 # Instead of a job, "spare" closes an idle lane's connection, and None ends its thread.

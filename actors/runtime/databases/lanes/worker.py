@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from raytx.actors.runtime.databases.lanes.job_runner import Database
 from raytx.actors.runtime.databases.lanes.worker_messages import (
     PENDING,
     PING_S,
@@ -24,7 +25,7 @@ from raytx.actors.runtime.databases.lanes.worker_messages import (
     why_unreachable,
 )
 from raytx.actors.runtime.databases.protocol import jobs
-from raytx.actors.runtime.databases.protocol.jobs import Database, Failure, Vote
+from raytx.actors.runtime.databases.protocol.jobs import Failure, Vote
 
 # A call is answered after this time at the latest, so a long job never meets the transport's limit.
 HOLD_S: Final = 2.0

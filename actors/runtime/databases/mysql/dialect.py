@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from raytx.actors.runtime.databases.connector import Connector
-from raytx.actors.runtime.databases.dialect import Handler
 from raytx.actors.runtime.databases.mysql.connection import MysqlConnection
+from raytx.actors.runtime.databases.mysql.errors import diagnose as diagnose
 from raytx.actors.runtime.databases.mysql.link import MysqlLink
 from raytx.actors.runtime.databases.mysql.options import options_of as options_of
 from raytx.actors.runtime.databases.mysql.options import options_of_django as options_of_django
@@ -15,6 +15,7 @@ from raytx.actors.runtime.databases.mysql.requirements import NO_WEB_SERVICE
 from raytx.actors.runtime.databases.mysql.requirements import check_database as check_database
 from raytx.actors.runtime.databases.mysql.requirements import server_of as server_of
 from raytx.actors.runtime.databases.mysql.session import MysqlSession
+from raytx.actors.runtime.databases.port import Handler, Warn
 from raytx.editions.hazards import HazardRules
 from raytx.orchestrator.errors import config_error
 
@@ -30,13 +31,8 @@ def opener_for(connector: Connector) -> Callable[[str], MysqlConnection]:
     return lambda store: MysqlConnection(MysqlLink(connector.current_options()), store)
 
 
-def session_on(
-    connection: MysqlConnection,
-    _service: Any,
-    warn: Callable[[str], None] | None,
-    rules: HazardRules,
-) -> MysqlSession:
-    return MysqlSession(connection, warn, rules)
+def session_on(on: MysqlConnection, _service: Any, warn: Warn, rules: HazardRules) -> MysqlSession:
+    return MysqlSession(on, warn, rules)
 
 
 def with_sqlalchemy(kind: type | None, db: Any, handler: Handler) -> Any:

@@ -19,9 +19,9 @@ from raytx.actors.runtime.databases.adapters.django_adapter import (
     refuse_after_return,
     without_other_aliases,
 )
-from raytx.actors.runtime.databases.dialect import Handler
 from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
 from raytx.actors.runtime.databases.mysql.options import driver_options
+from raytx.actors.runtime.databases.port import Handler
 from raytx.lending.orms.django_caches import without_query_cache
 from raytx.lending.savepoints.own_sql import MUST_NOT_END
 

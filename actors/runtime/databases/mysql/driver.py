@@ -5,7 +5,6 @@ import socket
 import sys
 from typing import Any, Final
 
-import psycopg
 import pymysql
 from pymysql.constants import CR, ER
 
@@ -64,7 +63,7 @@ class MysqlDriver(pymysql.Connection):
 
     def __init__(self, **options: Any) -> None:
         self.loan: Loan | None = None
-        self.doom: psycopg.Error | None = None
+        self.doom: errors.MysqlError | None = None
         self.kept: dict[str, Any] = {}
         self.mark, self._is_set_up, self.packet_max = "", False, sys.maxsize
         self.is_orms = self.has_written = self.has_changes = self.is_waiting = False
@@ -198,8 +197,8 @@ class MysqlDriver(pymysql.Connection):
 
     def _note_error(self, loan: Loan, error: pymysql.Error) -> None:
         """Fail the step after an error that the handler must not get over by catching it."""
-        found, number = errors.translated(error), errors.number_of(error)
-        if found.sqlstate == errors.ROLLED_BACK:
+        found, number = errors.classified(error), errors.number_of(error)
+        if isinstance(found, errors.RolledBack):
             loan.failure = self.doom = self.doom or found
         elif number == errors.INTERRUPTED:
             loan.failure = loan.failure or found

@@ -4,15 +4,17 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-import psycopg
-from psycopg.pq import TransactionStatus
 from pymysql.constants import COMMAND
 
 from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
-from raytx.actors.runtime.databases.mysql.errors import as_psycopg
+from raytx.actors.runtime.databases.mysql.errors import (
+    MysqlError,
+    Unavailable,
+    UnfitServer,
+    classifying,
+)
 from raytx.actors.runtime.databases.mysql.options import NOT_MARIADB, driver_options
 from raytx.actors.runtime.databases.port import IDLE_MS_MAX
-from raytx.lending.drivers.driver_errors import ReadOnlySessionError
 from raytx.lending.link import Link
 
 _RESET_CONNECTION: Final = 0x1F
@@ -37,7 +39,7 @@ class MysqlLink(Link):
     def __init__(self, options: Mapping[str, Any]) -> None:
         super().__init__()
         self.warnings = 0
-        with as_psycopg():
+        with classifying():
             self.real = MysqlDriver(**driver_options(options), read_timeout=IDLE_MS_MAX / 1_000)
         try:
             self._set_up()
@@ -46,13 +48,13 @@ class MysqlLink(Link):
             raise
 
     def rows(self, statements: str) -> list[list[str]]:
-        with as_psycopg():
+        with classifying():
             self.real.send(statements)
         return self._rows_of(self.real.result)
 
     def rows_of_each(self, *statements: str) -> list[list[list[str]]]:
         """Send short statements in one exchange. Each must be harmless if an earlier one fails."""
-        with as_psycopg():
+        with classifying():
             results = self.real.send_together([(COMMAND.COM_QUERY, one) for one in statements])
         return list(map(self._rows_of, results))
 
@@ -60,7 +62,7 @@ class MysqlLink(Link):
         """A replica may lack the latest votes and receipts."""
         if self.rows("SELECT @@read_only") != [["0"]]:
             self.close()
-            raise ReadOnlySessionError("the server is read-only")
+            raise Unavailable("the server is read-only")
 
     def limit_reads(self, seconds: float | None) -> None:
         # PyMySQL takes these options only for a new connection. If they differed, it would change
@@ -74,16 +76,11 @@ class MysqlLink(Link):
         real.doom, real.has_written = None, False
         vars(real).update(self._encoding)
         restore = [(COMMAND.COM_QUERY, self._restore), (COMMAND.COM_INIT_DB, self.database)]
-        with as_psycopg():
+        with classifying():
             real.send_together([(_RESET_CONNECTION, ""), *restore])
             if real.init_command:
                 real.send(real.init_command)
                 real.send_together(restore)
-
-    def status(self) -> TransactionStatus:
-        if not self.real.open:
-            return TransactionStatus.UNKNOWN
-        return TransactionStatus.ACTIVE if self.real.is_waiting else TransactionStatus.IDLE
 
     def close(self) -> None:
         self.real.disconnect()
@@ -101,7 +98,7 @@ class MysqlLink(Link):
         )
         self.real.packet_max = int(packet_max)
         if not self.database:
-            raise psycopg.errors.InvalidCatalogName("its settings name no database")
+            raise MysqlError("its settings name no database")
         self.pid, self.default_isolation = int(pid), level.lower().replace("-", " ")
         settings = (f"{name} = '{value}'" for name, value in zip(_RESTORED, values, strict=True))
         self._restore = f"SET SESSION {', '.join(settings)}, {_OWN}"
@@ -111,9 +108,9 @@ class MysqlLink(Link):
 
 def check_version(version: str) -> None:
     if "mariadb" in version.lower():
-        raise psycopg.errors.FeatureNotSupported(NOT_MARIADB)
+        raise UnfitServer(NOT_MARIADB)
     if tuple(map(int, re.findall(r"\d+", version)[:2])) < _OLDEST:
-        raise psycopg.errors.FeatureNotSupported(
+        raise UnfitServer(
             f"raytx needs MySQL 8.4 or later, but the server is {version}: upgrade it"
         )
 

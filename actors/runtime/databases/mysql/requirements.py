@@ -4,20 +4,19 @@ from collections.abc import Iterator
 from contextlib import closing
 from typing import Any, Final
 
-import psycopg
-
 from raytx.actors.runtime.databases.adapters.sql_methods import is_async
 from raytx.actors.runtime.databases.attributes import ignored_attributes, isolation_of
 from raytx.actors.runtime.databases.connector import handlers_of, has_engine
-from raytx.actors.runtime.databases.dialect import DatabaseServer, name_of
+from raytx.actors.runtime.databases.dialect import name_of
 from raytx.actors.runtime.databases.mysql.connection import (
     LIST_VOTES,
     RECEIPTS_TABLE,
     WAITS,
     MysqlConnection,
 )
+from raytx.actors.runtime.databases.mysql.errors import MysqlError, UnfitServer, UnknownTable
 from raytx.actors.runtime.databases.mysql.link import MysqlLink
-from raytx.lending.drivers.driver_errors import may_pass
+from raytx.actors.runtime.databases.port import DatabaseServer
 from raytx.orchestrator.errors import config_error
 
 NO_WEB_SERVICE: Final = (
@@ -48,9 +47,9 @@ def check_database(service: Any) -> None:
                     f"no rollback would undo a write to {', '.join(tables)}: run ALTER TABLE ... "
                     "ENGINE = InnoDB"
                 )
-    except psycopg.Error as error:
-        is_refusal = isinstance(error, psycopg.NotSupportedError)
-        if not may_pass(error):
+    except MysqlError as error:
+        is_refusal = isinstance(error, UnfitServer)
+        if not error.may_pass:
             problems.append(str(error) if is_refusal else f"{error}; check its `url`")
     if problems:
         where = f"service {service.name!r} cannot use {name_of(options)}"
@@ -99,7 +98,7 @@ def _service_problems(service: Any) -> Iterator[str]:
     for name, kind in handlers_of(service):
         if is_async(type(service), name):
             yield f"{name} is `async def`, but raytx's driver for MySQL is synchronous: write `def`"
-        elif issubclass(kind, psycopg.Connection):
+        elif ("psycopg", "Connection") in [(one.__module__, one.__name__) for one in kind.__mro__]:
             yield f"{name} takes a psycopg connection: annotate `db` as pymysql.Connection"
 
 
@@ -131,9 +130,9 @@ def _is_denied(connection: MysqlConnection, statements: list[str]) -> bool:
     for statement in statements:
         try:
             connection.rows(statement)
-        except psycopg.errors.UndefinedTable:
+        except UnknownTable:
             continue
-        except psycopg.Error:
+        except MysqlError:
             # MySQL reports a missing XA_RECOVER_ADMIN as an error of XA.
             if not connection.link.real.open:
                 raise

@@ -7,9 +7,9 @@ from typing import Any, Final
 from sqlalchemy import Connection, Engine, NullPool, create_engine
 from sqlalchemy.exc import InvalidRequestError
 
-from raytx.actors.runtime.databases.dialect import Handler
+from raytx.actors.runtime.databases.adapters.orm_objects import load_objects
 from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
-from raytx.actors.runtime.databases.postgres.sqlalchemy_adapter import load_objects
+from raytx.actors.runtime.databases.port import Handler
 from raytx.actors.runtime.handlers.operation import Refused
 
 _SECOND: Final = "on MySQL, a step has only one connection: pass `db` to this code"

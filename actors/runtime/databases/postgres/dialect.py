@@ -9,10 +9,11 @@ import psycopg
 
 from raytx.actors.runtime.databases.adapters.lender import lender_of
 from raytx.actors.runtime.databases.connector import Connector
-from raytx.actors.runtime.databases.dialect import DatabaseServer, Handler
+from raytx.actors.runtime.databases.port import DatabaseServer, Handler, Warn
 from raytx.actors.runtime.databases.postgres.connection import LIBPQ_OPTIONS, DatabaseConnection
 from raytx.actors.runtime.databases.postgres.connection import options_of as options_of
 from raytx.actors.runtime.databases.postgres.engines import link_opener
+from raytx.actors.runtime.databases.postgres.errors import diagnose as diagnose
 from raytx.actors.runtime.databases.postgres.requirements import check_database as check_database
 from raytx.actors.runtime.databases.postgres.session import AppSession
 from raytx.editions.hazards import HazardRules
@@ -39,13 +40,8 @@ def opener_for(connector: Connector) -> Callable[[str], DatabaseConnection]:
     return lambda store: DatabaseConnection(open_link(), store)
 
 
-def session_on(
-    connection: DatabaseConnection,
-    service: Any,
-    warn: Callable[[str], None] | None,
-    rules: HazardRules,
-) -> AppSession:
-    return AppSession(connection, warn, lender_of(service, rules))
+def session_on(on: DatabaseConnection, service: Any, warn: Warn, rules: HazardRules) -> AppSession:
+    return AppSession(on, warn, lender_of(service, rules))
 
 
 def with_sqlalchemy(kind: type | None, db: Any, handler: Handler) -> Any:

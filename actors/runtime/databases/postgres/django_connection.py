@@ -24,7 +24,7 @@ from raytx.actors.runtime.databases.adapters.django_adapter import (
     refuse_after_return,
     without_other_aliases,
 )
-from raytx.actors.runtime.databases.dialect import Handler
+from raytx.actors.runtime.databases.port import Handler
 from raytx.actors.runtime.databases.postgres.connection import LIBPQ_OPTIONS
 from raytx.actors.runtime.databases.postgres.django_blocks import OutermostBlocks
 from raytx.actors.runtime.databases.postgres.plain_connection import watched

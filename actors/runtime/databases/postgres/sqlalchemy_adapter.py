@@ -6,8 +6,7 @@ service's engine gets `LentConnection`s instead. A service that names no engine 
 
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import fields, is_dataclass
+from collections.abc import Callable
 from functools import cache, partial, wraps
 from inspect import isawaitable
 from typing import Any, Final
@@ -16,16 +15,16 @@ from weakref import WeakKeyDictionary, ref
 import psycopg
 from psycopg.types import TypeInfo
 from psycopg.types.hstore import register_hstore
-from pydantic import BaseModel
-from sqlalchemy import Connection, Engine, NullPool, create_engine, event, inspect
+from sqlalchemy import Connection, Engine, NullPool, create_engine, event
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm import InstanceState, Session
+from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only
 
 from raytx.actors.runtime.databases.adapters.dropped_writes import report_dropped_writes
 from raytx.actors.runtime.databases.adapters.errors import without_values
 from raytx.actors.runtime.databases.adapters.handler_loop import with_time_limit
 from raytx.actors.runtime.databases.adapters.lender import SQL_SERVICE
+from raytx.actors.runtime.databases.adapters.orm_objects import load_objects, objects_in
 from raytx.actors.runtime.handlers.operation import NotYet, Refused
 from raytx.editions.hazards import Hazard
 from raytx.lending.app_errors import whole_stack
@@ -134,7 +133,7 @@ class StepSessions(JoinedSessions):
         return [*super()._used(), *reversed(self._given)]
 
     def _commit(self, db: Session | Connection, result: object) -> None:
-        if isinstance(db, Session) and next(_objects_in(result, set()), None) is not None:
+        if isinstance(db, Session) and next(objects_in(result, set()), None) is not None:
             db.expire_on_commit = False
         if self._loan.settings:
             self._loan.settings.prolong()
@@ -209,32 +208,6 @@ def _warn_once(text: str) -> None:
 
 def _is_kept(result: object) -> bool:
     return not isinstance(result, Refused | NotYet)
-
-
-def load_objects(result: object) -> None:
-    """Read the fields of ORM objects. SQLModel would encode the default of an unloaded field."""
-    list(_objects_in(result, set()))
-
-
-def _objects_in(value: object, seen: set[InstanceState[Any]]) -> Iterator[InstanceState[Any]]:
-    """Yield each ORM object in a result once, before reading its fields."""
-    if isinstance(state := inspect(value, raiseerr=False), InstanceState):
-        if state in seen:
-            return
-        seen.add(state)
-        yield state
-    for part in _parts_of(value):
-        yield from _objects_in(part, seen)
-
-
-def _parts_of(value: object) -> Iterable[object]:
-    if isinstance(value, BaseModel):
-        return [getattr(value, name, None) for name in type(value).model_fields]
-    if is_dataclass(value):
-        return [getattr(value, field.name, None) for field in fields(value)]
-    if isinstance(value, dict):
-        return value.values()
-    return value if isinstance(value, list | tuple | set | frozenset) else ()
 
 
 def _engine_for(driver: Any) -> Engine:

@@ -53,7 +53,6 @@ EXPIRED_MAX: Final = 1_000
 # A flow keeps its lane at a web service between two steps that follow each other this closely.
 IDLE_MS: Final = 50
 _PERMANENT: Final = (FailureCause.CONSTRAINT, FailureCause.INVALID)
-_CONFLICTS: Final = (FailureCause.LOCKED, FailureCause.STALE, FailureCause.CONFLICT)
 _MAY_HAVE_PREPARED: Final = (FailureCause.LOST, FailureCause.WORKER_LOST)
 _MISTAKES: Final = (ErrorCode.SERVICE_DEFINITION, ErrorCode.INVALID_INPUT, ErrorCode.TOO_LARGE)
 _DONE: Final = Answer(NO_FIELDS)
@@ -465,7 +464,7 @@ class DatabaseCore:
         self.report(entry)
         if cause is FailureCause.MISFIT:
             self._reply(work, Status.NO, code, message, has_committed=entry.past is not None)
-        elif cause in _CONFLICTS or is_seal:
+        elif cause in jobs.CONFLICTS or is_seal:
             # Unlike a retry, a rerun frees the votes in the other databases at once.
             is_stale = cause is FailureCause.STALE
             reply = ledger.answer(command, Status.DOUBTED, code, message, is_stale=is_stale)

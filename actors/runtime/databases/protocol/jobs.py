@@ -4,11 +4,10 @@ A *lane* is one connection, which runs its jobs in order. Each open transaction 
 itself. Any job may give a `Failure` instead of the result that its docstring names.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from enum import Enum, auto
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
-from raytx.actors.runtime.handlers.quarantine import CrashMarks
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
@@ -18,8 +17,6 @@ from raytx.orchestrator.wire.messages import Command, Wire
 # These lanes run no handlers, so lock waits cannot delay them. The others are numbered from 0.
 FINISH_LANE: Final = -1
 WATCH_LANE: Final = -2
-# The SQLSTATE of a PREPARE for which all of `max_prepared_transactions` are in use.
-NO_SLOT: Final = "53200"
 
 
 class Vote(NamedTuple):
@@ -80,6 +77,9 @@ class FailureCause(Enum):
     # The same, because the worker has stopped answering during the job, which may have killed it.
     WORKER_LOST = auto()
     UNREACHABLE = auto()
+
+
+CONFLICTS: Final = (FailureCause.LOCKED, FailureCause.STALE, FailureCause.CONFLICT)
 
 
 class Failure(NamedTuple):
@@ -270,42 +270,3 @@ Job = TransactionJob | FindReceipt | Survey | FindWaits | Interrupt | Purge | Ca
 def step_of(job: Job) -> Command | None:
     """Return the step whose handler a job may run."""
     return job.command if isinstance(job, Run) else job.first if isinstance(job, Begin) else None
-
-
-class JobRunner(Protocol):
-    """Runs jobs in a service's own database, from this process or through workers."""
-
-    @property
-    def name(self) -> str:
-        """Identifies the database to operators, without its password."""
-
-    def run(self, lane: int, job: Job, done: Callable[[Any], None]) -> None:
-        """Queue a job. `done` later receives the result on the event loop."""
-
-    def report(self) -> dict[str, Any]:
-        """Return what only the lanes know.
-
-        "warnings" describes faults in the app's code. "callbacks" counts the votes with `on_commit`
-        callbacks that have not finished, and "committed" lists those that lock nothing any more.
-        """
-
-    def close(self) -> None:
-        """Drop the queued jobs, and close the connections, without waiting."""
-
-
-class Database(JobRunner, Protocol):
-    """This process's lanes to a service's own database.
-
-    Attributes:
-        deferrables: the `Deferrables` that the service's latest survey has found.
-        shortages: how often a connection could not be opened.
-    """
-
-    deferrables: tuple[bool, ...]
-    shortages: int
-
-    def use_marks(self, marks: CrashMarks) -> None:
-        """From now on, keep a mark set while a handler runs."""
-
-    def spare(self, kept: int) -> None:
-        """Close the connections of the idle lanes, except those numbered below `kept`."""

@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import Any, Final
 
+from raytx.actors.runtime.databases.postgres.errors import NO_SLOT
 from raytx.actors.runtime.databases.protocol.jobs import (
-    NO_SLOT,
     Failure,
     FailureCause,
     StepFailedError,

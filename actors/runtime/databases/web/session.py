@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from psycopg.pq import TransactionStatus
 
 from raytx.actors.runtime.databases.adapters.handler_watch import HandlerWatch
+from raytx.actors.runtime.databases.port import LaneSession
 from raytx.actors.runtime.databases.postgres.connection import (
     DatabaseConnection,
     answers_row,
@@ -62,7 +63,7 @@ from raytx.actors.runtime.databases.web.web_hazards import WebHazards
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules
 from raytx.orchestrator.limits import LOCK_MS_MAX, clipped
-from raytx.orchestrator.storage.postgres.app_transaction import Timeouts, TransactionLostError
+from raytx.orchestrator.storage.app_sql import Timeouts, TransactionLostError
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.tracer import current_traceparent
 from raytx.orchestrator.values.redaction import redact
@@ -97,11 +98,10 @@ class WebSettings(Protocol):
     def endpoint(self) -> WebEndpoint: ...
 
 
-class WebSession:
+class WebSession(LaneSession):
     """A `LaneSession` whose connection holds the claims, and has no rights on the app's tables."""
 
-    # The app checks its own constraints.
-    deferrables: Any = None
+    connection: DatabaseConnection
     _run: Run
 
     def __init__(
@@ -217,9 +217,6 @@ class WebSession:
         if self._proof(f"{begin}; {_FLUSHED}; {insert}; COMMIT") != write.proof:
             raise TransactionLostError("lost its prepared transaction")
         return []
-
-    def seal_advice(self) -> str:
-        return ""
 
     def rollback(self) -> None:
         if not self._open and self.connection.link.status() is not TransactionStatus.IDLE:

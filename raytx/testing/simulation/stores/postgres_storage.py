@@ -24,9 +24,9 @@ from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import LedgerReader, LedgerRow, ServiceAudit
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.orchestrator.storage.app_sql import Timeouts
 from raytx.orchestrator.storage.memory.journal import Point
 from raytx.orchestrator.storage.postgres.app_tables import AppTables
-from raytx.orchestrator.storage.postgres.app_transaction import Timeouts
 from raytx.orchestrator.storage.postgres.connection import (
     PostgresConnection,
     PostgresSql,

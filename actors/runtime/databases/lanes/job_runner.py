@@ -1,0 +1,46 @@
+"""The lanes as an actor sees them. The simulator has an implementation of its own."""
+
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from raytx.actors.runtime.databases.protocol.jobs import Job
+from raytx.actors.runtime.handlers.quarantine import CrashMarks
+
+
+class JobRunner(Protocol):
+    """Runs jobs in a service's own database, from this process or through workers."""
+
+    @property
+    def name(self) -> str:
+        """Identifies the database to operators, without its password."""
+
+    def run(self, lane: int, job: Job, done: Callable[[Any], None]) -> None:
+        """Queue a job. `done` later receives the result on the event loop."""
+
+    def report(self) -> dict[str, Any]:
+        """Return what only the lanes know.
+
+        "warnings" describes faults in the app's code. "callbacks" counts the votes with `on_commit`
+        callbacks that have not finished, and "committed" lists those that lock nothing any more.
+        """
+
+    def close(self) -> None:
+        """Drop the queued jobs, and close the connections, without waiting."""
+
+
+class Database(JobRunner, Protocol):
+    """This process's lanes to a service's own database.
+
+    Attributes:
+        deferrables: the `Deferrables` that the service's latest survey has found.
+        shortages: how often a connection could not be opened.
+    """
+
+    deferrables: tuple[bool, ...]
+    shortages: int
+
+    def use_marks(self, marks: CrashMarks) -> None:
+        """From now on, keep a mark set while a handler runs."""
+
+    def spare(self, kept: int) -> None:
+        """Close the connections of the idle lanes, except those numbered below `kept`."""

@@ -1,0 +1,44 @@
+"""Classifies PostgreSQL's errors by SQLSTATE, whichever driver has raised them."""
+
+from typing import Final
+
+from psycopg import Error, IntegrityError, NotSupportedError
+
+from raytx.actors.runtime.databases.port import Diagnosis, SpecialCase
+from raytx.actors.runtime.databases.protocol.jobs import FailureCause
+from raytx.lending.drivers import driver_errors as errors
+from raytx.orchestrator.storage.postgres.connection import describe
+
+NO_SLOT: Final = "53200"
+_CAUSES: Final = {"40001": FailureCause.STALE, "40P01": FailureCause.CONFLICT}
+_CASES: Final = {
+    "25006": SpecialCase.READ_ONLY,
+    "3B001": SpecialCase.NO_SAVEPOINT,
+    "42501": SpecialCase.DENIED,
+    NO_SLOT: SpecialCase.NO_SLOT,
+    "55000": SpecialCase.VOTE_BUSY,
+    "57014": SpecialCase.CANCELLED,
+}
+
+
+def diagnose(raised: BaseException) -> Diagnosis | None:
+    is_known = isinstance(raised, Error) or errors.package_of(raised) in errors.OTHER_DRIVERS
+    if not (is_known and (error := errors.database_error(raised))):
+        return None
+    cause, case = _classify(error, error.sqlstate or "")
+    text = errors.text_of(error)
+    return Diagnosis(error, cause, errors.may_pass(error), text, describe(error), case)
+
+
+def _classify(error: Error, state: str) -> tuple[FailureCause, SpecialCase | None]:
+    if isinstance(error, IntegrityError):
+        is_second = "raytx_receipts" in str(error)
+        return FailureCause.CONSTRAINT, SpecialCase.SECOND_RECEIPT if is_second else None
+    if state == "55P03":
+        # A lock timeout and NOWAIT differ only in the server's function that reports them.
+        if errors.source_of(error) == "ProcessInterrupts":
+            return FailureCause.LOCKED, None
+        return FailureCause.CONFLICT, SpecialCase.NOWAIT
+    usual = FailureCause.INVALID if errors.is_permanent(error) else FailureCause.RAISED
+    case = SpecialCase.UNPREPARABLE if isinstance(error, NotSupportedError) else _CASES.get(state)
+    return _CAUSES.get(state, usual), case
