@@ -31,6 +31,7 @@ from raytx.actors.runtime.steps import ledger
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.locks import age_of
 from raytx.actors.runtime.steps.work import Handled, Work
+from raytx.orchestrator.core.policy import services as rules
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
@@ -46,15 +47,12 @@ from raytx.orchestrator.wire.messages import (
 )
 from raytx.orchestrator.wire.receipt_names import CommittedVote, LostPeriod, OrderName
 
-# A permanent error refuses its step at this attempt. Earlier ones may only have lost a race.
-CONSTRAINT_ATTEMPTS: Final = 3
 # How many flows are remembered whose open transaction a web app has ended.
 EXPIRED_MAX: Final = 1_000
 # A flow keeps its lane at a web service between two steps that follow each other this closely.
 IDLE_MS: Final = 50
 _PERMANENT: Final = (FailureCause.CONSTRAINT, FailureCause.INVALID)
 _MAY_HAVE_PREPARED: Final = (FailureCause.LOST, FailureCause.WORKER_LOST)
-_MISTAKES: Final = (ErrorCode.SERVICE_DEFINITION, ErrorCode.INVALID_INPUT, ErrorCode.TOO_LARGE)
 _DONE: Final = Answer(NO_FIELDS)
 
 
@@ -448,12 +446,9 @@ class DatabaseCore:
             failure = self._after_expiry(entry, failure)
         (cause, code, message, retry_after_ms), work = failure, entry.works[len(entry.answers)]
         command, is_seal = work.command, work.command.operation == SEAL
-        if (
-            cause is FailureCause.LOCKED
-            and command.has_called
-            and not (is_seal or entry.is_surplus)
-        ):
-            # A rerun might replace the call, so `_advance` repeats the step in this transaction.
+        may_wait = cause is FailureCause.LOCKED and not entry.is_surplus
+        if may_wait and rules.repeats_after_lock_timeout(command):
+            # `_advance` repeats the step in this transaction.
             return
         if self._is_answer(failure, command):
             self._answer(entry, Answer(b"", str(code), message))
@@ -477,22 +472,17 @@ class DatabaseCore:
             self.drop(entry)
 
     def _after_expiry(self, entry: SqlEntry, failure: Failure) -> Failure:
-        """Run a flow again once. If it is too slow again, it probably always is."""
         command = entry.works[len(entry.answers)].command
-        if entry.transaction in self._expired and not (command.may_park or command.has_no_caller):
+        if rules.fails_after_expiry(command, is_repeated=entry.transaction in self._expired):
             return Failure(FailureCause.MISFIT, ErrorCode.TIMEOUT, failure.message)
         self._expired.append(entry.transaction)
         return failure._replace(cause=FailureCause.CONFLICT)
 
     def _is_answer(self, failure: Failure, command: Command) -> bool:
         """Whether a failure refuses its step like a handler, so that the execution goes on."""
-        if command.may_park:
-            return False
-        if failure.cause in _PERMANENT:
-            return command.attempt >= CONSTRAINT_ATTEMPTS
-        is_mistake = failure.cause is FailureCause.MISFIT and failure.code in _MISTAKES
-        # A flow that caught this would run again, get other ids, and so fail again without end.
-        return self.prepares_early and is_mistake and command.operation != SEAL
+        if failure.cause is FailureCause.MISFIT:
+            return self.prepares_early and rules.refuses_web_misfit(command, failure.code)
+        return failure.cause in _PERMANENT and rules.refuses_after_permanent_error(command)
 
     def _finish(self, work: Work) -> None:
         command = work.command

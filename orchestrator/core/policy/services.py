@@ -1,0 +1,38 @@
+"""When a service refuses a failed step for good, although another try might succeed.
+
+Only the service knows how the step has failed, so it applies these rules to the shard's command.
+There, `has_no_caller` also covers a submitted flow that a timer has woken after its deadline.
+"""
+
+from typing import Final
+
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.messages import SEAL, Command
+
+CONSTRAINT_ATTEMPTS: Final = 3
+_MISTAKES: Final = (ErrorCode.SERVICE_DEFINITION, ErrorCode.INVALID_INPUT, ErrorCode.TOO_LARGE)
+
+
+def refuses_after_permanent_error(command: Command) -> bool:
+    """The first attempts may only have lost a race, as for a unique key."""
+    return not command.may_park and command.attempt >= CONSTRAINT_ATTEMPTS
+
+
+def refuses_web_misfit(command: Command, code: str) -> bool:
+    """Otherwise a flow that caught this would rerun, get other ids, and fail again without end."""
+    return not command.may_park and code in _MISTAKES and command.operation != SEAL
+
+
+def fails_after_expiry(command: Command, *, is_repeated: bool) -> bool:
+    """A web app has ended a slow flow's transaction. A flow that is slow twice usually stays so."""
+    return is_repeated and not (command.may_park or command.has_no_caller)
+
+
+def repeats_after_lock_timeout(command: Command) -> bool:
+    """Whether only the step runs again, because a rerun of its flow might replace a call."""
+    return command.has_called and command.operation != SEAL
+
+
+def stores_misfit(command: Command, code: str) -> bool:
+    """Whether the ledger keeps the refusal. A parked step must run once its code has been fixed."""
+    return not command.may_park or code == ErrorCode.TOO_LARGE
