@@ -99,14 +99,14 @@ class Contests:
             granted = holder.granted
             named = next(iter(granted.exclusive or granted.stake.all_keys or granted.shared), None)
         return Inquiry(
-            holder.transaction,
-            step or next(iter(holder.rows)),
-            epochs.get(partition_of(holder.transaction), 0),
-            holder.execution,
-            wounds,
-            None if named is None else shown(named),
-            key is not None,
-            holder.is_carried,
+            transaction=holder.transaction,
+            step=step or next(iter(holder.rows)),
+            epoch=epochs.get(partition_of(holder.transaction), 0),
+            execution=holder.execution,
+            wound=wounds,
+            key=None if named is None else shown(named),
+            is_contested=key is not None,
+            is_carried=holder.is_carried,
         )
 
     def _younger_holders(self, waiter: Entry, blocker: Blocker) -> Iterator[Entry]:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from raytx.actors.runtime.handler_state.quantities import AMOUNT_MAX
 from raytx.actors.runtime.handler_state.state import decode_value, encode_quantity
 from raytx.actors.runtime.steps.escrow import UNBOUNDED, Amounts
-from raytx.actors.runtime.steps.ledger import Row, RowState
+from raytx.actors.runtime.steps.ledger import RowState, prepared
 from raytx.actors.runtime.steps.locks import (
     NOTHING,
     LockRow,
@@ -19,7 +19,7 @@ from raytx.actors.runtime.steps.locks import (
     net_of,
 )
 from raytx.orchestrator.wire.ids import begin_order
-from raytx.orchestrator.wire.messages import BUILT_IN, HOLD, Committing
+from raytx.orchestrator.wire.messages import BUILT_IN, HOLD, Command, Committing, Kind
 
 Read = Callable[[str], bytes | None]
 
@@ -108,9 +108,8 @@ def hold_of(
     if gone := {key for key, value in writes.items() if value is None and read(key) is None}:
         steps[:settled] = (_without_keys(lock, gone) for lock in steps[:settled])
     last = rows[-1]
-    row = Row(
-        last.row.transaction, HOLD, HOLD, RowState.PREPARED, b"", b"", b"", "", "", 0, now_ms, 0
-    )
+    hold = Command(last.row.transaction, HOLD, Kind.PREPARE, attempt=0, epoch=0, operation=HOLD)
+    row = replace(prepared(hold, b"", now_ms), fingerprint=b"", request=b"")
     return LockRow(row, last.execution, settled, {}, {}, shard=last.shard, earlier=tuple(steps))
 
 

@@ -298,14 +298,14 @@ def call_of(row: Row, command: Command, kind: Kind = Kind.PREPARE) -> Command:
     By default, the message is a prepare.
     """
     return Command(
-        row.transaction,
-        row.step,
-        kind,
-        command.attempt,
-        command.epoch,
-        row.operation,
-        row.request,
-        command.traceparent,
+        transaction=row.transaction,
+        step=row.step,
+        kind=kind,
+        attempt=command.attempt,
+        epoch=command.epoch,
+        operation=row.operation,
+        request=row.request,
+        traceparent=command.traceparent,
         resolved=command.resolved,
         retried=command.retried,
         identity=command.identity,

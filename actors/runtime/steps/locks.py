@@ -337,7 +337,9 @@ class LockTable:
             if not locks:
                 continue
             age, first = age_of(transaction, locks[-1].shard), locks[0]
-            entry = Entry(transaction, first.execution, age[2], age, "", Caution.ALONE, 0)
+            entry = Entry(
+                transaction, first.execution, age[2], age, peer="", caution=Caution.ALONE, ticket=0
+            )
             self.entries[transaction], entry.is_carried = entry, first.is_carried
             lock_sets = [LockSet.of(lock) for lock in locks]
             ahead = self.conflicts(entry, reduce(LockSet.joined, lock_sets))

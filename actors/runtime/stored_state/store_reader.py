@@ -257,18 +257,18 @@ def _locked_step(lock: LockRow) -> LockedStep:
 
 def _plain_row(row: Row) -> LedgerRow:
     return LedgerRow(
-        row.transaction,
-        row.step,
-        row.operation,
-        RowState(row.state).name,
-        _decode_if_valid(row.request),
-        _decode_if_valid(row.result),
-        row.code,
-        row.message,
-        row.attempts,
-        row.prepared_ms,
-        row.finished_ms,
-        Payloads(row.request, row.result)
+        transaction=row.transaction,
+        step=row.step,
+        operation=row.operation,
+        state=RowState(row.state).name,
+        request=_decode_if_valid(row.request),
+        result=_decode_if_valid(row.result),
+        code=row.code,
+        message=row.message,
+        attempts=row.attempts,
+        prepared_ms=row.prepared_ms,
+        finished_ms=row.finished_ms,
+        payloads=Payloads(row.request, row.result)
         if has_notes(row.request) or has_notes(row.result)
         else None,
     )

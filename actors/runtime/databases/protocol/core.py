@@ -331,13 +331,13 @@ class DatabaseCore:
                 None if is_suspect or self.problem() or command.operation in BUILT_IN else command
             )
             begin = jobs.Begin(
-                entry.ticket,
-                command.identity,
-                first,
-                self.mark,
-                is_suspect,
-                self._early_number(),
-                entry.suspended,
+                ticket=entry.ticket,
+                identity=command.identity,
+                first=first,
+                mark=self.mark,
+                is_suspect=is_suspect,
+                number=self._early_number(),
+                suspended=entry.suspended,
             )
             self._start(entry, begin, partial(self._on_began, self.mark))
 
