@@ -426,10 +426,7 @@ class ServiceActor(Actor):
             self._retention = retention
 
     def _may_purge_by(self, batch: CommandBatch) -> bool:
-        """Whether the sender's watermark can be trusted for purging ledger rows.
-
-        After a failover, an outdated sender may have a watermark that is too high.
-        """
+        """Whether to trust the watermark. After a failover, an old sender's may be too high."""
         if self._state != "serving":
             return False
         admits = self._runner.fence.admits
@@ -489,10 +486,7 @@ class ServiceActor(Actor):
             self._start_batch()
 
     def _track_kept_rows(self, outcomes: list[Handled]) -> None:
-        """Keep tracking the steps that still have a lock row after a rollback.
-
-        The rollback of an earlier execution does not remove the rows of a later execution.
-        """
+        """Keep tracking the rolled-back steps that still have a later execution's lock row."""
         rollbacks = [
             outcome.work.command for outcome in outcomes if outcome.work.command.kind is _ROLLBACK
         ]
@@ -574,10 +568,7 @@ class ServiceActor(Actor):
         )
 
     async def _register(self) -> None:
-        """Register this service's database with the transaction log.
-
-        The log rejects a database that is not the registered one, or is an older copy of it.
-        """
+        """Register the database with the log, which rejects another one, or an older copy."""
         tables = self._store.tables
         delay_s = REGISTER_RETRY_S_MIN
         while True:
@@ -651,11 +642,7 @@ class ServiceActor(Actor):
         return (job, self._runner.handled)
 
     def _failed(self, error: BaseException) -> None:
-        """Handle a failure by exiting, so that the actor is restarted.
-
-        If raytx has refused to use the database, report the problem instead, because only an
-        operator can fix it.
-        """
+        """Exit and be restarted, or report a refused database, which needs an operator."""
         if isinstance(error, DefiniteError):
             self._writer.call_on_loop(partial(self._refuse, error))
         else:

@@ -96,10 +96,7 @@ class ServiceProcess(Process):
         return place_at(spec.data_dir).open_losses()
 
     def open_quarantine(self, spec: ParticipantSpec, store: Store) -> Quarantine | None:
-        """Load the quarantine from the previous process's crash marks.
-
-        Returns None if the service has never crashed.
-        """
+        """Load the quarantine from crash marks; None if the service has never crashed."""
         marks = place_at(spec.data_dir).path / "marks" / spec.name
         return Quarantine.open(spec.name, store, spec.run, marks)
 

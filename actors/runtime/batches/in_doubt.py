@@ -51,10 +51,7 @@ class InDoubtTracker:
         return sum(1 for key, (times, _) in asked if times and key not in self._explained)
 
     def asking(self, keys: Iterable[Key]) -> None:
-        """Record that inquiries about these steps are being sent.
-
-        A step does not count as in doubt until its first inquiry has been answered.
-        """
+        """Note inquiries about these steps, which count as in doubt once one is answered."""
         self._explained.update(key for key in keys if self._asked[key][0] == 1)
 
     def answered(self, keys: Iterable[Key], waiting: Collection[Key]) -> list[Key]:
@@ -64,10 +61,7 @@ class InDoubtTracker:
         return doubted
 
     def add_recovered(self, keys: Iterable[Key], now_ms: int) -> None:
-        """Add the steps that were found open at startup.
-
-        Their inquiries are due at random times, because all services start together.
-        """
+        """Add the steps found at startup, due at random times since services start together."""
         for key in keys:
             self._asked[key] = (0, now_ms + self.after_ms + self._backoff.delay_ms(1, key[0]))
 
@@ -82,11 +76,7 @@ class InDoubtTracker:
             self._forget_inquiries(key)
 
     def remove_unless_refreshed(self, key: Key) -> None:
-        """Stop tracking a step that had no row when its inquiry was due.
-
-        A step that has been refreshed since then is kept, because a later execution may have
-        written a row for it.
-        """
+        """Drop a step that had no row, unless a later execution may have written one since."""
         self._forget_inquiries(key)
 
     def due(self, now_ms: int, keys_max: int) -> list[Key]:

@@ -47,10 +47,7 @@ Pairs = Iterator[tuple[str, Any]]
 
 
 class Scan(Protocol):
-    """A function with the arguments of `State.scan`.
-
-    The limit is only a hint, so the iterator continues past it if the caller wants more items.
-    """
+    """Like `State.scan`, but the limit is only a hint: the iterator continues past it."""
 
     def __call__(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> Items: ...
 
@@ -252,11 +249,7 @@ def check_new_key(key: str, length_max: int) -> None:
 
 
 class Layer(Protocol):
-    """The data on which an operation's state is based.
-
-    The values in `writes` override the values from `stored`. A value of None means that the key is
-    absent.
-    """
+    """The data below an operation's state. `writes` overrides `stored`; None means absent."""
 
     writes: dict[str, bytes | None]
     key_length_max: int
@@ -334,10 +327,7 @@ def _writes_in_range(
     *,
     reverse: bool,
 ) -> Iterator[tuple[str, bytes | None]]:
-    """Yield the writes in a key range, in the order of the scan.
-
-    `index` caches the sorted keys of the writes between calls.
-    """
+    """Yield the writes in a key range, in scan order. `index` caches their sorted keys."""
     new = list(islice(reversed(writes), len(writes) - len(index)))
     if len(new) > _INSERTS_MAX:
         index += new
@@ -556,11 +546,7 @@ def refuse_late_use(*_: object, **__: object) -> NoReturn:
 
 
 class _Ended:
-    """Rejects all access to a state that has ended.
-
-    A state object is switched to this class when it ends, so that the methods of a live state need
-    not check whether it has ended.
-    """
+    """A state is switched to this class when it ends, so a live state needs no checks."""
 
     __slots__ = ()
     __getitem__ = __setitem__ = __delitem__ = __contains__ = __iter__ = refuse_late_use

@@ -128,10 +128,7 @@ class Quarantine(Suspects):
 
     @classmethod
     def open(cls, service: str, store: Store, run: str, path: Path) -> Quarantine | None:
-        """Load the marks that the previous process left at this path.
-
-        Returns None if the service has never crashed.
-        """
+        """Load the previous process's marks, or return None if the service has never crashed."""
         if not store.tables.restarts and not stored_suspects(store, run):
             return None
         try:

@@ -85,10 +85,7 @@ class Suspects:
         self.acquit([one.mark for key, one in self._suspects.items() if key[0] == transaction])
 
     def refusal(self, mark: Mark, *, retried: bool = False) -> str:
-        """Return the reason why a message must not run, or "" if it may run.
-
-        `retried` says that an operator has retried the step.
-        """
+        """Return why a message must not run, or "". `retried` means an operator's retry."""
         key = (mark.transaction, mark.step)
         suspect = self._suspects.get(key)
         if (
@@ -164,10 +161,7 @@ def mark_of(command: Command) -> Mark:
 
 
 def stored_suspects(store: Store, run: str) -> dict[Key, Suspect]:
-    """Load the stored suspects.
-
-    Queries from another run and steps of expired transactions are left out.
-    """
+    """Load the suspects, except queries of another run and steps of expired transactions."""
     stored: list[Suspect] = []
     # If the data is damaged, only crash counts are lost, and further crashes will restore them.
     with suppress(msgspec.DecodeError):

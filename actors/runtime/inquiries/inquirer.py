@@ -165,10 +165,7 @@ class Inquirer:
         return again
 
     async def _sweep_page(self, keys: list[Key]) -> bool:
-        """Ask about a page of steps, and track those whose flow is not asleep.
-
-        Returns False if the steps could not be tracked because the tracker is full.
-        """
+        """Ask about steps, and track those not asleep. Return False if the tracker is full."""
         self._parts.meter.inquiries += len(keys)
         held = self._runner.inquiries(keys)
         answers = await self._parts.owner.ask_holders(list(held.values()))

@@ -32,10 +32,7 @@ class WoundSender:
             self._parts.spawn(self._send_unsent())
 
     def repeat(self) -> None:
-        """Resend the wounds, and ask about every holder that another transaction needs.
-
-        This is needed because a holder's shard may have crashed.
-        """
+        """Resend the wounds and ask about contested holders, whose shards may have crashed."""
         if len(self._runner.locks.entries) > 1:
             self._parts.spawn(self._repeat())
 

@@ -270,10 +270,7 @@ class KeysUsed:
         return LockSet(shared, writes, writes, ranges, stake, deltas)
 
     def _quantity(self, key: str) -> int | None:
-        """Return a committed quantity without locking it.
-
-        Returns None if the transaction has written the key, or if its value is not an `int`.
-        """
+        """Read a committed `int` without a lock; None for another type or a written key."""
         if key in self._own.writes:
             return None
         if key in self._holds.writers:

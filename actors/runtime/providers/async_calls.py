@@ -154,10 +154,7 @@ class AsyncCalls:
         self._running[key] = self._spawn(work.command, self._call(self._calls.pending[key]))
 
     def finished(self, key: Key) -> None:
-        """Cancel the call of a step that has been committed or rolled back.
-
-        Messages that are still waiting are handled again, against the step's final row.
-        """
+        """Cancel a finished step's call, and handle its waiting messages again."""
         if self._settled_s:
             self._settled_s.pop(key, None)
         if self._sent.young:
@@ -547,10 +544,7 @@ def _serve(loop: asyncio.AbstractEventLoop) -> None:
 
 
 async def _caught(call: Callable[[], Coroutine[Any, Any, Any]]) -> tuple[Any, BaseException | None]:
-    """Return the coroutine's result or exception.
-
-    The exception is returned rather than raised, because `SystemExit` would stop the loop.
-    """
+    """Return the coroutine's result or exception. A raised `SystemExit` would stop the loop."""
     # Yield once, so that a call that is already cancelled stops here without having any effect.
     await asyncio.sleep(0)
     try:

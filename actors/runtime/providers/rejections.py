@@ -50,10 +50,7 @@ class Rejections:
         self._steps.forget(key)
 
     def note(self, key: Key, delay: Delay, left_ms: int) -> int:
-        """Record a rejection, and return how long the step waits.
-
-        `left_ms` is the time until the step's deadline, or 0 if it has none.
-        """
+        """Record a rejection, and return the step's wait. `left_ms` is 0 without a deadline."""
         times, answers, _ = self._steps.get(key, _Rejected(0, self._answers, 0))
         # Under a limit for all calls, a step may be rejected twice too, but so are others between.
         is_repeat = key == self._latest or times >= REJECTIONS_MAX

@@ -120,10 +120,7 @@ class Query:
 
 
 def failed_read(what: str, error: BaseException) -> DefiniteError:
-    """Make the error for an exception from app code that only reads.
-
-    If the exception came from the store, the error tells clients to retry.
-    """
+    """Make the error for app code that only reads. Clients retry if the store has failed."""
     if isinstance(error, StoreError | SupersededError):
         problem = f"the service cannot read its database: {clipped(redact(str(error)))}"
         return DefiniteError(ErrorCode.NOT_READY, problem)
@@ -171,10 +168,7 @@ def _query_names(cls: type) -> list[str]:
 
 @lru_cache(maxsize=256)
 def _models(cls: type, name: str) -> tuple[type[BaseModel], type[BaseModel]]:
-    """Check a query's signature.
-
-    The result is cached, because `raytx test` starts a service thousands of times.
-    """
+    """Check a query's signature only once: `raytx test` starts a service thousands of times."""
     check_state_method(cls, f"query_{name}")
     if takes_only_state(cls, f"query_{name}"):
         check_takes_state(cls, f"query_{name}")

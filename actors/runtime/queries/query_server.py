@@ -163,10 +163,7 @@ class QueryServer:
             self._answer_call(call, state, until_s)
 
     def _finished(self, view: View) -> View:
-        """Run the commit and rollback handlers of a view, and return the view.
-
-        The handlers run before any query, so that no query is blamed if a handler hangs or crashes.
-        """
+        """Run a view's commits and rollbacks first, so that no query is blamed for a crash."""
         finished = thread_limit().run(QUERY_S_MAX, partial(view.finish, self._quarantine))
         if self._quarantine is not None:
             # The time limit may have interrupted a handler.

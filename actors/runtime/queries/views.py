@@ -125,10 +125,7 @@ class Stamps:
         return self.undo
 
     async def _start(self) -> None:
-        """Start the undo log at the transaction log's current position.
-
-        That position is at least as high as any earlier stamp.
-        """
+        """Start the undo log at the transaction log's position, which no stamp exceeds."""
         heard: dict[str, int] = {}
         self._heard = heard
         try:
@@ -199,10 +196,7 @@ class View:
             self._scratch.writes.setdefault(key, value)
 
     def state(self) -> QueryState:
-        """Return the view's state, which is valid until the next batch.
-
-        Raises E_EXPIRED if the undo log has been stopped.
-        """
+        """Return a state valid until the next batch, or raise E_EXPIRED without an undo log."""
         if not self._undo.is_valid:
             raise _expired(self._service)
         return QueryState(self._scratch.value, self._scratch.keys, self._scratch.scan)
@@ -231,10 +225,7 @@ class View:
         scratch.writes.update(decided_writes(found, self._committing, scratch.value))
 
     def _finish_holds(self, quarantine: Quarantine | None) -> None:
-        """Roll back the undecided or aborted holds, and then commit the other holds.
-
-        Rollbacks run newest first, and commits run oldest first.
-        """
+        """Roll back undecided or aborted holds, newest first; commit the rest, oldest first."""
         commits = [(Kind.COMMIT, row) for row in self.holds if self._commits(row)]
         rollbacks = [(Kind.ROLLBACK, row) for row in reversed(self.holds) if not self._commits(row)]
         new_context = context_maker()

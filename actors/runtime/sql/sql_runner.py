@@ -167,10 +167,7 @@ def with_connection(operations: Mapping[str, Operation]) -> dict[str, Operation]
 
 
 def queries_on(tables: AppTables, service: SqlLimits) -> Mapping[str, Query]:
-    """Return the queries of a `SqlService` or a `DatabaseService`.
-
-    Each query receives a read-only transaction instead of the state.
-    """
+    """Return a service's queries, which receive a read-only transaction instead of a state."""
     statement_ms = service.statement_timeout_ms
     if service.raytx_kind is not ServiceKind.DATABASE:
         # Only the queries of a `SqlService` hold up its steps.

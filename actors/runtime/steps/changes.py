@@ -127,10 +127,7 @@ def applied(changes: LockSet, read: Read) -> Writes:
 def decided_writes(
     locks: Iterable[LockRow], committing: Mapping[str, Committing], read: Read
 ) -> Writes:
-    """Return the values that the decided executions leave; other lock rows have had no effect.
-
-    The executions are applied in the order of their chains.
-    """
+    """Return the values that the decided executions leave, in the order of their chains."""
     decided: dict[str, LockSet] = {}
     for lock in sorted(locks, key=lambda lock: (begin_order(lock.row.transaction), lock.position)):
         transaction = lock.row.transaction

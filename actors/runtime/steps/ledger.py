@@ -285,18 +285,12 @@ def fenced(command: Command) -> Reply:
 
 
 def asked(command: Command, now_ms: int) -> Row:
-    """Make the ASKED row, which must be durable before `ask_x` is called for a prepare.
-
-    The row tells a later rollback that there may be an external effect to undo.
-    """
+    """Make the row that tells a rollback of a call. It must be durable before `ask_x` runs."""
     return _first(command, _ASKED, b"", now_ms)
 
 
 def call_of(row: Row, command: Command, kind: Kind = Kind.PREPARE) -> Command:
-    """Build the message for an external call from the request in a row.
-
-    By default, the message is a prepare.
-    """
+    """Build the message for an external call from the request in a row."""
     return Command(
         transaction=row.transaction,
         step=row.step,

@@ -233,11 +233,7 @@ class Store:
         values: Mapping[str, bytes | None],
         epochs: Mapping[int, int],
     ) -> None:
-        """Write the changes of a batch.
-
-        `was` has the ledger rows as they were stored before the batch. A value of None deletes its
-        key.
-        """
+        """Write a batch's changes. `was` has the earlier ledger rows, and None deletes a key."""
         # Binary values are passed as bytearrays. For bytes, Python's sqlite3 looks for an adapter
         # first, which takes much longer than the copy.
         new = [_columns(row) for key, row in rows.items() if key not in was]
@@ -306,10 +302,7 @@ class Store:
         return purged or joined is not self._stored_retention
 
     def save_meta(self, name: str, value: bytes) -> None:
-        """Store a named metadata value in a separate commit, unless the disk is full.
-
-        The errors are the same as for `commit`.
-        """
+        """Commit a metadata value alone, unless the disk is full. Raises like `commit`."""
         for _ in range(2):
             try:
                 self.tables.begin()

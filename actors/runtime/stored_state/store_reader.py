@@ -87,10 +87,7 @@ class StoreReader:
         return filter(None, map(ledger_row, rows))
 
     def locks(self, transaction: str | None = None) -> Iterator[LockedStep]:
-        """Yield all lock rows, or the lock rows of one transaction, in id order.
-
-        Damaged rows are reported by `audit`.
-        """
+        """Yield all lock rows or one transaction's, in id order. `audit` reports damage."""
         rows = load_lock_rows(self._sql, None if transaction is None else [transaction])
         return chain.from_iterable(map(locked_steps, intact_locks(rows)))
 
@@ -275,10 +272,7 @@ def _plain_row(row: Row) -> LedgerRow:
 
 
 def _decode_if_valid(payload: bytes) -> Any:
-    """Decode msgpack to plain data, or return the bytes unchanged if they are not msgpack.
-
-    The ledger has such bytes if a request was refused for its invalid encoding.
-    """
+    """Decode msgpack, or return the bytes of a request that was refused for its encoding."""
     try:
         return decode_with_types(payload)
     except msgspec.DecodeError:

@@ -118,10 +118,7 @@ def _guard_psycopg() -> None:
 
 
 def _guard_psycopg2() -> None:
-    """Guard psycopg2's `_connect`, which `connect` looks up on every call.
-
-    The connection class cannot be guarded, because it is compiled.
-    """
+    """Guard `_connect`, which `connect` always looks up. The connection class is compiled."""
     psycopg2: Any = import_module("psycopg2")
     psycopg2._connect = _guarded(psycopg2._connect, "psycopg2")  # noqa: SLF001
 

@@ -131,10 +131,7 @@ class FaultyService:
         return [command for command in commands if not self._draws.hits("hang", command)]
 
     def filter_replies(self, replies: list[Reply]) -> list[Reply]:
-        """Drop the replies that are chosen to simulate a lost message.
-
-        The process may also crash here, when the effects are durable but not yet reported.
-        """
+        """Drop some replies, or crash while their effects are durable but not yet reported."""
         if any(
             reply.status in (Status.YES, Status.ACK, Status.APPLIED)
             and self._draws.hits("crash_after", reply)

@@ -254,10 +254,7 @@ class Purge(NamedTuple):
 
 
 class CallBack(NamedTuple):
-    """Run the `on_commit` callbacks of each vote that another process has committed.
-
-    The result is a list of the votes that are still prepared.
-    """
+    """Run the callbacks of votes that others have committed; return those still prepared."""
 
     votes: tuple[Vote, ...]
 
