@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.handlers.operation import Operation
+from raytx.actors.runtime.handlers.operation import Operation, with_wrapped_handlers
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.queries.query import Query, bind_queries
@@ -57,10 +57,11 @@ def operations_of(
     """With `warn`, the handlers of a `SqlService` are watched for hazards."""
     if service.raytx_kind is not ServiceKind.SQL:
         return dict(service.bound)
-    from raytx.actors.runtime.sql.sql_hazards import with_hazards
+    from raytx.actors.runtime.databases.adapters.handler_watch import HandlerWatch
     from raytx.actors.runtime.sql.sql_runner import with_connection
 
-    return with_connection(with_hazards(service.bound, rules, warn) if warn else service.bound)
+    watched = HandlerWatch(rules, warn).watched
+    return with_connection(with_wrapped_handlers(service.bound, watched) if warn else service.bound)
 
 
 def queries_of(service: Any, tables: Any) -> Mapping[str, Query]:

@@ -7,7 +7,7 @@ may use a copy as scratch space. Only the first calls of each handler pay for th
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import wraps
 from itertools import count, islice
 from traceback import FrameSummary, StackSummary
@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from raytx.actors.runtime.handler_state.quantities import Hold
 from raytx.actors.runtime.handler_state.state import Pairs, State, encode_value
-from raytx.actors.runtime.handlers.operation import Operation
+from raytx.actors.runtime.handlers.operation import Operation, with_wrapped_handlers
 from raytx.orchestrator.app_code.user_code import app_line
 from raytx.orchestrator.definitions.no_result import NoResult
 from raytx.orchestrator.values.boxes import unboxed
@@ -33,17 +33,9 @@ def reporting_lost_changes(
     service: Any, operations: Mapping[str, Operation], report: Callable[[str], None]
 ) -> dict[str, Operation]:
     """Wrap the handlers that take the state. Each line that loses a change is reported once."""
-    return {
-        name: operation
-        if operation.is_async or service.raytx_kind.uses_sql
-        else replace(
-            operation,
-            run=_watching(operation.run, report),
-            commit=operation.commit and _watching(operation.commit, report),
-            rollback=operation.rollback and _watching(operation.rollback, report),
-        )
-        for name, operation in operations.items()
-    }
+    if service.raytx_kind.uses_sql:
+        return dict(operations)
+    return with_wrapped_handlers(operations, lambda handler: _watching(handler, report))
 
 
 def _watching(handler: Callable[..., Any], report: Callable[[str], None]) -> Callable[..., Any]:

@@ -54,15 +54,6 @@ from raytx.orchestrator.telemetry.watchdog import LoopProbe
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import Command, Kind
 
-__all__ = [
-    "CALLS_AT_ONCE_MAX",
-    "CLOSE_S_MAX",
-    "AsyncCalls",
-    "CallThread",
-    "CallsOnSameLoop",
-    "stop_after_cleanup",
-]
-
 # The default limit on a service's concurrent external calls.
 CALLS_AT_ONCE_MAX = 256
 

@@ -9,7 +9,7 @@ from typing import Any, Final, Protocol, cast
 
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.handler_state.state import BatchState, OperationState
-from raytx.actors.runtime.handlers.operation import Operation
+from raytx.actors.runtime.handlers.operation import Operation, with_wrapped_handlers
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.queries.query import Query, bind_queries
 from raytx.actors.runtime.queries.query_server import QUERY_S_MAX
@@ -153,17 +153,7 @@ class SqlBatchRunner(BatchRunner):
 
 def with_connection(operations: Mapping[str, Operation]) -> dict[str, Operation]:
     """Wrap a `SqlService`'s operations in the form that `SqlBatchRunner` calls."""
-    return {
-        name: operation
-        if operation.is_async
-        else replace(
-            operation,
-            run=partial(_in_savepoint, operation.run),
-            commit=operation.commit and partial(_in_savepoint, operation.commit),
-            rollback=operation.rollback and partial(_in_savepoint, operation.rollback),
-        )
-        for name, operation in operations.items()
-    }
+    return with_wrapped_handlers(operations, lambda handler: partial(_in_savepoint, handler))
 
 
 def queries_on(tables: AppTables, service: SqlLimits) -> Mapping[str, Query]:

@@ -2,13 +2,14 @@
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import wraps
 from typing import Any
 
 from raytx.actors.runtime.databases.adapters.lender import SQL_SERVICE, watch_connections
 from raytx.actors.runtime.handlers.invocation import RefusedRequest
 from raytx.editions.hazards import HazardRules
 from raytx.lending.app_errors import HazardError
-from raytx.lending.link import Link
+from raytx.lending.link import Link, PsycopgLink
 from raytx.lending.loan import Loan
 from raytx.lending.savepoints.app_savepoints import SharedSavepoints
 from raytx.lending.watched_threads import watching
@@ -21,6 +22,10 @@ from raytx.orchestrator.values.redaction import redact
 class HandlerWatch:
     def __init__(self, rules: HazardRules, warn: Callable[[str], None] | None) -> None:
         self._lender, self._warn = replace(SQL_SERVICE, rules=rules), warn
+
+    def watched(self, handler: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap a handler of a `SqlService`."""
+        return wraps(handler)(lambda db, *more: self.call(PsycopgLink(db), handler, db, *more))
 
     def call(self, link: Link, handler: Callable[..., Any], *arguments: Any) -> Any:
         """Raise `RefusedRequest` for a refused hazard, even if the handler has caught it."""
