@@ -8,19 +8,9 @@ from inspect import isfunction
 from typing import TYPE_CHECKING, Any, Final
 
 from raytx.actors.runtime.database_actor import DatabaseActor
-from raytx.actors.runtime.databases.adapters.sql_methods import (
-    adapt_to_sqlalchemy,
-    check_limit,
-    check_timeouts,
-)
+from raytx.actors.runtime.databases import dialect
+from raytx.actors.runtime.databases.adapters import sql_methods
 from raytx.actors.runtime.databases.attributes import ignored_attributes, value_of
-from raytx.actors.runtime.databases.dialect import (
-    dialect_named,
-    dialect_of,
-    dialect_of_options,
-    name_in_options,
-    name_in_url,
-)
 from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.actors.service import Service
@@ -119,10 +109,10 @@ class DatabaseService(Service):
         if url is not None:
             self.url = url
         if not self.uses_django:
-            adapt_to_sqlalchemy(self)
+            sql_methods.adapt_to_sqlalchemy(self)
         super().__init__()
-        check_timeouts(self)
-        check_limit(self, "connections_max", CONNECTIONS_MAX)
+        sql_methods.check_timeouts(self)
+        sql_methods.check_limit(self, "connections_max", CONNECTIONS_MAX)
         if not isfunction(type(self).isolation_level):
             problem = "is not a setting: use the attribute transaction_isolation"
             raise definition_error(type(self), "isolation_level", problem)
@@ -171,7 +161,7 @@ class DatabaseService(Service):
                 "or mysql://USER@HOST/NAME"
             )
             raise config_error(message, "url")
-        return dialect_named(name_in_url(url)).options_of(self.name, url)
+        return dialect.dialect_named(dialect.name_in_url(url)).options_of(self.name, url)
 
     def isolation_level(self) -> str:
         """Return the isolation level of the steps in lower case, or "" for the role's default."""
@@ -179,7 +169,7 @@ class DatabaseService(Service):
 
     def check_database(self) -> None:
         """Raise E_CONFIG if the URL is wrong, or the server cannot take part."""
-        dialect_of_options(self.connection_options()).check_database(self)
+        dialect.dialect_of_options(self.connection_options()).check_database(self)
 
     def external_operations(self) -> set[str]:
         """All operations, because a restore of the deployment does not undo them."""
@@ -196,7 +186,7 @@ class DatabaseService(Service):
     def _raytx_session(
         self, connection: Any, warn: Callable[[str], None], rules: HazardRules, /
     ) -> "LaneSession":
-        return dialect_of(connection).session_on(connection, self, warn, rules)
+        return dialect.dialect_of(connection).session_on(connection, self, warn, rules)
 
     def _raytx_ignored_settings(self) -> list[str]:
         return [*super()._raytx_ignored_settings(), *ignored_attributes(self)]
@@ -248,7 +238,7 @@ class DjangoService(DatabaseService):
 
         options = options_of_alias(self.name, self.alias)
         own = super().connection_options() if has_url(self) else options
-        if name_in_options(own) != name_in_options(options):
+        if dialect.name_in_options(own) != dialect.name_in_options(options):
             message = (
                 f"service {self.name!r}: its URL names another kind of database than the ENGINE of "
                 f"its alias {self.alias!r}: correct one of them"

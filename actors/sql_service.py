@@ -5,11 +5,7 @@
 from collections.abc import Iterable
 from typing import Any, Final
 
-from raytx.actors.runtime.databases.adapters.sql_methods import (
-    adapt_to_sqlalchemy,
-    check_limit,
-    check_timeouts,
-)
+from raytx.actors.runtime.databases.adapters import sql_methods
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.actors.service import Service
 from raytx.orchestrator.application.participant import LedgerReader, LedgerRow, ServiceAudit
@@ -60,10 +56,10 @@ class SqlService(Service):
     batch_max: int = SUBTRANSACTIONS_MAX // 2
 
     def __init__(self) -> None:
-        adapt_to_sqlalchemy(self)
+        sql_methods.adapt_to_sqlalchemy(self)
         super().__init__()
-        check_limit(self, "batch_max", SUBTRANSACTIONS_MAX)
-        check_timeouts(self)
+        sql_methods.check_limit(self, "batch_max", SUBTRANSACTIONS_MAX)
+        sql_methods.check_timeouts(self)
 
     def audit(
         self,

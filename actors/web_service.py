@@ -10,13 +10,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 from raytx.actors.database_service import DatabaseService
-from raytx.actors.runtime.databases.web.definition import (
-    base_url_of,
-    check_definition,
-    check_staying_open,
-    signer_of,
-    tls_of,
-)
+from raytx.actors.runtime.databases.web import definition
 from raytx.editions.hazards import HazardRules
 from raytx.orchestrator.errors import config_error
 
@@ -106,8 +100,8 @@ class WebService(DatabaseService):
             self.base_url = base_url
         if secret is not None:
             self.secret = secret
-        check_definition(self, DatabaseService.audit)
-        check_staying_open(self, DatabaseService)
+        definition.check_definition(self, DatabaseService.audit)
+        definition.check_staying_open(self, DatabaseService)
         super().__init__(url)
         if find_spec("httpx2") is None:
             message = f"service {self.name!r} needs httpx2: pip install 'raytx[http,postgres]'"
@@ -126,7 +120,10 @@ class WebService(DatabaseService):
         from raytx.actors.runtime.databases.web.envelope import WebEndpoint
 
         return WebEndpoint(
-            base_url_of(self), signer_of(self), self.statement_timeout_ms, tls_of(self)
+            definition.base_url_of(self),
+            definition.signer_of(self),
+            self.statement_timeout_ms,
+            definition.tls_of(self),
         )
 
     def _raytx_ignored_variables(self) -> list[str]:

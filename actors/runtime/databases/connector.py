@@ -7,11 +7,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from typing import Any
 
+from raytx.actors.runtime.databases.adapters import sql_methods
 from raytx.actors.runtime.databases.adapters.errors import diagnose_or_raise
-from raytx.actors.runtime.databases.adapters.sql_methods import (
-    class_of_connection,
-    methods_with_connection,
-)
 from raytx.actors.runtime.databases.dialect import (
     OF_DRIVER,
     dialect_of,
@@ -74,8 +71,8 @@ def has_engine(service: Any) -> bool:
 
 def handlers_of(service: Any) -> Iterator[tuple[str, type]]:
     """Yield each method with the class of its `db`, but no helper that is named like a query."""
-    for name, method in methods_with_connection(service):
-        kind = class_of_connection(method)
+    for name, method in sql_methods.methods_with_connection(service):
+        kind = sql_methods.class_of_connection(method)
         modules = " ".join(base.__module__ for base in kind.__mro__)
         if name.startswith("transact_") or re.search("|".join((*OF_DRIVER, "sqlalchemy")), modules):
             yield name, kind

@@ -24,13 +24,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from raytx.actors.runtime.handlers.suspects import (
-    SUSPECTS,
-    Mark,
-    Suspects,
-    mark_of,
-    stored_suspects,
-)
+from raytx.actors.runtime.handlers import suspects
+from raytx.actors.runtime.handlers.suspects import Mark, Suspects
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.app_code.user_code import is_app_error
 from raytx.orchestrator.telemetry.event_log import log_event
@@ -118,8 +113,8 @@ class Quarantine(Suspects):
     """The suspects and marks of a service; used from the store's thread, except `watch_tasks`."""
 
     def __init__(self, service: str, store: Store, run: str, marks: CrashMarks) -> None:
-        save = partial(store.save_meta, SUSPECTS)
-        super().__init__(service, run, stored_suspects(store, run), save)
+        save = partial(store.save_meta, suspects.SUSPECTS)
+        super().__init__(service, run, suspects.stored_suspects(store, run), save)
         self.marks = marks
         # Only one suspect runs at a time, so that one crash never counts against two suspects.
         self._alone = threading.Lock()
@@ -129,7 +124,7 @@ class Quarantine(Suspects):
     @classmethod
     def open(cls, service: str, store: Store, run: str, path: Path) -> Quarantine | None:
         """Load the previous process's marks, or return None if the service has never crashed."""
-        if not store.tables.restarts and not stored_suspects(store, run):
+        if not store.tables.restarts and not suspects.stored_suspects(store, run):
             return None
         try:
             marks = CrashMarks(path, run)
@@ -152,7 +147,7 @@ class Quarantine(Suspects):
 
         def make_task(loop: Any, coroutine: Any, **options: Any) -> Any:
             if (command := CALLING.get()) is not None:
-                coroutine = _MarkedCoroutine(coroutine, self, mark_of(command))
+                coroutine = _MarkedCoroutine(coroutine, self, suspects.mark_of(command))
             if inner is None:
                 return asyncio.Task(coroutine, loop=loop, **options)
             return inner(loop, coroutine, **options)

@@ -12,18 +12,9 @@ from typing import Any, Final
 
 from raytx.actors.runtime.batches.batch import BatchRunner, run_batch
 from raytx.actors.runtime.locking.runner import SerializableRunner
+from raytx.actors.runtime.migrations import migration_identity, state_migrations
 from raytx.actors.runtime.migrations.held_values import HeldValues
-from raytx.actors.runtime.migrations.migration_identity import (
-    decode_identities,
-    encode_identities,
-    identities_of,
-    name_of,
-)
-from raytx.actors.runtime.migrations.state_migrations import (
-    PROGRESS_EVERY,
-    StateMigration,
-    migrated_copy,
-)
+from raytx.actors.runtime.migrations.state_migrations import StateMigration
 from raytx.actors.runtime.service_kinds import runner_of
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.locks import LockRow
@@ -55,9 +46,9 @@ def migration_record(service: Any, stored: str | None = None) -> str | None:
 
     After a rollback, the record keeps the later migrations, so that they never run twice.
     """
-    listed = identities_of(service.state_migrations)
-    applied = [*listed, *decode_identities(stored)[len(listed) :]]
-    return encode_identities(applied) if applied else None
+    listed = migration_identity.identities_of(service.state_migrations)
+    applied = [*listed, *migration_identity.decode_identities(stored)[len(listed) :]]
+    return migration_identity.encode_identities(applied) if applied else None
 
 
 class Migrator:
@@ -164,7 +155,7 @@ class Migrator:
                 tables.commit()
                 return
             items = store.scan_for_query("", None, ALL_ROWS, reverse=False)
-            with migrated_copy(
+            with state_migrations.migrated_copy(
                 name, pending, items, tables.key_length_max, self._note, held=held
             ) as scratch:
                 holds = list(map(lock_columns, held.rows))
@@ -179,13 +170,15 @@ class Migrator:
                 "make room for twice the state's size, and start again",
             ) from error
         log_event(
-            "migrated", service=name, message=f"its state: {', '.join(map(name_of, pending))}"
+            "migrated",
+            service=name,
+            message=f"its state: {', '.join(map(migration_identity.name_of, pending))}",
         )
 
     def _rows(self, scratch: ScratchStore) -> Iterator[Columns]:
         total = scratch.value("SELECT count(*) FROM state")
         for count, row in enumerate(scratch.stream("SELECT * FROM state ORDER BY key")):
-            if count % PROGRESS_EVERY == 0:
+            if count % state_migrations.PROGRESS_EVERY == 0:
                 self._note(f"{count:,} of {total:,} keys are written")
             yield row
 

@@ -24,13 +24,8 @@ from raytx.actors.runtime.migrations.migration_identity import (
 )
 from raytx.actors.runtime.steps.locks import Writes
 from raytx.actors.runtime.stored_state.store import value_crc
-from raytx.orchestrator.app_code.user_code import (
-    ContextMaker,
-    context_maker,
-    describe_failure,
-    is_app_error,
-    location_of,
-)
+from raytx.orchestrator.app_code import user_code
+from raytx.orchestrator.app_code.user_code import ContextMaker
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
@@ -200,7 +195,7 @@ class _Pass:
             raise self._refusal(str(error)) from None
 
     def _rows(self, items: Iterable[tuple[str, bytes]], progress: Progress) -> Iterator[Columns]:
-        migrate, held = partial(self._migrate, context_maker()), self._held
+        migrate, held = partial(self._migrate, user_code.context_maker()), self._held
         for count, (source, stored) in enumerate(items):
             if count % PROGRESS_EVERY == 0:
                 progress(f"{self._name} has read {count:,} keys")
@@ -216,7 +211,7 @@ class _Pass:
     def duplicate(self, key: str, first: str, second: str) -> DefiniteError:
         return self._refusal(
             f"returned two entries for the key {_shown(key)}, one from {_shown(first)} and one "
-            f"from {_shown(second)}{location_of(self._migration)}"
+            f"from {_shown(second)}{user_code.location_of(self._migration)}"
         )
 
     def _migrate(self, new_context: ContextMaker, key: str, stored: bytes) -> Writes:
@@ -226,9 +221,9 @@ class _Pass:
         try:
             return run(self._migration, key, decode_value(stored))
         except BaseException as error:
-            if not is_app_error(error):
+            if not user_code.is_app_error(error):
                 raise
-            problem = f"failed on the key {_shown(key)}: {describe_failure(error)}"
+            problem = f"failed on the key {_shown(key)}: {user_code.describe_failure(error)}"
         raise self._refusal(problem)
 
     def _encoded(self, source: str, entries: object) -> dict[str, bytes | None]:
@@ -249,7 +244,7 @@ class _Pass:
                 f"{type(entries).__name__} instead of a dict: return {{key: value}} to keep an "
                 "entry, or {} to delete it"
             )
-        where = location_of(self._migration)
+        where = user_code.location_of(self._migration)
         raise self._refusal(f"returned, for the key {_shown(source)}, {problem}{where}")
 
     def _refusal(self, problem: str) -> DefiniteError:

@@ -39,12 +39,7 @@ from raytx.actors.runtime.providers.turns import Claim, Group, Slots, Turns
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.steps.work import NOT_CALLED, Handled, Work
 from raytx.lending.concurrency.thread_stacks import stack_of
-from raytx.orchestrator.app_code.user_code import (
-    describe_failure,
-    fresh_context,
-    is_app_error,
-    traceback_end,
-)
+from raytx.orchestrator.app_code import user_code
 from raytx.orchestrator.application.app_loop import take_app_loop
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped
@@ -186,7 +181,7 @@ class AsyncCalls:
         await asyncio.to_thread(self._thread.close)
 
     def _spawn(self, message: Command, call: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        context = fresh_context()
+        context = user_code.fresh_context()
         context.run(CALLING.set, message)
         task = asyncio.create_task(call, context=context)
         task.add_done_callback(self._ended)
@@ -227,7 +222,7 @@ class AsyncCalls:
                 if task is not None and task.cancelling():
                     # The task was cancelled because of another answer, a rollback or `close`.
                     raise
-            elif not is_app_error(error):
+            elif not user_code.is_app_error(error):
                 raise
             self._failed(pending, error)
             return
@@ -378,7 +373,7 @@ class AsyncCalls:
         key, command = pending.key, pending.command
         known = _expected_message(error)
         code = error.code if isinstance(error, RaytxError) else str(ErrorCode.SERVICE_ERROR)
-        message = known or describe_failure(error)
+        message = known or user_code.describe_failure(error)
         delay = requested_delay(error)
         if delay.is_rate_limit:
             code = str(ErrorCode.OVERLOADED)
@@ -405,7 +400,7 @@ class AsyncCalls:
             attempt=command.attempt,
             code=code,
             message=message,
-            traceback="" if known or delay.is_rate_limit else traceback_end(error),
+            traceback="" if known or delay.is_rate_limit else user_code.traceback_end(error),
         )
         # The step's other call may still succeed.
         if not pending.running and (waiting := self._calls.dropped(key)):

@@ -9,24 +9,11 @@ import msgspec
 from pydantic import BaseModel, ValidationError, model_validator
 
 from raytx.actors.runtime.handler_state.state import State
-from raytx.actors.runtime.handlers.binding import (
-    answer_model_of,
-    check_state_method,
-    check_takes_state,
-    definition_error,
-    models_of,
-    names_after,
-    takes_only_state,
-)
+from raytx.actors.runtime.handlers import binding
 from raytx.actors.runtime.handlers.invocation import describe_raised
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.actors.runtime.handlers.plain_handlers import adapted, has_box
-from raytx.orchestrator.app_code.user_code import (
-    describe_failure,
-    fresh_context,
-    is_app_error,
-    location_of,
-)
+from raytx.orchestrator.app_code import user_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
 from raytx.orchestrator.storage.tables import StoreError, SupersededError
@@ -84,7 +71,7 @@ class Query:
         if not isinstance(answer, self.answer):
             raise TypeError(
                 f"query_{self.name} returned a {type(answer).__name__}, "
-                f"not a {self.answer.__name__}{location_of(self.run)}"
+                f"not a {self.answer.__name__}{user_code.location_of(self.run)}"
             )
         codec = codec_of(self.answer)
         encoded = codec.encode(answer)[0] if is_typed else codec.encode_shown(answer)
@@ -104,14 +91,14 @@ class Query:
                 if the query raised an exception; E_NOT_READY if the database failed; or the
                 refusal's code if the query returned a `Refused`.
         """
-        context = fresh_context()
+        context = user_code.fresh_context()
         request = context.run(self.read_request, payload)
         try:
             answer, encoded = context.run(self.ask, state, request, is_typed=is_typed)
         except DefiniteError as error:
             raise DefiniteError(error.code, clipped(redact(error.message))) from None
         except BaseException as error:
-            if not is_app_error(error):
+            if not user_code.is_app_error(error):
                 raise
             raise failed_read(f"query_{self.name}", error) from None
         if isinstance(answer, Refused):
@@ -142,7 +129,7 @@ class Queries(dict[str, Query]):
 def bind_queries(service: object) -> Queries:
     queries = Queries()
     cls: type = type(service)
-    for name in names_after(cls, "query_"):
+    for name in binding.names_after(cls, "query_"):
         try:
             models, run = _models(cls, name), getattr(service, f"query_{name}")
             run = _without_request(run) if models[0] is NoRequest else run
@@ -152,8 +139,10 @@ def bind_queries(service: object) -> Queries:
         except DefiniteError as error:
             queries.misfits[name] = error
         except Exception as error:  # noqa: BLE001 - a helper's annotations may be anything
-            problem = f"has an annotation that pydantic cannot use: {describe_failure(error)}"
-            queries.misfits[name] = definition_error(cls, f"query_{name}", problem)
+            problem = (
+                f"has an annotation that pydantic cannot use: {user_code.describe_failure(error)}"
+            )
+            queries.misfits[name] = binding.definition_error(cls, f"query_{name}", problem)
     return queries
 
 
@@ -163,20 +152,20 @@ def _without_request(run: Callable[..., Any]) -> Callable[..., Any]:
 
 @lru_cache(maxsize=256)
 def _query_names(cls: type) -> list[str]:
-    return list(names_after(cls, "query_"))
+    return list(binding.names_after(cls, "query_"))
 
 
 @lru_cache(maxsize=256)
 def _models(cls: type, name: str) -> tuple[type[BaseModel], type[BaseModel]]:
     """Check a query's signature only once: `raytx test` starts a service thousands of times."""
-    check_state_method(cls, f"query_{name}")
-    if takes_only_state(cls, f"query_{name}"):
-        check_takes_state(cls, f"query_{name}")
-        return NoRequest, answer_model_of(cls, f"query_{name}")
-    models = models_of(cls, f"query_{name}", "answer", (Refused,))
+    binding.check_state_method(cls, f"query_{name}")
+    if binding.takes_only_state(cls, f"query_{name}"):
+        binding.check_takes_state(cls, f"query_{name}")
+        return NoRequest, binding.answer_model_of(cls, f"query_{name}")
+    models = binding.models_of(cls, f"query_{name}", "answer", (Refused,))
     if has_box(*models):
         # Before queries had plain types, such a method could only be a helper.
-        check_takes_state(cls, f"query_{name}")
+        binding.check_takes_state(cls, f"query_{name}")
     return models
 
 

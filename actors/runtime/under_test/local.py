@@ -37,12 +37,9 @@ from raytx.orchestrator.application.participant import (
     Watch,
 )
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.storage.memory import service_tables
 from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.service_tables import (
-    MemoryServiceTables,
-    ServiceContents,
-    ledger_history,
-)
+from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables, ServiceContents
 from raytx.orchestrator.storage.tables import PURGED
 from raytx.orchestrator.wire.messages import (
     BUILT_IN,
@@ -212,7 +209,7 @@ class JournalReader:
 
 def row_history(journal: Journal) -> Iterator[StepState]:
     """Yield every state that any step has had, in the order written."""
-    for transaction, step, operation, state in ledger_history(journal):
+    for transaction, step, operation, state in service_tables.ledger_history(journal):
         yield StepState(transaction, step, operation, _STATE_NAMES[state])
 
 

@@ -20,11 +20,7 @@ from django.db import connections
 from django.db.models.query import QuerySet, RawQuerySet
 from django.db.transaction import TransactionManagementError
 
-from raytx.actors.runtime.databases.adapters.sql_methods import (
-    class_of_connection,
-    is_async,
-    methods_with_connection,
-)
+from raytx.actors.runtime.databases.adapters import sql_methods
 from raytx.actors.runtime.databases.dialect import OF_VENDOR, POSTGRES, dialect_named, dialect_of
 from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.actors.runtime.handlers.operation import Refused
@@ -68,8 +64,8 @@ class CallbackBlock:
 
 def adapt_to_django(service: Any) -> None:
     watch_other_connections()
-    for name, method in methods_with_connection(service):
-        kind = class_of_connection(method)
+    for name, method in sql_methods.methods_with_connection(service):
+        kind = sql_methods.class_of_connection(method)
         # Each ORM would undo the savepoints of the other, and Django changes how JSON is read.
         if any(base.__module__.startswith("sqlalchemy.") for base in kind.__mro__):
             problem = (
@@ -78,7 +74,7 @@ def adapt_to_django(service: Any) -> None:
                 "DatabaseService"
             )
             raise definition_error(type(service), name, problem)
-        if name.startswith("transact_") and is_async(type(service), name):
+        if name.startswith("transact_") and sql_methods.is_async(type(service), name):
             problem = (
                 "is `async def`, but Django has no asynchronous transactions: write `def`, and "
                 "call asynchronous code with asgiref's async_to_sync"

@@ -9,15 +9,7 @@ from queue import SimpleQueue
 from typing import Any, Literal
 
 from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
-from raytx.actors.runtime.databases.protocol.jobs import (
-    FINISH_LANE,
-    Begin,
-    Failure,
-    FailureCause,
-    Finish,
-    Job,
-    Run,
-)
+from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.handlers.quarantine import CrashMarks
 from raytx.actors.runtime.handlers.suspects import mark_of
 from raytx.lending.savepoints.constraints import Deferrables
@@ -25,7 +17,7 @@ from raytx.orchestrator.storage.app_sql import TransactionLostError
 from raytx.orchestrator.telemetry.watchdog import ProgressCounter, Watchdog
 
 # Instead of a job, "spare" closes an idle lane's connection, and None ends its thread.
-_Queue = SimpleQueue[tuple[Job, Callable[[Any], None]] | Literal["spare"] | None]
+_Queue = SimpleQueue[tuple[jobs.Job, Callable[[Any], None]] | Literal["spare"] | None]
 
 
 class ThreadedDatabase:
@@ -54,7 +46,7 @@ class ThreadedDatabase:
     def deferrables(self, kinds: tuple[bool, ...]) -> None:
         self._shared.deferrables = Deferrables(*kinds)
 
-    def run(self, lane: int, job: Job, done: Callable[[Any], None]) -> None:
+    def run(self, lane: int, job: jobs.Job, done: Callable[[Any], None]) -> None:
         if not self._is_closed:
             (self._queues.get(lane) or self._start(lane)).put((job, done))
 
@@ -104,28 +96,31 @@ class ThreadedDatabase:
 
     def _start(self, number: int) -> _Queue:
         queue = self._queues[number] = _Queue()
-        lane, jobs = DatabaseLane(self._shared, is_common=number == FINISH_LANE), ProgressCounter()
+        lane, busy = (
+            DatabaseLane(self._shared, is_common=number == jobs.FINISH_LANE),
+            ProgressCounter(),
+        )
         name = f"database-{self._shared.service.name}-{number}"
-        arguments = self._work, number, lane, queue, jobs
+        arguments = self._work, number, lane, queue, busy
         thread = threading.Thread(target=copy_context().run, args=arguments, name=name, daemon=True)
         thread.start()
         self._watchdog.watch(
             "handler",
-            lambda: jobs.progress() if lane.runs_app_code else None,
+            lambda: busy.progress() if lane.runs_app_code else None,
             lambda: thread.ident or 0,
         )
         return queue
 
-    def _work(self, number: int, lane: DatabaseLane, queue: _Queue, jobs: ProgressCounter) -> None:
+    def _work(self, number: int, lane: DatabaseLane, queue: _Queue, busy: ProgressCounter) -> None:
         job = None
         while (queued := queue.get()) is not None and not self._is_closed:
             if queued == "spare":
-                if isinstance(job, Finish):
+                if isinstance(job, jobs.Finish):
                     lane.close()
                 continue
             job, done = queued
             try:
-                with jobs:
+                with busy:
                     result = self._do(number, lane, job)
             except BaseException as error:  # noqa: BLE001 - the actor must not go on without it
                 done, result = self._failed, error
@@ -134,19 +129,19 @@ class ThreadedDatabase:
                 self._loop.call_soon_threadsafe(self._deliver, done, result)
         lane.close()
 
-    def _do(self, number: int, lane: DatabaseLane, job: Job) -> Any:
-        if isinstance(job, Run) and self._marks is not None:
+    def _do(self, number: int, lane: DatabaseLane, job: jobs.Job) -> Any:
+        if isinstance(job, jobs.Run) and self._marks is not None:
             marks, slots = self._marks
             marks.set(slots[number], mark_of(job.command))
             result = lane.do(job)
             marks.clear(slots[number])
             return result
         result = lane.do(job)
-        first = job.then(result) if isinstance(job, Begin) else None
+        first = job.then(result) if isinstance(job, jobs.Begin) else None
         return result.with_result(self._do(number, lane, first)) if first else result
 
     def _deliver(self, done: Callable[[Any], None], result: Any) -> None:
-        if isinstance(result, Failure) and result.cause is FailureCause.UNREACHABLE:
+        if isinstance(result, jobs.Failure) and result.cause is jobs.FailureCause.UNREACHABLE:
             self._make_room()
         if not self._is_closed:
             done(result)

@@ -17,13 +17,8 @@ from django.db.backends.signals import connection_created
 from django.db.transaction import TransactionManagementError, atomic
 from psycopg.adapt import AdaptersMap
 
-from raytx.actors.runtime.databases.adapters.django_adapter import (
-    CAUGHT,
-    CallbackBlock,
-    checked_call,
-    refuse_after_return,
-    without_other_aliases,
-)
+from raytx.actors.runtime.databases.adapters import django_adapter
+from raytx.actors.runtime.databases.adapters.django_adapter import CallbackBlock
 from raytx.actors.runtime.databases.port import Handler
 from raytx.actors.runtime.databases.postgres.connection import LIBPQ_OPTIONS
 from raytx.actors.runtime.databases.postgres.django_blocks import OutermostBlocks
@@ -50,7 +45,7 @@ def django_on(db: psycopg.Connection[Any], alias: str = "default") -> Iterator[N
     with _attached(alias, db) as wrapper:
         yield
         if wrapper.needs_rollback:
-            raise TransactionManagementError(CAUGHT)
+            raise TransactionManagementError(django_adapter.CAUGHT)
         if wrapper.run_on_commit:
             raise TransactionManagementError(
                 "a step of a SqlService cannot use on_commit: use an after-commit step instead"
@@ -62,11 +57,11 @@ def lend_to_django(service: Any, db: psycopg.Connection[Any], handler: Handler) 
     with (
         loan.for_orm() if loan else nullcontext(),
         without_query_cache(loan, service.alias) if loan else nullcontext(),
-        without_other_aliases(service),
+        django_adapter.without_other_aliases(service),
         _attached(service.alias, db) as wrapper,
     ):
         callbacks = _Callbacks(service, wrapper, loan) if loan else None
-        result = checked_call(wrapper, loan, partial(handler, db))
+        result = django_adapter.checked_call(wrapper, loan, partial(handler, db))
         if callbacks and not isinstance(result, Refused):
             callbacks.keep()
         return result
@@ -163,7 +158,7 @@ def _attached(alias: str, db: psycopg.Connection[Any]) -> Iterator[Any]:
     wrapper.settings_dict = wrapper.settings_dict | {"OPTIONS": options, "AUTOCOMMIT": True}
     # Code such as `close_old_connections` must not end the step's transaction.
     disabled = dict.fromkeys(("close", "_set_autocommit", "_commit", "_rollback"), lambda *_: None)
-    vars(wrapper).update(disabled, connect=refuse_after_return)
+    vars(wrapper).update(disabled, connect=django_adapter.refuse_after_return)
     connections[alias] = wrapper
     try:
         _connect_with(wrapper, lend)

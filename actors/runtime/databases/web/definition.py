@@ -7,11 +7,7 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from raytx.actors.runtime.databases.adapters.sql_methods import (
-    class_of_connection,
-    is_async,
-    methods_with_connection,
-)
+from raytx.actors.runtime.databases.adapters import sql_methods
 from raytx.actors.runtime.databases.attributes import is_code, value_of
 from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.orchestrator.app_code.user_code import location_of
@@ -33,7 +29,7 @@ def check_definition(service: Any, inherited_audit: object) -> None:
     for name, remedy in _OF_THE_APP.items():
         if vars(service).get(name, getattr(cls, name, None)) is not None:
             raise definition_error(cls, name, f"has no effect in a WebService: {remedy}")
-    for name, method in methods_with_connection(service):
+    for name, method in sql_methods.methods_with_connection(service):
         if method is not inherited_audit and (problem := _problem_of(cls, name, method)):
             raise definition_error(cls, name, problem)
     _check_refusals(cls, service.refusals)
@@ -106,9 +102,9 @@ def _problem_of(cls: type, name: str, method: Any) -> str:
             "is not allowed in a WebService, because raytx cannot read the app's tables: call the "
             "app directly, or read in a transact_ method"
         )
-    if is_async(cls, name):
+    if sql_methods.is_async(cls, name):
         return "is `async def`, but `web` is a synchronous client: write `def`"
-    kind = class_of_connection(method)
+    kind = sql_methods.class_of_connection(method)
     if kind.__module__.partition(".")[0] in ("psycopg", "sqlalchemy"):
         return f"cannot receive a {kind.__name__}: annotate its first argument as `web: Web`"
     return ""

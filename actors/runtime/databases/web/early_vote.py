@@ -2,12 +2,7 @@
 
 from typing import Final, NamedTuple
 
-from raytx.actors.runtime.databases.protocol.jobs import (
-    Failure,
-    FailureCause,
-    StepFailedError,
-    Vote,
-)
+from raytx.actors.runtime.databases.protocol import jobs
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Command
 
@@ -26,8 +21,8 @@ class EarlyWrite(NamedTuple):
     is_read: bool = False
 
     @property
-    def vote(self) -> Vote:
-        return Vote(self.command.transaction, self.command.execution)
+    def vote(self) -> jobs.Vote:
+        return jobs.Vote(self.command.transaction, self.command.execution)
 
 
 class EarlyVote:
@@ -53,8 +48,8 @@ class EarlyVote:
                 f"{self._service!r}, and a later request ({request}) could not see its rows: "
                 f"{self._advice}"
             )
-            raise StepFailedError(
-                Failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message)
+            raise jobs.StepFailedError(
+                jobs.Failure(jobs.FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message)
             )
 
     def take_read(self) -> EarlyWrite | None:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection, literal
+from raytx.actors.runtime.databases.web import open_transaction
 from raytx.actors.runtime.databases.web.envelope import (
     EndpointError,
     Prepare,
@@ -19,11 +20,6 @@ from raytx.actors.runtime.databases.web.envelope import (
     WebReply,
     WebRequest,
     options_of,
-)
-from raytx.actors.runtime.databases.web.open_transaction import (
-    OLD_MIDDLEWARE,
-    cause_of_silence,
-    new_open,
 )
 from raytx.actors.runtime.databases.web.session import CLAIM_BITS
 from raytx.editions.hazards import NO_EDITION, HazardRules
@@ -101,15 +97,17 @@ class Probe:
             stack.callback(self.roll_back)
             stack.callback(self.connection.rows, "ROLLBACK")
             for number in range(count):
-                first = replace(self.envelope([]), open=new_open(4 * OPEN_MS_MAX))
+                first = replace(self.envelope([]), open=open_transaction.new_open(4 * OPEN_MS_MAX))
                 first = replace(first, session=f"{first.session}:{number}")
                 self.connection.rows(f"SELECT pg_advisory_xact_lock({first.claim:d})")
                 try:
                     reply = next(stack.enter_context(closing(quick.replies(first))))
                 except EndpointError as error:
-                    return number, cause_of_silence(self.connection, first, error) or str(error)
+                    return number, open_transaction.cause_of_silence(
+                        self.connection, first, error
+                    ) or str(error)
                 if reply.outcome is not WebOutcome.OPEN:
-                    return number, reply.message if reply.claim else OLD_MIDDLEWARE
+                    return number, reply.message if reply.claim else open_transaction.OLD_MIDDLEWARE
         return count, ""
 
     def roll_back(self) -> int:

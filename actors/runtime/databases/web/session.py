@@ -29,6 +29,7 @@ from raytx.actors.runtime.databases.protocol.jobs import (
     StepFailedError,
     Vote,
 )
+from raytx.actors.runtime.databases.web import outcomes
 from raytx.actors.runtime.databases.web.client import MissingFieldError, StatusError, Web
 from raytx.actors.runtime.databases.web.cookies import decode_cookies, encode_cookies
 from raytx.actors.runtime.databases.web.early_vote import EarlyVote, EarlyWrite
@@ -49,15 +50,6 @@ from raytx.actors.runtime.databases.web.open_transaction import (
     OpenWebTransaction,
     cause_of_silence,
     new_open,
-)
-from raytx.actors.runtime.databases.web.outcomes import (
-    failure_of_error,
-    failure_of_reply,
-    failure_of_status,
-    misfit,
-    refusal_code,
-    settled,
-    summaries,
 )
 from raytx.actors.runtime.databases.web.web_hazards import WebHazards
 from raytx.actors.runtime.handlers.operation import Refused
@@ -160,13 +152,17 @@ class WebSession(LaneSession):
                 if self._stays_open:
                     self._cookies[self._run.command.position] = web.cookies
         except StatusError as error:
-            if code := refusal_code(error.response.status_code, self._service.refusals):
+            if code := outcomes.refusal_code(error.response.status_code, self._service.refusals):
                 return Refused(code, error.response.text or str(error))
-            raise StepFailedError(failure_of_status(error, has_written=self._has_written)) from None
+            raise StepFailedError(
+                outcomes.failure_of_status(error, has_written=self._has_written)
+            ) from None
         except MissingFieldError as error:
             if code := self._service.refusals.get(MissingFieldError, ""):
                 return Refused(code, error.responses[-1].text)
-            raise misfit(f"{error}: catch Web.MissingFieldError to see the responses") from None
+            raise outcomes.misfit(
+                f"{error}: catch Web.MissingFieldError to see the responses"
+            ) from None
         finally:
             # A thread of the handler may still be sending.
             with self._sending:
@@ -174,7 +170,7 @@ class WebSession(LaneSession):
                     raise self._error
         if not isinstance(result, Refused):
             if self._unused:
-                raise misfit(self._unused)
+                raise outcomes.misfit(self._unused)
             self._hazards.check_success()
         return result
 
@@ -234,7 +230,7 @@ class WebSession(LaneSession):
 
     def _seal_open(self, opened: OpenWebTransaction, receipt: Receipt) -> None:
         envelope = replace(self._envelope([]), prepare=self._prepare(), open=None)
-        if failed := failure_of_reply(
+        if failed := outcomes.failure_of_reply(
             envelope, opened.send(envelope), is_prepared=True, waited_ms=0
         ):
             raise StepFailedError(failed)
@@ -253,7 +249,9 @@ class WebSession(LaneSession):
                     self._hazards.check_requests(requests)
                     return self._send(requests)
                 except StepFailedError as error:
-                    self._error = StepFailedError(settled(error.failure, self._has_left_trace))
+                    self._error = StepFailedError(
+                        outcomes.settled(error.failure, self._has_left_trace)
+                    )
                 except psycopg.Error:
                     self._error = TransactionLostError("lost its connection")
             raise self._error
@@ -286,7 +284,7 @@ class WebSession(LaneSession):
             raise MissingFieldError(reply.message, reply.responses)
         if reply.reason == WebReason.UNUSED:
             self._unused = reply.message
-        elif failed := failure_of_reply(
+        elif failed := outcomes.failure_of_reply(
             envelope, reply, is_prepared=bool(proof), waited_ms=waited_ms
         ):
             raise StepFailedError(failed)
@@ -358,7 +356,7 @@ class WebSession(LaneSession):
             self._forget_endpoint()
             if cause := envelope.open and cause_of_silence(connection, envelope, error):
                 error.args = (f"{error}, probably because {cause}",)
-            raise StepFailedError(failure_of_error(error)) from None
+            raise StepFailedError(outcomes.failure_of_error(error)) from None
         if envelope.open and reply.outcome is WebOutcome.OPEN:
             self._open = OpenWebTransaction(
                 connection, settings, endpoint.signer, envelope, replies
@@ -374,7 +372,7 @@ class WebSession(LaneSession):
             step=command.step,
             status=reply.outcome.value if reply else "unanswered",
             attempt=command.attempt,
-            requests=summaries(requests, reply, error),
+            requests=outcomes.summaries(requests, reply, error),
         )
 
     def _proof(self, after: str) -> str:
