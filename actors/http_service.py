@@ -155,8 +155,7 @@ class _Participant:
         try:
             body = _encode(message, call, request=request)
         except ValueError as error:
-            # The request cannot be encoded, so it was never sent. Refusing the step is therefore
-            # safe.
+            # A request that cannot be encoded was never sent, so the step can be refused.
             return Refused(
                 ErrorCode.INVALID_INPUT,
                 f"{message}: the request cannot be encoded as JSON: {error}",
@@ -206,8 +205,7 @@ class _Participant:
         try:
             body = _encode(message, call, request=request, result=result)
         except ValueError as error:
-            # The prepare may have been sent with an earlier version of the model, so the service
-            # may still hold something.
+            # The service may hold something from a prepare with an earlier form of the model.
             problem = (
                 f"the message cannot be encoded as JSON: {error}; fix the model, or resolve the "
                 "step"

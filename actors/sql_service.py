@@ -12,8 +12,7 @@ from raytx.orchestrator.application.participant import LedgerReader, LedgerRow, 
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.storage.tables import StoreSnapshot
 
-# If one transaction has more subtransactions than this, PostgreSQL slows down reads in all
-# sessions.
+# A transaction with more subtransactions than this slows down reads in all sessions.
 SUBTRANSACTIONS_MAX: Final = 64
 
 

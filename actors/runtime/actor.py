@@ -120,8 +120,7 @@ class ServiceActor(Actor):
         self._provider = Provider(spec.name, breaker, self._monotonic_s)
         self._pending: list[Work] = []
         self._running = self._is_migrating = False
-        # Every batch sets this event, so that an idle service does not need to wake up
-        # periodically.
+        # Every batch sets this event, so that an idle service need not wake up periodically.
         self._active = asyncio.Event()
         # The batch that is running in the store's writer thread.
         self._batch: list[Work] = []

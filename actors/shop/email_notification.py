@@ -223,8 +223,7 @@ class _Sends:
     """
 
     def __init__(self) -> None:
-        # Use a separate pool, because slow sends would occupy all of the loop's default threads and
-        # block DNS lookups.
+        # In the loop's default pool, slow sends would occupy all threads and block DNS lookups.
         self._threads = ThreadPoolExecutor(CONNECTIONS_MAX, "smtp")
         self._by_id: dict[str, asyncio.Future[Refused | None]] = {}
 
@@ -237,8 +236,7 @@ class _Sends:
             send = self._by_id[message_id] = asyncio.get_running_loop().run_in_executor(
                 self._threads, server.send, address, subject, text, message_id
             )
-        # If this attempt is cancelled, the send continues, and the next attempt collects its
-        # result.
+        # If this attempt is cancelled, the send continues, and the next one gets its result.
         await asyncio.wait([send])
         if self._by_id.get(message_id) is send:
             del self._by_id[message_id]
@@ -268,8 +266,7 @@ def _message(sender: str, recipient: str, subject: str, text: str, message_id: s
     """
     is_plain = subject.isascii() and subject.isprintable() and _ENCODED_WORD not in subject
     if not is_plain or len(subject) > _PLAIN_SUBJECT_CHARS_MAX:
-        # A line that contains an encoded word is limited to 76 characters, including the header
-        # name.
+        # A line with an encoded word may have 76 characters, including the header's name.
         words = Charset("utf-8").header_encode_lines(subject, repeat(76 - len("Subject: ")))
         subject = "\r\n ".join(filter(None, words))
     headers = {

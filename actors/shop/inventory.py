@@ -164,8 +164,7 @@ class Inventory(Service):
             on_hand, reserved, sold, returned, received = state[key]
             left = on_hand - quantity
             state[key] = [left, reserved - quantity, sold + quantity, returned, received]
-        # The old value need not be read, because no return can have been claimed against an order
-        # that is not sold yet.
+        # The old value need not be read, because an unsold order can have no return.
         state[f"order/{request.order_id}"] = sold_order(request, dict(allocation))
 
     def rollback_reserve(self, state: State, request: ReserveRequest, result: Reserved) -> None:

@@ -135,8 +135,7 @@ class Payment(Service):
 
     def commit_authorize(self, state: State, request: AuthorizeRequest, result: Authorized) -> None:  # noqa: ARG002 - the amount is in the request
         _ACCOUNTS.capture(state, request.account, request.amount_minor)
-        # The old value need not be read, because no refund can have been claimed against a payment
-        # that is not captured yet.
+        # The old value need not be read, because an uncaptured payment can have no refund.
         state[f"payment/{request.order_id}"] = stored_payment(request, CAPTURED)
 
     def rollback_authorize(

@@ -92,8 +92,7 @@ class PaymentIntents:
             raise config_error(f"set {URL_VARIABLE} to the payment provider's URL")
         parts = urlsplit(self._url if is_http_url(self._url) else "")
         is_private = parts.scheme == "https" or is_local_host(parts.hostname or "")
-        # The URL must not contain a login, because the Authorization header is needed for the
-        # secret key.
+        # A login in the URL would take the Authorization header, which the secret key needs.
         if not is_private or "@" in parts.netloc:
             raise config_error(
                 f"{URL_VARIABLE} must begin with https:// and a host, without a password; http:// "
@@ -156,8 +155,7 @@ class PaymentIntents:
         except UnknownEffectError as error:
             if error.response is None or not _is_stored_failure(error.response):
                 raise
-            # Unless the provider marks the error as a replay, only a search can rule out that a
-            # payment exists.
+            # Unless the error is marked as a replay, only a search can rule out a payment.
             must_search = is_old or not error.response.is_replay
         else:
             if isinstance(created, str):
@@ -197,8 +195,7 @@ class PaymentIntents:
                 return found
             raise
         if refund.get("status") in _REFUND_PENDING:
-            # A replayed answer shows the status at the time of the first request, so fetch the
-            # current one.
+            # A replayed answer has the status of the first request, so fetch the current one.
             return await self._find_refund(key, payment) or refund
         return refund
 

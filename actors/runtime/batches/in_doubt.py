@@ -26,11 +26,9 @@ class InDoubtTracker:
         # For each step that has had no inquiry yet, the time when its first inquiry is due. The
         # times increase in insertion order.
         self._waiting: dict[Key, int] = {}
-        # For each step that has had an inquiry, the number of inquiries and the time of the next
-        # one.
+        # The number of inquiries about each step so far, and the time of the next one.
         self._asked: dict[Key, tuple[int, int]] = {}
-        # The steps whose transaction is waiting on a `NotYet`, according to their shard's latest
-        # answer.
+        # The steps whose transaction waits on a `NotYet`, according to the latest answer.
         self._explained: set[Key] = set()
 
     def __len__(self) -> int:
@@ -90,8 +88,7 @@ class InDoubtTracker:
         for key in due:
             self._waiting.pop(key, None)
             times = self._asked.get(key, (0, 0))[0] + 1
-            # Wait at least half of the maximum delay, because full jitter could make the delay
-            # almost zero.
+            # Wait at least half of the maximum, because full jitter could give almost zero.
             floor_ms = min(self._backoff.backoff_ms_max, self.after_ms << min(times - 1, 20)) // 2
             self._asked[key] = (
                 times,

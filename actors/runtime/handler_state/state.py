@@ -500,8 +500,7 @@ class OperationState(State):
         )
 
     def clear(self) -> None:
-        # The inherited `clear` is slow, because it would rescan all deleted keys every time it
-        # looks for the next key.
+        # The inherited `clear` would rescan all deleted keys to find each next key.
         for key in self:
             del self[key]
 

@@ -69,8 +69,7 @@ class CrashMarks:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         path.touch(0o600)
         with path.open("r+b", buffering=0) as file:
-            # Write every byte. On a full disk, writing into a hole of a sparse file would kill the
-            # process with SIGBUS.
+            # Write every byte: on a full disk, filling a sparse file's hole causes SIGBUS.
             file.write(header + bytes(len(MarkSlot) * _SLOT_BYTES))
             self._memory = mmap.mmap(file.fileno(), 0)
 
@@ -166,8 +165,7 @@ class Quarantine(Suspects):
         try:
             result = code(*arguments)
         except BaseException as error:
-            # Any other error makes the process exit, so keep the mark in order to count the exit as
-            # a crash.
+            # Any other error ends the process, so keep the mark to count that as a crash.
             if is_app_error(error) or (
                 slot is MarkSlot.CALLS and isinstance(error, asyncio.CancelledError)
             ):

@@ -385,11 +385,9 @@ class AsyncCalls:
         if delay.is_rejection:
             left_ms = command.left_ms and max(command.left_ms - _now_ms() + pending.since_ms[0], 1)
             wait_ms = self._rejections.note(key, delay, left_ms)
-        # An invalid request is never sent, so this failure does not show whether the provider is
-        # available.
+        # An invalid request is never sent, so it says nothing about the provider's health.
         if self._operations[command.operation].is_async and not isinstance(error, RefusedRequest):
-            # Other transactions will see this error message, so omit this transaction's data from
-            # the message.
+            # Other transactions will see this message, so omit this transaction's data.
             self._provider.failed(key[0], error, known or type(error).__name__)
         log_event(
             "ask_failed",
@@ -469,8 +467,7 @@ class CallThread:
         try:
             raise error
         finally:
-            # The error's traceback refers to this frame, so delete the variable to avoid a
-            # reference cycle.
+            # Avoid a reference cycle, since the error's traceback refers to this frame.
             del error
 
     async def blocked_at(self) -> str:
@@ -518,13 +515,11 @@ def stop_after_cleanup(loop: asyncio.AbstractEventLoop) -> None:
 
 def _serve(loop: asyncio.AbstractEventLoop) -> None:
     while True:
-        # If a task started by a call raises SystemExit, the loop stops. Restart the loop, so that
-        # the other tasks continue.
+        # A task that raises SystemExit stops the loop. Restart it for the other tasks.
         with suppress(SystemExit, KeyboardInterrupt):
             loop.run_forever()
             break
-    # Finalize async generators as `asyncio.run` does, because a library may keep connections open
-    # inside a generator.
+    # Finalize async generators as `asyncio.run` does, because they may hold connections.
     loop.run_until_complete(loop.shutdown_asyncgens())
     loop.close()
 

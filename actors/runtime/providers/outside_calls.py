@@ -53,8 +53,7 @@ class RunningCall:
     is_set_aside: bool = False
     # Whether the latest call began early; see `Rejections.is_early`.
     is_early: bool = False
-    # The waiting messages, their arrival times, and the number of them that have been reported as
-    # in progress.
+    # The waiting messages, their arrival times, and how many were reported as in progress.
     waiting: list[Work] = field(default_factory=list)
     since_ms: list[int] = field(default_factory=list)
     reported: int = 0

@@ -20,8 +20,7 @@ from raytx.orchestrator.telemetry.event_log import log_event
 # The maximum number of failing transactions to remember.
 FAILING_MAX = 65_536
 _UNREACHABLE = (ConnectionError, TimeoutError, socket.gaierror)
-# The base classes of connection errors in HTTP clients. They are matched by name, since the clients
-# may not be installed.
+# The base classes of HTTP clients' connection errors, by name since they may not be installed.
 _UNREACHABLE_NAMES: Final = frozenset(
     {
         "aiohttp.ClientConnectionError",
@@ -116,8 +115,7 @@ class Provider:
 
     def failed(self, transaction: str, error: BaseException, message: str) -> None:
         if _is_replay(error) or _is_replay(error.__cause__):
-            # The provider has only replayed a stored answer, which does not show whether it is
-            # healthy now.
+            # A replayed answer does not show whether the provider is healthy now.
             return
         if not is_unreachable(error):
             self.answered()

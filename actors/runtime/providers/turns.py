@@ -43,8 +43,7 @@ class Group(IntEnum):
     # Prepares after a short sleep. They can wait for a day, but their caller may still be there.
     RESUMED = auto()
     PERFORMS = auto()
-    # Calls that will probably achieve nothing: the step keeps being rejected, or has no effect
-    # to undo.
+    # Calls that are probably useless: the step keeps being rejected, or has nothing to undo.
     DOUBTFUL = auto()
 
 

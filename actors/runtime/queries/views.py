@@ -28,8 +28,7 @@ from raytx.orchestrator.wire.messages import Command, CommandBatch, Committing, 
 UNDO_MS: Final = 2_000
 # A service stops keeping an undo log after this time without a snapshot.
 UNDO_IDLE_S: Final = 60.0
-# The number of holds in a view is limited, because each hold needs a handler call, during which
-# transactions must wait.
+# Each hold in a view needs a handler call, during which transactions must wait.
 HOLDS_MAX: Final = 10_000
 
 
@@ -56,8 +55,7 @@ class UndoLog:
     def __init__(self, history: str, floor: int) -> None:
         self.history, self.floor, self.stamp = history, floor, floor
         self.is_valid = True
-        # Each entry has a batch's stamp, its time in Unix ms, and its undo data. Stamps never
-        # decrease.
+        # Each batch's stamp, time in Unix ms, and undo data. Stamps never decrease.
         self._batches: deque[tuple[int, int, Before]] = deque()
         self.views: WeakSet[View] = WeakSet()
 
@@ -101,8 +99,7 @@ class Stamps:
         self.highest = 0
         self._used_s = 0.0
         self._starting = asyncio.Lock()
-        # The highest stamp seen for each history while the request for the log's position is in
-        # flight.
+        # The highest stamp seen for each history while the log is asked for its position.
         self._heard: dict[str, int] | None = None
 
     def note(self, batch: CommandBatch) -> None:

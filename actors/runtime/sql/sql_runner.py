@@ -29,8 +29,7 @@ from raytx.orchestrator.storage.postgres.app_transaction import AppTransaction, 
 from raytx.orchestrator.storage.postgres.tables import RETRY_S_MAX, RETRY_S_MIN
 from raytx.orchestrator.wire.messages import Reply, Status
 
-# After a lock wait times out, steps do not wait for locks for a while. That period is
-# `lock_timeout_ms` times this factor.
+# After a lock timeout, steps do not wait for locks for this many times `lock_timeout_ms`.
 NO_WAIT_FACTOR: Final = 10
 # The shortest possible `lock_timeout`, since 0 disables the timeout.
 NO_WAIT_MS: Final = 1
@@ -65,8 +64,7 @@ class SqlBatchRunner(BatchRunner):
         self.batch_max, self._state_of = service.batch_max, self._new_savepoint
         self._tables = cast("AppTables", store.tables)
         self._usual = Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
-        # The batch's start time, and the period during which steps do not wait for locks, in Unix
-        # ms.
+        # The batch's start, and the period in which steps do not wait for locks, in Unix ms.
         self._now_ms, self._no_wait_ms = 0, range(0)
         self._savepoint: Savepoint | None = None
         # These two attributes count how often the database transaction was lost during each step of

@@ -68,8 +68,7 @@ class Retention(msgspec.Struct, frozen=True):
 class Action(Enum):
     """The effect of a message, which depends on the current row of its step."""
 
-    # Members are singletons, so hash them by identity. Enum's own hash uses the name, which is
-    # slow.
+    # Members are singletons, so hash them by identity, which is faster than by name.
     __hash__ = object.__hash__
 
     RUN_PREPARE = "run prepare: PREPARED or REFUSED"
@@ -119,8 +118,7 @@ TABLE: Final[dict[tuple[RowState | None, Kind], Action]] = {
     (RowState.ASKED, Kind.PERFORM): Action.VIOLATION,
 }
 
-# These members are cached, because they are used for every message and an enum lookup costs as much
-# as a function call.
+# Every message uses these members, and an enum lookup costs as much as a function call.
 _COMMIT, _ROLLBACK = Kind.COMMIT, Kind.ROLLBACK
 _PREPARED, _REFUSED, _ASKED = RowState.PREPARED, RowState.REFUSED, RowState.ASKED
 _COMMITTED, _ROLLED_BACK = RowState.COMMITTED, RowState.ROLLED_BACK

@@ -57,8 +57,7 @@ _NO_LINKS: Final[dict[Entry, None]] = {}
 class LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The vote of a locking step, stored as msgpack in the `data` column of table `locks`."""
 
-    # The step's PREPARED or REFUSED row. A PREPARED row is written to the ledger at the commit or
-    # the final rollback.
+    # PREPARED or REFUSED. The former reaches the ledger at the commit or the final rollback.
     row: Row
     execution: int
     # The position of this step in its entry. For a hold, the number of its settled steps.

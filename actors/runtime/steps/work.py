@@ -31,8 +31,7 @@ class Work(msgspec.Struct, frozen=True, gc=False):
     peer: str
     # The value that the external call returned.
     answer: Any = UNASKED
-    # The message to use for the external call, built from the request in the ledger row. If this is
-    # None, `command` is used.
+    # The message for the external call, built from the ledger row; None means `command`.
     call: Command | None = None
     # For a commit or rollback call, the result of the prepare, or None if it is unknown.
     result: bytes | None = None

@@ -30,10 +30,8 @@ def adapt_to_sqlalchemy(service: Any) -> None:
     """Replace each method that asks for SQLAlchemy with one that takes the step's connection."""
     cls = type(service)
     for name, method in methods_with_connection(service):
-        kind, awaits = (
-            class_of_connection(method),
-            service.raytx_kind is ServiceKind.DATABASE and is_async(cls, name),
-        )
+        kind = class_of_connection(method)
+        awaits = service.raytx_kind is ServiceKind.DATABASE and is_async(cls, name)
         allowed = ("AsyncSession", "AsyncConnection") if awaits else ("Session", "Connection")
         bases = {
             base.__name__ for base in kind.__mro__ if base.__module__.startswith("sqlalchemy.")

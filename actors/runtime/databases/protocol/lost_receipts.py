@@ -3,10 +3,8 @@
 
 def describe_lost_receipts(service: str, *, has_receipts: bool) -> str:
     """A purge always keeps the newest receipt, so a table without any was dropped or replaced."""
-    subject, accept = (
-        f"the database of service {service!r}",
-        f"`raytx settle --accept-loss {service}`",
-    )
+    subject = f"the database of service {service!r}"
+    accept = f"`raytx settle --accept-loss {service}`"
     if has_receipts:
         return (
             f"{subject} has lost commits, or is not the database that the service used before: "
