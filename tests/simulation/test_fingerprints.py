@@ -8,9 +8,11 @@ from unittest.mock import patch
 
 import pytest
 
+from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.orchestrator.core.effects import CoreCall
 from simulation.fingerprints import Fingerprint, differences, fingerprint_of
 from simulation.hunt import run_case
+from unit.actors.runtime.databases.core_rig import OLD, DatabaseCoreRig
 from unit.orchestrator.core.coordinator_bench import CoreBench
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -53,6 +55,17 @@ def test_a_change_that_the_trace_does_not_show_alters_the_digest():
     with patch.object(CoreCall, "log", lambda call, event: log(call, event._replace(attempt=7))):
         assert run_case(SEED).digest == trace
         assert fingerprint_of(SEED) != digest
+
+
+def test_the_job_of_a_database_core_alters_the_digest():
+    def digest() -> str:
+        with (fingerprint := Fingerprint()).recording():
+            DatabaseCoreRig().send(OLD)
+        return fingerprint.digest
+
+    assert (usual := digest()) == digest()
+    with patch.object(DatabaseCore, "_early_number", return_value=7):
+        assert digest() != usual
 
 
 def test_a_deadline_alters_the_digest():
