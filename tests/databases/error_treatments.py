@@ -143,6 +143,9 @@ class Recorder(ExitStack):
             lane.do(jobs.Finish(_ID))
         lane.close()
         yield "connect", failing(partial(lane.do, jobs.FindWaits()))
+        if not self._is_mysql:
+            # The lane leaves a connection without a session to the garbage collector.
+            self._failed_link.close()
         yield "check", failing(self._service.check_database)
         with closing(DatabaseAccess(self._service, _STORE, 0)) as access:
             yield "settle", failing(partial(access.finish, jobs.Vote(_ID, 1), commits=False))
@@ -162,6 +165,7 @@ class Recorder(ExitStack):
         def replacing(own):
             def replaced(link, sql, **options):
                 if unsent and within in str(sql):
+                    self._failed_link = link
                     send(link, unsent.pop())
                 return own(link, sql, **options)
 

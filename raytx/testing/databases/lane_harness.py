@@ -9,9 +9,10 @@ from typing import Any
 
 from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
 from raytx.actors.runtime.databases.protocol import jobs
-from raytx.actors.runtime.databases.protocol.core import CONSTRAINT_ATTEMPTS, DatabaseCore
+from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
 from raytx.actors.runtime.steps.work import Work
+from raytx.orchestrator.core.policy.services import CONSTRAINT_ATTEMPTS
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import ErrorCode
