@@ -15,6 +15,7 @@ from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
 from unittest.mock import patch
+from uuid import uuid4
 
 import django.db
 import psycopg
@@ -187,7 +188,8 @@ class Recorder(ExitStack):
 
 
 def _run(operation: str, position: int = 0) -> jobs.Run:
-    step = _ID, "step", Kind.PREPARE, 1, 1, operation
+    # MySQL may still have the transaction of a closed connection, so no name is used twice.
+    step = uuid4().hex, "step", Kind.PREPARE, 1, 1, operation
     return jobs.Run(Command(*step, encode_plain(0), execution=1, position=position))
 
 

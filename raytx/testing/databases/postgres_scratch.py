@@ -11,7 +11,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from raytx.actors.runtime.databases.connector import Connector, has_engine, has_url
 from raytx.actors.runtime.databases.postgres.connection import link_to
-from raytx.actors.runtime.databases.postgres.engines import usable_engine
+from raytx.actors.runtime.databases.postgres.engines import link_opener, usable_engine
 from raytx.actors.runtime.databases.postgres.requirements import check_database
 from raytx.lending.loan import Loan, SentStatement
 from raytx.orchestrator.errors import DefiniteError, config_error
@@ -39,8 +39,8 @@ class PostgresScratch:
     def check(self) -> None:
         with self.confining():
             check_database(self.settings)
-            with closing(Connector(self.settings).connect()) as connection:
-                if connection.link.rows("SELECT current_database()") != [[self.name]]:
+            with closing(link_opener(Connector(self.settings))()) as link:
+                if link.rows("SELECT current_database()") != [[self.name]]:
                     problem = (
                         "its `engine` cannot be led to a scratch database: test with a plain one"
                     )
