@@ -50,6 +50,9 @@ class OwnStock(SerializableService):
         state[str(order.item)] = state.get(str(order.item), 0) + 1
         return Refused("NO_ITEM") if order.item == MISSING_ITEM else None
 
+    def query_sold(self, state: State) -> int:
+        return sum(count for _, count in state.scan(""))
+
     def query_source(self, _state: State) -> str:
         return raytx.__file__
 

@@ -3,6 +3,7 @@
 import os
 import sys
 import time
+from collections.abc import Callable
 from functools import partial
 from itertools import islice
 from typing import Any, Final
@@ -18,8 +19,14 @@ BATCH: Final = 500
 
 
 class Shop:
-    def __init__(self, client: Client, log: psycopg.Connection[Any], callers: Callers) -> None:
-        self._client, self._log, self._callers = client, log, callers
+    def __init__(
+        self,
+        client: Client,
+        connect: Callable[[], Client],
+        log: psycopg.Connection[Any],
+        callers: Callers,
+    ) -> None:
+        self._client, self._connect, self._log, self._callers = client, connect, log, callers
 
     def place(self, number: int, item: int) -> bool:
         order = {"number": number, "item": item}
@@ -28,17 +35,21 @@ class Shop:
     def wake(self, flows: int) -> float:
         """Put flows to sleep, and return the seconds from the first event until all have ended."""
         client, numbers = self._client, list(islice(self._callers.numbers, flows))
-        batches, handles = [numbers[at : at + BATCH] for at in range(0, flows, BATCH)], []
+        batches = [numbers[at : at + BATCH] for at in range(0, flows, BATCH)]
+        sold = client.query("stock", "sold").answer()
         for batch in batches:
-            handles += [client.submit("hold", {"number": n, "item": n}, key=str(n)) for n in batch]
-            self._await("SELECT count(*) = %s FROM raytx.sleepers", len(handles))
+            # A client that stayed would keep reading the log for the sleepers' outcomes.
+            with self._connect() as caller:
+                for number in batch:
+                    caller.submit("hold", {"number": number, "item": number}, key=str(number))
+            self._await("SELECT count(*) > %s FROM raytx.sleepers", batch[-1] - numbers[0])
         began_s = time.monotonic()
         for batch in batches:
             for event in [client.signal("go", True, key=str(number)) for number in batch]:
                 event.answer(PATIENCE_S)
         self.finish()
         took_s = time.monotonic() - began_s
-        if not all(handle.outcome(PATIENCE_S).committed for handle in handles):
+        if client.query("stock", "sold").answer() != sold + flows:
             raise SystemExit("the run is invalid: a woken flow has aborted")
         return took_s
 
@@ -64,11 +75,9 @@ class Shop:
 def main(program: str, own: str, stock: str, wallets: str, *variant: str) -> None:
     os.environ.update(RAYTX_STOCK_URL=stock, RAYTX_WALLETS_URL=wallets)
     (app, mode), callers = variant, Callers(int(program))
-    with (
-        connect(own, app=f"benchmarks.network.app:{app}", in_process=mode == "process") as client,
-        psycopg.connect(own, autocommit=True) as log,
-    ):
-        shop = Shop(client, log, callers)
+    join = partial(connect, own, app=f"benchmarks.network.app:{app}", in_process=mode == "process")
+    with join() as client, psycopg.connect(own, autocommit=True) as log:
+        shop = Shop(client, join, log, callers)
         serve(
             place=partial(callers.run, shop.place),
             wake=shop.wake,
