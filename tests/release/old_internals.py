@@ -22,6 +22,11 @@ FOLDERS = {
     "raytx.testing": ("raytx/testing",),
     "raytx_web.lending": ("web/raytx_web/lending", "web/raytx_web/editions"),
 }
+# A renamed module, and a moved name that is used as a module's attribute.
+_REPLACED = {
+    "databases import actor, entries": "databases import database_actor as actor, entries",
+    "-> jobs.Database:": "-> object:",
+}
 _PACKAGE = f"(?:{'|'.join(map(re.escape, FOLDERS))})"
 _IMPORT = re.compile(
     rf"^( *)from ({_PACKAGE}[\w.]*) import (\([^)]*\)|[\w, ]+)", re.MULTILINE
@@ -89,6 +94,8 @@ def relocated(text: str, locations: Locations) -> str:
         )
 
     # The scripts that make samples use this module's name from 0.4.0.
+    for old, new in _REPLACED.items():
+        text = text.replace(old, new)
     text = _IMPORT.sub(imports, text.replace("orchestrator.deploy.leftovers", "deploy.leftovers"))
     return _TARGET.sub(lambda found: locations.of(found[1], found[3]) + found[2] + found[3], text)
 
