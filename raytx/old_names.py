@@ -124,6 +124,7 @@ MOVED = {
     "orchestrator.deploy": "deploy",
     "orchestrator.storage.postgres.app_savepoints": "lending.savepoints.app_savepoints",
     "orchestrator.storage.postgres.link": "lending.link",
+    "actors.runtime.stored_state.quantities": "actors.runtime.handler_state.quantities",
     # Ray has stored these names for a running deployment of 0.7.0, to restart its actors.
     "actors.runtime.databases.actor": "actors.runtime.database_actor",
     "actors.runtime.databases.worker_actor": "actors.runtime.worker_actor",

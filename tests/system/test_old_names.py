@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pickle
 import subprocess
 import sys
 from pathlib import Path
@@ -166,7 +167,13 @@ def test_commands_import_neither_ray_nor_a_web_server(tmp_path: Path) -> None:
     assert run(code, tmp_path) == "[]"
 
 
-def test_a_stored_value_finds_a_class_of_raytx_whose_module_has_moved(monkeypatch) -> None:
-    old = "raytx.actors.runtime.quantities"
+@pytest.mark.parametrize("module", ["quantities", "stored_state.quantities"])
+def test_a_stored_value_finds_a_class_of_raytx_whose_module_has_moved(monkeypatch, module) -> None:
+    old, hold = f"raytx.actors.runtime.{module}", raytx.Hold
     monkeypatch.delitem(sys.modules, old, raising=False)
-    assert class_named(old, "Hold") is raytx.Hold
+    assert class_named(old, "Hold") is hold
+
+
+def test_a_hold_is_stored_under_a_name_that_the_previous_release_knows() -> None:
+    assert raytx.Hold.__module__ == "raytx.actors.runtime.stored_state.quantities"
+    assert pickle.loads(pickle.dumps(raytx.Hold)) is raytx.Hold
