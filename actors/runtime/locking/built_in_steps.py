@@ -1,6 +1,6 @@
 """What a service does for a flow without the app's code: holds, resumes and undos."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 
 import msgspec
@@ -14,7 +14,7 @@ from raytx.actors.runtime.steps.locks import LockRow, LockTable
 from raytx.actors.runtime.steps.stored_form import completed, split
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import HOLD, NO_FIELDS, Command
+from raytx.orchestrator.wire.messages import HOLD, NO_FIELDS, RESUME, Command, Kind
 
 
 class StoredHolds:
@@ -25,6 +25,16 @@ class StoredHolds:
         self._changed: dict[Key, LockRow | None] = {}
         # The rows of the holds that this batch has used, as the batch will leave them.
         self._rows: dict[str, list[LockRow]] = {}
+
+    def read_ahead(self, commands: Iterable[Command]) -> None:
+        """Read the holds that a batch may resume or end in one query, instead of one for each."""
+        if not self._locks.holds.executions:
+            return
+        self._read(
+            command.transaction
+            for command in commands
+            if command.kind is not Kind.PREPARE or command.operation == RESUME
+        )
 
     def convert(self, command: Command, now_ms: int) -> bool:
         """Turn the entry of the execution that a command names as held into a hold, if it exists.
@@ -75,10 +85,17 @@ class StoredHolds:
     def _row_of(self, transaction: str) -> LockRow | None:
         if transaction not in self._locks.holds.executions:
             return None
-        if transaction not in self._rows:
-            stored = self._store.stored_lock_rows([transaction])
-            self._rows[transaction] = [lock for lock in stored if lock.row.operation == HOLD]
+        self._read([transaction])
         return completed(self._rows[transaction])[0]
+
+    def _read(self, transactions: Iterable[str]) -> None:
+        held = self._locks.holds.executions
+        if ids := sorted({txn for txn in transactions if txn in held and txn not in self._rows}):
+            stored = self._store.stored_lock_rows(ids)
+            self._rows.update((txn, []) for txn in ids)
+            for lock in stored:
+                if lock.row.operation == HOLD:
+                    self._rows[lock.row.transaction].append(lock)
 
 
 def run_undo(
