@@ -270,7 +270,7 @@ class Follower:
                 raise handle._error or _abandoned()
             message, _ = await self._ask(partial(_until_accepted, request), handle.number)
             if message is not None and message.status is OutcomeStatus.ACCEPTED:
-                handle._id = message.transaction
+                handle._id, handle._has_no_caller = message.transaction, message.has_no_caller
             elif message is not None:
                 await self._wait(self._loop.create_future(), next(delays), handle.number)
         return handle.transaction

@@ -440,7 +440,16 @@ class Handle(Pending[Outcome[ValueT]]):
     a caller awaits it, calls `done()`, or has registered a callback.
     """
 
-    __slots__ = ("_cancel", "_id", "_progress", "_value_type", "_waiting", "key", "number")
+    __slots__ = (
+        "_cancel",
+        "_has_no_caller",
+        "_id",
+        "_progress",
+        "_value_type",
+        "_waiting",
+        "key",
+        "number",
+    )
 
     def __init__(
         self,
@@ -455,6 +464,7 @@ class Handle(Pending[Outcome[ValueT]]):
         self.key, self.number = key, number
         self._cancel, self._progress, self._value_type = cancel, progress, value_type
         self._id: str | None = None
+        self._has_no_caller = False
         # The last wait that a shard has reported.
         self._waiting: Waiting | None = None
 

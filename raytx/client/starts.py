@@ -93,8 +93,8 @@ class Start:
 
     async def _check_earlier_use(self, handle: Handle[Any], transaction: str) -> None:
         """Refuse a key that a submit or a cancel has spent, since the work would never be done."""
-        is_asleep = handle.last_wait is not None
-        if is_asleep or await self._connection.starts.has_no_caller(self._place, transaction):
+        will_run = handle.last_wait is not None or handle._has_no_caller  # noqa: SLF001
+        if will_run or await self._connection.starts.has_no_caller(self._place, transaction):
             return
         self._obstacle = f"transaction {transaction}, which a submit began, is still undecided"
         if await handle.waiting() is None and not (outcome := await handle).committed:

@@ -313,7 +313,9 @@ class Recovery:
             message = f"nothing was started: {why} with {decided.code}"
             self._call.reject(subscriber.caller, ErrorCode.KEY_ABORTED, message)
         else:
-            self._call.accept(subscriber.caller, begun.transaction)
+            self._call.accept(
+                subscriber.caller, begun.transaction, has_no_caller=begun.has_no_caller
+            )
 
     def _is_external(self, saga: Saga | None) -> bool:
         """Whether the saga may have effects that a failover of the database does not undo."""
