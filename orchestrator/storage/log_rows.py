@@ -11,13 +11,14 @@ import hashlib
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Any, Protocol
 
 import msgspec
 
 from raytx.orchestrator.core.policy.loss_rules import with_act
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.tables import Sql, StoreSnapshot
+from raytx.orchestrator.storage.tables import Columns, Query, Rows, Sql, StoreSnapshot
 from raytx.orchestrator.wire.log_messages import Pause, Pauses, Pin
 from raytx.orchestrator.wire.messages import Wire
 from raytx.orchestrator.wire.records import (
@@ -53,14 +54,24 @@ ABANDONING = 3
 STAGE_KINDS = (FLOW_KINDS[Staged], ABANDONING)
 _KNOWN_MAX = 4_096
 _KEY_HASH = hashlib.blake2b(digest_size=16)
+# The queries that end in `IN` take the ids of transactions, except that `BOUND` takes digests.
+BOUND = (
+    "SELECT r.data FROM keys k JOIN records r ON r.sequence = k.begun_sequence WHERE k.digest IN"
+)
 _BEGUN_AND_DECIDED = """
 FROM transactions t JOIN records b ON b.sequence = t.begun_sequence
 LEFT JOIN records d ON d.sequence = t.decided_sequence WHERE t.txn IN"""
-_STORED = f"SELECT b.data, t.ended_ms, t.state, t.recoveries, d.data {_BEGUN_AND_DECIDED}"
+# Each `{}` selects the data of a record: `b.data` and `d.data` here, and `r.data` below.
+HEADS = f"""SELECT {{}}, {{}}, t.txn, t.ended_ms, t.state, t.recoveries,
+(SELECT wake_ms FROM sleepers s WHERE s.txn = t.txn),
+(SELECT 1 FROM parkings p WHERE p.txn = t.txn LIMIT 1),
+(SELECT 1 FROM resolutions r WHERE r.txn = t.txn LIMIT 1) {_BEGUN_AND_DECIDED}"""
+FLOW_ROWS = """SELECT i.txn, i.sequence, {}
+FROM flow_records i JOIN records r USING (sequence) WHERE i.txn IN"""
+WHOLE_HEADS, WHOLE_FLOW_ROWS = HEADS.format("b.data", "d.data"), FLOW_ROWS.format("r.data")
 _SIZES = f"SELECT t.txn, length(b.data) + COALESCE(length(d.data), 0) {_BEGUN_AND_DECIDED}"
-_FLOW_SIZES = (
-    "SELECT f.txn, length(data) FROM flow_records f JOIN records USING (sequence) WHERE f.txn IN"
-)
+_FLOW_SIZES = FLOW_ROWS.format("length(r.data)")
+PAUSES = "SELECT data FROM pauses ORDER BY saga, service"
 # The meta value with every label name that was ever stored, one per line.
 LABEL_NAMES = "label_names"
 # The meta values of the change feed: the log's branches (see `transaction_log.positions`), and the
@@ -139,15 +150,6 @@ def flow_kind(record: FlowRecord) -> int:
     return ABANDONING if is_abandoning else FLOW_KINDS[type(record)]
 
 
-def all_flow_records(sql: Sql, flows: Sequence[str]) -> dict[str, FlowRecords]:
-    records = records_of(sql, "flow_records", flows)
-    return {txn: FlowRecords().extended(records.get(txn, ())) for txn in flows}
-
-
-def no_flow_records(_sql: Sql, flows: Sequence[str]) -> dict[str, FlowRecords]:
-    return {txn: FlowRecords() for txn in flows}
-
-
 def load_begun(sql: Sql, transactions: Sequence[str]) -> list[Begun]:
     query = (
         "SELECT r.data FROM transactions t JOIN records r ON r.sequence = t.begun_sequence "
@@ -157,21 +159,30 @@ def load_begun(sql: Sql, transactions: Sequence[str]) -> list[Begun]:
 
 
 def load_stored(
-    sql: Sql,
-    transactions: Sequence[str],
-    flow_records: Callable[[Sql, Sequence[str]], dict[str, FlowRecords]] = all_flow_records,
+    sql: Sql, transactions: Sequence[str], *, brief: bool = False
 ) -> list[StoredTransaction]:
-    """Return the stored transactions with these ids, in no particular order."""
-    rows = [(_begun(begun), *rest) for begun, *rest in sql.rows_in(_STORED, transactions)]
-    flows = flow_records(sql, [begun.transaction for begun, *_ in rows if begun.may_have_stages])
-    for txn, wake_ms in sql.rows_in("SELECT txn, wake_ms FROM sleepers WHERE txn IN", list(flows)):
-        flows[txn] = msgspec.structs.replace(flows[txn], wake_ms=wake_ms)
-    unended = [begun.transaction for begun, ended_ms, *_ in rows if not ended_ms]
-    parkings = records_of(sql, "parkings", unended)
-    resolved = records_of(sql, "resolutions", transactions)
+    """Return the stored transactions with these ids, in any order; see `LogLookups` for `brief`."""
+    heads, rows = sql.together(
+        Query(WHOLE_HEADS, transactions, is_in=True),
+        Query(WHOLE_FLOW_ROWS, () if brief else transactions, is_in=True),
+    )
+    records: dict[str, list[Any]] = {}
+    for txn, _, data in sorted(rows):
+        records.setdefault(txn, []).append(decode_record(data).record)
+    flows = {txn: FlowRecords().extended(own) for txn, own in records.items()}
+    return complete_heads(sql, heads, flows)
+
+
+def complete_heads(
+    sql: Sql, heads: Rows, flows: Mapping[str, FlowRecords]
+) -> list[StoredTransaction]:
+    """Build transactions from rows of `HEADS`, and read the records that only a few have."""
+    troubled = [txn for _, _, txn, ended_ms, *_, has_any, _ in heads if has_any and not ended_ms]
+    parkings = records_of(sql, "parkings", troubled)
+    resolved = records_of(sql, "resolutions", [txn for _, _, txn, *_, has_any in heads if has_any])
     found = []
-    for begun, ended_ms, state, recoveries, decided in rows:
-        history = parkings.get(begun.transaction, [])
+    for data, decided, txn, ended_ms, state, recoveries, wake_ms, *_ in heads:
+        begun, history = _begun(data), parkings.get(txn, [])
         stored = StoredTransaction(
             begun,
             TransactionState(state),
@@ -179,7 +190,7 @@ def load_stored(
             ended_ms,
             list(_parked_in(history).values()),
             recoveries,
-            resolved.get(begun.transaction, []),
+            resolved.get(txn, []),
             waits_in(history),
             # Look at the whole history, not only the current mark. A retry unparks the transaction,
             # and in a copy of the data the Parked record is then the only evidence of a lossy
@@ -192,8 +203,10 @@ def load_stored(
         for record in history:
             if isinstance(record, Act):
                 stored = with_act(stored, record)
-        records = flows.get(begun.transaction)
-        found.append(stored if records is None else stored.with_records(records))
+        if begun.may_have_stages:
+            records = flows.get(txn) or FlowRecords()
+            stored = stored.with_records(msgspec.structs.replace(records, wake_ms=wake_ms))
+        found.append(stored)
     return found
 
 
@@ -215,16 +228,19 @@ def records_of(sql: Sql, index: str, transactions: Sequence[str]) -> dict[str, l
     return found
 
 
-def stored_sizes(
-    sql: Sql, transactions: Sequence[str], known: Mapping[str, int] | None = None
-) -> Counter[str]:
-    """Estimate each transaction's size in bytes.
+def stored_sizes(sql: Sql, transactions: Sequence[str], *, brief: bool = False) -> Counter[str]:
+    """Estimate each transaction's size in bytes."""
+    return add_sizes(*sql.together(*size_queries(transactions, () if brief else transactions)))
 
-    `known` has the size of the records of flows for which that size is already known.
-    """
-    sizes = Counter(known)
-    others = [txn for txn in transactions if txn not in sizes]
-    for txn, size in sql.rows_in(_SIZES, transactions) + sql.rows_in(_FLOW_SIZES, others):
+
+def size_queries(transactions: Sequence[str], flows: Sequence[str]) -> list[Query]:
+    """Ask for the sizes of Begun and Decided records, and of the other records of `flows`."""
+    return [Query(_SIZES, transactions, is_in=True), Query(_FLOW_SIZES, flows, is_in=True)]
+
+
+def add_sizes(*results: Iterable[Columns]) -> Counter[str]:
+    sizes: Counter[str] = Counter()
+    for txn, *_, size in chain(*results):
         sizes[txn] += size
     return sizes
 
@@ -314,11 +330,10 @@ def waits_in(history: list[Parked | Resolved | Act]) -> list[Parked]:
 
 
 def bound_to(sql: Sql, keys: Iterable[str]) -> dict[str, str]:
-    rows = sql.rows_in(
-        "SELECT r.data FROM keys k JOIN records r ON r.sequence = k.begun_sequence "
-        "WHERE k.digest IN",
-        [digest_of_key(key) for key in keys],
-    )
+    return bindings_in(sql.rows_in(BOUND, [digest_of_key(key) for key in keys]))
+
+
+def bindings_in(rows: Rows) -> dict[str, str]:
     return {begun.key: begun.transaction for begun in (_begun(data) for (data,) in rows)}
 
 
@@ -352,9 +367,8 @@ def decode_pins(stored: bytes | None) -> list[Pin]:
     return msgspec.msgpack.decode(stored, type=list[Pin]) if stored else []
 
 
-def load_pauses(sql: Sql, version: int) -> Pauses:
-    """Load the current pauses; `version` is the meta value "pauses_version"."""
-    rows = sql.rows("SELECT data FROM pauses ORDER BY saga, service")
+def pauses_in(rows: Rows, version: int) -> Pauses:
+    """Decode the rows of `PAUSES`; `version` is the meta value "pauses_version"."""
     return Pauses(version, [_PAUSE.decode(data) for (data,) in rows])
 
 
@@ -397,11 +411,10 @@ class SqlLookups:
         return undecided_sleepers(self._sql, transactions)
 
     def sizes(self, transactions: Sequence[str], *, brief: bool) -> Counter[str]:
-        left_out = dict.fromkeys(transactions, 0) if brief else None
-        return stored_sizes(self._sql, transactions, left_out)
+        return stored_sizes(self._sql, transactions, brief=brief)
 
     def stored(self, transactions: Sequence[str], *, brief: bool) -> list[StoredTransaction]:
-        return load_stored(self._sql, transactions, no_flow_records if brief else all_flow_records)
+        return load_stored(self._sql, transactions, brief=brief)
 
     def close(self) -> None:
         self._sql.close()

@@ -4,11 +4,14 @@ A flow's records are append-only, so each read fetches only the records after th
 one. An erasure is the exception, and replaces the whole cache.
 """
 
+from collections import Counter
 from collections.abc import Sequence
+from itertools import chain, groupby
+from operator import itemgetter
 from typing import Any, NamedTuple
 
-from raytx.orchestrator.storage.log_rows import decode_record, indexed_rows
-from raytx.orchestrator.storage.tables import Sql
+from raytx.orchestrator.storage.log_rows import add_sizes, decode_record
+from raytx.orchestrator.storage.tables import Query, Rows
 from raytx.orchestrator.wire.records import FlowRecords
 
 # Smaller flows are not cached, because they are cheap to read and may be very numerous.
@@ -18,7 +21,7 @@ BYTES_MAX = 64 * 1024 * 1024
 # The memory that a decoded record takes beyond its encoded size.
 _RECORD_BYTES = 300
 _LATER = (
-    "SELECT i.sequence, r.data FROM flow_records i JOIN records r USING (sequence) "
+    "SELECT i.txn, i.sequence, r.data FROM flow_records i JOIN records r USING (sequence) "
     "WHERE i.txn = ? AND i.sequence > ? AND r.sequence > ? ORDER BY i.sequence"
 )
 
@@ -36,12 +39,10 @@ class _Flow(NamedTuple):
     def memory(self) -> int:
         return self.size + self.length * _RECORD_BYTES
 
-    def extended(self, rows: Sequence[tuple[int, int, Any]]) -> "_Flow":
-        """Add rows of (sequence, size, record)."""
-        if not rows:
-            return self
-        records = self.records.extended(record for *_, record in rows)
-        return _Flow(records, rows[-1][0], self.size + sum(size for _, size, _ in rows))
+    def extended(self, rows: Rows) -> "_Flow":
+        added: list[Any] = [decode_record(data).record for *_, data in rows]
+        size = self.size + sum(len(data) for *_, data in rows)
+        return _Flow(self.records.extended(added), rows[-1][1], size)
 
 
 class LongFlows:
@@ -51,25 +52,27 @@ class LongFlows:
         self._flows: dict[str, _Flow] = {}
         self._memory = 0
 
-    def load(self, sql: Sql, transactions: Sequence[str]) -> dict[str, FlowRecords]:
-        """The stages, wakes and events of these flows."""
-        found = {txn: self._updated(sql, txn) for txn in transactions if txn in self._flows}
-        rows: dict[str, list[Any]] = {txn: [] for txn in transactions if txn not in found}
-        for row in _decoded(indexed_rows(sql, "flow_records", list(rows))):
-            rows[row[-1].transaction].append(row)
-        found |= {txn: _Flow(FlowRecords(), 0, 0).extended(own) for txn, own in rows.items()}
+    def split(self, transactions: Sequence[str]) -> tuple[list[str], list[Query]]:
+        """Return the transactions that are not cached, and queries for the others' new records."""
+        flows = self._flows
+        cached = [(txn, flows[txn].last_sequence) for txn in transactions if txn in flows]
+        later = [Query(_LATER, (txn, last, last)) for txn, last in dict.fromkeys(cached)]
+        return [txn for txn in transactions if txn not in flows], later
+
+    def load(self, transactions: Sequence[str], results: Sequence[Rows]) -> dict[str, FlowRecords]:
+        """Return the records of flows, given the (txn, sequence, data) that the cache lacks."""
+        found = {txn: self._flows[txn] for txn in transactions if txn in self._flows}
+        for txn, rows in groupby(sorted(chain(*results)), itemgetter(0)):
+            found[txn] = (found.get(txn) or _Flow(FlowRecords(), 0, 0)).extended(list(rows))
         for txn, flow in found.items():
             if flow.length >= RECORDS_MIN or flow.size >= BYTES_MIN:
                 self._keep(txn, flow)
         return {txn: flow.records for txn, flow in found.items()}
 
-    def sizes(self, sql: Sql, transactions: Sequence[str]) -> dict[str, int]:
-        """Return the encoded size of the records of each given flow that is cached."""
-        return {txn: self._updated(sql, txn).size for txn in transactions if txn in self._flows}
-
-    def _updated(self, sql: Sql, txn: str) -> _Flow:
-        known = self._flows[txn]
-        return known.extended(_decoded(sql.rows(_LATER, (txn, *[known.last_sequence] * 2))))
+    def sizes(self, transactions: Sequence[str], results: Sequence[Rows]) -> Counter[str]:
+        """Return the encoded size of what `load` would return."""
+        cached = {txn: self._flows[txn].size for txn in transactions if txn in self._flows}
+        return add_sizes(cached.items(), ((txn, len(data)) for txn, _, data in chain(*results)))
 
     def _keep(self, txn: str, flow: _Flow) -> None:
         before = self._flows.pop(txn, None)
@@ -77,7 +80,3 @@ class LongFlows:
         self._memory += flow.memory - (before.memory if before else 0)
         while self._memory > BYTES_MAX:
             self._memory -= self._flows.pop(next(iter(self._flows))).memory
-
-
-def _decoded(rows: Sequence[Any]) -> list[tuple[int, int, Any]]:
-    return [(sequence, len(data), decode_record(data).record) for sequence, data in rows]

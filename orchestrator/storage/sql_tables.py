@@ -3,7 +3,8 @@
 # ruff: noqa: S608 - queries are made of constants; `tables.py` explains the methods
 
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import chain
 from math import inf
 from typing import Final
 
@@ -11,18 +12,22 @@ import msgspec
 
 from raytx.orchestrator.storage.log_rows import (
     FLOW_KINDS,
+    PAUSES,
     STAGE_KINDS,
+    WHOLE_FLOW_ROWS,
+    WHOLE_HEADS,
+    add_sizes,
     as_decided,
     bound_to,
+    complete_heads,
     count_queues,
     is_whole,
     load_begun,
     load_parked,
-    load_pauses,
-    load_stored,
+    pauses_in,
     records_of,
+    size_queries,
     stored_act,
-    stored_sizes,
 )
 from raytx.orchestrator.storage.long_flows import LongFlows
 from raytx.orchestrator.storage.tables import (
@@ -37,6 +42,8 @@ from raytx.orchestrator.storage.tables import (
     LogTables,
     OpenTransaction,
     Owner,
+    Query,
+    Rows,
     ServiceTables,
     ShardProgress,
     Sql,
@@ -54,6 +61,9 @@ from raytx.orchestrator.wire.records import (
 
 # This many of the newest records are checked when the log is opened.
 TAIL_RECORDS = 10_000
+_PAGE = "FROM records WHERE sequence >= ? AND sequence < ? ORDER BY sequence DESC LIMIT"
+_SMALL_RECORDS = f"SELECT sequence, crc, CASE WHEN length(data) < 20000 THEN data END {_PAGE} 5000"
+_ANY_RECORDS = f"SELECT sequence, data {_PAGE} 250"
 # Deletes a limited number of operator actions before a given time. The newest action is kept, so
 # that the numbering continues.
 FORGET_ACTS: Final = (
@@ -71,11 +81,13 @@ _HELD = (
 )
 
 # This query skips from saga to saga in the index instead of reading every sleeper.
-_DUE_SAGAS = """WITH RECURSIVE sagas (name) AS (
+_FIRST_WAKES = """WITH RECURSIVE sagas (name) AS (
     SELECT min(saga) FROM sleepers
     UNION ALL
     SELECT (SELECT min(saga) FROM sleepers WHERE saga > name) FROM sagas WHERE name IS NOT NULL
-) SELECT name FROM sagas WHERE (SELECT min(wake_ms) FROM sleepers WHERE saga = name) <= ?"""
+)
+SELECT name, (SELECT min(wake_ms) FROM sleepers WHERE saga = name) FROM sagas WHERE name IS NOT NULL
+"""
 
 
 def scan_state(
@@ -124,16 +136,16 @@ class SqlServiceTables(ServiceTables):
     def open_keys(
         self, after: tuple[str, str] = ("", ""), limit: int = ALL_ROWS
     ) -> list[tuple[str, str]]:
-        found: list[Columns] = []
-        for state in OPEN_STATES:
-            # Ordering by the plain column could make the query scan the whole ledger by its primary
-            # key.
-            found += self.sql.rows(
+        # Ordering by the plain column could cause a scan of the whole ledger by its primary key.
+        queries = (
+            Query(
                 f"SELECT txn, step FROM {self.sql.prefix}ledger WHERE state = {state} "
                 "AND txn >= ? AND (txn > ? OR step > ?) ORDER BY txn, step || '' LIMIT ?",
                 (after[0], *after, limit),
             )
-        return sorted(found)[:limit]
+            for state in OPEN_STATES
+        )
+        return sorted(chain(*self.sql.together(*queries)))[:limit]
 
     def lock_rows(self, transactions: Sequence[str] | None = None) -> list[Columns]:
         return load_lock_rows(self.sql, transactions)
@@ -154,19 +166,26 @@ class SqlLogTables(LogTables):
     def recover(self) -> LogMemory:
         sql, self._long_flows = self.sql, LongFlows()
         try:
-            # Use two queries, because with a join PostgreSQL may scan all transactions to find the
-            # few unsettled ones.
-            unsettled = sorted({txn for (txn,) in sql.rows(UNSETTLED)})
+            unended, awaited, owners, shards, stores, pauses, ((last_act,),) = sql.together(
+                Query(f"{_HELD} {self._OPEN_HINT} WHERE t.ended_sequence = 0"),
+                Query(UNSETTLED),
+                *(Query(f"SELECT * FROM {table}") for table in ("partitions", "shards", "stores")),
+                Query(PAUSES),
+                Query("SELECT COALESCE(MAX(number), 0) FROM acts"),
+            )
+            # Use a second query, because with a join PostgreSQL may scan all transactions to find
+            # the few unsettled ones.
+            unsettled = sorted({txn for (txn,) in awaited})
             return LogMemory(
-                self._held(sql.rows(f"{_HELD} {self._OPEN_HINT} WHERE t.ended_sequence = 0")),
-                self._held(
+                open=self._held(unended),
+                unsettled=self._held(
                     sql.rows_in(f"{_HELD} WHERE t.ended_sequence > 0 AND t.txn IN", unsettled)
                 ),
-                {row[0]: Owner(*row[1:]) for row in sql.rows("SELECT * FROM partitions")},
-                {row[0]: ShardProgress(*row[1:]) for row in sql.rows("SELECT * FROM shards")},
-                {row[0]: row[1:] for row in sql.rows("SELECT * FROM stores")},
-                load_pauses(sql, self.meta("pauses_version", 0)),
-                sql.value("SELECT COALESCE(MAX(number), 0) FROM acts"),
+                owners={row[0]: Owner(*row[1:]) for row in owners},
+                shards={row[0]: ShardProgress(*row[1:]) for row in shards},
+                stores={row[0]: row[1:] for row in stores},
+                pauses=pauses_in(pauses, self.meta("pauses_version", 0)),
+                last_act=last_act,
             )
         except (TypeError, ValueError, msgspec.MsgspecError) as error:
             raise self.damaged(f"it is damaged: {type(error).__name__}: {error}") from error
@@ -178,14 +197,21 @@ class SqlLogTables(LogTables):
         return bound_to(self.sql, keys)
 
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
-        return load_stored(self.sql, transactions, self._long_flows.load)
+        others, later = self._long_flows.split(transactions)
+        heads, *rows = self.sql.together(
+            Query(WHOLE_HEADS, transactions, is_in=True),
+            Query(WHOLE_FLOW_ROWS, others, is_in=True),
+            *later,
+        )
+        return complete_heads(self.sql, heads, self._long_flows.load(transactions, rows))
 
     def begun_records(self, transactions: Sequence[str]) -> list[Begun]:
         return load_begun(self.sql, transactions)
 
     def sizes(self, transactions: Sequence[str]) -> Counter[str]:
-        known = self._long_flows.sizes(self.sql, transactions)
-        return stored_sizes(self.sql, transactions, known)
+        others, later = self._long_flows.split(transactions)
+        heads, flows, *rows = self.sql.together(*size_queries(transactions, others), *later)
+        return add_sizes(heads, flows) + self._long_flows.sizes(transactions, rows)
 
     def cancelled(self, partitions: Collection[int], limit: int) -> list[Columns]:
         return self.sql.rows(
@@ -194,8 +220,13 @@ class SqlLogTables(LogTables):
             (limit,),
         )
 
-    def due_sagas(self, now_ms: int) -> list[str]:
-        return [saga for (saga,) in self.sql.rows(_DUE_SAGAS, (now_ms,))]
+    def due_by_saga(
+        self, partitions: Collection[int], now_ms: int, limits: Mapping[str, int]
+    ) -> tuple[dict[str, int], dict[str, Rows]]:
+        text = _due_in(partitions)
+        queries = (Query(text, (saga, *BEFORE_SLEEPERS, now_ms, limits[saga])) for saga in limits)
+        wakes, *due = self.sql.together(Query(_FIRST_WAKES), *queries)
+        return dict(wakes), dict(zip(limits, due, strict=True))
 
     def due(
         self,
@@ -205,11 +236,7 @@ class SqlLogTables(LogTables):
         limit: int,
         after: tuple[int, str] = BEFORE_SLEEPERS,
     ) -> list[Columns]:
-        return self.sql.rows(
-            "SELECT wake_ms, txn, stage FROM sleepers WHERE saga = ? AND (wake_ms, txn) > (?, ?) "
-            f"AND wake_ms <= ? AND {_in_partitions(partitions)} ORDER BY wake_ms, txn LIMIT ?",
-            (saga, *after, now_ms, limit),
-        )
+        return self.sql.rows(_due_in(partitions), (saga, *after, now_ms, limit))
 
     def first_wake_ms(self) -> float:
         found = self.sql.value("SELECT min(wake_ms) FROM sleepers")
@@ -237,22 +264,25 @@ class SqlLogTables(LogTables):
             if type(self.meta(name)) is not int:
                 raise self.damaged(f"it is damaged: its meta value {name!r} is {self.meta(name)!r}")
         base, last = self.meta("base_sequence"), self.meta("last_record")
-        expected = last
-        while last - expected < min(TAIL_RECORDS, last - base + 1):
-            # Read in pages, since a record can be a megabyte. The first page has no upper bound, so
-            # that it also finds unexpected later records.
-            below = expected + 1 if expected < last else 1 << 62
-            page = self.sql.rows(
-                "SELECT sequence, crc, data FROM records WHERE sequence >= ? AND sequence < ? "
-                "ORDER BY sequence DESC LIMIT ?",
-                (base, below, min(250, TAIL_RECORDS)),
-            )
-            for sequence, crc, data in page or [(None, 0, b"")]:
-                if sequence != expected:
-                    raise self.damaged(f"record {expected} is missing")
-                if not is_whole(expected, crc, data):
-                    raise self.damaged(f"record {expected} is damaged")
-                expected -= 1
+        first = max(base, last - TAIL_RECORDS + 1)
+        with_gap = chain(self._newest_records(first), [(None, 0, b"")])
+        for expected, (sequence, crc, data) in zip(
+            range(last, first - 1, -1), with_gap, strict=False
+        ):
+            if sequence != expected:
+                raise self.damaged(f"record {expected} is missing")
+            if not is_whole(expected, crc, data):
+                raise self.damaged(f"record {expected} is damaged")
+
+    def _newest_records(self, first: int) -> Iterator[Columns]:
+        """Yield (sequence, crc, data) back to `first`. A record can be a megabyte."""
+        below = ALL_ROWS
+        while page := self.sql.rows(_SMALL_RECORDS, (first, below)):
+            whole: dict[int, bytes] = {}
+            for below, crc, data in page:
+                if data is None and below not in whole:
+                    whole = dict(self.sql.rows(_ANY_RECORDS, (first, below + 1)))
+                yield below, crc, whole.get(below, data)
 
     def _held(self, rows: list[Columns]) -> dict[str, OpenTransaction]:
         found = {}
@@ -274,6 +304,13 @@ class SqlLogTables(LogTables):
         for txn, records in records_of(self.sql, "flow_records", sorted(parents)).items():
             found[txn].sent = {record.step for record in records if isinstance(record, Sent)}
         return found
+
+
+def _due_in(partitions: Collection[int]) -> str:
+    return (
+        "SELECT wake_ms, txn, stage FROM sleepers WHERE saga = ? AND (wake_ms, txn) > (?, ?) "
+        f"AND wake_ms <= ? AND {_in_partitions(partitions)} ORDER BY wake_ms, txn LIMIT ?"
+    )
 
 
 def _in_partitions(partitions: Collection[int]) -> str:

@@ -471,6 +471,14 @@ class LogMemory(NamedTuple):
     last_act: int
 
 
+class Found(NamedTuple):
+    """The results of `bound_to`, and those of `stored` and `sizes` unless `stored` is None."""
+
+    bound: dict[str, str]
+    stored: list[StoredTransaction] | None
+    sizes: Counter[str]
+
+
 class LogTables(Tables):
     """The records of the transaction log, and the indexes over them."""
 
@@ -501,6 +509,10 @@ class LogTables(Tables):
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
         """Return the stored transactions with these ids, in any order."""
 
+    def look_up(self, keys: Sequence[str], transactions: Sequence[str]) -> Found:  # noqa: ARG002
+        """Look up keys. A remote engine also reads the transactions, if all of them are small."""
+        return Found(self.bound_to(keys), None, Counter())
+
     @abstractmethod
     def begun_records(self, transactions: Sequence[str]) -> list[Begun]:
         """Like `stored`, but read only the Begun records."""
@@ -514,8 +526,10 @@ class LogTables(Tables):
         """Return (txn, stage) for the first cancelled sleepers, in the order of their ids."""
 
     @abstractmethod
-    def due_sagas(self, now_ms: int) -> list[str]:
-        """Return the sagas that have a due sleeper, without reading every sleeper."""
+    def due_by_saga(
+        self, partitions: Collection[int], now_ms: int, limits: Mapping[str, int]
+    ) -> tuple[dict[str, int], dict[str, Rows]]:
+        """Return every saga's lowest `wake_ms`, and the result of `due` for those in `limits`."""
 
     @abstractmethod
     def due(
@@ -561,6 +575,14 @@ class LogTables(Tables):
         """
 
 
+class Query(NamedTuple):
+    """The arguments of `Sql.rows`, or with `is_in` those of `Sql.rows_in`."""
+
+    text: str
+    values: Sequence[Any] = ()
+    is_in: bool = False
+
+
 class Sql(ABC):
     """Reads the tables of a store with the SQL that SQLite and PostgreSQL have in common.
 
@@ -577,6 +599,12 @@ class Sql(ABC):
     @abstractmethod
     def rows_in(self, query: str, values: Sequence[str] | Sequence[bytes]) -> list[Columns]:
         """All rows of a query that ends in `IN`, for any number of values."""
+
+    def together(self, *queries: Query) -> list[Rows]:
+        """Run queries in order, and return the rows of each. A server gets them in one message."""
+        return [
+            (self.rows_in if is_in else self.rows)(text, values) for text, values, is_in in queries
+        ]
 
     def value(self, query: str, values: Sequence[Any] = ()) -> Any:
         """Return the first column of the first row, or None if there are no rows."""

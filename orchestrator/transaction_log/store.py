@@ -38,6 +38,7 @@ from raytx.orchestrator.storage.restores import (
 from raytx.orchestrator.storage.system import boot_ms
 from raytx.orchestrator.storage.tables import (
     LAST_VERSION,
+    Found,
     LogChanges,
     LogMemory,
     LogTables,
@@ -84,6 +85,7 @@ from raytx.orchestrator.wire.log_messages import (
 )
 from raytx.orchestrator.wire.messages import SCHEMA_VERSION, ActKind, Committing, Parent, Position
 from raytx.orchestrator.wire.records import (
+    WAKE_CANCELLED,
     Act,
     Begun,
     CancelledKey,
@@ -275,11 +277,15 @@ class LogStore:
         Cancelled sleepers come first; `WakeOrder` chooses the others.
         """
         tables, partitions, now_ms = self.tables, request.partitions, request.now_ms
-        self._first_wake_ms = tables.first_wake_ms()
-        due = [DueSleeper(*row) for row in tables.cancelled(partitions, CANCELLED_DUE_MAX)]
+        self._first_wake_ms, oldest = self._wake_order.oldest(request)
+        due = []
+        if self._first_wake_ms <= WAKE_CANCELLED:
+            due = [DueSleeper(*row) for row in tables.cancelled(partitions, CANCELLED_DUE_MAX)]
         # On a full disk, only cancelled sleepers wake, because waking them releases their holds.
         if tables.has_room(now_ms):
-            due += self._wake_order.due(request)
+            due += self._wake_order.due(request, oldest)
+        if len(due) <= 1:
+            return due
         # Limit the total size, so that the wakes fit into one append and do not delay other records
         # for long.
         sizes = tables.sizes([sleeper.transaction for sleeper in due])
@@ -312,7 +318,9 @@ class LogStore:
                 f"the database of service {name!r} is an older copy: it ends at commit "
                 f"{sequence}, but had reached {row[1]}"
             )
-        self._on_reserved_space(lambda: self._save_store(name, uuid, sequence))
+        # Remote stores count no commits, so not even a successor of this log can know more.
+        if row is None or not self.tables.is_remote or sequence:
+            self._on_reserved_space(lambda: self._save_store(name, uuid, sequence))
         return ""
 
     def redo(self, request: RedoRequest) -> RedoReply:
@@ -710,7 +718,7 @@ class LogStore:
         records = [item.record for request in requests for item in request.records]
         keys, begun, named = [], set(), set[str]()
         acted_on = {one.redrive_of for one in records if type(one) is Begun and one.origin} - {""}
-        acted_on.update(one.transaction for one in records if self._is_late_event(one))
+        late = {one.transaction for one in records if self._may_be_late_event(one)}
         for record in records:
             if isinstance(record, (Begun, CancelledKey)):
                 keys.append(record.key)
@@ -727,18 +735,27 @@ class LogStore:
                 acted_on.add(record.transaction)
             elif not isinstance(record, Staged) or record.wait is not None:
                 named.add(record.transaction)
-        bound = self.tables.bound_to(keys) if keys else {}
         # A transaction that begins in this batch is stored only if its key is bound to it.
+        bound, stored, sizes = self._find(keys, named - begun)
         wanted = sorted((named - begun).union(bound.values()))
         if len(wanted) > 1:
-            sizes = self.tables.sizes(wanted)
+            sizes = self.tables.sizes(wanted) if stored is None else sizes
             if (fitting := [_fitting(request, bound, sizes) for request in requests]) != requests:
                 return self._look_up(fitting)
-        stored = self.tables.stored(wanted) if wanted else []
+        stored = self.tables.stored(wanted) if stored is None and wanted else stored or []
+        acted_on |= late - {txn.begun.transaction for txn in stored if txn.decided is None}
         acts = self.tables.acts_of(sorted(acted_on)) if acted_on else []
         return requests, Known(bound, {txn.begun.transaction: txn for txn in stored}, acts)
 
-    def _is_late_event(self, record: object) -> bool:
+    def _find(self, keys: list[str], named: set[str]) -> Found:
+        """Like `LogTables.look_up`, but include the transactions to which the keys are bound."""
+        bound, stored, sizes = found = self.tables.look_up(keys, sorted(named))
+        if stored is None or not (others := {*bound.values()} - named):
+            return found
+        _, more, more_sizes = self.tables.look_up([], sorted(others))
+        return Found(bound, None if more is None else stored + more, sizes + more_sizes)
+
+    def _may_be_late_event(self, record: object) -> bool:
         if type(record) is not Signalled:
             return False
         return (flow := self._open.get(record.transaction)) is None or flow.decided is not None

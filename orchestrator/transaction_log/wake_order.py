@@ -10,11 +10,12 @@ The index of sleepers is sorted by time alone, so the urgent ones may lie behind
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from math import inf
 from typing import Final, NamedTuple
 
 from raytx.orchestrator.storage.log_rows import split_queue
-from raytx.orchestrator.storage.tables import LogChanges, LogTables
+from raytx.orchestrator.storage.tables import LogChanges, LogTables, Rows
 from raytx.orchestrator.wire.log_messages import DueRequest, DueSleeper
 from raytx.orchestrator.wire.records import WAKE_SIGNALLED, Begun
 
@@ -40,23 +41,37 @@ class WakeOrder:
         self._tables = tables
         # The searches of each backlog, by saga and partitions, the most urgent first.
         self._searches: dict[tuple[str, frozenset[int]], list[_Search]] = {}
+        # These queues will probably be due again, and reading them at once saves a round trip.
+        self._last_due: list[str] = []
 
-    def due(self, request: DueRequest) -> list[DueSleeper]:
-        ranked: list[tuple[tuple[int, int], _Row, str]] = []
-        queues = self._tables.due_sagas(request.now_ms)
+    def oldest(self, request: DueRequest) -> tuple[float, dict[str, Rows]]:
+        """Return the lowest `wake_ms` of all sleepers, and the oldest due sleepers by queue."""
+
+        def read(queues: Iterable[str]) -> tuple[dict[str, int], dict[str, Rows]]:
+            limits = {queue: limit for queue in queues if (limit := _limit(request, queue)) > 0}
+            return self._tables.due_by_saga(request.partitions, request.now_ms, limits)
+
+        wakes, found = read(self._last_due)
+        queues = sorted(queue for queue, wake_ms in wakes.items() if wake_ms <= request.now_ms)
+        self._last_due = queues or self._last_due
         self._searches = {key: kept for key, kept in self._searches.items() if key[0] in queues}
-        for queue in queues:
+        wanted = [queue for queue in queues if _limit(request, queue) > 0]
+        if others := [queue for queue in wanted if queue not in found]:
+            found |= read(others)[1]
+        return min(wakes.values(), default=inf), {queue: found[queue] for queue in wanted}
+
+    def due(self, request: DueRequest, found: Mapping[str, Rows]) -> list[DueSleeper]:
+        """Choose the sleepers to wake, given the result of `oldest`."""
+        ranked: list[tuple[tuple[int, int], _Row, str]] = []
+        for queue, rows in found.items():
             saga, outlet = split_queue(queue)
-            if (limit := request.limits.get(outlet or saga, request.limit)) <= 0:
-                continue
-            found = self._tables.due(request.partitions, queue, request.now_ms, limit)
-            oldest = [_Row(*row) for row in found]
+            oldest = [_Row(*row) for row in rows]
             if outlet:
                 # The sagas of an outlet take turns, and a varying one has the first.
                 lot = zlib.crc32(f"{request.now_ms}{queue}{oldest[:1]}".encode())
                 ranked += [((turn, lot), row, outlet) for turn, row in enumerate(oldest)]
             else:
-                ranks = self._ranks(request, saga, oldest, limit)
+                ranks = self._ranks(request, saga, oldest, _limit(request, queue))
                 ranked += [((rank, 0), row, saga) for row, rank in ranks.items()]
         return [DueSleeper(row.transaction, row.stage, name) for _, row, name in sorted(ranked)]
 
@@ -147,6 +162,11 @@ class _Search:
             if self._test(begun, (row := rows[begun.transaction]).stage):
                 self._found[row.transaction] = row
         return sum(len(begun.input) for begun in records)
+
+
+def _limit(request: DueRequest, queue: str) -> int:
+    saga, outlet = split_queue(queue)
+    return request.limits.get(outlet or saga, request.limit)
 
 
 def _is_submitted(begun: Begun, _stage: int) -> bool:

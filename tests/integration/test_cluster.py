@@ -10,7 +10,7 @@ from raytx import connect
 from raytx.deploy.start_stop import bring_down
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import is_outdated
-from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 
 pytestmark = pytest.mark.slow
 

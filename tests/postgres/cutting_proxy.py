@@ -1,4 +1,4 @@
-"""A proxy for a server's Unix socket that breaks a connection after a given number of bytes."""
+"""A proxy for a server's Unix socket that counts traffic, and can break a connection."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from raytx.testing.postgres_server import PORT
 
 TO_SERVER, TO_CLIENT = 0, 1
 SOCKET = f".s.PGSQL.{PORT}"
+# The server ends each round trip with this message, ReadyForQuery.
+READY = b"Z\0\0\0\5"
 
 
 class Proxy(socketserver.ThreadingUnixStreamServer):
@@ -22,6 +24,12 @@ class Proxy(socketserver.ThreadingUnixStreamServer):
         super().__init__(f"{directory}/{SOCKET}", None)
         self.directory, self.target = directory, target
         self.passed, self.cuts, self.plan = [0, 0], 0, None
+        self._trips = 0
+
+    def round_trips(self, work):
+        before = self._trips
+        work()
+        return self._trips - before
 
     def cut_after(self, direction, count):
         """Let a given number of bytes pass in one direction, then break that connection."""
@@ -46,6 +54,7 @@ class Proxy(socketserver.ThreadingUnixStreamServer):
                     data, self.plan = data[: at - self.passed[direction]], None
                     self.cuts += 1
                 self.passed[direction] += len(data)
+                self._trips += direction == TO_CLIENT and data[-6:-1] == READY
                 ends[1 - direction].sendall(data)
                 if is_cut or not data:
                     return

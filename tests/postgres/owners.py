@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing
 
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.days import DAY_MS
-from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 from raytx.orchestrator.storage.tables import ServiceChanges
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id

@@ -12,7 +12,7 @@ from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.shop import app
 from raytx.admin.audit.auditor import audit
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.messages import Kind, Status
 from raytx.orchestrator.wire.records import Decided, Decision, Ended, Parked, Resolved

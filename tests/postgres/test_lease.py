@@ -25,7 +25,7 @@ from raytx.orchestrator.storage.place import DeploymentRecord, split_settings, s
 from raytx.orchestrator.storage.postgres import lease as leases
 from raytx.orchestrator.storage.postgres.lease import Lease, read_lease
 from raytx.orchestrator.storage.postgres.place import PostgresPlace
-from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 from raytx.orchestrator.storage.processes import ProcessId, this_process
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.wire.address import ActorAddress

@@ -11,7 +11,7 @@ import pytest
 from postgres.owners import Log, Stores
 from postgres.scripted_sql_service import YES, Database, Done, Scripted
 from raytx.doctor.database import examine_database
-from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 from raytx.testing import SqlServiceBench
 
 REFUSED = """

@@ -14,7 +14,7 @@ from raytx import DefiniteError
 from raytx.cli.main import cli
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.histories import enter_history
-from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 from raytx.orchestrator.storage.postgres.url import has_password
 from raytx.orchestrator.transaction_log.reader import LogReader, ReadPosition
 

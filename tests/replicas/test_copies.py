@@ -20,7 +20,7 @@ from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import UNCONFIRMED
 from raytx.orchestrator.storage.postgres import lease
-from raytx.orchestrator.storage.postgres.snapshot import _close_idle
+from raytx.orchestrator.storage.postgres.reader_pool import _close_idle
 from raytx.orchestrator.storage.processes import identify
 from raytx.orchestrator.wire.address import ActorAddress
 from raytx.testing.postgres_server import PostgresServer, find_programs

@@ -11,7 +11,7 @@ from postgres.owners import Log, Service, Stores
 from raytx import Settings
 from raytx.orchestrator.storage.place import split_settings
 from raytx.orchestrator.storage.postgres import histories
-from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.testing.postgres_server import PostgresServer, url_of_all
 

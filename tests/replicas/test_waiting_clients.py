@@ -16,7 +16,7 @@ from raytx.deploy.connection.wait_reason import WaitReason
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import stopped
-from raytx.orchestrator.storage.postgres.snapshot import _close_idle, borrowed
+from raytx.orchestrator.storage.postgres.reader_pool import _close_idle, borrowed
 from raytx.orchestrator.wire.address import ActorAddress
 from raytx.testing.postgres_server import PostgresServer
 

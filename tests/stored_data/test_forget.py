@@ -25,7 +25,7 @@ from raytx import (
 from raytx.admin.data.forget import Erasure
 from raytx.admin.timeline.history import timeline
 from raytx.cli.main import cli
-from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 from raytx.orchestrator.storage.postgres.tables import PostgresTables
 from raytx.orchestrator.storage.sqlite.tables import SqliteTables
 from raytx.orchestrator.storage.tables import StoreError

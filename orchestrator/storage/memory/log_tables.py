@@ -264,8 +264,12 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
         )
         return list(found[:limit])
 
-    def due_sagas(self, now_ms: int) -> list[str]:
-        return sorted({row[2] for row in self.contents.sleepers.values() if row[-1] <= now_ms})
+    def due_by_saga(
+        self, partitions: Collection[int], now_ms: int, limits: Mapping[str, int]
+    ) -> tuple[dict[str, int], dict[str, list[Columns]]]:
+        wakes = sorted(((row[2], row[-1]) for row in self.contents.sleepers.values()), reverse=True)
+        due = {saga: self.due(partitions, saga, now_ms, limit) for saga, limit in limits.items()}
+        return dict(wakes), due
 
     def due(
         self,

@@ -23,7 +23,7 @@ from raytx.orchestrator.storage.postgres.app_transaction import (
 )
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection
 from raytx.orchestrator.storage.postgres.days import create_day
-from raytx.orchestrator.storage.postgres.schema import find_store
+from raytx.orchestrator.storage.postgres.schema import find_store, read_catalog
 from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTables
 
 T = TypeVar("T")
@@ -137,7 +137,7 @@ class AppTables(PostgresServiceTables):
         # Terminate the session of a frozen predecessor, because that session holds locks on its
         # claim and on the app's rows. A session of another role cannot be terminated, and keeps its
         # locks until `idle_in_transaction_session_timeout`.
-        store = find_store(connection, self._url, self._kind)
+        store = find_store(read_catalog(connection, self._url), self._url, self._kind)
         with suppress(psycopg.errors.InsufficientPrivilege):
             connection.rows(_END_MARKED, [store.number, run])
         super()._take_over(connection, run)

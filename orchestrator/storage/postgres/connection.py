@@ -21,13 +21,14 @@ from psycopg.abc import Buffer
 from psycopg.adapt import Dumper, Loader
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import Format
+from psycopg.rows import tuple_row
 
 from raytx.lending.drivers.driver_errors import PASSING
 from raytx.lending.drivers.driver_errors import may_pass as may_pass
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
 from raytx.orchestrator.storage.postgres.pooler import refuse_shared_session
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.orchestrator.storage.tables import Columns, Sql
+from raytx.orchestrator.storage.tables import Columns, Query, Rows, Sql
 
 # These defaults detect a vanished server within seconds. The URL can override them.
 _DEFAULTS: Final = {
@@ -69,10 +70,7 @@ _pack_bigint = partial(struct.Struct(">iq").pack, 8)
 
 class PostgresSql(Sql):
     def rows_in(self, query: str, values: Sequence[str] | Sequence[bytes]) -> list[Columns]:
-        if not values:
-            return []
-        kind = "text" if isinstance(values[0], str) else "bytea"
-        return self.rows(f"{query.removesuffix('IN')} = ANY(?::{kind}[])", [array(kind, values)])
+        return self.rows(*any_of(query, values)[:2]) if values else []
 
 
 class PostgresConnection(PostgresSql):
@@ -87,33 +85,75 @@ class PostgresConnection(PostgresSql):
         )
         try:
             refuse_shared_session(self.driver, chosen)
-            self._cursor = psycopg.RawCursor(self.driver)
-            self._cursor.adapters.register_loader("text", _TextLoader)
-            self._cursor.adapters.register_dumper(Array, _ArrayDumper)
+            self._cursor = self._new_cursor()
             self.script(_SESSION.format(schema=url.schema))
         except BaseException:
             self.close()
             raise
 
     def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:
-        escaped = [_escape(value) if isinstance(value, str) else value for value in values]
-        prepare = None if values and not query.startswith("DECLARE") else False
-        cursor = self._cursor.execute(_numbered(query), escaped, binary=True, prepare=prepare)
-        return [] if cursor.rownumber is None else cursor.fetchall()
+        return _rows_of(_execute(self._cursor, query, values))
+
+    def together(self, *queries: Query) -> list[Rows]:
+        """Unless a transaction is open, the queries share one, and fail together."""
+        sent = {
+            index: any_of(query.text, query.values) if query.is_in else query
+            for index, query in enumerate(queries)
+            if query.values or not query.is_in
+        }
+        if len(sent) <= 1:
+            return super().together(*queries)
+        found = dict(zip(sent, self._pipeline(list(sent.values())), strict=True))
+        return [found.get(index, []) for index in range(len(queries))]
 
     def script(self, statements: str) -> None:
         self._cursor.execute(statements.encode(), prepare=False)
 
     def first_row(self, statements: str) -> Columns:
         """Run statements as `script` does, and return the only row of the first query."""
+        (row,) = self.script_rows(statements)[0]
+        return row
+
+    def script_rows(self, statements: str) -> list[Rows]:
+        """Run statements as `script` does, and return each query's rows, with text as stored."""
         self.script(statements)
-        while self._cursor.rownumber is None and self._cursor.nextset():
-            pass
-        (row,) = self._cursor.fetchall()
-        return tuple(row)
+        found = []
+        while True:
+            if self._cursor.rownumber is not None:
+                found.append(self._cursor.fetchall())
+            if not self._cursor.nextset():
+                return found
 
     def close(self) -> None:
         self.driver.close()
+
+    def _pipeline(self, queries: Sequence[Query]) -> list[Rows]:
+        cursors, errors = [self._new_cursor() for _ in queries], []
+        # Keep only the first error. If that left the block, psycopg would log the later ones.
+        try:
+            with self.driver.pipeline():
+                try:
+                    for cursor, query in zip(cursors, queries, strict=True):
+                        _execute(cursor, query.text, query.values)
+                except psycopg.Error as error:
+                    errors.append(error)
+        except psycopg.Error as error:
+            errors.append(error)
+        if errors:
+            raise errors[0]
+        return [_rows_of(cursor) for cursor in cursors]
+
+    def _new_cursor(self) -> psycopg.RawCursor[Columns]:
+        cursor = psycopg.RawCursor(self.driver, row_factory=tuple_row)
+        cursor.adapters.register_loader("text", _TextLoader)
+        cursor.adapters.register_dumper(Array, _ArrayDumper)
+        return cursor
+
+
+def any_of(query: str, values: Sequence[str] | Sequence[bytes], rest: str = "") -> Query:
+    """Complete a query that ends in `IN`, with the same text for any number of values."""
+    kind = "bytea" if values and not isinstance(values[0], str) else "text"
+    return Query(f"{query.removesuffix('IN')} = ANY(?::{kind}[]){rest}", [array(kind, values)])
 
 
 def connect(
@@ -190,6 +230,18 @@ class _TextLoader(Loader):
     def load(self, data: Buffer) -> str:
         text = str(data, "utf-8")
         return _ESCAPED.sub(lambda found: chr(ord(found[1]) - 1), text) if "\1" in text else text
+
+
+def _execute(
+    cursor: psycopg.RawCursor[Columns], query: str, values: Sequence[Any]
+) -> psycopg.RawCursor[Columns]:
+    escaped = [_escape(value) if isinstance(value, str) else value for value in values]
+    prepare = None if values and not query.startswith("DECLARE") else False
+    return cursor.execute(_numbered(query), escaped, binary=True, prepare=prepare)
+
+
+def _rows_of(cursor: psycopg.RawCursor[Columns]) -> Rows:
+    return [] if cursor.rownumber is None else cursor.fetchall()
 
 
 def _escape(text: str) -> str:

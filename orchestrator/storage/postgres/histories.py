@@ -24,7 +24,7 @@ from raytx.orchestrator.storage.postgres.connection import PostgresConnection, m
 from raytx.orchestrator.storage.postgres.schema import ORIGIN, PRESENT, TABLES_ID, StoreEntry
 from raytx.orchestrator.storage.postgres.synchronous import is_assured
 from raytx.orchestrator.storage.restores import Restore
-from raytx.orchestrator.storage.tables import Sql
+from raytx.orchestrator.storage.tables import Query, Sql
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.ids import LOST_EPOCHS_MARGIN, PARTITIONS, epoch_after_loss
 
@@ -90,12 +90,15 @@ def replaced_tables(
     A restored table has a new id. In a new lineage every table may have a new id, so the ids are
     then only recorded.
     """
-    lineage = connection.value(f"SELECT lineage FROM histories WHERE floor = {PRESENT}")
-    ids = {name: table_id for name, table_id in connection.rows(_TABLE_IDS) if name in names}
-    noted = connection.value("SELECT table_ids FROM catalog WHERE store = ?", [store.number])
+    ((lineage,),), tables, ((noted,),) = connection.together(
+        Query(f"SELECT (SELECT lineage FROM histories WHERE floor = {PRESENT})"),
+        Query(_TABLE_IDS),
+        Query("SELECT table_ids FROM catalog WHERE store = ?", [store.number]),
+    )
+    ids = {name: table_id for name, table_id in tables if name in names}
     before = json.loads(noted).get(lineage, {})
     replaced = sorted(name for name, table_id in before.items() if ids.get(name) != table_id)
-    if not replaced:
+    if not replaced and ids != before:
         connection.rows(
             "UPDATE catalog SET table_ids = ? WHERE store = ?",
             [json.dumps({lineage: ids}), store.number],

@@ -24,12 +24,17 @@ import msgspec
 
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.place import DeploymentRecord, of_copy, unconfirmed
-from raytx.orchestrator.storage.postgres.schema import ORIGIN, read_catalog
-from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.postgres.connection import PostgresConnection
+from raytx.orchestrator.storage.postgres.reader_pool import (
+    borrowed,
+    read_deployment,
+    run_repeatable,
+)
+from raytx.orchestrator.storage.postgres.schema import ORIGIN
 from raytx.orchestrator.storage.postgres.synchronous import SETTING, note_replication
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, is_local, this_process
-from raytx.orchestrator.storage.tables import Sql
+from raytx.orchestrator.storage.tables import Query, Rows, Sql
 
 RENEW_S = 1.0
 # A lease may be taken over if it is not renewed for this long while the database is reachable.
@@ -88,10 +93,10 @@ class LeaseState(NamedTuple):
 
 
 def read_lease(url: DatabaseUrl) -> LeaseState:
-    with borrowed(url) as connection:
-        if not read_catalog(connection, url):
-            return LeaseState()
-        ((is_same_url, text, holder, *rest),) = connection.rows(_READ, [url.text])
+    catalog, results = read_deployment(url, Query(_READ, [url.text]))
+    if not catalog:
+        return LeaseState()
+    ((is_same_url, text, holder, *rest),) = results[0]
     state = LeaseState(
         msgspec.json.decode(text, type=DeploymentRecord) if text else None,
         msgspec.json.decode(holder, type=ProcessId) if holder else None,
@@ -260,11 +265,14 @@ class Lease:
                     self._changed.wait(RENEW_S)
 
     def _renew(self, values: list[object], changes: int) -> None:
-        began_s = time.monotonic()
-        with borrowed(self._url) as connection:
+        def renew(connection: PostgresConnection) -> Rows:
             rows = connection.rows(_RENEW, [*values, self._url.text])
             if rows and self._notes_replication:
                 note_replication(connection)
+            return rows
+
+        began_s = time.monotonic()
+        rows = run_repeatable(self._url, renew)
         with self._changed:
             if rows:
                 self.request, self._written, self._renewed_s = rows[0][0], changes, began_s

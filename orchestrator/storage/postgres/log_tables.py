@@ -2,15 +2,24 @@
 
 # ruff: noqa: S608 - the port explains the methods; statements are made of constants
 
+from collections import Counter
+from collections.abc import Sequence
+
 from raytx.orchestrator.storage.log_rows import (
+    BOUND,
     BUCKET_DIGITS,
     CHILD_LINKS,
     EXPIRED_COMMIT,
+    FLOW_ROWS,
+    HEADS,
+    add_sizes,
+    bindings_in,
+    complete_heads,
     digest_of_key,
     expired_commit,
     other_sequences,
 )
-from raytx.orchestrator.storage.postgres.connection import PostgresConnection, array
+from raytx.orchestrator.storage.postgres.connection import PostgresConnection, any_of, array
 from raytx.orchestrator.storage.postgres.days import (
     Kept,
     bounds_of,
@@ -21,14 +30,17 @@ from raytx.orchestrator.storage.postgres.days import (
     unless_read,
 )
 from raytx.orchestrator.storage.postgres.histories import last_loss
-from raytx.orchestrator.storage.postgres.replica_identity import identify_tables
+from raytx.orchestrator.storage.postgres.replica_identity import are_identified, identify_tables
 from raytx.orchestrator.storage.postgres.schema import LATE_MS, write_meta
 from raytx.orchestrator.storage.postgres.tables import PostgresTables, statements_of
 from raytx.orchestrator.storage.sql_tables import COMMITS, FORGET_ACTS, UNSETTLED, SqlLogTables
-from raytx.orchestrator.storage.tables import CUTS, LogChanges
+from raytx.orchestrator.storage.tables import CUTS, Found, LogChanges, Query
 from raytx.orchestrator.wire.ids import oldest_id
 
 CUTS_MAX = 1_000
+# `look_up` reads records before it knows their sizes, so it limits their length and number.
+# If it reaches either limit, it discards what it has read.
+RECORD_BYTES_MAX, FLOW_ROWS_MAX = 8_192, 8_192
 _SLEEPERS = "SELECT txn FROM sleepers WHERE txn >= ? AND txn < ?"
 # Unlike `HAS_OPEN_PARENT`, this needs no lookup for each of the day's children.
 _OPEN = "SELECT txn FROM transactions WHERE ended_sequence = 0 UNION ALL SELECT txn FROM sleepers"
@@ -48,6 +60,24 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
             self._changes.meta.append((CUTS, [*cuts, cut][-CUTS_MAX:]))
         super().commit(sync=sync)
 
+    def look_up(self, keys: Sequence[str], transactions: Sequence[str]) -> Found:
+        if not transactions:
+            return Found(self.bound_to(keys), [], Counter())
+        others, later = self._long_flows.split(transactions)
+        bound, heads, *rows = self.together(
+            Query(BOUND, [digest_of_key(key) for key in keys], is_in=True),
+            any_of(HEADS.format(_cut("b.data"), _cut("d.data")), transactions),
+            any_of(FLOW_ROWS.format(_cut("r.data")), others, f" LIMIT {FLOW_ROWS_MAX}"),
+            *later,
+        )
+        lengths = [(head[2], len(data)) for head in heads for data in head[:2] if data]
+        limited = [length for _, length in lengths] + [len(data) for *_, data in rows[0]]
+        if RECORD_BYTES_MAX in limited or len(rows[0]) == FLOW_ROWS_MAX:
+            return Found(bindings_in(bound), None, Counter())
+        sizes = add_sizes(lengths) + self._long_flows.sizes(transactions, rows)
+        stored = complete_heads(self, heads, self._long_flows.load(transactions, rows))
+        return Found(bindings_in(bound), stored, sizes)
+
     def purge(self, watermark_ms: int, acts_before_ms: int, limit: int) -> int:
         dropped = set()
 
@@ -66,7 +96,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
 
     def _take_over(self, connection: PostgresConnection, run: str) -> None:
         super()._take_over(connection, run)
-        self._is_identified = self._identify(connection)
+        self._is_identified = are_identified(connection) or self._identify(connection)
 
     def _identify(self, connection: PostgresConnection) -> bool:
         """Set the replica identities, and return False if a reader prevents it for now."""
@@ -128,3 +158,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
         }
         drop_day(connection, self._store, day, kept)
         return True
+
+
+def _cut(column: str) -> str:
+    return f"substr({column}, 1, {RECORD_BYTES_MAX})"

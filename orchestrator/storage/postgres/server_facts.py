@@ -2,8 +2,8 @@
 
 from typing import Any, Final
 
+from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 from raytx.orchestrator.storage.postgres.schema import SERVER_VERSION_MIN
-from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 
 # Each ? is a placeholder for the schema. Without pg_monitor, most columns of other roles' sessions

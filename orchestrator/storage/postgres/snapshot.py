@@ -1,9 +1,7 @@
 """Readers of a store in PostgreSQL: each is a read-only transaction with one snapshot."""
 
-import atexit
-import os
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from itertools import count
 from typing import Any, Final
 
@@ -11,7 +9,6 @@ import psycopg
 
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.postgres.connection import (
-    PostgresConnection,
     PostgresSql,
     damaged,
     describe,
@@ -19,16 +16,26 @@ from raytx.orchestrator.storage.postgres.connection import (
     user_error,
 )
 from raytx.orchestrator.storage.postgres.histories import losses_as_restores
-from raytx.orchestrator.storage.postgres.schema import find_store, read_catalog, read_meta
+from raytx.orchestrator.storage.postgres.reader_pool import Reader, borrowed, give_back, take
+from raytx.orchestrator.storage.postgres.schema import (
+    CATALOG,
+    catalog_in,
+    find_store,
+    meta_in,
+    read_catalog,
+)
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.restores import Restore
-from raytx.orchestrator.storage.tables import LOG_KIND, Columns, StoreError, StoreSnapshot
+from raytx.orchestrator.storage.tables import (
+    LOG_KIND,
+    Columns,
+    Query,
+    Rows,
+    StoreError,
+    StoreSnapshot,
+)
 
 FETCH_ROWS: Final = 1_000
-# How many idle connections a process keeps. Connecting costs the server more than most reads.
-IDLE_MAX: Final = 2
-# Idle connections are kept per pid, because a forked child must not use its parent's.
-_idle: dict[int, list[tuple[DatabaseUrl, PostgresConnection]]] = {}
 
 
 class PostgresSnapshot(PostgresSql, StoreSnapshot):
@@ -39,15 +46,19 @@ class PostgresSnapshot(PostgresSql, StoreSnapshot):
 
     def __init__(self, url: DatabaseUrl, kind: str, moment: str = "") -> None:
         self._url, self._kind, self._moment = url, kind, moment
-        self._connection: PostgresConnection | None = None
+        self._connection: Reader | None = None
         self._cursors = count()
         self.renew()
 
     def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:
+        return self.together(Query(query, values))[0]
+
+    def together(self, *queries: Query) -> list[Rows]:
         if self._connection is None:
             raise StoreError("the snapshot is closed")
+        completed = (query._replace(text=self._with_missing(query.text)) for query in queries)
         try:
-            return self._connection.rows(self._with_missing(query), values)
+            return self._connection.together(*completed)
         except psycopg.Error as error:
             raise (
                 user_error(self._url, error) if may_pass(error) else StoreError(describe(error))
@@ -63,29 +74,7 @@ class PostgresSnapshot(PostgresSql, StoreSnapshot):
 
     def renew(self) -> None:
         self.close()
-        try:
-            self._connection = connection = _borrow(self._url)
-            store = find_store(connection, self._url, self._kind)
-            # Lock before taking the snapshot, because a day dropped after the snapshot would look
-            # empty.
-            connection.script(
-                "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; "
-                "SET LOCAL idle_in_transaction_session_timeout = 0; "
-                "SET LOCAL plan_cache_mode = force_custom_plan; SET LOCAL enable_seqscan = off; "
-                f"LOCK TABLE {', '.join(store.by_day)} IN ACCESS SHARE MODE"
-                + (f"; SET TRANSACTION SNAPSHOT '{self._moment}'" if self._moment else "")
-            )
-            self.meta = {**read_meta(connection, store), "uuid": store.uuid}
-            self.prefix = store.prefix
-            self._note_missing(store.missing_tables)
-            # A migration may have committed between reading the catalog and taking the snapshot.
-            if self._empty_tables and find_store(connection, self._url, self._kind) != store:
-                self.renew()
-        except BaseException as error:
-            self.close()
-            if isinstance(error, psycopg.Error):
-                raise user_error(self._url, error) from error
-            raise
+        self._connection, _ = take(self._url, self._begin)
 
     def failovers(self) -> list[Restore]:
         return losses_as_restores(self) if self._kind == LOG_KIND else []
@@ -99,7 +88,29 @@ class PostgresSnapshot(PostgresSql, StoreSnapshot):
     def close(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
-            _give_back(self._url, connection)
+            give_back(connection)
+
+    def _begin(self, reader: Reader) -> None:
+        if self._kind not in reader.catalog:
+            reader.catalog = read_catalog(reader, self._url)
+        store = find_store(reader.catalog, self._url, self._kind)
+        # Lock before taking the snapshot, because a day that is dropped later would look empty.
+        catalog, meta = reader.script_rows(
+            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; "
+            "SET LOCAL idle_in_transaction_session_timeout = 0; "
+            "SET LOCAL plan_cache_mode = force_custom_plan; SET LOCAL enable_seqscan = off; "
+            f"LOCK TABLE {', '.join(store.by_day)} IN ACCESS SHARE MODE; "
+            + (f"SET TRANSACTION SNAPSHOT '{self._moment}'; " if self._moment else "")
+            + f"{CATALOG}; {store.meta_query}"
+        )
+        reader.catalog = catalog_in(catalog, self._url)
+        # A migration or a restore may have committed since the previous read of the catalog.
+        if find_store(reader.catalog, self._url, self._kind) != store:
+            reader.driver.rollback()
+            self._begin(reader)
+            return
+        self.meta, self.prefix = {**meta_in(meta), "uuid": store.uuid}, store.prefix
+        self._note_missing(store.missing_tables)
 
 
 @contextmanager
@@ -115,63 +126,3 @@ def snapshots_of_all(url: DatabaseUrl) -> Iterator[dict[str, StoreSnapshot]]:
                 for kind in catalog
             }
         yield found
-
-
-@contextmanager
-def borrowed(url: DatabaseUrl) -> Iterator[PostgresConnection]:
-    """Borrow a connection for a few statements.
-
-    Raises E_DATA_DIR if the server refuses the connection, and E_UNREACHABLE if the server does not
-    answer.
-    """
-    try:
-        connection = _borrow(url)
-        try:
-            yield connection
-        finally:
-            _give_back(url, connection)
-    except psycopg.Error as error:
-        raise user_error(url, error) from error
-
-
-def login_problem(url: DatabaseUrl) -> str:
-    """Open a new session, and return why that has failed, or ""."""
-    try:
-        PostgresConnection(url, "reader").close()
-    except psycopg.Error as error:
-        return user_error(url, error).message
-    return ""
-
-
-def _borrow(url: DatabaseUrl) -> PostgresConnection:
-    for of, connection in _take_idle():
-        # The server may have gone away while the connection was idle.
-        with suppress(psycopg.Error):
-            if of == url:
-                connection.script("")
-                return connection
-        connection.close()
-    return PostgresConnection(url, "reader")
-
-
-def _give_back(url: DatabaseUrl, connection: PostgresConnection) -> None:
-    idle = _idle.setdefault(os.getpid(), [])
-    with suppress(psycopg.Error):
-        connection.driver.rollback()
-        if len(idle) < IDLE_MAX:
-            idle.append((url, connection))
-            return
-    connection.close()
-
-
-def _take_idle() -> Iterator[tuple[DatabaseUrl, PostgresConnection]]:
-    """Take this process's idle connections one at a time; this is safe across threads."""
-    with suppress(IndexError):
-        while True:
-            yield _idle.get(os.getpid(), []).pop()
-
-
-@atexit.register
-def _close_idle() -> None:
-    for _, connection in _take_idle():
-        connection.close()

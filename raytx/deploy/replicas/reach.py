@@ -20,7 +20,7 @@ from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.storage.postgres.place import PostgresPlace
-from raytx.orchestrator.storage.postgres.snapshot import login_problem
+from raytx.orchestrator.storage.postgres.reader_pool import login_problem
 from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.telemetry.event_log import log_event
 
