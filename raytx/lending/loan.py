@@ -279,7 +279,9 @@ class Loan:
         savepoints = self.current()
         if savepoints.can_check_keys(borrower) and self._needs_key_check(borrower):
             try:
-                self.check_keys(execute)
+                # The borrower's driver may accept only one statement at a time.
+                for check in self._key_checks():
+                    self._call(partial(execute, check))
             except Exception:
                 self.rollback(borrower)
                 raise
@@ -293,9 +295,9 @@ class Loan:
             self.settings.rollback(borrower, borrower.nested[name] if name else 0)
         self.savepoints.rollback(borrower, name)
 
-    def check_keys(self, execute: Callable[[str], object]) -> None:
-        for check in self._key_checks():
-            self._call(partial(execute, check))
+    def check_keys(self) -> None:
+        if checks := self._key_checks():
+            self._call(partial(self.link.rows, "; ".join(checks)))
 
     def has_sound_keys(self) -> bool:
         """Whether deferred keys are known to hold. Unlike `check_keys`, this changes nothing."""

@@ -69,7 +69,7 @@ class OutermostBlocks(list[Any]):
         loan = self._loan
         try:
             if loan.lender.key_checks is not KeyChecks.NONE:
-                loan.check_keys(loan.link.rows)
+                loan.check_keys()
         except IntegrityError:
             loan.has_violated_key = True
             raise
