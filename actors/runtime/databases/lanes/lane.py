@@ -420,7 +420,15 @@ class DatabaseLane:
 
     def _finish(self, vote: Vote, *, commits: bool) -> int:
         """Finish a vote, and return the number of its receipt if it has committed."""
-        existed = self._connected(lambda session: session.connection.finish(vote, commits=commits))
+
+        def finish(connection: ServerConnection) -> bool:
+            # A repeated decision arrives on the common lane. The server would log it as an error.
+            is_gone = commits and self._is_common and vote not in connection.votes()
+            if is_gone and connection.number_of(vote):
+                return False
+            return connection.finish(vote, commits=commits)
+
+        existed = self._connected(lambda session: finish(session.connection))
         return self._conclude(vote, commits=commits, existed=existed)
 
     def _call_back(self, votes: tuple[Vote, ...]) -> list[Vote]:

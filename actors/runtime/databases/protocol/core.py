@@ -69,6 +69,7 @@ class DatabaseCore:
 
     Attributes:
         votes: when each transaction that is, or may be, prepared was sealed.
+        ended: the votes that have ended since the latest survey began, which may still list them.
         mark: the highest number of a receipt that is known to have committed.
         has_lost: whether the database lacks that receipt.
         has_receipts: whether the database has any receipt of the service.
@@ -98,6 +99,7 @@ class DatabaseCore:
         self.effects = DatabaseEffects([], [], [])
         self.entries: dict[str, SqlEntry] = {}
         self.votes: dict[Vote, int] = {}
+        self.ended: set[Vote] = set()
         self.mark, self.has_lost, self.lost = mark, False, LostPeriod()
         self.outage, self.knows_votes, self.has_receipts = "it has not answered yet", False, False
         self.reruns: list[Handled] = []
@@ -109,6 +111,7 @@ class DatabaseCore:
         self._expired: deque[str] = deque(maxlen=EXPIRED_MAX)
         # The commits and rollbacks that wait for a running `Finish` of their transaction.
         self._ending: dict[str, list[Work]] = {}
+        self._running_ends: list[jobs.Finish] = []
 
     def take_effects(self) -> DatabaseEffects:
         effects, self.effects = self.effects, DatabaseEffects([], [], [])
@@ -238,7 +241,8 @@ class DatabaseCore:
     def _end_before(self, command: Command) -> None:
         """Roll back the earlier executions, which can no longer be decided."""
         end = self._end_of(command.transaction, command.execution - 1, commits=False)
-        if (earlier := self.entries.get(command.transaction)) or end.rollbacks:
+        is_needed = end.rollbacks and end not in self._running_ends
+        if (earlier := self.entries.get(command.transaction)) or is_needed:
             self._end(earlier, end)
 
     def _new_entry(self, work: Work) -> SqlEntry:
@@ -519,6 +523,7 @@ class DatabaseCore:
                 self.interrupt((entry.ticket,))
         if lane != jobs.FINISH_LANE or end.rollbacks or end.commit:
             self._ending.setdefault(end.transaction, [])
+            self._running_ends.append(end)
             self.effects.jobs.append((lane, end, partial(self._on_ended, lane, end, work)))
         elif work is not None:
             self._reply(work, Status.ACK)
@@ -532,6 +537,7 @@ class DatabaseCore:
         self, lane: int, end: jobs.Finish, work: Work | None, result: jobs.Finished | Failure
     ) -> None:
         self._free_lane(lane)
+        self._running_ends.remove(end)
         waiting = self._ending.pop(end.transaction, [])
         if isinstance(result, Failure):
             status = (
@@ -541,7 +547,8 @@ class DatabaseCore:
                 self._reply(message, status, result.code, result.message)
             return
         for execution in (*end.rollbacks, end.commit):
-            self.votes.pop(Vote(end.transaction, execution), None)
+            self.votes.pop(vote := Vote(end.transaction, execution), None)
+            self.ended.add(vote)
         self.mark = max(self.mark, result.number)
         if work is not None:
             is_missing = bool(end.commit and not result.number)

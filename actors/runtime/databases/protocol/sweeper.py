@@ -94,6 +94,7 @@ class Sweeper:
                 self._ask_about(entry)
         if not self.is_surveying:
             self.is_surveying = True
+            core.ended.clear()
             sealed = [entry for entry in core.by_lane.values() if entry.is_sealed]
             self._watch(jobs.Survey(), partial(self._on_survey, core.mark, set(core.votes), sealed))
 
@@ -230,7 +231,7 @@ class Sweeper:
         for vote in known - found.keys() - owned:
             core.votes.pop(vote, None)
         for vote, age_ms in found.items():
-            if vote not in known:
+            if vote not in known and vote not in core.ended:
                 core.votes.setdefault(vote, core.now_ms - age_ms)
             if vote in core.votes and vote not in owned:
                 # Any owner may answer. After a restore, the vote's own epoch may be too high.

@@ -98,3 +98,25 @@ def test_a_vote_that_was_settled_by_hand_gives_its_connection_back():
     rig.answer(jobs.Finish, jobs.Finished(0))
     rig.sweep()
     assert (rig.core.by_lane, rig.core.votes) == ({}, {})
+
+
+@pytest.mark.parametrize("kind", [Kind.COMMIT, Kind.ROLLBACK])
+def test_a_vote_that_has_ended_during_a_survey_is_not_adopted(kind):
+    rig = DatabaseCoreRig()
+    rig._call(rig.sweeper.sweep)
+    rig.vote(OLD)
+    rig.send(OLD, kind)
+    rig.answer(jobs.Finish, jobs.Finished(0))
+    rig.answer(jobs.Survey, jobs.Surveyed({jobs.Vote(OLD, 1): 0}, [], 0, 10))
+    assert (rig.core.votes, rig.inquiries) == ({}, [])
+    # A restore may bring it back.
+    rig.sweep([jobs.Vote(OLD, 1)])
+    assert list(rig.core.votes) == [jobs.Vote(OLD, 1)]
+
+
+def test_a_rerun_does_not_repeat_a_rollback_that_is_under_way():
+    rig = DatabaseCoreRig()
+    rig.vote(OLD)
+    rig.send(OLD, Kind.ROLLBACK)
+    rig.send(OLD, execution=2)
+    assert [job for job in rig.jobs if isinstance(job, jobs.Finish)] == [jobs.Finish(OLD, (1,))]
