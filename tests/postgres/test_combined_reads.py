@@ -104,3 +104,17 @@ def test_an_opening_finds_damage_among_large_records(place, log, size):
         connection.rows("UPDATE records SET crc = crc + 1 WHERE sequence = ?", [damaged])
     with pytest.raises(DefiniteError, match=f"record {damaged} is damaged"):
         place.open_log("run")
+
+
+def test_a_pipeline_may_exceed_the_buffers_of_the_network(place):
+    values = [str(number) * 1_000 for number in range(1_000)]
+    with borrowed(place.url) as connection:
+        found = connection.together(*(Query("SELECT ?::text", [value]) for value in values))
+    assert found == [[(value,)] for value in values]
+
+
+def test_a_libpq_without_pipelines_sends_one_query_at_a_time(log, monkeypatch):
+    monkeypatch.setattr(psycopg.Pipeline, "is_supported", lambda: False)
+    monkeypatch.delattr(psycopg.Connection, "pipeline")
+    (txn,) = log.sleepers(1)
+    assert (log.says(event(txn)), log.due()) == (["STORED"], [txn])

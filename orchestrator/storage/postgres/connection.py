@@ -95,13 +95,13 @@ class PostgresConnection(PostgresSql):
         return _rows_of(_execute(self._cursor, query, values))
 
     def together(self, *queries: Query) -> list[Rows]:
-        """Unless a transaction is open, the queries share one, and fail together."""
         sent = {
             index: any_of(query.text, query.values) if query.is_in else query
             for index, query in enumerate(queries)
             if query.values or not query.is_in
         }
-        if len(sent) <= 1:
+        # The system's libpq may be older than 14.
+        if len(sent) <= 1 or not psycopg.Pipeline.is_supported():
             return super().together(*queries)
         found = dict(zip(sent, self._pipeline(list(sent.values())), strict=True))
         return [found.get(index, []) for index in range(len(queries))]
