@@ -48,6 +48,8 @@ class MysqlServer:
         self.socket, self._log = self.directory / "socket", self.directory / "log"
         self.url = f"mysql://root@/test?unix_socket={self.socket}"
         self._process: subprocess.Popen[bytes] | None = None
+        # The server looks for its plugins relative to its own path.
+        program = os.path.realpath(program)
         self._command = [program, "--no-defaults", f"--datadir={self.directory / 'data'}"]
         self._command += ["--innodb-redo-log-capacity=32M", *["--user=root"] * (os.getuid() == 0)]
         network = {"bind_address": "127.0.0.1"} if "port" in settings else {"skip_networking": "ON"}
