@@ -68,6 +68,9 @@ class DatabaseService(Service):
         transaction_isolation: "READ COMMITTED", "REPEATABLE READ" or "SERIALIZABLE". By default,
             raytx keeps the level that you have configured in SQLAlchemy, Django or PostgreSQL.
             MySQL's "REPEATABLE READ" is refused, so a service there usually needs this attribute.
+        mysql_row_counts: which rows a write counts on MySQL: only the "changed" ones, as in plain
+            PyMySQL, or all that it has "found", as the ORMs require. The default is "found", with
+            a warning at the deploy if the service has plain handlers.
         settings_outlast_commits: if True, a `SET LOCAL` on `db` or in Django lasts until the
             handler returns. Otherwise it ends at your code's next commit.
         connections_max: how many flows may use the database at once; 16 by default. The service
@@ -98,6 +101,7 @@ class DatabaseService(Service):
     refusals: Any
     transaction_isolation: Any
     settings_outlast_commits: Any
+    mysql_row_counts: Any
     queries_max: Any
     workers: Any
     connections_max: int = 16
@@ -213,7 +217,8 @@ class DjangoService(DatabaseService):
     after the flow has committed. Call `django.setup()` before the app's module imports any model.
 
     If the service has a URL (its `url`, or RAYTX_NAME_URL), raytx connects to that URL instead of
-    the alias's database.
+    the alias's database. The session settings in the alias's `OPTIONS` still apply, unless the URL
+    overrides them.
 
     Attributes:
         alias: the name of a PostgreSQL or MySQL database in Django's `DATABASES` setting.
@@ -237,14 +242,16 @@ class DjangoService(DatabaseService):
         from raytx.actors.runtime.databases.connector import has_url
 
         options = options_of_alias(self.name, self.alias)
-        own = super().connection_options() if has_url(self) else options
+        if not has_url(self):
+            return options
+        own = super().connection_options()
         if dialect.name_in_options(own) != dialect.name_in_options(options):
             message = (
                 f"service {self.name!r}: its URL names another kind of database than the ENGINE of "
                 f"its alias {self.alias!r}: correct one of them"
             )
             raise config_error(message, "url")
-        return own
+        return dialect.dialect_of_options(own).with_alias(own, options)
 
     def isolation_level(self) -> str:
         """Return the isolation level in the alias's `OPTIONS`, if it has one."""

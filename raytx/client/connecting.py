@@ -28,6 +28,7 @@ from raytx.deploy.connection.attachment import (
 from raytx.deploy.connection.awaited import AwaitedDeployment
 from raytx.deploy.connection.gateway_client import REJOIN_S
 from raytx.deploy.databases.own_databases import UPGRADED
+from raytx.deploy.databases.setting_warnings import CHECK_SETTINGS
 from raytx.deploy.decimal_context import decimal_context_of
 from raytx.deploy.in_process.hosts import is_hosted, share_or_start
 from raytx.deploy.record import poll, still_starting
@@ -132,7 +133,7 @@ def _check_deployment(deployment: Deployment, *, may_deploy: bool) -> None:
     # An in-process deployment logs its warnings in this program anyway.
     is_unheard = deployment.owned and not deployment.record.in_process
     for warning in deployment.warnings if is_unheard else ():
-        if warning.startswith((COPIED, UPGRADED, LEFT_OUT)):
+        if warning.startswith((COPIED, UPGRADED, LEFT_OUT, CHECK_SETTINGS)):
             tell_program(logging.WARNING, "%s: %s", deployment.place.data, warning)
     # Every task would repeat its driver's warning.
     if not is_ray_worker():

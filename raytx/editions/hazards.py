@@ -26,6 +26,7 @@ class Hazard(StrEnum):
     IDEMPOTENCY_KEY = auto()
     CAUGHT_REDIRECT = auto()
     OLD_MIDDLEWARE = auto()
+    SWALLOWED_REFUSAL = auto()
     WRITE_IN_GET = auto()
     UNUSED_DATABASE = auto()
     MISSED_WORK = auto()
@@ -155,6 +156,13 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
         "A web app's middleware cannot detect the hazards in its requests.",
         "Upgrade raytx-web before you declare the edition.",
     ),
+    Hazard.SWALLOWED_REFUSAL: HazardEntry(
+        None,
+        HazardScope.SERVICE,
+        "A MySQL routine catches the error with which XA refuses its `START TRANSACTION`, "
+        "`COMMIT`, `ROLLBACK` or temporary table, and continues without it.",
+        "Use `SAVEPOINT` and `ROLLBACK TO`, and `WITH` instead of a temporary table.",
+    ),
     Hazard.WRITE_IN_GET: HazardEntry(
         None,
         HazardScope.SERVICE,
@@ -223,6 +231,8 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
         "Use `FOR UPDATE`, a single statement, or `SERIALIZABLE`.",
     ),
 }
+# These give a wrong result in every edition, so only `allow` lets them pass.
+ALWAYS_REFUSED: Final = frozenset({Hazard.SWALLOWED_REFUSAL})
 # Only a web app's middleware can refuse these.
 OF_MIDDLEWARE: Final = (Hazard.DROPPED_WRITE, Hazard.SKIPPED_MIDDLEWARE, Hazard.STALE_READ)
 NO_EDITION_NOTE: Final = (
@@ -260,10 +270,10 @@ class HazardRules:
         return bool(self.refused)
 
     def refuses(self, hazard: Hazard) -> bool:
-        return hazard in self.refused
+        return hazard in self.refused or (hazard in ALWAYS_REFUSED and hazard not in self.allowed)
 
     def warns_of(self, hazard: Hazard) -> bool:
-        return hazard not in self.refused and hazard not in self.allowed
+        return not self.refuses(hazard) and hazard not in self.allowed
 
     def how_to_allow(self, hazard: Hazard, condition: str = "this is intended") -> str:
         """Return the end of a refusal's message."""

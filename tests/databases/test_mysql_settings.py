@@ -307,3 +307,16 @@ def test_raytx_test_takes_any_values_in_a_dump_and_a_url_without_a_database(chec
 def test_raytx_test_explains_its_options(check, options, words):
     with pytest.raises(DefiniteError, match=words):
         check("DO 1", **options)
+
+
+def test_raytx_test_names_a_missing_privilege_and_ignores_the_owners_in_a_dump(check, mysql):
+    databases = "ALL ON `raytx_test_%`.*"
+    with pytest.raises(DefiniteError, match="XA_RECOVER_ADMIN"):
+        check("DO 1", mysql=new_user(mysql.url, [databases]).replace("/test?", "/?"))
+    assert mysql.sql("SHOW DATABASES LIKE 'raytx_test%'") is None
+    dump = f"""{MYSQL.SCHEMA};
+    /*!50001 CREATE */ /*!50013 DEFINER=`gone`@`%` SQL SECURITY DEFINER */
+    /*!50001 VIEW one AS SELECT 1 */;
+    CREATE DEFINER=`gone`@`%` PROCEDURE shows() TABLE one;"""
+    tester = new_user(mysql.url, [databases, *GRANTS[:2]]).replace("/test?", "/?")
+    assert check("CALL shows()", dump, mysql=tester) == set()

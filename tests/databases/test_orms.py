@@ -21,6 +21,7 @@ from django_setup import model_of
 from polling import WAIT_S, until
 from raytx import Abort, DatabaseService, DefiniteError, DjangoService, Refused, StepError
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
+from raytx.deploy.databases.setting_warnings import setting_warnings
 
 pytestmark = pytest.mark.each_dialect
 
@@ -279,3 +280,26 @@ def test_the_commits_and_rollbacks_of_sqlalchemy_stay_within_their_step(rig):
     rig.east = AlchemyBank(make_url(rig.urls[0]).set(drivername="postgresql+psycopg"))
     rig.run(order)
     assert sql(rig.urls[0], "SELECT sum(balance) FROM accounts") == 1_007
+
+
+@pytest.mark.postgres_only
+def test_a_url_keeps_the_server_settings_of_the_alias_unless_it_has_its_own(shop):
+    def note(*_):
+        names = ("search_path", "app.region", "work_mem", "transaction_isolation")
+        with connections["east"].cursor() as cursor:
+            cursor.execute(f"SELECT {', '.join(['current_setting(%s)'] * 4)}", names)
+            seen.append(cursor.fetchone())
+
+    sql(shop.urls[0], "CREATE SCHEMA shop; ALTER TABLE accounts SET SCHEMA shop")
+    connections.settings["east"]["OPTIONS"]["options"] = (
+        r"-c search_path=shop -capp.region=far\ south --work-mem=7MB -c statement_timeout=5s "
+        "-c default_transaction_isolation=serializable"
+    )
+    shop.east.url, seen = f"{shop.urls[0]}&options=-cwork_mem%3D9MB", []
+    shop.east.also = lambda _: (note(), transaction.on_commit(note, "east"))
+    assert [shop.run(transfer, 1).code for _ in range(2)] == ["", ""]
+    assert seen == [("shop", "far south", "9MB", "serializable")] * 4
+    assert shop.client.query(shop.east.query_balance, 0).answer() == 98
+    assert sql(shop.urls[0], "SELECT count(*) FROM public.raytx_receipts") == 2
+    (warning,) = setting_warnings(shop.app)
+    assert "replaces the alias's `statement_timeout`" in warning

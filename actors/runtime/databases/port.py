@@ -49,6 +49,14 @@ class Dialect(Protocol):
 
     def options_of_django(self, service: str, wrapper: Any) -> dict[str, Any]: ...
 
+    def with_alias(
+        self, of_url: Mapping[str, Any], of_alias: Mapping[str, Any], /
+    ) -> Mapping[str, Any]:
+        """Return the connection options of a `DjangoService` that has a URL of its own."""
+
+    def setting_warnings(self, service: Any, options: Mapping[str, Any]) -> Iterable[str]:
+        """Describe the settings with which a step differs from the app's own connections."""
+
     def isolation_of_django(self, options: Mapping[str, Any]) -> str:
         """Return the level that an alias's `OPTIONS` choose, in lower case, or ""."""
 

@@ -42,6 +42,7 @@ from raytx.deploy.check.required_fields import (
 )
 from raytx.deploy.code_copy import DeployedCode, entries_of, fetch_code
 from raytx.deploy.databases.open_votes import noted_votes
+from raytx.deploy.databases.setting_warnings import setting_warnings
 from raytx.deploy.launch import worker_counts
 from raytx.deploy.processes.child_process import Child, Reporter, read_result, start_importer
 from raytx.deploy.record import START_S_MAX
@@ -392,7 +393,11 @@ class _Worker:
             case _Job.RETRY_MIGRATIONS:
                 return self._trials.obstacles()
             case _Job.WARNINGS:
-                return [*one_way_warnings(place, app), *left_out_warnings(place, app)]
+                return [
+                    *one_way_warnings(place, app),
+                    *left_out_warnings(place, app),
+                    *setting_warnings(app),
+                ]
             case _Job.CALLER_SCHEMAS:
                 return caller_schemas(app)
             case _Job.OUTLINE | _Job.OUTLINE_AND_SETTINGS:

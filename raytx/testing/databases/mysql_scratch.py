@@ -18,10 +18,11 @@ from pymysql.constants import CLIENT
 
 from raytx.actors.runtime.databases.dialect import MYSQL, name_in_options, name_of
 from raytx.actors.runtime.databases.mysql.connection import MysqlConnection
-from raytx.actors.runtime.databases.mysql.driver import NOT_CODE, MysqlDriver
+from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
 from raytx.actors.runtime.databases.mysql.errors import MysqlError
 from raytx.actors.runtime.databases.mysql.link import MysqlLink
-from raytx.actors.runtime.databases.mysql.options import driver_options, options_of
+from raytx.actors.runtime.databases.mysql.options import OF_SESSION, driver_options, options_of
+from raytx.actors.runtime.databases.mysql.statements import NOT_CODE
 from raytx.actors.runtime.under_test.blocked_connections import outside_call
 from raytx.lending.loan import Loan
 from raytx.lending.watched_threads import WATCHED
@@ -29,8 +30,8 @@ from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.testing.databases.scratch_database import PREFIX, read_script, schema_error
 from raytx.testing.databases.table_contents import TableReader
 
-# The options of the service's own address that change what its statements do.
-_SETTINGS: Final = ("charset", "collation", "sql_mode", "init_command")
+# The owner of a dumped view or routine need not exist on this server.
+_DEFINER: Final = re.compile(rf"\bDEFINER ?= ?(?:`[^`]*`@`[^`]*`|'[^']*'@'[^']*')|({NOT_CODE})")
 _DELIMITER: Final = re.compile(r"^delimiter[ \t]+(\S+)[ \t\r]*$", re.IGNORECASE | re.MULTILINE)
 _NO_DATABASE: Final = re.compile(r"^([^/]*//[^/?]*)/?(?=\?|$)")
 # With these statements, a dump would change the server or a real database.
@@ -138,12 +139,12 @@ def _settings_of(service: Any) -> dict[str, Any]:
     if not callable(service.url):
         with suppress(DefiniteError):
             if name_in_options(own := service.connection_options()) == MYSQL:
-                return {name: own[name] for name in _SETTINGS if name in own}
+                return {name: own[name] for name in OF_SESSION if name in own}
     return {}
 
 
 def _run_script(options: Mapping[str, Any], script: str, schema: Path) -> None:
-    first, *rest = _DELIMITER.split(script)
+    first, *rest = _DELIMITER.split(_DEFINER.sub(r"\1", script))
     parts = [first]
     for delimiter, text in zip(rest[::2], rest[1::2], strict=True):
         parts += [text] if delimiter == ";" else text.split(delimiter)
@@ -161,7 +162,9 @@ def _run_script(options: Mapping[str, Any], script: str, schema: Path) -> None:
 def _drop(server: Mapping[str, Any], name: str) -> None:
     """Roll back what an interrupted run has prepared first, since it would prevent the DROP."""
     with closing(MysqlConnection(MysqlLink({**server, "dbname": name}), name)) as connection:
-        for vote in connection.votes():
-            connection.finish(vote, commits=False)
+        # A user who may not list votes fails the service's check, and so has prepared none.
+        with suppress(MysqlError):
+            for vote in connection.votes():
+                connection.finish(vote, commits=False)
         connection.rows("SET lock_wait_timeout = 10")
         connection.rows(f"DROP DATABASE {name}")

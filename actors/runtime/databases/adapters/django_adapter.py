@@ -99,6 +99,10 @@ def options_of_alias(service: str, alias: str) -> dict[str, Any]:
     raise config_error(f"service {service!r}: its alias {alias!r} {problem}", "alias")
 
 
+def option_of_alias(alias: str, name: str) -> Any:
+    return connections[alias].settings_dict["OPTIONS"].get(name)
+
+
 def isolation_of_alias(alias: str) -> str:
     wrapper = connections[alias]
     dialect = dialect_named(OF_VENDOR.get(wrapper.vendor, POSTGRES))

@@ -7,13 +7,18 @@ from typing import Any
 
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.mysql.connection import MysqlConnection
+from raytx.actors.runtime.databases.mysql.django_options import (
+    options_of_django as options_of_django,
+)
+from raytx.actors.runtime.databases.mysql.django_options import with_alias as with_alias
 from raytx.actors.runtime.databases.mysql.errors import diagnose as diagnose
 from raytx.actors.runtime.databases.mysql.link import MysqlLink
 from raytx.actors.runtime.databases.mysql.options import options_of as options_of
-from raytx.actors.runtime.databases.mysql.options import options_of_django as options_of_django
 from raytx.actors.runtime.databases.mysql.requirements import NO_WEB_SERVICE
 from raytx.actors.runtime.databases.mysql.requirements import check_database as check_database
 from raytx.actors.runtime.databases.mysql.requirements import server_of as server_of
+from raytx.actors.runtime.databases.mysql.requirements import setting_warnings as setting_warnings
+from raytx.actors.runtime.databases.mysql.row_counts import with_row_counts
 from raytx.actors.runtime.databases.mysql.session import MysqlSession
 from raytx.actors.runtime.databases.port import Handler, Warn
 from raytx.editions.hazards import HazardRules
@@ -28,7 +33,12 @@ def isolation_of_django(options: Mapping[str, Any]) -> str:
 def opener_for(connector: Connector) -> Callable[[str], MysqlConnection]:
     if connector.service.raytx_prepares_early:
         raise config_error(f"service {connector.service.name!r}: {NO_WEB_SERVICE}")
-    return lambda store: MysqlConnection(MysqlLink(connector.current_options()), store)
+
+    def connect(store: str) -> MysqlConnection:
+        options = with_row_counts(connector.service, connector.current_options())
+        return MysqlConnection(MysqlLink(options), store)
+
+    return connect
 
 
 def session_on(on: MysqlConnection, _service: Any, warn: Warn, rules: HazardRules) -> MysqlSession:

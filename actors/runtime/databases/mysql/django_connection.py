@@ -1,16 +1,16 @@
 """Lends a step's MySQL connection to Django, which then behaves as it does inside `atomic()`."""
 
+import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
+import pymysql
 from django.db import connections
 from django.db.backends.signals import connection_created
-from django.db.backends.utils import typecast_time
 from django.db.transaction import atomic
-from pymysql.constants import FIELD_TYPE
 
 from raytx.actors.runtime.databases.adapters.django_adapter import (
     CLOSES_IN_BLOCK,
@@ -19,13 +19,17 @@ from raytx.actors.runtime.databases.adapters.django_adapter import (
     refuse_after_return,
     without_other_aliases,
 )
-from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
+from raytx.actors.runtime.databases.mysql.driver import BareDriver, MysqlDriver
+from raytx.actors.runtime.databases.mysql.mysqlclient import imitate_mysqlclient
 from raytx.actors.runtime.databases.mysql.options import driver_options
+from raytx.actors.runtime.databases.mysql.statements import statements_in
 from raytx.actors.runtime.databases.port import Handler
 from raytx.lending.orms.django_caches import without_query_cache
 from raytx.lending.savepoints.own_sql import MUST_NOT_END
 
 _ENDING: Final = ("begin", "commit", "rollback", "close")
+_NUMBER: Final = re.compile(rb"-?\d+(\.\d+)?")
+_ZERO_DATE: Final = re.compile(r"0000-|\d{4}-(00|\d\d-00)")
 _DISABLED: Final = ("close_if_unusable_or_obsolete", "_set_autocommit", "_commit", "_rollback")
 
 
@@ -56,7 +60,11 @@ def _attached(alias: str, db: MysqlDriver) -> Iterator[Any]:
     vars(wrapper).update(connection=db, connect=refuse_after_return, isolation_level=None)
     vars(wrapper).update(db.kept.get("django", {}))
     vars(db).update(dict.fromkeys(_ENDING, partial(loan.refuse, f"an atomic block {MUST_NOT_END}")))
-    connections[alias], db.decoders[FIELD_TYPE.TIME] = wrapper, typecast_time
+    if "options" not in db.kept:
+        db.kept["options"] = wrapper.get_connection_params()
+        wrapper.isolation_level = None
+    _convert_for(wrapper, db, db.kept["options"])
+    connections[alias] = wrapper
     try:
         with atomic(alias, savepoint=False):
             # As in Django's own tests, a durable block may then run inside this one.
@@ -67,8 +75,37 @@ def _attached(alias: str, db: MysqlDriver) -> Iterator[Any]:
             yield wrapper
     finally:
         connections[alias], wrapper.connection = before, None
-        for name in _ENDING:
-            del vars(db)[name]
+        for name in (*_ENDING, "cursor", "escape"):
+            vars(db).pop(name, None)
+
+
+def _convert_for(wrapper: Any, db: Any, options: dict[str, Any]) -> None:
+    """Make `db` convert values as a connection with the alias's driver and options does."""
+    conversions = options["conv"].items()
+    db.encoders = {kind: write for kind, write in conversions if not isinstance(kind, int)}
+    db.decoders = {kind: read for kind, read in conversions if isinstance(kind, int)}
+    if wrapper.Database is not pymysql:
+        has_prefix = bool(options.get("binary_prefix"))
+        imitate_mysqlclient(db, wrapper.Database, has_binary_prefix=has_prefix)
+        return
+    # The web app may use mysqlclient nevertheless, and PyMySQL's results here are of use to nobody.
+    db.escape = partial(_with_numbers_as_text, db)
+    wrapper.ops.get_db_converters = partial(_without_zero_dates, wrapper.ops.get_db_converters)
+
+
+def _with_numbers_as_text(db: Any, value: object, mapping: object = None) -> str:
+    """In a numeric column, PyMySQL's hexadecimal form of b"7" would be 55."""
+    if isinstance(value, bytes | bytearray) and _NUMBER.fullmatch(value):
+        value = value.decode()
+    return str(type(db).escape(db, value, mapping))
+
+
+def _without_zero_dates(converters_of: Callable[[Any], list[Any]], expression: Any) -> list[Any]:
+    def convert(value: object, *_: object) -> object:
+        return None if isinstance(value, str) and _ZERO_DATE.match(value) else value
+
+    is_date = expression.output_field.get_internal_type() in ("DateField", "DateTimeField")
+    return [*[convert] * is_date, *converters_of(expression)]
 
 
 def _on_commit(
@@ -87,12 +124,22 @@ def _on_commit(
 def _call(service: Any, callback: Callable[[], object]) -> None:
     """Let a callback use the service's database, which need not be that of its alias."""
     before, wrapper = connections[service.alias], connections.create_connection(service.alias)
-    options = driver_options(service.connection_options())
-    options["conv"] = wrapper.get_connection_params()["conv"]
-    wrapper.get_connection_params, connections[service.alias] = options.copy, wrapper
+    wrapper.get_new_connection = partial(_connect, service, wrapper)
+    connections[service.alias] = wrapper
     try:
         callback()
     finally:
         # No request ever ends in this thread, so Django would never close them.
         connections.close_all()
         connections[service.alias] = before
+
+
+def _connect(service: Any, wrapper: Any, of_alias: dict[str, Any]) -> BareDriver:
+    options = driver_options(service.connection_options())
+    script = options.pop("init_command", "")
+    db = BareDriver(**options, autocommit=True)
+    _convert_for(wrapper, db, of_alias)
+    for statement in statements_in(script):
+        with db.cursor() as cursor:
+            cursor.execute(statement)
+    return db

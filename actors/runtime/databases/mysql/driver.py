@@ -2,6 +2,7 @@
 
 import re
 import socket
+import ssl
 import sys
 from typing import Any, Final
 
@@ -10,6 +11,7 @@ from pymysql.constants import CR, ER
 
 from raytx.actors.runtime.databases.dialect import MYSQL
 from raytx.actors.runtime.databases.mysql import errors
+from raytx.actors.runtime.databases.mysql.statements import NOT_CODE, statements_in
 from raytx.editions.hazards import Hazard
 from raytx.lending.loan import HAS_RETURNED, Loan
 
@@ -31,27 +33,37 @@ _DROPPED: Final = (
     "a handler closes `db`, as `with db:` does, and so discards its writes: leave `db` open, or "
     "call its commit() or rollback() first"
 )
-# Matches strings, quoted names and the comments that MySQL does not execute.
-NOT_CODE: Final = (
-    r"""(?s:'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+"|`[^`]*`|/\*(?!!).*?\*/)|(?:#|--(?=\s)).*"""
-)
 _GETS_LOCK: Final = re.compile(rf"{NOT_CODE}|\b(get_lock)\s*\(", re.IGNORECASE)
 _SETS_LEVEL: Final = re.compile(
-    r"\s*set\b.*?transaction[ _]isolation(?:\s+level)?\W+(\w+(?:[- ](?:\w*committed|read))?)",
-    re.IGNORECASE,
+    r"\s*set\b.*?transaction[\s_]+isolation(?:\s+level)?\W+(\w+(?:[-\s]+(?:\w*committed|read))?)",
+    re.IGNORECASE | re.DOTALL,
 )
-_CALLS: Final = re.compile(r"\s*call\b", re.IGNORECASE)
+_SETS_NEXT_LEVEL: Final = re.compile(r"set\s+transaction\s+isolation[\w\s]+", re.IGNORECASE)
+_CALLS: Final = re.compile(r"call\b", re.IGNORECASE)
+_SETS_ROLE: Final = re.compile(r"set\s+role\b", re.IGNORECASE)
 
 
-class MysqlDriver(pymysql.Connection):
+class BareDriver(pymysql.Connection):
+    """A connection of raytx that no step uses, such as that of a callback."""
+
+    def _create_ssl_ctx(self, sslp: Any) -> Any:
+        """PyMySQL would load the system's certificates even when it verifies nothing."""
+        if not sslp:
+            sslp = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            sslp.check_hostname, sslp.verify_mode = False, ssl.CERT_NONE
+        return super()._create_ssl_ctx(sslp)  # type: ignore[misc]
+
+
+class MysqlDriver(BareDriver):
     """The handler's `db`, whose commits and rollbacks act on a savepoint.
 
     Attributes:
         loan: None unless a handler is running.
         mark: the savepoint of the latest commit, or of the step's start.
         is_orms: whether SQLAlchemy has borrowed the connection from the handler.
-        has_written: whether the flow has changed a row.
+        writes: how many of the flow's statements have changed rows.
         has_changes: whether the handler has done so since `mark`.
+        has_set_role: whether a handler has chosen a role, which a reset would keep.
         doom: the error with which the server has rolled the whole transaction back.
         packet_max: the server's `max_allowed_packet`.
         kept: what the ORMs have learned about the server.
@@ -66,7 +78,8 @@ class MysqlDriver(pymysql.Connection):
         self.doom: errors.MysqlError | None = None
         self.kept: dict[str, Any] = {}
         self.mark, self._is_set_up, self.packet_max = "", False, sys.maxsize
-        self.is_orms = self.has_written = self.has_changes = self.is_waiting = False
+        self.writes = 0
+        self.is_orms = self.has_set_role = self.has_changes = self.is_waiting = False
         super().__init__(**options)
         self._is_set_up = True
 
@@ -74,14 +87,22 @@ class MysqlDriver(pymysql.Connection):
         if not self._is_set_up:
             return self.send(sql)
         loan, text = self.current(), sql if isinstance(sql, str) else bytes(sql).decode("latin-1")
-        _check_statement(loan, text)
+        statements = _checked_statements(loan, text)
+        self.has_set_role |= any(map(_SETS_ROLE.match, statements))
+        if len(statements) == 1 and _SETS_NEXT_LEVEL.fullmatch(statements[0]):
+            # The step has this level already, but MySQL refuses the statement in a transaction.
+            sql = "DO 0"
         encoded = sql.encode(self.encoding) if isinstance(sql, str) else sql
         if len(encoded) + 1 >= self.packet_max:
             # The server would close the connection, which looks like an outage.
             raise pymysql.OperationalError(ER.NET_PACKET_TOO_LARGE, _TOO_LARGE)
         count = self.send(encoded, unbuffered=unbuffered)
-        if (count and self.result.description is None) or _CALLS.match(text):
-            self.has_written = self.has_changes = True
+        self._note_write(count, is_call=any(map(_CALLS.match, statements)))
+        return count
+
+    def next_result(self, unbuffered: bool = False) -> int:  # noqa: FBT001, FBT002 - PyMySQL's signature
+        count = super().next_result(unbuffered)
+        self._note_write(count)
         return count
 
     def send(self, sql: Any, *, unbuffered: bool = False) -> Any:
@@ -95,7 +116,7 @@ class MysqlDriver(pymysql.Connection):
     def send_together(self, commands: list[tuple[int, str]]) -> list[Any]:
         """Send short commands in one write, and return their results or raise the first error.
 
-        The server runs them in order, even after an error. Each must have exactly one result.
+        The server runs them in order, even after an error.
         """
         own: Any = self
         if not self.open:
@@ -109,6 +130,7 @@ class MysqlDriver(pymysql.Connection):
                 own._next_seq_id = 1  # noqa: SLF001
                 try:
                     own._read_query_result()  # noqa: SLF001
+                    self.drain()
                 except pymysql.Error as error:
                     failures.append(error)
                 results.append(self.result)
@@ -195,6 +217,10 @@ class MysqlDriver(pymysql.Connection):
                 self._note_error(self.loan, error)
             raise
 
+    def _note_write(self, count: int, *, is_call: bool = False) -> None:
+        if self.loan and (is_call or (count and self.result.description is None)):
+            self.writes, self.has_changes = self.writes + 1, True
+
     def _note_error(self, loan: Loan, error: pymysql.Error) -> None:
         """Fail the step after an error that the handler must not get over by catching it."""
         found, number = errors.classified(error), errors.number_of(error)
@@ -206,11 +232,21 @@ class MysqlDriver(pymysql.Connection):
             loan.refuse(_REFUSED[number])
 
 
-def _check_statement(loan: Loan, text: str) -> None:
-    if "get_lock" in text.lower() and any(_GETS_LOCK.findall(text)):
+def check_level(loan: Loan, level: str) -> None:
+    level = re.sub(r"[-\s]+", " ", level.lower())
+    if level != loan.isolation and not loan.is_query:
+        loan.refuse(_OTHER_LEVEL.format(level.upper()))
+
+
+def _checked_statements(loan: Loan, text: str) -> list[str]:
+    """Return the statements in a text, or none if it lacks the words that need attention."""
+    lower = text.lower()
+    if "get_lock" in lower and any(_GETS_LOCK.findall(text)):
         loan.refuse(NAMED_LOCK)
-    # MySQL would accept the statement, but apply it only to later transactions.
-    if (found := _SETS_LEVEL.match(text)) and not loan.is_query:
-        level = found[1].lower().replace("-", " ")
-        if level != loan.isolation:
-            loan.refuse(_OTHER_LEVEL.format(level.upper()))
+    if not ("isolation" in lower or "call" in lower or "role" in lower):
+        return []
+    statements = statements_in(text)
+    # MySQL would accept a level for the session, but apply it only to later transactions.
+    for found in filter(None, map(_SETS_LEVEL.match, statements)):
+        check_level(loan, found[1])
+    return statements

@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from pymysql.constants import COMMAND
+from pymysql.constants import COMMAND, ER
 
 from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
 from raytx.actors.runtime.databases.mysql.errors import (
@@ -14,35 +14,28 @@ from raytx.actors.runtime.databases.mysql.errors import (
     classifying,
 )
 from raytx.actors.runtime.databases.mysql.options import NOT_MARIADB, driver_options
+from raytx.actors.runtime.databases.mysql.session_state import SessionState
 from raytx.actors.runtime.databases.port import IDLE_MS_MAX
 from raytx.lending.link import Link
 
-_RESET_CONNECTION: Final = 0x1F
 _OLDEST: Final = 8, 4
-# A reset forgets what the handshake and the server's `init_connect` have set.
-_RESTORED: Final = (
-    *("character_set_client", "character_set_results", "collation_connection"),
-    *("sql_mode", "time_zone"),
-)
-# Outside a flow, raytx's statements must see only committed receipts, and leave nothing open.
-_OWN: Final = "autocommit = 1, transaction_isolation = 'READ-COMMITTED', completion_type = 0"
 
 
 class MysqlLink(Link):
     """Sends each statement as a command, because scripts would also be open to the app's SQL.
 
     Attributes:
-        default_isolation: the level of a connection without raytx, in lower case.
         warnings: how many the latest statement has caused.
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         super().__init__()
-        self.warnings = 0
+        self.warnings, arguments = 0, driver_options(options)
+        init_command = arguments.pop("init_command", "")
         with classifying():
-            self.real = MysqlDriver(**driver_options(options), read_timeout=IDLE_MS_MAX / 1_000)
+            self.real = MysqlDriver(**arguments, read_timeout=IDLE_MS_MAX / 1_000)
         try:
-            self._set_up()
+            self._set_up(init_command)
         except BaseException:
             self.close()
             raise
@@ -61,8 +54,25 @@ class MysqlLink(Link):
     def check_writable(self) -> None:
         """A replica may lack the latest votes and receipts."""
         if self.rows("SELECT @@read_only") != [["0"]]:
-            self.close()
-            raise Unavailable("the server is read-only")
+            self._leave_replica()
+
+    def send_if_writable(self, statement: str, *before: str) -> None:
+        """Send an XA statement, which even a read-only server would obey and log.
+
+        XA has no conditional form, and a separate check would leave a round trip for the server to
+        change. So its strings get double quotes, which ANSI_QUOTES makes a syntax error.
+        """
+        try:
+            self.rows_of_each(
+                *before,
+                "SET sql_mode = IF(@@read_only, 'ANSI_QUOTES', '')",
+                statement.replace("'", '"'),
+                f"SET sql_mode = '{self.state.sql_mode}'",
+            )
+        except MysqlError as error:
+            if not str(error).startswith(f"MySQL error {ER.PARSE_ERROR}:"):
+                raise
+            self._leave_replica()
 
     def limit_reads(self, seconds: float | None) -> None:
         # PyMySQL takes these options only for a new connection. If they differed, it would change
@@ -73,37 +83,37 @@ class MysqlLink(Link):
         """Roll back anything that is not prepared, and drop all variables and named locks."""
         real = self.real
         self.limit_reads(IDLE_MS_MAX / 1_000)
-        real.doom, real.has_written = None, False
+        real.doom, real.writes = None, 0
         vars(real).update(self._encoding)
-        restore = [(COMMAND.COM_QUERY, self._restore), (COMMAND.COM_INIT_DB, self.database)]
         with classifying():
-            real.send_together([(_RESET_CONNECTION, ""), *restore])
-            if real.init_command:
-                real.send(real.init_command)
-                real.send_together(restore)
+            real.send_together(self.state.commands)
+        if real.has_set_role:
+            self.close()
 
     def close(self) -> None:
         self.real.disconnect()
+
+    def _leave_replica(self) -> None:
+        self.close()
+        raise Unavailable("the server is read-only")
 
     def _rows_of(self, result: Any) -> list[list[str]]:
         self.warnings = result.warning_count
         return [list(map(_text_of, row)) for row in result.rows or ()]
 
-    def _set_up(self) -> None:
-        check_version(self.rows("SELECT VERSION()")[0][0])
-        self.check_writable()
-        names = ", ".join(f"@@{name}" for name in ("transaction_isolation", *_RESTORED))
-        ((pid, self.database, packet_max, level, *values),) = self.rows(
-            f"SELECT CONNECTION_ID(), DATABASE(), @@max_allowed_packet, {names}"
+    def _set_up(self, init_command: str) -> None:
+        ((version, pid, packet_max, is_read_only),) = self.rows(
+            "SELECT VERSION(), CONNECTION_ID(), @@max_allowed_packet, @@read_only"
         )
-        self.real.packet_max = int(packet_max)
+        check_version(version)
+        if is_read_only != "0":
+            self._leave_replica()
+        self.pid, self.real.packet_max = int(pid), int(packet_max)
+        self.state = SessionState(self.real, init_command)
+        self.database: str = self.state.database
         if not self.database:
             raise MysqlError("its settings name no database")
-        self.pid, self.default_isolation = int(pid), level.lower().replace("-", " ")
-        settings = (f"{name} = '{value}'" for name, value in zip(_RESTORED, values, strict=True))
-        self._restore = f"SET SESSION {', '.join(settings)}, {_OWN}"
         self._encoding = {name: vars(self.real)[name] for name in ("charset", "encoding")}
-        self.rows(self._restore)
 
 
 def check_version(version: str) -> None:

@@ -1,4 +1,4 @@
-"""Reads a MySQL address from a URL or from Django's settings, and turns it into PyMySQL's options.
+"""Reads a MySQL address from a URL, and turns it into PyMySQL's options.
 
 The options use libpq's `dbname`, so that code outside the dialects can name the database. They have
 `ssl_mode` in place of PyMySQL's flags, with which a CA alone would verify nothing.
@@ -7,11 +7,13 @@ The options use libpq's `dbname`, so that code outside the dialects can name the
 import re
 import ssl
 from collections.abc import Mapping
-from inspect import signature
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-import pymysql
+from pymysql.charset import charset_by_name
 from pymysql.constants import CLIENT
 
 from raytx.actors.runtime.databases.dialect import DIALECT, MYSQL
@@ -23,11 +25,11 @@ NOT_MARIADB: Final = (
 )
 _FORM: Final = "it must have the form mysql://USER:PASSWORD@HOST:PORT/DATABASE"
 _FILES: Final = ("ssl_ca", "ssl_capath", "ssl_cert", "ssl_key")
-_TLS: Final = (*_FILES, "ssl_key_password", "ssl_cipher", "ssl_mode")
+TLS: Final = (*_FILES, "ssl_key_password", "ssl_cipher", "ssl_mode")
 _FLAGS: Final = ("ssl_disabled", "ssl_verify_cert", "ssl_verify_identity")
 _IN_URL: Final = (
     *("unix_socket", "user", "password", "charset", "collation", "sql_mode", "init_command"),
-    *("connect_timeout", "read_default_file", "read_default_group", *_TLS, *_FLAGS),
+    *("connect_timeout", "read_default_file", "read_default_group", *TLS, *_FLAGS),
 )
 # The spellings of MySQL's own clients, of SQLAlchemy and of mysqlclient.
 _SYNONYMS: Final = {
@@ -40,67 +42,82 @@ _SYNONYMS: Final = {
     "db": "dbname",
     "passwd": "password",
 }
-# raytx chooses these for its own connections.
-_IGNORED: Final = ("conv", "autocommit", "read_timeout", "write_timeout", "client_flag")
-_MODES: Final = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
+# The key of the texts that describe the options which raytx cannot honour.
+IGNORED: Final = "ignored"
+# These change what a statement does.
+OF_SESSION: Final = (
+    *("charset", "collation", "sql_mode", "init_command", "client_flag", "cursorclass"),
+    *("use_unicode", "local_infile"),
+)
+# These change no result, or apply only while Django has the connection.
+_UNUSED: Final = ("conv", "defer_connect", "executemany_fallback")
+_UNSUPPORTED: Final = {
+    **dict.fromkeys(
+        ("read_timeout", "write_timeout"), "the service's statement_timeout_ms applies"
+    ),
+    "autocommit": "a step is always in a transaction",
+    **dict.fromkeys(
+        ("compress", "named_pipe", "auth_plugin", "server_public_key_path", "local_infile_dir"),
+        "steps use PyMySQL",
+    ),
+}
+_CLIENT_FLAGS: Final = (
+    CLIENT.CAPABILITIES
+    | CLIENT.FOUND_ROWS
+    | CLIENT.MULTI_STATEMENTS
+    | CLIENT.IGNORE_SPACE
+    | CLIENT.INTERACTIVE
+)
+TLS_MODES: Final = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
 _TRUTHS: Final = dict.fromkeys(("true", "1", "yes", "on", "required"), True) | dict.fromkeys(
     ("false", "0", "no", "off", "none"), False
 )
 
 
-class _InvalidError(Exception):
+class InvalidOptionError(Exception):
     """The argument says what is wrong, and quotes no secret."""
 
 
 def options_of(service: str, url: str) -> dict[str, Any]:
     try:
-        return _normalized(_parts_of(url.strip()), _IN_URL)
-    except _InvalidError as error:
+        options = normalized(_parts_of(url.strip()), (*_IN_URL, "client_flag"))
+    except InvalidOptionError as error:
         raise config_error(f"service {service!r} has an invalid `url`: {error}", "url") from None
-
-
-def options_of_django(service: str, wrapper: Any) -> dict[str, Any]:
-    try:
-        if wrapper.Database is not pymysql:
-            problem = "raytx needs PyMySQL: call pymysql.install_as_MySQLdb() before django.setup()"
-            raise _InvalidError(problem)  # noqa: TRY301 - one place words the error
-        given = wrapper.get_connection_params()
-        if isinstance(given.get("ssl"), Mapping):
-            tls = {f"ssl_{name}": value for name, value in given.pop("ssl").items()}
-            given = ({"ssl_mode": "REQUIRED"} if tls and "ssl_ca" not in tls else {}) | tls | given
-        return _normalized(given, (*signature(pymysql.Connection).parameters, *_TLS))
-    except _InvalidError as error:
-        message = f"service {service!r} cannot use its alias {wrapper.alias!r}: {error}"
-        raise config_error(message, "alias") from None
+    if "client_flag" in options:
+        # As in SQLAlchemy, a URL can only add flags.
+        options["client_flag"] |= CLIENT.FOUND_ROWS
+    return options
 
 
 def driver_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return PyMySQL's arguments, or raise E_CONFIG if a file for TLS cannot be used."""
-    found = {name: options[name] for name in options.keys() - {DIALECT, "dbname", *_TLS}}
+    found = {name: options[name] for name in options.keys() - {DIALECT, IGNORED, "dbname", *TLS}}
     # PyMySQL would send the password in Latin-1, unlike other clients.
     if isinstance(password := found.get("password"), str):
         found["password"] = password.encode()
     if (mode := options["ssl_mode"]) == "DISABLED":
         found["ssl_disabled"] = True
     elif mode != "PREFERRED":
-        found["ssl"] = _tls_context(options)
+        found["ssl"] = _tls_context(
+            _versions_of_files(options), **{name: options[name] for name in TLS if name in options}
+        )
     # The ORMs expect an UPDATE to count the rows that it has found, even if it changes none.
-    return found | {"database": options.get("dbname"), "client_flag": CLIENT.FOUND_ROWS}
+    return {"client_flag": CLIENT.FOUND_ROWS, **found, "database": options.get("dbname")}
 
 
 def _parts_of(url: str) -> dict[str, Any]:
     if url.lower().startswith("mariadb"):
-        raise _InvalidError(NOT_MARIADB)
+        raise InvalidOptionError(NOT_MARIADB)
     escape = f"{_FORM}; write / ? # [ ] in a password as %2F %3F %23 %5B %5D"
     try:
         parts = urlsplit(url)
         host, port = unquote(parts.hostname or ""), parts.port
     except ValueError:
-        raise _InvalidError(escape) from None
+        raise InvalidOptionError(escape) from None
     query = dict(parse_qsl(parts.query, keep_blank_values=True))
     # The rest of a password would otherwise be shown as the name of a database or of an option.
     if parts.fragment or "@" in parts.path + "".join(query):
-        raise _InvalidError(escape)
+        raise InvalidOptionError(escape)
     found = {
         "unix_socket" if host.startswith("/") else "host": host,
         "port": port,
@@ -109,24 +126,31 @@ def _parts_of(url: str) -> dict[str, Any]:
         "password": unquote(parts.password or ""),
     }
     if not (found["dbname"] and (host or query.keys() & {"unix_socket", "socket"})):
-        raise _InvalidError(f"{_FORM}, or mysql://USER@/DATABASE?unix_socket=PATH")
+        raise InvalidOptionError(f"{_FORM}, or mysql://USER@/DATABASE?unix_socket=PATH")
     return {name: value for part in (found, query) for name, value in part.items() if value}
 
 
-def _normalized(given: Mapping[str, Any], known: tuple[str, ...]) -> dict[str, Any]:
-    options = {}
+def normalized(given: Mapping[str, Any], known: tuple[str, ...]) -> dict[str, Any]:
+    """Give each option one spelling and type, or raise `InvalidOptionError`."""
+    options, ignored = dict[str, Any](), []
     for spelling, value in given.items():
         name = _SYNONYMS.get(plain := spelling.lower().replace("-", "_"), plain)
-        if name in _IGNORED:
+        if name in _UNSUPPORTED and _TRUTHS.get(str(value).lower(), True):
+            ignored.append(f"the option `{name}` is ignored, because {_UNSUPPORTED[name]}")
+        if name in (*_UNUSED, *_UNSUPPORTED) or value is None:
             continue
         if name not in (*known, "host", "port", "dbname"):
             shown = f" {spelling!r}" if re.fullmatch(r"[\w-]+", spelling) else ""
-            raise _InvalidError(f"the option{shown} is unknown: use {', '.join(_IN_URL)}")
+            raise InvalidOptionError(f"the option{shown} is unknown: use {', '.join(_IN_URL)}")
         options[name] = value
     for name in options.keys() & {"port", "connect_timeout"}:
         if not str(options[name]).isdecimal() or not int(options[name]):
-            raise _InvalidError(f"{name} must be a positive whole number")
+            raise InvalidOptionError(f"{name} must be a positive whole number")
         options[name] = int(options[name])
+    if options.get("charset") and not charset_by_name(str(options["charset"])):
+        raise InvalidOptionError("charset must name one of MySQL's character sets, such as utf8mb4")
+    if ignored := [*ignored, *_drop_unknown_flags(options)]:
+        options[IGNORED] = tuple(ignored)
     if socket := options.get("unix_socket"):
         options["host"] = socket
         options.pop("port", None)
@@ -136,9 +160,18 @@ def _normalized(given: Mapping[str, Any], known: tuple[str, ...]) -> dict[str, A
     return options | {DIALECT: MYSQL, "ssl_mode": _tls_mode(options, flags)}
 
 
+def _drop_unknown_flags(options: dict[str, Any]) -> list[str]:
+    if (given := options.pop("client_flag", None)) is None:
+        return []
+    if not str(given).isdecimal():
+        return ["the option `client_flag` is ignored, because it must be a number"]
+    options["client_flag"], others = int(given) & _CLIENT_FLAGS, int(given) & ~_CLIENT_FLAGS
+    return [f"the bits {others} of the option `client_flag` are ignored"] * bool(others)
+
+
 def _truth(name: str, value: object) -> bool:
     if (found := _TRUTHS.get(str(value).lower())) is None:
-        raise _InvalidError(f"{name} must be true or false")
+        raise InvalidOptionError(f"{name} must be true or false")
     return found
 
 
@@ -157,15 +190,26 @@ def _tls_mode(options: Mapping[str, Any], flags: Mapping[str, bool]) -> str:
     else:
         implied = "DISABLED" if "unix_socket" in options and "ssl" not in options else "PREFERRED"
     mode = str(options.get("ssl_mode", implied)).upper().replace("-", "_")
-    if mode not in _MODES:
-        raise _InvalidError(f"ssl_mode must be one of {', '.join(_MODES)}")
-    if implied.startswith("VERIFY") and (any(flags.values()) or mode in _MODES[1:3]):
+    if mode not in TLS_MODES:
+        raise InvalidOptionError(f"ssl_mode must be one of {', '.join(TLS_MODES)}")
+    if implied.startswith("VERIFY") and (any(flags.values()) or mode in TLS_MODES[1:3]):
         # As in MySQL's own client, a CA is never ignored.
-        return max(mode, implied if any(flags.values()) else "VERIFY_CA", key=_MODES.index)
+        return max(mode, implied if any(flags.values()) else "VERIFY_CA", key=TLS_MODES.index)
     return mode
 
 
-def _tls_context(options: Mapping[str, Any]) -> ssl.SSLContext:
+def _versions_of_files(options: Mapping[str, Any]) -> tuple[object, ...]:
+    system, versions = ssl.get_default_verify_paths(), []
+    for path in filter(None, [*map(options.get, _FILES), system.cafile, system.capath]):
+        with suppress(OSError):
+            found = Path(path).stat()
+            versions.append((found.st_ino, found.st_ctime_ns, found.st_size))
+    return tuple(versions)
+
+
+@lru_cache(maxsize=32)
+def _tls_context(_versions: object, **options: Any) -> ssl.SSLContext:
+    """Parsing a bundle of certificates takes longer than an order, so only new files are read."""
     mode, ca, folder = options["ssl_mode"], options.get("ssl_ca"), options.get("ssl_capath")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = mode == "VERIFY_IDENTITY"

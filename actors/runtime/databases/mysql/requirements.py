@@ -1,7 +1,7 @@
 """Checks that a service, its MySQL server and its database can take part in transactions."""
 
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Iterator, Mapping
+from contextlib import closing, suppress
 from typing import Any, Final
 
 from raytx.actors.runtime.databases.adapters.sql_methods import is_async
@@ -11,11 +11,14 @@ from raytx.actors.runtime.databases.dialect import name_of
 from raytx.actors.runtime.databases.mysql.connection import (
     LIST_VOTES,
     RECEIPTS_TABLE,
-    WAITS,
     MysqlConnection,
 )
 from raytx.actors.runtime.databases.mysql.errors import MysqlError, UnfitServer, UnknownTable
 from raytx.actors.runtime.databases.mysql.link import MysqlLink
+from raytx.actors.runtime.databases.mysql.lock_holders import VOTES, WAITS
+from raytx.actors.runtime.databases.mysql.mysqlclient import is_hidden
+from raytx.actors.runtime.databases.mysql.options import IGNORED
+from raytx.actors.runtime.databases.mysql.row_counts import row_count_problems, row_count_warnings
 from raytx.actors.runtime.databases.port import DatabaseServer
 from raytx.orchestrator.errors import config_error
 
@@ -28,6 +31,9 @@ _CHOOSE_LEVEL: Final = 'set transaction_isolation to "READ COMMITTED" or "SERIAL
 _SETTINGS: Final = {"xa_detach_on_prepare": "1", "performance_schema": "1", "binlog_format": "ROW"}
 _OTHER_ENGINES: Final = """SELECT table_name FROM information_schema.tables
 WHERE table_schema = DATABASE() AND engine <> 'InnoDB' ORDER BY 1"""
+_COUNTS_ERRORS: Final = """SELECT count(*) FROM performance_schema.setup_instruments,
+performance_schema.events_errors_summary_by_thread_by_error WHERE name = 'error' AND enabled = 'YES'
+AND thread_id = PS_CURRENT_THREAD_ID() AND error_number = 4091"""
 _USES_RECEIPTS: Final = (
     "SELECT 1 FROM raytx_receipts FOR UPDATE",
     "INSERT INTO raytx_receipts VALUES ()",
@@ -56,13 +62,31 @@ def check_database(service: Any) -> None:
         raise config_error(f"{where}: {'; '.join(dict.fromkeys(problems))}")
 
 
+def setting_warnings(service: Any, options: Mapping[str, Any]) -> Iterator[str]:
+    yield from row_count_warnings(service)
+    yield from options.get(IGNORED, ())
+    if service.uses_django and is_hidden():
+        yield (
+            "install_as_MySQLdb() hides mysqlclient, so steps get PyMySQL's conversions and "
+            "exceptions: remove that call if your web app uses mysqlclient"
+        )
+    # A server that is down must not delay the deploy a second time.
+    with suppress(MysqlError), closing(MysqlLink({**options, "connect_timeout": 2})) as link:
+        yield from link.state.ignored
+        if link.rows(_COUNTS_ERRORS) == [["0"]]:
+            yield (
+                "raytx cannot notice a routine whose ROLLBACK has failed: enable the performance "
+                "schema's instrument `error`, with the default performance_schema_error_size"
+            )
+
+
 def server_problems(connection: MysqlConnection, isolation: str) -> Iterator[str]:
     """Describe what keeps new transactions from running. `isolation` is the service's own level."""
     (values,) = connection.rows(f"SELECT {', '.join(f'@@{name}' for name in _SETTINGS)}")
     for (name, needed), value in zip(_SETTINGS.items(), values, strict=True):
         if value != needed:
             yield f"set the server's {name} to {'ON' if needed == '1' else needed}"
-    default = connection.link.default_isolation
+    default = connection.link.state.isolation
     if not isolation and default != _LEVELS[0]:
         yield (
             f"its code runs at {default.upper()} without raytx, and may rely on that level's locks "
@@ -95,6 +119,7 @@ def _service_problems(service: Any) -> Iterator[str]:
         )
     yield from _level_problems(isolation_of(service) or service.isolation_level())
     yield from ignored_attributes(service)
+    yield from row_count_problems(service)
     for name, kind in handlers_of(service):
         if is_async(type(service), name):
             yield f"{name} is `async def`, but raytx's driver for MySQL is synchronous: write `def`"
@@ -112,7 +137,7 @@ def _lacks(connection: MysqlConnection) -> list[str]:
     creation = () if connection.has_table() else (RECEIPTS_TABLE,)
     needs = {
         "XA_RECOVER_ADMIN ON *.*": [LIST_VOTES],
-        "SELECT ON performance_schema.*": [WAITS],
+        "SELECT ON performance_schema.*": [WAITS, VOTES, _COUNTS_ERRORS],
         "CREATE, SELECT, INSERT, DELETE on the table raytx_receipts": [
             f"PREPARE raytx_check FROM '{one}'" for one in (*creation, *_USES_RECEIPTS)
         ],

@@ -8,7 +8,8 @@ from sqlalchemy import Connection, Engine, NullPool, create_engine
 from sqlalchemy.exc import InvalidRequestError
 
 from raytx.actors.runtime.databases.adapters.orm_objects import load_objects
-from raytx.actors.runtime.databases.mysql.driver import MysqlDriver
+from raytx.actors.runtime.databases.mysql.driver import MysqlDriver, check_level
+from raytx.actors.runtime.databases.mysql.second_sessions import UNDONE_COMMIT, SecondSessions
 from raytx.actors.runtime.databases.port import Handler
 from raytx.actors.runtime.handlers.operation import Refused
 
@@ -28,7 +29,10 @@ def lend_to_sqlalchemy(kind: Any, db: MysqlDriver, handler: Handler) -> Any:
                 connection if is_plain else kind(connection, join_transaction_mode="control_fully")
             )
             with closing(own):
-                result = handler(own)
+                with (others := SecondSessions(db, own)).watching():
+                    result = handler(own)
+                if others.has_undone_commit and not isinstance(result, Refused):
+                    db.current().refuse(UNDONE_COMMIT)
                 if not (isinstance(result, Refused) or connection.closed):
                     vars(own)["expire_on_commit"] = False
                     own.commit()
@@ -52,8 +56,18 @@ def _engine_of(db: MysqlDriver) -> Engine:
             pool_reset_on_return=None,
             hide_parameters=True,
         )
+        # SQLAlchemy would follow each change of the level with a COMMIT.
+        vars(db.kept["engine"].dialect).update(
+            set_isolation_level=lambda _, level: _keep_level(db, level),
+            reset_isolation_level=lambda _: None,
+        )
     engine: Engine = db.kept["engine"]
     return engine
+
+
+def _keep_level(db: MysqlDriver, level: str) -> None:
+    db.autocommit(level == "AUTOCOMMIT")
+    check_level(db.current(), level)
 
 
 def _only_connection(db: MysqlDriver) -> MysqlDriver:

@@ -2,7 +2,7 @@
 
 # ruff: noqa: PLC0415 - the ORMs are extras
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import psycopg
@@ -12,6 +12,7 @@ from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.port import DatabaseServer, Handler, Warn
 from raytx.actors.runtime.databases.postgres.connection import LIBPQ_OPTIONS, DatabaseConnection
 from raytx.actors.runtime.databases.postgres.connection import options_of as options_of
+from raytx.actors.runtime.databases.postgres.django_options import ignored_options, level_for_steps
 from raytx.actors.runtime.databases.postgres.engines import link_opener
 from raytx.actors.runtime.databases.postgres.errors import diagnose as diagnose
 from raytx.actors.runtime.databases.postgres.requirements import check_database as check_database
@@ -23,6 +24,18 @@ from raytx.lending.link import Link
 def options_of_django(_service: str, wrapper: Any) -> dict[str, Any]:
     given = wrapper.get_connection_params()
     return {name: value for name, value in given.items() if name in LIBPQ_OPTIONS}
+
+
+def with_alias(of_url: Mapping[str, Any], _of_alias: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Each step gets the alias's settings instead; see `django_options.py`."""
+    return of_url
+
+
+def setting_warnings(service: Any, options: Mapping[str, Any]) -> Iterator[str]:
+    if service.uses_django:
+        from raytx.actors.runtime.databases.adapters.django_adapter import options_of_alias
+
+        yield from ignored_options(service, options, options_of_alias(service.name, service.alias))
 
 
 def isolation_of_django(options: Mapping[str, Any]) -> str:
@@ -41,7 +54,13 @@ def opener_for(connector: Connector) -> Callable[[str], DatabaseConnection]:
 
 
 def session_on(on: DatabaseConnection, service: Any, warn: Warn, rules: HazardRules) -> AppSession:
-    return AppSession(on, warn, lender_of(service, rules))
+    session = AppSession(on, warn, lender_of(service, rules))
+    if service.uses_django and on.link.driver:
+        from raytx.actors.runtime.databases.adapters.django_adapter import option_of_alias
+
+        of_alias = option_of_alias(service.alias, "options")
+        session.level_of_alias = level_for_steps(of_alias, on.link.driver.info.options)
+    return session
 
 
 def with_sqlalchemy(kind: type | None, db: Any, handler: Handler) -> Any:

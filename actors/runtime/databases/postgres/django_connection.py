@@ -22,6 +22,7 @@ from raytx.actors.runtime.databases.adapters.django_adapter import CallbackBlock
 from raytx.actors.runtime.databases.port import Handler
 from raytx.actors.runtime.databases.postgres.connection import LIBPQ_OPTIONS
 from raytx.actors.runtime.databases.postgres.django_blocks import OutermostBlocks
+from raytx.actors.runtime.databases.postgres.django_options import settings_for_step
 from raytx.actors.runtime.databases.postgres.plain_connection import watched
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.lending.loan import LOAN, Loan
@@ -58,7 +59,7 @@ def lend_to_django(service: Any, db: psycopg.Connection[Any], handler: Handler) 
         loan.for_orm() if loan else nullcontext(),
         without_query_cache(loan, service.alias) if loan else nullcontext(),
         django_adapter.without_other_aliases(service),
-        _attached(service.alias, db) as wrapper,
+        _attached(service.alias, db, applies_options=loan is not None) as wrapper,
     ):
         callbacks = _Callbacks(service, wrapper, loan) if loan else None
         result = django_adapter.checked_call(wrapper, loan, partial(handler, db))
@@ -112,7 +113,11 @@ def _caller_as_of_now(service: Any, wrapper: Any, loan: Loan) -> Callable[..., N
     is_local = loan.is_pooled
     if loan.unmanaged:
         loan.use(loan.unmanaged, Effect.NONE)
-    settings = statement_for(without_own(loan.mentioned.settings_of(loan.link)), is_local=is_local)
+    of_alias = settings_for_step(
+        wrapper.settings_dict["OPTIONS"].get("options"), wrapper.connection.info.options
+    )
+    own = without_own(loan.mentioned.settings_of(loan.link))
+    settings = statement_for({**of_alias, **own}, is_local=is_local)
 
     def open_connection(**given: Any) -> psycopg.Connection[Any]:
         others = {name: value for name, value in given.items() if name not in LIBPQ_OPTIONS}
@@ -144,11 +149,17 @@ def _caller_as_of_now(service: Any, wrapper: Any, loan: Loan) -> Callable[..., N
 
 
 @contextmanager
-def _attached(alias: str, db: psycopg.Connection[Any]) -> Iterator[Any]:
+def _attached(
+    alias: str, db: psycopg.Connection[Any], *, applies_options: bool = False
+) -> Iterator[Any]:
     """Let the backend set `db` up as a new connection. The service restores it afterwards."""
 
-    def lend(*, context: Any, cursor_factory: Any, **_: Any) -> psycopg.Connection[Any]:
+    def lend(
+        *, context: Any, cursor_factory: Any, options: str = "", **_: Any
+    ) -> psycopg.Connection[Any]:
         vars(db).update(_adapters=AdaptersMap(context), cursor_factory=watched(cursor_factory))
+        if applies_options and options and (missing := settings_for_step(options, db.info.options)):
+            db.execute(statement_for(missing, is_local=False))
         return db
 
     before, wrapper = connections[alias], connections.create_connection(alias)

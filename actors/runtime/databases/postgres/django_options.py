@@ -1,0 +1,54 @@
+"""The server settings in a Django alias's `OPTIONS`, such as "-c search_path=shop".
+
+A service with a URL of its own sets them in each step, and not when it connects: the URL may lead
+to a pooler that refuses them, and a new search path or role could hide raytx's existing tables.
+"""
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+from raytx.lending.savepoints.own_sql import ISOLATION_LEVELS
+
+LEVEL: Final = "default_transaction_isolation"
+_REPLACED: Final = {"lock_timeout": "lock_timeout_ms", "statement_timeout": "statement_timeout_ms"}
+# These have no effect, or cannot be set, once a transaction has begun.
+_AT_LOGIN: Final = re.compile(
+    r"default_transaction_(?!isolation)\w+|transaction_(?!timeout)\w+|\w+_preload_libraries"
+    r"|log_(dis)?connections|client_encoding"
+)
+_OWN: Final = (*_REPLACED, "idle_in_transaction_session_timeout", "application_name")
+
+
+def settings_in(options: str | None) -> dict[str, str]:
+    found = re.findall(r"(?:^|\s)(?:-c\s*|--)([^\s=]+)=((?:\\.|\S)*)", options or "")
+    return {name.lower().replace("-", "_"): re.sub(r"\\(.)", r"\1", text) for name, text in found}
+
+
+def settings_for_step(of_alias: str | None, of_connection: str) -> dict[str, str]:
+    skipped = {*settings_in(of_connection), *_OWN}
+    return {
+        name: value
+        for name, value in settings_in(of_alias).items()
+        if name not in skipped and not _AT_LOGIN.fullmatch(name)
+    }
+
+
+def level_for_steps(of_alias: str | None, of_connection: str) -> str:
+    level = settings_in(of_alias).get(LEVEL, "").lower()
+    return level if level in ISOLATION_LEVELS and LEVEL not in settings_in(of_connection) else ""
+
+
+def ignored_options(
+    service: Any, own: Mapping[str, Any], of_alias: Mapping[str, Any]
+) -> Iterator[str]:
+    """`own` has the options of the service's connections."""
+    for name, value in settings_in(of_alias.get("options")).items():
+        if name in _REPLACED:
+            if value != str(limit := getattr(service, _REPLACED[name])):
+                yield f"its `{_REPLACED[name]}` of {limit} replaces the alias's `{name}`"
+        elif _AT_LOGIN.fullmatch(name) and name not in settings_in(own.get("options")):
+            yield f"the alias's `{name}` does not apply to the URL: add it to the URL's `options`"
+    for name in ("service", "sslmode", "channel_binding", "require_auth", "target_session_attrs"):
+        if name not in own and of_alias.get(name, "any") not in ("any", "prefer", "disable"):
+            yield f"the alias's `{name}` does not apply to the URL: add it there"
