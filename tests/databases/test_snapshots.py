@@ -37,6 +37,7 @@ def test_a_copied_directory_is_refused(rig, ops, tmp_path):
         ops.kill()
 
 
+@pytest.mark.variant
 def test_a_snapshot_of_the_server_is_refused(rig, ops, servers):
     production, staging = servers
     rig.data = production.url
@@ -50,6 +51,7 @@ def test_a_snapshot_of_the_server_is_refused(rig, ops, servers):
         ops.kill()
 
 
+@pytest.mark.variant
 def test_a_copy_that_has_run_on_its_own_is_still_refused(rig, ops, servers):
     production, staging = servers
     rig.data = production.url

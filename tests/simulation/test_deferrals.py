@@ -105,6 +105,7 @@ def test_a_backlog_outlasts_crashes_and_the_retention_period(kind, mode, on_disk
         assert set(cluster.stores.read_state("feed").values()) == {1}
 
 
+@pytest.mark.slow
 def test_probes_of_a_dead_consumer_do_not_grow_the_log() -> None:
     with driven(APPS["flow"], open_max=OPEN_MAX, shards=1) as cluster:
         submit_all(cluster)

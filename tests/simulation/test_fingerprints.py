@@ -41,6 +41,7 @@ def digest_of_an_order(**options) -> str:
     return fingerprint.digest
 
 
+@pytest.mark.slow
 def test_another_process_records_the_same_digest(tmp_path):
     here, there = tmp_path / "here", tmp_path / "there"
     run("tests.simulation.fingerprints", "seeds", there, "--first", SEED, "--count", 1)
@@ -50,6 +51,7 @@ def test_another_process_records_the_same_digest(tmp_path):
     assert run("tests.simulation.fingerprints", "compare", here, there).returncode == 1
 
 
+@pytest.mark.slow
 def test_a_change_that_the_trace_does_not_show_alters_the_digest():
     trace, digest, log = run_case(SEED).digest, fingerprint_of(SEED), CoreCall.log
     with patch.object(CoreCall, "log", lambda call, event: log(call, event._replace(attempt=7))):

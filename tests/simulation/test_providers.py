@@ -57,6 +57,7 @@ def _without_call(self, work, row, batch):
         (BatchRunner, "_finish_outside", _without_call),
     ],
 )
+@pytest.mark.gate_sample(1)
 def test_a_buggy_service_leaves_a_hold_at_a_provider(owner: type, name: str, wrong: object) -> None:
     with patch.object(owner, name, wrong):
         _, found = explored(500)
@@ -66,6 +67,7 @@ def test_a_buggy_service_leaves_a_hold_at_a_provider(owner: type, name: str, wro
     assert text.startswith(("the provider of cards has", "cards sent its last void"))
 
 
+@pytest.mark.slow
 def test_no_crash_or_lost_message_leaves_a_hold() -> None:
     workload = Workload(app, "buy")
     report = sweep(workload, Simulator(workload).books, pairs_max=0, refusing=[])

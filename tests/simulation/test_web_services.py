@@ -57,6 +57,7 @@ def runs(simulator=simulator, **options):
 
 
 @pytest.mark.parametrize("rule", BUGS)
+@pytest.mark.gate_sample(1)
 def test_a_planted_bug_is_found(rule: str) -> None:
     bug, options, words = BUGS[rule]
     with bug:
@@ -66,6 +67,7 @@ def test_a_planted_bug_is_found(rule: str) -> None:
 
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize("simulator", [simulator, generated_open.simulator], ids=["call", "open"])
+@pytest.mark.gate_sample(1)
 def test_flows_that_give_up_their_lanes_keep_every_guarantee(simulator, workers: int) -> None:
     def has_resumed(run) -> bool:
         assert run.violation is None, (run.seed, run.violation)
@@ -75,6 +77,7 @@ def test_flows_that_give_up_their_lanes_keep_every_guarantee(simulator, workers:
     assert len(list(islice(found, 2))) == 2
 
 
+@pytest.mark.slow
 def test_a_deadlock_over_workers_is_found_if_the_service_cannot_see_it(monkeypatch) -> None:
     monkeypatch.setattr(SimulatedOpenDatabase, "_do", SimulatedDatabase._do)
     crowds = runs(generated_open.simulator, transactions=8, spread_ms=0)

@@ -438,6 +438,7 @@ def test_a_file_in_a_data_directory_that_does_not_exist_yet_is_accepted(tmp_path
 
 
 @pytest.mark.parametrize(("found", "code"), [({}, 2), ({"check": broken()}, 1)])
+@pytest.mark.gate_sample(1)
 def test_the_result_is_shown_even_if_its_files_cannot_be_written(
     tmp_path, monkeypatch, found, code
 ):

@@ -46,6 +46,7 @@ def broken(report):
 
 
 @pytest.mark.parametrize("service", app.services, ids=lambda service: service.name)
+@pytest.mark.gate_sample(2)
 def test_the_shipped_services_keep_the_contract(service):
     (report,) = check_app(app, services=[service.name], examples=5, cases=8, seed=1)
     assert str(report).startswith(f"service {service.name} keeps the contract (")
@@ -419,6 +420,7 @@ def over(store, make_participant=LocalService):
         (Store, AnswersRepeatsOtherwise, {Rule.IDEMPOTENT}),
     ],
 )
+@pytest.mark.gate_sample(2)
 def test_a_participant_whose_ledger_is_broken_is_found(store, make_participant, rules):
     report = check(
         over(store, make_participant), requests={**SAMPLES, "tell": [{"quantity": 1}]}, cases=30

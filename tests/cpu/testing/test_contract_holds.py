@@ -89,6 +89,7 @@ async def breaks_in_its_fallback(tx: Tx, order: Order) -> None:
         (catches_exceptions, "`except Exception` in line"),
     ],
 )
+@pytest.mark.gate_sample(2)
 def test_the_check_passes_with_a_note_for_each_trap(run, expected) -> None:
     reports = check_app(app_of(run), cases=2)
     assert all(report.ok for report in reports), "\n".join(map(str, reports))

@@ -52,6 +52,7 @@ def told(where: Path, *arguments: str, given: str | None = None) -> str:
         ("App(services=[], sagas=[])", ""),
     ],
 )
+@pytest.mark.gate_sample(2)
 def test_an_app_is_found_in_the_running_script(tmp_path: Path, app: str, attribute: str) -> None:
     (tmp_path / "shop.py").write_text(SHOP + TELL.format(app=app))
     assert told(tmp_path, "shop.py") == (

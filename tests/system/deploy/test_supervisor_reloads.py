@@ -93,6 +93,7 @@ def test_a_crashed_supervisor_is_restarted_until_it_serves_its_deployed_code(
 
 
 @pytest.mark.parametrize("action", ["down", "up", "delete", "SIGTERM"])
+@pytest.mark.gate_sample(1)
 def test_restarts_end_when_the_operator_takes_over(action: str, tmp_path: Path) -> None:
     (shop := tmp_path / "project/shop.py").parent.mkdir()
     (needed := tmp_path / "needed").touch()

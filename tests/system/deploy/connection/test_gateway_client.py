@@ -67,6 +67,7 @@ def test_a_client_needs_no_ray(deploy: Callable[..., SmallDeployment], transport
 
 
 @pytest.mark.parametrize(("before", "after"), [(1, 1), (1, 3), (4, 2), (2, 1), (3, 3)])
+@pytest.mark.gate_sample(2)
 def test_pending_submits_are_sent_once_the_deployment_is_up_again(
     deploy: Callable[..., SmallDeployment], tmp_path: Path, before: int, after: int
 ) -> None:

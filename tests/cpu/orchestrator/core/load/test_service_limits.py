@@ -16,6 +16,7 @@ NO_BREAKER = ServiceLimitsPolicy(breaker=BreakerPolicy(failures=0))
 
 
 @pytest.mark.parametrize("answer", [None, Status.ERROR, Status.NOT_YET])
+@pytest.mark.gate_sample(1)
 def test_a_failing_service_gets_few_retries_and_throughput_recovers_at_once(
     answer: Status | None, occurred
 ) -> None:
