@@ -506,11 +506,8 @@ class OperationState(State):
 
     def _scan(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> Pairs:
         below = self._batch.scan(prefix, after, limit, reverse=reverse)
-        return decoded(
-            _overlaid(
-                below, self._own_writes(prefix, after, limit, reverse=reverse), reverse=reverse
-            )
-        )
+        own = self._own_writes(prefix, after, limit, reverse=reverse)
+        return decoded(_overlaid(below, own, reverse=reverse))
 
     def _own_writes(
         self, prefix: str, after: str | None, limit: int, *, reverse: bool

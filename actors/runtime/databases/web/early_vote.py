@@ -48,9 +48,8 @@ class EarlyVote:
                 f"{self._service!r}, and a later request ({request}) could not see its rows: "
                 f"{self._advice}"
             )
-            raise jobs.StepFailedError(
-                jobs.Failure(jobs.FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message)
-            )
+            failure = jobs.Failure(jobs.FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message)
+            raise jobs.StepFailedError(failure)
 
     def take_read(self) -> EarlyWrite | None:
         return self.take() if self._write and self._write.is_read else None

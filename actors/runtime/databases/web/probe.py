@@ -81,10 +81,8 @@ class Probe:
 
     def hurry(self, timeout_ms: int) -> None:
         """Wait at most this long for an answer from now on."""
-        own = self.endpoint
-        self.endpoint = WebEndpoint(
-            own.base_url, own.signer, min(own.timeout_ms, timeout_ms), own.tls
-        )
+        own, timeout_ms = self.endpoint, min(self.endpoint.timeout_ms, timeout_ms)
+        self.endpoint = WebEndpoint(own.base_url, own.signer, timeout_ms, own.tls)
         own.close()
 
     def occupy_workers(self, count: int) -> tuple[int, str]:
