@@ -18,7 +18,7 @@ import msgspec
 
 from raytx.orchestrator.core.policy.loss_rules import with_act
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.tables import Columns, Query, Rows, Sql, StoreSnapshot
+from raytx.orchestrator.storage.tables import Columns, Rows, Sql, SqlQuery, StoreSnapshot
 from raytx.orchestrator.wire.log_messages import Pause, Pauses, Pin
 from raytx.orchestrator.wire.messages import Wire
 from raytx.orchestrator.wire.records import (
@@ -163,8 +163,8 @@ def load_stored(
 ) -> list[StoredTransaction]:
     """Return the stored transactions with these ids, in any order; see `LogLookups` for `brief`."""
     heads, rows = sql.together(
-        Query(WHOLE_HEADS, transactions, is_in=True),
-        Query(WHOLE_FLOW_ROWS, () if brief else transactions, is_in=True),
+        SqlQuery(WHOLE_HEADS, transactions, is_in=True),
+        SqlQuery(WHOLE_FLOW_ROWS, () if brief else transactions, is_in=True),
     )
     records: dict[str, list[Any]] = {}
     for txn, _, data in sorted(rows):
@@ -233,9 +233,9 @@ def stored_sizes(sql: Sql, transactions: Sequence[str], *, brief: bool = False) 
     return add_sizes(*sql.together(*size_queries(transactions, () if brief else transactions)))
 
 
-def size_queries(transactions: Sequence[str], flows: Sequence[str]) -> list[Query]:
+def size_queries(transactions: Sequence[str], flows: Sequence[str]) -> list[SqlQuery]:
     """Ask for the sizes of Begun and Decided records, and of the other records of `flows`."""
-    return [Query(_SIZES, transactions, is_in=True), Query(_FLOW_SIZES, flows, is_in=True)]
+    return [SqlQuery(_SIZES, transactions, is_in=True), SqlQuery(_FLOW_SIZES, flows, is_in=True)]
 
 
 def add_sizes(*results: Iterable[Columns]) -> Counter[str]:

@@ -11,7 +11,7 @@ from operator import itemgetter
 from typing import Any, NamedTuple
 
 from raytx.orchestrator.storage.log_rows import add_sizes, decode_record
-from raytx.orchestrator.storage.tables import Query, Rows
+from raytx.orchestrator.storage.tables import Rows, SqlQuery
 from raytx.orchestrator.wire.records import FlowRecords
 
 # Smaller flows are not cached, because they are cheap to read and may be very numerous.
@@ -52,11 +52,11 @@ class LongFlows:
         self._flows: dict[str, _Flow] = {}
         self._memory = 0
 
-    def split(self, transactions: Sequence[str]) -> tuple[list[str], list[Query]]:
+    def split(self, transactions: Sequence[str]) -> tuple[list[str], list[SqlQuery]]:
         """Return the transactions that are not cached, and queries for the others' new records."""
         flows = self._flows
         cached = [(txn, flows[txn].last_sequence) for txn in transactions if txn in flows]
-        later = [Query(_LATER, (txn, last, last)) for txn, last in dict.fromkeys(cached)]
+        later = [SqlQuery(_LATER, (txn, last, last)) for txn, last in dict.fromkeys(cached)]
         return [txn for txn in transactions if txn not in flows], later
 
     def load(self, transactions: Sequence[str], results: Sequence[Rows]) -> dict[str, FlowRecords]:

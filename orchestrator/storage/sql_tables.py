@@ -42,11 +42,11 @@ from raytx.orchestrator.storage.tables import (
     LogTables,
     OpenTransaction,
     Owner,
-    Query,
     Rows,
     ServiceTables,
     ShardProgress,
     Sql,
+    SqlQuery,
     key_range,
 )
 from raytx.orchestrator.wire.records import (
@@ -138,7 +138,7 @@ class SqlServiceTables(ServiceTables):
     ) -> list[tuple[str, str]]:
         # Ordering by the plain column could cause a scan of the whole ledger by its primary key.
         queries = (
-            Query(
+            SqlQuery(
                 f"SELECT txn, step FROM {self.sql.prefix}ledger WHERE state = {state} "
                 "AND txn >= ? AND (txn > ? OR step > ?) ORDER BY txn, step || '' LIMIT ?",
                 (after[0], *after, limit),
@@ -167,11 +167,14 @@ class SqlLogTables(LogTables):
         sql, self._long_flows = self.sql, LongFlows()
         try:
             unended, awaited, owners, shards, stores, pauses, ((last_act,),) = sql.together(
-                Query(f"{_HELD} {self._OPEN_HINT} WHERE t.ended_sequence = 0"),
-                Query(UNSETTLED),
-                *(Query(f"SELECT * FROM {table}") for table in ("partitions", "shards", "stores")),
-                Query(PAUSES),
-                Query("SELECT COALESCE(MAX(number), 0) FROM acts"),
+                SqlQuery(f"{_HELD} {self._OPEN_HINT} WHERE t.ended_sequence = 0"),
+                SqlQuery(UNSETTLED),
+                *(
+                    SqlQuery(f"SELECT * FROM {table}")
+                    for table in ("partitions", "shards", "stores")
+                ),
+                SqlQuery(PAUSES),
+                SqlQuery("SELECT COALESCE(MAX(number), 0) FROM acts"),
             )
             # Use a second query, because with a join PostgreSQL may scan all transactions to find
             # the few unsettled ones.
@@ -199,8 +202,8 @@ class SqlLogTables(LogTables):
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
         others, later = self._long_flows.split(transactions)
         heads, *rows = self.sql.together(
-            Query(WHOLE_HEADS, transactions, is_in=True),
-            Query(WHOLE_FLOW_ROWS, others, is_in=True),
+            SqlQuery(WHOLE_HEADS, transactions, is_in=True),
+            SqlQuery(WHOLE_FLOW_ROWS, others, is_in=True),
             *later,
         )
         return complete_heads(self.sql, heads, self._long_flows.load(transactions, rows))
@@ -224,8 +227,10 @@ class SqlLogTables(LogTables):
         self, partitions: Collection[int], now_ms: int, limits: Mapping[str, int]
     ) -> tuple[dict[str, int], dict[str, Rows]]:
         text = _due_in(partitions)
-        queries = (Query(text, (saga, *BEFORE_SLEEPERS, now_ms, limits[saga])) for saga in limits)
-        wakes, *due = self.sql.together(Query(_FIRST_WAKES), *queries)
+        queries = (
+            SqlQuery(text, (saga, *BEFORE_SLEEPERS, now_ms, limits[saga])) for saga in limits
+        )
+        wakes, *due = self.sql.together(SqlQuery(_FIRST_WAKES), *queries)
         return dict(wakes), dict(zip(limits, due, strict=True))
 
     def due(

@@ -471,7 +471,7 @@ class LogMemory(NamedTuple):
     last_act: int
 
 
-class Found(NamedTuple):
+class LookedUp(NamedTuple):
     """The results of `bound_to`, and those of `stored` and `sizes` unless `stored` is None."""
 
     bound: dict[str, str]
@@ -509,9 +509,9 @@ class LogTables(Tables):
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
         """Return the stored transactions with these ids, in any order."""
 
-    def look_up(self, keys: Sequence[str], transactions: Sequence[str]) -> Found:  # noqa: ARG002
+    def look_up(self, keys: Sequence[str], transactions: Sequence[str]) -> LookedUp:  # noqa: ARG002
         """Look up keys. A remote engine also reads the transactions, if all of them are small."""
-        return Found(self.bound_to(keys), None, Counter())
+        return LookedUp(self.bound_to(keys), None, Counter())
 
     @abstractmethod
     def begun_records(self, transactions: Sequence[str]) -> list[Begun]:
@@ -575,7 +575,7 @@ class LogTables(Tables):
         """
 
 
-class Query(NamedTuple):
+class SqlQuery(NamedTuple):
     """The arguments of `Sql.rows`, or with `is_in` those of `Sql.rows_in`."""
 
     text: str
@@ -600,7 +600,7 @@ class Sql(ABC):
     def rows_in(self, query: str, values: Sequence[str] | Sequence[bytes]) -> list[Columns]:
         """All rows of a query that ends in `IN`, for any number of values."""
 
-    def together(self, *queries: Query) -> list[Rows]:
+    def together(self, *queries: SqlQuery) -> list[Rows]:
         """Run queries in order, and return the rows of each. A server gets them in one message."""
         return [
             (self.rows_in if is_in else self.rows)(text, values) for text, values, is_in in queries

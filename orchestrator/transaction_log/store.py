@@ -38,10 +38,10 @@ from raytx.orchestrator.storage.restores import (
 from raytx.orchestrator.storage.system import boot_ms
 from raytx.orchestrator.storage.tables import (
     LAST_VERSION,
-    Found,
     LogChanges,
     LogMemory,
     LogTables,
+    LookedUp,
     Owner,
     ShardProgress,
     StoreFullError,
@@ -747,13 +747,13 @@ class LogStore:
         acts = self.tables.acts_of(sorted(acted_on)) if acted_on else []
         return requests, Known(bound, {txn.begun.transaction: txn for txn in stored}, acts)
 
-    def _find(self, keys: list[str], named: set[str]) -> Found:
+    def _find(self, keys: list[str], named: set[str]) -> LookedUp:
         """Like `LogTables.look_up`, but include the transactions to which the keys are bound."""
         bound, stored, sizes = found = self.tables.look_up(keys, sorted(named))
         if stored is None or not (others := {*bound.values()} - named):
             return found
         _, more, more_sizes = self.tables.look_up([], sorted(others))
-        return Found(bound, None if more is None else stored + more, sizes + more_sizes)
+        return LookedUp(bound, None if more is None else stored + more, sizes + more_sizes)
 
     def _may_be_late_event(self, record: object) -> bool:
         if type(record) is not Signalled:

@@ -11,7 +11,7 @@ from postgres.cutting_proxy import TO_CLIENT, TO_SERVER, proxy_before
 from raytx import DefiniteError
 from raytx.orchestrator.storage.postgres import log_tables
 from raytx.orchestrator.storage.postgres.reader_pool import borrowed
-from raytx.orchestrator.storage.tables import Query
+from raytx.orchestrator.storage.tables import SqlQuery
 from raytx.orchestrator.wire.records import Woken
 from unit.orchestrator.transaction_log.log_bench import NOW
 
@@ -51,11 +51,11 @@ def test_a_read_is_repeated_wherever_its_connection_breaks(
 
 @pytest.mark.parametrize("position", range(3))
 def test_the_failed_query_is_reported_and_its_connection_stays_usable(place, position):
-    queries = [Query("SELECT 1 / ?", [int(index != position)]) for index in range(3)]
+    queries = [SqlQuery("SELECT 1 / ?", [int(index != position)]) for index in range(3)]
     with borrowed(place.url) as connection:
         with pytest.raises(psycopg.errors.DivisionByZero):
             connection.together(*queries)
-        texts = Query("SELECT ?::text", ["a\0"]), Query("never sent IN", [], is_in=True)
+        texts = SqlQuery("SELECT ?::text", ["a\0"]), SqlQuery("never sent IN", [], is_in=True)
         assert connection.together(*texts * 2) == [[("a\0",)], []] * 2
 
 
@@ -109,7 +109,7 @@ def test_an_opening_finds_damage_among_large_records(place, log, size):
 def test_a_pipeline_may_exceed_the_buffers_of_the_network(place):
     values = [str(number) * 1_000 for number in range(1_000)]
     with borrowed(place.url) as connection:
-        found = connection.together(*(Query("SELECT ?::text", [value]) for value in values))
+        found = connection.together(*(SqlQuery("SELECT ?::text", [value]) for value in values))
     assert found == [[(value,)] for value in values]
 
 

@@ -16,6 +16,7 @@ CORE = "raytx.orchestrator.core"
 FOLDERS = {
     CORE: ("orchestrator/core", "orchestrator/wire"),
     "raytx.actors.runtime": ("actors/runtime",),
+    "raytx.orchestrator.storage.postgres": ("orchestrator/storage/postgres",),
     "raytx.admin": ("raytx/admin",),
     "raytx.deploy": ("raytx/deploy",),
     "raytx.lending": ("raytx/lending", "raytx/editions"),

@@ -28,7 +28,7 @@ from raytx.lending.drivers.driver_errors import may_pass as may_pass
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
 from raytx.orchestrator.storage.postgres.pooler import refuse_shared_session
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.orchestrator.storage.tables import Columns, Query, Rows, Sql
+from raytx.orchestrator.storage.tables import Columns, Rows, Sql, SqlQuery
 
 # These defaults detect a vanished server within seconds. The URL can override them.
 _DEFAULTS: Final = {
@@ -94,7 +94,7 @@ class PostgresConnection(PostgresSql):
     def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:
         return _rows_of(_execute(self._cursor, query, values))
 
-    def together(self, *queries: Query) -> list[Rows]:
+    def together(self, *queries: SqlQuery) -> list[Rows]:
         sent = {
             index: any_of(query.text, query.values) if query.is_in else query
             for index, query in enumerate(queries)
@@ -127,7 +127,7 @@ class PostgresConnection(PostgresSql):
     def close(self) -> None:
         self.driver.close()
 
-    def _pipeline(self, queries: Sequence[Query]) -> list[Rows]:
+    def _pipeline(self, queries: Sequence[SqlQuery]) -> list[Rows]:
         cursors, errors = [self._new_cursor() for _ in queries], []
         # Keep only the first error. If that left the block, psycopg would log the later ones.
         try:
@@ -150,10 +150,10 @@ class PostgresConnection(PostgresSql):
         return cursor
 
 
-def any_of(query: str, values: Sequence[str] | Sequence[bytes], rest: str = "") -> Query:
+def any_of(query: str, values: Sequence[str] | Sequence[bytes], rest: str = "") -> SqlQuery:
     """Complete a query that ends in `IN`, with the same text for any number of values."""
     kind = "bytea" if values and not isinstance(values[0], str) else "text"
-    return Query(f"{query.removesuffix('IN')} = ANY(?::{kind}[]){rest}", [array(kind, values)])
+    return SqlQuery(f"{query.removesuffix('IN')} = ANY(?::{kind}[]){rest}", [array(kind, values)])
 
 
 def connect(

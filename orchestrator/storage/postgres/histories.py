@@ -24,7 +24,7 @@ from raytx.orchestrator.storage.postgres.connection import PostgresConnection, m
 from raytx.orchestrator.storage.postgres.schema import ORIGIN, PRESENT, TABLES_ID, StoreEntry
 from raytx.orchestrator.storage.postgres.synchronous import is_assured
 from raytx.orchestrator.storage.restores import Restore
-from raytx.orchestrator.storage.tables import Query, Sql
+from raytx.orchestrator.storage.tables import Sql, SqlQuery
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.ids import LOST_EPOCHS_MARGIN, PARTITIONS, epoch_after_loss
 
@@ -91,9 +91,9 @@ def replaced_tables(
     then only recorded.
     """
     ((lineage,),), tables, ((noted,),) = connection.together(
-        Query(f"SELECT (SELECT lineage FROM histories WHERE floor = {PRESENT})"),
-        Query(_TABLE_IDS),
-        Query("SELECT table_ids FROM catalog WHERE store = ?", [store.number]),
+        SqlQuery(f"SELECT (SELECT lineage FROM histories WHERE floor = {PRESENT})"),
+        SqlQuery(_TABLE_IDS),
+        SqlQuery("SELECT table_ids FROM catalog WHERE store = ?", [store.number]),
     )
     ids = {name: table_id for name, table_id in tables if name in names}
     before = json.loads(noted).get(lineage, {})

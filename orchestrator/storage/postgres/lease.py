@@ -34,7 +34,7 @@ from raytx.orchestrator.storage.postgres.schema import ORIGIN
 from raytx.orchestrator.storage.postgres.synchronous import SETTING, note_replication
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, is_local, this_process
-from raytx.orchestrator.storage.tables import Query, Rows, Sql
+from raytx.orchestrator.storage.tables import Rows, Sql, SqlQuery
 
 RENEW_S = 1.0
 # A lease may be taken over if it is not renewed for this long while the database is reachable.
@@ -93,7 +93,7 @@ class LeaseState(NamedTuple):
 
 
 def read_lease(url: DatabaseUrl) -> LeaseState:
-    catalog, results = read_deployment(url, Query(_READ, [url.text]))
+    catalog, results = read_deployment(url, SqlQuery(_READ, [url.text]))
     if not catalog:
         return LeaseState()
     ((is_same_url, text, holder, *rest),) = results[0]

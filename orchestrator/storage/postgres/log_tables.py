@@ -34,7 +34,7 @@ from raytx.orchestrator.storage.postgres.replica_identity import are_identified,
 from raytx.orchestrator.storage.postgres.schema import LATE_MS, write_meta
 from raytx.orchestrator.storage.postgres.tables import PostgresTables, statements_of
 from raytx.orchestrator.storage.sql_tables import COMMITS, FORGET_ACTS, UNSETTLED, SqlLogTables
-from raytx.orchestrator.storage.tables import CUTS, Found, LogChanges, Query
+from raytx.orchestrator.storage.tables import CUTS, LogChanges, LookedUp, SqlQuery
 from raytx.orchestrator.wire.ids import oldest_id
 
 CUTS_MAX = 1_000
@@ -60,12 +60,12 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
             self._changes.meta.append((CUTS, [*cuts, cut][-CUTS_MAX:]))
         super().commit(sync=sync)
 
-    def look_up(self, keys: Sequence[str], transactions: Sequence[str]) -> Found:
+    def look_up(self, keys: Sequence[str], transactions: Sequence[str]) -> LookedUp:
         if not transactions:
-            return Found(self.bound_to(keys), [], Counter())
+            return LookedUp(self.bound_to(keys), [], Counter())
         others, later = self._long_flows.split(transactions)
         bound, heads, *rows = self.together(
-            Query(BOUND, [digest_of_key(key) for key in keys], is_in=True),
+            SqlQuery(BOUND, [digest_of_key(key) for key in keys], is_in=True),
             any_of(HEADS.format(_cut("b.data"), _cut("d.data")), transactions),
             any_of(FLOW_ROWS.format(_cut("r.data")), others, f" LIMIT {FLOW_ROWS_MAX}"),
             *later,
@@ -73,10 +73,10 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
         lengths = [(head[2], len(data)) for head in heads for data in head[:2] if data]
         limited = [length for _, length in lengths] + [len(data) for *_, data in rows[0]]
         if RECORD_BYTES_MAX in limited or len(rows[0]) == FLOW_ROWS_MAX:
-            return Found(bindings_in(bound), None, Counter())
+            return LookedUp(bindings_in(bound), None, Counter())
         sizes = add_sizes(lengths) + self._long_flows.sizes(transactions, rows)
         stored = complete_heads(self, heads, self._long_flows.load(transactions, rows))
-        return Found(bindings_in(bound), stored, sizes)
+        return LookedUp(bindings_in(bound), stored, sizes)
 
     def purge(self, watermark_ms: int, acts_before_ms: int, limit: int) -> int:
         dropped = set()

@@ -11,7 +11,7 @@ import psycopg
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection, user_error
 from raytx.orchestrator.storage.postgres.schema import CATALOG, StoreEntry, catalog_in, read_catalog
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.orchestrator.storage.tables import Query, Rows
+from raytx.orchestrator.storage.tables import Rows, SqlQuery
 
 T = TypeVar("T")
 
@@ -36,12 +36,14 @@ class Reader(PostgresConnection):
         self.driver.prepare_threshold = None
 
 
-def read_deployment(url: DatabaseUrl, *queries: Query) -> tuple[dict[str, StoreEntry], list[Rows]]:
+def read_deployment(
+    url: DatabaseUrl, *queries: SqlQuery
+) -> tuple[dict[str, StoreEntry], list[Rows]]:
     """Return the catalog, and the queries' rows unless it is empty; raise like `borrowed`."""
 
     def read(reader: Reader) -> tuple[dict[str, StoreEntry], list[Rows]]:
         if reader.catalog:
-            rows, *results = reader.together(Query(CATALOG), *queries)
+            rows, *results = reader.together(SqlQuery(CATALOG), *queries)
             reader.catalog = catalog_in(rows, url)
         else:
             reader.catalog = read_catalog(reader, url)

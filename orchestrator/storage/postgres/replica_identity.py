@@ -7,7 +7,7 @@ unique index, because REPLICA IDENTITY FULL would send erased content to every s
 from typing import Final
 
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection
-from raytx.orchestrator.storage.tables import Query
+from raytx.orchestrator.storage.tables import SqlQuery
 
 # Each table's index in the first schema, which the unique index replaces.
 _FIRST_INDEXES: Final = {"records": "records_sequence_idx", "keys": "keys_digest_idx"}
@@ -27,8 +27,8 @@ def identify_partition(connection: PostgresConnection, table: str, partition: st
 def are_identified(connection: PostgresConnection) -> bool:
     """Whether `identify_tables` has nothing to do."""
     exists = "SELECT 1 WHERE to_regclass(?) IS NOT NULL"
-    queries = [Query(exists, [index]) for index in _FIRST_INDEXES.values()]
-    queries += [Query(_STATEMENTS, [f"raytx_{table}_identity", ""]) for table in _FIRST_INDEXES]
+    queries = [SqlQuery(exists, [index]) for index in _FIRST_INDEXES.values()]
+    queries += [SqlQuery(_STATEMENTS, [f"raytx_{table}_identity", ""]) for table in _FIRST_INDEXES]
     return not any(connection.together(*queries))
 
 

@@ -29,8 +29,8 @@ from raytx.orchestrator.storage.restores import Restore
 from raytx.orchestrator.storage.tables import (
     LOG_KIND,
     Columns,
-    Query,
     Rows,
+    SqlQuery,
     StoreError,
     StoreSnapshot,
 )
@@ -51,9 +51,9 @@ class PostgresSnapshot(PostgresSql, StoreSnapshot):
         self.renew()
 
     def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:
-        return self.together(Query(query, values))[0]
+        return self.together(SqlQuery(query, values))[0]
 
-    def together(self, *queries: Query) -> list[Rows]:
+    def together(self, *queries: SqlQuery) -> list[Rows]:
         if self._connection is None:
             raise StoreError("the snapshot is closed")
         completed = (query._replace(text=self._with_missing(query.text)) for query in queries)
