@@ -303,3 +303,14 @@ def test_a_url_keeps_the_server_settings_of_the_alias_unless_it_has_its_own(shop
     assert sql(shop.urls[0], "SELECT count(*) FROM public.raytx_receipts") == 2
     (warning,) = setting_warnings(shop.app)
     assert "replaces the alias's `statement_timeout`" in warning
+
+
+@pytest.mark.postgres_only
+def test_a_setting_of_the_alias_that_the_urls_user_may_not_make_is_only_named(shop):
+    sql(shop.urls[0], "CREATE ROLE clerk LOGIN; GRANT ALL ON SCHEMA public TO clerk")
+    sql(shop.urls[0], "GRANT ALL ON accounts TO clerk")
+    connections.settings["east"]["OPTIONS"]["options"] = "-c lc_messages=C -c role=postgres"
+    shop.east.url = shop.urls[0].replace("//postgres@", "//clerk@")
+    assert shop.run(transfer, 1).message == ""
+    (warning,) = setting_warnings(shop.app)
+    assert all(f"cannot set the alias's `{name}`" in warning for name in ("lc_messages", "role"))

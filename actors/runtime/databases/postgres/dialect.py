@@ -12,7 +12,11 @@ from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.port import DatabaseServer, Handler, Warn
 from raytx.actors.runtime.databases.postgres.connection import LIBPQ_OPTIONS, DatabaseConnection
 from raytx.actors.runtime.databases.postgres.connection import options_of as options_of
-from raytx.actors.runtime.databases.postgres.django_options import ignored_options, level_for_steps
+from raytx.actors.runtime.databases.postgres.django_options import (
+    ignored_options,
+    leave_out_denied,
+    level_for_steps,
+)
 from raytx.actors.runtime.databases.postgres.engines import link_opener
 from raytx.actors.runtime.databases.postgres.errors import diagnose as diagnose
 from raytx.actors.runtime.databases.postgres.requirements import check_database as check_database
@@ -59,6 +63,7 @@ def session_on(on: DatabaseConnection, service: Any, warn: Warn, rules: HazardRu
         from raytx.actors.runtime.databases.adapters.django_adapter import option_of_alias
 
         of_alias = option_of_alias(service.alias, "options")
+        leave_out_denied(of_alias, on.link.driver)
         session.level_of_alias = level_for_steps(of_alias, on.link.driver.info.options)
     return session
 

@@ -114,7 +114,7 @@ def _caller_as_of_now(service: Any, wrapper: Any, loan: Loan) -> Callable[..., N
     if loan.unmanaged:
         loan.use(loan.unmanaged, Effect.NONE)
     of_alias = settings_for_step(
-        wrapper.settings_dict["OPTIONS"].get("options"), wrapper.connection.info.options
+        wrapper.settings_dict["OPTIONS"].get("options"), wrapper.connection
     )
     own = without_own(loan.mentioned.settings_of(loan.link))
     settings = statement_for({**of_alias, **own}, is_local=is_local)
@@ -158,7 +158,7 @@ def _attached(
         *, context: Any, cursor_factory: Any, options: str = "", **_: Any
     ) -> psycopg.Connection[Any]:
         vars(db).update(_adapters=AdaptersMap(context), cursor_factory=watched(cursor_factory))
-        if applies_options and options and (missing := settings_for_step(options, db.info.options)):
+        if applies_options and options and (missing := settings_for_step(options, db)):
             db.execute(statement_for(missing, is_local=False))
         return db
 

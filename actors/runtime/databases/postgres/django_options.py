@@ -6,9 +6,14 @@ to a pooler that refuses them, and a new search path or role could hide raytx's 
 
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+import psycopg
 
 from raytx.lending.savepoints.own_sql import ISOLATION_LEVELS
+from raytx.orchestrator.storage.postgres.connection import connect
 
 LEVEL: Final = "default_transaction_isolation"
 _REPLACED: Final = {"lock_timeout": "lock_timeout_ms", "statement_timeout": "statement_timeout_ms"}
@@ -18,6 +23,7 @@ _AT_LOGIN: Final = re.compile(
     r"|log_(dis)?connections|client_encoding"
 )
 _OWN: Final = (*_REPLACED, "idle_in_transaction_session_timeout", "application_name")
+_denied: WeakKeyDictionary[psycopg.Connection[Any], list[str]] = WeakKeyDictionary()
 
 
 def settings_in(options: str | None) -> dict[str, str]:
@@ -25,8 +31,19 @@ def settings_in(options: str | None) -> dict[str, str]:
     return {name.lower().replace("-", "_"): re.sub(r"\\(.)", r"\1", text) for name, text in found}
 
 
-def settings_for_step(of_alias: str | None, of_connection: str) -> dict[str, str]:
-    skipped = {*settings_in(of_connection), *_OWN}
+def leave_out_denied(of_alias: str | None, db: psycopg.Connection[Any]) -> list[str]:
+    """Try each setting on a new connection, and return those that its steps must do without."""
+    denied = _denied[db] = []
+    for name, value in settings_for_step(of_alias, db).items():
+        try:
+            db.execute("SELECT set_config(%s, %s, true)", [name, value], prepare=False)
+        except (psycopg.ProgrammingError, psycopg.DataError):
+            denied.append(name)
+    return denied
+
+
+def settings_for_step(of_alias: str | None, db: psycopg.Connection[Any]) -> dict[str, str]:
+    skipped = {*settings_in(db.info.options), *_OWN, *_denied.get(db, ())}
     return {
         name: value
         for name, value in settings_in(of_alias).items()
@@ -52,3 +69,7 @@ def ignored_options(
     for name in ("service", "sslmode", "channel_binding", "require_auth", "target_session_attrs"):
         if name not in own and of_alias.get(name, "any") not in ("any", "prefer", "disable"):
             yield f"the alias's `{name}` does not apply to the URL: add it there"
+    if of_alias.get("options") not in (None, own.get("options")):
+        with suppress(psycopg.Error), connect("service", own)[0] as db:
+            for name in leave_out_denied(of_alias["options"], db):
+                yield f"the URL's user cannot set the alias's `{name}`: grant that, or remove it"
