@@ -91,8 +91,9 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
         2027,
         HazardScope.SERVICE,
         "A service has an attribute that raytx cannot use, such as a misspelt isolation level. "
-        "The edition fails `App(...)`.",
-        "Correct or rename the attribute.",
+        "The edition fails `App(...)`. A database setting that steps do not get, or a missing "
+        "`mysql_row_counts`, only causes a warning.",
+        "Correct or rename the attribute or setting.",
     ),
     Hazard.OUTSIDE_WRITE: HazardEntry(
         2027,
@@ -160,7 +161,8 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
         None,
         HazardScope.SERVICE,
         "A MySQL routine catches the error with which XA refuses its `START TRANSACTION`, "
-        "`COMMIT`, `ROLLBACK` or temporary table, and continues without it.",
+        "`SET TRANSACTION`, `COMMIT`, `ROLLBACK` or temporary table, and continues without it. "
+        "In a query, this also covers writes.",
         "Use `SAVEPOINT` and `ROLLBACK TO`, and `WITH` instead of a temporary table.",
     ),
     Hazard.WRITE_IN_GET: HazardEntry(

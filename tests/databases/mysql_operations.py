@@ -247,7 +247,7 @@ def options_to_try(folder):
         "sql_mode twice": {"sql_mode": "TRADITIONAL", "init_command": "SET sql_mode = 'ANSI'"},
         "charset": {"charset": "latin1"},
         "collation": {"collation": "utf8mb4_unicode_ci"},
-        "client_flag": {"client_flag": CLIENT.IGNORE_SPACE},
+        "client_flag": {"client_flag": CLIENT.IGNORE_SPACE | CLIENT.FOUND_ROWS},
         "conv": {"conv": conversions | {FIELD_TYPE.NEWDECIMAL: float}},
         "binary_prefix": {"binary_prefix": True},
         "compress": {"compress": True},

@@ -9,12 +9,13 @@ from uuid import uuid4
 
 import pymysql
 import pytest
+from pymysql.constants import CLIENT
 from sqlalchemy.orm import Session
 
 from databases.banks import BanksRig, transfer
 from databases.dialects import OnMysql, new_database, sql
 from polling import until
-from raytx import App, DatabaseService, DefiniteError, Refused
+from raytx import App, DatabaseService, DefiniteError, RaytxError, Refused
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.mysql.django_options import options_of_django, with_alias
 from raytx.actors.runtime.databases.mysql.driver import BareDriver
@@ -27,6 +28,7 @@ from raytx_web import after_commit
 
 MYSQL = OnMysql()
 ADD = "INSERT INTO notes VALUES ('hunter2')"
+SET_LEVEL = "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"
 IGNORE = "DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END"
 
 
@@ -113,11 +115,12 @@ def test_every_flow_has_the_settings_of_a_new_connection(
     assert not warnings_of(steps.service)
 
 
-def test_a_role_ends_with_its_flow(url, own, steps_of):
+@pytest.mark.parametrize("statement", ["SET ROLE ALL", "/*!80000 SET ROLE ALL */"])
+def test_a_role_ends_with_its_flow(url, own, steps_of, statement):
     role, user = uuid4().hex, options_of("", own)["user"]
     sql(url, f"CREATE ROLE '{role}'; GRANT '{role}' TO '{user}'")
     steps = steps_of(Notebook(own))
-    steps.run(rows("SET ROLE ALL"))
+    steps.run(rows(statement))
     steps.commit()
     assert steps.run(rows("SELECT CURRENT_ROLE()")) == (1, ("NONE",))
 
@@ -166,6 +169,15 @@ def test_a_service_chooses_its_row_counts(url, steps_of, choice, count):
     assert not warnings_of(notebook(url, mysql_row_counts=None, transact_work=transact_save))
 
 
+def test_the_flags_of_an_alias_do_not_change_the_row_counts():
+    given = {"database": "shop", "client_flag": CLIENT.MULTI_STATEMENTS}
+    options = options_of_django(
+        "east", SimpleNamespace(Database=pymysql, get_connection_params=given.copy)
+    )
+    assert options["client_flag"] == CLIENT.MULTI_STATEMENTS | CLIENT.FOUND_ROWS
+    assert "FOUND_ROWS" in options[IGNORED][0]
+
+
 def test_the_deploy_warns_even_with_an_edition(mysql, tmp_path, caplog):
     with BanksRig(mysql, tmp_path / "data") as rig:
         rig.app_options = {"edition": 2027}
@@ -178,6 +190,7 @@ def test_the_deploy_warns_even_with_an_edition(mysql, tmp_path, caplog):
     [
         rows("CALL undoes()"),
         rows("SELECT sorts()"),
+        rows("CALL isolates()"),
         lambda db: (rows("PREPARE one FROM 'CALL undoes()'")(db), rows("EXECUTE one")(db)),
         lambda db: rows("CALL undoes()")(db) and Refused("FAILED"),
         lambda db: rows("CALL undoes()")(db) and 1 / 0,
@@ -185,6 +198,7 @@ def test_the_deploy_warns_even_with_an_edition(mysql, tmp_path, caplog):
 )
 def test_a_routine_that_catches_a_refusal_of_xa_fails_only_its_step(url, steps_of, work):
     sql(url, f"CREATE PROCEDURE undoes() BEGIN {IGNORE}; {ADD}; ROLLBACK; END")
+    sql(url, f"CREATE PROCEDURE isolates() BEGIN {IGNORE}; {SET_LEVEL}; END")
     body = f"{IGNORE}; CREATE TEMPORARY TABLE one (id int); RETURN 1"
     sql(url, f"CREATE FUNCTION sorts() RETURNS int DETERMINISTIC BEGIN {body}; END")
     steps = steps_of(Notebook(url))
@@ -198,6 +212,17 @@ def test_a_routine_that_catches_a_refusal_of_xa_fails_only_its_step(url, steps_o
     assert isinstance(lenient.attempt(work), jobs.Answer)
 
 
+def test_a_routine_that_catches_a_refusal_fails_its_query(mysql, tmp_path):
+    refused = SET_LEVEL, "CREATE TEMPORARY TABLE one (id int)", "DELETE FROM entries"
+    with BanksRig(mysql, tmp_path / "data") as rig:
+        for number, statement in enumerate(refused):
+            body = f"BEGIN {IGNORE}; {statement}; SELECT 1; END"
+            sql(rig.urls[0], f"CREATE PROCEDURE report{number}() {body}")
+            with pytest.raises(RaytxError, match="swallowed_refusal"):
+                rig.client.query("east", "run", f"CALL report{number}()").answer()
+            assert rig.client.query("east", "run", "SELECT 1").answer() == "1"
+
+
 def test_a_routine_may_use_a_savepoint_instead(url, steps_of):
     body = f"{IGNORE}; SAVEPOINT own; {ADD}; {ADD}; ROLLBACK TO own"
     sql(url, f"CREATE PROCEDURE undoes() BEGIN {body}; END")
@@ -205,8 +230,12 @@ def test_a_routine_may_use_a_savepoint_instead(url, steps_of):
     assert steps.commit() == []
 
 
-def test_the_deploy_says_if_the_server_does_not_count_errors(url):
-    switch = "UPDATE performance_schema.setup_instruments SET enabled = '{}' WHERE name = 'error'"
+@pytest.mark.parametrize(
+    ("table", "row"),
+    [("instruments", "name = 'error'"), ("actors", "true"), ("consumers", "name LIKE 'thread%'")],
+)
+def test_the_deploy_says_if_the_server_does_not_count_errors(url, table, row):
+    switch = f"UPDATE performance_schema.setup_{table} SET enabled = '{{}}' WHERE {row}"
     sql(url, switch.format("NO"))
     try:
         assert "instrument `error`" in warnings_of(Notebook(url))

@@ -35,8 +35,11 @@ def options_of_django(service: str, wrapper: Any) -> dict[str, Any]:
         # Django chooses this itself after connecting.
         given.pop("autocommit", None)
         given, ignored = _with_option_file(given, is_mysqlclient=is_mysqlclient)
+        if not given.setdefault("client_flag", CLIENT.FOUND_ROWS) & CLIENT.FOUND_ROWS:
+            given["client_flag"] |= CLIENT.FOUND_ROWS
+            ignored.append("steps count the rows that they find: add FOUND_ROWS to `client_flag`")
         if given.pop("multi_statements", is_mysqlclient):
-            given["client_flag"] = given.get("client_flag", 0) | CLIENT.MULTI_STATEMENTS
+            given["client_flag"] |= CLIENT.MULTI_STATEMENTS
         if is_mysqlclient:
             _translate_for_pymysql(given)
         options = normalized(given, _KNOWN)

@@ -40,7 +40,6 @@ _SETS_LEVEL: Final = re.compile(
 )
 _SETS_NEXT_LEVEL: Final = re.compile(r"set\s+transaction\s+isolation[\w\s]+", re.IGNORECASE)
 _CALLS: Final = re.compile(r"call\b", re.IGNORECASE)
-_SETS_ROLE: Final = re.compile(r"set\s+role\b", re.IGNORECASE)
 
 
 class BareDriver(pymysql.Connection):
@@ -63,7 +62,6 @@ class MysqlDriver(BareDriver):
         is_orms: whether SQLAlchemy has borrowed the connection from the handler.
         writes: how many of the flow's statements have changed rows.
         has_changes: whether the handler has done so since `mark`.
-        has_set_role: whether a handler has chosen a role, which a reset would keep.
         doom: the error with which the server has rolled the whole transaction back.
         packet_max: the server's `max_allowed_packet`.
         kept: what the ORMs have learned about the server.
@@ -79,7 +77,7 @@ class MysqlDriver(BareDriver):
         self.kept: dict[str, Any] = {}
         self.mark, self._is_set_up, self.packet_max = "", False, sys.maxsize
         self.writes = 0
-        self.is_orms = self.has_set_role = self.has_changes = self.is_waiting = False
+        self.is_orms = self.has_changes = self.is_waiting = False
         super().__init__(**options)
         self._is_set_up = True
 
@@ -88,7 +86,6 @@ class MysqlDriver(BareDriver):
             return self.send(sql)
         loan, text = self.current(), sql if isinstance(sql, str) else bytes(sql).decode("latin-1")
         statements = _checked_statements(loan, text)
-        self.has_set_role |= any(map(_SETS_ROLE.match, statements))
         if len(statements) == 1 and _SETS_NEXT_LEVEL.fullmatch(statements[0]):
             # The step has this level already, but MySQL refuses the statement in a transaction.
             sql = "DO 0"
@@ -243,7 +240,7 @@ def _checked_statements(loan: Loan, text: str) -> list[str]:
     lower = text.lower()
     if "get_lock" in lower and any(_GETS_LOCK.findall(text)):
         loan.refuse(NAMED_LOCK)
-    if not ("isolation" in lower or "call" in lower or "role" in lower):
+    if not ("isolation" in lower or "call" in lower):
         return []
     statements = statements_in(text)
     # MySQL would accept a level for the session, but apply it only to later transactions.

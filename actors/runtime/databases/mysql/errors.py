@@ -14,14 +14,15 @@ from raytx.actors.runtime.databases.protocol.jobs import FailureCause
 from raytx.lending.drivers.driver_errors import chain_of, package_of
 
 INTERRUPTED, NOT_IN_XA, TEMPORARY_TABLE = 1317, 1399, 4091
+LATE_SET_TRANSACTION, READ_ONLY = 1568, 1792
 # The server is closing the session, or has become a replica, which only a new connection can leave.
 ENDS_SESSION: Final = (1053, 1152, 1290, 1836, 3032, 3169, 4031)
 _INTERVENTIONS: Final = (*range(1154, 1162), 1180, NOT_IN_XA, 1401, 1412, 1598, 1615, 3100)
 _SHORTAGES: Final = (1021, 1030, 1037, 1038, 1040, 1041, 1114, 1129, 1135, 1203, 1226, 1637)
 _DENIALS: Final = (1044, 1045, 1095, 1130, 1142, 1143, 1227, 1251, 1370, 1820, 1862, 3118, 3159)
-_MISTAKES: Final = (1052, 1136, 1153, 1197, 1264, 1406, 1568, TEMPORARY_TABLE)
+_MISTAKES: Final = (1052, 1136, 1153, 1197, 1264, 1406, LATE_SET_TRANSACTION, TEMPORARY_TABLE)
 _ROLLBACKS: Final = (1206, 1213, 1402, 1440, 1613, 1614, 3058, 3101)
-_DUPLICATES, _READ_ONLY, _NO_TLS, _OF_CLIENT = (1062, 1586), 1792, 2026, range(2000, 3000)
+_DUPLICATES, _NO_TLS, _OF_CLIENT = (1062, 1586), 2026, range(2000, 3000)
 _NAMES: Final = {number: name for name, number in vars(ER).items() if isinstance(number, int)}
 _LEFT_OUT: Final = "its text is left out, since it may quote a value"
 _KIND_OF: Final[dict[int, type["MysqlError"]]] = {}
@@ -48,7 +49,7 @@ RolledBack = _kind("DeadlockDetected", *_ROLLBACKS, cause=FailureCause.CONFLICT,
 _kind("LockNotAvailable", 1205, cause=FailureCause.LOCKED, may_pass=True)
 _kind("LockNotAvailable", 3572, cause=FailureCause.CONFLICT, may_pass=True, case=SpecialCase.NOWAIT)
 _kind("QueryCanceled", INTERRUPTED, 3024, **_PASSING, case=SpecialCase.CANCELLED)
-_kind("ReadOnlySqlTransaction", _READ_ONLY, **_PASSING)
+_kind("ReadOnlySqlTransaction", READ_ONLY, **_PASSING)
 _kind("InsufficientResources", *_SHORTAGES, **_PASSING)
 _kind("OperatorIntervention", *ENDS_SESSION, *_INTERVENTIONS, **_PASSING)
 _kind("IntegrityConstraintViolation", 1048, 1364, 1451, 1452, 3819, cause=FailureCause.CONSTRAINT)
@@ -95,7 +96,7 @@ def classified(error: pymysql.Error) -> MysqlError:
         kind, text = _Duplicate, f"duplicate entry for key{text.rpartition(' for key')[2]}"
     elif kind is None:
         kind, text = _Mistake, f"{_NAMES[number]}; {_LEFT_OUT}" if number in _NAMES else _LEFT_OUT
-    elif number == _READ_ONLY:
+    elif number == READ_ONLY:
         text = "cannot write in a read-only transaction"
     elif number == NOT_IN_XA and "ROLLBACK ONLY" in text:
         kind = RolledBack

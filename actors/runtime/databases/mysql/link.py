@@ -19,6 +19,7 @@ from raytx.actors.runtime.databases.port import IDLE_MS_MAX
 from raytx.lending.link import Link
 
 _OLDEST: Final = 8, 4
+_ROLES: Final = "SELECT CURRENT_ROLE()"
 
 
 class MysqlLink(Link):
@@ -28,12 +29,12 @@ class MysqlLink(Link):
         warnings: how many the latest statement has caused.
     """
 
-    def __init__(self, options: Mapping[str, Any]) -> None:
+    def __init__(self, options: Mapping[str, Any], read_s_max: float = IDLE_MS_MAX / 1_000) -> None:
         super().__init__()
         self.warnings, arguments = 0, driver_options(options)
         init_command = arguments.pop("init_command", "")
         with classifying():
-            self.real = MysqlDriver(**arguments, read_timeout=IDLE_MS_MAX / 1_000)
+            self.real = MysqlDriver(**arguments, read_timeout=read_s_max)
         try:
             self._set_up(init_command)
         except BaseException:
@@ -86,8 +87,9 @@ class MysqlLink(Link):
         real.doom, real.writes = None, 0
         vars(real).update(self._encoding)
         with classifying():
-            real.send_together(self.state.commands)
-        if real.has_set_role:
+            *_, roles = real.send_together([*self.state.commands, (COMMAND.COM_QUERY, _ROLES)])
+        # A reset keeps the roles that a handler has chosen.
+        if self._rows_of(roles) != self._roles:
             self.close()
 
     def close(self) -> None:
@@ -110,6 +112,7 @@ class MysqlLink(Link):
             self._leave_replica()
         self.pid, self.real.packet_max = int(pid), int(packet_max)
         self.state = SessionState(self.real, init_command)
+        self._roles = self.rows(_ROLES)
         self.database: str = self.state.database
         if not self.database:
             raise MysqlError("its settings name no database")

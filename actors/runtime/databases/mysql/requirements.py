@@ -31,9 +31,9 @@ _CHOOSE_LEVEL: Final = 'set transaction_isolation to "READ COMMITTED" or "SERIAL
 _SETTINGS: Final = {"xa_detach_on_prepare": "1", "performance_schema": "1", "binlog_format": "ROW"}
 _OTHER_ENGINES: Final = """SELECT table_name FROM information_schema.tables
 WHERE table_schema = DATABASE() AND engine <> 'InnoDB' ORDER BY 1"""
-_COUNTS_ERRORS: Final = """SELECT count(*) FROM performance_schema.setup_instruments,
-performance_schema.events_errors_summary_by_thread_by_error WHERE name = 'error' AND enabled = 'YES'
-AND thread_id = PS_CURRENT_THREAD_ID() AND error_number = 4091"""
+_RAISE: Final = "SIGNAL SQLSTATE '45000' SET MYSQL_ERRNO = 4091"
+_HAS_COUNTED: Final = """SELECT 1 FROM performance_schema.events_errors_summary_by_thread_by_error
+WHERE thread_id = PS_CURRENT_THREAD_ID() AND error_number = 4091 AND sum_error_raised > 0"""
 _USES_RECEIPTS: Final = (
     "SELECT 1 FROM raytx_receipts FOR UPDATE",
     "INSERT INTO raytx_receipts VALUES ()",
@@ -71,12 +71,15 @@ def setting_warnings(service: Any, options: Mapping[str, Any]) -> Iterator[str]:
             "exceptions: remove that call if your web app uses mysqlclient"
         )
     # A server that is down must not delay the deploy a second time.
-    with suppress(MysqlError), closing(MysqlLink({**options, "connect_timeout": 2})) as link:
+    with suppress(MysqlError), closing(MysqlLink({**options, "connect_timeout": 2}, 5)) as link:
         yield from link.state.ignored
-        if link.rows(_COUNTS_ERRORS) == [["0"]]:
+        with suppress(MysqlError):
+            link.rows(_RAISE)
+        if not link.rows(_HAS_COUNTED):
             yield (
                 "raytx cannot notice a routine whose ROLLBACK has failed: enable the performance "
-                "schema's instrument `error`, with the default performance_schema_error_size"
+                "schema's instrument `error` for this user's threads, with the default "
+                "performance_schema_error_size"
             )
 
 
@@ -137,7 +140,7 @@ def _lacks(connection: MysqlConnection) -> list[str]:
     creation = () if connection.has_table() else (RECEIPTS_TABLE,)
     needs = {
         "XA_RECOVER_ADMIN ON *.*": [LIST_VOTES],
-        "SELECT ON performance_schema.*": [WAITS, VOTES, _COUNTS_ERRORS],
+        "SELECT ON performance_schema.*": [WAITS, VOTES, _HAS_COUNTED],
         "CREATE, SELECT, INSERT, DELETE on the table raytx_receipts": [
             f"PREPARE raytx_check FROM '{one}'" for one in (*creation, *_USES_RECEIPTS)
         ],
