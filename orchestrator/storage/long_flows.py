@@ -54,10 +54,10 @@ class LongFlows:
 
     def split(self, transactions: Sequence[str]) -> tuple[list[str], list[SqlQuery]]:
         """Return the transactions that are not cached, and queries for the others' new records."""
-        flows = self._flows
-        cached = [(txn, flows[txn].last_sequence) for txn in transactions if txn in flows]
-        later = [SqlQuery(_LATER, (txn, last, last)) for txn, last in dict.fromkeys(cached)]
-        return [txn for txn in transactions if txn not in flows], later
+        flows, ids = self._flows, dict.fromkeys(transactions)
+        cached = [(txn, flows[txn].last_sequence) for txn in ids if txn in flows]
+        later = [SqlQuery(_LATER, (txn, last, last)) for txn, last in cached]
+        return [txn for txn in ids if txn not in flows], later
 
     def load(self, transactions: Sequence[str], results: Sequence[Rows]) -> dict[str, FlowRecords]:
         """Return the records of flows, given the (txn, sequence, data) that the cache lacks."""
