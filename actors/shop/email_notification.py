@@ -236,7 +236,7 @@ class _Sends:
             send = self._by_id[message_id] = asyncio.get_running_loop().run_in_executor(
                 self._threads, server.send, address, subject, text, message_id
             )
-        # If this attempt is cancelled, the send continues, and the next one gets its result.
+        # If this attempt is cancelled, the send continues, and the next attempt gets its result.
         await asyncio.wait([send])
         if self._by_id.get(message_id) is send:
             del self._by_id[message_id]

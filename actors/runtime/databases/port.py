@@ -1,17 +1,21 @@
 """All that a *dialect* must supply, so that a `DatabaseService` can run on its kind of server.
 
 The server needs savepoints, and prepared transactions that outlive a crash and that any session
-can finish. A dialect is a folder beside this file, with:
+can finish. They must keep their written rows locked, and survive the reset of a session. A replica
+may lack some, so treat a read-only server as unreachable. A dialect is a sibling folder, with:
 
 - a module `dialect`, whose functions make it a `Dialect`;
 - a subclass each of `ServerConnection` and `LaneSession`. Their methods with a body are optional;
 - the folder's name in the attribute `raytx_dialect` of the classes of its `ServerConnection`, its
   errors and its handlers' `db`, and under the key "dialect" of its connection options.
+  Anything without that name counts as PostgreSQL's;
+- a `lending.link.Link`, on which `LaneSession.call` makes a `Loan` and runs the handler through
+  `watching`. They report hazards, such as a write outside the step; see also `adapters/`.
 
 Outside that folder, add an extra of the same name to `pyproject.toml`, and the URL schemes, driver
 and Django vendor to `dialect.py`. `raytx test` also needs a scratch database in
-`raytx/testing/databases/`. A `WebService` always uses PostgreSQL, so refuse any service that has
-`raytx_prepares_early`.
+`raytx/testing/databases/`, and an option like `--mysql`; `raytx dev` needs a private server. List
+the folder in the architecture test, and add the dialect to the `each_dialect` tests.
 """
 
 from __future__ import annotations
@@ -63,7 +67,10 @@ class Dialect(Protocol):
     def check_database(self, service: Any) -> None:
         """Raise E_CONFIG if the server answers, but cannot be used. This changes nothing.
 
-        A server that is down passes, because the other databases may have votes to finish.
+        Refuse tables without rollback, and any isolation level, `engine` or kind of handler that
+        the dialect cannot run. Only PostgreSQL can serve a `WebService` (`raytx_prepares_early`).
+        A server that is down passes, because the other databases may have votes to finish, so a
+        session's first `begin` must check the server's settings too.
         """
 
     def server_of(self, connection: Any, database: str) -> DatabaseServer: ...
@@ -109,7 +116,10 @@ class ServerConnection(Protocol):
     def has_table(self) -> bool: ...
 
     def create_table(self) -> None:
-        """Create `raytx_receipts` if it is missing. A store's identities and ids are unique."""
+        """Create `raytx_receipts` if it is missing. A store's identities and ids are unique.
+
+        An identity has up to 2,900 bytes, and contains "do:" if it is that of a subflow's child.
+        """
 
     def top(self) -> int:
         """Return the highest number of a receipt, or 0."""

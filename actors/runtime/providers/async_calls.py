@@ -140,7 +140,7 @@ class AsyncCalls:
         self._running[key] = self._spawn(work.command, self._call(self._calls.pending[key]))
 
     def finished(self, key: Key) -> None:
-        """Cancel a finished step's call, and handle its waiting messages again."""
+        """Cancel a finished step's call, and handle its waiting messages against its final row."""
         if self._settled_s:
             self._settled_s.pop(key, None)
         if self._sent.young:

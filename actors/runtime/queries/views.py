@@ -122,7 +122,7 @@ class Stamps:
         return self.undo
 
     async def _start(self) -> None:
-        """Start the undo log at the transaction log's position, which no stamp exceeds."""
+        """Start the undo log at the transaction log's position, which no earlier stamp exceeds."""
         heard: dict[str, int] = {}
         self._heard = heard
         try:

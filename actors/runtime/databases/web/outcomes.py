@@ -80,7 +80,7 @@ def failure_of_error(error: EndpointError) -> Failure:
 def failure_of_reply(
     envelope: WebEnvelope, reply: WebReply, *, is_prepared: bool, waited_ms: int
 ) -> Failure | None:
-    """Return None if the handler gets the responses. `is_prepared` comes from the database."""
+    """Return None if the handler gets the responses. `is_prepared` is true if the vote exists."""
     match reply.outcome:
         case WebOutcome.CONFLICT if reply.sqlstate == NO_SLOT:
             return without_slot(redact(reply.message))
