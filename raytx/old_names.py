@@ -125,6 +125,7 @@ MOVED = {
     "orchestrator.storage.postgres.app_savepoints": "lending.savepoints.app_savepoints",
     "orchestrator.storage.postgres.link": "lending.link",
     "actors.runtime.stored_state.quantities": "actors.runtime.handler_state.quantities",
+    "actors.runtime.databases.core": "actors.runtime.databases.protocol.core",
     # Ray has stored these names for a running deployment of 0.7.0, to restart its actors.
     "actors.runtime.databases.actor": "actors.runtime.database_actor",
     "actors.runtime.databases.worker_actor": "actors.runtime.worker_actor",
