@@ -3,6 +3,7 @@
 from contextlib import suppress
 from typing import Final
 
+from raytx.actors.runtime.databases.connector import has_engine
 from raytx.actors.runtime.databases.dialect import dialect_of_options
 from raytx.editions.hazards import Hazard
 from raytx.orchestrator.application.app import App, rules_of
@@ -16,7 +17,10 @@ def setting_warnings(app: App) -> list[str]:
     found = []
     for name, service in app.databases.items():
         rules = rules_of(app, name)
-        if name in app.web_services or Hazard.IGNORED_SETTING in rules.allowed:
+        # These services run on the app's own connections.
+        if name in app.web_services or has_engine(service):
+            continue
+        if Hazard.IGNORED_SETTING in rules.allowed:
             continue
         # The deploy's own check reports a wrong address.
         with suppress(DefiniteError):
