@@ -165,7 +165,7 @@ def test_a_mistake_is_not_waited_for(url, options, refusal):
         connect(url, **options)
 
 
-def test_the_smallest_role_of_the_manual_submits_but_cannot_start(own_server, stack, caplog):
+def test_the_smallest_role_of_the_manual_submits_but_cannot_read_the_log(own_server, stack, caplog):
     stack.enter_context(connect(own_server.url, app=APP, in_process=True))
     url = web_role(own_server, ["deployment", "catalog", "code", "notes"])
     _close_idle()
@@ -173,7 +173,8 @@ def test_the_smallest_role_of_the_manual_submits_but_cannot_start(own_server, st
     assert client.submit("add", {}, key="one").outcome(WAIT_S).value == 1
     assert client.cancel(key="one").outcome(WAIT_S).committed
     assert client.query("tally", "total").answer() == 1
-    started = client.start("add", {}, key="two")
+    # Only the log shows whether a key that is already in use belongs to a start.
+    started = client.start("add", {}, key="one")
     until(lambda: "permission denied" in error_of(started.answer))
     until(lambda: "permission denied" in caplog.text)
 
