@@ -226,6 +226,7 @@ def test_a_stopped_deployment_keeps_no_connection(rig):
     until(lambda: rig.dialect.sessions(rig.urls[0]) == 1)
 
 
+@pytest.mark.variant
 def test_an_outage_of_a_database_is_logged_with_its_end(rig, caplog):
     assert rig.run(transfer, 1).committed
     rig.server.stop()

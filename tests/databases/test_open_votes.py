@@ -77,6 +77,7 @@ def test_an_old_vote_is_named_everywhere(rig, ops, impatient, caplog, monkeypatc
 
 
 @pytest.mark.postgres_only
+@pytest.mark.variant
 def test_a_service_with_votes_may_move_only_together_with_its_database(rig, ops):
     async def charge_last(tx):
         await transfer(tx, 10)
@@ -94,6 +95,7 @@ def test_a_service_with_votes_may_move_only_together_with_its_database(rig, ops)
     assert (rig.balances(), rig.prepared()) == ([90, 110], [0, 0])
 
 
+@pytest.mark.variant
 def test_a_settled_service_may_get_another_database(rig, ops):
     with ops.stalled():
         ops.kill()

@@ -143,6 +143,7 @@ def test_an_undo_is_judged_by_the_rows_that_it_leaves(check, undone, hazard):
 
 @pytest.mark.parametrize("check", ["server"], indirect=True)
 @pytest.mark.parametrize("driver", [*map(slow, DRIVERS[:-1]), DRIVERS[-1]])
+@pytest.mark.variant
 def test_examples_race_on_every_kind_of_engine(check, driver):
     engine = new_engine("postgresql:///school?host=/missing", driver, poolclass=None)
     kind = AsyncSchool if engine.dialect.is_async else School

@@ -66,6 +66,7 @@ def test_a_copy_that_has_run_on_its_own_is_still_refused(rig, ops, servers):
         ops.kill()
 
 
+@pytest.mark.variant
 def test_an_operator_cannot_decide_votes_while_a_copy_counts_as_running(
     rig, ops, servers, monkeypatch
 ):

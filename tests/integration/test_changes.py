@@ -248,6 +248,7 @@ async def test_a_long_poll_ends_when_its_client_has_gone(billing: Billing) -> No
         await change_page(client.deployment, request, anybody, lambda: False)
 
 
+@pytest.mark.variant
 def test_a_restore_that_raytx_cannot_notice_cuts_off_positions_too(tmp_path, monkeypatch) -> None:
     billing, positions = Billing(tmp_path, "", monkeypatch), []
     billing.start().close()

@@ -112,6 +112,7 @@ def test_nothing_in_a_copy_leads_to_the_original(
 
 
 @pytest.mark.parametrize("has_replicas", [True, False])
+@pytest.mark.variant
 def test_a_copy_on_the_originals_machine_needs_a_directory_of_its_own(
     environments, contender, has_replicas
 ):
@@ -128,6 +129,7 @@ def test_a_copy_on_the_originals_machine_needs_a_directory_of_its_own(
     assert (place.path / "deployment.json").read_bytes() == written
 
 
+@pytest.mark.variant
 def test_a_copy_with_a_directory_of_its_own_can_start_after_down(
     environments, contender, monkeypatch, tmp_path
 ):
@@ -184,6 +186,7 @@ def test_the_original_confirms_its_record_after_a_restart(environments, contende
     assert active.place.running() == active.record
 
 
+@pytest.mark.variant
 def test_a_log_that_a_command_opens_confirms_nothing(environments, contender):
     contender(url=URL).lead(gateway=GATEWAY)
     copy = environments.enter_copy("snapshot")

@@ -140,6 +140,7 @@ def test_a_standby_that_misses_a_service_takes_only_a_vacant_lease(
     assert standby.look() is Ballot.ELECTED
 
 
+@pytest.mark.variant
 def test_a_standby_with_an_old_password_takes_no_lease(postgres_installed, contender):
     with PostgresServer(fsync="off") as server, ExitStack() as stack:
         server.sql("CREATE ROLE shop LOGIN SUPERUSER PASSWORD 'first'")

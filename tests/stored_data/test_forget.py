@@ -81,6 +81,7 @@ def test_no_trace_remains_and_keys_keep_their_outcomes(client, data) -> None:
 
 @pytest.mark.parametrize("data", ["postgres"], indirect=True)
 @pytest.mark.parametrize("others", [[], [BOB]], ids=["emptied", "shared"])
+@pytest.mark.variant
 def test_the_statistics_of_postgres_keep_no_sample(client, data, others) -> None:
     for email in (ANN, *others):
         history(client, email)
@@ -132,6 +133,7 @@ def test_the_http_api_still_reports_an_erased_outcome(client, data) -> None:
     assert sorted(statuses) == ["ABORTED"] * 3 + ["COMMITTED"] * 2
 
 
+@pytest.mark.variant
 def test_an_open_transaction_is_refused_and_can_still_commit(client, data) -> None:
     visit(client, ANN)
     handle = asleep(client, ANN)

@@ -113,6 +113,7 @@ def test_a_new_unit_is_noticed_although_the_held_quantity_is_absent(data) -> Non
         start(data, migrating(lambda key, value: {key: value * 100}))
 
 
+@pytest.mark.variant
 def test_the_check_and_the_service_migrate_a_commit_that_only_the_log_has(data, monkeypatch):
     theatre.commit_without_applying(data, monkeypatch, "book")
     assert state_of(data) == {}
@@ -124,6 +125,7 @@ def test_the_check_and_the_service_migrate_a_commit_that_only_the_log_has(data, 
 
 
 @only_sqlite
+@pytest.mark.variant
 def test_a_service_stays_serializable_until_it_has_applied_its_commits(data, monkeypatch) -> None:
     class PlainHall(Service):
         name = "hall"
@@ -149,6 +151,7 @@ def test_a_service_stays_serializable_until_it_has_applied_its_commits(data, mon
 
 
 @only_sqlite
+@pytest.mark.variant
 def test_the_check_replays_logged_parts_and_built_in_steps(data, monkeypatch) -> None:
     async def without_fallback(tx, order):
         await tx.step(hall.transact_book, order, name="seat")
@@ -180,6 +183,7 @@ def test_the_check_replays_logged_parts_and_built_in_steps(data, monkeypatch) ->
     assert state_of(data) == {"B1": "ann", "Standing ann": "ann", "tea": 3}
 
 
+@pytest.mark.variant
 def test_the_hold_of_an_aborted_flow_blocks_no_migration(data, monkeypatch) -> None:
     with start(data) as client:
         run(client, "restock", teas=10)

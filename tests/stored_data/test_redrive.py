@@ -304,6 +304,7 @@ def test_a_parent_that_found_its_childs_key_aborted_continues_after_the_redrive(
 
 
 @on_sqlite
+@pytest.mark.variant
 def test_a_copy_keeps_the_key_with_the_newest_attempt(data, postgres_url, tmp_path) -> None:
     pharmacy.reset(minimum=5)
     with connect(data, app=pharmacy.app, in_process=True) as client:

@@ -101,6 +101,7 @@ def lose_waiting_order(rig, ops):
 
 
 @pytest.mark.parametrize("accepts", [False, True])
+@pytest.mark.variant
 def test_a_lost_order_is_listed_and_takes_its_subflow_over_when_it_is_resubmitted(
     rig, ops, accepts
 ):
@@ -117,6 +118,7 @@ def test_a_lost_order_is_listed_and_takes_its_subflow_over_when_it_is_resubmitte
 
 
 @pytest.mark.parametrize("survives", [False, True])
+@pytest.mark.variant
 def test_an_order_whose_lost_run_was_undone_never_commits_and_is_not_undone_again(
     rig, ops, survives
 ):
@@ -205,6 +207,7 @@ def test_the_children_are_part_of_their_parents_trace(rig):
         assert child.attributes["raytx.parent"] == parent.attributes["raytx.transaction"]
 
 
+@pytest.mark.variant
 def test_a_deploy_must_read_the_stored_value_and_its_undo_runs(rig):
     class Renamed(BaseModel):
         amount: int

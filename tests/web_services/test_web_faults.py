@@ -275,6 +275,7 @@ def test_a_reply_that_the_database_contradicts_is_not_believed(rig):
     assert rig.balances() == [99, 100]
 
 
+@pytest.mark.variant
 def test_each_mistake_in_the_set_up_is_named_after_the_last_attempt(rig):
     def message():
         rig.stop()

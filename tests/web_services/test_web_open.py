@@ -177,6 +177,7 @@ def test_a_forged_row_runs_nothing(rig, monkeypatch, fault):
     assert (rig.run(around).value, len(rig.site.requests)) == (103, 3)
 
 
+@pytest.mark.variant
 def test_no_token_reaches_the_servers_files_or_its_log(postgres_installed, tmp_path):
     def script(web):
         web.headers["Authorization"] = "Bearer t0ps3cret"
@@ -217,6 +218,7 @@ def test_a_deadlock_over_workers_needs_no_timeout(rig):
     assert all(handle.applied().answer(WAIT_S).committed for handle in handles)
 
 
+@pytest.mark.variant
 def test_a_lack_of_workers_is_named(rig):
     rig.east.base_url, may_end = rig.enter_context(Site(rig.urls[0], 1)).url, threading.Event()
     rig.west.scripts["between"] = lambda _: may_end.wait(WAIT_S)
@@ -231,6 +233,7 @@ def test_a_lack_of_workers_is_named(rig):
     )
 
 
+@pytest.mark.variant
 def test_a_buffering_proxy_is_named(rig):
     rig.site.faults += [lambda deliver: deliver()] * 3
     rig.east.lock_timeout_ms, rig.east.statement_timeout_ms = 500, 1_000

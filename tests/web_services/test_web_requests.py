@@ -232,6 +232,7 @@ def test_a_cached_answer_to_a_rolled_back_write_fails_the_step(rig, cache, rollb
     assert (outcome.code, "Idempotency-Key" in outcome.message) == ("E_SERVICE_DEFINITION", True)
 
 
+@pytest.mark.variant
 def test_a_key_whose_write_commits_may_be_repeated(rig, ops, cache):
     def twice(web):
         web.send_all([web.build_request("POST", "/charges", headers={"Idempotency-Key": "k"})] * 2)

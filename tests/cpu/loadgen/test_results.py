@@ -330,6 +330,7 @@ def test_the_report_page_is_self_contained_and_shows_the_run(tmp_path):
         assert outside not in page, outside
 
 
+@pytest.mark.variant
 def test_the_report_page_of_a_failed_run_says_so_and_escapes_its_text(tmp_path):
     path = tmp_path / "report.html"
     plain = {

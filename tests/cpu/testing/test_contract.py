@@ -212,6 +212,7 @@ def test_a_finding_shows_the_state_and_the_messages():
     ]
 
 
+@pytest.mark.variant
 def test_random_cases_find_reproducible_bugs_that_pairs_of_requests_miss():
     report = check(wrong.RestoresASnapshot(), requests={"take": [{"quantity": 3}]}, cases=15)
     finding = next((f for f in report.findings if f.rule is Rule.OWN_SHARE), None)
@@ -242,6 +243,7 @@ def test_requests_about_the_same_keys_are_paired():
     assert finding.difference == ("ada: expected [2], found nothing",)
 
 
+@pytest.mark.variant
 def test_the_same_seed_gives_the_same_report():
     first, again = (check(wrong.NeedsThree(), requests=SMALL, cases=20, seed=4) for _ in range(2))
     assert first == again
@@ -281,6 +283,7 @@ def test_explicit_requests_and_an_opening_are_used():
     assert "receive: the sample request is invalid: receive: lines: " in str(report)
 
 
+@pytest.mark.variant
 def test_an_operation_that_no_example_reaches_is_reported():
     (report,) = check_app(
         App(app.services, [s for s in app.sagas if s.name != "return_items"], app.opening),

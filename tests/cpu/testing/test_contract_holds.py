@@ -133,6 +133,7 @@ def test_a_held_transaction_refuses_others_until_it_ends(ending, parts) -> None:
         bench.hold("ann")
 
 
+@pytest.mark.variant
 def test_the_serializable_shop_keeps_the_contract() -> None:
     reports = check_app(serializable_app, examples=4, cases=2, flows=[])
     assert all(report.ok for report in reports), "\n".join(map(str, reports))

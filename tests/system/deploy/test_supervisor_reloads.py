@@ -130,6 +130,7 @@ def test_a_restart_never_deploys_edits_in_place_of_a_lost_copy(tmp_path: Path) -
         assert next_run(directory, first).namespace == "old"
 
 
+@pytest.mark.variant
 def test_an_unexpected_error_restarts_the_supervisor(tmp_path: Path) -> None:
     (shop := tmp_path / "project/shop.py").parent.mkdir()
     shop.write_text(APP + "import signal\nsignal.signal(signal.SIGHUP, lambda *_: 1 / 0)\n")
@@ -142,6 +143,7 @@ def test_an_unexpected_error_restarts_the_supervisor(tmp_path: Path) -> None:
         assert "ZeroDivisionError" in (directory.path / "logs/keeper.log").read_text()
 
 
+@pytest.mark.variant
 def test_a_stop_request_counts_even_if_the_app_swallows_it(tmp_path: Path) -> None:
     (shop := tmp_path / "project/shop.py").parent.mkdir()
     swallows = """
@@ -252,6 +254,7 @@ def test_broken_code_leaves_the_running_deployment_alone(
     assert (after.state, after.namespace, after.code) == ("serving", "old", before.code)
 
 
+@pytest.mark.variant
 def test_a_supervisor_loads_new_code_only_on_request(directory: DataDirectory, shop: Path) -> None:
     shop.write_text(APP)
     first = directory.running()

@@ -145,6 +145,7 @@ def _notes_at_the_end(_plan, _run, history, pipe):
     history.write_text("noted")
 
 
+@pytest.mark.variant
 def test_drivers_write_their_histories_when_a_run_is_interrupted(tmp_path, monkeypatch):
     monkeypatch.setattr(place, "_work", _notes_at_the_end)
     plan, history = LoadPlan(data=tmp_path, app="a:b", processes=1), tmp_path / "history"

@@ -252,6 +252,7 @@ def test_without_definitions_the_log_and_the_ledgers_are_checked(
     assert named in hostel.refusal(*edits)
 
 
+@pytest.mark.variant
 def test_the_step_lists_and_code_copy_of_an_earlier_release_are_used(hostel: Hostel) -> None:
     hostel.run("waits")
     with closing(CodeCopier(hostel.place.path, APP, [str(hostel.folder)])) as copier:
@@ -276,6 +277,7 @@ def test_data_of_earlier_releases_passes_the_check_only_with_the_matching_app(
             check_app(place, App([], []), definitions_of(App([], []), path, ""))
 
 
+@pytest.mark.variant
 def test_a_transaction_that_hangs_or_kills_the_check_is_skipped(hostel: Hostel) -> None:
     kills, hangs, last = hostel.run("waits-kills", "waits-hangs", "waits")
     harmful = """

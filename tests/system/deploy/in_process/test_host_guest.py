@@ -116,6 +116,7 @@ print(*map(look, clients))
     assert run_script(tmp_path, LOOK + program).stdout == f"ROUND_HALF_EVEN\n{UP} {EVEN} {UP}\n"
 
 
+@pytest.mark.variant
 def test_the_programs_decimal_settings_do_not_reach_an_imported_app(tmp_path: Path) -> None:
     write_tills(tmp_path)
     program = """
@@ -227,6 +228,7 @@ def test_green_threads_are_refused_before_anything_starts(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the order of events is inotify's")
+@pytest.mark.variant
 def test_a_watcher_of_the_project_sees_only_the_developers_edits(tmp_path: Path) -> None:
     (tmp_path / "routes").mkdir()
     write_tills(tmp_path)

@@ -127,6 +127,7 @@ def test_an_actor_that_cannot_start_fails_the_connect(
         connect(tmp_path, app=app, in_process=True)
 
 
+@pytest.mark.variant
 def test_a_stuck_handler_is_named_and_keeps_the_data_locked_until_it_returns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

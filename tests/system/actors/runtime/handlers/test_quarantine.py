@@ -180,6 +180,7 @@ def test_simulated_crashes_are_not_blamed_on_any_step(lives):
     assert lives.one(message(P, 1)) == ["YES"]
 
 
+@pytest.mark.variant
 def test_quarantine_works_on_postgres(program, postgres_url):
     place_at(postgres_url).create_stores(["labels"])
     lives = Lives(program, postgres_url)
