@@ -140,7 +140,8 @@ class DatabaseService(Service):
             DefiniteError: E_CONFIG if the URL is missing or invalid.
         """
         with from_extra("postgres", f"service {self.name!r}"):
-            from raytx.actors.runtime.databases.connector import has_engine, url_variable
+            from raytx.actors.runtime.databases.attributes import has_engine
+            from raytx.actors.runtime.databases.connector import url_variable
             from raytx.actors.runtime.databases.postgres.connection import options_of_parts
             from raytx.actors.runtime.databases.postgres.engines import engine_of
 

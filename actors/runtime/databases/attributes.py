@@ -16,6 +16,12 @@ QUERIES_MAX: Final = 4
 WORKERS_MAX: Final = 64
 
 
+def has_engine(service: Any) -> bool:
+    """Whether a service has the attribute. This does not evaluate a property."""
+    given = vars(service).get("engine", getattr(type(service), "engine", None))
+    return given is not None and not service.uses_django
+
+
 def isolation_of(service: object) -> str:
     """Return `transaction_isolation` in lower case, or ""."""
     given = getattr(service, "transaction_isolation", "")

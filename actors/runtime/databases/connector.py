@@ -63,12 +63,6 @@ def has_url(service: Any) -> bool:
     return service.url is not None or bool(os.environ.get(url_variable(service)))
 
 
-def has_engine(service: Any) -> bool:
-    """Whether a service has the attribute. This does not evaluate a property."""
-    given = vars(service).get("engine", getattr(type(service), "engine", None))
-    return given is not None and not service.uses_django
-
-
 def handlers_of(service: Any) -> Iterator[tuple[str, type]]:
     """Yield each method with the class of its `db`, but no helper that is named like a query."""
     for name, method in sql_methods.methods_with_connection(service):

@@ -8,7 +8,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from raytx.actors.runtime.databases.connector import has_engine, has_url, url_variable
+from raytx.actors.runtime.databases.attributes import has_engine
+from raytx.actors.runtime.databases.connector import has_url, url_variable
 from raytx.actors.runtime.databases.dialect import POSTGRES
 from raytx.actors.runtime.databases.port import IdleLimit
 from raytx.cli.dev.folder import DevFolder

@@ -199,7 +199,8 @@ def engine_warnings(place: Place, app: App) -> list[str]:
     """Name the services whose `engine` may begin to join their steps with this start."""
     if not (app.databases and _predates_engines(place)):
         return []
-    from raytx.actors.runtime.databases.connector import has_engine, has_url
+    from raytx.actors.runtime.databases.attributes import has_engine
+    from raytx.actors.runtime.databases.connector import has_url
 
     return [
         f"{UPGRADED}, and service {name!r} has both a URL and an `engine`. If `engine` is a class "

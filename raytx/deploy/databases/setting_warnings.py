@@ -3,7 +3,7 @@
 from contextlib import suppress
 from typing import Final
 
-from raytx.actors.runtime.databases.connector import has_engine
+from raytx.actors.runtime.databases.attributes import has_engine
 from raytx.actors.runtime.databases.dialect import dialect_of_options
 from raytx.editions.hazards import Hazard
 from raytx.orchestrator.application.app import App, rules_of

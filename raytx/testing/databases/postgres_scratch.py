@@ -9,7 +9,8 @@ from typing import Any
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
-from raytx.actors.runtime.databases.connector import Connector, has_engine, has_url
+from raytx.actors.runtime.databases.attributes import has_engine
+from raytx.actors.runtime.databases.connector import Connector, has_url
 from raytx.actors.runtime.databases.postgres.connection import link_to
 from raytx.actors.runtime.databases.postgres.engines import link_opener, usable_engine
 from raytx.actors.runtime.databases.postgres.requirements import check_database

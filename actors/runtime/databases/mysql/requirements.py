@@ -5,8 +5,8 @@ from contextlib import closing, suppress
 from typing import Any, Final
 
 from raytx.actors.runtime.databases.adapters.sql_methods import is_async
-from raytx.actors.runtime.databases.attributes import ignored_attributes, isolation_of
-from raytx.actors.runtime.databases.connector import handlers_of, has_engine
+from raytx.actors.runtime.databases.attributes import has_engine, ignored_attributes, isolation_of
+from raytx.actors.runtime.databases.connector import handlers_of
 from raytx.actors.runtime.databases.dialect import name_of
 from raytx.actors.runtime.databases.mysql.connection import (
     LIST_VOTES,

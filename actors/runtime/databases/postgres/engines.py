@@ -17,8 +17,8 @@ import psycopg
 
 from raytx.actors.runtime.databases.adapters.handler_loop import handler_loop
 from raytx.actors.runtime.databases.adapters.sql_methods import check_sqlalchemy, is_async
-from raytx.actors.runtime.databases.attributes import value_of
-from raytx.actors.runtime.databases.connector import Connector, handlers_of, has_engine, has_url
+from raytx.actors.runtime.databases.attributes import has_engine, value_of
+from raytx.actors.runtime.databases.connector import Connector, handlers_of, has_url
 from raytx.actors.runtime.databases.dialect import name_of
 from raytx.actors.runtime.databases.postgres.connection import link_to, options_of_parts
 from raytx.actors.runtime.handlers.binding import definition_error
