@@ -19,7 +19,6 @@ import time
 from collections import deque
 from pathlib import Path
 
-from polling import WAIT_S
 from raytx import Client, DefiniteError, connect
 from raytx.admin.audit.auditor import audit
 from raytx.orchestrator.storage.engines import place_at
@@ -28,6 +27,7 @@ from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from integration.shop import POOR, order
+from polling import WAIT_S
 
 APP = "raytx.actors.shop:app"
 IN_FLIGHT = 32
