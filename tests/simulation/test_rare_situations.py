@@ -289,3 +289,14 @@ def test_one_of_two_processes_that_take_a_shard_in_parts_gives_up(monkeypatch) -
     assert cluster.is_serving("shard-0")
     assert not cluster.zombies
     settle(cluster)
+
+
+def test_a_shard_that_asks_itself_gets_an_answer_and_not_its_own_request() -> None:
+    async def ask() -> None:
+        answers.append(await shard.call("shard-0", "inquire", msgspec.msgpack.encode([])))
+
+    cluster, answers = running(), []
+    shard = cluster.roles["shard-0"]
+    shard.loop.run(shard.loop.create_task, ask())
+    cluster.run_until(cluster.now_ms + 100)
+    assert msgspec.msgpack.decode(answers[0], type=CommandBatch).commands == []

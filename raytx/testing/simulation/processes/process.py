@@ -573,7 +573,8 @@ class SimulatedProcess(Process):
             self.loop.run(call.answer.set_exception, error)
 
     def handle(self, message: NetworkMessage) -> None:
-        if message.call.caller is self:
+        # A request goes to a role, which may be the caller's own.
+        if message.call.caller is self and message.target != message.call.role:
             self.loop.run(self._answered, message)
         else:
             self.arrived(message)
