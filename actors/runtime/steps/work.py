@@ -18,7 +18,7 @@ _PREPARE, _PERFORM = Kind.PREPARE, Kind.PERFORM
 UNASKED: Final = object()
 # The answer for the rollback of a prepare whose external call never began.
 NOT_CALLED: Final = object()
-# After this long, a message's sender is told that the message is still being processed.
+# After this long, the service reports that it is still processing a message.
 REPORT_AFTER_MS: Final = 250
 _kind_of = attrgetter("command.kind")
 
