@@ -1,13 +1,16 @@
 """Reads that save round trips give the same results after broken connections and changed tables."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import psycopg
 import pytest
 
-from conformance.counted_logs import new_place
+from conformance.counted_logs import new_place, rows_read
 from conformance.flow_log import FlowLog, event
+from polling import until
 from postgres.cutting_proxy import TO_CLIENT, TO_SERVER, proxy_before
+from postgres.pgbouncer import pgbouncer
 from raytx import DefiniteError
 from raytx.orchestrator.storage.postgres import log_tables
 from raytx.orchestrator.storage.postgres.reader_pool import borrowed
@@ -118,3 +121,51 @@ def test_a_libpq_without_pipelines_sends_one_query_at_a_time(log, monkeypatch):
     monkeypatch.delattr(psycopg.Connection, "pipeline")
     (txn,) = log.sleepers(1)
     assert (log.says(event(txn)), log.due()) == (["STORED"], [txn])
+
+
+def wake(log):
+    """Wake enough flows, one at a time, for the driver to prepare its statements."""
+    for txn in log.sleepers(8):
+        assert log.says(event(txn)) == ["STORED"]
+        assert log.append(Woken(txn, 1, NOW))[0].stored.flow.events == [event(txn)]
+
+
+def test_successive_logs_may_get_the_same_session_of_a_pooler(postgres, postgres_url):
+    with pgbouncer(postgres, postgres_url, pool_mode="session", default_pool_size=3) as url:
+        place = new_place(url)
+        log = FlowLog(place.open_log)
+        for _ in range(4):
+            wake(log)
+            log.reopen()
+        log.store.close()
+
+
+@pytest.mark.parametrize("change", ["DEALLOCATE ALL", "ALTER TABLE records ADD note text"])
+def test_the_log_outlives_its_prepared_statements(log, change):
+    wake(log)
+    # In a block, the driver cannot see what the statement does.
+    log.store.tables.rows(f"DO $$ BEGIN EXECUTE '{change}'; END $$")
+    wake(log)
+
+
+def test_a_cancelled_pipeline_is_repeated(postgres, place, log):
+    (txn,) = log.sleepers(1)
+    cancel = "SELECT pg_cancel_backend(pid) FROM pg_locks WHERE NOT granted"
+    with ThreadPoolExecutor() as pool, borrowed(place.url) as other, other.driver.transaction():
+        other.script("SET LOCAL idle_in_transaction_session_timeout = 0; LOCK flow_records")
+        answer = pool.submit(log.says, event(txn))
+        until(lambda: postgres.sql(cancel))
+    assert answer.result() == ["STORED"]
+    wake(log)
+
+
+def test_cached_plans_read_no_more_rows_once_the_tables_have_grown(log):
+    def cost():
+        before = rows_read(log.store.tables)
+        wake(log)
+        return rows_read(log.store.tables) - before
+
+    log.sleepers(200)
+    when_small = cost()
+    log.sleepers(2_000)
+    assert 0 < cost() <= 1.1 * when_small
