@@ -8,8 +8,10 @@ from contextlib import closing
 import psycopg
 import pytest
 
+from conformance.counted_logs import new_place
 from postgres.owners import Log, Stores
 from postgres.scripted_sql_service import YES, Database, Done, Scripted
+from raytx import RaytxError
 from raytx.doctor.database import examine_database
 from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 from raytx.testing import SqlServiceBench
@@ -62,3 +64,14 @@ def test_timeouts_that_end_a_session_are_off_for_raytx(postgres, postgres_url, s
             with closing(SqlServiceBench(service, database.data)) as bench:
                 assert bench.prepare("a", "x", {"number": 1}) == Done()
             assert seen[6:] == ["0", "0"]
+
+
+def test_the_pool_drops_a_connection_whose_server_has_become_read_only(postgres_url):
+    place = new_place(postgres_url)
+    with borrowed(place.url) as first, borrowed(place.url) as second:
+        for connection in (first, second):
+            connection.script("SET default_transaction_read_only = on")
+    with pytest.raises(RaytxError, match="read-only"):
+        place.write_note("note", 1)
+    place.write_note("note", 2)
+    assert place.read_note("note") == 2

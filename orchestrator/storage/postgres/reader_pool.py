@@ -71,6 +71,10 @@ def borrowed(url: DatabaseUrl) -> Iterator[PostgresConnection]:
     try:
         yield reader
     except psycopg.Error as error:
+        if isinstance(error, psycopg.errors.ReadOnlySqlTransaction):
+            # After a switchover, only a new connection finds the new primary.
+            reader.close()
+            _close_idle()
         raise user_error(url, error) from error
     finally:
         give_back(reader)
