@@ -65,7 +65,7 @@ COMMANDS = {
     "down": (0, 0),
 }
 # These start a deployment, use none, or serve pages from the same readers until they are stopped.
-LEFT_OUT = {"up", "serve", "load", "chaos", "demo", "test", "console"}
+LEFT_OUT = {"up", "dev", "serve", "load", "chaos", "demo", "new", "test", "console"}
 
 
 class RolloutShop:
