@@ -23,15 +23,15 @@ FOLDERS = {
     "raytx.testing": ("raytx/testing",),
     "raytx_web.lending": ("web/raytx_web/lending", "web/raytx_web/editions"),
 }
-# A renamed module, and a moved name that is used as a module's attribute.
+# The uses of moved names that the patterns below do not find.
 _REPLACED = {
     "databases import actor, entries": "databases import database_actor as actor, entries",
     "-> jobs.Database:": "-> object:",
+    '("admin.health", ': '("admin.health.service_rules", ',
+    "; from raytx.actors.runtime.stored_state.state ": "; from raytx.actors.runtime.handler_state.state ",
 }
 _PACKAGE = f"(?:{'|'.join(map(re.escape, FOLDERS))})"
-_IMPORT = re.compile(
-    rf"^( *)from ({_PACKAGE}[\w.]*) import (\([^)]*\)|[\w, ]+)", re.MULTILINE
-)
+_IMPORT = re.compile(rf"^( *)from ({_PACKAGE}[\w.]*) import (\([^)]*\)|[\w, ]+)", re.MULTILINE)
 # The target of a patch or of a seeded bug, such as "MODULE.NAME" or "MODULE:NAME.method".
 _TARGET = re.compile(rf'(?<=")({_PACKAGE}[a-z_.]*)([.:])(\w+)(?=[."])')
 
@@ -42,7 +42,9 @@ class Locations:
     def __init__(self, tree: Path) -> None:
         self._defined: dict[str, set[str]] = {}
         self._imported: dict[str, set[str]] = {}
-        for path in (path for folder in chain(*FOLDERS.values()) for path in (tree / folder).rglob("*.py")):
+        for path in (
+            path for folder in chain(*FOLDERS.values()) for path in (tree / folder).rglob("*.py")
+        ):
             module = _module_at(path.relative_to(tree).with_suffix("").as_posix())
             body = ast.parse(path.read_text()).body
             self._defined[module] = {name for node in body for name in _defined_by(node)}
@@ -55,7 +57,11 @@ class Locations:
         if f"{module}.{name}" in self._defined or self._has(module, name):
             return module
         package = next(package for package in FOLDERS if module.startswith(package))
-        nearby = [other for other in self._defined if other.startswith(tuple(map(_module_at, FOLDERS[package])))]
+        nearby = [
+            other
+            for other in self._defined
+            if other.startswith(tuple(map(_module_at, FOLDERS[package])))
+        ]
         stem = module.rpartition(".")[2]
         as_module = [other.rpartition(".")[0] for other in nearby if other.endswith(f".{name}")]
         below = [other for other in as_module if other.startswith(module)]
@@ -113,7 +119,11 @@ def _defined_by(node: ast.stmt) -> list[str]:
             for one in ast.walk(node)
             if isinstance(one, ast.Name) and isinstance(one.ctx, ast.Store)
         ]
-    return [node.name] if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef) else []
+    return (
+        [node.name]
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
+        else []
+    )
 
 
 if __name__ == "__main__":
