@@ -23,13 +23,6 @@ FOLDERS = {
     "raytx.testing": ("raytx/testing",),
     "raytx_web.lending": ("web/raytx_web/lending", "web/raytx_web/editions"),
 }
-# The uses of moved names that the patterns below do not find.
-_REPLACED = {
-    "databases import actor, entries": "databases import database_actor as actor, entries",
-    "-> jobs.Database:": "-> object:",
-    '("admin.health", ': '("admin.health.service_rules", ',
-    "; from raytx.actors.runtime.stored_state.state ": "; from raytx.actors.runtime.handler_state.state ",
-}
 _PACKAGE = f"(?:{'|'.join(map(re.escape, FOLDERS))})"
 _IMPORT = re.compile(rf"^( *)from ({_PACKAGE}[\w.]*) import (\([^)]*\)|[\w, ]+)", re.MULTILINE)
 # The target of a patch or of a seeded bug, such as "MODULE.NAME" or "MODULE:NAME.method".
@@ -100,10 +93,7 @@ def relocated(text: str, locations: Locations) -> str:
             f"{indent}from {home} import {name}" for home, name in zip(homes, names, strict=True)
         )
 
-    # The scripts that make samples use this module's name from 0.4.0.
-    for old, new in _REPLACED.items():
-        text = text.replace(old, new)
-    text = _IMPORT.sub(imports, text.replace("orchestrator.deploy.leftovers", "deploy.leftovers"))
+    text = _IMPORT.sub(imports, text)
     return _TARGET.sub(lambda found: locations.of(found[1], found[3]) + found[2] + found[3], text)
 
 

@@ -1,6 +1,7 @@
-"""Compares the failures of the previous release's tests with the list of those that are no break.
+"""Keeps the previous release's excused tests from running, and reports the failures of the others.
 
-`.ci/previous` runs this with a JUnit report and that release's `excused.toml`. Without a report, it lists the tests to leave out.
+`.ci/previous` loads this as a plugin of pytest, and then runs it with the JUnit report and that release's `excused.toml`.
+An excused test is never run, because it might wait until its time limit for behaviour that has changed.
 """
 
 import sys
@@ -8,52 +9,63 @@ import tomllib
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
+import pytest
+
 REASONS = ("uses internals", "pins wording", "asserted a wrong result")
 
 
-def left_out(excuses: str) -> list[str]:
-    """Return pytest's ids of the excused tests that would fail only at their time limits."""
-    found = []
-    for excuse in tomllib.loads(excuses).get("excuse", []):
-        for test in excuse["tests"] if excuse.get("hangs") else ():
-            name, bracket, case = test.partition("[")
-            *path, function = name.split(".")
-            found.append(f"{'/'.join(path)}.py::{function}{bracket}{case}")
-    return found
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--excuses", type=Path, help="The file that lists the tests to leave out.")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Unlike `--deselect`, this spares a test whose name only begins with that of an excused one."""
+    excused = _excused(config.getoption("excuses").read_text())
+    items[:] = [item for item in items if not _is_among(_name_in_report(item.nodeid), excused)]
 
 
 def problems(report: str, excuses: str) -> list[str]:
-    """An excuse names one test, all cases of a test function, or a module that cannot be imported."""
-    has_failed: dict[str, bool] = {}
-    for case in ET.fromstring(report).iter("testcase"):
-        if case.find("skipped") is None:
-            # xdist appends the name of the test's group.
-            name = f"{case.get('classname')}.{case.get('name')}".partition("@tests")[0].strip(".")
-            has_failed[name] = has_failed.get(name, False) or any(
-                part.tag in ("failure", "error") for part in case
-            )
-    found = [] if has_failed else ["no test has run"]
+    cases = [case for case in ET.fromstring(report).iter("testcase") if case.find("skipped") is None]
+    found = [] if cases else ["no test has run"]
     if "crashed while running" in report:
         found.append("a worker has crashed or timed out, so the remaining tests have not run")
-    unexcused = {name for name, failed in has_failed.items() if failed}
-    for excuse in tomllib.loads(excuses).get("excuse", []):
-        if excuse.get("reason") not in REASONS or not excuse.get("detail"):
-            found.append(
-                f"{excuse['tests'][0]} needs a `detail`, and one of these as its `reason`: {', '.join(REASONS)}"
-            )
-        for test in excuse["tests"]:
-            covered = {name for name in has_failed if test in (name, name.partition("[")[0])}
-            if covered and not any(has_failed[name] for name in covered):
-                found.append(f"{test} passes: remove its excuse")
-            unexcused -= covered
-    return found + [
-        f"{name} fails without an excuse, so it shows a break" for name in sorted(unexcused)
+    found += [
+        f"{excuse['tests'][0]} needs a `detail`, and one of these as its `reason`: {', '.join(REASONS)}"
+        for excuse in tomllib.loads(excuses).get("excuse", [])
+        if excuse.get("reason") not in REASONS or not excuse.get("detail")
     ]
+    failed = {
+        _without_group(f"{case.get('classname')}.{case.get('name')}".strip("."))
+        for case in cases
+        if any(part.tag in ("failure", "error") for part in case)
+    }
+    excused = _excused(excuses)
+    return found + [
+        f"{name} fails without an excuse, so it shows a break"
+        for name in sorted(failed)
+        if not _is_among(name, excused)
+    ]
+
+
+def _excused(excuses: str) -> set[str]:
+    return {test for excuse in tomllib.loads(excuses).get("excuse", []) for test in excuse["tests"]}
+
+
+def _is_among(name: str, excused: set[str]) -> bool:
+    """An excuse names one test, all cases of a test function, or a module that cannot be imported."""
+    return name in excused or name.partition("[")[0] in excused
+
+
+def _name_in_report(node_id: str) -> str:
+    function, bracket, case = _without_group(node_id).partition("[")
+    return function.replace(".py::", ".").replace("::", ".").replace("/", ".") + bracket + case
+
+
+def _without_group(name: str) -> str:
+    """xdist appends the name of the test's group."""
+    return name.partition("@tests")[0]
 
 
 if __name__ == "__main__":
     texts = [Path(name).read_text() for name in sys.argv[1:]]
-    if len(texts) == 1:
-        sys.stdout.writelines(f"{test}\n" for test in left_out(*texts))
-    else:
-        sys.exit("\n".join(problems(*texts)) or 0)
+    sys.exit("\n".join(problems(*texts)) or 0)

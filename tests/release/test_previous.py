@@ -1,8 +1,12 @@
 """`.ci/previous` accepts only the failures that are listed with a reason."""
 
+import shutil
+
 import pytest
 
-from release.previous import left_out, problems
+from integration.user_programs import run
+from release import previous
+from release.previous import problems
 
 PASSED = '<testcase classname="tests.test_a" name="test_b[1]"/>'
 FAILED = '<testcase classname="tests.test_a" name="test_b[2]@tests/test_a.py"><failure/></testcase>'
@@ -10,6 +14,17 @@ CRASHED = FAILED.replace(
     "<failure/>", """<error message="worker 'gw3' crashed while running 'test_b'"/>"""
 )
 NOT_IMPORTED = '<testcase classname="" name="tests.test_a"><error/></testcase>'
+OLD_TESTS = """
+import pytest
+
+@pytest.mark.parametrize("case", [1, 2])
+def test_b(case): ...
+
+def test_b_too(): ...
+
+@pytest.mark.parametrize("case", ["a/0.5", 1])
+def test_c(case): ...
+"""
 
 
 def excuse(test, reason="pins wording"):
@@ -37,7 +52,6 @@ def test_an_excused_failure_is_accepted(cases, excuses):
         (FAILED, excuse("test_a"), "shows a break"),
         (FAILED, excuse("test_a.test_b[3]"), "shows a break"),
         (FAILED, excuse("test_a.test_b", "flaky"), "as its `reason`"),
-        (PASSED, excuse("test_a.test_b"), "remove its excuse"),
         ("", "", "no test has run"),
         (CRASHED, excuse("test_a.test_b"), "have not run"),
     ],
@@ -47,6 +61,11 @@ def test_anything_else_is_reported(cases, excuses, expected):
     assert expected in found
 
 
-def test_only_an_excused_test_that_hangs_is_left_out():
-    excuses = f"{excuse('test_a.test_b')}\n{excuse('unit.test_a.test_c[0.5]')}\nhangs = true"
-    assert left_out(excuses) == ["tests/unit/test_a.py::test_c[0.5]"]
+def test_exactly_the_excused_tests_are_left_out(tmp_path):
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests/test_a.py").write_text(OLD_TESTS)
+    (tmp_path / "excused.toml").write_text(f"{excuse('test_a.test_b')}\n{excuse('test_a.test_c[a/0.5]')}")
+    shutil.copy(previous.__file__, tmp_path / "excusing.py")
+    options = ["--disable-plugin-autoload", "-p", "excusing", "--excuses=excused.toml"]
+    listed = run(tmp_path, "-m", "pytest", "--collect-only", "-q", *options)
+    assert [line.partition("::")[2] for line in listed if "::" in line] == ["test_b_too", "test_c[1]"]

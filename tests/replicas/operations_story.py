@@ -1,7 +1,7 @@
 """Follows the manual through an operator's year, under load from gunicorn.
 
 Run it by name, with -s to see each pause beside the processes' output. It needs the repository's
-history, because it begins on a release with an older data format.
+history, because it begins on the previous release.
 """
 
 import os
@@ -20,7 +20,7 @@ import httpx2
 import psycopg
 import pytest
 
-from benchmarks.releases import OLDER_FORMAT, source_of
+from benchmarks.releases import PREVIOUS, source_of
 from databases.banks import new_database, sql
 from manual import ROOT
 from polling import until
@@ -30,8 +30,8 @@ from raytx.testing.postgres_server import PostgresServer
 from release.envelopes import banks_server
 from web_services.web_banks import SECRET
 
-# The version of `OLDER_FORMAT`.
-PREVIOUS_VERSION = "0.6.0"
+# The version of `PREVIOUS`.
+PREVIOUS_VERSION = "0.8.0"
 PATIENCE_S = 300
 PAUSE_S_MIN = 1.0
 ENTRIES = """CREATE TABLE entries (number int PRIMARY KEY); GRANT ALL ON entries TO app;
@@ -101,7 +101,7 @@ class Operations(ExitStack):
         self.http = self.enter_context(httpx2.Client(trust_env=False, timeout=PATIENCE_S))
         self.paths = {
             __version__: _path_of(ROOT),
-            PREVIOUS_VERSION: _path_of(source_of(OLDER_FORMAT, folder)),
+            PREVIOUS_VERSION: _path_of(source_of(PREVIOUS, folder)),
         }
         self.server = self.enter_context(PostgresServer(fsync="off"))
         self.services = self.enter_context(banks_server())
