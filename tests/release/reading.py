@@ -25,6 +25,7 @@ OF_F4E22ED = ("festival", "sql_festival")  # a directory of format 18 and a dump
 OF_24EC799 = ("arena", "sql_arena")  # a directory of format 20 and a dump of format 21
 OF_417DB3C4 = ("stadium", "sql_stadium")  # a directory of format 22 and a dump of format 23
 OF_ED59CC13 = ("laundry", "sql_laundry")  # a directory of format 24 and a dump of format 25
+OF_407B5B58 = ("courier", "sql_courier")  # the same formats
 WEBHOOK_SECRET = "whsec_" + "A" * 32
 AUDITED = ("ok", "violations", "committed", "aborted", "open", "parked", "by_saga", "totals")
 
@@ -82,7 +83,7 @@ def folder(name: str) -> Path:
     commits = dict.fromkeys(OF_BC56C65, "bc56c65") | dict.fromkeys(OF_2762885, "2762885") | dict.fromkeys(OF_9EE530C, "9ee530c")
     commits |= dict.fromkeys((*OF_315714B, "kiosk"), "315714b") | dict.fromkeys((*OF_2847C9D, "stranded"), "2847c9d")
     commits |= dict.fromkeys(OF_F4E22ED, "f4e22ed") | dict.fromkeys(OF_24EC799, "24ec799") | dict.fromkeys(OF_417DB3C4, "417db3c4")
-    commits |= dict.fromkeys(OF_ED59CC13, "ed59cc13")
+    commits |= dict.fromkeys(OF_ED59CC13, "ed59cc13") | dict.fromkeys(OF_407B5B58, "407b5b58")
     return FOLDERS[commits[name]] if name in commits else Path(__file__).parent / formats[name]
 
 
