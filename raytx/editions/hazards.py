@@ -160,9 +160,10 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
     Hazard.SWALLOWED_REFUSAL: HazardEntry(
         None,
         HazardScope.SERVICE,
-        "A MySQL routine catches the error with which XA refuses its `START TRANSACTION`, "
-        "`SET TRANSACTION`, `COMMIT`, `ROLLBACK` or temporary table, and continues without it. "
-        "In a query, this also covers writes.",
+        "A MySQL routine catches the error with which XA refuses a statement, such as `ROLLBACK`, "
+        "and continues without it. A [matching `START TRANSACTION` and `COMMIT`]"
+        "(../how-to/mysql.md#stored-routines) pass. In a query, this also covers writes, but only "
+        "warns unless the app has an edition.",
         "Use `SAVEPOINT` and `ROLLBACK TO`, and `WITH` instead of a temporary table.",
     ),
     Hazard.WRITE_IN_GET: HazardEntry(
@@ -233,7 +234,7 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
         "Use `FOR UPDATE`, a single statement, or `SERIALIZABLE`.",
     ),
 }
-# These give a wrong result in every edition, so only `allow` lets them pass.
+# These give a step a wrong result in every edition, so only `allow` lets them pass.
 ALWAYS_REFUSED: Final = frozenset({Hazard.SWALLOWED_REFUSAL})
 # Only a web app's middleware can refuse these.
 OF_MIDDLEWARE: Final = (Hazard.DROPPED_WRITE, Hazard.SKIPPED_MIDDLEWARE, Hazard.STALE_READ)

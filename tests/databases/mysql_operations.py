@@ -40,6 +40,10 @@ CREATE PROCEDURE tolerant() BEGIN
     DECLARE CONTINUE HANDLER FOR 1062 UPDATE items SET count = 9;
     INSERT INTO items (name) VALUES ('pen');
 END;
+CREATE PROCEDURE commits() BEGIN
+    DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END;
+    START TRANSACTION; UPDATE items SET count = 9; COMMIT;
+END;
 CREATE PROCEDURE undoes() BEGIN
     DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END;
     START TRANSACTION; UPDATE items SET count = 9; ROLLBACK;
@@ -109,6 +113,7 @@ RAW = {
     "script": raw("DO 1; UPDATE items SET count = 8"),
     "procedure": call_twice,
     "procedure with a handler": raw("CALL tolerant()"),
+    "procedure that commits": raw("CALL commits()"),
     "procedure that rolls back": raw("/* billing */ CALL undoes()"),
     "temporary table": raw("CREATE TEMPORARY TABLE scratch (id int)"),
     "named lock": raw("SELECT GET_LOCK('mine', 0)"),
@@ -154,6 +159,8 @@ READ, WRITE = orm("SELECT 1"), orm("UPDATE items SET count = 5")
 SECOND = second_session(lambda db: db.get_bind())
 SQLALCHEMY = {
     "unchanged update": WRITE,
+    "procedure that commits": orm("CALL commits()"),
+    "procedure that rolls back": orm("CALL undoes()"),
     "same level": in_turn(at_level("READ COMMITTED"), WRITE, Session.commit),
     "same level twice": in_turn(*[at_level("READ COMMITTED"), WRITE, Session.commit] * 2),
     "other level": at_level("SERIALIZABLE"),

@@ -212,9 +212,10 @@ def test_a_routine_that_catches_a_refusal_of_xa_fails_only_its_step(url, steps_o
     assert isinstance(lenient.attempt(work), jobs.Answer)
 
 
-def test_a_routine_that_catches_a_refusal_fails_its_query(mysql, tmp_path):
+def test_a_routine_that_catches_a_refusal_fails_its_query_with_an_edition(mysql, tmp_path):
     refused = SET_LEVEL, "CREATE TEMPORARY TABLE one (id int)", "DELETE FROM entries"
     with BanksRig(mysql, tmp_path / "data") as rig:
+        rig.app_options = {"edition": 2027}
         for number, statement in enumerate(refused):
             body = f"BEGIN {IGNORE}; {statement}; SELECT 1; END"
             sql(rig.urls[0], f"CREATE PROCEDURE report{number}() {body}")
