@@ -38,6 +38,8 @@ class ChildState(StrEnum):
     # The child sleeps, or waits for a rate limit, a pause or its shard.
     DELAYED = "delayed"
     FAILING = "failing"
+    # A provider's circuit breaker has turned the child away, and the child waits for the provider.
+    TURNED_AWAY = "turned away"
     # The child is parked: after a restore, by an outage, or for any other reason.
     IN_DOUBT = "in doubt"
     IN_OUTAGE = "in outage"

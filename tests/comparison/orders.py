@@ -21,13 +21,17 @@ class Verb(StrEnum):
     INSERT = auto()
     # Sleep for `ms`, which turns the order's locks into holds.
     SLEEP = auto()
-    # Call the provider, which answers after `ms`. Only PAY and DECLINE count as charges.
+    # Call the provider, which answers after `ms`. Only payments and DECLINE count as charges.
     CALL = auto()
     PAY = auto()
     DECLINE = auto()
     # Call the provider at an endpoint that fails until an order has run REPAIR.
     CALL_BROKEN = auto()
     REPAIR = auto()
+    # Like REPAIR, but through the second provider.
+    REPAIR_ELSEWHERE = auto()
+    # Pay at the broken endpoint. If the step fails, count up `other` instead, unless that is empty.
+    PAY_BROKEN = auto()
     # Pay at a second provider, which declares a rate limit.
     PAY_LIMITED = auto()
     # Send a mail for the tenant `key` after the commit.

@@ -8,7 +8,7 @@ from tests.comparison.losses import Verdict, judge, read_accepted
 from tests.comparison.mixes import mix
 from tests.comparison.orders import Workload
 from tests.comparison.shop import simulate
-from tests.comparison.workloads import MOVED_TO_SUBFLOWS, WORKLOADS
+from tests.comparison.workloads import MOVED_TO_SUBFLOWS, PAYMENT_OUTAGES, WORKLOADS
 
 MIXES = {f"mix {seed}": mix(seed) for seed in range(200)}
 EVERY_WORKLOAD: dict[str, Workload] = WORKLOADS | MIXES
@@ -18,8 +18,14 @@ ROWS = {name: [name] for name in WORKLOADS} | {
     "200 mixes": list(MIXES),
 }
 # The gate leaves out the rows that take the most CPU time.
-_COSTLY = ("opposed, started", "long backlog, other order overtakes", "200 mixes")
-QUICK = [row for row in ROWS if row not in _COSTLY and row not in MOVED_TO_SUBFLOWS]
+_COSTLY = {
+    "opposed, started",
+    "long backlog, other order overtakes",
+    "200 mixes",
+    *MOVED_TO_SUBFLOWS,
+    *PAYMENT_OUTAGES.keys() - {"10 s outage: subflow"},
+}
+QUICK = [row for row in ROWS if row not in _COSTLY]
 
 # The figures of each release, by the name of the workload.
 Releases = Mapping[str, Mapping[str, Figures]]

@@ -1,9 +1,13 @@
 """Runs a workload in simulated time. Every compared release must have the names used here."""
 
+import inspect
 from collections import Counter, defaultdict
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import count
+from unittest.mock import patch
 
 import httpx2
 from pydantic import BaseModel
@@ -19,11 +23,12 @@ from raytx import (
     Refused,
     SerializableService,
     Service,
+    Settings,
     State,
     StepError,
     Tx,
 )
-from raytx.testing import Ended, Scenario, given
+from raytx.testing import Ended, Options, Scenario, given
 from tests.comparison.figures import Figures
 from tests.comparison.orders import (
     NO_CALLER,
@@ -116,12 +121,14 @@ class Provider(Service):
 
     async def prepare_call(self, call: Call, request: Request) -> NotYet | Refused | None:
         outside, action = self._outside, request.action
-        if action.verb in (Verb.PAY, Verb.PAY_LIMITED, Verb.DECLINE):
+        if action.verb is Verb.PAY_BROKEN and not outside.is_repaired:
+            raise ConnectionError("down")
+        if action.verb in (Verb.PAY, Verb.PAY_BROKEN, Verb.PAY_LIMITED, Verb.DECLINE):
             outside.charges[request.order].add(call.key)
         if action.ms and call.attempt == 1:
             # A handler's own sleep would take no simulated time.
             return NotYet("slow", retry_after_ms=action.ms)
-        outside.is_repaired |= action.verb is Verb.REPAIR
+        outside.is_repaired |= action.verb in (Verb.REPAIR, Verb.REPAIR_ELSEWHERE)
         if action.verb is Verb.CALL_BROKEN and not outside.is_repaired:
             raise ConnectionError("down")
         return Refused("DECLINED") if action.verb is Verb.DECLINE else None
@@ -163,11 +170,12 @@ def _reject(retry_after_s: int) -> None:
 
 
 def simulate(workload: Workload) -> Figures:
-    if _has_subflows(workload) and not hasattr(raytx, "Subflow"):
+    if _uses(workload, Verb.SUBFLOW) and not hasattr(raytx, "Subflow"):
         return Figures(failure="the release has no subflows")
     outside = Outside(workload.mails_per_s)
     try:
-        ended = _scenario(workload, outside).run()
+        with _breakers_for(workload):
+            ended = _scenario(workload, outside).run()
     except AssertionError as error:
         return Figures(failure=str(error).partition("\n")[0][:FAILURE_CHARACTERS_MAX])
     return _figures(workload, outside, ended)
@@ -177,9 +185,8 @@ async def follow(tx: Tx, script: Script) -> None:
     basis = ""
     for place, action in enumerate(script.actions):
         if action.verb is Verb.SUBFLOW:
-            await _in_subflow(
-                tx, Script(key=script.key, actions=script.actions[place + 1 :]), action
-            )
+            rest = Script(key=script.key, actions=script.actions[place + 1 :])
+            await _step_or_other(tx, "inner.prepare", rest, action.other)
             break
         basis = await _act(tx, Request(order=script.key, action=action, basis=basis)) or basis
     if script.is_stamped:
@@ -202,13 +209,13 @@ async def stamp(tx: Tx, script: Script) -> float:
     return (tx.now - BEGIN).total_seconds()
 
 
-async def _in_subflow(tx: Tx, script: Script, action: Action) -> None:
+async def _step_or_other(tx: Tx, operation: str, request: BaseModel, other: str) -> None:
     try:
-        await tx.step("inner.prepare", script)
+        await tx.step(operation, request)
     except StepError:
-        if not action.other:
+        if not other:
             raise
-        await tx.step("books.write", action.other)
+        await tx.step("books.write", other)
 
 
 async def _act(tx: Tx, request: Request) -> str:
@@ -225,6 +232,8 @@ async def _act(tx: Tx, request: Request) -> str:
             return str(await tx.step("database.insert", request.order))
         case Verb.SLEEP:
             await tx.sleep(timedelta(milliseconds=action.ms))
+        case Verb.PAY_BROKEN:
+            await _step_or_other(tx, _operation(action), request, action.other)
         case Verb.MAIL:
             tx.after_commit(_operation(action), request)
         case _:
@@ -257,24 +266,36 @@ def _operation(action: Action) -> str:
         Verb.INSERT: "database.insert",
         Verb.MAIL: "mailer.send",
         Verb.PAY_LIMITED: "limited_provider.call",
+        Verb.REPAIR_ELSEWHERE: "limited_provider.call",
     }.get(action.verb, "provider.call")
 
 
-def _has_subflows(workload: Workload) -> bool:
-    return any(action.verb is Verb.SUBFLOW for order in workload.orders for action in order.actions)
+def _uses(workload: Workload, verb: Verb) -> bool:
+    return any(action.verb is verb for order in workload.orders for action in order.actions)
+
+
+def _breakers_for(workload: Workload) -> AbstractContextManager[object]:
+    """`given` turns circuit breakers off, but they decide what an outage does to payments."""
+    if not _uses(workload, Verb.PAY_BROKEN):
+        return nullcontext()
+    with_breakers = partial(Options, breaker_failures=Settings().breaker_failures)
+    cluster = inspect.getmodule(Scenario).ScriptedCluster
+    return patch.object(inspect.getmodule(cluster), "Options", with_breakers)
 
 
 def _app(workload: Workload, outside: Outside) -> App:
     async def tick(tx: Tx, script: Script) -> None:
         outside.now_s = int((tx.now - BEGIN).total_seconds())
 
-    actions = (action for order in workload.orders for action in order.actions)
+    actions = [action for order in workload.orders for action in order.actions]
     used = {_operation(action).partition(".")[0] for action in actions}
+    if any(action.other and action.verb in (Verb.PAY_BROKEN, Verb.SUBFLOW) for action in actions):
+        used.add(Books.name)
     providers = Provider(outside), LimitedProvider(outside), Mailer(outside)
     # Even an idle service costs the simulator time.
     services = [one for one in (Books(), OtherBooks(), Database(), *providers) if one.name in used]
     children = []
-    if _has_subflows(workload):
+    if _uses(workload, Verb.SUBFLOW):
         do = Flow(name="inner", input=Script, run=inner, services=services)
         children = [do, Flow(name="undo", input=Script, run=stamp, services=[])]
         services = [*services, raytx.Subflow(do=do, undo=children[1])]

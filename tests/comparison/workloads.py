@@ -211,4 +211,29 @@ SUBFLOWS = {
     "subflow: slow call, started": in_subflows(Workload(rush((pay(34_000),), NO_CALLER)[:2])),
 }
 
-WORKLOADS = _DIRECT | MOVED_TO_SUBFLOWS | SUBFLOWS
+
+def payment_outage(until_s: int, otherwise: str = "") -> Workload:
+    """Four orders a second for ten seconds, which open the provider's circuit breaker."""
+    payment = Action(Verb.PAY_BROKEN, other=otherwise)
+    orders = (Order(n / 4, (payment,)) for n in range(40))
+    # A call of its own would be turned away by the breaker, so another provider ends the outage.
+    repair = Order(until_s, (Action(Verb.REPAIR_ELSEWHERE),), goal=Goal.NONE)
+    return Workload((*orders, repair), charges_max=1)
+
+
+def payment_outages(until_s: int) -> dict[str, Workload]:
+    plain = payment_outage(until_s)
+    with_fallback = payment_outage(until_s, otherwise="invoice")
+    workloads = {
+        "direct": plain,
+        "direct, fallback": with_fallback,
+        "subflow": in_subflows(plain),
+        "subflow, fallback inside": in_subflows(with_fallback),
+        "subflow, parent's fallback": in_subflows(plain, otherwise="invoice"),
+    }
+    return {f"{until_s} s outage: {name}": workload for name, workload in workloads.items()}
+
+
+PAYMENT_OUTAGES = payment_outages(10) | payment_outages(22) | payment_outages(60)
+
+WORKLOADS = _DIRECT | MOVED_TO_SUBFLOWS | SUBFLOWS | PAYMENT_OUTAGES

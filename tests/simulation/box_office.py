@@ -1,7 +1,8 @@
 """Orders that run a script of steps, either directly or in a subflow."""
 
 from collections import defaultdict
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
 from datetime import timedelta
 
 from pydantic import BaseModel
@@ -68,6 +69,8 @@ class Bank(Service):
         word = "" if World.is_healed else what[1]
         if word == "raise":
             raise KeyError("broken")
+        if word == "down":
+            raise ConnectionError("refused")
         return {"poll": NotYet("clearing", 2_000), "decline": Refused("DECLINED")}.get(word)
 
     async def commit_call(self, call: Call, what: tuple[str, str, int], result: None) -> None: ...
@@ -95,6 +98,14 @@ async def book(tx: Tx, script: Script) -> Script:
             await _take(tx, word, otherwise=limit)
         elif word == "insert":
             generated = (await tx.step("tables.run", Program(ops=[Op("insert", "")]))).digest
+        elif word == "write":
+            await tx.step("tables.run", Program(ops=[Op("insert", "")]))
+        elif word == "either":
+            with suppress(StepError):
+                await tx.step("courier.call", (script.key, "ship", 0))
+        elif word == "both":
+            first = tx.step("bank.call", (script.key, "pay", 0))
+            await tx.gather(first, tx.step("courier.call", (script.key, "ship", 0)))
         elif word not in ("abort", "bug"):
             handler = "courier.call" if word == "ship" else "bank.call"
             await tx.step(handler, (script.key, word, generated), name=word, **_LIMITS[limit])
@@ -120,6 +131,13 @@ async def book_without_bugs(tx: Tx, script: Script) -> Script:
 
 async def refund(tx: Tx, script: Script) -> None:
     await book(tx, script.model_copy(update={"words": script.undo}))
+
+
+async def refund_without_bugs(tx: Tx, script: Script) -> None:
+    await book_without_bugs(tx, script.model_copy(update={"words": script.undo}))
+
+
+FIXES = {"book": book_without_bugs, "refund": refund_without_bugs}
 
 
 async def order(tx: Tx, script: Script) -> str:
@@ -156,6 +174,18 @@ class BoxOffice(Driven):
 
     def disturb_courier(self, fault: str) -> None:
         self.pending[ProviderFault("courier", fault, 1, 70_000)] = 1
+
+    def deploy(self, *versions: int) -> None:
+        """Restart with these versions of `book` and `refund`. Only version 1 has bugs."""
+        subflow = self.app.by_service["book"]
+        others = [flow for flow in self.app.sagas if flow.name not in ("book", "refund")]
+        children = [
+            replace(child, version=version, run=child.run if version == 1 else FIXES[child.name])
+            for child in subflow.raytx_flows
+            for version in versions
+        ]
+        self.app = App(self.app.services, [*others, *children])
+        self.restart()
 
     def pin(self, version: int) -> None:
         act = Act("", ActKind.PIN, "operator", "", self.wall_ms, saga="book", version=version)

@@ -9,7 +9,7 @@ import pytest
 from raytx.orchestrator.core.policy import tries
 from raytx.orchestrator.wire.messages import ActKind
 from raytx.testing.simulation.checks.subflows import excess_keys
-from simulation.box_office import box_office
+from simulation.box_office import World, box_office
 
 TIMED = {"deadline_ms": 1_000}
 
@@ -48,6 +48,32 @@ def test_no_timer_reruns_a_child_whose_sql_steps_would_change_its_call():
     with box_office(has_sql=True) as office:
         office.order("insert pay bug", "started", then_s=20)
         assert (office.state(), office.keys()) == ("parked", 1)
+
+
+@pytest.mark.parametrize("kind", ["woken", "started"])
+@pytest.mark.parametrize("words", ["pay write bug", "write pay bug"])
+def test_a_child_with_sql_steps_outlasts_a_passing_exception(words, kind):
+    with box_office(has_sql=True) as office:
+        office.order(words, kind, then_s=10)
+        assert office.state() == "parked"
+        World.is_healed = True
+        office.run_for(40_000)
+        assert (office.state(), office.keys()) == ("booked", 1)
+
+
+def test_only_an_operator_replaces_a_call_that_rests_on_an_sql_result():
+    with box_office(has_sql=True) as office:
+        office.order("insert pay bug", "started", then_s=10)
+        World.is_healed = True
+        office.run_for(20_000)
+        (parked,) = office.stored(office.child()).parked
+        assert (parked.code, office.keys()) == ("E_FLOW_FAILED", 1)
+        assert "KeyError" in parked.message
+        rules = (rule for role in office.shard_roles for rule in office.roles[role].core.stopped_by)
+        assert (parked.transaction, "changed_data") in rules
+        office.retry("order")
+        office.run_for(5_000)
+        assert (office.state(), office.keys()) == ("booked", 2)
 
 
 def test_a_caller_learns_what_the_child_was_waiting_for():
@@ -166,6 +192,45 @@ def test_a_retry_moves_a_parked_child_to_the_version_that_fixes_it(retries_paren
         office.check()
         assert (office.state(), office.keys()) == ("booked", 2)
         assert [begun.version for begun in office.begun("book")] == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("versions", "end", "keys"), [((2,), "booked", 2), ((1, 2), "parked", 1), ((1,), "parked", 1)]
+)
+def test_a_child_moves_by_itself_only_if_a_deploy_replaces_its_version(versions, end, keys):
+    with box_office() as office:
+        office.order("pay bug", "started", then_s=3)
+        office.deploy(*versions)
+        office.run_for(10_000)
+        assert (office.state(), office.keys()) == (end, keys)
+
+
+def test_a_replaced_child_moves_to_the_pinned_version():
+    with box_office() as office:
+        office.deploy(1, 2)
+        office.run_for(2_000)
+        office.pin(1)
+        office.order("pay bug", "started", then_s=3)
+        office.pin(2)
+        office.deploy(2, 3)
+        office.check()
+        assert [begun.version for begun in office.begun("book")] == [1, 2]
+
+
+def test_a_child_that_an_outage_has_parked_does_not_move():
+    with box_office() as office:
+        office.order("pay raise", "started", then_s=20)
+        office.deploy(2)
+        office.run_for(10_000)
+        assert (office.state(), office.keys()) == ("parked", 1)
+
+
+def test_the_deploy_of_a_fix_counts_as_one_retry():
+    with box_office() as office, patch.object(tries, "is_out_of_keys", lambda *_, **__: True):
+        office.order("A", undo="pay bug decline", then_s=5)
+        office.deploy(2)
+        office.run_for(20_000)
+        assert [begun.version for begun in office.begun("refund")] == [1, 2]
 
 
 @pytest.mark.parametrize("trouble", ["bug", "A"])

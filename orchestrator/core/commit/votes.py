@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from raytx.orchestrator.core.commit.attempts import Attempts
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
@@ -22,7 +24,6 @@ from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import RESUME, Reply, Status
 from raytx.orchestrator.wire.records import StepAnswer, TransactionState
-from raytx.orchestrator.wire.subflows import ChildState
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _PREPARING, _VOTE_YES = TransactionState.PREPARING, StepEvent.VOTE_YES
@@ -49,6 +50,8 @@ class Votes:
             txn.set_result(progress, reply.result)
             progress.stop_timer()
             txn.driver.on_vote(txn, progress)
+        elif status is Status.NO and self._outwaits_breaker(txn, progress, reply):
+            self.on_transient(txn, progress, replace(reply, status=Status.NOT_YET))
         elif status in REFUSALS:
             self._delivery.service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
             verdict = failures.on_refusal(reply.code or ErrorCode.VIOLATION, reply.message)
@@ -135,12 +138,24 @@ class Votes:
         self._call.enforce(txn, verdict, progress)
 
     def _note_report(self, txn: Transaction, progress: StepProgress) -> None:
-        """Give a parent more time, and find out once whether it would rather not wait for a key."""
+        """Give a parent more time, and find out once whether it would rather not wait."""
         step, wait = step_facts(txn, progress), txn.waits[progress.step.name]
         self._call.enforce(txn, subflows.after_report(order_facts(txn, self._call), step))
-        if step.child == ChildState.HELD and wait.has_fallback is None:
-            failure = StepAnswer(step.name, b"", str(ErrorCode.HELD), step.wait_reason)
-            wait.has_fallback = not progress.is_unattended and txn.driver.catches(txn, failure)
+        code = subflows.FALLBACK_CODES.get(step.child)
+        if code is not None and code not in wait.catches:
+            failure = StepAnswer(step.name, b"", code, step.wait_reason)
+            wait.catches[code] = not progress.is_unattended and txn.driver.catches(txn, failure)
+
+    def _outwaits_breaker(self, txn: Transaction, progress: StepProgress, refusal: Reply) -> bool:
+        """Whether a step ignores a refusal by a circuit breaker, which leaves no ledger row."""
+        if not subflows.may_outwait_breaker(txn.standing, refusal.code):
+            return False
+        if not progress.is_turned_away:
+            failure = StepAnswer(progress.step.name, b"", refusal.code, refusal.message)
+            if txn.driver.catches(txn, failure):
+                return False
+            progress.note_turned_away()
+        return True
 
 
 def _has_only_resumed(txn: Transaction) -> bool:

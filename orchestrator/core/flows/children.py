@@ -11,6 +11,7 @@ from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.effects import CoreCall, ReplyTo
 from raytx.orchestrator.core.policy import subflows
 from raytx.orchestrator.core.policy.explanations import describe_unavailable
+from raytx.orchestrator.core.policy.facts import StepFacts
 from raytx.orchestrator.core.recovery.recovery import Recovery
 from raytx.orchestrator.core.state.snapshots import first_failing, order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase, RunState
@@ -81,7 +82,7 @@ class Children:
         if _is_settling(txn) or self.ends_try(txn, terms):
             return False
         if terms.is_retried and not txn.lost_run.is_in_doubt:
-            self._recovery.retry_parked(txn)
+            self._recovery.retry_for_operator(txn)
             self._call.mark_retried(txn.id)
         self.report(txn, caller)
         return True
@@ -103,6 +104,7 @@ class Children:
             other_version=self._other_version(txn.begun) if txn.fault else 0,
             hold=hold.facts if hold else None,
             hold_message=hold.refusal.message if hold else "",
+            turned_away=_turned_away(txn),
         )
         if abort := subflows.on_question(facts, terms):
             self._protocol.parking.unpark(txn)
@@ -140,6 +142,17 @@ def _is_settling(txn: Transaction) -> bool:
     return is_deciding or txn.run_state is RunState.NEW
 
 
+def _turned_away(txn: Transaction) -> StepFacts | None:
+    """Return a step that a circuit breaker has refused, and that still waits or keeps failing."""
+    for progress in txn.steps.values():
+        if progress.is_turned_away and progress.phase is Phase.SENT:
+            step = step_facts(txn, progress)
+            # Once the provider is back, the handler may answer `NotYet`.
+            if not (step.is_polling or step.awaits_turn):
+                return step
+    return None
+
+
 def _state_of(txn: Transaction) -> tuple[ChildState, str]:
     if txn.is_parked:
         code, message = txn.parked_by
@@ -147,6 +160,8 @@ def _state_of(txn: Transaction) -> tuple[ChildState, str]:
         return subflows.state_of_parked(txn.standing, code), why
     if hold := txn.queued_for:
         return ChildState.HELD, hold.refusal.message
+    if step := _turned_away(txn):
+        return ChildState.TURNED_AWAY, subflows.describe_outage(step)
     if failing := first_failing(txn):
         return ChildState.FAILING, describe_unavailable(failing)
     sent = (one for one in txn.steps.values() if one.phase is Phase.SENT and not one.has_voted)

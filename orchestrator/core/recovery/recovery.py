@@ -32,7 +32,7 @@ from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.effects import CoreCall, Subscriber
 from raytx.orchestrator.core.load import admission
 from raytx.orchestrator.core.load.deferrals import with_results
-from raytx.orchestrator.core.policy import deadlines, failures, loss_rules
+from raytx.orchestrator.core.policy import deadlines, failures, loss_rules, subflows
 from raytx.orchestrator.core.policy.loss_rules import (
     Evidence,
     Permission,
@@ -145,6 +145,12 @@ class Recovery:
                 if txn.run_state in (RunState.RUNNING, RunState.RESUMED):
                     self._protocol.decisions.decide_cancelled(txn)
         self._protocol.finishing.report_outcome(txn)
+
+    def retry_for_operator(self, txn: Transaction) -> None:
+        """Like `retry_parked`, but the transaction may replace any of its calls."""
+        if txn.fault is not None:
+            txn.fault.kept_stages = 0
+        self.retry_parked(txn)
 
     def retry_parked(self, txn: Transaction) -> None:
         """Resume an undecided transaction that is parked."""
@@ -340,7 +346,7 @@ class Recovery:
         # A transaction whose records name its steps can be finished without its definition.
         may_finish = txn.knows_steps and (stored.decided or txn.cancelled)
         if txn.saga is None and not may_finish:
-            self._park_undefined(txn, stored.decided)
+            self._on_missing_version(txn, stored)
             return
         is_defined_again = parked_code(stored) == ErrorCode.UNKNOWN_SAGA and txn.fault is None
         if is_defined_again and not self._trials.is_on_trial(txn):
@@ -372,6 +378,13 @@ class Recovery:
         except DefiniteError as error:
             return error
         return None
+
+    def _on_missing_version(self, txn: Transaction, stored: StoredTransaction) -> None:
+        versions = [version for name, version in self._sagas if name == txn.begun.saga]
+        if abort := subflows.on_missing_version(txn.standing, stored, versions):
+            self._call.enforce(txn, abort)
+        else:
+            self._park_undefined(txn, stored.decided)
 
     def _park_undefined(self, txn: Transaction, decided: Decided | None) -> None:
         txn.note_decision(decided)

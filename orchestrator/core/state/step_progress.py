@@ -102,6 +102,8 @@ class StepProgress(msgspec.Struct, eq=False):
     is_unattended: bool = False
     # Whether the provider has rejected the latest attempt. The service then paces the next one.
     is_rejected: bool = False
+    # Whether a circuit breaker has refused the step, which waits for the provider nevertheless.
+    is_turned_away: bool = False
     vote: LockingVote = msgspec.field(default_factory=repeat(_NO_VOTE).__next__)
 
     @property
@@ -206,6 +208,9 @@ class StepProgress(msgspec.Struct, eq=False):
     def note_error(self, code: str, message: str = "") -> None:
         """Record why the step is not advancing; an empty code means that nothing is wrong."""
         self.error_code, self.error_message = code, message
+
+    def note_turned_away(self) -> None:
+        self.is_turned_away = True
 
     def note_poll(self) -> None:
         self.waits, self.polls = True, self.polls + 1

@@ -3,7 +3,7 @@
 For each open transaction, and for the oldest sleepers of each version, the new code must
 
 1. have the transaction's saga version, with the steps that the last deployment stored for that
-   version;
+   version (a newer version may replace that of a subflow's child which its own bug has parked);
 2. read the transaction's input, and the requests and results of the steps that still hold
    something;
 3. build the same requests that are stored in the ledgers;
@@ -47,6 +47,7 @@ from raytx.deploy.check.replay_check import (
 from raytx.deploy.check.stranded_votes import stranded_votes
 from raytx.deploy.check.unapplied import logged_votes, stranded_commits
 from raytx.orchestrator.application.app import App
+from raytx.orchestrator.core.policy.subflows import is_replaced
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.replaced_steps import as_replaced
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -249,9 +250,33 @@ def _changed_versions(
     by_version: dict[tuple[str, int], list[str]] = defaultdict(list)
     for unfinished in _selected(log, only):
         by_version[unfinished.saga, unfinished.version].append(unfinished.id)
-    for (saga, _), ids in by_version.items():
+    for (saga, version), unfinished_ids in by_version.items():
+        ids = unfinished_ids
+        if saga in app.by_saga and version_key(saga, version) not in new.sagas:
+            ids = sorted(_without_replaced_children(log, app, ids))
+        if not ids:
+            continue
         for error in _version_errors(load_stored(log, ids[:1])[0], app, before, new):
             yield Obstacle(error.message, ids, saga)
+
+
+def _without_replaced_children(log: StoreSnapshot, app: App, ids: Sequence[str]) -> Iterator[str]:
+    for start in range(0, len(ids), CHUNK_SIZE):
+        for stored in load_stored(log, ids[start : start + CHUNK_SIZE]):
+            versions = [saga.version for saga in app.sagas if saga.name == stored.begun.saga]
+            if not (is_replaced(stored, versions) and _can_roll_back(app, stored)):
+                yield stored.begun.transaction
+
+
+def _can_roll_back(app: App, stored: StoredTransaction) -> bool:
+    """Whether the app still has the operations of a flow's calls."""
+    stages = stored.flow.stages if stored.flow else ()
+    return all(
+        step.service in app.by_service
+        and step.operation in app.by_service[step.service].operations()
+        for stage in stages
+        for step in stage.steps
+    )
 
 
 def _version_errors(
