@@ -87,6 +87,13 @@ HAS_OPEN_PARENT = (
     "EXISTS (SELECT 1 FROM transactions parent "
     "WHERE parent.txn = link.label AND parent.ended_sequence <= 0)"
 )
+# The condition that no subflow keeps a row of `transactions`, given the watermark's oldest id.
+IS_UNRELATED = (
+    f"NOT EXISTS (SELECT 1 FROM {CHILD_LINKS} AND link.txn = transactions.txn "
+    f"AND {HAS_OPEN_PARENT}) "
+    f"AND NOT EXISTS (SELECT 1 FROM {CHILD_LINKS} AND link.label = transactions.txn "
+    "AND link.txn >= ?)"
+)
 
 
 class Envelope(Wire, frozen=True):

@@ -117,7 +117,8 @@ class AppTables(PostgresServiceTables):
         self._is_lent = False
         if not self._call(commit):
             raise TransactionLostError("was not committed")
-        self._days.update(days)
+        if days:
+            self._call(self._read_meta)
 
     def _was_committed(self, connection: PostgresConnection) -> bool:
         """Return whether the write transaction was committed.

@@ -4,7 +4,7 @@ A row belongs to the day (UTC) of its transaction's id. The first write transact
 day's partitions creates them, without waiting for readers. An expired day's partitions are dropped.
 If a few rows must stay, such as those of a parked transaction, they are copied into smaller
 replacement partitions. If many rows must stay, such as those of sleeping flows, the partitions are
-kept and the expired rows are deleted instead.
+kept and the expired rows are deleted instead. `spans.py` later merges the days that remain.
 
 A partition is not dropped while an audit or a dump is reading it. PostgreSQL locks every partition
 that a statement reads, and an audit locks all of them at once, so a long retention period needs a
@@ -29,10 +29,8 @@ from raytx.orchestrator.wire.ids import oldest_id
 DAY_MS: Final = 86_400_000
 # A day divides evenly into buckets of the time index.
 _BUCKETS_A_DAY: Final = DAY_MS // 256
-# An expired day with at least this many kept rows is examined less often, because each examination
-# reads all of those rows. Sleeping flows can leave very many kept rows.
+# From this many kept rows on, deleting a day's expired rows may be quicker than copying the others.
 MANY_KEPT: Final = 1_000
-_PAUSE_MS_PER_MANY_KEPT: Final = 30_000
 _THE_DAY: Final = "WHERE store = ? AND day = ?"
 
 
@@ -42,46 +40,6 @@ class Kept(NamedTuple):
     column: str
     kind: str
     values: Sequence[str | bytes | int]
-
-
-class Rewrites:
-    """Limits how often expired days are rewritten, since a rewrite copies all rows that must stay.
-
-    A day is rewritten when half of its rows can be dropped, and otherwise at most once a day.
-    """
-
-    def __init__(self) -> None:
-        # For each day, the watermark at which this process last rewrote it.
-        self._last_ms: dict[int, int] = {}
-        # The watermark at which each day with many kept rows is examined again.
-        self._next_ms: dict[int, int] = {}
-
-    def candidates(self, days: Iterable[int], watermark_ms: int) -> list[int]:
-        days = expired(days, watermark_ms)
-        return [day for day in days if self._next_ms.get(day, 0) <= watermark_ms]
-
-    def is_due(
-        self,
-        connection: PostgresConnection,
-        partition: str,
-        kept: Sequence[str],
-        day: int,
-        watermark_ms: int,
-    ) -> bool:
-        """Whether to drop the day's rows now; `kept` lists the transaction id of each kept row."""
-        if not kept:
-            self._last_ms.pop(day, None)
-            return True
-        self._next_ms[day] = watermark_ms + len(kept) // MANY_KEPT * _PAUSE_MS_PER_MANY_KEPT
-        is_recent = watermark_ms < self._last_ms.get(day, 0) + DAY_MS
-        if not connection.rows(
-            f"SELECT txn FROM {partition} WHERE {none_of('txn', 'text')} "
-            "ORDER BY txn OFFSET ? LIMIT 1",
-            [array("text", kept), len(kept) - 1 if is_recent else 0],
-        ):
-            return False
-        self._last_ms[day] = watermark_ms
-        return True
 
 
 def none_of(column: str, kind: str) -> str:
@@ -98,9 +56,9 @@ def days_of(transactions: Iterable[str]) -> set[int]:
     return {int(bucket, 16) // _BUCKETS_A_DAY for bucket in buckets}
 
 
-def expired(days: Iterable[int], watermark_ms: int) -> list[int]:
-    """Return the days whose transactions, except late ones, all ended before the watermark."""
-    return sorted(day for day in days if (day + 1) * DAY_MS + LATE_MS <= watermark_ms)
+def is_expired(day: int, watermark_ms: int) -> bool:
+    """Whether a day's transactions, except late ones, all ended before the watermark."""
+    return (day + 1) * DAY_MS + LATE_MS <= watermark_ms
 
 
 def bounds_of(day: int) -> tuple[str, str]:
@@ -110,6 +68,10 @@ def bounds_of(day: int) -> tuple[str, str]:
 
 def suffix_of(connection: PostgresConnection, store: StoreEntry, day: int) -> str:
     rewrites = connection.value(f"SELECT rewrites FROM days {_THE_DAY}", [store.number, day])
+    return day_suffix(day, rewrites)
+
+
+def day_suffix(day: int, rewrites: int) -> str:
     date = time.strftime("%Y%m%d", time.gmtime(day * DAY_MS // 1_000))
     return f"_{date}_{rewrites}" if rewrites else f"_{date}"
 
@@ -128,7 +90,7 @@ def create_partitions(
         # Create and attach separately, because `CREATE TABLE ... PARTITION OF` would wait for every
         # reader.
         connection.script(f"CREATE TABLE {table}{suffix} (LIKE {table})")
-        _attach(connection, table, suffix, day)
+        attach(connection, table, suffix, day, day + 1)
 
 
 def drop_day(
@@ -158,7 +120,16 @@ def drop_day(
             [array(kind, values)],
         )
         connection.script(f"DROP TABLE {table}{old}")
-        _attach(connection, table, new, day)
+        attach(connection, table, new, day, day + 1)
+
+
+def attach(connection: PostgresConnection, table: str, suffix: str, first: int, end: int) -> None:
+    """Attach a partition for the days from `first` up to, but not including, `end`."""
+    connection.script(
+        f"ALTER TABLE {table} ATTACH PARTITION {table}{suffix} "
+        f"FOR VALUES FROM ('{bounds_of(first)[0]}') TO ('{bounds_of(end)[0]}')"
+    )
+    identify_partition(connection, table, table + suffix)
 
 
 @contextmanager
@@ -180,12 +151,3 @@ def _is_mostly_kept(connection: PostgresConnection, suffix: str, kept: Mapping[s
     table, (_, _, values) = next(iter(kept.items()))
     query = f"SELECT 1 FROM {table}{suffix} OFFSET ? LIMIT 1"
     return len(values) >= MANY_KEPT and not connection.rows(query, [3 * len(values)])
-
-
-def _attach(connection: PostgresConnection, table: str, suffix: str, day: int) -> None:
-    first, end = bounds_of(day)
-    connection.script(
-        f"ALTER TABLE {table} ATTACH PARTITION {table}{suffix} "
-        f"FOR VALUES FROM ('{first}') TO ('{end}')"
-    )
-    identify_partition(connection, table, table + suffix)

@@ -8,8 +8,10 @@ from itertools import islice
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.contents import CHUNK_ROWS
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection, array
-from raytx.orchestrator.storage.postgres.days import Kept, days_of, drop_day, suffix_of, unless_read
-from raytx.orchestrator.storage.postgres.schema import write_meta
+from raytx.orchestrator.storage.postgres.days import Kept, days_of, drop_day, none_of
+from raytx.orchestrator.storage.postgres.expiry import Expiry, Page
+from raytx.orchestrator.storage.postgres.schema import StoreEntry, write_meta
+from raytx.orchestrator.storage.postgres.spans import Partition
 from raytx.orchestrator.storage.postgres.tables import PostgresTables, statements_of
 from raytx.orchestrator.storage.sql_tables import SqlServiceTables
 from raytx.orchestrator.storage.tables import (
@@ -81,7 +83,7 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
         # rows must be durable first.
         if self._watermark_ms >= self._purged_ms + PURGE_EVERY_MS:
             self._purged_ms = self._watermark_ms
-            if self._rewrites.candidates(self._days, self._watermark_ms):
+            if self._expiry.is_due(self._layout, self._watermark_ms):
                 self._expire(self._drop_expired)
 
     def rollback(self) -> None:
@@ -92,15 +94,46 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
     def _days_of(self, changes: ServiceChanges) -> set[int]:
         return days_of(row[0] for row in changes.new)
 
+    def _take_over(self, connection: PostgresConnection, run: str) -> None:
+        super()._take_over(connection, run)
+        self._ledger = LedgerPurge(self._store)
+        self._expiry = Expiry(self._store, f"{self.prefix}ledger", self._ledger)
+
     def _drop_expired(self, connection: PostgresConnection) -> None:
-        (ledger,) = self._store.by_day
-        with unless_read(connection):
-            for day in self._rewrites.candidates(self._days, self._watermark_ms):
-                partition = ledger + suffix_of(connection, self._store, day)
-                query = f"SELECT txn, step FROM {partition} WHERE"
-                rows = connection.rows(f"{query} state IN {OPEN_STATES}")
-                rows += connection.rows_in(f"{query} txn IN", list(self._exempt))
-                ids = [txn for txn, _ in set(rows)]
-                if self._rewrites.is_due(connection, partition, ids, day, self._watermark_ms):
-                    drop_day(connection, self._store, day, {ledger: Kept("txn", "text", ids)})
-                    write_meta(connection, self._store, PURGED, 1)
+        self._ledger.exempt = self._exempt
+        self._expiry.step(connection, self._layout, self._watermark_ms)
+
+
+class LedgerPurge:
+    """Keeps the rows of exempt transactions, and of those with an open step; see `Purgeable`."""
+
+    def __init__(self, store: StoreEntry) -> None:
+        self.exempt: Collection[str] = ()
+        self._store = store
+        self._table = f"{store.prefix}ledger"
+
+    def kept_in(
+        self, connection: PostgresConnection, day: Partition, _watermark_ms: int, /
+    ) -> list[str]:
+        query = f"SELECT txn, step FROM {self._table}{day.suffix} WHERE"
+        rows = connection.rows(f"{query} state IN {OPEN_STATES}")
+        rows += connection.rows_in(f"{query} txn IN", list(self.exempt))
+        return [txn for txn, _ in set(rows)]
+
+    def drop_others(
+        self, connection: PostgresConnection, day: Partition, kept: Sequence[str], /
+    ) -> None:
+        drop_day(connection, self._store, day.first, {self._table: Kept("txn", "text", kept)})
+        write_meta(connection, self._store, PURGED, 1)
+
+    def sweep(self, connection: PostgresConnection, page: Page, _watermark_ms: int, /) -> bool:
+        span = self._table + page.span.suffix
+        has_open_step = f"SELECT FROM {span} WHERE txn = ended.txn AND state IN {OPEN_STATES}"
+        deleted = connection.rows(
+            f"DELETE FROM {span} ended WHERE txn > ? AND txn <= ? AND {none_of('txn', 'text')} "
+            f"AND NOT EXISTS ({has_open_step}) RETURNING true",
+            [page.after, page.last, array("text", list(self.exempt))],
+        )
+        if deleted:
+            write_meta(connection, self._store, PURGED, 1)
+        return bool(deleted)

@@ -1,0 +1,144 @@
+"""Finds and removes the expired transactions of the log; `expiry.py` decides when."""
+
+# ruff: noqa: S608 - statements are made of constants and the names of tables
+
+from collections.abc import Sequence
+from typing import Final
+
+from raytx.orchestrator.storage.log_rows import (
+    AFTER_HEX,
+    BUCKET_DIGITS,
+    CHILD_LINKS,
+    EXPIRED_COMMIT,
+    IS_UNRELATED,
+    digest_of_key,
+    expired_commit,
+    other_sequences,
+)
+from raytx.orchestrator.storage.postgres.connection import PostgresConnection, array
+from raytx.orchestrator.storage.postgres.days import Kept, bounds_of, drop_day, none_of
+from raytx.orchestrator.storage.postgres.expiry import Page
+from raytx.orchestrator.storage.postgres.schema import LATE_MS, StoreEntry, read_meta, write_meta
+from raytx.orchestrator.storage.postgres.spans import Partition
+from raytx.orchestrator.storage.sql_tables import COMMITS, UNSETTLED
+from raytx.orchestrator.wire.ids import oldest_id
+
+_SLEEPERS: Final = "SELECT txn FROM sleepers WHERE txn >= ? AND txn < ?"
+# Unlike `HAS_OPEN_PARENT`, this needs no lookup for each of the day's children.
+_OPEN: Final = (
+    "SELECT txn FROM transactions WHERE ended_sequence = 0 UNION ALL SELECT txn FROM sleepers"
+)
+_CHILDREN: Final = f"SELECT txn FROM {CHILD_LINKS} AND txn >= ? AND txn < ? AND label IN ({_OPEN})"
+_PARENTS: Final = f"SELECT label FROM {CHILD_LINKS} AND label >= ? AND label < ? AND txn >= ?"
+_AMONG: Final = "txn = ANY(?::text[])"
+
+
+class LogPurge:
+    """Implements `Purgeable` for the log."""
+
+    def __init__(self, store: StoreEntry) -> None:
+        self._store = store
+
+    def kept_in(
+        self, connection: PostgresConnection, day: Partition, watermark_ms: int, /
+    ) -> list[str]:
+        select = f"SELECT txn FROM transactions{day.suffix} WHERE"
+        rows = connection.rows(
+            f"{select} ended_sequence = 0 "
+            f"UNION {select} txn = ANY(ARRAY({UNSETTLED})) "
+            f"UNION {select} txn = ANY(ARRAY({_SLEEPERS})) "
+            f"UNION {select} txn = ANY(ARRAY({_CHILDREN})) "
+            f"UNION {select} txn = ANY(ARRAY({_PARENTS})) "
+            f"UNION {select} ended_ms - began_ms > {LATE_MS} AND ended_ms >= ?",
+            [*bounds_of(day.first) * 3, oldest_id(watermark_ms), watermark_ms],
+        )
+        return [txn for (txn,) in rows]
+
+    def drop_others(
+        self, connection: PostgresConnection, day: Partition, kept: Sequence[str], /
+    ) -> None:
+        others = f"txn >= ? AND txn < ? AND {none_of('txn', 'text')}"
+        values = [*bounds_of(day.first), array("text", kept)]
+        newest_record = connection.value(
+            f"SELECT sequence FROM records WHERE {others} ORDER BY sequence DESC LIMIT 1", values
+        )
+        keys, sequences = _keys_and_sequences(connection, day, kept)
+        self._forget(connection, others, values, newest_record or 0)
+        kept_rows = {
+            "transactions": Kept("txn", "text", kept),
+            "flow_records": Kept("txn", "text", kept),
+            "raytx_labels": Kept("txn", "text", kept),
+            "records": Kept("sequence", "bigint", sequences),
+            "keys": Kept("digest", "bytea", keys),
+            "facets": Kept("stretch", "text", _buckets_of(kept)),
+        }
+        drop_day(connection, self._store, day.first, kept_rows)
+
+    def sweep(self, connection: PostgresConnection, page: Page, watermark_ms: int, /) -> bool:
+        suffix = page.span.suffix
+        rows = connection.rows(
+            f"SELECT txn FROM transactions{suffix} transactions "
+            "WHERE txn > ? AND txn <= ? AND ended_sequence > 0 AND ended_ms < ? "
+            f"AND txn NOT IN ({UNSETTLED}) AND {IS_UNRELATED}",
+            [page.after, page.last, watermark_ms, oldest_id(watermark_ms)],
+        )
+        expired = [txn for (txn,) in rows]
+        if not expired:
+            return False
+        ids = array("text", expired)
+        keys, sequences = _keys_and_sequences(connection, page.span, expired)
+        self._forget(connection, _AMONG, [ids], max(sequences))
+        connection.rows(
+            f"DELETE FROM records{suffix} WHERE sequence = ANY(?::bigint[])",
+            [array("bigint", sequences)],
+        )
+        # The key may have moved to a later attempt.
+        connection.rows(
+            f"DELETE FROM keys{suffix} WHERE digest = ANY(?::bytea[]) AND {_AMONG}",
+            [array("bytea", keys), ids],
+        )
+        for table in ("transactions", "flow_records", "raytx_labels"):
+            connection.rows(f"DELETE FROM {table}{suffix} WHERE {_AMONG}", [ids])
+        in_bucket = f"txn >= stretch AND txn < stretch || '{AFTER_HEX}'"
+        connection.rows(
+            f"DELETE FROM facets{suffix} WHERE stretch = ANY(?::text[]) "
+            f"AND NOT EXISTS (SELECT FROM transactions{suffix} WHERE {in_bucket})",
+            [array("text", _buckets_of(expired))],
+        )
+        return True
+
+    def _forget(
+        self,
+        connection: PostgresConnection,
+        condition: str,
+        values: Sequence[object],
+        newest_record: int,
+    ) -> None:
+        """Update the tables without partitions, before the matching transactions are removed."""
+        meta = read_meta(connection, self._store)
+        commit = connection.value(f"SELECT max(decided_sequence) {COMMITS} AND {condition}", values)
+        latest_commit = max(commit or 0, expired_commit(meta.get))
+        write_meta(connection, self._store, EXPIRED_COMMIT, latest_commit)
+        # Record sequences may have gaps only below the base sequence.
+        base = max(meta["base_sequence"], newest_record + 1)
+        write_meta(connection, self._store, "base_sequence", base)
+        for table in ("parkings", "resolutions"):
+            connection.rows(f"DELETE FROM {table} WHERE {condition}", values)
+
+
+def _keys_and_sequences(
+    connection: PostgresConnection, partition: Partition, transactions: Sequence[str]
+) -> tuple[list[bytes], list[int]]:
+    """Return the digests of these transactions' keys, and the sequences of all their records."""
+    rows = connection.rows_in(
+        "SELECT key, begun_sequence, decided_sequence, ended_sequence "
+        f"FROM transactions{partition.suffix} WHERE txn IN",
+        transactions,
+    )
+    sequences = [sequence for _, *own in rows for sequence in own]
+    sequences += other_sequences(connection, transactions)
+    return [digest_of_key(key) for key, *_ in rows], sequences
+
+
+def _buckets_of(transactions: Sequence[str]) -> list[str]:
+    return list({txn[:BUCKET_DIGITS] for txn in transactions})
