@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
-# These decide which process runs a test and what it may start, but not what it checks.
-HARNESS = ("distribution.py", "unit_guard.py")
+# These decide when and in which process a test runs and what it may start, but not what it checks.
+HARNESS = ("distribution.py", "unit_guard.py", "variants.py")
 # Patterns also find the modules in programs that tests keep as text, and in paths such as "bank.apps:app".
 _FROM = re.compile(r"from ([\w.]+) import (\([^)]*|[\w, ]+)")
 _NAMED = re.compile(r"""(?:import |["'])([\w.]+)""")

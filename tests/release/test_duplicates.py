@@ -1,5 +1,7 @@
 """`.ci/previous` leaves out a test file only if nothing that it uses has changed."""
 
+from pathlib import Path
+
 import pytest
 
 from release.duplicates import duplicates
@@ -33,3 +35,8 @@ def test_a_file_runs_if_something_that_it_uses_has_changed_or_gone(tmp_path, nam
 def test_a_file_runs_if_its_rig_may_read_other_files(tmp_path, text):
     files = FILES | {"clock.py": text}
     assert left_out(tmp_path, files, files) == []
+
+
+def test_the_modules_that_all_tests_share_do_not_make_every_file_run():
+    tests = Path(__file__).parents[1]
+    assert duplicates(tests, tests)
