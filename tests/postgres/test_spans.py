@@ -8,7 +8,7 @@ import pytest
 
 from postgres.postgres_log import PostgresLog
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres import expiry
+from raytx.orchestrator.storage.postgres import expiry, migrations, schema
 from raytx.orchestrator.storage.postgres.days import create_day
 from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 from raytx.orchestrator.storage.postgres.schema import find_store, read_catalog
@@ -160,6 +160,51 @@ def test_a_reader_delays_a_merge_and_a_starting_dump_fails(log, place):
         with pytest.raises(psycopg.errors.UndefinedTable):
             dump.script(f"LOCK TABLE {names[0]} IN ACCESS SHARE MODE")
     assert layout(place) == [(0, 2)]
+
+
+@pytest.mark.parametrize("has_span", [False, True])
+def test_a_reader_ends_the_purge_until_its_next_round(log, place, monkeypatch, has_span):
+    """Orders wait 200 ms for each step that a reader blocks, so such steps must not repeat."""
+    monkeypatch.setattr(expiry, "PAGE_ROWS", 2)
+    if has_span:
+        age(log, range(10))
+    for day in range(10, 30):
+        order(log, f"parked {day}", day, stays=True)
+    now_ms = NOW + 40 * DAY
+    with closing(place.read_log()):
+        log.store.purge(now_ms, 5)
+        assert log.store.purge(now_ms, 5) == 0
+    log.purge(now_ms + DAY)
+    assert len(layout(place)) == 1
+
+
+def test_a_copy_puts_the_survivors_into_one_span(log, ledger, place, postgres_url):
+    """With tables for every day, a copy of a year's data would exhaust the server's locks."""
+    age(log, range(12))
+    write(ledger, *(step(day, day, PREPARED) for day in range(12)))
+    target = place_at(f"{postgres_url}_copy")
+    with place.read_all() as snapshots:
+        target.load(snapshots, lambda _: None)
+    assert layout(target) == layout(target, "vault") == [(-TODAY, 9), (9, 10), (10, 11), (11, 12)]
+    create_day_like_release_8(target, "service/vault", 2)
+    with closing(target.open_service("vault", "run")) as copied:
+        assert steps_in(copied) == steps_in(ledger)
+    copy = PostgresLog(target, retention_ms=DAY)
+    with closing(copy.store):
+        assert copy.keys() == log.keys()
+        copy.purge(NOW + 20 * DAY)
+        assert layout(target) == [(-TODAY, 12)]
+
+
+def test_a_later_migration_gives_each_span_its_new_tables(log, place, monkeypatch):
+    age(log, range(5))
+    added = schema.Migration("CREATE TABLE raytx_new (txn text) PARTITION BY RANGE (txn);", "")
+    monkeypatch.setattr(schema, "MIGRATIONS", (*schema.MIGRATIONS, added))
+    for module in (schema, migrations):
+        monkeypatch.setattr(module, "SCHEMA_VERSION", module.SCHEMA_VERSION + 1)
+    with borrowed(place.url) as connection:
+        migrations.migrate(connection, place.url, "run")
+        connection.script("INSERT INTO raytx_new SELECT txn FROM transactions")
 
 
 def test_a_ledger_merges_its_open_steps_and_takes_the_new_steps_of_old_flows(ledger, place):

@@ -79,18 +79,17 @@ def day_suffix(day: int, rewrites: int) -> str:
 def create_day(connection: PostgresConnection, store: StoreEntry, day: int) -> None:
     """Create a day's partitions, in the caller's transaction."""
     connection.rows("INSERT INTO days VALUES (?, ?)", [store.number, day])
-    create_partitions(connection, store, day, store.by_day)
+    create_partitions(connection, store.by_day, day_suffix(day, 0), day, day + 1)
 
 
 def create_partitions(
-    connection: PostgresConnection, store: StoreEntry, day: int, tables: Iterable[str]
+    connection: PostgresConnection, tables: Iterable[str], suffix: str, first: int, end: int
 ) -> None:
-    suffix = suffix_of(connection, store, day)
     for table in tables:
         # Create and attach separately, because `CREATE TABLE ... PARTITION OF` would wait for every
         # reader.
         connection.script(f"CREATE TABLE {table}{suffix} (LIKE {table})")
-        attach(connection, table, suffix, day, day + 1)
+        attach(connection, table, suffix, first, end)
 
 
 def drop_day(

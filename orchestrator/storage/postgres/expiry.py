@@ -13,6 +13,7 @@ state is in memory. A new owner examines every partition once.
 # ruff: noqa: S608 - statements are made of constants and the names of tables
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection, array
@@ -84,14 +85,16 @@ class Expiry:
         if not self.is_due(layout, watermark_ms):
             return False
         self._forget_others(layout)
-        has_dropped = has_merged = has_swept = False
-        with unless_read(connection):
-            has_dropped = self._examine_days(connection, layout, watermark_ms)
-        with unless_read(connection):
-            has_merged = self._merge(connection, watermark_ms)
-        with unless_read(connection):
-            has_swept = self._sweep(connection, watermark_ms)
-        return has_dropped or has_merged or has_swept
+        results = []
+        for part in (partial(self._examine_days, layout=layout), self._merge, self._sweep):
+            result = None
+            with unless_read(connection):
+                result = part(connection, watermark_ms)
+            if result is None:
+                # Every further attempt would hold up the store's writes until it times out too.
+                return False
+            results.append(result)
+        return any(results)
 
     def _due(self, partitions: Sequence[Partition], watermark_ms: int) -> list[Partition]:
         return [
@@ -102,7 +105,7 @@ class Expiry:
         ]
 
     def _examine_days(
-        self, connection: PostgresConnection, layout: Layout, watermark_ms: int
+        self, connection: PostgresConnection, watermark_ms: int, layout: Layout
     ) -> bool:
         """Stop early after a rewrite, or after reading many rows."""
         due = self._due(layout.days, watermark_ms)

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection
-from raytx.orchestrator.storage.postgres.days import attach, day_suffix
+from raytx.orchestrator.storage.postgres.days import attach, create_partitions, day_suffix
 from raytx.orchestrator.storage.postgres.schema import StoreEntry
 from raytx.orchestrator.storage.postgres.span_splits import install_splits
 from raytx.orchestrator.storage.tables import Rows, SqlQuery
@@ -77,6 +77,12 @@ def layout_in(days: Rows, span_names: Rows) -> Layout:
 
 def read_layout(connection: PostgresConnection, store: StoreEntry) -> Layout:
     return layout_in(*connection.together(*layout_queries(store)))
+
+
+def create_span(connection: PostgresConnection, store: StoreEntry, span: Partition) -> None:
+    """Create an empty span, in the caller's transaction."""
+    install_splits(connection)
+    create_partitions(connection, store.by_day, span.suffix, span.first, span.end)
 
 
 def merge(
