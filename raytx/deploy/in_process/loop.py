@@ -21,16 +21,13 @@ import uvloop
 
 from raytx.deploy.in_process.clock import DebuggerClock
 from raytx.orchestrator.rpc.late_executor import settle
+from raytx.orchestrator.runtime.actor import ActorEnded as ActorEnded
 from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
 
 # The number of threads for blocking work, such as the log's reads.
 WORKERS = 2
 # uvloop rounds delays to milliseconds, so a timer may fire this much too early.
 _EARLY_S_MAX = 0.002
-
-
-class ActorEnded(BaseException):
-    """Unwinds the stack of an actor at the point where its process would have exited."""
 
 
 class Lifetime:
