@@ -35,6 +35,8 @@ from raytx.orchestrator.wire.records import (
 Columns = tuple[Any, ...]
 Rows = list[Columns]
 LOG_KIND: Final = "log"
+# How `Tables.waiting_for` ends while a call is slow, but has not failed.
+NO_ANSWER: Final = "no answer"
 LEDGER_COLUMNS: Final = (
     "txn, step, operation, state, fingerprint, request, result, code, message, attempts, "
     "prepared_ms, finished_ms, crc"

@@ -12,6 +12,7 @@ from raytx.admin.health.observation import Observed
 from raytx.admin.health.parts import ACTORS, LOSS, STORAGE, log_role, part_of
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.place import Loss, ReplicaRole
+from raytx.orchestrator.storage.tables import NO_ANSWER
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.erasure import COMPACTION
@@ -42,6 +43,15 @@ def database_away(observed: Observed) -> Iterator[Advice]:
         yield problem(
             f"{log_role(waiting[0])} is waiting for {COMPACTION}",
             "wait: transactions continue when `raytx forget` has rebuilt that database",
+            disrupts=[STORAGE],
+        )
+    elif waiting and waiting[0]["waiting_for"].endswith(NO_ANSWER):
+        yield problem(
+            f"the database does not answer: {', '.join(map(log_role, waiting))} "
+            f"waiting for {waiting[0]['waiting_for']}",
+            "raytx replaces a dead connection within seconds. If this lasts, look for a lock, a "
+            "missing synchronous standby or a server that hangs (`raytx doctor`). "
+            "Leave the deployment running: transactions continue automatically",
             disrupts=[STORAGE],
         )
     elif waiting:

@@ -32,6 +32,8 @@ from raytx.orchestrator.wire.messages import (
 
 TICK_MS: Final = 50
 SWEEP_MS: Final = 1_000
+# The status reports a database that leaves a survey unanswered for this long.
+UNANSWERED_MS: Final = 3_000
 # The status lists at most this many votes, the oldest first.
 VOTES_SHOWN_MAX: Final = 100
 
@@ -45,6 +47,7 @@ class Sweeper:
         self._blocking: list[str] = []
         self._core, self._step = core, seal_name(core.service)
         self._is_finding_waits = self.is_surveying = False
+        self._survey_ms = 0
         # The tickets of the sessions that had no entry at the last sweep.
         self._strays: set[int] = set()
         self._first_ticket = core.next_ticket
@@ -94,6 +97,7 @@ class Sweeper:
                 self._ask_about(entry)
         if not self.is_surveying:
             self.is_surveying = True
+            self._survey_ms = core.now_ms
             core.ended.clear()
             sealed = [entry for entry in core.by_lane.values() if entry.is_sealed]
             self._watch(jobs.Survey(), partial(self._on_survey, core.mark, set(core.votes), sealed))
@@ -110,11 +114,19 @@ class Sweeper:
             "votes": [
                 vote._asdict() | {"age_ms": core.now_ms - core.votes[vote]} for vote in oldest
             ],
-            "problem": (core.problem() or ("", ""))[1],
+            "problem": (core.problem() or ("", ""))[1] or self._delay(),
             "has_lost": core.has_lost,
             "mark": core.mark,
             "blocking": [] if self._frees_rows else self._blocking,
         }
+
+    def _delay(self) -> str:
+        core = self._core
+        waited_ms = core.now_ms - self._survey_ms
+        if not self.is_surveying or waited_ms < UNANSWERED_MS:
+            return ""
+        subject = f"the database of service {core.service!r}"
+        return f"{subject} has not answered for {waited_ms // 1_000} s"
 
     def _report_silent(self) -> None:
         """Keep a slow commit, or a long row of quick steps, from looking like a dead service."""

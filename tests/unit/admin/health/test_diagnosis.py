@@ -246,6 +246,12 @@ def test_without_problems_there_is_no_advice() -> None:
             "promote its standby",
         ),
         (
+            {"actors": [actor("log", waiting_for="the database, for 3 s: no answer")]},
+            "bad",
+            "the database does not answer: log waiting",
+            "replaces a dead connection",
+        ),
+        (
             {"losses": [Loss(9, 1, 5, 3, is_counted=True)]},
             "bad",
             "lost 3 decisions",

@@ -120,3 +120,14 @@ def test_a_rerun_does_not_repeat_a_rollback_that_is_under_way():
     rig.send(OLD, Kind.ROLLBACK)
     rig.send(OLD, execution=2)
     assert [job for job in rig.jobs if isinstance(job, jobs.Finish)] == [jobs.Finish(OLD, (1,))]
+
+
+def test_the_status_reports_a_database_that_does_not_answer():
+    rig = DatabaseCoreRig()
+    rig.sweeper.sweep()
+    rig.tick(1_000)
+    assert rig.sweeper.report()["problem"] == ""
+    rig.tick(4_000)
+    assert rig.sweeper.report()["problem"].endswith("'bank' has not answered for 5 s")
+    rig.answer(jobs.Survey, jobs.Surveyed({}, [], 0, 10))
+    assert rig.sweeper.report()["problem"] == ""
