@@ -7,40 +7,43 @@ against its pool. Outside a step, the engine behaves as before.
 # ruff: noqa: SLF001 - SQLAlchemy and asyncpg have no public names for these
 
 import asyncio
-import os
-import socket
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 from weakref import WeakSet
 
 from sqlalchemy import Engine, NullPool, Pool, event
 from sqlalchemy.util import await_only
 
+from .app_links import connect_limit, open_app_link
 from .concurrency.greenlets import call_on, in_greenlet, is_on
-from .drivers.driver_errors import IN_FAILED_TRANSACTION, ReadOnlySessionError, as_psycopg_errors
+from .drivers.driver_errors import IN_FAILED_TRANSACTION, as_psycopg_errors
 from .drivers.proxies import CursorProxy, Proxy
 from .drivers.psycopg_names import Error, TransactionStatus
 from .link import Link, Note, Psycopg2Link, PsycopgLink, as_text, split_statements
 from .loan import LOAN
 from .orms.sqlalchemy_connection import LentConnection
+from .silence.activity import Activity, LoopActivity, follow_psycopg
+from .silence.routes import PostgresRoute
 
 T = TypeVar("T")
 
-# As on raytx's own connections, these options detect a vanished server within seconds.
-_TCP_OPTIONS: Final = {"KEEPIDLE": 2, "KEEPINTVL": 1, "KEEPCNT": 3, "USER_TIMEOUT": 5_000}
 # An engine learns about its server on its first connection, for which the others must wait.
 _INITIALIZING: Final = threading.Lock()
 _INITIALIZED: Final[WeakSet[Engine]] = WeakSet()
+_LIMITED: Final[WeakSet[Any]] = WeakSet()
+_IS_CONNECTING: Final = ContextVar("raytx_is_connecting", default=False)
 
 
 def open_engine_link(
     engine: Engine,
     loop: asyncio.AbstractEventLoop | None,
     describe: Callable[[BaseException], str],
+    report: Callable[[str], object],
     *,
     is_named: bool,
 ) -> "EngineLink":
@@ -50,17 +53,22 @@ def open_engine_link(
         engine: the synchronous form of the engine.
         loop: runs an asynchronous driver in another thread; None for a synchronous one.
         describe: gives the text for an error in one of the engine's listeners.
+        report: logs why a silent connection was given up.
         is_named: whether the engine is the app's, and not one that raytx has made.
     """
     kind = _AsyncpgLink if engine.dialect.driver == "asyncpg" else _LibpqLink
     open_link = partial(kind, engine, loop, describe, is_named=is_named)
-    with as_psycopg_errors(describe):
-        link = call_on(loop, open_link) if loop else open_link()
-    # After a failover, a connection to a standby would otherwise be kept for good.
-    if link.rows("SHOW transaction_read_only") == [["on"]]:
-        link.close()
-        raise ReadOnlySessionError("the session is read-only")
-    return link
+
+    def connect() -> Link:
+        _limit_connecting(engine.dialect)
+        token = _IS_CONNECTING.set(True)
+        try:
+            with as_psycopg_errors(describe):
+                return call_on(loop, open_link) if loop else open_link()
+        finally:
+            _IS_CONNECTING.reset(token)
+
+    return cast("EngineLink", open_app_link(PostgresRoute((engine, loop), connect, report)))
 
 
 class EngineLink(Link):
@@ -88,7 +96,7 @@ class EngineLink(Link):
         opened.detach()
         self._record.dbapi_connection = self.real
         self._take_over()
-        _detect_silence(self._adopt())
+        self._adopt()
 
     def pool_for(self, own: Pool) -> NullPool | None:
         """Return the pool that takes the place of an engine's own during a step, if any does."""
@@ -125,8 +133,8 @@ class EngineLink(Link):
         finally:
             self._tasks.release()
 
-    def _adopt(self) -> int:
-        """Set `pid` and `driver`, and return the descriptor of the socket."""
+    def _adopt(self) -> None:
+        """Set `pid`, `driver` and `activity`, without a statement."""
         raise NotImplementedError
 
     def _take_over(self) -> None:
@@ -192,18 +200,20 @@ class EngineLink(Link):
 
 
 class _LibpqLink(EngineLink):
-    def _adopt(self) -> int:
+    def _adopt(self) -> None:
         native = self._native
         if self.engine.dialect.driver == "psycopg2":
             self._plain: Link = Psycopg2Link(native)
         else:
             driver, native.prepare_threshold = native, None
+            follow_psycopg(native, activity := Activity())
             if self.is_async:
                 driver = sys.modules["psycopg"].Connection(native.pgconn)
                 driver.autocommit = True
+                follow_psycopg(driver, activity)
             self._plain = PsycopgLink(driver)
         self.pid, self.driver = self._plain.pid, self._plain.driver
-        return int(native.fileno())
+        self.activity = self._plain.activity
 
     def rows(self, statements: str) -> list[list[str]]:
         return self._plain.rows(statements)
@@ -214,17 +224,26 @@ class _LibpqLink(EngineLink):
     def close(self) -> None:
         self._plain.close()
 
+    def fileno(self) -> int:
+        return self._plain.fileno()
+
 
 class _AsyncpgLink(EngineLink):
-    def _adopt(self) -> int:
+    def _adopt(self) -> None:
         native, self.pid = self._native, self._native.get_server_pid()
+        self.activity = LoopActivity(self._loop, self._tasks.locked)
         # Behind a pooler, a prepared statement may be gone after any transaction.
-        caches, native._stmt_cache_enabled = native._stmt_cache_enabled, False
+        self._caches = native._stmt_cache_enabled
+        native._stmt_cache_enabled = False
         native._stmt_cache.clear()
-        if self.rows("SELECT pg_backend_pid()") == [[str(self.pid)]]:
-            native._stmt_cache_enabled = caches
-        else:
+
+    def note_session(self, *, is_pooled: bool) -> None:
+        if is_pooled:
             self.real._prepared_statement_cache = None
+        else:
+            self._native._stmt_cache_enabled = self._caches
+
+    def fileno(self) -> int:
         return int(self._native._transport.get_extra_info("socket").fileno())
 
     def set_up(self, note: Note, /) -> str:
@@ -235,7 +254,7 @@ class _AsyncpgLink(EngineLink):
 
     def rows(self, statements: str) -> list[list[str]]:
         self.may_have_failed = True
-        with as_psycopg_errors(self._describe):
+        with as_psycopg_errors(self._describe), self.activity:
             rows = self.call(lambda: await_only(self._fetch(statements)))
         self.may_have_failed = False
         return as_text(rows)
@@ -282,12 +301,18 @@ class _AsyncpgLink(EngineLink):
             yield Proxy(self.real, cursor=cursor, execute=execute)
 
 
-def _detect_silence(descriptor: int) -> None:
-    # A Unix socket has no such options.
-    is_blocking = os.get_blocking(descriptor)
-    with suppress(OSError), socket.socket(fileno=os.dup(descriptor)) as copy:
-        copy.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in _TCP_OPTIONS.items():
-            if option := getattr(socket, f"TCP_{name}", None):
-                copy.setsockopt(socket.IPPROTO_TCP, option, value)
-    os.set_blocking(descriptor, is_blocking)
+def _limit_connecting(dialect: Any) -> None:
+    """Let links connect with a time limit. An event listener would race with the app's threads."""
+    if dialect in _LIMITED:
+        return
+    _LIMITED.add(dialect)
+    connect = dialect.connect
+
+    def limited(*values: Any, **options: Any) -> Any:
+        # A creator takes no options, and a connection string may have a limit of its own.
+        is_plain = "async_creator_fn" not in options and "timeout" not in repr(values)
+        if _IS_CONNECTING.get() and is_plain:
+            options = connect_limit(dialect.driver) | options
+        return connect(*values, **options)
+
+    dialect.connect = limited

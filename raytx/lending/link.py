@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from .drivers.driver_errors import as_psycopg_errors
 from .drivers.proxies import let_psycopg2_take_proxies
 from .drivers.psycopg_names import OperationalError, TransactionStatus
+from .silence.activity import Activity, activity_of
 
 if TYPE_CHECKING:
     import psycopg
@@ -31,11 +32,13 @@ class Link(ABC):
     Attributes:
         driver: the psycopg connection, unless the link uses another driver.
         pid: the process id that the server, or a pooler, has announced.
+        activity: shows the watcher of silent connections whether this one waits.
         may_have_failed: set after an error, for a driver that does not show a failed transaction.
     """
 
     driver: psycopg.Connection[Any] | None = None
     pid: int
+    activity: Activity
     may_have_failed = False
 
     def __init__(self) -> None:
@@ -53,9 +56,15 @@ class Link(ABC):
     @abstractmethod
     def close(self) -> None: ...
 
+    @abstractmethod
+    def fileno(self) -> int: ...
+
     def is_waiting(self) -> bool:
         """Whether a statement is running. Any thread may ask."""
         return self.status() is TransactionStatus.ACTIVE
+
+    def note_session(self, *, is_pooled: bool) -> None:  # noqa: B027 - few drivers care
+        """Finish opening the connection, now that it is watched and its session is known."""
 
     def set_up(self, _note: Note, /) -> str:
         """Run the app's code for new connections; return the isolation level that it chooses."""
@@ -88,6 +97,7 @@ class PsycopgLink(Link):
 
         super().__init__()
         self.driver, self.pid, self._psycopg = driver, driver.pgconn.backend_pid, psycopg
+        self.activity = activity_of(driver)
 
     def rows(self, statements: str) -> list[list[str]]:
         if self.driver.pgconn.pipeline_status:
@@ -100,7 +110,8 @@ class PsycopgLink(Link):
             assert result is not None
         else:
             # libpq's blocking call takes the interpreter lock once, whereas a cursor polls.
-            result = self.driver.pgconn.exec_(statements.encode())
+            with self.activity:
+                result = self.driver.pgconn.exec_(statements.encode())
         if result.status == self._psycopg.pq.ExecStatus.FATAL_ERROR:
             error = self._psycopg.errors.error_from_result(result)
             raise error if error.sqlstate else OperationalError(str(error))
@@ -116,6 +127,9 @@ class PsycopgLink(Link):
     def close(self) -> None:
         self.driver.close()
 
+    def fileno(self) -> int:
+        return self.driver.fileno()
+
 
 class Psycopg2Link(Link):
     def __init__(self, real: Any) -> None:
@@ -123,10 +137,14 @@ class Psycopg2Link(Link):
         let_psycopg2_take_proxies()
         self._real, self.pid = real, real.get_backend_pid()
         self._plain = import_module("psycopg2.extensions").cursor
+        self.activity = Activity(
+            lambda: not real.closed and real.info.transaction_status == TransactionStatus.ACTIVE
+        )
 
     def rows(self, statements: str) -> list[list[str]]:
         with as_psycopg_errors(repr), closing(self._real.cursor(cursor_factory=self._plain)) as own:
-            own.execute(statements)
+            with self.activity:
+                own.execute(statements)
             return as_text(own if own.description else ())
 
     def status(self) -> TransactionStatus:
@@ -134,6 +152,9 @@ class Psycopg2Link(Link):
 
     def close(self) -> None:
         self._real.close()
+
+    def fileno(self) -> int:
+        return int(self._real.fileno())
 
 
 def as_text(rows: Iterable[Iterable[object]]) -> list[list[str]]:

@@ -127,6 +127,8 @@ class Connections:
                 # After a failed write to its socket, libpq still reports the connection as open.
                 if not (idle and isinstance(error, Error) and (is_closed or not error.sqlstate)):
                     raise
+                # If the other idle connections are silent too, each would cost a wait.
+                self.close()
 
     def give_back(self, connection: Connection) -> None:
         is_clean = connection.link.status() is TransactionStatus.IDLE

@@ -14,13 +14,17 @@ from django.db import connections
 from .callbacks import after_commit
 from .database import Loop
 from .envelope import CannotJoinError
+from .lending.app_links import connect_limit, open_app_link
 from .lending.django_escapes import watch_other_connections
-from .lending.drivers.driver_errors import ReadOnlySessionError, as_psycopg_errors
+from .lending.drivers.driver_errors import as_psycopg_errors
 from .lending.drivers.psycopg_names import TransactionStatus
 from .lending.link import Link, Note, Psycopg2Link, PsycopgLink
 from .lending.loan import Loan
 from .lending.orms.django_caches import without_query_cache
 from .lending.orms.sqlalchemy_connection import LentConnection
+from .lending.silence.activity import Activity, follow_psycopg
+from .lending.silence.routes import PostgresRoute
+from .reports import LOGGER
 
 _REPLACED: Final = (
     "get_new_connection",
@@ -48,17 +52,7 @@ class DjangoAlias:
 
     def open(self, _loop: Loop, /) -> Link:
         self._check_vendors(CannotJoinError, "postgresql")
-        wrapper = _without_pool(self._aliases[0])
-        with as_psycopg_errors(repr):
-            real = wrapper.connection = wrapper.get_new_connection(wrapper.get_connection_params())
-            real.autocommit = True
-            # Otherwise, every request would have to change this setting.
-            wrapper.ensure_timezone()
-        link = _AliasLink(wrapper, self._aliases)
-        if link.rows("SHOW transaction_read_only") == [["on"]]:
-            link.close()
-            raise ReadOnlySessionError("the session is read-only")
-        return link
+        return open_app_link(PostgresRoute(self, self._connect, LOGGER.warning))
 
     @contextmanager
     def lending(self, loan: Loan) -> Iterator[None]:
@@ -78,6 +72,14 @@ class DjangoAlias:
             # No request ever ends in this thread, so Django would never close them.
             connections.close_all()
 
+    def _connect(self) -> Link:
+        wrapper = _without_pool(self._aliases[0])
+        with as_psycopg_errors(repr):
+            parameters = connect_limit(wrapper.Database.__name__) | wrapper.get_connection_params()
+            wrapper.connection = wrapper.get_new_connection(parameters)
+            wrapper.connection.autocommit = True
+        return _AliasLink(wrapper, self._aliases)
+
     def _check_vendors(self, error: type[Exception], *allowed: str) -> None:
         for alias in self._aliases:
             if (wrapper := connections.create_connection(alias)).vendor not in allowed:
@@ -94,8 +96,17 @@ class _AliasLink(Link):
         self.real, self.level = wrapper.connection, wrapper.isolation_level
         self._has_level = wrapper.settings_dict["OPTIONS"].get("isolation_level") is not None
         kind = Psycopg2Link if wrapper.Database.__name__ == "psycopg2" else PsycopgLink
+        if kind is PsycopgLink:
+            follow_psycopg(self.real, Activity())
         self._plain: Link = kind(self.real)
         self.pid, self.driver = self._plain.pid, self._plain.driver
+        self.activity = self._plain.activity
+        self._ensure_timezone = wrapper.ensure_timezone
+
+    def note_session(self, *, is_pooled: bool) -> None:  # noqa: ARG002 - Django does not care
+        # Otherwise, every request would have to change this setting.
+        with as_psycopg_errors(repr):
+            self._ensure_timezone()
 
     def set_up(self, _note: Note, /) -> str:
         return str(self.level.name).lower().replace("_", " ") if self._has_level else ""
@@ -108,6 +119,9 @@ class _AliasLink(Link):
 
     def close(self) -> None:
         self._plain.close()
+
+    def fileno(self) -> int:
+        return self._plain.fileno()
 
 
 @contextmanager

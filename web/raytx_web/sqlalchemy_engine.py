@@ -56,7 +56,7 @@ class SqlAlchemyEngine:
         loop = loop if primary.dialect.is_async else None
         for initialize in [partial(_initialize, replica) for replica in replicas]:
             call_on(loop, initialize) if loop else initialize()
-        link = open_engine_link(primary, loop, repr, is_named=True)
+        link = open_engine_link(primary, loop, repr, LOGGER.warning, is_named=True)
         link.engines += replicas
         return link
 

@@ -28,6 +28,7 @@ from raytx.lending.drivers.driver_errors import may_pass as may_pass
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
 from raytx.orchestrator.storage.postgres.pooler import refuse_shared_session
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+from raytx.orchestrator.storage.postgres.watched import LOGIN, start_watch
 from raytx.orchestrator.storage.tables import Columns, Rows, Sql, SqlQuery
 
 # These defaults detect a vanished server within seconds. The URL can override them.
@@ -80,13 +81,15 @@ class PostgresConnection(PostgresSql):
     """
 
     def __init__(self, url: DatabaseUrl, role: str, **options: str) -> None:
-        self.driver, chosen = connect(
-            role, conninfo_to_dict(url.conninfo) | url.secrets() | options
-        )
+        def current_options() -> dict[str, Any]:
+            return with_defaults(role, conninfo_to_dict(url.conninfo) | url.secrets() | options)
+
+        self.driver, chosen = connect(role, current_options())
         try:
+            watch = start_watch(self.driver, chosen, current_options)
             refuse_shared_session(self.driver, chosen)
             self._cursor = self._new_cursor()
-            self.script(_SESSION.format(schema=url.schema))
+            watch.identify(self.first_row(f"{LOGIN}; {_SESSION.format(schema=url.schema)}"))
         except BaseException:
             self.close()
             raise

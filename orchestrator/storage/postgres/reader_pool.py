@@ -93,9 +93,13 @@ def take(url: DatabaseUrl, first_use: Callable[[Reader], T]) -> tuple[Reader, T]
     """Return a connection on which `first_use` has succeeded, and its result; see `borrowed`."""
     for reader in _take_idle():
         # The server or the tables may have gone away while the connection was idle.
-        with suppress(psycopg.Error):
+        try:
             if reader.url == url:
                 return _use(reader, first_use)
+        except psycopg.Error as error:
+            if error.sqlstate is None:
+                # If the other idle connections are silent too, each would cost a wait.
+                _close_idle()
         reader.close()
     try:
         return _use(Reader(url), first_use)

@@ -36,7 +36,7 @@ def opener_for(connector: Connector) -> Callable[[str], MysqlConnection]:
 
     def connect(store: str) -> MysqlConnection:
         options = with_row_counts(connector.service, connector.current_options())
-        return MysqlConnection(MysqlLink(options), store)
+        return MysqlConnection(MysqlLink(options, renewed=connector.current_options), store)
 
     return connect
 

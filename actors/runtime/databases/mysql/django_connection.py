@@ -23,6 +23,7 @@ from raytx.actors.runtime.databases.mysql.driver import BareDriver, MysqlDriver
 from raytx.actors.runtime.databases.mysql.mysqlclient import imitate_mysqlclient
 from raytx.actors.runtime.databases.mysql.options import driver_options
 from raytx.actors.runtime.databases.mysql.statements import statements_in
+from raytx.actors.runtime.databases.mysql.watched import MYSQL_LOGIN, watch_driver
 from raytx.actors.runtime.databases.port import Handler
 from raytx.lending.orms.django_caches import without_query_cache
 from raytx.lending.savepoints.own_sql import MUST_NOT_END
@@ -135,9 +136,13 @@ def _call(service: Any, callback: Callable[[], object]) -> None:
 
 
 def _connect(service: Any, wrapper: Any, of_alias: dict[str, Any]) -> BareDriver:
-    options = driver_options(service.connection_options())
+    options = driver_options(given := service.connection_options())
     script = options.pop("init_command", "")
     db = BareDriver(**options, autocommit=True)
+    watch = watch_driver(db, given, service.connection_options)
+    with db.cursor() as cursor:
+        cursor.execute(f"SELECT {MYSQL_LOGIN}")
+        watch.identify(cursor.fetchall()[0])
     _convert_for(wrapper, db, of_alias)
     for statement in statements_in(script):
         with db.cursor() as cursor:

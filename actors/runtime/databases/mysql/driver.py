@@ -14,6 +14,7 @@ from raytx.actors.runtime.databases.mysql import errors
 from raytx.actors.runtime.databases.mysql.statements import NOT_CODE, statements_in
 from raytx.editions.hazards import Hazard
 from raytx.lending.loan import HAS_RETURNED, Loan
+from raytx.lending.silence.activity import Activity
 
 NAMED_LOCK: Final = "a lock from GET_LOCK would end before the flow commits: lock a row instead"
 _REFUSED: Final = {
@@ -33,6 +34,7 @@ _DROPPED: Final = (
     "a handler closes `db`, as `with db:` does, and so discards its writes: leave `db` open, or "
     "call its commit() or rollback() first"
 )
+_LOGIN_S_MAX: Final = 10
 _GETS_LOCK: Final = re.compile(rf"{NOT_CODE}|\b(get_lock)\s*\(", re.IGNORECASE)
 _SETS_LEVEL: Final = re.compile(
     r"\s*set\b.*?transaction[\s_]+isolation(?:\s+level)?\W+(\w+(?:[-\s]+(?:\w*committed|read))?)",
@@ -44,6 +46,24 @@ _CALLS: Final = re.compile(r"call\b", re.IGNORECASE)
 
 class BareDriver(pymysql.Connection):
     """A connection of raytx that no step uses, such as that of a callback."""
+
+    def __init__(self, *, read_timeout: float | None = None, **options: Any) -> None:
+        self.activity = Activity()
+        # PyMySQL's `connect_timeout` would not cover the login.
+        login_s = options.get("connect_timeout", _LOGIN_S_MAX)
+        super().__init__(**options, read_timeout=login_s)
+        vars(self)["_read_timeout"] = read_timeout
+
+    def fileno(self) -> int:
+        return int(vars(self)["_sock"].fileno())
+
+    def _read_packet(self, *kind: Any) -> Any:
+        with self.activity:
+            return super()._read_packet(*kind)  # type: ignore[no-untyped-call]
+
+    def _write_bytes(self, data: bytes) -> None:
+        with self.activity:
+            super()._write_bytes(data)  # type: ignore[misc]
 
     def _create_ssl_ctx(self, sslp: Any) -> Any:
         """PyMySQL would load the system's certificates even when it verifies nothing."""
@@ -206,7 +226,7 @@ class MysqlDriver(BareDriver):
     def _read_packet(self, *kind: Any) -> Any:
         """An error may follow streamed rows or a procedure's results, long after `query`."""
         try:
-            return super()._read_packet(*kind)  # type: ignore[no-untyped-call]
+            return super()._read_packet(*kind)
         except pymysql.Error as error:
             if errors.number_of(error) in errors.ENDS_SESSION:
                 self.disconnect()

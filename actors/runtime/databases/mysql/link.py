@@ -1,7 +1,7 @@
 """Sends raytx's own statements to MySQL, and returns a session to the state of a new one."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from pymysql.constants import COMMAND, ER
@@ -15,8 +15,11 @@ from raytx.actors.runtime.databases.mysql.errors import (
 )
 from raytx.actors.runtime.databases.mysql.options import NOT_MARIADB, driver_options
 from raytx.actors.runtime.databases.mysql.session_state import SessionState
+from raytx.actors.runtime.databases.mysql.watched import MYSQL_LOGIN, watch_driver
 from raytx.actors.runtime.databases.port import IDLE_MS_MAX
 from raytx.lending.link import Link
+from raytx.lending.silence.verdicts import Login
+from raytx.lending.silence.watcher import Watch
 
 _OLDEST: Final = 8, 4
 _ROLES: Final = "SELECT CURRENT_ROLE()"
@@ -25,18 +28,28 @@ _ROLES: Final = "SELECT CURRENT_ROLE()"
 class MysqlLink(Link):
     """Sends each statement as a command, because scripts would also be open to the app's SQL.
 
+    `renewed` returns the options for a later connection, if they may change.
+
     Attributes:
         warnings: how many the latest statement has caused.
     """
 
-    def __init__(self, options: Mapping[str, Any], read_s_max: float = IDLE_MS_MAX / 1_000) -> None:
+    def __init__(
+        self,
+        options: Mapping[str, Any],
+        read_s_max: float = IDLE_MS_MAX / 1_000,
+        renewed: Callable[[], Mapping[str, Any]] | None = None,
+    ) -> None:
         super().__init__()
         self.warnings, arguments = 0, driver_options(options)
         init_command = arguments.pop("init_command", "")
         with classifying():
             self.real = MysqlDriver(**arguments, read_timeout=read_s_max)
+        self.activity = self.real.activity
         try:
-            self._set_up(init_command)
+            self._set_up(
+                init_command, watch_driver(self.real, options, renewed or (lambda: options))
+            )
         except BaseException:
             self.close()
             raise
@@ -95,6 +108,9 @@ class MysqlLink(Link):
     def close(self) -> None:
         self.real.disconnect()
 
+    def fileno(self) -> int:
+        return self.real.fileno()
+
     def _leave_replica(self) -> None:
         self.close()
         raise Unavailable("the server is read-only")
@@ -103,14 +119,15 @@ class MysqlLink(Link):
         self.warnings = result.warning_count
         return [list(map(_text_of, row)) for row in result.rows or ()]
 
-    def _set_up(self, init_command: str) -> None:
-        ((version, pid, packet_max, is_read_only),) = self.rows(
-            "SELECT VERSION(), CONNECTION_ID(), @@max_allowed_packet, @@read_only"
+    def _set_up(self, init_command: str, watch: Watch) -> None:
+        ((version, packet_max, *login),) = self.rows(
+            f"SELECT VERSION(), @@max_allowed_packet, {MYSQL_LOGIN}"
         )
         check_version(version)
-        if is_read_only != "0":
+        watch.identify(login)
+        if (own := Login.of(login)).is_standby:
             self._leave_replica()
-        self.pid, self.real.packet_max = int(pid), int(packet_max)
+        self.pid, self.real.packet_max = own.pid, int(packet_max)
         self.state = SessionState(self.real, init_command)
         self._roles = self.rows(_ROLES)
         self.database: str = self.state.database

@@ -25,10 +25,12 @@ from raytx.actors.runtime.databases.postgres.django_blocks import OutermostBlock
 from raytx.actors.runtime.databases.postgres.django_options import settings_for_step
 from raytx.actors.runtime.databases.postgres.plain_connection import watched
 from raytx.actors.runtime.handlers.operation import Refused
+from raytx.lending.app_links import connect_limit
 from raytx.lending.loan import LOAN, Loan
 from raytx.lending.orms.django_caches import without_query_cache
 from raytx.lending.settings.session_state import statement_for, without_own
 from raytx.lending.statements import Effect
+from raytx.orchestrator.storage.postgres.watched import watched_link
 
 
 @contextmanager
@@ -119,11 +121,16 @@ def _caller_as_of_now(service: Any, wrapper: Any, loan: Loan) -> Callable[..., N
     own = without_own(loan.mentioned.settings_of(loan.link))
     settings = statement_for({**of_alias, **own}, is_local=is_local)
 
+    def current_options() -> dict[str, Any]:
+        defaults = {"client_encoding": "UTF8", **connect_limit("psycopg")}
+        return {**defaults, **service.connection_options()}
+
     def open_connection(**given: Any) -> psycopg.Connection[Any]:
         others = {name: value for name, value in given.items() if name not in LIBPQ_OPTIONS}
-        return psycopg.connect(
-            **{"client_encoding": "UTF8", **service.connection_options()}, **others
-        )
+        options = current_options()
+        driver = psycopg.connect(**options, **others)
+        watched_link(driver, options, current_options)
+        return driver
 
     def connect() -> None:
         _connect_with(wrapper, open_connection)

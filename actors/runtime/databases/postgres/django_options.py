@@ -14,6 +14,7 @@ import psycopg
 
 from raytx.lending.savepoints.own_sql import ISOLATION_LEVELS
 from raytx.orchestrator.storage.postgres.connection import connect
+from raytx.orchestrator.storage.postgres.watched import watched_link
 
 LEVEL: Final = "default_transaction_isolation"
 _REPLACED: Final = {"lock_timeout": "lock_timeout_ms", "statement_timeout": "statement_timeout_ms"}
@@ -70,6 +71,12 @@ def ignored_options(
         if name not in own and of_alias.get(name, "any") not in ("any", "prefer", "disable"):
             yield f"the alias's `{name}` does not apply to the URL: add it there"
     if of_alias.get("options") not in (None, own.get("options")):
-        with suppress(psycopg.Error), connect("service", own)[0] as db:
+        with suppress(psycopg.Error), _connect(own) as db:
             for name in leave_out_denied(of_alias["options"], db):
                 yield f"the URL's user cannot set the alias's `{name}`: grant that, or remove it"
+
+
+def _connect(options: Mapping[str, Any]) -> psycopg.Connection[Any]:
+    driver, chosen = connect("service", options)
+    watched_link(driver, chosen, lambda: chosen)
+    return driver

@@ -10,7 +10,6 @@ and can take the place of the URL.
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import closing
-from functools import partial
 from typing import Any, Final
 
 import psycopg
@@ -27,6 +26,7 @@ from raytx.lending.link import Link
 from raytx.orchestrator.app_code.user_code import describe_failure, location_of
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.storage.postgres.connection import with_defaults
+from raytx.orchestrator.telemetry.event_log import silence_reporter
 
 _DRIVERS: Final = ("psycopg", "psycopg2", "asyncpg")
 _IDENTITY: Final = (
@@ -39,7 +39,7 @@ def link_opener(connector: Connector) -> Callable[[], Link]:
     if (engine := _engine(connector)) is not None:
         return _opener(engine, is_named=True)
     if not any(is_async(type(service), name) for name, _ in handlers_of(service)):
-        return lambda: link_to(connector.current_options())
+        return lambda: link_to(connector.current_options(), connector.current_options)
     from sqlalchemy.ext.asyncio import create_async_engine
 
     async def connect() -> psycopg.AsyncConnection[Any]:
@@ -154,4 +154,6 @@ def _opener(engine: Any, *, is_named: bool) -> Callable[[], Link]:
 
     install_hooks()
     loop = handler_loop() if engine.dialect.is_async else None
-    return partial(open_engine_link, engine, loop, describe_failure, is_named=is_named)
+    return lambda: open_engine_link(
+        engine, loop, describe_failure, silence_reporter(), is_named=is_named
+    )
