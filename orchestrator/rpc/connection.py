@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Protocol, cast
 
+from raytx.lending.silence.sockets import DriverSocket
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, unreachable_error
 from raytx.orchestrator.rpc.deadlines import Deadlines
 from raytx.orchestrator.rpc.framing import (
@@ -40,6 +41,8 @@ from raytx.orchestrator.wire.address import ActorAddress
 CONNECT_S_MAX = 3.0
 # After a failure, calls go through Ray for this long before a socket is tried again.
 FALLBACK_S = 10.0
+# A silent proxy still takes short messages.
+_LONG_MESSAGE_BYTES = 64 << 10
 
 
 class FallbackPort(ActorPort, Protocol):
@@ -184,6 +187,7 @@ class Session(asyncio.Protocol):
         self._deadlines = Deadlines[bytes](lambda answer: answer.set_exception(TimeoutError()))
         self._transport: asyncio.Transport
         self._loop: asyncio.AbstractEventLoop
+        self._received_bytes = 0
         self.open = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -199,6 +203,7 @@ class Session(asyncio.Protocol):
             self._transport.abort()
 
     def data_received(self, data: bytes) -> None:
+        self._received_bytes += len(data)
         try:
             for body in self._buffer.feed(data):
                 self._settle(decode(RESPONSES, body))
@@ -246,6 +251,13 @@ class Session(asyncio.Protocol):
         if self.open:
             self.open = False
             self._transport.abort()
+
+    def progress(self) -> object:
+        """Return a value that changes when bytes arrive, or when a long message is leaving."""
+        if not self.open:
+            return None
+        sent = DriverSocket(self._transport.get_extra_info("socket").fileno()).traffic().sent_bytes
+        return self._received_bytes, sent // _LONG_MESSAGE_BYTES
 
     def leave_to_parent(self) -> None:
         if self.open:

@@ -12,6 +12,7 @@ from contextlib import ExitStack, suppress
 
 import msgspec
 
+from raytx.deploy.connection.silent_gateway import end_if_silent
 from raytx.deploy.connection.wait_reason import QUIET_S, WaitReason
 from raytx.deploy.record import POLL_S, RecordWatch, describe_unconfirmed
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION
@@ -104,6 +105,7 @@ class GatewayTransport:
         self._rejoining: asyncio.Task[None] | None = None
         self._presence: asyncio.Task[bytes] | None = None
         self._following: asyncio.Task[None] | None = None
+        self._pinging: asyncio.Task[None] | None = None
         self.wait_reason = WaitReason(ABSENT_S)
         self._is_absent = self._closed = False
 
@@ -155,7 +157,7 @@ class GatewayTransport:
         """Close the connection; the outcome of calls in flight remains unknown."""
         self._closed = True
         self._connecting.cancel()
-        for task in (self._rejoining, self._presence, self._following):
+        for task in (self._rejoining, self._presence, self._following, self._pinging):
             if task is not None:
                 task.cancel()
         if self._session is not None:
@@ -190,12 +192,20 @@ class GatewayTransport:
         except (OSError, TimeoutError) as error:
             what = silence_of(record, f"the deployment on {self._place.data}")
             raise unreachable_error(f"{what} ({error})") from None
+        # No proxy can stand before a Unix socket.
+        if not record.gateway.path:
+            self._ping(record.gateway, session)
         restarted = record.run != self._record.run
         self._record, self._session, self._is_absent = record, session, False
         if restarted:
             self._began(record)
         self._tell_connected(record)
         return session
+
+    def _ping(self, address: ActorAddress, session: Session) -> None:
+        if self._pinging is not None:
+            self._pinging.cancel()
+        self._pinging = asyncio.create_task(end_if_silent(address, session))
 
     async def _open_replica(self, record: DeploymentRecord, session: Session) -> None:
         async def greet() -> None:
