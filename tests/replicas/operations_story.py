@@ -4,17 +4,11 @@ Run it by name, with -s to see each pause beside the processes' output. It needs
 history, because it begins on the previous release.
 """
 
-import os
 import re
-import socket
-import subprocess
-import sys
 import threading
 import time
 from contextlib import ExitStack, suppress
-from datetime import UTC, datetime
 from itertools import count
-from pathlib import Path
 
 import httpx2
 import psycopg
@@ -28,11 +22,11 @@ from raytx import __version__
 from raytx.loadgen.chaos.ray_cluster import free_port
 from raytx.testing.postgres_server import PostgresServer
 from release.envelopes import banks_server
+from replicas.programs import PATIENCE_S, Program, WebTier, path_of, say
 from web_services.web_banks import SECRET
 
 # The version of `PREVIOUS`.
 PREVIOUS_VERSION = "0.8.0"
-PATIENCE_S = 300
 PAUSE_S_MIN = 1.0
 ENTRIES = """CREATE TABLE entries (number int PRIMARY KEY); GRANT ALL ON entries TO app;
 GRANT CREATE ON SCHEMA public TO finisher"""
@@ -42,66 +36,13 @@ GRANT CREATE ON SCHEMA public TO finisher"""
 )
 
 
-def say(text):
-    print(datetime.now(UTC).strftime("%X.%f")[:-3], text, flush=True)  # noqa: T201
-
-
-class Program:
-    """A process whose output goes to a file."""
-
-    def __init__(self, site, name, command, variables, **options):
-        self.name = f"{name}-{next(site.numbers)}"
-        self.log, home = site.folder / f"{self.name}.log", site.folder / self.name
-        environment = os.environ | site.variables | {"XDG_STATE_HOME": str(home)} | variables
-        with self.log.open("wb") as output:
-            self.process = subprocess.Popen(
-                [sys.executable, "-m", *command],
-                env=environment,
-                cwd=site.folder,
-                stdout=output,
-                stderr=output,
-                **options,
-            )
-        site.callback(self.stop)
-
-    @property
-    def output(self):
-        return self.log.read_text()
-
-    def stop(self):
-        self.process.terminate()
-        return self.process.wait(PATIENCE_S)
-
-
-class WebTier:
-    """gunicorn on one socket, which its replacement shares for a while, as behind a balancer."""
-
-    def __init__(self, site, name):
-        self._site, self._name, self._running = site, name, None
-        self._socket = site.enter_context(socket.create_server(("127.0.0.1", 0)))
-        self.url = f"http://127.0.0.1:{self._socket.getsockname()[1]}"
-
-    def deploy(self, version):
-        number = self._socket.fileno()
-        command = ["gunicorn", "-b", f"fd://{number}", "-w", "4", f"front_desk:{self._name}()"]
-        command += ["--timeout", str(PATIENCE_S)]
-        variables = self._site.paths[version]
-        old, self._running = (
-            self._running,
-            Program(self._site, self._name, command, variables, pass_fds=[number]),
-        )
-        until(lambda: self._site.http.get(f"{self.url}/version").text, version)
-        if old:
-            old.stop()
-
-
 class Operations(ExitStack):
     def start(self, folder):
         self.folder, self.numbers, self.replicas = folder, count(), []
         self.http = self.enter_context(httpx2.Client(trust_env=False, timeout=PATIENCE_S))
         self.paths = {
-            __version__: _path_of(ROOT),
-            PREVIOUS_VERSION: _path_of(source_of(PREVIOUS, folder)),
+            __version__: path_of(ROOT),
+            PREVIOUS_VERSION: path_of(source_of(PREVIOUS, folder)),
         }
         self.server = self.enter_context(PostgresServer(fsync="off"))
         self.services = self.enter_context(banks_server())
@@ -167,10 +108,6 @@ class Operations(ExitStack):
     def entries(self):
         query = "SELECT coalesce(array_agg(number ORDER BY number), '{}') FROM entries"
         return [sql(url, query) for url in self.databases]
-
-
-def _path_of(tree):
-    return {"PYTHONPATH": os.pathsep.join(map(str, (tree, tree / "web", Path(__file__).parent)))}
 
 
 class Customers(threading.Thread):
