@@ -3,14 +3,16 @@
 # ruff: noqa: S608 - queries are made of constants; `tables.py` explains the methods
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from itertools import chain
-from math import inf
 from typing import Final
 
 import msgspec
 
 from raytx.orchestrator.storage.log_rows import (
+    ABORTED,
+    AFTER_HEX,
+    COMMITTED,
     FLOW_KINDS,
     PAUSES,
     STAGE_KINDS,
@@ -19,6 +21,7 @@ from raytx.orchestrator.storage.log_rows import (
     add_sizes,
     as_decided,
     bound_to,
+    code_term,
     complete_heads,
     count_queues,
     is_whole,
@@ -26,6 +29,8 @@ from raytx.orchestrator.storage.log_rows import (
     load_parked,
     pauses_in,
     records_of,
+    saga_term,
+    service_term,
     size_queries,
     stored_act,
 )
@@ -42,7 +47,6 @@ from raytx.orchestrator.storage.tables import (
     LogTables,
     OpenTransaction,
     Owner,
-    Rows,
     ServiceTables,
     ShardProgress,
     Sql,
@@ -50,7 +54,6 @@ from raytx.orchestrator.storage.tables import (
     key_range,
 )
 from raytx.orchestrator.wire.records import (
-    WAKE_CANCELLED,
     Act,
     Begun,
     Sent,
@@ -70,6 +73,16 @@ FORGET_ACTS: Final = (
     "DELETE FROM acts WHERE number IN (SELECT number FROM acts WHERE at_ms < ? "
     "AND number < (SELECT MAX(number) FROM acts) ORDER BY number LIMIT ?)"
 )
+_COMMIT_STATES = TransactionState.COMMITTING.value, TransactionState.COMMITTED.value
+_ABORT_STATES = TransactionState.ABORTING.value, TransactionState.ABORTED.value
+# The condition that a row of `facets` describes none of the transactions that its bucket still has.
+UNUSED_TERM: Final = f"""(SELECT 1 FROM transactions t
+WHERE t.txn >= stretch AND t.txn < stretch || '{AFTER_HEX}' AND (
+    facet = '{saga_term("")}' || t.saga
+    OR (facet = '{COMMITTED}' AND t.state IN {_COMMIT_STATES})
+    OR (t.state IN {_ABORT_STATES} AND facet IN
+        ('{ABORTED}', '{code_term("")}' || t.code, '{service_term("")}' || t.service))
+) LIMIT 1) IS NULL"""
 COMMITS: Final = f"FROM transactions WHERE state = {TransactionState.COMMITTED.value}"
 UNSETTLED: Final = "SELECT txn FROM resolutions WHERE awaited > 0"
 _NUMBERS = ("base_sequence", "last_record", "watermark_ms")
@@ -80,14 +93,7 @@ _HELD = (
     "t.parked, t.recoveries, t.taken_sequence FROM transactions t"
 )
 
-# This query skips from saga to saga in the index instead of reading every sleeper.
-_FIRST_WAKES = """WITH RECURSIVE sagas (name) AS (
-    SELECT min(saga) FROM sleepers
-    UNION ALL
-    SELECT (SELECT min(saga) FROM sleepers WHERE saga > name) FROM sagas WHERE name IS NOT NULL
-)
-SELECT name, (SELECT min(wake_ms) FROM sleepers WHERE saga = name) FROM sagas WHERE name IS NOT NULL
-"""
+_NEXT_SAGA = "SELECT saga, wake_ms FROM sleepers WHERE saga > ? ORDER BY saga, wake_ms LIMIT 1"
 
 
 def scan_state(
@@ -216,22 +222,9 @@ class SqlLogTables(LogTables):
         heads, flows, *rows = self.sql.together(*size_queries(transactions, others), *later)
         return add_sizes(heads, flows) + self._long_flows.sizes(transactions, rows)
 
-    def cancelled(self, partitions: Collection[int], limit: int) -> list[Columns]:
-        return self.sql.rows(
-            f"SELECT txn, stage FROM sleepers WHERE wake_ms = {WAKE_CANCELLED} "
-            f"AND {_in_partitions(partitions)} ORDER BY wake_ms, txn LIMIT ?",
-            (limit,),
-        )
-
-    def due_by_saga(
-        self, partitions: Collection[int], now_ms: int, limits: Mapping[str, int]
-    ) -> tuple[dict[str, int], dict[str, Rows]]:
-        text = _due_in(partitions)
-        queries = (
-            SqlQuery(text, (saga, *BEFORE_SLEEPERS, now_ms, limits[saga])) for saga in limits
-        )
-        wakes, *due = self.sql.together(SqlQuery(_FIRST_WAKES), *queries)
-        return dict(wakes), dict(zip(limits, due, strict=True))
+    def sleepers(self, transactions: Sequence[str]) -> list[Columns]:
+        query = "SELECT saga, wake_ms, txn, stage FROM sleepers WHERE txn IN"
+        return self.sql.rows_in(query, transactions)
 
     def due(
         self,
@@ -243,13 +236,18 @@ class SqlLogTables(LogTables):
     ) -> list[Columns]:
         return self.sql.rows(_due_in(partitions), (saga, *after, now_ms, limit))
 
-    def first_wake_ms(self) -> float:
-        found = self.sql.value("SELECT min(wake_ms) FROM sleepers")
-        return inf if found is None else found
+    def first_wakes(self) -> dict[str, int]:
+        wakes: dict[str, int] = {}
+        saga = ""
+        while rows := self.sql.rows(_NEXT_SAGA, (saga,)):
+            ((saga, wake_ms),) = rows
+            wakes[saga] = wake_ms
+        return wakes
 
-    def oldest_sleeper(self, saga: str, version: int) -> str | None:
+    def oldest_sleeper(self, saga: str, version: int, start: str = "") -> str | None:
         found: str | None = self.sql.value(
-            "SELECT min(txn) FROM sleepers WHERE saga = ? AND version = ?", (saga, version)
+            "SELECT min(txn) FROM sleepers WHERE saga = ? AND version = ? AND txn >= ?",
+            (saga, version, start),
         )
         return found
 

@@ -524,14 +524,8 @@ class LogTables(Tables):
         """Estimate the bytes that `stored` returns for each transaction, without reading them."""
 
     @abstractmethod
-    def cancelled(self, partitions: Collection[int], limit: int) -> list[Columns]:
-        """Return (txn, stage) for the first cancelled sleepers, in the order of their ids."""
-
-    @abstractmethod
-    def due_by_saga(
-        self, partitions: Collection[int], now_ms: int, limits: Mapping[str, int]
-    ) -> tuple[dict[str, int], dict[str, Rows]]:
-        """Return every saga's lowest `wake_ms`, and the result of `due` for those in `limits`."""
+    def sleepers(self, transactions: Sequence[str]) -> list[Columns]:
+        """Return (saga, wake_ms, txn, stage) for each of these transactions that is asleep."""
 
     @abstractmethod
     def due(
@@ -542,18 +536,19 @@ class LogTables(Tables):
         limit: int,
         after: tuple[int, str] = BEFORE_SLEEPERS,
     ) -> list[Columns]:
-        """(wake_ms, txn, stage) of a saga's first undecided sleepers that are due, sorted.
+        """(wake_ms, txn, stage) of a saga's first sleepers that are due, sorted.
 
-        `after` is the (wake_ms, txn) of the last sleeper to skip.
+        `after` is the (wake_ms, txn) of the last sleeper to skip; by default, the cancelled
+        sleepers are skipped.
         """
 
     @abstractmethod
-    def first_wake_ms(self) -> float:
-        """The lowest `wake_ms` of all sleepers; infinity if there are none."""
+    def first_wakes(self) -> dict[str, int]:
+        """Return the lowest `wake_ms` of each saga that has sleepers."""
 
     @abstractmethod
-    def oldest_sleeper(self, saga: str, version: int) -> str | None:
-        """The lowest id among the sleepers of a saga's version, without reading the others."""
+    def oldest_sleeper(self, saga: str, version: int, start: str = "") -> str | None:
+        """The lowest id from `start` on among a version's sleepers, without reading the others."""
 
     @abstractmethod
     def count_sleepers(self) -> dict[tuple[str, int], int]:

@@ -4,8 +4,8 @@ A query avoids reading the whole log. If possible, the candidates come from the 
 transactions, the index of parked transactions, the index of keys, or the index of labels. Otherwise
 they come from the buckets of the time index (`TimeIndex`) that have all of the query's terms.
 
-Two filters can be slow together: if each matches many transactions but few match both, every
-bucket may have both terms, and must then be searched.
+Two filters can be slow together: if each matches many transactions but few match both, the
+database must look at every bucket of the rarer term.
 """
 
 from __future__ import annotations
@@ -35,10 +35,11 @@ from raytx.orchestrator.storage.log_rows import (
     records_of,
     saga_term,
     service_term,
+    split_queue,
     stored_act,
     waits_in,
 )
-from raytx.orchestrator.storage.tables import ASLEEP, Sql, StoreSnapshot
+from raytx.orchestrator.storage.tables import ASLEEP, Sql, SqlQuery, StoreSnapshot
 from raytx.orchestrator.transaction_log.sleeper_counts import (
     deferred_by_outlet,
     queue_counts,
@@ -94,6 +95,15 @@ _HAS_LABEL = "(SELECT label FROM raytx_labels l WHERE l.txn = transactions.txn A
 _LABELLED = "SELECT txn FROM raytx_labels WHERE name = ? AND label = ? AND txn >= ? AND txn < ?"
 # The number of candidates that are read from the index of labels at a time.
 _CANDIDATES = 100
+# The number of time buckets that one statement examines. It grows by the factor at each statement.
+_BUCKETS_MIN, _BUCKETS_FACTOR, _BUCKETS_MAX = 4, 8, 2_048
+_BUCKETS = "SELECT stretch FROM facets f WHERE facet = ? AND stretch >= ? AND stretch <= ?"
+# These are scalar subqueries, because a planner may turn EXISTS into a join that scans a table.
+_HAS_TERM = "(SELECT 1 FROM facets o WHERE o.facet = ? AND o.stretch = f.stretch) IS NOT NULL"
+_HAS_MATCH = (
+    "(SELECT 1 FROM transactions WHERE txn >= f.stretch "  # noqa: S608 - constants
+    f"AND txn < f.stretch || '{AFTER_HEX}' AND {{}} LIMIT 1) IS NOT NULL"
+)
 # SQL conditions with their values.
 Conditions = list[tuple[str, list[Any]]]
 Row = tuple[Any, ...]
@@ -521,9 +531,39 @@ def _rows_by_index(
 ) -> Iterator[Row]:
     """Search the time buckets that have all terms, newest first."""
     oldest, below = _bounds(query)
-    for bucket in buckets_with(sql, terms, min(below, "f" * BUCKET_DIGITS), oldest):
+    newest = min(below, "f" * BUCKET_DIGITS)[:BUCKET_DIGITS]
+    for bucket in _matching_buckets(sql, conditions, terms, newest, oldest[:BUCKET_DIGITS]):
         within = _between(max(oldest, bucket), min(below, bucket + AFTER_HEX))
         yield from _rows(sql, conditions + within, query.limit)
+
+
+def _matching_buckets(
+    sql: Sql, conditions: Conditions, terms: list[str], newest: str, oldest: str
+) -> Iterator[str]:
+    """Yield the buckets in which a transaction meets the conditions, newest first.
+
+    Each round examines the next buckets of the term whose buckets reach back furthest.
+    """
+    has_match = _HAS_MATCH.format(" AND ".join(text for text, _ in conditions))
+    values = [value for _, values in conditions for value in values]
+    count = _BUCKETS_MIN
+    while True:
+        beyond = f"{_BUCKETS} ORDER BY stretch DESC LIMIT 1 OFFSET {count}"
+        found = sql.together(*(SqlQuery(beyond, (term, oldest, newest)) for term in terms))
+        ends = [rows[0][0] if rows else "" for rows in found]
+        (end, rarest), *others = sorted(zip(ends, terms, strict=True))
+        tests = " AND ".join([*(_HAS_TERM for _ in others), has_match])
+        # This bound is above `end`, and not above the bucket that follows it.
+        lowest = end + "0" if end else oldest
+        for (bucket,) in sql.rows(
+            f"{_BUCKETS} AND {tests} ORDER BY stretch DESC",
+            [rarest, lowest, newest, *(term for _, term in others), *values],
+        ):
+            yield bucket
+        if not end:
+            return
+        newest = end
+        count = min(count * _BUCKETS_FACTOR, _BUCKETS_MAX)
 
 
 def _bounds(query: TransactionQuery) -> tuple[str, str]:
@@ -554,7 +594,7 @@ def _index_terms(query: TransactionQuery) -> list[str]:
 
 def _alternatives(sql: StoreSnapshot, query: TransactionQuery) -> list[Conditions]:
     """Split the query into sets of conditions, each of which can use a single index."""
-    found = [_conditions(query) + part for part in _parts(query)]
+    found = [_conditions(query) + part for part in _parts(sql, query)]
     if not query.key:
         return found
     keys = _spellings(query.key)
@@ -571,13 +611,21 @@ def _is_unfinished(query: TransactionQuery) -> bool:
     return bool(query.sleeping) or query.state in _OPEN_STATES
 
 
-def _parts(query: TransactionQuery) -> list[Conditions]:
+def _parts(sql: StoreSnapshot, query: TransactionQuery) -> list[Conditions]:
     """Return separate conditions for sleepers and other transactions, if indexes need that."""
     if not _is_unfinished(query):
         return [[] if query.sleeping is None else [(f"ended_sequence != {ASLEEP}", [])]]
     awake, asleep = "ended_sequence = 0", _sleeper_condition(query)
     texts = {None: (awake, asleep), False: (awake,), True: (asleep,)}[query.sleeping]
+    if query.state == "committing" and not _has_deferred(sql, query.saga):
+        return [[(awake, [])]] if awake in texts else []
     return [[(text, [])] for text in texts]
+
+
+def _has_deferred(sql: StoreSnapshot, saga: str | None) -> bool:
+    """Whether any sleeper, or any sleeper of this saga, has committed."""
+    queues = (split_queue(queue) for queue, _ in queue_counts(sql))
+    return any(outlet and saga in (None, "", name) for name, outlet in queues)
 
 
 def _sleeper_condition(query: TransactionQuery) -> str:

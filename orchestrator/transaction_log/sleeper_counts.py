@@ -52,6 +52,9 @@ class SleeperCounts:
         self._tables, stored = tables, tables.meta(_NAME)
         self.counts = _stored_or(stored, tables.count_sleepers)
         self._is_saved = stored is not None or not self.counts
+        # No sleeper of a queue and version has a lower id than this. A search that starts here
+        # skips the dead rows that PostgreSQL keeps for an old snapshot.
+        self._lowest: dict[tuple[str, int], str] = {}
 
     def update(
         self,
@@ -79,15 +82,25 @@ class SleeperCounts:
     def oldest_deferred(self, changes: LogChanges) -> str | None:
         """Return the lowest id that is deferred in the tables or by these unwritten changes."""
         queues = (key for key, count in self.counts.items() if count and split_queue(key[0])[1])
-        stored = filter(None, (self._tables.oldest_sleeper(*key) for key in queues))
+        stored = filter(None, map(self._oldest_stored, queues))
         new = (txn for txn, _, queue, *_ in changes.slept if split_queue(queue)[1])
         return min((*stored, *new), default=None)
 
     def save(self, changes: LogChanges) -> None:
+        """Add the counts to a write. Call this after `oldest_deferred`."""
+        for txn, _, queue, version, *_ in changes.slept:
+            if txn < self._lowest.get((queue, version), ""):
+                self._lowest[queue, version] = txn
         if not self._is_saved:
             rows = [(*version, count) for version, count in sorted(self.counts.items()) if count]
             changes.meta.append((_NAME, msgspec.msgpack.encode(rows)))
             self._is_saved = True
+
+    def _oldest_stored(self, key: tuple[str, int]) -> str | None:
+        found = self._tables.oldest_sleeper(*key, self._lowest.get(key, ""))
+        if found is not None:
+            self._lowest[key] = found
+        return found
 
 
 def _stored_or(stored: bytes | None, count: Callable[[], Counts]) -> Counts:

@@ -62,6 +62,7 @@ from raytx.orchestrator.transaction_log.sleeper_counts import (
 )
 from raytx.orchestrator.transaction_log.undone_work import Undone, UndoneWork, is_failure
 from raytx.orchestrator.transaction_log.wake_order import WakeOrder
+from raytx.orchestrator.transaction_log.wake_queues import WakeQueues
 from raytx.orchestrator.transaction_log.watermark import Watermark
 from raytx.orchestrator.version import VERSION
 from raytx.orchestrator.wire.erasure import ForgetReply, ForgetRequest
@@ -85,7 +86,6 @@ from raytx.orchestrator.wire.log_messages import (
 )
 from raytx.orchestrator.wire.messages import SCHEMA_VERSION, ActKind, Committing, Parent, Position
 from raytx.orchestrator.wire.records import (
-    WAKE_CANCELLED,
     Act,
     Begun,
     CancelledKey,
@@ -151,6 +151,7 @@ class LogStore:
         self._memory: LogMemory
         self._watermark: Watermark
         self._sleepers: SleeperCounts
+        self._wake_queues: WakeQueues
         self._wake_order: WakeOrder
         self._schedules: ScheduleStates
         self.undone: UndoneWork
@@ -276,14 +277,13 @@ class LogStore:
 
         Cancelled sleepers come first; `WakeOrder` chooses the others.
         """
-        tables, partitions, now_ms = self.tables, request.partitions, request.now_ms
-        self._first_wake_ms, oldest = self._wake_order.oldest(request)
-        due = []
-        if self._first_wake_ms <= WAKE_CANCELLED:
-            due = [DueSleeper(*row) for row in tables.cancelled(partitions, CANCELLED_DUE_MAX)]
+        tables = self.tables
+        cancelled = self._wake_queues.cancelled(request.partitions, CANCELLED_DUE_MAX)
+        due = [DueSleeper(sleeper.transaction, sleeper.stage) for sleeper in cancelled]
         # On a full disk, only cancelled sleepers wake, because waking them releases their holds.
-        if tables.has_room(now_ms):
-            due += self._wake_order.due(request, oldest)
+        if tables.has_room(request.now_ms):
+            due += self._wake_order.due(request)
+        self._first_wake_ms = self._wake_queues.first_wake_ms()
         if len(due) <= 1:
             return due
         # Limit the total size, so that the wakes fit into one append and do not delay other records
@@ -418,6 +418,7 @@ class LogStore:
             results = [batch.apply(request, admitting=admitting) for request in requests]
             batch.finish()
             self._sleepers.update(changes, known.stored, batch.queues)
+            self._wake_queues.update(changes)
             self._wake_order.update(changes)
             self._save_sequences(requests, changes)
             if failed := {row[-1]: row[4] for row in changes.aborted if is_failure(row[4])}:
@@ -579,9 +580,10 @@ class LogStore:
         self._memory = memory._replace(pauses=pauses)
         self._open, self._unsettled, self._owners = memory.open, memory.unsettled, memory.owners
         self.last_record = self.tables.meta("last_record")
-        self._first_wake_ms = self.tables.first_wake_ms()
+        self._wake_queues = WakeQueues(self.tables)
+        self._first_wake_ms = self._wake_queues.first_wake_ms()
         self._sleepers = SleeperCounts(self.tables)
-        self._wake_order = WakeOrder(self.tables)
+        self._wake_order = WakeOrder(self.tables, self._wake_queues)
         self.undone = UndoneWork(self.tables)
         self._branch = OwnBranch(self.tables, self._branch_name)
         self._label_names = decode_label_names(self.tables.meta(LABEL_NAMES))

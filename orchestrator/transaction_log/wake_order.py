@@ -10,12 +10,12 @@ The index of sleepers is sorted by time alone, so the urgent ones may lie behind
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from math import inf
-from typing import Final, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Final
 
 from raytx.orchestrator.storage.log_rows import split_queue
-from raytx.orchestrator.storage.tables import LogChanges, LogTables, Rows
+from raytx.orchestrator.storage.tables import LogChanges, LogTables
+from raytx.orchestrator.transaction_log.wake_queues import Sleeper, WakeQueues
 from raytx.orchestrator.wire.log_messages import DueRequest, DueSleeper
 from raytx.orchestrator.wire.records import WAKE_SIGNALLED, Begun
 
@@ -28,50 +28,31 @@ PAGES_MAX, BYTES_MAX = 64, 16 * 1024 * 1024
 REMEMBERED_MAX: Final = 8_192
 
 
-class _Row(NamedTuple):
-    wake_ms: int
-    transaction: str
-    stage: int
-
-
 class WakeOrder:
     """Answers the shards' requests for undecided and deferred sleepers."""
 
-    def __init__(self, tables: LogTables) -> None:
+    def __init__(self, tables: LogTables, queues: WakeQueues) -> None:
         self._tables = tables
+        self._queues = queues
         # The searches of each backlog, by saga and partitions, the most urgent first.
         self._searches: dict[tuple[str, frozenset[int]], list[_Search]] = {}
-        # These queues will probably be due again, and reading them at once saves a round trip.
-        self._last_due: list[str] = []
 
-    def oldest(self, request: DueRequest) -> tuple[float, dict[str, Rows]]:
-        """Return the lowest `wake_ms` of all sleepers, and the oldest due sleepers by queue."""
-
-        def read(queues: Iterable[str]) -> tuple[dict[str, int], dict[str, Rows]]:
-            limits = {queue: limit for queue in queues if (limit := _limit(request, queue)) > 0}
-            return self._tables.due_by_saga(request.partitions, request.now_ms, limits)
-
-        wakes, found = read(self._last_due)
-        queues = sorted(queue for queue, wake_ms in wakes.items() if wake_ms <= request.now_ms)
-        self._last_due = queues or self._last_due
+    def due(self, request: DueRequest) -> list[DueSleeper]:
+        """Choose the sleepers to wake."""
+        queues = self._queues.names_due_at(request.now_ms)
         self._searches = {key: kept for key, kept in self._searches.items() if key[0] in queues}
-        wanted = [queue for queue in queues if _limit(request, queue) > 0]
-        if others := [queue for queue in wanted if queue not in found]:
-            found |= read(others)[1]
-        return min(wakes.values(), default=inf), {queue: found[queue] for queue in wanted}
-
-    def due(self, request: DueRequest, found: Mapping[str, Rows]) -> list[DueSleeper]:
-        """Choose the sleepers to wake, given the result of `oldest`."""
-        ranked: list[tuple[tuple[int, int], _Row, str]] = []
-        for queue, rows in found.items():
+        ranked: list[tuple[tuple[int, int], Sleeper, str]] = []
+        for queue in queues:
+            if (limit := _limit(request, queue)) <= 0:
+                continue
             saga, outlet = split_queue(queue)
-            oldest = [_Row(*row) for row in rows]
+            oldest = self._queues.due(request.partitions, queue, request.now_ms, limit)
             if outlet:
                 # The sagas of an outlet take turns, and a varying one has the first.
                 lot = zlib.crc32(f"{request.now_ms}{queue}{oldest[:1]}".encode())
                 ranked += [((turn, lot), row, outlet) for turn, row in enumerate(oldest)]
             else:
-                ranks = self._ranks(request, saga, oldest, _limit(request, queue))
+                ranks = self._ranks(request, saga, oldest, limit)
                 ranked += [((rank, 0), row, saga) for row, rank in ranks.items()]
         return [DueSleeper(row.transaction, row.stage, name) for _, row, name in sorted(ranked)]
 
@@ -81,8 +62,8 @@ class WakeOrder:
                 search.update(changes)
 
     def _ranks(
-        self, request: DueRequest, saga: str, oldest: list[_Row], limit: int
-    ) -> dict[_Row, int]:
+        self, request: DueRequest, saga: str, oldest: list[Sleeper], limit: int
+    ) -> dict[Sleeper, int]:
         """Return up to `limit` sleepers of a saga, with rank 0 for the most urgent ones."""
         key, starts_max = (saga, frozenset(request.partitions)), request.starts.get(saga)
         if starts_max is None or len(oldest) <= min(limit - 1, starts_max):
@@ -90,7 +71,9 @@ class WakeOrder:
             return dict.fromkeys(oldest, 0)
         if key not in self._searches:
             tests = (_is_submitted, _has_begun)
-            self._searches[key] = [_Search(self._tables, *key, test) for test in tests]
+            self._searches[key] = [
+                _Search(self._tables, self._queues, *key, test) for test in tests
+            ]
         ranks = {row: 0 for row in oldest if row.wake_ms == WAKE_SIGNALLED}
         for rank, search in enumerate(self._searches[key]):
             rows = [row for row in search.first(request.now_ms, limit) if row not in ranks]
@@ -105,14 +88,16 @@ class _Search:
     def __init__(
         self,
         tables: LogTables,
+        queues: WakeQueues,
         saga: str,
         partitions: frozenset[int],
         test: Callable[[Begun, int], bool],
     ) -> None:
         self._tables, self._saga, self._partitions, self._test = tables, saga, partitions, test
+        self._queues = queues
         self._begin()
 
-    def first(self, now_ms: int, limit: int) -> list[_Row]:
+    def first(self, now_ms: int, limit: int) -> list[Sleeper]:
         size = 0
         for _ in range(PAGES_MAX):
             if size >= BYTES_MAX or not (page := self._next_page(now_ms, limit)):
@@ -127,7 +112,7 @@ class _Search:
         for txn, partition, saga, _, stage, _, wake_ms in changes.slept:
             is_passed = wake_ms > WAKE_SIGNALLED and (wake_ms, txn) <= self._read_until
             if is_passed and saga == self._saga and partition in self._partitions:
-                self._missed[txn] = _Row(wake_ms, txn, stage)
+                self._missed[txn] = Sleeper(wake_ms, txn, stage)
         # These sleepers are cancelled, or their event has arrived.
         for _, txn in changes.due:
             self._forget(txn)
@@ -137,24 +122,24 @@ class _Search:
     def _begin(self) -> None:
         # Up to this (wake_ms, txn), every sleeper that passes the test is in one of the two dicts.
         self._read_until = WAKE_SIGNALLED + 1, ""
-        self._found: dict[str, _Row] = {}
-        self._missed: dict[str, _Row] = {}
+        self._found: dict[str, Sleeper] = {}
+        self._missed: dict[str, Sleeper] = {}
 
     def _forget(self, transaction: str) -> None:
         self._found.pop(transaction, None)
         self._missed.pop(transaction, None)
 
-    def _next_page(self, now_ms: int, limit: int) -> list[_Row]:
+    def _next_page(self, now_ms: int, limit: int) -> list[Sleeper]:
         if self._missed:
             return [self._missed.popitem()[1] for _ in range(min(len(self._missed), PAGE_ROWS))]
         if len(self._found) >= limit:
             return []
-        rows = self._tables.due(self._partitions, self._saga, now_ms, PAGE_ROWS, self._read_until)
-        if page := [_Row(*row) for row in rows]:
-            self._read_until = page[-1].wake_ms, page[-1].transaction
+        page = self._queues.due(self._partitions, self._saga, now_ms, PAGE_ROWS, self._read_until)
+        if page:
+            self._read_until = page[-1].position
         return page
 
-    def _examine(self, page: Sequence[_Row]) -> int:
+    def _examine(self, page: Sequence[Sleeper]) -> int:
         """Keep the sleepers that pass the test, and return how many bytes of input were read."""
         rows = {row.transaction: row for row in page}
         records = self._tables.begun_records(list(rows))

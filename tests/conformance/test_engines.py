@@ -85,7 +85,7 @@ BROKEN = [
     (run_log, f"{LOG}._write_flows", "+ changes.due", ""),
     (run_log, "sqlite.tables:SqliteLogTables._forget_transactions", "flow_records", "parkings"),
     (run_log, "memory.tables:MemoryTables.confirm", "!= self.epoch", "< 0"),
-    (run_log, "sqlite.tables:SqliteLogTables._forget_buckets", "if not", "if bucket or not"),
+    (run_log, "sqlite.tables:SqliteLogTables._forget_buckets", " AND {UNUSED_TERM}", ""),
     (run_service, f"{SERVICE}.write", "in changes.deleted", "in ()"),
     (run_service, f"{SERVICE}.write", "changes.epochs", "()"),
     (run_service, f"{SERVICE}.write", "+ changes.replaced", ""),

@@ -71,7 +71,7 @@ def test_each_stage_of_a_waiting_flow(proxy, flows, for_sizes):
         "wait": (partial(append, wait), 2),
         "find by key": (find, 4 + for_sizes),
         "event": (partial(append, event), 2),
-        "poll": (poll, 1 + for_sizes),
+        "poll": (poll, for_sizes),
         "wake": (partial(append, lambda txn: Woken(txn, 0, NOW)), 2),
     }
     counts = {name: [] for name in stages}

@@ -2,7 +2,6 @@
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from math import inf
 from typing import Any, Final
 
 import msgspec
@@ -256,20 +255,9 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
     def begun_records(self, transactions: Sequence[str]) -> list[Begun]:
         return [stored.begun for stored in self.stored(transactions)]
 
-    def cancelled(self, partitions: Collection[int], limit: int) -> list[Columns]:
-        found = sorted(
-            (txn, stage)
-            for txn, partition, _, _, stage, _, wake_ms in self.contents.sleepers.values()
-            if partition in partitions and wake_ms == WAKE_CANCELLED
-        )
-        return list(found[:limit])
-
-    def due_by_saga(
-        self, partitions: Collection[int], now_ms: int, limits: Mapping[str, int]
-    ) -> tuple[dict[str, int], dict[str, list[Columns]]]:
-        wakes = sorted(((row[2], row[-1]) for row in self.contents.sleepers.values()), reverse=True)
-        due = {saga: self.due(partitions, saga, now_ms, limit) for saga, limit in limits.items()}
-        return dict(wakes), due
+    def sleepers(self, transactions: Sequence[str]) -> list[Columns]:
+        rows = filter(None, map(self.contents.sleepers.get, transactions))
+        return [(saga, wake_ms, txn, stage) for txn, _, saga, _, stage, _, wake_ms in rows]
 
     def due(
         self,
@@ -289,12 +277,14 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
         )
         return list(found[:limit])
 
-    def first_wake_ms(self) -> float:
-        return min((row[-1] for row in self.contents.sleepers.values()), default=inf)
+    def first_wakes(self) -> dict[str, int]:
+        wakes = ((row[2], row[-1]) for row in self.contents.sleepers.values())
+        return dict(sorted(wakes, reverse=True))
 
-    def oldest_sleeper(self, saga: str, version: int) -> str | None:
+    def oldest_sleeper(self, saga: str, version: int, start: str = "") -> str | None:
         rows = self.contents.sleepers.items()
-        return min((txn for txn, row in rows if (row[2], row[3]) == (saga, version)), default=None)
+        ids = (txn for txn, row in rows if (row[2], row[3]) == (saga, version))
+        return min((txn for txn in ids if txn >= start), default=None)
 
     def count_sleepers(self) -> dict[tuple[str, int], int]:
         return dict(Counter((row[2], row[3]) for row in self.contents.sleepers.values()))

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from typing import Final
 
 from raytx.orchestrator.storage.log_rows import (
-    AFTER_HEX,
     BUCKET_DIGITS,
     CHILD_LINKS,
     EXPIRED_COMMIT,
@@ -20,7 +19,7 @@ from raytx.orchestrator.storage.postgres.days import Kept, bounds_of, drop_day, 
 from raytx.orchestrator.storage.postgres.expiry import Page
 from raytx.orchestrator.storage.postgres.schema import LATE_MS, StoreEntry, read_meta, write_meta
 from raytx.orchestrator.storage.postgres.spans import Partition
-from raytx.orchestrator.storage.sql_tables import COMMITS, UNSETTLED
+from raytx.orchestrator.storage.sql_tables import COMMITS, UNSETTLED, UNUSED_TERM
 from raytx.orchestrator.wire.ids import oldest_id
 
 _SLEEPERS: Final = "SELECT txn FROM sleepers WHERE txn >= ? AND txn < ?"
@@ -73,6 +72,8 @@ class LogPurge:
             "facets": Kept("stretch", "text", _buckets_of(kept)),
         }
         drop_day(connection, self._store, day.first, kept_rows)
+        if kept:
+            _forget_terms(connection, min(kept), max(kept))
 
     def sweep(self, connection: PostgresConnection, page: Page, watermark_ms: int, /) -> bool:
         suffix = page.span.suffix
@@ -83,10 +84,16 @@ class LogPurge:
             [page.after, page.last, watermark_ms, oldest_id(watermark_ms)],
         )
         expired = [txn for (txn,) in rows]
-        if not expired:
-            return False
+        if expired:
+            self._delete(connection, page.span, expired)
+        # Earlier releases have left unused terms too.
+        _forget_terms(connection, page.after, page.last)
+        return bool(expired)
+
+    def _delete(self, connection: PostgresConnection, span: Partition, expired: list[str]) -> None:
+        suffix = span.suffix
         ids = array("text", expired)
-        keys, sequences = _keys_and_sequences(connection, page.span, expired)
+        keys, sequences = _keys_and_sequences(connection, span, expired)
         self._forget(connection, _AMONG, [ids], max(sequences))
         connection.rows(
             f"DELETE FROM records{suffix} WHERE sequence = ANY(?::bigint[])",
@@ -99,13 +106,6 @@ class LogPurge:
         )
         for table in ("transactions", "flow_records", "raytx_labels"):
             connection.rows(f"DELETE FROM {table}{suffix} WHERE {_AMONG}", [ids])
-        in_bucket = f"txn >= stretch AND txn < stretch || '{AFTER_HEX}'"
-        connection.rows(
-            f"DELETE FROM facets{suffix} WHERE stretch = ANY(?::text[]) "
-            f"AND NOT EXISTS (SELECT FROM transactions{suffix} WHERE {in_bucket})",
-            [array("text", _buckets_of(expired))],
-        )
-        return True
 
     def _forget(
         self,
@@ -124,6 +124,14 @@ class LogPurge:
         write_meta(connection, self._store, "base_sequence", base)
         for table in ("parkings", "resolutions"):
             connection.rows(f"DELETE FROM {table} WHERE {condition}", values)
+
+
+def _forget_terms(connection: PostgresConnection, first: str, last: str) -> None:
+    """Delete the unused rows of the time index, in the buckets from one id to another."""
+    connection.rows(
+        f"DELETE FROM facets WHERE stretch >= ? AND stretch <= ? AND {UNUSED_TERM}",
+        [first[:BUCKET_DIGITS], last],
+    )
 
 
 def _keys_and_sequences(
