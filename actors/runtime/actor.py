@@ -299,8 +299,8 @@ class ServiceActor(Actor):
         self._async_calls = AsyncCalls(
             self._spec.name,
             operations,
-            self._enqueue,
-            self._report,
+            self._call_returned,
+            self._call_failed,
             self._failed,
             thread=thread,
             provider=self._provider,
@@ -552,6 +552,22 @@ class ServiceActor(Actor):
         self._async_calls.start(work)
         if work.command.kind is Kind.PREPARE:
             self._in_doubt.refresh((work.command.transaction, work.command.step), now_ms)
+            for peer, reply in self._async_calls.early_reports(work.command):
+                self._server.put(peer, [reply])
+
+    def _call_returned(self, works: list[Work]) -> None:
+        self._track_again(works)
+        self._enqueue(works)
+
+    def _call_failed(self, outcomes: list[Handled]) -> None:
+        self._track_again([outcome.work for outcome in outcomes])
+        self._report(outcomes)
+
+    def _track_again(self, works: list[Work]) -> None:
+        """Resume the inquiries about a step whose external call has ended."""
+        now_ms = _in_ms(self._monotonic_s())
+        for work in works:
+            self._in_doubt.resume((work.command.transaction, work.command.step), now_ms)
 
     def _log_reply(self, event: str, level: str, reply: Reply, status: str) -> None:
         log_event(

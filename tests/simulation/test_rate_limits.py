@@ -12,6 +12,7 @@ import pytest
 from pydantic import BaseModel
 
 from raytx import App, Call, Flow, RateLimit, RetryPolicy, SerializableService, Service, State, Tx
+from raytx.actors.runtime.batches.in_doubt import InDoubtTracker
 from raytx.actors.runtime.providers.outside_calls import OutsideCalls
 from raytx.actors.runtime.providers.turns import Turns
 from raytx.orchestrator.core.commit.parking import Parking
@@ -141,6 +142,23 @@ def test_a_long_queue_costs_no_attempts_and_no_extra_calls(flow: str) -> None:
     deadline_ms = 0 if flow == "woken" else HOUR_MS
     assert outcomes(burst(cards, flow, 12, deadline_ms=deadline_ms)) == {"COMMITTED": 12}
     assert cards.calls == {"prepare": 12, "commit": 12}
+
+
+def test_a_queued_step_needs_no_inquiry_until_its_call_has_ended(monkeypatch) -> None:
+    def record(name: str) -> set:
+        keys, method = set(), getattr(InDoubtTracker, name)
+
+        def recording(tracker, key, *more):
+            keys.add(key)
+            method(tracker, key, *more)
+
+        monkeypatch.setattr(InDoubtTracker, name, recording)
+        return keys
+
+    suspended, resumed = record("suspend"), record("resume")
+    assert outcomes(burst(Gateway(RateLimit(0.3)), "woken", 6)) == {"COMMITTED": 6}
+    assert suspended
+    assert suspended <= resumed
 
 
 class BusyGateway(Gateway):

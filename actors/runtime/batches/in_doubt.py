@@ -30,6 +30,8 @@ class InDoubtTracker:
         self._asked: dict[Key, tuple[int, int]] = {}
         # The steps whose transaction waits on a `NotYet`, according to the latest answer.
         self._explained: set[Key] = set()
+        # The steps that need no inquiry until their external call has ended.
+        self._suspended: set[Key] = set()
 
     def __len__(self) -> int:
         return len(self._waiting) + len(self._asked)
@@ -69,7 +71,19 @@ class InDoubtTracker:
         self._waiting.pop(key, None)
         self._waiting[key] = now_ms + self.after_ms
 
+    def suspend(self, key: Key) -> None:
+        """Schedule no inquiry about a step until `resume`."""
+        self.remove(key)
+        self._suspended.add(key)
+
+    def resume(self, key: Key, now_ms: int) -> None:
+        """Track a step again, if it is suspended."""
+        if key in self._suspended:
+            self._suspended.remove(key)
+            self.refresh(key, now_ms)
+
     def remove(self, key: Key) -> None:
+        self._suspended.discard(key)
         if self._waiting.pop(key, None) is None:
             self._forget_inquiries(key)
 

@@ -73,11 +73,11 @@ class Inquirer:
         """Ask for the decisions of steps that have been prepared for too long."""
         while due:
             # These steps are waiting for an external call, not for a decision.
-            under_way = [key for key in due if key in self._calling]
-            for key in under_way:
-                self._in_doubt.refresh(key, self._now_ms())
-            if len(under_way) < len(due):
-                await self._inquire([key for key in due if key not in under_way])
+            for key in due:
+                if key in self._calling:
+                    self._in_doubt.suspend(key)
+            if others := [key for key in due if key not in self._calling]:
+                await self._inquire(others)
             due = self._due()
 
     def _due(self) -> list[Key]:

@@ -51,6 +51,8 @@ from raytx.orchestrator.wire.messages import Command, Kind
 
 # The default limit on a service's concurrent external calls.
 CALLS_AT_ONCE_MAX = 256
+# With more unfinished calls than this, a call that a rate limit holds back will wait for long.
+BACKLOG_CALLS_MIN = 512
 
 # The number of unfinished steps of which a process remembers that it has sent their prepare.
 SENT_STEPS_MAX = 65_536
@@ -152,6 +154,18 @@ class AsyncCalls:
 
     def reports(self) -> list[Report]:
         return self._calls.reports(_now_ms(), is_limited=self._turns.is_limiting)
+
+    def early_reports(self, command: Command) -> list[Report]:
+        """Report at once that a started prepare has joined a long backlog under a rate limit.
+
+        Its transaction takes a whole slot until then, which would spread a backlog's wakes over
+        the better part of a minute.
+        """
+        is_backlog = command.has_no_caller and len(self._calls.pending) > BACKLOG_CALLS_MIN
+        if not (is_backlog and self._turns.is_limiting):
+            return []
+        key = (command.transaction, command.step)
+        return self._calls.reports_of(key, _now_ms(), is_limited=True)
 
     def rate_report(self) -> dict[str, Any]:
         """Describe the rate limit and its queue for operators; empty if nothing limits calls."""
@@ -264,7 +278,8 @@ class AsyncCalls:
             return claim, has_waited
         self._turns.release(claim)
         # All these calls may belong to one customer, so the shard must keep admitting others.
-        pending.is_set_aside, pending.reported = True, 0
+        pending.is_set_aside = True
+        self._calls.report_again(pending.key)
         was_rejected = self._rejections.was_rejected(pending.key)
         await self._shared_limit.wait(command, claim.group, was_rejected=was_rejected)
         await self._turns.take(claim)

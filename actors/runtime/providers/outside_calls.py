@@ -74,6 +74,8 @@ class OutsideCalls:
 
     def __init__(self) -> None:
         self.pending: dict[Key, RunningCall] = {}
+        # The calls that have a message to report. A backlog has thousands of other calls.
+        self._unreported: dict[Key, None] = {}
 
     def is_superseded(self, work: Work) -> bool:
         """Whether this commit or rollback supersedes the call that is running for its step."""
@@ -110,6 +112,7 @@ class OutsideCalls:
             self.pending[key] = pending
         pending.waiting.append(work)
         pending.since_ms.append(now_ms)
+        self._unreported[key] = None
         return command if is_new else None
 
     def answered(self, key: Key, answer: Any) -> list[Work]:
@@ -118,6 +121,7 @@ class OutsideCalls:
         Rollbacks are returned first. The latest attempt comes next, because the ledger row records
         the attempt number.
         """
+        self._unreported.pop(key, None)
         pending = self.pending.pop(key, None)
         if pending is None:
             return []
@@ -138,12 +142,19 @@ class OutsideCalls:
     def note_undone(self, key: Key) -> None:
         """Report the waiting messages again, so that the shard can send the step's replacement."""
         if pending := self.pending.get(key):
-            pending.is_undone, pending.reported = True, 0
+            pending.is_undone = True
+            self.report_again(key)
+
+    def report_again(self, key: Key) -> None:
+        if pending := self.pending.get(key):
+            pending.reported = 0
+            self._unreported[key] = None
 
     def dropped(self, key: Key) -> list[Work]:
         """Forget a failed or abandoned call, and return the messages that waited for it."""
         waiting = self.waiting(key)
         self.pending.pop(key, None)
+        self._unreported.pop(key, None)
         return waiting
 
     def reports(self, now_ms: int, *, is_limited: bool = False) -> list[Report]:
@@ -151,19 +162,26 @@ class OutsideCalls:
 
         `is_limited` says that a rate limit is holding back the calls that have not begun.
         """
-        reports = []
-        for pending in self.pending.values():
-            due = bisect_right(pending.since_ms, now_ms - REPORT_AFTER_MS)
-            new, pending.reported = pending.waiting[pending.reported : due], due
-            if not new:
-                continue
-            if (is_limited or pending.is_set_aside) and not pending.begun:
-                code, why = str(ErrorCode.OVERLOADED), AWAITS_TURN
-            else:
-                code, why = ErrorCode.ABANDONED if pending.is_undone else "", ""
-            calls = 1 if pending.is_undone else max(pending.begun, 1)
-            reports += working(new, calls, code, why, is_set_aside=pending.is_set_aside)
-        return reports
+        return [
+            report
+            for key in list(self._unreported)
+            for report in self.reports_of(key, now_ms - REPORT_AFTER_MS, is_limited=is_limited)
+        ]
+
+    def reports_of(self, key: Key, until_ms: int, *, is_limited: bool) -> list[Report]:
+        """Report a call's messages that arrived until this time, unless they were reported."""
+        pending = self.pending[key]
+        due = max(bisect_right(pending.since_ms, until_ms), pending.reported)
+        new = pending.waiting[pending.reported : due]
+        pending.reported = due
+        if due == len(pending.waiting):
+            self._unreported.pop(key, None)
+        if (is_limited or pending.is_set_aside) and not pending.begun:
+            code, why = str(ErrorCode.OVERLOADED), AWAITS_TURN
+        else:
+            code, why = ErrorCode.ABANDONED if pending.is_undone else "", ""
+        calls = 1 if pending.is_undone else max(pending.begun, 1)
+        return working(new, calls, code, why, is_set_aside=pending.is_set_aside)
 
 
 def undoes_unknown(command: Command, result: object) -> bool:

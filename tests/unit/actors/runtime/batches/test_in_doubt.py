@@ -92,3 +92,14 @@ def test_nothing_remains_of_a_step_that_ends_before_an_inquiry_is_answered(remov
         doubts.remove(KEY)
     remove(doubts, KEY)
     assert vars(doubts) == vars(InDoubtTracker(5_000))
+
+
+def test_a_suspended_step_is_due_only_after_it_has_resumed():
+    doubts = InDoubtTracker(5_000)
+    doubts.refresh(KEY, 0)
+    doubts.suspend(KEY)
+    assert doubts.due(60_000, 10) == []
+    doubts.resume(KEY, 60_000)
+    doubts.resume(("t2", "never suspended"), 60_000)
+    assert doubts.due(64_999, 10) == []
+    assert doubts.due(65_000, 10) == [KEY]

@@ -5,11 +5,17 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 from pydantic import BaseModel
 
-from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop
+from raytx.actors.runtime.providers.async_calls import (
+    BACKLOG_CALLS_MIN,
+    AsyncCalls,
+    CallsOnSameLoop,
+)
 from raytx.actors.runtime.providers.outside_calls import OutsideCalls
 from raytx.actors.runtime.providers.provider import Provider
+from raytx.actors.runtime.providers.rate_limits import RateLimit
 from raytx.actors.runtime.steps.work import REPORT_AFTER_MS, UNASKED, Handled, Work
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Service, State
@@ -88,6 +94,17 @@ def test_each_waiting_sender_is_notified_once_that_the_call_is_running() -> None
     calls.join(prepare(2), REMIND_MS)
     (report,) = calls.reports(REMIND_MS + REPORT_AFTER_MS)
     assert (report.reply.attempt, report.reply.calls) == (2, 1)
+
+
+def test_a_call_that_was_reported_costs_later_reports_nothing(monkeypatch) -> None:
+    calls = OutsideCalls()
+    calls.join(prepare(), 0)
+    assert len(calls.reports(REPORT_AFTER_MS)) == 1
+    with monkeypatch.context() as patch:
+        patch.setattr(calls, "pending", None)
+        assert calls.reports(REMIND_MS) == []
+    calls.report_again(KEY)
+    assert len(calls.reports(REMIND_MS)) == 1
 
 
 HOUR_S = 3_600
@@ -179,3 +196,31 @@ def test_each_call_times_out_after_60_s(case: str) -> None:
     results = loop.finish(results_of(bank, messages))
     loop.close()
     assert (bank.ended_s, results) == (ended_s, [result] * len(messages))
+
+
+@pytest.mark.parametrize(("has_no_caller", "expected"), [(True, 10), (False, 0)])
+def test_prepares_behind_a_long_backlog_are_reported_at_once(has_no_caller, expected) -> None:
+    async def reported() -> int:
+        bank = Bank(*[HOUR_S] * 10)
+        calls = AsyncCalls(
+            bank.name,
+            bank.bound,
+            print,
+            print,
+            print,
+            thread=CallsOnSameLoop(),
+            provider=Provider(bank.name, BreakerPolicy()),
+            rate_limit=RateLimit(1),
+        )
+        reports = []
+        for number in range(BACKLOG_CALLS_MIN + 10):
+            txn = make_id(1, 1, 1, number)
+            command = replace(prepare().command, transaction=txn, has_no_caller=has_no_caller)
+            calls.start(Work(command, "shard-0"))
+            reports += calls.early_reports(command)
+            await asyncio.sleep(0)
+        return sum(report.reply.code == "E_OVERLOADED" for report in reports)
+
+    loop = VirtualTimeLoop()
+    assert loop.finish(reported()) == expected
+    loop.close()

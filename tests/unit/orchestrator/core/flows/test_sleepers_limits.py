@@ -132,3 +132,15 @@ def test_a_committed_flow_uses_its_quota_only_while_it_waits_to_start_others() -
     assert quota.measure() == {}
     transactions.parents["a"] = {"t"}
     assert quota.measure() == {"a": 9}
+
+
+@pytest.mark.parametrize(("idle", "room"), [(6_000, 128), (6_900, 33), (7_000, 0)])
+def test_starts_behind_many_idle_flows_wake_in_batches(idle, room, monkeypatch) -> None:
+    transactions = OpenTransactions()
+    monkeypatch.setattr(transactions, "is_idle", lambda _: True)
+    quota = WakeQuota(transactions, 4_096)
+    for txn in map(str, range(idle)):
+        transactions.by_id[txn] = SimpleNamespace(decided=None, begun=SimpleNamespace(saga="a"))
+        quota.add(txn)
+    assert quota.measure()["a"] > 0
+    assert quota.room_for_starts("a") == room
