@@ -18,11 +18,12 @@ import hashlib
 import importlib.util
 import io
 import os
+import shutil
 import sys
 import tempfile
 import zipfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from importlib.machinery import PathFinder
 from pathlib import Path
 from types import ModuleType
@@ -222,7 +223,25 @@ def remove_other_code(data_dir: Path, *kept: str) -> None:
             with suppress(FileNotFoundError), ExitStack() as stack:
                 stack.callback(os.close, folder := os.open(path, os.O_RDONLY))
                 if try_lock(folder):
-                    remove_folder(path)
+                    remove_code(data_dir, path.name)
+
+
+def remove_code(data_dir: Path, digest: str) -> None:
+    """Remove a copy, and its bytecode if PYTHONPYCACHEPREFIX keeps that elsewhere."""
+    path = (data_dir / FOLDER / digest).absolute()
+    remove_folder(path)
+    if sys.pycache_prefix:
+        shutil.rmtree(Path(sys.pycache_prefix, *path.parts[1:]), ignore_errors=True)
+
+
+@contextmanager
+def using_code(data_dir: Path, digest: str) -> Iterator[None]:
+    """Keep `remove_other_code` from removing a copy."""
+    with ExitStack() as stack:
+        with suppress(OSError):
+            stack.callback(os.close, folder := os.open(data_dir / FOLDER / digest, os.O_RDONLY))
+            try_lock(folder, fcntl.LOCK_SH)
+        yield
 
 
 class CodeCopier:

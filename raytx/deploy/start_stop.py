@@ -16,6 +16,7 @@ from raytx.deploy.connection.gateway_client import ask
 from raytx.deploy.processes.child_process import Child, python_path, read_result, start_child
 from raytx.deploy.processes.foreground import Foreground
 from raytx.deploy.processes.leftovers import clean_up, may_be_of_original, may_have_left_actors
+from raytx.deploy.processes.log_rotation import supervisor_log
 from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.record import KILL_S_MAX, STOP_S_MAX, poll, refuse_other_container
 from raytx.deploy.supervisor import guardian
@@ -37,7 +38,6 @@ from raytx.orchestrator.storage.system import require_ray_support
 from raytx.orchestrator.telemetry.output_link import OUTPUT_SOCKET
 
 USERS_S_MAX = 2.0
-LOG_BYTES_MAX = 10 * 1024 * 1024
 _TAIL_LINES = 5
 
 
@@ -280,8 +280,6 @@ def _end_of_log(place: Place) -> str:
 
 
 def _log_path(place: Place) -> Path:
-    path = place.path / "logs" / "keeper.log"
+    path = supervisor_log(place.path)
     path.parent.mkdir(mode=0o700, exist_ok=True)
-    if path.is_file() and path.stat().st_size > LOG_BYTES_MAX:
-        path.replace(path.with_suffix(".log.1"))
     return path

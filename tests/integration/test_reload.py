@@ -104,8 +104,10 @@ def test_deployed_code_keeps_running_until_it_is_reloaded(
         assert stamp() == "first blue"
 
         data.with_name("office.py").write_text(APP.replace("version=1", "version=2"))
+        copies = set((data / "code").iterdir())
         refused = raytx(data, "reload", expect=2)
         assert "saga send version 1" in json.dumps(refused)
+        assert set((data / "code").iterdir()) == copies
         assert stamp() == "first blue"
 
         # Simulate a transaction that begins after the command's own check.

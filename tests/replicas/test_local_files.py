@@ -16,9 +16,11 @@ def test_only_the_files_of_a_killed_replica_are_removed(tmp_path):
     assert first.token_path != second.token_path
     (head := tmp_path / f"{HEAD_PREFIX}1").mkdir()
     second.note_head(head)
-    assert (first.is_alone(), head.exists()) == (False, True)
+    assert (first.code_of_others(), head.exists()) == (None, True)
+    second.note_code("abc")
+    assert (first.code_of_others(), head.exists()) == ({"abc"}, True)
     second.lock.release()
-    assert (first.is_alone(), head.exists()) == (True, False)
+    assert (first.code_of_others(), head.exists()) == (set(), False)
     first.lock.release()
 
 

@@ -17,13 +17,21 @@ from typing import NamedTuple
 from raytx.deploy.check.app_definitions import is_unchanged
 from raytx.deploy.check.check_process import Checker, release_of
 from raytx.deploy.check.obstacles import WAIT_S_MAX, Obstacle, refuse
-from raytx.deploy.code_copy import CodeCopier, DeployedCode, fetch_code
+from raytx.deploy.code_copy import (
+    CodeCopier,
+    DeployedCode,
+    fetch_code,
+    remove_code,
+    remove_other_code,
+    using_code,
+)
 from raytx.deploy.connection.app_outline import AppOutline
 from raytx.deploy.connection.attachment import Deployment
 from raytx.deploy.launch import app_path_of
 from raytx.deploy.record import POLL_S, RELOAD_S_MAX, still_reloading, wait_for_deployment
 from raytx.deploy.reloads.app_folder import choose_folder, refuse_other_app
 from raytx.deploy.reloads.reload_requests import reload_turn, request_here, wanted_code
+from raytx.orchestrator.app_code.import_path import CODE_FOLDER
 from raytx.orchestrator.application.app import not_importable
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error, unreachable_error
 from raytx.orchestrator.patience import Patience
@@ -152,7 +160,22 @@ class _Command:
 
     def _attempt(self, record: DeploymentRecord) -> Reload | None:
         """Deploy the code; return None if a reload from another machine has come first."""
-        place, wanted = self._place, self.read(record, self._place.path)
+        path = self._place.path
+        if not is_local(record.owner):
+            # No supervisor on this machine has code other than the deployed releases.
+            remove_other_code(path, record.code, record.previous_code)
+        copies = {copy.name for copy in (path / CODE_FOLDER).iterdir()}
+        wanted = self.read(record, path)
+        try:
+            with using_code(path, wanted.digest):
+                return self._deploy_copy(record, wanted)
+        except DefiniteError:
+            if not self.requested and wanted.digest not in copies:
+                remove_code(path, wanted.digest)
+            raise
+
+    def _deploy_copy(self, record: DeploymentRecord, wanted: DeployedCode) -> Reload | None:
+        place = self._place
         # Code that is installed on a cluster's nodes cannot be compared from here.
         is_unknown = record.on_cluster and not wanted.files
         with self.checker(record, place.path, wanted) as checker:

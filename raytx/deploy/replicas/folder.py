@@ -1,8 +1,11 @@
 """A replica's own folder in the deployment's directory, which replicas on one machine share."""
 
+import os
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
+
+import psutil
 
 from raytx.deploy.processes.leftovers import remove_head
 from raytx.deploy.processes.ray_logs import keep_logs
@@ -11,6 +14,8 @@ from raytx.orchestrator.storage.place import DirectoryLock, directory_errors
 
 # A link to the temporary directory of the replica's Ray head.
 _HEAD = "head"
+# A file with the digest of the code that the replica runs.
+_CODE = "code"
 
 
 class ReplicaFolder:
@@ -30,13 +35,23 @@ class ReplicaFolder:
                     break
         self.token_path = self._path / "ray.token"
 
-    def is_alone(self) -> bool:
-        """Clean up the other folders, and return whether no replica is using any of them."""
+    def code_of_others(self) -> set[str] | None:
+        """Clean up the unused folders, and return the digests of the other replicas' code.
+
+        Returns None if a replica has named no code: it is starting, or is of an earlier release.
+        """
+        digests = set()
         with directory_errors(self._directory):
-            locks = [self._take(path) for path in self._path.parent.iterdir() if path != self._path]
-        for lock in filter(None, locks):
-            lock.release()
-        return all(locks)
+            for path in set(self._path.parent.iterdir()) - {self._path}:
+                if lock := self._take(path):
+                    lock.release()
+                else:
+                    digests.add(_code_in(path))
+        return None if "" in digests else digests
+
+    def note_code(self, digest: str) -> None:
+        with directory_errors(self._directory):
+            (self._path / _CODE).write_text(f"{os.getpid()} {digest}")
 
     def note_head(self, temp_dir: Path) -> None:
         with directory_errors(self._directory):
@@ -50,8 +65,18 @@ class ReplicaFolder:
             if error.code != ErrorCode.DATA_DIR_IN_USE:
                 raise
             return None
+        (path / _CODE).unlink(missing_ok=True)
         with suppress(FileNotFoundError):
             keep_logs(temp_dir := (path / _HEAD).readlink(), self._directory)
             remove_head(temp_dir)
             (path / _HEAD).unlink()
         return lock
+
+
+def _code_in(folder: Path) -> str:
+    """Return "" if the note is missing, or was left by a replica that has exited."""
+    with suppress(FileNotFoundError, ValueError):
+        pid, digest = (folder / _CODE).read_text().split()
+        if psutil.pid_exists(int(pid)):
+            return digest
+    return ""

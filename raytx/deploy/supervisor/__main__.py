@@ -41,7 +41,8 @@ from raytx.deploy.databases.open_votes import finish_votes
 from raytx.deploy.launch import Supervision
 from raytx.deploy.processes.child_process import Reporter
 from raytx.deploy.processes.foreground import die_with_parent
-from raytx.deploy.processes.ray_logs import session_of
+from raytx.deploy.processes.log_rotation import rotate_if_full, supervisor_log
+from raytx.deploy.processes.ray_logs import limit_logs, session_of
 from raytx.deploy.record import log_serving
 from raytx.deploy.reloads.reload_requests import RELOAD_SIGNAL, note_answered, wanted_code
 from raytx.deploy.replicas.folder import ReplicaFolder
@@ -101,6 +102,7 @@ def _run(options: argparse.Namespace, reporter: Reporter) -> int:
     if options.failures:
         time.sleep(backoff_s(options.failures))
     place = place_at(options.data)
+    rotate_if_full(supervisor_log(place.path))
     if options.crash and options.lock_fd is None:
         last = place.record()
         # The data has been deleted, or its deployment stopped or taken over, since the crash.
@@ -136,7 +138,9 @@ def _replicate(place: Place, options: argparse.Namespace, reporter: Reporter) ->
     from raytx.deploy.supervisor.replica import Replica  # noqa: PLC0415 - psycopg is an extra
 
     replica = Replica(place, options, code, reporter)
-    replica.run(folder, partial(_await_crash, unused=None), partial(_failed, reporter))
+    replica.run(
+        folder, partial(_await_crash, unused=None, data_dir=place.path), partial(_failed, reporter)
+    )
 
 
 def _supervise(
@@ -179,7 +183,7 @@ def _supervise(
             _announce(deployment.record, options, reporter)
             deployment.start_dashboard()
             is_deleted = partial(deployment.place.notice_deletion, lock)
-            crash = _await_crash(deployment.record, unused, is_deleted)
+            crash = _await_crash(deployment.record, unused, is_deleted, data_dir=place.path)
         if not crash:
             if not deployment.place.is_deleted:
                 wait_until_finished(place, FINISH_S_MAX)
@@ -311,9 +315,16 @@ def _guardian(options: argparse.Namespace) -> ProcessId | None:
 
 
 def _await_crash(
-    record: DeploymentRecord, unused: int | None, is_deleted: Callable[[], bool] = lambda: False
+    record: DeploymentRecord,
+    unused: int | None,
+    is_deleted: Callable[[], bool] = lambda: False,
+    *,
+    data_dir: Path | None = None,
 ) -> str:
-    """Wait until the head fails and return how, or "" if the deployment is to stop."""
+    """Wait until the head fails and return how, or "" if the deployment is to stop.
+
+    Meanwhile, keep the logs within their limits.
+    """
     # Without these files, the running actors keep working, but none can be restarted.
     session = session_of(Path(record.temp_dir))
     needed = ("sockets/raylet", "sockets/plasma_store", "logs") if record.temp_dir else ()
@@ -327,6 +338,10 @@ def _await_crash(
                 return ""
             if not all((session / name).exists() for name in needed):
                 return f"Ray's files in the temporary directory {record.temp_dir} were deleted"
+            if data_dir is not None:
+                rotate_if_full(supervisor_log(data_dir))
+            if record.temp_dir:
+                limit_logs(session / "logs")
         return events[ready[0]]
 
 

@@ -18,6 +18,8 @@ KEPT = (
     "RAY_DASHBOARD_ENABLE_PROFILING",
     # How often Ray exports metrics.
     "RAY_metrics_report_interval_ms",
+    # The size and number of Ray's log files.
+    "RAY_ROTATION_",
     # Ray's simulated failures.
     "RAY_testing_",
 )
@@ -49,6 +51,9 @@ SETTINGS = {
     "RAY_DEDUP_LOGS": "0",
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
+    # Each of Ray's processes would otherwise log pages of statistics every minute.
+    "RAY_event_stats": "0",
+    "RAY_event_stats_print_interval_ms": "3600000",
 }
 
 

@@ -41,6 +41,7 @@ MEANT = {
     "RAY_DASHBOARD_ENABLE_PROFILING": "1",
     "RAY_GRAFANA_HOST": "http://127.0.0.1:3000",
     "RAY_metrics_report_interval_ms": "1000",
+    "RAY_ROTATION_MAX_BYTES": "1000000",
     "PATH": "/bin",
     "HOME": "/home/ann",
     "ARRAY_SIZE": "7",
