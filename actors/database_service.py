@@ -47,6 +47,12 @@ class DatabaseService(Service):
     run in several threads, and may run again after a conflict or a crash. They may use sequences,
     the clock and randomness, but must have no effects outside the database.
 
+    A `prepare_x(db, request)` is a *direct step* instead. It commits at once and exactly once, so
+    its flow may wait afterwards. `rollback_x(db, request, result)` undoes it if the flow aborts,
+    and may take a last argument `reason: AbortReason`. Write `rollback_x = None` if the changes
+    should stay. An optional `commit_x(db, request, result)` runs once the flow has committed. Only
+    `transact_` handlers need prepared transactions.
+
     `query_x(db, request)` and `audit` get a read-only transaction.
 
     Each worker process has its own module variables. Workers gain little for a handler with one
@@ -175,6 +181,11 @@ class DatabaseService(Service):
     def check_database(self) -> None:
         """Raise E_CONFIG if the URL is wrong, or the server cannot take part."""
         dialect.dialect_of_options(self.connection_options()).check_database(self)
+
+    @property
+    def raytx_needs_votes(self) -> bool:
+        """Whether the service has `transact_` handlers, which need prepared transactions."""
+        return any(operation.locks for operation in self.bound.values())
 
     def external_operations(self) -> set[str]:
         """All operations, because a restore of the deployment does not undo them."""

@@ -12,6 +12,8 @@ from raytx.orchestrator.wire.records import Begun, receipt_prefix
 
 # How far the clocks of a database server and the deployment may differ.
 CLOCK_SKEW_MS: Final = 60_000
+# Marks the rows of direct steps among the receipts.
+BARRIER_TAG: Final = "step"
 
 
 class OrderName(NamedTuple):
@@ -22,11 +24,13 @@ class OrderName(NamedTuple):
         former: the identity that release 0.3.0 gave it. For a caller's order, that is `name`
             followed by `fingerprint`.
         fingerprint: that of the order's saga and input.
+        barrier: for a direct step, the identity of its barrier.
     """
 
     name: str
     former: str = ""
     fingerprint: str = ""
+    barrier: str = ""
 
     @classmethod
     def of(cls, begun: Begun) -> Self:
@@ -42,11 +46,19 @@ class OrderName(NamedTuple):
         return cls(name, former, begun.fingerprint[:16].hex())
 
     @classmethod
+    def of_step(cls, begun: Begun, step: str) -> Self:
+        """Add a direct step's barrier. A redriven order gets new barriers."""
+        order = cls.of(begun)
+        attempt = begun.identity if begun.redrive_of else ""
+        digest = receipt_prefix(f"{attempt} {step}")[:16]
+        return order._replace(barrier=f"{order.name}:{BARRIER_TAG}:{digest}")
+
+    @classmethod
     def decode(cls, identity: str) -> Self:
         return cls(*identity.split("/"))
 
     def encode(self) -> str:
-        return "/".join(self)
+        return "/".join(self if self.barrier else self[:-1])
 
     def matches(self, identity: str) -> bool:
         return identity.startswith(self.name) or identity == (self.former or self.name)

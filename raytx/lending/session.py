@@ -15,7 +15,7 @@ from .link import Link
 from .loan import Loan
 from .savepoints.app_savepoints import SharedSavepoints
 from .savepoints.constraints import Deferrables, declared_timing
-from .savepoints.own_sql import FORBID_COMMIT, RESET, ROLLBACK, literal
+from .savepoints.own_sql import FORBID_COMMIT, RESET, ROLLBACK, SYNCED_COMMIT, literal
 from .settings.session_state import (
     LOCKS_INTO_TRANSACTION,
     Mentions,
@@ -114,11 +114,18 @@ class LentSession:
 
     def prepare(self, gid: str, receipt: str) -> None:
         """Check all constraints, run the statements `receipt`, and prepare the transaction."""
+        self._end(receipt, f"PREPARE TRANSACTION {literal(gid)}")
+
+    def commit(self, receipt: str) -> None:
+        """Like `prepare`, but commit the transaction durably."""
+        self._end(receipt, SYNCED_COMMIT)
+
+    def _end(self, receipt: str, statement: str) -> None:
         locks = LOCKS_INTO_TRANSACTION if self._mentions.has_locks else ""
-        # In a failed or replaced transaction, PREPARE would seem to succeed, but RELEASE fails.
+        # In a failed or replaced transaction, `statement` would seem to succeed, but RELEASE fails.
         self._release(
             f"RELEASE raytx_0; {self._final_checks()}; {self._reset()}; {locks}; {_UNLOCK}; "
-            f"{receipt}; PREPARE TRANSACTION {literal(gid)}"
+            f"{receipt}; {statement}"
         )
 
     def rollback(self) -> None:

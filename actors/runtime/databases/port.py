@@ -21,7 +21,7 @@ the folder in the architecture test, and add the dialect to the `each_dialect` t
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
@@ -128,7 +128,14 @@ class ServerConnection(Protocol):
         """Return the number of a vote's committed receipt, or 0. Only web apps leave out a seal."""
 
     def find(self, prefix: str) -> Receipt | None:
-        """Return the latest receipt with this prefix or encoded `OrderName`, without its steps."""
+        """See `jobs.FindReceipt`. The row has no steps."""
+
+    def mark_committed(self, barriers: Sequence[str], number: int) -> set[str]:  # noqa: ARG002 - for dialects
+        """See `jobs.MarkCommitted`. The commit must be durable."""
+        return set()
+
+    def barriers(self) -> Iterator[Receipt]:
+        """Return the barriers of all direct steps; see `protocol/barriers.py`."""
 
     def insert(self, receipt: Receipt) -> None: ...
 
@@ -198,7 +205,10 @@ class LaneSession(Protocol):
     def undo(self, position: int) -> None: ...
 
     def seal(self, seal: jobs.Seal) -> list[Callable[[], object]]:
-        """Turn the steps into a vote, and return the functions to call after its commit."""
+        """Turn the steps into a vote, and return the functions to call after its commit.
+
+        With `seal.commits`, commit them durably instead.
+        """
 
     def rollback(self) -> None:
         """Undo all steps unless they have been sealed, and reset the session."""

@@ -301,6 +301,7 @@ def call_of(row: Row, command: Command, kind: Kind = Kind.PREPARE) -> Command:
         resolved=command.resolved,
         retried=command.retried,
         identity=command.identity,
+        reason=command.reason,
     )
 
 

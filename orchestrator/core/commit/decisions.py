@@ -19,7 +19,7 @@ from raytx.orchestrator.core.policy.loss_rules import Permission, permits
 from raytx.orchestrator.core.policy.verdicts import AbortOrder
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptCheck, ReceiptChecks
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
-from raytx.orchestrator.core.state.step_progress import AnyStep
+from raytx.orchestrator.core.state.step_progress import AnyStep, handlers_of
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode, InvariantViolation
 from raytx.orchestrator.wire.reasons import RESOLVED
@@ -119,7 +119,7 @@ class Decisions:
         if steps:
             then = partial(self._on_undo_checked, txn, commit, steps)
             self._receipts.check_undo(txn.begun, steps[0], then)
-        elif txn.databases and (
+        elif (txn.databases or txn.has_direct_steps) and (
             self._may_bypass_receipt(txn, commit) or self._may_repeat_call(txn, commit)
         ):
             self._receipts.check(txn.begun, partial(self._on_commit_checked, txn, commit))
@@ -171,7 +171,8 @@ class Decisions:
         if not self._open.has(txn) or txn.deciding is not commit:
             return
         problem = check.problem
-        if bypassed := set(check.committed).difference(commit.sealed):
+        direct = (one.step.service for one in txn.steps.values() if handlers_of(one.step))
+        if bypassed := set(check.committed).difference(commit.sealed, direct):
             problem = (
                 f"it left out the database of {min(bypassed)!r}, which has committed this order"
             )

@@ -120,6 +120,7 @@ def settle(inquiry: Inquiry, decided: Decided, epoch: int, *, resolved: bool = F
         "",
         resolved=resolved or decided.is_resolved,
         execution=execution,
+        reason=None if execution else decided.reason,
     )
 
 

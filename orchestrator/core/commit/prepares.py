@@ -20,7 +20,7 @@ from raytx.orchestrator.core.policy.verdicts import FailStep
 from raytx.orchestrator.core.state.execution import Execution
 from raytx.orchestrator.core.state.snapshots import order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase, RunState, StepEvent
-from raytx.orchestrator.core.state.step_progress import StepProgress
+from raytx.orchestrator.core.state.step_progress import StepProgress, is_locking
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.saga import BuilderError
 from raytx.orchestrator.errors import ErrorCode
@@ -70,7 +70,7 @@ class Prepares:
             conclude(txn, partial(self._fail_builder, txn, progress, error))
             return
         txn.move_step(progress, _SEND_PREPARE)
-        if step.service in self._executions.serializable:
+        if is_locking(step, self._executions.serializable):
             self._executions.add_step(txn, progress)
         self._delivery.send(txn, progress)
 
@@ -91,7 +91,8 @@ class Prepares:
         self, txn: Transaction, execution: Execution, progress: StepProgress
     ) -> bool:
         """Return True if the step is sent by a resumed execution, or once Begun is durable."""
-        if execution.stalled is progress and progress.step.service in self._executions.serializable:
+        serializable = self._executions.serializable
+        if execution.stalled is progress and is_locking(progress.step, serializable):
             self._executions.resume(txn)
             return True
         if txn.run_state is _NEW and execution.caution:

@@ -46,6 +46,8 @@ class Votes:
         status = reply.status
         if status is _YES:
             self._delivery.service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
+            if reply.has_committed:
+                txn.note_receipt(progress.step.service)
             txn.move_step(progress, _VOTE_YES)
             txn.set_result(progress, reply.result)
             progress.stop_timer()

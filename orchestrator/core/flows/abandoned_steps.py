@@ -11,10 +11,11 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from raytx.orchestrator.core.commit.direct_order import newest_undos
 from raytx.orchestrator.core.flows.moves import Commit, Fail, Next
 from raytx.orchestrator.core.flows.progress import FlowProgress, StagedStep, logged_answers
 from raytx.orchestrator.core.state.states import Phase
-from raytx.orchestrator.core.state.step_progress import StepProgress
+from raytx.orchestrator.core.state.step_progress import StepProgress, handlers_of
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.wire.records import UNANSWERED, Staged
 
@@ -28,7 +29,15 @@ def rollbacks_due(txn: Transaction, flow: FlowProgress) -> list[StepProgress]:
     if flow.records.rolls_back_in_reverse:
         latest = max(map(_stage_of, steps), default=0)
         steps = [progress for progress in steps if _stage_of(progress) == latest]
+    if txn.has_direct_steps:
+        undos = [progress for progress in steps if handlers_of(progress.step)]
+        steps = [progress for progress in steps if progress not in undos] + newest_undos(undos)
     return [progress for progress in steps if progress.phase < Phase.FINISHING]
+
+
+def has_pending_undo(txn: Transaction, flow: FlowProgress) -> bool:
+    """Whether the flow has abandoned a direct step that its database has yet to undo."""
+    return any(handlers_of(txn.steps[name].step) for name in flow.unreleased)
 
 
 def given_up_by(following: Next, flow: FlowProgress) -> list[tuple[StagedStep, bool]]:
@@ -62,7 +71,7 @@ def note_reply(flow: FlowProgress, progress: StepProgress, code: str) -> None:
     if progress.phase is Phase.DONE:
         del flow.unreleased[name]
         flow.released.append(name)
-    elif flow.unreleased[name]:
+    elif flow.unreleased[name] and not handlers_of(progress.step):
         # A step that did not vote yes has no known hold, so the flow's fallback step does not wait
         # for the rollback. Waiting could take long: the provider may be down, or a cancelled call
         # may take a minute to settle.

@@ -212,7 +212,10 @@ class Parts:
 def logged_step_of(step: FlowStep) -> LoggedStep:
     policy = None if step.finish_retry is FINISH_RETRY else step.finish_retry
     fingerprint = fingerprint_of(step.operation, step.request)
-    return LoggedStep(step.name, step.service, step.operation, fingerprint, policy, b"", step.marks)
+    # No ledger keeps the request of a direct step for its commit and rollback.
+    request = step.request if step.direct else b""
+    identity = step.name, step.service, step.operation, fingerprint
+    return LoggedStep(*identity, policy, request, step.marks, step.direct)
 
 
 def final_step_of(step: FlowStep) -> LoggedStep:

@@ -28,7 +28,7 @@ from raytx.orchestrator.core.state.hold_waits import HoldWait
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.snapshots import lock_facts, order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase, RunState, StepEvent
-from raytx.orchestrator.core.state.step_progress import StepProgress
+from raytx.orchestrator.core.state.step_progress import StepProgress, is_locking
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import InvariantViolation
@@ -237,7 +237,7 @@ class Executions:
         stalled = execution_of(txn).resume()
         if txn.hold_waits:
             self._open.update_slot(txn)
-        if stalled.step.service in self.serializable:
+        if is_locking(stalled.step, self.serializable):
             self._reset_step(txn, stalled)
         txn.driver.proceed(txn)
 
@@ -312,7 +312,7 @@ class Executions:
         if txn.hold_waits:
             self._open.update_slot(txn)
         for progress in list(txn.steps.values()):
-            if progress.step.service not in self.serializable:
+            if not is_locking(progress.step, self.serializable):
                 continue
             progress.stop_awaiting()
             if progress is not stalled:

@@ -21,7 +21,7 @@ from raytx.orchestrator.core.policy import isolation, locks
 from raytx.orchestrator.core.state.execution import Execution
 from raytx.orchestrator.core.state.snapshots import order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase, StepEvent
-from raytx.orchestrator.core.state.step_progress import StepProgress
+from raytx.orchestrator.core.state.step_progress import StepProgress, is_locking
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import CARRIED_BYTES_MAX
@@ -192,7 +192,7 @@ class LockingVotes:
         return execution.has_changed and any(
             progress.is_delayed
             for progress in txn.steps.values()
-            if progress.step.service in self._executions.serializable
+            if is_locking(progress.step, self._executions.serializable)
         )
 
 

@@ -6,7 +6,7 @@ Phases and results also affect the transaction's counters, so they change throug
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import contextmanager
 from itertools import repeat
 
@@ -19,9 +19,19 @@ from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.definitions.saga import Step
 from raytx.orchestrator.retry import RetryBudget
+from raytx.orchestrator.wire.direct_steps import NOT_DIRECT
 from raytx.orchestrator.wire.messages import Kind
 
 AnyStep = Step | StagedStep
+
+
+def handlers_of(step: AnyStep) -> int:
+    """Return the `Direct` handlers of a direct step, and a false value for any other step."""
+    return step.direct if type(step) is StagedStep else NOT_DIRECT
+
+
+def is_locking(step: AnyStep, serializable: Container[str]) -> bool:
+    return step.service in serializable and not handlers_of(step)
 
 
 class LockingVote(msgspec.Struct, eq=False):

@@ -132,6 +132,9 @@ def handler_kind(app: App, service: str, name: str) -> str:
     operation = operation_of(app, service, name)
     if operation.locks:
         return "transact"
+    if operation.direct:
+        others = [part for part in ("commit", "rollback") if getattr(operation, part)]
+        return " with ".join(("def in its own database", *others))
     if operation.is_async:
         return "async def"
     kind = "def on SQL tables" if app.by_service[service].raytx_kind is ServiceKind.SQL else "def"

@@ -10,6 +10,11 @@ ROLLBACK: Final = "ROLLBACK; RESET default_transaction_read_only"
 FORBID_COMMIT: Final = (
     "DECLARE raytx_guard CURSOR WITH HOLD FOR SELECT current_setting('raytx forbids COMMIT here')"
 )
+# PREPARE TRANSACTION always syncs, but COMMIT does so only if this setting asks for it.
+SYNCED_COMMIT: Final = (
+    "SELECT set_config('synchronous_commit', 'local', true) "
+    "WHERE current_setting('synchronous_commit') = 'off'; COMMIT"
+)
 # This script replaces most of DISCARD ALL, which cannot run in a transaction, and would drop
 # psycopg's prepared statements.
 RESET: Final = (

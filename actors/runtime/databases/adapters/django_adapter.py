@@ -74,7 +74,7 @@ def adapt_to_django(service: Any) -> None:
                 "DatabaseService"
             )
             raise definition_error(type(service), name, problem)
-        if name.startswith("transact_") and sql_methods.is_async(type(service), name):
+        if sql_methods.is_step_handler(name) and sql_methods.is_async(type(service), name):
             problem = (
                 "is `async def`, but Django has no asynchronous transactions: write `def`, and "
                 "call asynchronous code with asgiref's async_to_sync"

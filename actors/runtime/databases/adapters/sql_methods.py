@@ -9,7 +9,7 @@ from types import MethodType
 from typing import Any, Final
 
 from raytx.actors.runtime.databases.dialect import dialect_of
-from raytx.actors.runtime.handlers.binding import definition_error
+from raytx.actors.runtime.handlers.binding import HANDLER, definition_error
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.values.annotations import resolved, without_aliases
 
@@ -21,9 +21,20 @@ _COMPENSATING: Final = ("prepare_", "commit_", "rollback_", "perform_", "query_"
 def methods_with_connection(service: Any) -> Iterator[tuple[str, Callable[..., Any]]]:
     cls = type(service)
     prefixes = ("transact_", "query_") if service.raytx_kind.locks else _COMPENSATING
-    for name in [member for member in dir(cls) if member.startswith(prefixes) or member == "audit"]:
-        if inspect.isfunction(method := inspect.getattr_static(cls, name)):
+    for name in dir(cls):
+        is_lent = name.startswith(prefixes) or name == "audit" or _is_direct(service, name)
+        if is_lent and inspect.isfunction(method := inspect.getattr_static(cls, name)):
             yield name, method
+
+
+def is_step_handler(name: str) -> bool:
+    """Whether one of the `methods_with_connection` may write."""
+    return not name.startswith("query_") and name != "audit"
+
+
+def _is_direct(service: Any, name: str) -> bool:
+    """A `DatabaseService` may have a helper such as `prepare_Row`, whose name no handler has."""
+    return service.raytx_kind is ServiceKind.DATABASE and HANDLER.fullmatch(name) is not None
 
 
 def adapt_to_sqlalchemy(service: Any) -> None:
@@ -42,7 +53,7 @@ def adapt_to_sqlalchemy(service: Any) -> None:
         elif kind.__module__.startswith("sqlalchemy."):
             problem = f"cannot receive a {kind.__name__}: use SQLAlchemy's {' or '.join(allowed)}"
             raise definition_error(cls, name, problem)
-        elif awaits and name.startswith("transact_"):
+        elif awaits and is_step_handler(name):
             problem = (
                 "is `async def`, so annotate `db` as SQLAlchemy's AsyncSession, or write `def`"
             )

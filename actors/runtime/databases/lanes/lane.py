@@ -28,6 +28,7 @@ from raytx.actors.runtime.databases.port import (
     SpecialCase,
 )
 from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.barriers import owner_of, prepared_result, seal_after
 from raytx.actors.runtime.databases.protocol.jobs import (
     Answer,
     Failure,
@@ -42,7 +43,7 @@ from raytx.actors.runtime.handlers.invocation import (
     raised_refusal,
     read_request,
 )
-from raytx.actors.runtime.handlers.operation import Operation, Refused
+from raytx.actors.runtime.handlers.operation import Operation, Refused, ReturnedValueError
 from raytx.actors.runtime.steps.work import UNASKED
 from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules, hazard_in, tagged
 from raytx.lending.app_errors import HazardError, UnsupportedCodeError
@@ -66,11 +67,17 @@ from raytx.orchestrator.storage.app_sql import (
 )
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.messages import Command
+from raytx.orchestrator.wire.direct_steps import Direct
+from raytx.orchestrator.wire.messages import Command, Kind
 
 T = TypeVar("T")
 
 FIRING_EARLY_MAX: Final = 1_000
+_HANDLERS: Final = {
+    Kind.PREPARE: Direct.PREPARE,
+    Kind.COMMIT: Direct.COMMIT,
+    Kind.ROLLBACK: Direct.UNDO,
+}
 _OF_TRIGGERS: Final = (FailureCause.MISFIT, FailureCause.INVALID, FailureCause.CONSTRAINT)
 
 
@@ -91,6 +98,9 @@ class DatabaseSettings(Protocol):
     lock_timeout_ms: int
     statement_timeout_ms: int
     raytx_prepares_early: bool
+
+    @property
+    def raytx_needs_votes(self) -> bool: ...
 
     def _raytx_session(
         self, connection: Any, warn: Callable[[str], None], rules: HazardRules, /
@@ -230,7 +240,7 @@ class DatabaseLane:
 
     def _do(self, job: jobs.Job) -> Any:  # noqa: PLR0911 - one for each job
         if isinstance(job, jobs.Run):
-            return fresh_context().run(self._run, job)
+            return self._run_and_seal(job)
         if isinstance(job, jobs.Undo):
             return self._current().undo(job.position)
         if isinstance(job, jobs.Suspend):
@@ -261,7 +271,8 @@ class DatabaseLane:
             case jobs.Begin():
                 return self._begin(session, job)
             case jobs.Survey():
-                if not (votes_max := connection.votes_max()):
+                votes_max = service.connections_max
+                if service.raytx_needs_votes and not (votes_max := connection.votes_max()):
                     raise _UnreachableError(without_votes(service.name, service.connections_max))
                 connection.announce()
                 _create_receipts(connection)
@@ -273,6 +284,8 @@ class DatabaseLane:
                 )
             case jobs.FindReceipt(prefix):
                 return connection.find(prefix)
+            case jobs.MarkCommitted(barriers, number):
+                return connection.mark_committed(barriers, number)
             case jobs.FindWaits():
                 return connection.waits()
             case jobs.Interrupt(interrupted, ends):
@@ -294,6 +307,12 @@ class DatabaseLane:
                 session.fire_early()
         return began
 
+    def _run_and_seal(self, run: jobs.Run) -> Answer | Failure:
+        result = fresh_context().run(self._run, run)
+        if isinstance(result, Failure) or (seal := seal_after(run, result)) is None:
+            return result
+        return self._seal(seal) or result
+
     def _run(self, run: jobs.Run) -> Answer | Failure:
         result = self._current().run_step(partial(self._attempt, run))
         if isinstance(result, jobs.StepFailedError):
@@ -308,14 +327,16 @@ class DatabaseLane:
         session.enter_step(run)
         self._is_handling = True
         try:
-            answer = self._answer(session, command)
+            answer = self._answer(session, run)
         except TransactionLostError:
             raise
         except BaseException as error:
             session.undo(command.position)
             if isinstance(error, jobs.StepFailedError):
                 return error
-            if (refusal := self._refusal_for(error)) is not None:
+            if isinstance(error, ReturnedValueError):
+                return Answer(b"", error.code, clipped(error.message))
+            if command.kind is Kind.PREPARE and (refusal := self._refusal_for(error)) is not None:
                 return Answer(b"", refusal.code, refusal.message)
             return error
         finally:
@@ -324,10 +345,26 @@ class DatabaseLane:
             session.undo(command.position)
         return answer
 
-    def _answer(self, session: LaneSession, command: Command) -> Answer:
+    def _operation_for(self, command: Command) -> Operation:
+        """A deploy may have changed the handlers since the step was logged."""
         if (operation := self._shared.operations.get(command.operation)) is None:
             message = f"service {self._service.name!r} has no operation {command.operation!r}"
             raise RefusedRequest(ErrorCode.SERVICE_DEFINITION, message)
+        if command.direct and not operation.direct & _HANDLERS[command.kind]:
+            handler = f"{command.kind.name.lower()}_{command.operation}"
+            message = f"service {self._service.name!r} no longer has the handler {handler}"
+            raise RefusedRequest(ErrorCode.SERVICE_DEFINITION, message)
+        return operation
+
+    def _answer(self, session: LaneSession, run: jobs.Run) -> Answer:
+        command = run.command
+        operation = self._operation_for(command)
+        if command.kind is not Kind.PREPARE:
+            stored = read_request(operation, command, accepted=True)
+            prepared = operation.read_result(prepared_result(run))
+            session.call(lambda db: operation.finish(command, db, stored, prepared))
+            session.keep()
+            return Answer(b"")
         request = read_request(operation, command, accepted=False)
         result = session.call(lambda db: operation.start(command, db, request, UNASKED))
         if isinstance(result, Refused):
@@ -382,14 +419,17 @@ class DatabaseLane:
         except jobs.StepFailedError as error:
             return error.failure
         except Exception as error:
-            return self._failed_seal(diagnose_or_raise(error))
+            return self._failed_seal(diagnose_or_raise(error), commits=seal.commits)
         self._is_open = False
+        if seal.commits:
+            self._start_callbacks(Vote(owner_of(receipt), 0), callbacks)
+            return None
         # A receipt that a web service has inserted must be read to prove the commit.
         number = 0 if self._service.raytx_prepares_early else receipt.number
         self._shared.sealed[Vote(receipt.transaction, receipt.execution)] = number, callbacks
         return None
 
-    def _failed_seal(self, found: Diagnosis) -> Failure:
+    def _failed_seal(self, found: Diagnosis, *, commits: bool) -> Failure:
         """Raise the error again if it leaves open whether the transaction was prepared."""
         if found.case is SpecialCase.SECOND_RECEIPT:
             return Failure(FailureCause.CONFLICT, "", clipped(found.text))
@@ -404,7 +444,8 @@ class DatabaseLane:
         if found.case is SpecialCase.UNPREPARABLE:
             advice = self._current().connection.words.unpreparable
         subject = f"the database of {self._service.name!r}"
-        message = f"{subject} refused to prepare the transaction: {found.text}{advice}"
+        verb = "commit" if commits else "prepare"
+        message = f"{subject} refused to {verb} the transaction: {found.text}{advice}"
         return Failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, clipped(redact(message)))
 
     def _end(self, end: jobs.Finish) -> jobs.Finished:

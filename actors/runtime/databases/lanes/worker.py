@@ -131,7 +131,7 @@ class Worker:
         future = transaction.result = asyncio.get_running_loop().create_future()
         self.steps += jobs.step_of(job) is not None
         transaction.is_open = not isinstance(job, jobs.Finish)
-        if isinstance(job, jobs.Seal):
+        if isinstance(job, jobs.Seal) and not job.commits:
             transaction.vote = Vote(job.receipt.transaction, job.receipt.execution)
         self._database.run(transaction.slot, job, done)
 

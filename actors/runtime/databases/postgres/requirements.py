@@ -27,7 +27,7 @@ def check_database(service: Any) -> None:
     where = f"service {service.name!r} cannot use {name_of(options)}"
     try:
         with closing(DatabaseConnection(link_opener(Connector(service))(), "")) as connection:
-            if not connection.votes_max():
+            if service.raytx_needs_votes and not connection.votes_max():
                 raise config_error(without_votes(service.name, service.connections_max))
             if not may_use_receipts(connection):
                 raise config_error(

@@ -16,6 +16,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.barriers import evidence_in, is_barrier, owner_of
+from raytx.actors.runtime.databases.protocol.direct_calls import DirectCalls
 from raytx.actors.runtime.databases.protocol.entries import SqlEntry
 from raytx.actors.runtime.databases.protocol.jobs import (
     Answer,
@@ -112,6 +114,7 @@ class DatabaseCore:
         # The commits and rollbacks that wait for a running `Finish` of their transaction.
         self._ending: dict[str, list[Work]] = {}
         self._running_ends: list[jobs.Finish] = []
+        self._direct_calls = DirectCalls(self)
 
     def take_effects(self) -> DatabaseEffects:
         effects, self.effects = self.effects, DatabaseEffects([], [], [])
@@ -120,20 +123,22 @@ class DatabaseCore:
     def handle(self, work: Work) -> None:
         if work.command.operation == RECEIPT:
             self._check_receipt(work)
+        elif work.command.direct is not None:
+            self._direct_calls.handle(work)
         elif work.command.kind is Kind.PREPARE:
             self._accept(work)
         elif work.command.kind is Kind.PERFORM:
             message = f"service {self.service!r} is a DatabaseService, which has no perform_ steps"
-            self._reply(work, Status.ERROR, ErrorCode.SERVICE_ERROR, message)
+            self.reply(work, Status.ERROR, ErrorCode.SERVICE_ERROR, message)
         else:
             self._finish(work)
 
     def is_live(self, entry: SqlEntry) -> bool:
-        return self.entries.get(entry.transaction) is entry
+        return self.entries.get(entry.key) is entry
 
     def drop(self, entry: SqlEntry) -> None:
         """Free an entry's lane without finishing any vote, as a restart of the service would."""
-        self._end(entry, jobs.Finish(entry.transaction))
+        self._end(entry, jobs.Finish(entry.key))
 
     def stop(self) -> None:
         """Roll back the unsealed transactions. Those of a web service would outlive the process."""
@@ -194,42 +199,42 @@ class DatabaseCore:
             proven = msgspec.msgpack.decode(command.request, type=CommittedVote)
             job = jobs.Finish(proven.transaction, commit=proven.execution)
         if self.outage and (problem := self.problem()):
-            self._reply(work, Status.NOT_SERVING, *problem)
+            self.reply(work, Status.NOT_SERVING, *problem)
         else:
-            self.effects.jobs.append((jobs.FINISH_LANE, job, partial(self._on_checked, work)))
+            self.start_common(job, partial(self._on_checked, work))
 
     def _on_checked(self, work: Work, found: Receipt | jobs.Finished | Failure | None) -> None:
         if isinstance(found, Failure):
-            self._reply(work, Status.NOT_SERVING, found.code, found.message)
+            self.reply(work, Status.NOT_SERVING, found.code, found.message)
             return
         if isinstance(found, jobs.Finished) and found.number:
             # The proven vote has now committed here too, so a retry must not bypass this database.
-            self._reply(work, Status.YES, result=work.command.request)
+            self.reply(work, Status.YES, result=work.command.request)
             return
-        vote = None
-        if isinstance(found, Receipt):
-            vote = CommittedVote(found.transaction, found.execution, found.sealed_ms)
-        self._reply(work, Status.YES, result=msgspec.msgpack.encode(vote))
+        vote = evidence_in(found if isinstance(found, Receipt) else None, work.command)
+        self.reply(work, Status.YES, result=msgspec.msgpack.encode(vote))
 
     def _accept(self, work: Work) -> None:
         command = work.command
         entry = self.entries.get(command.transaction)
         if entry is not None and entry.execution > command.execution:
             message = "the step has been prepared again by a later execution"
-            self._reply(work, Status.NO, ErrorCode.LATE_PREPARE, message)
+            self.reply(work, Status.NO, ErrorCode.LATE_PREPARE, message)
             return
         if entry is None or entry.execution < command.execution:
             entry = None
             self._end_before(command)
         if self._needs_rerun(entry, command):
-            self._reply(work, Status.DOUBTED)
+            self.reply(work, Status.DOUBTED)
         elif entry is None and self.is_stopping:
             message = f"service {self.service!r} is stopping"
-            self._reply(work, Status.NOT_SERVING, ErrorCode.UNAVAILABLE, message)
+            self.reply(work, Status.NOT_SERVING, ErrorCode.UNAVAILABLE, message)
         elif entry is None and (problem := self.problem()):
-            self._reply(work, Status.NOT_SERVING, *problem)
+            self.reply(work, Status.NOT_SERVING, *problem)
         else:
-            self._add(entry or self._new_entry(work), work)
+            entry = entry or self.new_entry(work, command.execution)
+            self.entries[entry.key] = entry
+            self._add(entry, work)
 
     def _needs_rerun(self, entry: SqlEntry | None, command: Command) -> bool:
         """Whether an execution's transaction is gone, or its name may be taken by a lost step."""
@@ -245,14 +250,21 @@ class DatabaseCore:
         if (earlier := self.entries.get(command.transaction)) or is_needed:
             self._end(earlier, end)
 
-    def _new_entry(self, work: Work) -> SqlEntry:
-        command, transaction = work.command, work.command.transaction
-        age = age_of(transaction, work.peer.partition("/")[0])
-        entry = self.entries[transaction] = SqlEntry(
-            transaction, command.execution, self.next_ticket, command.epoch, self.now_ms, age
-        )
+    def new_entry(self, work: Work, execution: int) -> SqlEntry:
+        command, ticket = work.command, self.next_ticket
         self.next_ticket += 1
-        return entry
+        age = age_of(command.transaction, work.peer.partition("/")[0])
+        return SqlEntry(command.transaction, execution, ticket, command.epoch, self.now_ms, age)
+
+    def enqueue(self, entry: SqlEntry, command: Command) -> None:
+        """Let an entry wait for a lane."""
+        self.entries[entry.key] = entry
+        entry.busy_ms = self.now_ms
+        suspects = self._suspects
+        crashes = 0 if suspects.is_empty else suspects.crashes_of(entry.transaction)
+        entry.note_queued(command, crashes)
+        self.queue.add(entry)
+        self._grant_lanes()
 
     def _add(self, entry: SqlEntry, work: Work) -> None:
         position = work.command.position
@@ -272,20 +284,15 @@ class DatabaseCore:
         while self.is_live(entry) and entry.busy_ms is None and (work := entry.next_work):
             command = work.command
             if entry.lane is None:
-                entry.busy_ms = self.now_ms
-                suspects = self._suspects
-                crashes = 0 if suspects.is_empty else suspects.crashes_of(entry.transaction)
-                entry.note_queued(command, crashes)
-                self.queue.add(entry)
-                self._grant_lanes()
+                self.enqueue(entry, command)
             elif command.operation == SEAL:
                 self._seal(entry, command)
             elif command.operation == UNDO:
                 self._undo(entry, msgspec.msgpack.decode(command.request, type=list[str]))
-            elif why := self._quarantine(command):
+            elif why := self.quarantine(command):
                 self._fail(entry, Failure(FailureCause.MISFIT, ErrorCode.QUARANTINED, why))
             elif entry.past is None:
-                self._start(entry, jobs.Run(command, self._early_number()), self._on_ran)
+                self.start(entry, jobs.Run(command, self._early_number()), self._on_ran)
             elif answer := entry.past_answer(command):
                 self._answer(entry, answer)
             else:
@@ -329,6 +336,9 @@ class DatabaseCore:
             self.end_wait(entry)
             entry.lane, entry.lane_ms = self._free.pop(), self.now_ms
             self.by_lane[entry.lane] = entry
+            if entry.call is not None:
+                entry.call.begin()
+                continue
             command, is_suspect = entry.works[len(entry.answers)].command, entry.crashes > 0
             # A suspect first finds out whether its worker is alive, or it might be blamed again.
             first = (
@@ -343,23 +353,25 @@ class DatabaseCore:
                 number=self._early_number(),
                 suspended=entry.suspended,
             )
-            self._start(entry, begin, partial(self._on_began, self.mark))
+            self.start(entry, begin, partial(self._on_began, self.mark))
 
     def _early_number(self) -> int:
-        return self._next_number() if self.prepares_early else 0
+        return self.next_number() if self.prepares_early else 0
 
-    def _next_number(self) -> int:
+    def next_number(self) -> int:
         self._number = max(self._number, self.mark) + 1
         return self._number
 
-    def _quarantine(self, command: Command) -> str:
+    def quarantine(self, command: Command) -> str:
         """Return why a step must not run, or ""."""
         # `command.retried` is set in every attempt after a restore, so it lifts no quarantine.
         return "" if self._suspects.is_empty else self._suspects.refusal(mark_of(command))
 
     def _on_began(self, mark_before: int, entry: SqlEntry, began: jobs.Began) -> None:
         self.note_top(began.top, mark_before)
-        receipt = entry.receipt = began.receipt
+        receipt = began.receipt
+        # A seal replaces no barrier.
+        entry.receipt = None if receipt and is_barrier(receipt) else receipt
         if problem := self.problem():
             self._fail(entry, Failure(FailureCause.UNREACHABLE, *problem))
         elif began.failure:
@@ -367,11 +379,16 @@ class DatabaseCore:
         elif began.answer:
             self._on_ran(entry, began.answer)
         elif receipt and self.lost.proves(
-            receipt.transaction, entry.transaction, self.retention.watermark_ms, receipt.sealed_ms
+            owner_of(receipt), entry.transaction, self.retention.watermark_ms, receipt.sealed_ms
         ):
             self._replay(entry, receipt)
 
     def _replay(self, entry: SqlEntry, receipt: Receipt) -> None:
+        if is_barrier(receipt):
+            # An operator's retry runs the steps, of which no receipt has any answers.
+            if not entry.works[len(entry.answers)].command.retried:
+                self._refuse_after_barrier(entry, receipt)
+            return
         if entry.answers:
             # The receipt has appeared since the entry was suspended, and must answer every step.
             self._fail(entry, Failure(FailureCause.CONFLICT, "", "the order has a receipt"))
@@ -395,7 +412,7 @@ class DatabaseCore:
             return
         first = min(map(entry.kept.pop, names))
         if entry.past is None:
-            self._start(entry, jobs.Undo(first), self._answer)
+            self.start(entry, jobs.Undo(first), self._answer)
         else:
             self._answer(entry, None)
 
@@ -403,12 +420,17 @@ class DatabaseCore:
         if entry.past is not None and not entry.repeats_past():
             self._refuse_second_commit(entry, "different steps")
             return
-        order, number = OrderName.decode(command.identity), self._next_number()
+        order, number = OrderName.decode(command.identity), self.next_number()
         # A lost run of release 0.3.0 may still have this order prepared.
         former = order.former if self.lost.until_ms and entry.receipt is None else ""
         receipt = Receipt(order.name, *entry.vote, number, entry.encoded_steps(order), former)
         self.votes.setdefault(entry.vote, self.now_ms)
-        self._start(entry, jobs.Seal(receipt, entry.receipt), self._answer)
+        self.start(entry, jobs.Seal(receipt, entry.receipt), self._answer)
+
+    def _refuse_after_barrier(self, entry: SqlEntry, barrier: Receipt) -> None:
+        entry.receipt = barrier._replace(transaction=owner_of(barrier))
+        entry.past = {}
+        self._refuse_second_commit(entry, "prepare_ steps")
 
     def _refuse_second_commit(self, entry: SqlEntry, difference: str) -> None:
         assert entry.receipt is not None
@@ -418,10 +440,14 @@ class DatabaseCore:
         )
         self._fail(entry, Failure(FailureCause.MISFIT, ErrorCode.FAILOVER, message))
 
-    def _start(self, entry: SqlEntry, job: jobs.Job, then: Callable[[SqlEntry, Any], None]) -> None:
+    def start(self, entry: SqlEntry, job: jobs.Job, then: Callable[[SqlEntry, Any], None]) -> None:
         assert entry.lane is not None
         entry.busy_ms = self.now_ms
         self.effects.jobs.append((entry.lane, job, partial(self._on_result, entry, job, then)))
+
+    def start_common(self, job: jobs.Job, then: Callable[[Any], None]) -> None:
+        """Run a job that belongs to no entry, and that no handler can delay."""
+        self.effects.jobs.append((jobs.FINISH_LANE, job, then))
 
     def _on_result(
         self, entry: SqlEntry, job: jobs.Job, then: Callable[[SqlEntry, Any], None], result: Any
@@ -436,16 +462,22 @@ class DatabaseCore:
             self._advance(entry)
 
     def _on_ran(self, entry: SqlEntry, answer: Answer) -> None:
+        self.acquit(entry, entry.works[len(entry.answers)].command)
+        self._answer(entry, answer)
+
+    def acquit(self, entry: SqlEntry, command: Command) -> None:
+        """Note that a step has answered, and so has not killed its process this time."""
         if entry.crashes:
-            command = entry.works[len(entry.answers)].command
             self._suspects.note_replies([ledger.answer(command, Status.YES)])
             entry.crashes = self._suspects.crashes_of(entry.transaction)
-        self._answer(entry, answer)
 
     def _answer(self, entry: SqlEntry, answer: Answer | None) -> None:
         self._tell(entry, entry.note_answer(answer or _DONE))
 
     def _fail(self, entry: SqlEntry, failure: Failure) -> None:
+        if entry.call is not None:
+            entry.call.fail(failure)
+            return
         if failure.cause is FailureCause.EXPIRED:
             failure = self._after_expiry(entry, failure)
         (cause, code, message, retry_after_ms), work = failure, entry.works[len(entry.answers)]
@@ -462,7 +494,7 @@ class DatabaseCore:
         del entry.works[command.position]
         self.report(entry)
         if cause is FailureCause.MISFIT:
-            self._reply(work, Status.NO, code, message, has_committed=entry.past is not None)
+            self.reply(work, Status.NO, code, message, has_committed=entry.past is not None)
         elif cause in jobs.CONFLICTS or is_seal:
             # Unlike a retry, a rerun frees the votes in the other databases at once.
             is_stale = cause is FailureCause.STALE
@@ -470,7 +502,7 @@ class DatabaseCore:
             self.reruns.append(Handled(work, reply))
         else:
             status = Status.NOT_SERVING if cause is FailureCause.UNREACHABLE else Status.ERROR
-            self._reply(work, status, code, message, retry_after_ms=retry_after_ms)
+            self.reply(work, status, code, message, retry_after_ms=retry_after_ms)
         is_usable = cause in (FailureCause.RAISED, *_PERMANENT, FailureCause.MISFIT)
         if not (is_usable and entry.works) or command.operation in BUILT_IN:
             self.drop(entry)
@@ -498,10 +530,10 @@ class DatabaseCore:
         if entry is not None and (commits or entry.execution <= command.execution):
             self._end(entry, end, work)
         elif not self.knows_votes and (problem := self.problem()):
-            self._reply(work, Status.NOT_SERVING, *problem)
+            self.reply(work, Status.NOT_SERVING, *problem)
         elif transaction in self._ending:
             self._ending[transaction].append(work)
-            self._reply(work, Status.WORKING)
+            self.reply(work, Status.WORKING)
         else:
             self._end(None, end, work)
 
@@ -517,7 +549,7 @@ class DatabaseCore:
         """Drop an entry and finish votes. On the entry's lane, this follows any running seal."""
         lane = jobs.FINISH_LANE
         if entry is not None:
-            del self.entries[entry.transaction]
+            del self.entries[entry.key]
             lane = lane if entry.lane is None else entry.lane
             if entry.lock and entry.lane is not None:
                 self.interrupt((entry.ticket,))
@@ -526,7 +558,7 @@ class DatabaseCore:
             self._running_ends.append(end)
             self.effects.jobs.append((lane, end, partial(self._on_ended, lane, end, work)))
         elif work is not None:
-            self._reply(work, Status.ACK)
+            self.reply(work, Status.ACK)
 
     def interrupt(self, tickets: tuple[int, ...], *, ends: bool = False) -> None:
         if tickets:
@@ -544,7 +576,7 @@ class DatabaseCore:
                 Status.NOT_SERVING if result.cause is FailureCause.UNREACHABLE else Status.ERROR
             )
             for message in filter(None, (work, *waiting)):
-                self._reply(message, status, result.code, result.message)
+                self.reply(message, status, result.code, result.message)
             return
         for execution in (*end.rollbacks, end.commit):
             self.votes.pop(vote := Vote(end.transaction, execution), None)
@@ -559,7 +591,7 @@ class DatabaseCore:
     def _acknowledge(self, work: Work, *, is_missing: bool, rollback: str = "") -> None:
         command = work.command
         if not is_missing or command.resolved or self.retention.has_expired(command.transaction):
-            self._reply(work, Status.ACK)
+            self.reply(work, Status.ACK)
             return
         message = (
             f"the database of {self.service!r} has neither the prepared transaction nor its "
@@ -569,12 +601,12 @@ class DatabaseCore:
         )
         if self.prepares_early:
             message += ". After a restore, they may instead have a write that the flow had undone"
-        self._reply(work, Status.VIOLATION, ErrorCode.VIOLATION, message)
+        self.reply(work, Status.VIOLATION, ErrorCode.VIOLATION, message)
 
     def _tell(self, entry: SqlEntry, work: Work) -> None:
         self.effects.replies.append(Handled(work, entry.reply_to(work.command)))
 
-    def _reply(self, work: Work, status: Status, *why: str, **more: Any) -> None:
+    def reply(self, work: Work, status: Status, *why: str, **more: Any) -> None:
         if work.peer:
             reply = ledger.answer(work.command, status, *why, **more)
             self.effects.replies.append(Handled(work, reply))

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import msgspec
 
-from raytx.actors.runtime.databases.protocol.jobs import Answer, Receipt, Vote
+from raytx.actors.runtime.databases.protocol.jobs import Answer, Failure, Receipt, Vote
 from raytx.actors.runtime.steps import ledger
 from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.wire.ids import fingerprint_of
@@ -27,6 +27,14 @@ class RecordedStep(NamedTuple):
 # A receipt stores the fingerprint of its order's input like that of a step with this name.
 _INPUT = "(input)"
 _RECORDED = msgspec.msgpack.Decoder(dict[str, RecordedStep])
+
+
+class OwnCall(Protocol):
+    """A call of a direct step, which runs the jobs of its entry itself."""
+
+    def begin(self) -> None: ...
+
+    def fail(self, failure: Failure) -> None: ...
 
 
 @dataclass(eq=False, slots=True)
@@ -71,6 +79,13 @@ class SqlEntry:
     # has already committed here, so its steps are answered from `past` and no handler runs.
     receipt: Receipt | None = None
     past: dict[str, RecordedStep] | None = None
+    # Set if the transaction is one call of a direct step. It then has no works, and never a vote.
+    call: OwnCall | None = None
+
+    @property
+    def key(self) -> str:
+        """A flow has at most one entry for its `transact_` steps, but may have many calls."""
+        return self.transaction if self.call is None else f"{self.transaction}:{self.ticket}"
 
     @property
     def vote(self) -> Vote:

@@ -93,7 +93,8 @@ def without_votes(service: str, connections_max: int) -> str:
     return (
         f"service {service!r} needs prepared transactions, but its database server has "
         f"max_prepared_transactions = 0: set it to at least {connections_max} on the standbys and "
-        "then on the primary, and restart them"
+        "then on the primary, and restart them. Steps that commit at once, with prepare_ and "
+        "rollback_ handlers, need no such setting"
     )
 
 
@@ -114,6 +115,17 @@ class StepFailedError(Exception):
         self.failure = failure
 
 
+class Seal(Wire, frozen=True, tag=True):
+    """Delete the receipt that `Begin` found, insert a new one, and prepare the transaction.
+
+    With `commits`, the transaction commits instead, and its callbacks run.
+    """
+
+    receipt: Receipt
+    replaces: Receipt | None
+    commits: bool = False
+
+
 class Begin(Wire, frozen=True, tag=True):
     """Open a transaction whose session is named by the ticket. The result is a `Began`.
 
@@ -123,6 +135,7 @@ class Begin(Wire, frozen=True, tag=True):
         is_suspect: whether one of the flow's steps may have killed a process.
         number: the `Run.number` of `first`.
         suspended: the result of `Suspend`, if the earlier steps ran on another lane.
+        seal: the `Run.seal` of `first`.
     """
 
     ticket: int
@@ -132,11 +145,12 @@ class Begin(Wire, frozen=True, tag=True):
     is_suspect: bool = False
     number: int = 0
     suspended: bytes = b""
+    seal: Seal | None = None
 
     def then(self, result: object) -> "Run | None":
         """Return the job of the first step, unless the core must see this result first."""
         is_usual = isinstance(result, Began) and not result.receipt and result.top >= self.mark
-        return Run(self.first, self.number) if self.first and is_usual else None
+        return Run(self.first, self.number, self.seal) if self.first and is_usual else None
 
 
 class Began(NamedTuple):
@@ -158,6 +172,8 @@ class Run(Wire, frozen=True, tag=True):
     command: Command
     # The number for the receipt, if the step prepares its transaction at once.
     number: int = 0
+    # For a direct step, the commit that follows in the same job; see `seal_after`.
+    seal: Seal | None = None
 
 
 class Undo(Wire, frozen=True, tag=True):
@@ -171,13 +187,6 @@ class Suspend(Wire, frozen=True, tag=True):
 
     The result is None if the steps have a write, which only this lane can seal.
     """
-
-
-class Seal(Wire, frozen=True, tag=True):
-    """Delete the receipt that `Begin` found, insert a new one, and prepare the transaction."""
-
-    receipt: Receipt
-    replaces: Receipt | None
 
 
 class Finish(Wire, frozen=True, tag=True):
@@ -202,9 +211,19 @@ class Finished(NamedTuple):
 
 
 class FindReceipt(NamedTuple):
-    """Return the committed `Receipt` with the highest number and this identity prefix, or None."""
+    """Return the `most_relevant` row with this identity prefix or encoded `OrderName`, or None."""
 
     prefix: str
+
+
+class MarkCommitted(NamedTuple):
+    """Turn the applied barriers with these identities into committed ones, with this number.
+
+    The result is the set of the identities that are committed now. A dialect may leave any out.
+    """
+
+    barriers: Sequence[str]
+    number: int
 
 
 class Survey(NamedTuple):
@@ -261,7 +280,9 @@ class CallBack(NamedTuple):
 
 # These jobs can be sent to a worker.
 TransactionJob = Begin | Run | Undo | Suspend | Seal | Finish
-Job = TransactionJob | FindReceipt | Survey | FindWaits | Interrupt | Purge | CallBack
+Job = (
+    TransactionJob | FindReceipt | MarkCommitted | Survey | FindWaits | Interrupt | Purge | CallBack
+)
 
 
 def step_of(job: Job) -> Command | None:

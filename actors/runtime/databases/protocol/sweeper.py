@@ -271,6 +271,9 @@ class Sweeper:
         wound: bool = False,
         blocks_program: bool = False,
     ) -> None:
+        if entry.call is not None:
+            # The call of a direct step ends by itself, and no shard could end it sooner.
+            return
         # The answer would end earlier executions too, so their votes count as well.
         is_sealed = any(vote.transaction == entry.transaction for vote in self._core.votes)
         self._core.effects.inquiries.append(
