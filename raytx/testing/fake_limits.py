@@ -27,6 +27,8 @@ class FakeLimits(NamedTuple):
     reads: Mapping[str, Collection[str]]
     # The services that were left out, each with the reason.
     absent: Mapping[str, str]
+    # The databases with both kinds of step, whose fakes compensate their `transact_` steps too.
+    mixed: Collection[str] = ()
 
     def applied_to(self, function: _Run) -> _Run:
         @wraps(function)
@@ -52,8 +54,13 @@ class _Guard:
 
     async def run_step(self, step: FlowStep, target: Target) -> Any:
         self.check_present(step)
-        if step.service in self._limits.databases:
+        if step.direct and self._first_sql_step:
+            self._asked.refuse_after_locks(step, self._first_sql_step)
+        if step.service in self._limits.databases and not step.direct:
             self._first_sql_step = self._first_sql_step or step
+        if step.service in self._limits.mixed and step.locking:
+            self._asked.check_beside_direct(step)
+            step.locking = False
         if step.service in self._limits.reads:
             self._check_unwritten(step)
             if step.operation not in self._limits.reads[step.service]:

@@ -118,6 +118,7 @@ class BanksRig(ExitStack):
         self.east, self.west = kind("east", self.urls[0]), kind("west", self.urls[1])
         self.cards, self.points, self.functions = Cards(), Points(), {}
         self.deadline_ms, self.app_options = 100_000, {}
+        self.events = []
         self.callback(self.stop)
 
     @property
@@ -127,7 +128,12 @@ class BanksRig(ExitStack):
 
         services = [self.east, self.west, self.cards, self.points]
         flow = Flow(
-            name="run", input=Script, run=run, services=services, deadline_ms=self.deadline_ms
+            name="run",
+            input=Script,
+            run=run,
+            services=services,
+            deadline_ms=self.deadline_ms,
+            events=self.events,
         )
         return App(services=services, sagas=[flow], **self.app_options)
 

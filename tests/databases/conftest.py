@@ -5,6 +5,7 @@ import pytest
 from databases.banks import BanksRig, new_database, sql
 from databases.incidents import Incidents
 from databases.stacks import NOTES, Steps
+from databases.tills import install_till
 from raytx.testing.postgres_server import PostgresServer
 
 
@@ -54,3 +55,8 @@ def url(notes_database):
 def steps_of(url):
     with ExitStack() as stack:
         yield lambda service, *rules: stack.enter_context(Steps(service, url, *rules))
+
+
+@pytest.fixture
+def till(rig):
+    return install_till(rig)

@@ -120,6 +120,7 @@ class Task(NamedTuple):
     depends: bool
     is_optional: bool
     timeout_ms: int = 0
+    operation: str = "run"
 
 
 class Stage(NamedTuple):
@@ -455,7 +456,9 @@ class _FlowRun:
             name = f"s{index}" + "_odd" * (task.depends and is_odd)
             request = _request(task, f"{self.tx.transaction}/{name}", seen)
             timeout = timedelta(milliseconds=task.timeout_ms) if task.timeout_ms else None
-            step = self.tx.step(f"{task.service}.run", request, name=name, timeout=timeout)
+            step = self.tx.step(
+                f"{task.service}.{task.operation}", request, name=name, timeout=timeout
+            )
             results.append(await step)
             self._returned.append((len(results), index))
             holds += [name] * (task.service == "depot")

@@ -97,7 +97,11 @@ async def _run(plans: Callable[[str, int], Plan], tx: Tx, data: Input) -> list[i
     return [one.digest for one in run.results] + run.order
 
 
-def app_with(tables: list[Tables], plans: Callable[[str, int], Plan]) -> App:
+def app_with(
+    tables: list[Tables],
+    plans: Callable[[str, int], Plan],
+    rollback_order: RollbackOrder = RollbackOrder.REVERSED,
+) -> App:
     async def run(tx: Tx, data: Input) -> list[int]:
         return await _run(plans, tx, data)
 
@@ -105,7 +109,7 @@ def app_with(tables: list[Tables], plans: Callable[[str, int], Plan]) -> App:
         generated.flow,
         run=run,
         services=[*generated.flow.services, *tables],
-        rollback_order=RollbackOrder.REVERSED,
+        rollback_order=rollback_order,
     )
     return replace(
         generated.app,

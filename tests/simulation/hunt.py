@@ -28,6 +28,7 @@ from raytx.testing.simulation.exploration.search import (
 from raytx.testing.simulation.exploration.situations import Situation
 from simulation import (
     generated,
+    generated_direct,
     generated_open,
     generated_sql,
     generated_web,
@@ -56,6 +57,7 @@ AIMED = {
     11: purchases,
     12: waiters,
     13: generated_web,
+    15: generated_direct,
 }
 
 

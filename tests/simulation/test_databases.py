@@ -65,7 +65,7 @@ def _acknowledging(*, is_missing: bool):
 
 _NO_RECEIPT_CHECKS = instead(ReceiptChecks, "is_needed")
 BUGS = {
-    "differs from the log": (instead(DatabaseCore, "_start", _without_undo), {}),
+    "differs from the log": (instead(DatabaseCore, "start", _without_undo), {}),
     "breaks the log's order": (instead(Server, "holder_of"), {}),
     "got another result": (instead(FlowProgress, "committed", _without_results), {}),
     "rolls back the committed": (_always(commits=False), {}),

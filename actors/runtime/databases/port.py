@@ -134,8 +134,11 @@ class ServerConnection(Protocol):
         """See `jobs.MarkCommitted`. The commit must be durable."""
         return set()
 
-    def barriers(self) -> Iterator[Receipt]:
-        """Return the barriers of all direct steps; see `protocol/barriers.py`."""
+    def begin_snapshot(self) -> None:
+        """Open a transaction that only reads, and sees the database as of its first query."""
+
+    def barriers(self, after: str, before: str) -> list[Receipt]:
+        """Return the first few barriers whose `txn` lies between these texts, in that order."""
 
     def insert(self, receipt: Receipt) -> None: ...
 

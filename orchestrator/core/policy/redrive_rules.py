@@ -7,10 +7,11 @@ function returns the reason for a refusal, or "".
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
-from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.errors import CATALOGUE, ErrorCode
+from raytx.orchestrator.wire.direct_steps import is_kept
 from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.messages import ActKind, Redrive
-from raytx.orchestrator.wire.records import Act, Begun, StoredTransaction, TransactionState
+from raytx.orchestrator.wire.records import Act, Begun, Decided, StoredTransaction, TransactionState
 
 # The refusals that an operator can waive, by the word that waives each.
 CAUTIONS: Final = {
@@ -19,6 +20,7 @@ CAUTIONS: Final = {
     "notified": "its after-abort steps have run",
     "signalled": "it was sent events, which the new attempt does not get",
     "restored": "it may have been redriven in a period that a restore or failover has lost",
+    "kept": "it has kept a step without an undo, which the new attempt would take again",
 }
 _UNRECORDED: Final = "it aborted before the upgrade, so a later cancel would have left no record"
 _CANCELS: Final = (ActKind.CANCEL, ActKind.LATE_CANCEL)
@@ -58,9 +60,19 @@ def _cautions(old: StoredTransaction, acts: Collection[Act], times: LogTimes) ->
         "notified": bool(begun.after_abort),
         "signalled": bool(old.flow and old.flow.events) or has_late_event,
         "restored": (begun.due_ms or begun.began_ms) < max(times.closed_losses, default=0),
+        "kept": _has_kept_step(old, decided),
     }
     texts = CAUTIONS if is_cancelled else CAUTIONS | {"cancelled": _UNRECORDED}
     return {word: text for word, text in texts.items() if applies[word]}
+
+
+def _has_kept_step(old: StoredTransaction, decided: Decided) -> bool:
+    """A step counts unless the log shows that it was refused."""
+    stages = old.flow.stages if old.flow else ()
+    codes = {decided.step: decided.code}
+    codes |= {answer.step: answer.code for stage in stages for answer in stage.answers}
+    refused = {step for step, code in codes.items() if code and code not in CATALOGUE}
+    return any(is_kept(step.direct) and step.name not in refused for step in old.direct_steps)
 
 
 def final_obstacle(old: StoredTransaction) -> str:

@@ -23,6 +23,7 @@ from typing import Any, Final
 
 import msgspec
 
+from raytx.admin.audit.barriers import BarrierAudit
 from raytx.admin.audit.receipts import DatabaseSnapshot, ReceiptAudit
 from raytx.admin.audit.rules import (
     LOCKED,
@@ -217,6 +218,8 @@ def audit(
 
 def _read_database(place: Place, service: Any, stack: ExitStack) -> DatabaseSnapshot:
     database = stack.enter_context(closing(open_database(place, service)))
+    # Each of the two snapshots needs a connection.
+    second = stack.enter_context(closing(open_database(place, service)))
     lost_ms = max((loss.at_ms for loss in place.losses()), default=0)
     purged_ms = lost_ms - make_settings(**place.settings()).retention_ms
     return DatabaseSnapshot(
@@ -227,6 +230,7 @@ def _read_database(place: Place, service: Any, stack: ExitStack) -> DatabaseSnap
         purged_ms,
         place.open_losses(),
         database.words.rollback,
+        second.barriers(),
     )
 
 
@@ -243,8 +247,10 @@ def audit_snapshots(
     databases = databases or {}
     progress = progress or (lambda *_: None)
     run = _Audit(app, earlier, ledgers, later)
-    receipts = [
-        ReceiptAudit(name, snapshot, earlier, later) for name, snapshot in databases.items()
+    receipts: list[ReceiptAudit | BarrierAudit] = [
+        kind(name, snapshot, earlier, later)
+        for name, snapshot in databases.items()
+        for kind in (ReceiptAudit, BarrierAudit)
     ]
     run.check_transactions(progress, receipts)
     readers: dict[str, LedgerReader | DatabaseSnapshot] = {**ledgers, **databases}
@@ -325,7 +331,9 @@ class _Audit:
         self._moved = 0
         self._purged_rows = 0
 
-    def check_transactions(self, progress: Progress, receipts: list[ReceiptAudit]) -> None:
+    def check_transactions(
+        self, progress: Progress, receipts: list[ReceiptAudit | BarrierAudit]
+    ) -> None:
         total = sum(self._later.counts().values())
         last = ""
         for summary, stored, linked in self._transactions():

@@ -4,9 +4,10 @@ The votes are read before the receipts, so a vote that commits meanwhile appears
 the ledgers, both are read between two readings of the log.
 """
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple
 
+from raytx.actors.runtime.databases.protocol.barriers import Barrier
 from raytx.actors.runtime.databases.protocol.jobs import Receipt, Vote
 from raytx.admin.audit.rules import Check, Violation
 from raytx.admin.number_text import plural
@@ -29,6 +30,7 @@ class DatabaseSnapshot(NamedTuple):
         purged_ms: how far the watermark may have risen in commits that the log has lost.
         losses: the log's open losses.
         rollback: the statement with which somebody may have ended a vote.
+        barriers: those of the direct steps, in the order of their owners' ids.
     """
 
     votes: Collection[Vote]
@@ -38,6 +40,7 @@ class DatabaseSnapshot(NamedTuple):
     purged_ms: int = 0
     losses: Collection[Loss] = ()
     rollback: str = "a rollback"
+    barriers: Iterable[Barrier] = ()
 
 
 class ReceiptAudit:

@@ -267,6 +267,10 @@ def plan_of(
         is_defined = saga is not None and not isinstance(saga, Flow)
         return _saga_plan(saga, stored, serializable) if saga and is_defined else None
     steps = _flow_steps(stored, stored.flow, voted or stored.flow)
+    for step in stored.direct_steps:
+        # A barrier stands for the step, unless a test has given its service a fake.
+        if not (isinstance(saga, Flow) and step.service in saga.faked_services):
+            steps.pop(step.name, None)
     deployed = (
         {step.name: _planned(step) for step in saga.steps} if isinstance(saga, Flow) else None
     )

@@ -100,6 +100,12 @@ def notes_on_links(log: LogReader, selected: list[str]) -> dict[str, str]:
                     f"its rows in the databases of {', '.join(sealed)} are not erased, and its "
                     "receipts there keep the steps' results until they expire"
                 )
+            if direct := sorted({step.service for step in stored.direct_steps}):
+                parts.append(
+                    f"its rows in the databases of {', '.join(direct)} are not erased, and the "
+                    "barriers of its direct steps there keep its key and their results until they "
+                    "expire"
+                )
             if parts:
                 notes[stored.begun.transaction] = "; ".join(parts)
     return notes

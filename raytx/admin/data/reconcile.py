@@ -13,6 +13,7 @@ from raytx.admin.data.forget import all_matches
 from raytx.admin.data.loss_advice import AdvisedCommand, Exposure, OpenCall
 from raytx.admin.deployed import open_log
 from raytx.admin.number_text import plural
+from raytx.admin.transactions.lost_steps import LostStep, has_undone_step, lost_steps
 from raytx.admin.transactions.subflows import LostSubflow, lost_subflows, undone_step
 from raytx.deploy.databases.own_databases import ServiceDatabases
 from raytx.orchestrator.application.app import App
@@ -77,6 +78,7 @@ class Reconciliation(msgspec.Struct, frozen=True):
     # The keys of the other undecided work that may have been served, and is under way.
     retried: list[str] = []
     subflows: list[LostSubflow] = []
+    direct_steps: list[LostStep] = []
 
 
 def reconciliation(
@@ -95,16 +97,21 @@ def reconciliation(
         listed = {work.transaction for work in (*parked, *sleeping)}
         problems, retried = [], finder.under_way(listed)
         subflows, has_subflows = [], bool(losses and providers.subflows)
-        if app is not None and (parked or sleeping or has_subflows):
+        direct, has_direct = [], bool(losses and providers.has_direct_steps)
+        if app is not None and (parked or sleeping or has_subflows or has_direct):
             with ServiceDatabases(place, app) as databases:
                 if has_subflows:
                     subflows = list(lost_subflows(log, databases, lost_period(losses)))
                 parked = [_with_receipts(work, log, databases) for work in parked]
                 sleeping = [_with_receipts(work, log, databases) for work in sleeping]
+                if has_direct:
+                    direct = list(lost_steps(log, databases, lost_period(losses)))
             problems = list(databases.problems.values())
     services = {name for names in providers.by_saga.values() for name in names}
     services.update(name for work in parked for name in work.services)
-    return Reconciliation(losses, sorted(services), parked, sleeping, problems, retried, subflows)
+    return Reconciliation(
+        losses, sorted(services), parked, sleeping, problems, retried, subflows, direct
+    )
 
 
 def unfinished_work(place: Place, now_ms: int) -> str:
@@ -120,7 +127,7 @@ def unfinished_work(place: Place, now_ms: int) -> str:
 
 def _with_receipts(work: DoubtfulWork, log: LogReader, databases: ServiceDatabases) -> DoubtfulWork:
     stored = log.stored(work.transaction) if databases.reached and not work.step else None
-    if stored and work.if_cancelled and undone_step(log, databases, stored):
+    if stored and work.if_cancelled and _has_aborted(log, databases, stored):
         # The lost run has aborted, so nothing that a provider has served is left to keep.
         cancel = work.if_cancelled
         return msgspec.structs.replace(
@@ -136,6 +143,10 @@ def _with_receipts(work: DoubtfulWork, log: LogReader, databases: ServiceDatabas
         if_cancelled=None,
         otherwise=adapted(work.otherwise),
     )
+
+
+def _has_aborted(log: LogReader, databases: ServiceDatabases, order: StoredTransaction) -> bool:
+    return bool(undone_step(log, databases, order)) or has_undone_step(databases, order)
 
 
 def _by_hand(work: DoubtfulWork) -> DoubtfulWork:
@@ -165,6 +176,7 @@ class _Providers:
             (one.name, one.version): one.undo_flows for one in sagas if isinstance(one, Flow)
         }
         self.databases = set(app.databases if app else ())
+        self.has_direct_steps = any(operation.direct for operation in operations.values())
         self.asking = {name for name, operation in operations.items() if operation.ask is not None}
         self.by_saga: dict[tuple[str, int], list[str]] = {}
         self.provider_steps: dict[tuple[str, int], list[str]] = {}

@@ -21,6 +21,7 @@ from raytx.admin.timeline.applied_rules import (
     stopping_rule,
     stored_rules,
 )
+from raytx.admin.timeline.direct_steps import describe_awaited
 from raytx.admin.timeline.steps import (
     LOCKS_SHOWN_MAX,
     GrantedLock,
@@ -192,6 +193,13 @@ class Timeline(msgspec.Struct, frozen=True):
     @property
     def awaited(self) -> str:
         return "its start" if self.is_queued else awaited(self.wait) if self.wait else ""
+
+    @property
+    def awaited_handlers(self) -> list[str]:
+        """Name the handlers of direct steps that are parked or failing, and delay other work."""
+        stuck = {one.step for one in self.parked} | {one.step for one in self.failing}
+        steps = (step for step in self.steps if step.due_handler and step.step in stuck)
+        return [describe_awaited(step.step, step.due_handler) for step in steps]
 
     def is_delay(self, stage: StageView) -> bool:
         """Whether a stage is the wait before the start, which the log stores like a timer."""

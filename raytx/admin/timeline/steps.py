@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from raytx.admin.timeline.direct_steps import DirectState, direct_states
 from raytx.deploy.connection.app_outline import AppOutline
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import LedgerRow, LockedStep
@@ -101,6 +102,9 @@ class StepView(msgspec.Struct, frozen=True):
     part: int | None = None
     holds: list[HeldKey] = []
     hold_count: int = 0
+    # Whether the step commits at once in a service's own database, and its handler that is due.
+    is_direct: bool = False
+    due_handler: str = ""
 
     @property
     def is_send(self) -> bool:
@@ -144,6 +148,10 @@ def step_views(
     logged = _flow_steps(stored.begun, stored.flow, stored.decided) if stored.flow else []
     databases = {*app.databases, *(stored.decided.sealed if stored.decided else ())}
     databases.update(app.database_names if isinstance(app, AppOutline) else ())
+    direct = direct_states(stored)
+    logged = [
+        _direct_step(step, direct[step.step]) if step.step in direct else step for step in logged
+    ]
     logged = [_sql_step(step, stored) if step.service in databases else step for step in logged]
     # Two executions of a flow may have run the same step name at different services.
     views = {(step.step, step.service): step for step in (*logged, *defined)}
@@ -173,8 +181,17 @@ def step_views(
     return _in_flow_order(found, stored.flow, begun.began_ms, end) if stored.flow else found
 
 
+def _direct_step(step: StepView, found: DirectState) -> StepView:
+    message = step.message or found.message
+    return replace(
+        step, state=found.state, message=message, is_direct=True, due_handler=found.handler
+    )
+
+
 def _sql_step(step: StepView, stored: StoredTransaction) -> StepView:
     """Derive the state of a step in a service's own database, which has no row or times."""
+    if step.is_direct:
+        return step
     if step.code or stored.decided is None:
         return replace(step, state="REFUSED" if step.code and step.code not in CATALOGUE else "")
     commits = step.service in stored.decided.sealed and not step.abandoned

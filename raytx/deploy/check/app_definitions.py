@@ -25,6 +25,7 @@ from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.storage.place import Definitions, Place, SagaDefinition, StepDefinition
 from raytx.orchestrator.values.named_tuples import Layouts, layouts_of
+from raytx.orchestrator.wire.direct_steps import Direct
 
 
 def definitions_of(app: App, app_path: str, code: str) -> Definitions:
@@ -133,12 +134,17 @@ def handler_kind(app: App, service: str, name: str) -> str:
     if operation.locks:
         return "transact"
     if operation.direct:
-        others = [part for part in ("commit", "rollback") if getattr(operation, part)]
-        return " with ".join(("def in its own database", *others))
+        return direct_kind(operation.direct)
     if operation.is_async:
         return "async def"
     kind = "def on SQL tables" if app.by_service[service].raytx_kind is ServiceKind.SQL else "def"
     return kind if operation.ask is None else f"{kind} with ask"
+
+
+def direct_kind(handlers: int) -> str:
+    names = {Direct.COMMIT: "commit", Direct.UNDO: "rollback"}
+    others = [name for handler, name in names.items() if handlers & handler]
+    return " with ".join(("def in its own database", *others))
 
 
 def _source_digest(app: App, app_path: str) -> str:

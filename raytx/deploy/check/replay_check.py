@@ -11,18 +11,24 @@ from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime.steps.ledger import Row, RowState
 from raytx.actors.runtime.steps.locks import LockRow
-from raytx.deploy.check.app_definitions import handler_kind, named_tuples_of, operation_of
+from raytx.deploy.check.app_definitions import (
+    direct_kind,
+    handler_kind,
+    named_tuples_of,
+    operation_of,
+)
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.user_code import describe_failure, is_app_error
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.flows.moves import Fail, Next, Send
+from raytx.orchestrator.core.flows.progress import answers_of
 from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.core.locks.locking_steps import lock_plan
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.replaced_steps import abandoned_steps
 from raytx.orchestrator.definitions.saga import AbortReason, BuilderError, Context, Saga, Step
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
+from raytx.orchestrator.errors import CATALOGUE, DefiniteError, ErrorCode, RaytxError, config_error
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.place import SagaDefinition
 from raytx.orchestrator.values.added_fields import extends, without_added
@@ -443,6 +449,31 @@ class FlowReplay(Replay):
                         f"the handlers of step {row.step!r} were {was!r} and are now {now!r}",
                         f"keep {service}.{row.operation} as it was, and add a new operation",
                     )
+        answers = answers_of(self._stored)
+        # The abandoned steps of a sleeping flow have been undone.
+        undone = self._records().abandoned() if self._stored.sleeper else {}
+        for step in self._stored.direct_steps:
+            answer = answers.get(step.name)
+            is_refused = answer and answer.code and answer.code not in CATALOGUE
+            if not (is_refused or step.name in undone):
+                self._check_direct(step, answer)
+
+    def _check_direct(self, step: LoggedStep, answer: StepAnswer | None) -> None:
+        operation = operation_of(self._app, step.service, step.operation)
+        if operation.direct != step.direct:
+            now = handler_kind(self._app, step.service, step.operation)
+            raise self._refusal(
+                f"the handlers of step {step.name!r} were {direct_kind(step.direct)!r} and are "
+                f"now {now!r}",
+                f"keep {step.service}.{step.operation} as it was, and add a new operation",
+            )
+        if self._is_quarantined:
+            return
+        what = f"request of step {step.name!r}"
+        self._read(what, _NEW_OPERATION, operation.read_stored_request, step.request)
+        if answer and not answer.code:
+            what = f"result of step {step.name!r}"
+            self._read_whole(what, _NEW_OPERATION, operation.read_result, answer.result)
 
     def _check_deployed(self, step: str, service: str, operation: str) -> None:
         deployed = self._app.by_service.get(service)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import quote
 
 from raytx.actors.runtime.databases.dialect import name_of
+from raytx.actors.runtime.databases.protocol.barriers import owner_of
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, invalid_input
 from raytx.orchestrator.extras import from_extra
@@ -86,7 +87,7 @@ class ServiceDatabases(ExitStack):
             name
             for name, receipt in found.items()
             if receipt
-            and self._lost.proves(receipt.transaction, transaction, watermark_ms, receipt.sealed_ms)
+            and self._lost.proves(owner_of(receipt), transaction, watermark_ms, receipt.sealed_ms)
         ]
 
     @cached_property

@@ -40,6 +40,7 @@ from raytx.testing.contract.harness import Setup
 from raytx.testing.contract.reruns import Rerun
 from raytx.testing.contract.suspicions import Suspicion
 from raytx.testing.databases.database_harness import DatabaseHarness, Scratch
+from raytx.testing.databases.joined_steps import JoinedSteps
 from raytx.testing.databases.lane_harness import LaneHarness
 from raytx.testing.databases.table_contents import Contents, differing_columns
 
@@ -207,12 +208,13 @@ class Racer(LaneHarness):
         self._pause, self._has_failed = 0, False
         self.pauses, self.place, self.is_blocked, self._read = 0, "", False, ""
         self.has_outwaited = False
+        joined = JoinedSteps(service.bound)
         operations = {
             operation: replace(bound, run=partial(self._observed, bound.run))
-            for operation, bound in service.bound.items()
+            for operation, bound in joined.operations.items()
         }
         shared = Shared(scratch.settings, scratch.name, operations, rules_of(app, name))
-        super().__init__(service, shared, DatabaseCore(name, 1, first, 0))
+        super().__init__(service, shared, DatabaseCore(name, 1, first, 0), joined)
         self.rerun = Rerun(app, name, CleanRun(app, Setup(0), {name: self}, {}, first))
 
     def repeat(self, path: Path, *, keep: bool = True) -> bool:

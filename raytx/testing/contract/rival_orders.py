@@ -10,7 +10,9 @@ from raytx.orchestrator.app_code.user_code import describe_failure, tracebacks_c
 from raytx.orchestrator.application.app import App, rules_of
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import OutsideCall
+from raytx.orchestrator.wire.direct_steps import is_kept
 from raytx.testing.contract.clean_run import CleanRun
+from raytx.testing.contract.direct_undos import DirectUndos
 from raytx.testing.contract.harness import ContractHarness, Setup
 from raytx.testing.contract.reruns import Rerun, calls
 from raytx.testing.contract.subflows import Undone
@@ -39,6 +41,31 @@ def check_rival_orders(
         check = _unreversed(app, name, orders, databases[name].writing)
     else:
         check = _check_database(app, name, run, orders, databases[name])
+    return _collected(name, check)
+
+
+def check_direct_undos(app: App, name: str, run: CleanRun, database: Any) -> list[Suspicion]:
+    """Try the rollbacks of a database's direct steps. Its own report gets the findings."""
+    steps = (step for order in run.direct_orders for step in order.steps)
+    if not any(step.service == name and not is_kept(step.direct) for step in steps):
+        return []
+    return _collected(name, _check_direct(app, name, run, database))
+
+
+def _check_direct(app: App, name: str, run: CleanRun, database: Any) -> Iterator[Suspicion]:
+    from raytx.testing.contract.races import racers  # noqa: PLC0415 - psycopg is an extra
+
+    with racers(app, name, database) as (read, racer, _):
+        for path in run.opening_paths:
+            if calls(path, name):
+                racer.repeat(path)
+        undos = DirectUndos(
+            app.by_service[name], racer, lambda: cells_of(read()), database.verdicts
+        )
+        yield from undos.check(run.direct_orders)
+
+
+def _collected(name: str, check: Iterator[Suspicion]) -> list[Suspicion]:
     found: list[Suspicion] = []
     # These runs may meet states that the app never has, so its exceptions mean nothing.
     with tracebacks_collected():

@@ -18,8 +18,10 @@ from raytx.testing.contract.subflows import Undone
 from raytx.testing.contract.suspicions import Suspicion
 
 Cells = Mapping[str, Any]
-# A subflow, the input of its undo, and the old and new value of each cell that it has changed.
-_Done = tuple[Undone, bytes, dict[str, tuple[Any, Any]]]
+# The old and new value of each cell that has changed.
+Changes = dict[str, tuple[Any, Any]]
+# A subflow, the input of its undo, and its changes.
+_Done = tuple[Undone, bytes, Changes]
 # A missing key is usually read, and so written back, as one of these.
 _EMPTY: tuple[Any, ...] = (None, 0, "0", "", [], {})
 
@@ -38,21 +40,25 @@ def check_undos(
         before = read()
         if not (rerun.repeat(pair.undo, payload) and changes):
             continue
-        if undone := _changes(before, read()):
+        if undone := changes_between(before, read()):
             effective.add(pair.undo.begun.saga)
         else:
             idle.append(pair)
-        for key in sorted(changes.keys() & undone.keys()):
-            (old, own), (found, left) = changes[key], undone[key]
-            if found not in (old, own) and (left == old or (old is None and left in _EMPTY)):
-                text = (
-                    f"this undo writes the old value of {key} at {service} back over a later "
-                    "order's change: reverse only its own change, for example by adding the amount"
-                )
-                yield _suspect(app, pair, Hazard.OVERWRITING_UNDO, text)
+        for text in overwritten_cells(service, changes, undone):
+            yield _suspect(app, pair, Hazard.OVERWRITING_UNDO, text)
     for pair in idle:
         if pair.undo.begun.saga not in effective or not calls(pair.undo, service):
             yield from untouched(app, service, pair)
+
+
+def overwritten_cells(service: str, changes: Changes, undone: Changes) -> Iterator[str]:
+    for key in sorted(changes.keys() & undone.keys()):
+        (old, own), (found, left) = changes[key], undone[key]
+        if found not in (old, own) and (left == old or (old is None and left in _EMPTY)):
+            yield (
+                f"this undo writes the old value of {key} at {service} back over a later "
+                "order's change: reverse only its own change, for example by adding the amount"
+            )
 
 
 def _commit_all(
@@ -67,7 +73,7 @@ def _commit_all(
             if commit := rerun.repeat(pair.do):
                 value = flow_of(app, pair.do).read_value(commit.end.value)
                 payload = flow_of(app, pair.undo).encode_input(value)
-                done.insert(first, (pair, payload, _changes(before, read())))
+                done.insert(first, (pair, payload, changes_between(before, read())))
     return done
 
 
@@ -81,7 +87,7 @@ def untouched(app: App, service: str, pair: Undone) -> Iterator[Suspicion]:
         yield _suspect(app, pair, Hazard.PARTIAL_UNDO, text)
 
 
-def _changes(before: Cells, after: Cells) -> dict[str, tuple[Any, Any]]:
+def changes_between(before: Cells, after: Cells) -> Changes:
     pairs = {key: (before.get(key), after.get(key)) for key in before.keys() | after.keys()}
     return {key: (old, new) for key, (old, new) in pairs.items() if old != new}
 

@@ -31,6 +31,7 @@ from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.wire.records import StepAnswer
 from raytx.testing.contract.report import ContractReport, Rule
 from raytx.testing.contract.rules import sample_queries
+from raytx.testing.databases.joined_steps import JoinedSteps
 from raytx.testing.databases.lane_harness import LaneHarness
 from raytx.testing.databases.postgres_scratch import postgres_scratch
 from raytx.testing.databases.scratch_servers import server_for
@@ -108,16 +109,17 @@ class DatabaseHarness(LaneHarness):
         rules: HazardRules = NO_EDITION,
     ) -> None:
         self.new_scratch, self.statements = new_scratch, set[str]()
+        joined = JoinedSteps(service.bound)
         operations = {
             name: replace(operation, run=partial(self._confined, name, operation.run))
-            for name, operation in service.bound.items()
+            for name, operation in joined.operations.items()
         }
         scratch.check()
         # The tables before the current flow.
         self._digests: dict[str, str] | None = None
         self._scratch, self._isolation = scratch, ""
         shared = Shared(scratch.settings, scratch.name, operations, rules)
-        super().__init__(service, shared, DatabaseCore(service.name, 1, 1, 0))
+        super().__init__(service, shared, DatabaseCore(service.name, 1, 1, 0), joined)
 
     def answer(self, transaction: str, step: FlowStep) -> StepAnswer:
         if not self._called:
@@ -143,7 +145,7 @@ class DatabaseHarness(LaneHarness):
                 continue
             for request in sample_queries(query.request, list(self._samples)):
                 problem = _problem_of(query, request)
-                self._verdicts.expect(Rule.QUERIES, not problem, f"query_{name}", problem)
+                self.verdicts.expect(Rule.QUERIES, not problem, f"query_{name}", problem)
         notes = self._notes_on_coverage("--schema") + tuple(
             f"a flow goes on after step {name!r} was refused or undone, which releases that step's "
             "row locks: if the fallback relies on those rows, set "
@@ -152,7 +154,7 @@ class DatabaseHarness(LaneHarness):
             if self._isolation != "serializable"
         )
         notes += tuple(self._shared.warnings)
-        return self._verdicts.report(self._service.name, 0, answers={}, notes=notes)
+        return self.verdicts.report(self._service.name, 0, answers={}, notes=notes)
 
     def _do(self, lane: int, job: Any) -> Any:
         with self._scratch.confining():
@@ -166,7 +168,7 @@ class DatabaseHarness(LaneHarness):
         observing = self._scratch.observing(loan, self.statements.add)
         with blocked_in_process(_AFTER_COMMIT), observing, dropped_writes() as dropped:
             result = handler(db, request)
-        self._verdicts.expect(Rule.ENDS_SESSIONS, not dropped, name, "".join(dropped[:1]))
+        self.verdicts.expect(Rule.ENDS_SESSIONS, not dropped, name, "".join(dropped[:1]))
         return result
 
     def _check_nothing_committed(self, operations: list[str]) -> None:
@@ -179,7 +181,7 @@ class DatabaseHarness(LaneHarness):
             "committed on another connection: write through `db` or the service's `engine`, and "
             "not in a thread of your own"
         )
-        self._verdicts.expect(Rule.CONFINED, not changed, " or ".join(operations), problem)
+        self.verdicts.expect(Rule.CONFINED, not changed, " or ".join(operations), problem)
 
 
 def _problem_of(query: Any, request: bytes) -> str:

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
+from collections.abc import Collection
 from functools import partial
 from typing import Any
+
+from msgspec.structs import replace
 
 from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.core import DatabaseCore
+from raytx.actors.runtime.databases.protocol.entries import SqlEntry
 from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
 from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.core.policy.services import CONSTRAINT_ATTEMPTS
@@ -21,6 +25,7 @@ from raytx.orchestrator.wire.messages import NO_FIELDS, SEAL, UNDO, Command, Kin
 from raytx.orchestrator.wire.records import StepAnswer
 from raytx.testing.contract.harness import Sample
 from raytx.testing.contract.report import ContractReport, Rule, Verdicts
+from raytx.testing.databases.joined_steps import Applied, JoinedSteps
 
 _MISSING = re.compile(r"does(?: not|n't) exist")
 _NOT_IN_SCHEMA = (
@@ -32,9 +37,15 @@ _NOT_IN_SCHEMA = (
 class LaneHarness:
     """Runs one transaction at a time."""
 
-    def __init__(self, service: Any, shared: Shared, core: DatabaseCore) -> None:
+    def __init__(
+        self, service: Any, shared: Shared, core: DatabaseCore, joined: JoinedSteps | None = None
+    ) -> None:
+        self._joined = joined or JoinedSteps({})
+        # Whether the current flow has made a direct step here, and its first `transact_` step.
+        self._is_direct = False
+        self._first_locking: FlowStep | None = None
         self._service, self._shared, self._core = service, shared, core
-        self._verdicts, self._is_invalid = Verdicts(0), False
+        self.verdicts, self._is_invalid = Verdicts(0), False
         self._lanes: dict[int, DatabaseLane] = defaultdict(partial(DatabaseLane, shared))
         # The operations that the current flow has called, and all that have accepted a request.
         self._called: dict[str, None] = {}
@@ -49,6 +60,9 @@ class LaneHarness:
     def answer(self, transaction: str, step: FlowStep) -> StepAnswer:
         """Run one of the app's steps, an undo or the seal."""
         entry, request = self._core.entries.get(transaction), step.request
+        if step.operation == SEAL and self._is_direct:
+            # The handlers of direct steps follow, and a prepared transaction may not allow theirs.
+            return StepAnswer(step.name, NO_FIELDS)
         if step.operation == UNDO:
             # A step that the test has refused never reached the service.
             sent = [name for name in decode_plain(request) if entry and name in entry.kept]
@@ -58,14 +72,10 @@ class LaneHarness:
             self._undone = sent[0]
         elif self._undone and step.operation != SEAL:
             self._fallbacks[self._undone] = None
-        identity = transaction, step.name, Kind.PREPARE, CONSTRAINT_ATTEMPTS, 1, step.operation
-        position = len(entry.answers) if entry else 0
-        reply = self._send(
-            Command(*identity, request, execution=1, position=position, identity=transaction)
-        )
+        reply = self._run_step(transaction, replace(step, request=request))
         if step.operation == SEAL:
             is_sealed = reply.status is Status.YES
-            self._verdicts.expect(Rule.PREPARES, is_sealed, "the seal", reply.message)
+            self.verdicts.expect(Rule.PREPARES, is_sealed, "the seal", reply.message)
         elif step.operation != UNDO:
             self._note(step, reply)
         code = "" if reply.status is Status.YES else reply.code or ErrorCode.TIMEOUT
@@ -73,16 +83,63 @@ class LaneHarness:
 
     def note_refusal(self, step: FlowStep) -> None:
         """Note that a step was refused, by its handler or by the test."""
-        self._undone = step.name
+        if not step.direct:
+            self._undone = step.name
+
+    def undo_locking_steps(self, transaction: str) -> None:
+        """Let the rollbacks of direct steps find what an abort leaves them."""
+        entry, first = self._core.entries.get(transaction), self._first_locking
+        if entry and first and self._joined.applied and first.name in entry.kept:
+            kept = list(entry.kept)
+            names = encode_plain(kept[kept.index(first.name) :])
+            self._run_step(
+                transaction, replace(first, name="(abort)", operation=UNDO, request=names)
+            )
+
+    def finish_direct(
+        self,
+        transaction: str,
+        kind: Kind,
+        steps: Collection[str] | None = None,
+        reason: tuple[str, str, str, str] | None = None,
+    ) -> None:
+        """Run the commit or rollback handlers of these direct steps, or of all that are left."""
+        for applied in self._joined.take(kind, steps):
+            if transaction in self._core.entries:
+                self.run_finisher(transaction, applied, kind, reason)
+
+    def run_finisher(
+        self,
+        transaction: str,
+        applied: Applied,
+        kind: Kind,
+        reason: tuple[str, str, str, str] | None,
+    ) -> bool:
+        """Return whether the handler has succeeded, or does not exist."""
+        if (step := self._joined.finisher(applied, kind, reason)) is None:
+            return True
+        self._is_direct = True
+        reply = self._run_step(transaction, step)
+        is_done = reply.status is Status.YES
+        handler = f"{kind.name.lower()}_{applied.step.operation}"
+        problem = f"it failed with {reply.message}, which would park the order"
+        request = decode_plain(step.request)
+        self.verdicts.expect(Rule.FINISHES, is_done, handler, problem, request=request)
+        return is_done
 
     def finish(self, transaction: str, *, commits: bool) -> None:
-        if transaction in self._core.entries:
+        if (entry := self._core.entries.get(transaction)) and commits and self._is_direct:
+            self._commit_plainly(entry)
+        elif entry:
             kind = Kind.COMMIT if commits else Kind.ROLLBACK
             self._send(Command(transaction, "", kind, 1, 1, "", execution=1))
         self._called, self._undone = {}, ""
+        self._is_direct = False
+        self._first_locking = None
+        self._joined.applied = []
 
     def report(self) -> ContractReport:
-        return self._verdicts.report(self._service.name, 0, answers={})
+        return self.verdicts.report(self._service.name, 0, answers={})
 
     def close(self) -> None:
         for lane in self._lanes.values():
@@ -99,7 +156,31 @@ class LaneHarness:
     def _do(self, lane: int, job: Any) -> Any:
         return self._lanes[lane].do(job)
 
+    def _run_step(self, transaction: str, step: FlowStep) -> Reply:
+        entry = self._core.entries.get(transaction)
+        identity = transaction, step.name, Kind.PREPARE, CONSTRAINT_ATTEMPTS, 1, step.operation
+        position = len(entry.answers) if entry else 0
+        return self._send(
+            Command(*identity, step.request, execution=1, position=position, identity=transaction)
+        )
+
+    def _commit_plainly(self, entry: SqlEntry) -> None:
+        """The server of a service with only direct steps may have no prepared transactions."""
+        assert entry.lane is not None
+        transaction = entry.transaction
+        receipt = jobs.Receipt(transaction, transaction, 1, self._core.next_number(), b"")
+        failure = self._do(entry.lane, jobs.Seal(receipt, None, commits=True))
+        problem = f"the commit failed with {failure.message}" if failure else ""
+        self.verdicts.expect(Rule.FINISHES, not failure, " or ".join(self._called), problem)
+        self._core.drop(entry)
+        self._run_jobs()
+
     def _note(self, step: FlowStep, reply: Reply) -> None:
+        self._is_direct |= bool(step.direct)
+        if reply.status is Status.YES and step.direct:
+            self._joined.applied.append(Applied(step, reply.result))
+        elif reply.status is Status.YES:
+            self._first_locking = self._first_locking or step
         self._samples[Sample(step.operation, prepares=True, request=step.request)] = None
         if reply.status is Status.YES:
             self._accepted.add(step.operation)
@@ -111,7 +192,7 @@ class LaneHarness:
         )
         problem = f"it failed with {reply.message}: {remedy}"
         request = decode_plain(step.request)
-        self._verdicts.expect(
+        self.verdicts.expect(
             Rule.ANSWERS,
             reply.has_locks and not self._is_invalid,
             step.operation,

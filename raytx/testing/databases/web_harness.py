@@ -109,18 +109,18 @@ class WebHarness(LaneHarness):
         notes = self._notes_on_coverage("the test instance")
         for operation, requests in list(self._writes.items()):
             problem = cached_answer(self._probe, requests)
-            self._verdicts.expect(Rule.CONFINED, not problem, operation, problem)
+            self.verdicts.expect(Rule.CONFINED, not problem, operation, problem)
             if problem:
                 del self._writes[operation]
         for case, problem in protocol_checks(self._probe, next(iter(self._writes.values()), [])):
-            self._verdicts.expect(Rule.CONFORMS, not problem, case, problem)
+            self.verdicts.expect(Rule.CONFORMS, not problem, case, problem)
         for operation, sent, escapes in self._escapes():
             problem = _ESCAPED.format(sent)
-            self._verdicts.expect(Rule.CONFINED, not escapes, operation, problem)
+            self.verdicts.expect(Rule.CONFINED, not escapes, operation, problem)
             if escapes is None:
                 notes += (_UNCHECKED.format(operation),)
         notes += (*self._shared.warnings, *self._effects.notes)
-        return self._verdicts.report(self._service.name, 0, answers={}, notes=notes)
+        return self.verdicts.report(self._service.name, 0, answers={}, notes=notes)
 
     def close(self) -> None:
         super().close()

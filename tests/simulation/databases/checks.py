@@ -29,6 +29,8 @@ class DatabaseChecks:
             server.observers.append(self._changed)
 
     def _changed(self, server: Server, event: str, prepared: Prepared) -> None:
+        if event == "direct":
+            return
         txn, execution = prepared.vote
         self._cluster.note(f"database {event}", f"{server.name} {txn} {execution:x}")
         check = {"prepare": self._prepared, "commit": self._committed}.get(event, self._rolled_back)

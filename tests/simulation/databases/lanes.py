@@ -9,6 +9,14 @@ from typing import Any
 
 from raytx.actors.runtime.databases.attributes import isolation_of
 from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.barriers import (
+    Barrier,
+    Stage,
+    most_relevant,
+    owner_of,
+    prepared_result,
+    seal_after,
+)
 from raytx.actors.runtime.databases.protocol.jobs import Answer, Failure, FailureCause, Vote
 from raytx.actors.runtime.handlers.invocation import encode_result, read_request
 from raytx.actors.runtime.handlers.operation import Operation, Refused
@@ -18,6 +26,7 @@ from raytx.actors.runtime.under_test.fault_injection import SIMULATED_FAILURE
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.testing.simulation.exploration.situations import Situation
 from raytx.testing.simulation.processes.process import SimulatedProcess
@@ -111,7 +120,7 @@ class SimulatedDatabase:
 
     def _deliver(self, lane: int, result: object) -> None:
         job, done = self._queues[lane].popleft()
-        if isinstance(job, jobs.Seal) and result is None:
+        if isinstance(job, jobs.Seal) and result is None and not job.commits:
             self.sealed.add(Vote(job.receipt.transaction, job.receipt.execution))
         if self._queues[lane]:
             self._send(lane)
@@ -124,15 +133,36 @@ class SimulatedDatabase:
             cluster.after(2, None, partial(self._server.end, transaction))
 
     def _attempt(self, lane: int, job: jobs.Job, done: Done) -> None:
-        if isinstance(job, jobs.Run | jobs.Undo | jobs.Seal):
+        if isinstance(job, jobs.Run):
+            self._run(lane, job, done)
+        elif isinstance(job, jobs.Undo | jobs.Seal):
             self._continue(self._open.get(lane), job, done)
         else:
             until_ms = max(self._server.down_until_ms, self.cut_until_ms * (lane not in self._open))
             result = _DOWN if self._cluster.now_ms < until_ms else self._do(lane, job)
             if first := isinstance(job, jobs.Begin) and job.then(result):
-                self._continue(self._open[lane], first, lambda ran: done(result.with_result(ran)))
+                self._run(lane, first, lambda ran: done(result.with_result(ran)))
             else:
                 done(result)
+
+    def _run(self, lane: int, run: jobs.Run, done: Done) -> None:
+        """Run a handler, and then the commit of a direct step, whose connection may break too."""
+        cluster, db = self._cluster, self._open.get(lane)
+        errors = cluster.options.database_errors
+
+        def then(result: Answer | Failure) -> None:
+            if isinstance(result, Failure) or (seal := seal_after(run, result)) is None:
+                done(result)
+            elif cluster.faulty and cluster.rng.hits("late commit", errors):
+                db.is_detached = True
+                delay_ms = cluster.rng.pick("late commit by", DELAYS_MS)
+                cluster.after(delay_ms, None, partial(self._prepare_late, db, seal))
+                done(LOST)
+            else:
+                commit = partial(self._continue, db, seal, lambda failure: done(failure or result))
+                cluster.after(1, None, commit)
+
+        self._continue(db, run, then)
 
     def _continue(
         self, db: OpenTransaction | None, job: jobs.Run | jobs.Undo | jobs.Seal, done: Done
@@ -150,6 +180,8 @@ class SimulatedDatabase:
             db.wait = None
             try:
                 done(self._handle(db, job) if isinstance(job, jobs.Run) else self._seal(db, job))
+            except Outdated:
+                done(_CONFLICT)
             except Blocked as blocked:
                 self._wait(db, blocked.args[0], partial(self._continue, db, job, done), done)
 
@@ -178,6 +210,10 @@ class SimulatedDatabase:
         command, operation = run.command, self._operations[run.command.operation]
         request = read_request(operation, command, accepted=False)
         try:
+            if command.kind is not Kind.PREPARE:
+                db.savepoints[-1].result = prepared_result(run)
+                operation.finish(command, db, request, operation.read_result(prepared_result(run)))
+                return Answer(b"")
             result = operation.start(command, db, request, UNASKED)  # type: ignore[arg-type]
         except Outdated:
             db.undo(command.position)
@@ -198,7 +234,8 @@ class SimulatedDatabase:
         old = self._server.contents.receipts.get(identity)
         if old and not (seal.replaces and old[:4] == seal.replaces[:4]):
             return _CONFLICT
-        self._server.prepare(db, seal.receipt, self._cluster.wall_ms)
+        end = self._server.commit if seal.commits else self._server.prepare
+        end(db, seal.receipt, self._cluster.wall_ms)
         return None
 
     def _prepare_late(self, db: OpenTransaction, seal: jobs.Seal) -> None:
@@ -225,6 +262,8 @@ class SimulatedDatabase:
                 return jobs.Surveyed(ages, tickets, contents.top, VOTES_MAX, server.waits())
             case jobs.FindReceipt():
                 return self._find(job.prefix)
+            case jobs.MarkCommitted():
+                return {identity for identity in job.barriers if self._mark(identity, job.number)}
             case jobs.FindWaits():
                 return server.waits()
             case jobs.CallBack():
@@ -251,8 +290,18 @@ class SimulatedDatabase:
     def _find(self, identity: str) -> jobs.Receipt | None:
         order, receipts = OrderName.decode(identity), self._server.contents.receipts.values()
         found = (receipt for receipt in receipts if order.matches(receipt.identity))
-        latest = max(found, key=lambda receipt: receipt.number, default=None)
+        latest = most_relevant(found, order)
         return latest and latest._replace(steps=self._server.contents.steps_of(latest))
+
+    def _mark(self, identity: str, number: int) -> bool:
+        server = self._server
+        row = server.contents.receipts.get(identity)
+        is_standing = row is not None and row.execution in (Stage.APPLIED, Stage.COMMITTED)
+        if not is_standing or server.holder_of(f"receipt {identity}"):
+            return False
+        marked = Barrier.of(row)._replace(stage=Stage.COMMITTED).row(max(number, row.number))
+        server.commit(server.begin(0), marked, self._cluster.wall_ms)
+        return True
 
     def _finish(self, end: jobs.Finish) -> jobs.Finished:
         self.sealed -= {Vote(end.transaction, number) for number in (*end.rollbacks, end.commit)}
@@ -274,11 +323,12 @@ class SimulatedDatabase:
 
     def _purge(self, retention: Retention, losses: Sequence[Loss]) -> None:
         contents = self._server.contents
-        for receipt, _, sealed_ms, _ in contents.commits:
+        for receipt, _, sealed_ms, _ in (*contents.commits, *contents.direct):
             if (
                 contents.receipts.get(receipt.identity) is receipt
                 and sealed_ms < retention.watermark_ms
-                and retention.has_expired(receipt.transaction)
+                and receipt.transaction.startswith(owner_of(receipt))
+                and retention.has_expired(owner_of(receipt))
                 and not any(loss.kept_ms <= sealed_ms <= loss.at_ms for loss in losses)
                 and receipt.number < contents.top
                 and not self._server.holder_of(f"receipt {receipt.identity}")

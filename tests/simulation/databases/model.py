@@ -6,6 +6,7 @@ from functools import partial
 from raytx.testing.simulation.stores.storage import empty_journals
 from simulation.databases.checks import DatabaseChecks
 from simulation.databases.deadlocks import DeadlockWatch
+from simulation.databases.direct_checks import DirectChecks
 from simulation.databases.disasters import moments_from_now
 from simulation.databases.faults import DatabaseFaults
 from simulation.databases.operator import attend_databases
@@ -26,6 +27,7 @@ class Model:
 
     def plan_faults(self, cluster):
         DatabaseChecks(cluster)
+        DirectChecks(cluster)
         DatabaseFaults(cluster)
         DeadlockWatch(cluster)
         attend_databases(cluster)

@@ -7,13 +7,15 @@ service has broken.
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from typing import NamedTuple
 
+from raytx.actors.runtime.databases.protocol.barriers import Barrier, Stage, owner_of
 from raytx.actors.runtime.databases.protocol.jobs import Blocker, Receipt, Vote, Waits
-from raytx.orchestrator.wire.messages import Command
+from raytx.orchestrator.wire.messages import Command, Kind
 
 # In PostgreSQL, a newcomer gets a free row ahead of its waiters only by winning a race.
 OVERTAKES_MAX = 8
@@ -50,8 +52,22 @@ class Prepared(NamedTuple):
         return Vote(self.receipt.transaction, self.receipt.execution)
 
     @property
+    def owner(self) -> str:
+        return owner_of(self.receipt)
+
+    @property
     def steps(self) -> list[tuple[Command, bytes]]:
         return [(one.command, one.result) for one in self.savepoints if one.command]
+
+
+class Effect(NamedTuple):
+    """A handler of a direct step that has committed, and the result that it returned or got."""
+
+    transaction: str
+    order: str
+    step: str
+    kind: Kind
+    result: bytes
 
 
 @dataclass(slots=True)
@@ -62,6 +78,9 @@ class Contents:
     receipts: dict[str, Receipt] = field(default_factory=dict)
     votes: dict[Vote, Prepared] = field(default_factory=dict)
     commits: list[Prepared] = field(default_factory=list)
+    # The transactions of direct steps, and the handlers that have run in them.
+    direct: list[Prepared] = field(default_factory=list)
+    effects: list[Effect] = field(default_factory=list)
     # The steps of the votes that a web service has prepared without them.
     answers: dict[Vote, bytes] = field(default_factory=dict)
     sequence: int = 0
@@ -72,8 +91,12 @@ class Contents:
     expired: frozenset[Vote] = frozenset()
 
     def copy(self) -> Contents:
-        names = ("rows", "receipts", "votes", "commits", "answers")
+        names = ("rows", "receipts", "votes", "commits", "answers", "direct", "effects")
         return replace(self, **{name: getattr(self, name).copy() for name in names})
+
+    def has_committed(self, key: str) -> bool:
+        marks = (one for one in self.direct if one.receipt.execution == Stage.COMMITTED)
+        return any(self.keys[one.owner] == key for one in (*self.commits, *marks))
 
     def steps_of(self, receipt: Receipt) -> bytes:
         return receipt.steps or self.answers.get(Vote(receipt.transaction, receipt.execution), b"")
@@ -151,7 +174,7 @@ class Server:
         lost: the votes and commits that restores of this database have discarded.
         settled: the votes that an operator has finished.
         ever_committed: the receipt's number for every commit, including the lost ones.
-        observers: told of each "prepare", "commit" and "rollback" of a vote.
+        observers: told of each "prepare", "commit" and "rollback" of a vote, and of "direct" ones.
     """
 
     def __init__(self, name: str, soon: Callable[[Callable[[], None]], None]) -> None:
@@ -167,6 +190,8 @@ class Server:
         self.lost: set[Vote] = set()
         self.settled: set[Vote] = set()
         self.ever_committed: dict[Vote, int] = {}
+        # The direct steps that have committed, by transaction, including the lost ones.
+        self._finished: defaultdict[str, set[str]] = defaultdict(set)
         self.observers: list[Callable[[Server, str, Prepared], None]] = []
 
     def begin(self, name: int | str, *, is_serializable: bool = False) -> OpenTransaction:
@@ -193,6 +218,23 @@ class Server:
         self.open.remove(transaction)
         self.contents.votes[prepared.vote] = prepared
         self._tell("prepare", prepared)
+
+    def commit(self, transaction: OpenTransaction, barrier: Receipt, wall_ms: int) -> None:
+        barrier = barrier._replace(sealed_ms=wall_ms)
+        commit = Prepared(barrier, transaction.savepoints, wall_ms, self.era)
+        self.end(transaction)
+        self.contents.receipts[barrier.identity] = barrier
+        self.contents.direct.append(commit)
+        self.note_change([f"receipt {barrier.identity}"])
+        if barrier.execution == Stage.COMMITTED:
+            self._finished[commit.owner].add(Barrier.of(barrier).contents.step)
+        self._tell("direct", commit)
+
+    def finished_steps(self, transaction: str) -> set[str]:
+        """Name an order's committed direct steps. A lost run may have committed them."""
+        marks = (one for one in self.contents.direct if one.receipt.execution == Stage.COMMITTED)
+        earlier = {Barrier.of(one.receipt).contents.step for one in marks if one.era < self.era}
+        return self._finished[transaction] | earlier
 
     def finish(self, vote: Vote, *, commits: bool) -> None:
         contents = self.contents
@@ -224,6 +266,7 @@ class Server:
         found = (*backup.votes.values(), *backup.commits)
         kept = {one.vote for one in found if backup.steps_of(one.receipt)}
         self.lost |= {*self.contents.votes, *self.ever_committed} - kept
+        self.lost |= {Vote(one.owner, 0) for one in self.contents.direct[len(backup.direct) :]}
         self.wake_waiters()
         self.contents, self.open = backup.copy(), []
 

@@ -32,6 +32,7 @@ from raytx.testing.simulation.processes.process import Network, SimulatedProcess
 from raytx.testing.simulation.processes.service import SimulatedService
 from raytx.testing.simulation.processes.shard import SimulatedShard
 from raytx.testing.simulation.stores.place import SimulatedPlace
+from simulation.databases.direct_checks import stored_of
 from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.open_web import SimulatedOpenDatabase
 from simulation.databases.web import SimulatedWebDatabase
@@ -116,7 +117,11 @@ class SimulatedDatabaseService(SimulatedService):
 
     def _check_violation(self, reply: Reply) -> None:
         server = self.cluster.databases[self.role]
-        if self._decided_vote(reply) in server.lost | server.contents.expired:
+        if self._is_direct(reply):
+            is_lost = Vote(reply.transaction, 0) in server.lost | server.contents.expired
+            if not (is_lost or server.era or reply.transaction in self.cluster.ended):
+                super()._check_violation(reply)
+        elif self._decided_vote(reply) in server.lost | server.contents.expired:
             self.cluster.reach(Situation.VOTE_LOST)
         elif reply.transaction not in self.cluster.ended:
             super()._check_violation(reply)
@@ -127,11 +132,18 @@ class SimulatedDatabaseService(SimulatedService):
         self._note_situations(reply)
         if (reply.kind, reply.status) != (Kind.COMMIT, Status.ACK) or txn in cluster.ended:
             return
+        if self._is_direct(reply):
+            return
         if self._decided_vote(reply) not in cluster.databases[self.role].ever_committed:
             stored = cluster.stores.read_log().transactions[txn]
             if all(one.step != reply.step for one in stored.resolved):
                 text = f"{self.role} acknowledges {txn}, which its database has never committed"
                 cluster.violation(Guarantee.KEPT, text)
+
+    def _is_direct(self, reply: Reply) -> bool:
+        """`DirectChecks` judges these steps."""
+        stored = stored_of(self.cluster, reply.transaction)
+        return stored is not None and any(one.name == reply.step for one in stored.direct_steps)
 
     def _decided_vote(self, reply: Reply) -> Vote:
         return Vote(reply.transaction, self.cluster.decisions[reply.transaction].execution)

@@ -9,7 +9,7 @@ barrier, or none, only one can therefore commit.
 | `identity` | `ORDER:step:DIGEST`. It begins like the order's receipt, and survives a restore. |
 | `txn` | `step:ID:DIGEST` while the step is `APPLIED`, and `ID:step:DIGEST` afterwards. |
 | `execution` | The `Stage`. |
-| `steps` | A `Contents`. It never has the request. |
+| `steps` | A `BarrierContents`. It never has the request. |
 
 The purge looks only at rows whose `txn` begins with an id, so an open step keeps its barrier for as
 long as its flow sleeps. These names and values are stored, and must never change.
@@ -27,6 +27,10 @@ from raytx.orchestrator.wire.receipt_names import BARRIER_TAG, CommittedVote, Or
 
 # The `txn` of each applied step begins with this text.
 OPEN_PREFIX: Final = f"{BARRIER_TAG}:"
+# The bounds of the `txn` of finished steps and of applied ones. Both kinds sort by their owners.
+TXN_RANGES: Final = (("", "g"), (OPEN_PREFIX, f"{OPEN_PREFIX}g"))
+# `is_barrier` as an SQL condition.
+BARRIER_ROWS: Final = f"execution < 0 AND POSITION(':{BARRIER_TAG}:' IN identity) > 0"
 
 
 class Stage(IntEnum):
@@ -39,7 +43,7 @@ class Stage(IntEnum):
     KEPT = -5
 
 
-class Contents(NamedTuple):
+class BarrierContents(NamedTuple):
     """`fingerprint` is that of the step's operation and request, and `answer` the prepare's."""
 
     key: str
@@ -49,7 +53,7 @@ class Contents(NamedTuple):
 
 
 _STANDING: Final = (Stage.APPLIED, Stage.COMMITTED)
-_CONTENTS: Final = msgspec.msgpack.Decoder(Contents)
+_CONTENTS: Final = msgspec.msgpack.Decoder(BarrierContents)
 
 
 class Barrier(NamedTuple):
@@ -58,11 +62,16 @@ class Barrier(NamedTuple):
     identity: str
     owner: str
     stage: Stage
-    contents: Contents
+    contents: BarrierContents
 
     @classmethod
     def of(cls, row: Receipt) -> Self:
         return cls(row.identity, owner_of(row), Stage(row.execution), _CONTENTS.decode(row.steps))
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether the step's changes are in the database."""
+        return self.stage in (*_STANDING, Stage.KEPT)
 
     def answered(self, answer: Answer) -> Self:
         """Add a prepare's answer. A refusal is stored too, or a retry could get another one."""

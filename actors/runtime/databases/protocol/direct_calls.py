@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.barriers import (
     Barrier,
-    Contents,
+    BarrierContents,
     Stage,
     is_barrier,
     owner_of,
@@ -41,7 +41,7 @@ _PERMANENT: Final = (FailureCause.CONSTRAINT, FailureCause.INVALID)
 _ROLLED_BACK: Final = "the step has already been rolled back"
 
 
-class Host(Protocol):
+class SharedCore(Protocol):
     """The parts of `DatabaseCore` that direct steps share with `transact_` steps."""
 
     service: str
@@ -78,7 +78,7 @@ class Host(Protocol):
 class DirectCalls:
     """Handles the commands of direct steps. At most one call of each step is under way."""
 
-    _core: Host
+    _core: SharedCore
     _running: dict[Key, DirectCall] = field(default_factory=dict)
     # The commits without a handler that wait for the next `MarkCommitted`.
     _unmarked: dict[Key, Work] = field(default_factory=dict)
@@ -144,7 +144,7 @@ class DirectCalls:
 class DirectCall:
     """One call of a step, from its wait for a lane until its answer."""
 
-    def __init__(self, core: Host, work: Work, on_end: Callable[[], object]) -> None:
+    def __init__(self, core: SharedCore, work: Work, on_end: Callable[[], object]) -> None:
         self.kind = work.command.kind
         self._core = core
         self._work = work
@@ -158,7 +158,7 @@ class DirectCall:
         self._row: Receipt | None = None
         command = work.command
         fingerprint = fingerprint_of(command.operation, command.request)
-        contents = Contents(self._terms.key, command.step, fingerprint, _NOTHING)
+        contents = BarrierContents(self._terms.key, command.step, fingerprint, _NOTHING)
         self._blank = Barrier(_barrier_of(command), command.transaction, Stage.UNDONE, contents)
 
     def enqueue(self) -> None:
@@ -255,7 +255,8 @@ class DirectCall:
         if found is None:
             self._run(self._blank)
         elif found.owner == own and found.stage in (Stage.UNDONE, Stage.KEPT):
-            self._reply(Status.NO, ErrorCode.LATE_PREPARE, _ROLLED_BACK)
+            # The shard ignores this answer, unless the log has lost the rollback.
+            self._doubt("has given it up in a run that the log has lost, so cancel the order")
         elif found.contents.fingerprint != self._blank.contents.fingerprint:
             self._doubt(f"has run it with a different request, in transaction {found.owner}")
         elif found.stage is Stage.COMMITTED and not self._terms.may_replay:

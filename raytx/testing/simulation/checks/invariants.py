@@ -10,6 +10,7 @@ from itertools import chain
 from raytx.admin.audit.rules import Found, judge, judge_unknown, plan_of, rows_of
 from raytx.orchestrator.application.app import rules_of
 from raytx.orchestrator.application.participant import LedgerReader, StepState
+from raytx.orchestrator.core.flows.progress import answers_of
 from raytx.orchestrator.definitions.flow import flows_run_by, undo_of
 from raytx.orchestrator.definitions.saga import Context, Step, decode_plain
 from raytx.orchestrator.errors import ErrorCode
@@ -360,9 +361,9 @@ def _results(
         steps = [
             step for step in chain(staged, held, last) if step.name in (entry.decided.commits or ())
         ]
-        logged = {answer.step: answer.result for answer in entry.decided.flow.answers}
+        logged = answers_of(entry)
         for name in (step.name for step in steps if step.service in cluster.databases):
-            if results.get(plain_name(name)) != decode_plain(logged[name]):
+            if results.get(plain_name(name)) != decode_plain(logged[name].result):
                 yield (
                     Guarantee.KEPT,
                     f"{answer.key} got another result of {name!r} than the log has",

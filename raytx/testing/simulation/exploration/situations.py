@@ -82,6 +82,7 @@ class Situation(StrEnum):
     SUBFLOW_RESUBMITTED = "a lost parent of a committed subflow that is submitted again"
 
     SEALED = "a vote in a service's own database"
+    DIRECT_STEP = "a database commits a call of a direct step"
     SQL_UNDO = "an undo of SQL steps"
     SQL_RERUN = "a flow that has lost its open transaction"
     SQL_DEADLOCK = "a deadlock in an app with such databases"

@@ -265,11 +265,8 @@ class _Reconciler:
 
     def _is_in_tables(self, work: DoubtfulWork) -> bool:
         key = key_of(self._cluster, work.transaction)
-        return not work.step and any(
-            server.contents.keys[commit.vote.transaction] == key
-            for server in self._cluster.databases.values()
-            for commit in server.contents.commits
-        )
+        servers = self._cluster.databases.values()
+        return not work.step and any(server.contents.has_committed(key) for server in servers)
 
     def _advice(self, work: DoubtfulWork) -> AdvisedCommand:
         """Follow the numbered instructions of `raytx reconcile`."""

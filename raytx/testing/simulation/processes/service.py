@@ -395,7 +395,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             return _is_abandoned(stored, command.step)
         if command.kind is Kind.PERFORM:
             return commits or (self.role, command.step) in _after_abort(self.cluster.app)
-        if self.cluster.app.by_service[self.role].raytx_kind.locks:
+        if self.cluster.app.by_service[self.role].raytx_kind.locks and command.direct is None:
             is_due = commits and command.execution == decided.execution
             if command.kind is Kind.ROLLBACK:
                 # An entry that has only refusals is rolled back.

@@ -3,7 +3,7 @@
 An app's SQL cannot run on a model, so only raytx's own tests have one.
 """
 
-from collections.abc import Callable, Sized
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 
@@ -27,5 +27,5 @@ class DatabaseModel(Protocol):
     def plan_faults(self, cluster: Any) -> None:
         """Add the databases' faults, checks and operator to a schedule."""
 
-    def moments_from_now(self, cluster: Any, requests: Sized) -> list[Moment]:
+    def moments_from_now(self, cluster: Any, requests: Sequence[Any]) -> list[Moment]:
         """Return a list that grows whenever a vote is made or finished."""

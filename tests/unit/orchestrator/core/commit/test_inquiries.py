@@ -43,7 +43,7 @@ def test_a_step_that_waits_is_not_in_doubt_and_a_resolved_one_is_settled_as_reso
     assert answer_to(bench, first) == [not_in_doubt]
     (rollback,) = commands(bench.stored(bench.reply(second, Status.NO, "SOLD")))
     assert answer_to(bench, first) == [not_in_doubt]
-    settled = replace(not_in_doubt, step="b", kind=Kind.ROLLBACK)
+    settled = replace(not_in_doubt, step="b", kind=Kind.ROLLBACK, reason=rollback.reason)
     assert answer_to(bench, second) == [settled]
     bench.stored(bench.reply(rollback, Status.ERROR, "E_BUSY"))
     resolve = ActRequest(1, ActKind.RESOLVE, first.transaction, "ann", "", 1, "b")

@@ -1,0 +1,160 @@
+"""Direct steps after a restore of raytx's data or of their database, and beside a standby."""
+
+import pytest
+
+from databases.banks import BanksRig, Script, sql
+from databases.tills import A_DAY, DirectTill, install_till, journal
+from polling import WAIT_S, until
+from raytx import DefiniteError, Event, Settings
+from raytx.testing.postgres_server import PostgresServer
+
+pytestmark = pytest.mark.each_dialect
+
+
+async def purchase(tx):
+    await tx.step("east.hold", 10)
+    await tx.step("cards.charge", "card")
+
+
+async def sleeper(tx):
+    await tx.step("east.take", 10)
+    await tx.sleep(A_DAY)
+
+
+def lose(rig, ops, function):
+    assert rig.client
+    ops.back_up()
+    handle = rig.submit(function, key="order")
+    (handle.waiting() if function is sleeper else handle.applied()).answer(WAIT_S)
+    ops.restore()
+
+
+def listed(ops):
+    steps = ops.command("reconcile")["direct_steps"]
+    return [(one["key"], one["step"], one["state"]) for one in steps]
+
+
+def test_a_resubmitted_order_takes_its_lost_steps_over(rig, till, ops):
+    lose(rig, ops, sleeper)
+    assert rig.client
+    assert listed(ops) == [("order", "take", "APPLIED")]
+    assert "step 'take' of the order 'order' as APPLIED" in ops.audit().examples[0].text
+    rig.submit(sleeper, key="order").waiting().answer(WAIT_S)
+    assert (listed(ops), ops.violations()) == ([], [])
+    rig.client.cancel(key="order").outcome(WAIT_S)
+    until(lambda: journal(rig), ["take 10", "undo 10 (90, E_CANCELLED)"])
+
+
+def test_a_lost_paid_order_is_neither_charged_again_nor_cancelled(rig, till, ops):
+    lose(rig, ops, purchase)
+    with pytest.raises(DefiniteError, match="E_TOO_LATE"):
+        rig.client.cancel(key="order").outcome(WAIT_S)
+    assert listed(ops) == [("order", "hold", "COMMITTED")]
+    handle = rig.submit(purchase, key="order")
+    assert ops.await_parking().code == "E_FAILOVER"
+    assert ops.command("reconcile")["parked"][0]["committed_in"] == ["east"]
+    ops.operator.resolve("order", who="me", reason="served")
+    assert handle.applied().answer(WAIT_S).committed
+    assert rig.cards.calls == ["prepare card", "commit card"]
+    assert (journal(rig), ops.violations()) == (["hold 10"], [])
+
+
+@pytest.mark.parametrize("kinds", [("hold", "add"), ("add", "hold")])
+def test_a_lost_order_is_recognised_although_its_step_has_changed_its_kind(rig, till, ops, kinds):
+    requests, (operation, later) = {"hold": 10, "add": (0, -10)}, kinds
+
+    async def changing(tx):
+        await tx.step(f"east.{operation}", requests[operation], name="take")
+        await tx.step("cards.charge", "card")
+
+    lose(rig, ops, changing)
+    operation = later
+    rig.submit(changing, key="order")
+    assert ops.await_parking().code == "E_FAILOVER"
+    assert (rig.cards.calls.count("commit card"), rig.balances()[0]) == (1, 90)
+
+
+def test_an_order_whose_step_a_lost_run_has_undone_cannot_commit(rig, till, ops):
+    async def approved(tx):
+        await tx.step("east.take", 10)
+        await tx.wait(approval, timeout=A_DAY)
+
+    approval = Event("approval", Script)
+    rig.events = [approval]
+    rig.submit(approved, key="order").waiting().answer(WAIT_S)
+    ops.back_up()
+    rig.client.cancel(key="order").applied().answer(WAIT_S)
+    ops.restore()
+    rig.client.signal(approval, Script(name=""), key="order")
+    ops.await_parking()
+    assert "raytx cancel" in ops.command("reconcile")["parked"][0]["otherwise"]["command"]
+    assert journal(rig) == ["take 10", "undo 10 (90, E_CANCELLED)"]
+
+
+@pytest.mark.slow
+def test_an_old_sleeper_keeps_its_barrier_and_a_lost_step_is_not_undone(rig, till, ops):
+    rig.settings = Settings(retention_ms=1_000)
+    rig.submit(sleeper, key="order").waiting().answer(WAIT_S)
+    rig.run(purchase)
+    first = sql(rig.urls[0], "SELECT min(txn) FROM raytx_receipts")
+    count = "SELECT count(*) FROM raytx_receipts WHERE txn LIKE '{}'".format
+    # Only further orders move the watermark.
+    until(lambda: rig.run(purchase) and sql(rig.urls[0], count(first)), 0)
+    assert sql(rig.urls[0], count("step:%")) == 1
+    rig.stop()
+    sql(rig.urls[0], "DELETE FROM raytx_receipts; DELETE FROM journal")
+    assert "atomicity" in ops.violations()
+    ops.command("settle", "--accept-loss", "east")
+    rig.client.cancel(key="order")
+    assert "has no record of it" in ops.await_parking().message
+    assert journal(rig) == []
+
+
+@pytest.mark.parametrize(
+    ("stage", "words"),
+    [(-1, "has finished it"), (-4, "has committed it"), (None, "has no record of that")],
+)
+@pytest.mark.postgres_only
+def test_the_audit_finds_a_barrier_that_contradicts_a_commit(rig, till, ops, stage, words):
+    rig.run(purchase, key="order")
+    until(lambda: ops.stored().ended_ms > 0)
+    rig.stop()
+    change = f"UPDATE raytx_receipts SET execution = {stage}"
+    sql(rig.urls[0], change if stage else "DELETE FROM raytx_receipts")
+    assert words in ops.audit().examples[0].text
+
+
+@pytest.mark.parametrize(("stage", "words"), [(-3, "not committed it"), (-4, "not given it up")])
+@pytest.mark.postgres_only
+def test_the_audit_finds_a_barrier_that_is_ahead_of_the_log(rig, till, ops, stage, words):
+    rig.submit(sleeper).waiting().answer(WAIT_S)
+    sql(rig.urls[0], f"UPDATE raytx_receipts SET execution = {stage}")
+    assert words in ops.audit().examples[0].text
+
+
+@pytest.mark.parametrize("function", ["pg_cancel_backend", "pg_terminate_backend"])
+@pytest.mark.postgres_only
+@pytest.mark.slow
+def test_no_card_is_charged_before_a_standby_has_the_step(postgres_installed, tmp_path, function):
+    waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+
+    def require_standby(name):
+        server.sql(f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")
+        server.sql("SELECT pg_reload_conf()")
+        until(lambda: server.sql("SHOW synchronous_standby_names") == name)
+
+    with (
+        PostgresServer(max_prepared_transactions="8", fsync="off") as server,
+        BanksRig(server, tmp_path / "data") as rig,
+    ):
+        install_till(rig, DirectTill)
+        rig.run(purchase)
+        require_standby("absent")
+        handle = rig.submit(purchase)
+        for _ in range(2):
+            until(lambda: server.sql(f"SELECT count({function}(pid)) {waiting}") > 0)
+        until(lambda: server.sql(f"SELECT count(*) {waiting}") > 0)
+        assert rig.cards.calls == ["prepare card", "commit card"]
+        require_standby("")
+        assert handle.applied().answer(WAIT_S).committed
+        assert journal(rig) == ["hold 10", "hold 10"]
