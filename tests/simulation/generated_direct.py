@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache, lru_cache
 
-from raytx import App, Refused, RollbackOrder
+from raytx import App, DatabaseService, Refused, RollbackOrder
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation.clusters.seeded_random import SeededRandom
 from simulation import generated, generated_sql
@@ -16,13 +17,17 @@ from simulation.databases.model import with_empty_databases
 from simulation.databases.server import OpenTransaction
 from simulation.generated import BLOCK, DAY_MS, GUARDS, Plan, Stage, Task
 from simulation.generated_sql import SQL, Tables
-from simulation.programs import Op, Program, Result
+from simulation.programs import Op, Program, Result, draw_ops
 
 _KINDS = ("select",) * 8 + ("refuse", "refuse", "violate")
 
 
-class DirectTables(Tables):
+class DirectTables(DatabaseService):
     """Each direct step competes for a row, and returns a number that no other call gets."""
+
+    def __init__(self, name: str, isolation: str = "READ COMMITTED") -> None:
+        self.name, self.transaction_isolation = name, isolation
+        super().__init__()
 
     def prepare_full(self, db: OpenTransaction, program: Program) -> Result | Refused:
         (op,) = program.ops
@@ -41,8 +46,13 @@ class DirectTables(Tables):
     rollback_kept = None
 
 
+class MixedTables(DirectTables):
+    transact_run = Tables.transact_run
+
+
 @lru_cache(maxsize=4_096)
-def plan_of(saga: str, number: int) -> Plan:
+def plan_of(saga: str, number: int, locking: Sequence[str] = SQL) -> Plan:
+    """`locking` has the services at which a flow may take locks after its direct steps."""
     if saga != "flow":
         return generated.plan_of(saga, number)
     draw = random.Random(f"direct {number}")
@@ -52,10 +62,10 @@ def plan_of(saga: str, number: int) -> Plan:
     catches, attempts, waits, hurries, locks = (style.choice((0, 0.3, 0.8)) for _ in range(5))
 
     def task(operation: str = "") -> list[int]:
-        service = draw.choice(SQL if operation else services)
+        service = draw.choice({"run": locking, "kept": SQL, "": services}[operation])
         ops = [Op("update" if operation == "run" else draw.choice(_KINDS), draw.choice(rows))]
         if service not in SQL:
-            operation, ops = "run", []
+            operation, ops = "run", draw_ops(draw, len(rows))
         mood = draw.choice(["yes"] * 5 + ["no"])
         program = Program(ops=ops, salt=draw.randrange(1_000), mood=mood)
         is_hurried = not operation and draw.random() < hurries / 3
@@ -87,12 +97,11 @@ def plan_of(saga: str, number: int) -> Plan:
     return Plan(tasks, stages)
 
 
-_TABLES = [DirectTables("north"), DirectTables("south", "SERIALIZABLE")]
-app = generated_sql.app_with(_TABLES, plan_of, rollback_order=RollbackOrder.PARALLEL)
-
-
 class DirectWorkload(generated_sql.SqlWorkload):
-    def __init__(self) -> None:
+    def __init__(self, kind: type[DirectTables], plans: Callable[[str, int], Plan]) -> None:
+        self._tables = [kind("north"), kind("south", "SERIALIZABLE")]
+        self._releases: dict[int, App] = {}
+        app = generated_sql.app_with(self._tables, plans, rollback_order=RollbackOrder.PARALLEL)
         Workload.__init__(self, app, "flow")
 
     def draw(self, rng: SeededRandom) -> Options:
@@ -102,14 +111,15 @@ class DirectWorkload(generated_sql.SqlWorkload):
         return options
 
     def migrated(self, migrations: int) -> App:
-        return _with_tables(generated.GeneratedWorkload.migrated(self, migrations))
+        if migrations not in self._releases:
+            others = generated.GeneratedWorkload.migrated(self, migrations).services
+            self._releases[migrations] = replace(self.app, services=[*others, *self._tables])
+        return self._releases[migrations]
 
-
-@cache
-def _with_tables(release: App) -> App:
-    return replace(app, services=[*release.services, *_TABLES])
+    def simulator(self) -> Simulator:
+        return Simulator(self, empty=with_empty_databases(self.app))
 
 
 @cache
 def simulator() -> Simulator:
-    return Simulator(DirectWorkload(), empty=with_empty_databases(app))
+    return DirectWorkload(MixedTables, plan_of).simulator()

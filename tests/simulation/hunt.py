@@ -29,6 +29,7 @@ from raytx.testing.simulation.exploration.situations import Situation
 from simulation import (
     generated,
     generated_direct,
+    generated_direct_only,
     generated_open,
     generated_sql,
     generated_web,
@@ -54,10 +55,11 @@ AIMED = {
     5: popular_rows,
     7: outages,
     9: invoices,
+    10: generated_direct_only,
     11: purchases,
     12: waiters,
     13: generated_web,
-    15: generated_direct,
+    14: generated_direct,
 }
 
 
