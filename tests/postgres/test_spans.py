@@ -179,7 +179,7 @@ def test_a_reader_ends_the_purge_until_its_next_round(log, place, monkeypatch, h
 
 
 def test_a_copy_puts_the_survivors_into_one_span(log, ledger, place, postgres_url):
-    """With tables for every day, a copy of a year's data would exhaust the server's locks."""
+    """With tables for every day, a copy of a year's data would have thousands of them."""
     age(log, range(12))
     write(ledger, *(step(day, day, PREPARED) for day in range(12)))
     target = place_at(f"{postgres_url}_copy")
