@@ -15,6 +15,7 @@ from benchmarks.paired_runs import Figures, compare, parser_for
 SYSTEMS: Final = {
     "raytx on Ray": (("on_raytx", "databases", "ray"), 1),
     "raytx in process": (("on_raytx", "databases", "process"), 1),
+    "raytx direct steps": (("on_raytx", "direct", "ray"), 1),
     "DBOS datasources": (("on_dbos", "datasources"), 2),
     "DBOS plain steps": (("on_dbos", "steps"), 2),
 }
