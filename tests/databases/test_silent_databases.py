@@ -3,6 +3,7 @@
 import logging
 import time
 from functools import partial
+from threading import Event
 from unittest.mock import Mock
 
 import pytest
@@ -75,6 +76,28 @@ def test_a_handler_that_waits_for_a_lock_or_for_nothing_is_kept(proxy, url, step
     step = in_background(partial(steps.run, work))
     until(lambda: len(proxy.links) > before + 3)
     steps.other.execute("SELECT pg_advisory_unlock(1)")
+    assert step.result(WAIT_S) == 7
+    steps.abort()
+
+
+def test_a_copy_that_waits_for_its_source_is_kept(proxy, url, steps_of):
+    steps = steps_through(proxy, url, steps_of, "psycopg2")
+    lines, is_ready = [b"7\n", b""], Event()
+
+    def read(_size):
+        is_ready.wait(WAIT_S)
+        return lines.pop(0)
+
+    def work(db):
+        db.execute(sa.text("CREATE TABLE copied (number int)"))
+        cursor = db.connection().connection.cursor()
+        cursor.copy_expert("COPY copied FROM STDIN", Mock(read=read))
+        return db.scalar(sa.text("SELECT number FROM copied"))
+
+    before = len(proxy.links)
+    step = in_background(partial(steps.run, work))
+    until(lambda: len(proxy.links) > before + 3 or step.done())
+    is_ready.set()
     assert step.result(WAIT_S) == 7
     steps.abort()
 

@@ -11,7 +11,11 @@ from .verdicts import ListedSession, Login
 if TYPE_CHECKING:
     from ..link import Link
 
-_AWAITS_CLIENT: Final = "wait_event IN ('ClientRead', 'ClientWrite')"
+# A COPY may be waiting for the app's own source of rows. The statement's timeout ends that wait.
+_AWAITS_CLIENT: Final = (
+    "wait_event IN ('ClientRead', 'ClientWrite') "
+    "AND NOT (state = 'active' AND query ~* '^[[:space:]]*copy[[:space:]]')"
+)
 # The columns of a `Login`.
 POSTGRES_LOGIN: Final = (
     "extract(epoch FROM pg_postmaster_start_time())::text, pg_is_in_recovery()::int, "
