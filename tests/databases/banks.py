@@ -119,6 +119,7 @@ class BanksRig(ExitStack):
         self.cards, self.points, self.functions = Cards(), Points(), {}
         self.deadline_ms, self.app_options = 100_000, {}
         self.events = []
+        self.flow_options = {}
         self.callback(self.stop)
 
     @property
@@ -134,6 +135,7 @@ class BanksRig(ExitStack):
             services=services,
             deadline_ms=self.deadline_ms,
             events=self.events,
+            **self.flow_options,
         )
         return App(services=services, sagas=[flow], **self.app_options)
 

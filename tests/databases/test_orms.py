@@ -3,7 +3,6 @@
 from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache
 from typing import NamedTuple
 
 import psycopg
@@ -17,24 +16,13 @@ from sqlalchemy.orm import Session
 
 from databases.banks import ONCE, sql, transfer
 from databases.dialects import OnMysql, OnPostgres
-from django_setup import model_of
+from databases.django_banks import account_model, accounts, use_in_django
 from polling import WAIT_S, until
 from raytx import Abort, DatabaseService, DefiniteError, DjangoService, Refused, StepError
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
 from raytx.deploy.databases.setting_warnings import setting_warnings
 
 pytestmark = pytest.mark.each_dialect
-
-
-@cache
-def account_model():
-    return model_of(
-        "accounts", id=models.IntegerField(primary_key=True), balance=models.IntegerField()
-    )
-
-
-def accounts(alias="east"):
-    return account_model().objects.using(alias)
 
 
 class DjangoBank(DjangoService):
@@ -57,13 +45,7 @@ class DjangoBank(DjangoService):
 
 @pytest.fixture
 def shop(rig, monkeypatch):
-    account_model()
-    for alias, url in zip(("east", "west"), rig.urls, strict=True):
-        for name, value in rig.dialect.django_settings(url).items():
-            monkeypatch.setitem(connections.settings[alias], name, value)
-        # This thread's wrapper is of the class that an earlier test has configured.
-        rig.callback(connections.__setitem__, alias, connections[alias])
-        connections[alias] = connections.create_connection(alias)
+    use_in_django(rig, monkeypatch)
     rig.east, rig.west = DjangoBank("east"), DjangoBank("west")
     return rig
 
@@ -307,10 +289,10 @@ def test_a_url_keeps_the_server_settings_of_the_alias_unless_it_has_its_own(shop
 
 @pytest.mark.postgres_only
 def test_a_setting_of_the_alias_that_the_urls_user_may_not_make_is_only_named(shop):
-    sql(shop.urls[0], "CREATE ROLE clerk LOGIN; GRANT ALL ON SCHEMA public TO clerk")
-    sql(shop.urls[0], "GRANT ALL ON accounts TO clerk")
+    sql(shop.urls[0], "CREATE ROLE teller LOGIN; GRANT ALL ON SCHEMA public TO teller")
+    sql(shop.urls[0], "GRANT ALL ON accounts TO teller")
     connections.settings["east"]["OPTIONS"]["options"] = "-c lc_messages=C -c role=postgres"
-    shop.east.url = shop.urls[0].replace("//postgres@", "//clerk@")
+    shop.east.url = shop.urls[0].replace("//postgres@", "//teller@")
     assert shop.run(transfer, 1).message == ""
     (warning,) = setting_warnings(shop.app)
     assert all(f"cannot set the alias's `{name}`" in warning for name in ("lc_messages", "role"))
