@@ -10,7 +10,7 @@ import asyncio
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, TypeVar, cast
@@ -24,7 +24,7 @@ from .concurrency.greenlets import call_on, in_greenlet, is_on
 from .drivers.driver_errors import IN_FAILED_TRANSACTION, as_psycopg_errors
 from .drivers.proxies import CursorProxy, Proxy
 from .drivers.psycopg_names import Error, TransactionStatus
-from .link import Link, Note, Psycopg2Link, PsycopgLink, as_text, split_statements
+from .link import STANDBY_WAIT, Link, Note, Psycopg2Link, PsycopgLink, as_text, split_statements
 from .loan import LOAN
 from .orms.sqlalchemy_connection import LentConnection
 from .silence.activity import Activity, LoopActivity, follow_psycopg
@@ -218,6 +218,11 @@ class _LibpqLink(EngineLink):
     def rows(self, statements: str) -> list[list[str]]:
         return self._plain.rows(statements)
 
+    def noting_cancelled_waits(
+        self, note: Callable[[str], None], /
+    ) -> AbstractContextManager[None]:
+        return self._plain.noting_cancelled_waits(note)
+
     def status(self) -> TransactionStatus:
         return self._plain.status()
 
@@ -258,6 +263,19 @@ class _AsyncpgLink(EngineLink):
             rows = self.call(lambda: await_only(self._fetch(statements)))
         self.may_have_failed = False
         return as_text(rows)
+
+    @contextmanager
+    def noting_cancelled_waits(self, note: Callable[[str], None], /) -> Iterator[None]:
+        def listen(_connection: object, warning: Any) -> None:
+            if warning.server_source_function == STANDBY_WAIT:
+                note(warning.message)
+
+        with as_psycopg_errors(self._describe):
+            self._native.add_log_listener(listen)
+        try:
+            yield
+        finally:
+            self._native.remove_log_listener(listen)
 
     def status(self) -> TransactionStatus:
         if self._native.is_closed():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from importlib import import_module
 from threading import RLock
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -23,6 +23,8 @@ T = TypeVar("T")
 # A function that receives the text and the parameters of a statement.
 Note = Callable[[object, object], object]
 
+# The server's function that warns of a cancelled wait for a synchronous standby.
+STANDBY_WAIT: Final = "SyncRepWaitForLSN"
 _STATEMENT: Final = re.compile(r"""(?:'[^']*'|"[^"]*"|[^;])+""")
 
 
@@ -69,6 +71,12 @@ class Link(ABC):
     def set_up(self, _note: Note, /) -> str:
         """Run the app's code for new connections; return the isolation level that it chooses."""
         return ""
+
+    def noting_cancelled_waits(
+        self, _note: Callable[[str], None], /
+    ) -> AbstractContextManager[None]:
+        """Report the warning of each commit that no longer waits for a synchronous standby."""
+        return nullcontext()
 
     def call(self, function: Callable[[], T]) -> T:
         """Call a function in the thread in which the connection may be used."""
@@ -121,6 +129,18 @@ class PsycopgLink(Link):
             for row in range(result.ntuples)
         ]
 
+    @contextmanager
+    def noting_cancelled_waits(self, note: Callable[[str], None], /) -> Iterator[None]:
+        def handle(notice: psycopg.errors.Diagnostic) -> None:
+            if notice.source_function == STANDBY_WAIT:
+                note(notice.message_primary or "")
+
+        self.driver.add_notice_handler(handle)
+        try:
+            yield
+        finally:
+            self.driver.remove_notice_handler(handle)
+
     def status(self) -> TransactionStatus:
         return TransactionStatus(self.driver.pgconn.transaction_status)
 
@@ -146,6 +166,20 @@ class Psycopg2Link(Link):
             with self.activity:
                 own.execute(statements)
             return as_text(own if own.description else ())
+
+    @contextmanager
+    def noting_cancelled_waits(self, note: Callable[[str], None], /) -> Iterator[None]:
+        """psycopg2 keeps only a warning's text, so this needs a server with English messages."""
+        notices: list[str] = []
+        apps_own = self._real.notices
+        self._real.notices = notices
+        try:
+            yield
+        finally:
+            self._real.notices = apps_own
+        for notice in notices:
+            if "wait for synchronous replication" in notice:
+                note(notice)
 
     def status(self) -> TransactionStatus:
         return TransactionStatus(self._real.info.transaction_status)

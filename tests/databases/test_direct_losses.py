@@ -1,11 +1,16 @@
 """Direct steps after a restore of raytx's data or of their database, and beside a standby."""
 
+import psycopg
 import pytest
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
 
 from databases.banks import BanksRig, Script, sql
+from databases.stacks import DRIVERS, new_engine
 from databases.tills import A_DAY, DirectTill, install_till, journal
 from polling import WAIT_S, until
-from raytx import DefiniteError, Event, Settings
+from raytx import DatabaseService, DefiniteError, Event, Settings
 from raytx.testing.postgres_server import PostgresServer
 
 pytestmark = pytest.mark.each_dialect
@@ -132,10 +137,50 @@ def test_the_audit_finds_a_barrier_that_is_ahead_of_the_log(rig, till, ops, stag
     assert words in ops.audit().examples[0].text
 
 
-@pytest.mark.parametrize("function", ["pg_cancel_backend", "pg_terminate_backend"])
+@pytest.mark.postgres_only
+def test_a_commit_that_a_late_predecessor_overtakes_is_not_taken_for_a_restore(rig, till, ops):
+    async def approved(tx):
+        await tx.step("east.hold", 10)
+        await tx.wait(approval, timeout=A_DAY)
+
+    approval = Event("approval", Script)
+    rig.events = [approval]
+    handle = rig.submit(approved, key="order")
+    handle.waiting().answer(WAIT_S)
+    with psycopg.connect(rig.urls[0]) as predecessor:
+        predecessor.execute(
+            "WITH old AS (DELETE FROM raytx_receipts RETURNING *) INSERT INTO raytx_receipts "
+            "SELECT store, identity, txn, -3, number, steps FROM old"
+        )
+        rig.client.signal(approval, Script(name=""), key="order")
+        until(lambda: sql(rig.urls[0], "SELECT count(*) FROM pg_locks WHERE NOT granted"))
+    assert handle.applied().answer(WAIT_S).committed
+    assert rig.run(purchase, deadline_ms=20_000).committed
+
+
+class OnEngine(DatabaseService):
+    name = "east"
+
+    def prepare_hold(self, db: Session, amount: int) -> None:
+        db.execute(text("INSERT INTO journal (what) VALUES (:what)"), {"what": f"hold {amount}"})
+
+    rollback_hold = None
+
+
+class OnAsyncEngine(OnEngine):
+    async def prepare_hold(self, db: AsyncSession, amount: int) -> None:
+        await db.run_sync(super().prepare_hold, amount)
+
+
+@pytest.mark.parametrize(
+    ("function", "driver"),
+    [("pg_terminate_backend", ""), *(("pg_cancel_backend", one) for one in ("", *DRIVERS[1:]))],
+)
 @pytest.mark.postgres_only
 @pytest.mark.slow
-def test_no_card_is_charged_before_a_standby_has_the_step(postgres_installed, tmp_path, function):
+def test_no_card_is_charged_before_a_standby_has_the_step(
+    postgres_installed, tmp_path, function, driver
+):
     waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 
     def require_standby(name):
@@ -148,6 +193,10 @@ def test_no_card_is_charged_before_a_standby_has_the_step(postgres_installed, tm
         BanksRig(server, tmp_path / "data") as rig,
     ):
         install_till(rig, DirectTill)
+        if driver:
+            engine = new_engine(rig.urls[0], driver)
+            kind = OnAsyncEngine if engine.dialect.is_async else OnEngine
+            rig.east = type("Shop", (kind,), {"engine": engine})()
         rig.run(purchase)
         require_standby("absent")
         handle = rig.submit(purchase)

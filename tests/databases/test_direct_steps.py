@@ -8,7 +8,9 @@ import pytest
 from databases.banks import BanksRig, Script, sql
 from databases.tills import A_DAY, ONE_FINISH, DirectTill, failing, install_till, journal
 from polling import WAIT_S, until
-from raytx import Abort, App, DefiniteError, Flow, Refused, StepError, Subflow
+from raytx import Abort, App, DefiniteError, Flow, Refused, Settings, StepError, Subflow
+from raytx.actors.runtime.databases.lanes.lane import DatabaseLane
+from raytx.orchestrator.wire.messages import Kind
 from raytx.testing.postgres_server import PostgresServer
 
 pytestmark = pytest.mark.each_dialect
@@ -129,6 +131,61 @@ def test_later_work_waits_for_a_commit_handler_until_it_is_resolved(rig, till, o
     assert ops.violations() == []
 
 
+@pytest.mark.parametrize("line", ["commit 10 (90)", "undo 20 (70, DECLINED)"])
+@pytest.mark.postgres_only
+def test_a_step_that_waits_for_a_parked_one_keeps_no_other_order_out(rig, till, ops, line):
+    async def stuck(tx):
+        for amount in (10, 20):
+            await tx.step("east.take", amount, finish_retry=ONE_FINISH)
+        await tx.step("cards.charge", "bad" if "undo" in line else "card")
+
+    async def other(tx):
+        await tx.step("east.hold", 1)
+
+    rig.settings = Settings(open_transactions_max=1)
+    till.hooks[line] = failing()
+    rig.submit(stuck, key="order")
+    ops.await_parking()
+    assert rig.run(other).committed
+
+
+@pytest.mark.postgres_only
+def test_the_reversed_order_does_not_keep_a_card_blocked_behind_a_parked_undo(rig, till, ops):
+    async def stuck(tx):
+        await tx.step("cards.charge", "card")
+        for amount in (10, 20):
+            await tx.step("east.hold", amount, finish_retry=ONE_FINISH)
+        raise Abort("NO_TRAIN")
+
+    rig.flow_options = {"rollback_order": "reversed"}
+    till.hooks["release 20"] = failing()
+    rig.submit(stuck, key="order")
+    ops.await_parking()
+    until(lambda: rig.cards.calls, ["prepare card", "rollback card"])
+    assert journal(rig)[2:] == []
+    till.hooks.clear()
+    ops.operator.retry(["order"], who="me")
+    until(lambda: journal(rig)[2:], ["release 20", "release 10"])
+
+
+@pytest.mark.postgres_only
+@pytest.mark.slow
+def test_a_retry_lifts_the_quarantine_of_a_commit_handler(rig, till, ops, monkeypatch):
+    def crash_in_commit(lane, job):
+        if job.command.kind is Kind.COMMIT:
+            # In-process, an error outside the handler is the only way to end an actor.
+            raise MemoryError
+        return run(lane, job)
+
+    run = DatabaseLane._run
+    with monkeypatch.context() as patch:
+        patch.setattr(DatabaseLane, "_run", crash_in_commit)
+        rig.submit(order, key="order")
+        assert "use `raytx retry`" in ops.await_parking().message
+    ops.operator.retry(["order"], who="me")
+    until(lambda: journal(rig)[2:], ["commit 10 (90)", "commit 20 (70)"])
+
+
 def test_a_kept_step_stays_delays_no_undo_and_guards_a_redrive(rig, till, ops):
     async def with_fee(tx):
         await tx.step("east.hold", 10)
@@ -170,6 +227,27 @@ async def kept_in_attempt(tx):
 def test_a_step_in_the_wrong_place_is_refused(rig, till, function, words):
     assert words in rig.run(function).message
     assert (journal(rig), rig.balances()[0]) == ([], 100)
+
+
+@pytest.mark.parametrize("is_locked_first", [False, True])
+@pytest.mark.postgres_only
+def test_a_fallback_never_sees_the_changes_of_an_abandoned_step(rig, till, is_locked_first):
+    async def fallback(tx):
+        try:
+            async with tx.attempt():
+                await tx.step("east.hold", 10)
+                if is_locked_first:
+                    await tx.step("west.add", (0, 1))
+                await tx.step("cards.charge", "bad")
+        except StepError:
+            return await tx.step("east.add", (0, 2))
+
+    outcome = rig.run(fallback)
+    if is_locked_first:
+        assert "cannot be undone while" in outcome.message
+        assert journal(rig) == ["hold 10", "release 10"]
+    else:
+        assert outcome.value == 102
 
 
 @pytest.mark.postgres_only

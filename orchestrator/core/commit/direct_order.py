@@ -45,6 +45,18 @@ def newest_undos(undos: Iterable[StepProgress]) -> list[StepProgress]:
     return [one for one in undos if _stage_of(one) == latest[one.step.service]]
 
 
+def awaits_operator(txn: Transaction, rollback: StepProgress) -> bool:
+    """Whether a rollback is parked, or is an undo that waits behind a parked one."""
+    if rollback.parked or not (txn.may_be_parked and _has(rollback, Direct.UNDO)):
+        return rollback.parked
+    return any(
+        other.parked and _stage_of(other) > _stage_of(rollback)
+        for other, kind in _fates(txn)
+        if kind is Kind.ROLLBACK and other.step.service == rollback.step.service
+        if _has(other, Direct.UNDO) and _delays_others(other)
+    )
+
+
 def awaits_commit_handlers(txn: Transaction) -> bool:
     """Whether the after-commit steps, starts and signals of a committed flow must wait."""
     return any(
