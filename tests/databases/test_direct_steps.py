@@ -251,7 +251,7 @@ def test_a_fallback_never_sees_the_changes_of_an_abandoned_step(rig, till, is_lo
 
 
 @pytest.mark.postgres_only
-def test_a_subflow_cannot_make_a_direct_step(rig, till, monkeypatch):
+def test_a_subflow_cannot_make_a_direct_step(rig, till, monkeypatch, caplog):
     async def take_fee(tx, _script: Script) -> None:
         await tx.step("east.fee", 1)
 
@@ -264,7 +264,10 @@ def test_a_subflow_cannot_make_a_direct_step(rig, till, monkeypatch):
     subflow = Subflow(do=Flow(name="fee", input=Script, run=take_fee, services=[till]), undo=None)
     app = App(flows=[Flow(name="run", input=Script, run=parent, services=[subflow])])
     monkeypatch.setattr(BanksRig, "app", app)
-    assert "a subflow cannot use it" in rig.run(parent).message
+    rig.submit(parent, key="order")
+    # The parent would try its child again until the deadline.
+    until(lambda: "a subflow cannot use it" in caplog.text)
+    assert not rig.client.cancel(key="order").applied().answer(WAIT_S).committed
     assert journal(rig) == []
 
 
