@@ -234,7 +234,12 @@ def box_office(*, parent=(), do=(), has_sql=False, has_fix=False, frees_rows=Fal
         flow(start, [], example=lambda _: {"words": ""}),
         *[flow(book_without_bugs, services, name="book", version=2)] * has_fix,
     ]
-    app = App(flows=flows)
+    with opened(App(flows=flows)) as office:
+        yield office
+
+
+@contextmanager
+def opened(app):
     World.is_healed, World.keys = False, defaultdict(set)
     books = Simulator(Workload(app, "start"), empty=with_empty_databases(app)).books
     cluster = BoxOffice(books, [], [], {}, 2)
