@@ -51,6 +51,7 @@ nav:
           - how-to/wait-for-approval.md
           - how-to/start-and-schedule.md
           - how-to/long-lived-order.md
+          - how-to/subflows.md
           - how-to/recipes.md
       - Clients:
           - how-to/submit.md

@@ -79,7 +79,7 @@ def test_the_shop_is_served_watched_and_loaded(tmp_path):
     with shop, Shell(tmp_path) as shell:
         port = shell.new_port()
         assert '"status":"COMMITTED"' in shell.follow(
-            "$ curl", {"8400": port, "&": f"--port {port} &"}
+            "$ curl http://127.0.0.1:8400", {"8400": port, "&": f"--port {port} &"}
         )
         shell.follow("raytx console", {"orders --open": f"shop-data --port {shell.new_port()} &"})
         shell.follow(

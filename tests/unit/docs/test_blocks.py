@@ -21,7 +21,7 @@ RUN_BY = {
         "cp -a",
         "raytx reconcile\n",
         "reconcile --close",
-        "$ curl",
+        "$ curl http://127.0.0.1:8400",
         "raytx console",
         "--report report.html",
         "--webhook",
@@ -64,6 +64,7 @@ RUN_BY = {
         "python two_databases.py",
         "two_databases:buy",
     ],
+    "databases/test_order_guide.py": ["-- store.sql", "raytx test purchase:app", "createdb store"],
     "databases/test_mysql_backups.py": [
         "CLONE LOCAL",
         "--source-data",

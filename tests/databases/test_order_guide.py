@@ -1,0 +1,103 @@
+"""The guide's order runs on a server with default settings, and its endpoints survive an outage."""
+
+import json
+import shlex
+import sys
+from importlib import import_module
+
+import pytest
+from starlette.testclient import TestClient
+
+from databases.banks import new_database, sql
+from integration.user_programs import run
+from manual import EXAMPLES, block_with, write_examples
+from polling import until
+from raytx import connect
+from raytx.testing.postgres_server import PostgresServer
+
+pytestmark = pytest.mark.slow
+MODULES = ("cards", "store", "purchase", "store_api")
+
+
+@pytest.fixture(scope="module")
+def default_server(postgres_installed):
+    with PostgresServer(fsync="off") as started:
+        yield started
+
+
+@pytest.fixture
+def url(default_server, tmp_path, monkeypatch):
+    write_examples(tmp_path)
+    schema = block_with("-- store.sql")
+    (tmp_path / "store.sql").write_text(schema)
+    url = new_database(default_server, schema)
+    monkeypatch.setenv("RAYTX_STORE_URL", url)
+    return url
+
+
+@pytest.fixture
+def web(url, tmp_path, monkeypatch):
+    """The endpoints, without a deployment. They give up after 1 s instead of 10 s."""
+    assert "timeout(10)" in EXAMPLES["store_api"]
+    (tmp_path / "store_api.py").write_text(EXAMPLES["store_api"].replace("out(10)", "out(1)"))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    for name in MODULES:
+        monkeypatch.delitem(sys.modules, name, raising=False)
+    with TestClient(import_module("store_api").api) as client:
+        yield client
+    for name in MODULES:
+        del sys.modules[name]
+
+
+def command(start: str) -> list[str]:
+    """Return the words of the guide's command that begins like this."""
+    lines = block_with(f"$ {start}").splitlines()
+    (line,) = (line for line in lines if line.startswith(f"$ {start}"))
+    return shlex.split(line)[1:]
+
+
+def raytx(folder, words) -> str:
+    return "\n".join(run(folder, "-m", "raytx.cli.main", *words[1:]))
+
+
+def repeated(web, method, path, **options):
+    """Repeat a request while it gets 503, as the guide asks of callers."""
+    responses = []
+
+    def is_answered():
+        responses.append(web.request(method, path, **options))
+        return responses[-1].status_code != 503
+
+    until(is_answered)
+    return responses[-1]
+
+
+def test_the_app_passes_the_doctor_and_a_strict_test(default_server, url, tmp_path):
+    assert "is set up" in raytx(tmp_path, command("raytx doctor --no-ray --app purchase"))
+    words = command("raytx test purchase:app")
+    words[words.index("--postgres") + 1] = default_server.url
+    assert "runs of the flow" in raytx(tmp_path, words)
+
+
+def test_the_endpoints_outlast_an_outage_and_read_their_own_writes(url, web, tmp_path):
+    def place(key, **changes):
+        return repeated(web, "POST", "/orders", json=order | {"id": key} | changes).status_code
+
+    def status(key):
+        return repeated(web, "GET", f"/orders/{key}").json()
+
+    order = json.loads(command("curl localhost:8000/orders")[-1])
+    assert web.post("/orders", json=order).status_code == 503
+    with connect("store-data", app="purchase:app", in_process=True):
+        assert [place("o1"), place("o1"), place("o1", sku="desk")] == [202, 202, 409]
+        assert [place("o2"), place("o3", sku="desk")] == [202, 202]
+        for key in ("o1", "o2"):
+            until(lambda key=key: status(key).get("status"), "IN_REVIEW")
+        until(lambda: status("o3"), {"status": "CANCELLED", "reason": "OUT_OF_STOCK"})
+        assert "APPLIED" in raytx(tmp_path, command("raytx show o1"))
+        path = command("curl -X POST 'localhost:8000/orders")[-1].removeprefix("localhost:8000")
+        assert repeated(web, "POST", path).text == block_with("createdb store").splitlines()[-1]
+        assert repeated(web, "POST", "/orders/o1/cancel").json()["status"] == "ACCEPTED"
+        assert repeated(web, "POST", "/orders/o2/cancel").json()["reason"] == "E_CANCELLED"
+    assert sql(url, "SELECT count FROM products") == 99
