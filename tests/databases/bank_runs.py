@@ -4,9 +4,10 @@ import json
 import os
 import random
 import shutil
+import signal
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
@@ -43,6 +44,15 @@ def books_of(bank: str, committed: list[Transfer]) -> list[list[tuple]]:
     entries = sorted((entry.number, entry.account, sign * entry.amount) for entry, sign in signed)
     sums = [sum(row[2] for row in entries if row[1] == account) for account in range(ACCOUNTS)]
     return [entries, [(account, OPENING + change) for account, change in enumerate(sums)]]
+
+
+def kill(client, name: str) -> None:
+    def pid() -> int | None:
+        serving = (one for one in client.deployment.statuses() if one["state"] == "serving")
+        return next((one["pid"] for one in serving if name in one["name"]), None)
+
+    with suppress(ProcessLookupError):
+        os.kill(until(pid), signal.SIGKILL)
 
 
 class BankRun(ExitStack):

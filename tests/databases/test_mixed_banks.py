@@ -3,27 +3,14 @@
 `RAYTX_TRANSFERS=1000 pytest -s tests/databases/test_mixed_banks.py` is a long run.
 """
 
-import os
-import signal
 from collections import Counter
-from contextlib import suppress
 
 import pytest
 
-from databases.bank_runs import TRANSFERS, BankRun
-from polling import until
+from databases.bank_runs import TRANSFERS, BankRun, kill
 from raytx import connect
 
 VICTIMS = ("mysql", "service-mysql", "shard-0", "postgres", "worker", "log", "service-postgres")
-
-
-def kill(client, name: str) -> None:
-    def pid() -> int | None:
-        serving = (one for one in client.deployment.statuses() if one["state"] == "serving")
-        return next((one["pid"] for one in serving if name in one["name"]), None)
-
-    with suppress(ProcessLookupError):
-        os.kill(until(pid), signal.SIGKILL)
 
 
 @pytest.mark.slow

@@ -7,15 +7,13 @@ from __future__ import annotations
 
 import json
 import os
-import signal
 import socket
 import subprocess
 import sys
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import httpx2
-import psutil
 import pytest
 
 from child_processes import ChildProcess
@@ -28,13 +26,12 @@ from integration.console_browser import (
     running_browser,
     running_console,
 )
+from integration.user_programs import kill_deployment
 from marketplace_example import SOURCE, order, write_copy
 from polling import WAIT_S
 from raytx import connect
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
-from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.processes import identify, wait_for_exit
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
 pytest.importorskip("playwright.sync_api", reason="this test needs playwright")
@@ -74,21 +71,6 @@ def running_market(data):
                     front.kill()
         finally:
             raytx("down")
-
-
-def kill_deployment(data):
-    record = DataDirectory(data).running()
-    children = psutil.Process(record.owner.pid).children(recursive=True)
-    processes = [
-        record.guardian,
-        record.owner,
-        *record.processes,
-        *(identify(one.pid) for one in children),
-    ]
-    for process in filter(None, processes):
-        with suppress(ProcessLookupError):
-            os.kill(process.pid, signal.SIGKILL)
-    assert all(wait_for_exit(process, WAIT_S) for process in filter(None, processes))
 
 
 def put(http, key, body):

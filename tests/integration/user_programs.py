@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
+import psutil
+
 from polling import WAIT_S
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.processes import identify, wait_for_exit
 
 
 def run(where: Path, *arguments: str, fails: bool = False) -> list[str]:
@@ -27,3 +33,18 @@ def run(where: Path, *arguments: str, fails: bool = False) -> list[str]:
     )
     assert bool(ended.returncode) == fails, ended.stdout + ended.stderr
     return (ended.stderr if fails else ended.stdout).splitlines()
+
+
+def kill_deployment(data):
+    record = DataDirectory(data).running()
+    children = psutil.Process(record.owner.pid).children(recursive=True)
+    processes = [
+        record.guardian,
+        record.owner,
+        *record.processes,
+        *(identify(one.pid) for one in children),
+    ]
+    for process in filter(None, processes):
+        with suppress(ProcessLookupError):
+            os.kill(process.pid, signal.SIGKILL)
+    assert all(wait_for_exit(process, WAIT_S) for process in filter(None, processes))
