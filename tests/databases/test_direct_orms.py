@@ -66,7 +66,12 @@ class OnSession(DatabaseService):
         book(db, 1, result.left)
 
     def rollback_pay(self, db: Session, payment: Payment, result: Paid) -> None:
-        with Session(db.get_bind().engine) as own, own.begin():
+        book(db, 0, payment.amount)
+
+
+class OnOwnEngine(OnSession):
+    def rollback_pay(self, db: Session, payment: Payment, result: Paid) -> None:
+        with self.engine.begin() as own:
             book(own, 0, payment.amount)
 
 
@@ -104,7 +109,7 @@ def test_handlers_take_a_session_and_models_and_refuse_by_raising(rig):
 @pytest.mark.parametrize("driver", DRIVERS)
 def test_handlers_run_on_the_engine_of_their_service(rig, driver):
     engine = new_engine(rig.urls[0], driver)
-    kind = OnAsyncSession if engine.dialect.is_async else OnSession
+    kind = OnAsyncSession if engine.dialect.is_async else OnOwnEngine
     rig.east = type("Shop", (kind,), {"engine": engine})()
     check_payments(rig)
 
