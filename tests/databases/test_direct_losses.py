@@ -11,6 +11,7 @@ from databases.stacks import DRIVERS, new_engine
 from databases.tills import A_DAY, DirectTill, install_till, journal
 from polling import WAIT_S, until
 from raytx import DatabaseService, DefiniteError, Event, Settings
+from raytx.actors.runtime.databases.protocol.barriers import Stage
 from raytx.testing.postgres_server import PostgresServer
 
 pytestmark = pytest.mark.each_dialect
@@ -113,6 +114,21 @@ def test_an_old_sleeper_keeps_its_barrier_and_a_lost_step_is_not_undone(rig, til
     rig.client.cancel(key="order")
     assert "has no record of it" in ops.await_parking().message
     assert journal(rig) == []
+
+
+@pytest.mark.postgres_only
+def test_a_lost_step_that_an_operator_has_committed_by_hand_proves_the_commit(rig, till, ops):
+    def lose_barrier():
+        sql(rig.urls[0], "UPDATE raytx_receipts SET identity = 'lost', txn = 'lost', execution = 0")
+
+    rig.cards.during = lose_barrier
+    handle = rig.submit(purchase, key="order")
+    assert "has no record of it" in ops.await_parking().message
+    ops.operator.resolve("order", step="hold", who="me", reason="entered by hand")
+    assert handle.outcome(WAIT_S).committed
+    stage = "SELECT execution FROM raytx_receipts WHERE identity <> 'lost'"
+    until(lambda: sql(rig.urls[0], stage) is not None)
+    assert sql(rig.urls[0], stage) == Stage.COMMITTED
 
 
 @pytest.mark.parametrize(

@@ -273,7 +273,8 @@ class DirectCall:
             self._contradict("has no record of it, so it was restored or replaced")
         elif found is None:
             # This keeps a prepare that is still running from committing.
-            self._store(self._blank._replace(stage=Stage.UNDONE))
+            stage = Stage.COMMITTED if self.kind is Kind.COMMIT else Stage.UNDONE
+            self._store(self._blank._replace(stage=stage))
         elif found.stage in (Stage.APPLIED, Stage.KEPT) and found.owner != command.transaction:
             # The prepare has not got as far as taking over the step of a lost run.
             self._finish_applied(found._replace(owner=command.transaction, stage=goal))
