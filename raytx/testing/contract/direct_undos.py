@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from decimal import Decimal, InvalidOperation
 from itertools import count
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raytx.editions.hazards import Hazard
 from raytx.orchestrator.app_code.user_code import location_of
@@ -21,7 +21,9 @@ from raytx.testing.contract.report import Rule, Verdicts
 from raytx.testing.contract.suspicions import Suspicion
 from raytx.testing.contract.undos import Cells, Changes, changes_between, overwritten_cells
 from raytx.testing.databases.joined_steps import Applied
-from raytx.testing.databases.lane_harness import LaneHarness
+
+if TYPE_CHECKING:
+    from raytx.testing.databases.lane_harness import LaneHarness
 
 # The transactions of this check are numbered from here, well after those of the other checks.
 _FIRST = 0x300_000
@@ -58,7 +60,7 @@ class DirectUndos:
             handler = f"rollback_{operation}"
             is_effective[handler] = is_effective.get(handler, False) or bool(undone)
             problem = _wrong_sign(changes, undone)
-            self._verdicts.expect(Rule.REVERSES, not problem, handler, problem)
+            self._verdicts.expect(Rule.RESTORES, not problem, handler, problem)
             place = location_of(getattr(self._service, handler))
             for text in overwritten_cells(self._service.name, changes, undone):
                 yield Suspicion(flow, Hazard.OVERWRITING_UNDO, place, text)
@@ -67,7 +69,7 @@ class DirectUndos:
                 "it changes nothing, so the changes of its step stay when an order aborts: reverse "
                 f"them, or write `{handler} = None`"
             )
-            self._verdicts.expect(Rule.REVERSES, has_changed, handler, problem)
+            self._verdicts.expect(Rule.RESTORES, has_changed, handler, problem)
 
     def _apply(self, order: DirectOrder) -> list[_Done]:
         done = []

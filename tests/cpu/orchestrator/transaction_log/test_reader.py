@@ -162,7 +162,8 @@ def test_rare_transactions_are_found_by_an_index(path: Path, query: TransactionQ
         plan = " ".join(
             row[3] for row in reader._sql.connection.execute(f"EXPLAIN QUERY PLAN {statement}")
         )
-        assert "INDEX transactions_" in plan or "PRIMARY KEY (txn=?)" in plan
+        is_by_bucket = "PRIMARY KEY (facet=?" in plan and "PRIMARY KEY (txn>? AND txn<?)" in plan
+        assert "INDEX transactions_" in plan or "PRIMARY KEY (txn=?)" in plan or is_by_bucket
     reader.close()
 
 
