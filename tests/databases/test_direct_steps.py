@@ -4,13 +4,15 @@ from datetime import timedelta
 from threading import Event
 
 import pytest
+from msgspec.structs import replace
 
 from databases.banks import BanksRig, Script, sql
 from databases.tills import A_DAY, ONE_FINISH, DirectTill, failing, install_till, journal
 from polling import WAIT_S, until
 from raytx import Abort, App, DefiniteError, Flow, Refused, Settings, StepError, Subflow
 from raytx.actors.runtime.databases.lanes.lane import DatabaseLane
-from raytx.orchestrator.wire.messages import Kind
+from raytx.actors.runtime.steps import ledger
+from raytx.orchestrator.wire.messages import Kind, Status
 from raytx.testing.postgres_server import PostgresServer
 
 pytestmark = pytest.mark.each_dialect
@@ -108,6 +110,22 @@ def test_a_returned_value_discards_the_writes_and_parks_the_step(rig, till, ops,
     ops.operator.retry(["order"], who="me")
     handle.applied().answer(WAIT_S)
     assert journal(rig) == ["take 10", line]
+
+
+@pytest.mark.postgres_only
+def test_a_refusal_parks_its_step_although_it_answers_an_earlier_attempt(
+    rig, till, ops, monkeypatch
+):
+    def answer_late(command, status, *why, **more):
+        if status is Status.NO:
+            command = replace(command, attempt=command.attempt - 1)
+        return answer(command, status, *why, **more)
+
+    answer = ledger.answer
+    monkeypatch.setattr(ledger, "answer", answer_late)
+    till.hooks["commit 10 (90)"] = lambda: Refused("TOO_LATE")
+    rig.submit(order, key="order")
+    assert ops.await_parking().code == "TOO_LATE"
 
 
 def test_later_work_waits_for_a_commit_handler_until_it_is_resolved(rig, till, ops):
