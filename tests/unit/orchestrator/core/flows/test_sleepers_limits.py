@@ -140,7 +140,35 @@ def test_starts_behind_many_idle_flows_wake_in_batches(idle, room, monkeypatch) 
     monkeypatch.setattr(transactions, "is_idle", lambda _: True)
     quota = WakeQuota(transactions, 4_096)
     for txn in map(str, range(idle)):
-        transactions.by_id[txn] = SimpleNamespace(decided=None, begun=SimpleNamespace(saga="a"))
+        transactions.by_id[txn] = SimpleNamespace(
+            decided=None, waits={}, begun=SimpleNamespace(saga="a")
+        )
         quota.add(txn)
     assert quota.measure()["a"] > 0
     assert quota.room_for_starts("a") == room
+
+
+@pytest.mark.parametrize(
+    ("queued", "is_set_aside", "room"), [(2_047, False, 128), (2_048, False, 0), (2_048, True, 128)]
+)
+def test_starts_stay_on_disk_behind_a_long_queue_at_a_rate_limit(
+    queued, is_set_aside, room, monkeypatch
+) -> None:
+    transactions = OpenTransactions()
+    monkeypatch.setattr(transactions, "is_idle", lambda _: True)
+    quota = WakeQuota(transactions, 4_096)
+    flow = SimpleNamespace(
+        decided=None,
+        begun=SimpleNamespace(saga="a"),
+        waits={"charge": SimpleNamespace(awaits_turn=True)},
+        steps={"charge": SimpleNamespace(awaits_outside=not is_set_aside)},
+    )
+    for txn in map(str, range(queued)):
+        transactions.by_id[txn] = flow
+        quota.add(txn)
+    assert quota.measure() == {"a": 128}
+    assert (quota.room_for_starts("a"), quota.room_for_starts("b")) == (room, 128)
+    del transactions.by_id["0"]
+    transactions.on_slot_update("0")
+    quota.measure()
+    assert quota.room_for_starts("a") == 128
