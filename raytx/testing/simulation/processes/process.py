@@ -443,7 +443,7 @@ class Network(World):
             # SQL steps have no ledger. Their acknowledgements are checked when they are sent.
             locking = decided.flow.locking if decided.flow else ()
             states |= {step.name: "COMMITTED" for step in locking if step.service in self.databases}
-            for server in self.databases.values():
+            for server in self.databases.values() if decided.flow else ():
                 states |= dict.fromkeys(server.finished_steps(transaction), "COMMITTED")
             wrong |= {
                 step: states.get(step, "") for step in steps if states.get(step) != "COMMITTED"
