@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from raytx.actors.runtime.databases.protocol.jobs import Vote
 from raytx.orchestrator.core.flows.progress import answers_of
 from raytx.orchestrator.wire.direct_steps import Direct
 from raytx.orchestrator.wire.messages import Kind
@@ -52,7 +53,8 @@ class DirectChecks:
 
     def _judge(self, server: Server, stored: StoredTransaction, effect: Effect) -> Findings:
         subject = f"step {effect.step} of {effect.transaction}"
-        history = self._history(server, stored, effect.step)
+        is_preparing = effect.kind is Kind.PREPARE
+        history = self._history(server, stored, effect.step, is_preparing=is_preparing)
         kinds, decided = (
             [one.kind for one in history],
             self._cluster.decisions.get(effect.transaction),
@@ -115,10 +117,14 @@ class DirectChecks:
         elif has_result and history[0].result != answer.result:
             yield Guarantee.ATOMIC, f"has another result for the step {subject} than the log"
 
-    def _history(self, server: Server, stored: StoredTransaction, step: str) -> list[Effect]:
+    def _history(
+        self, server: Server, stored: StoredTransaction, step: str, *, is_preparing: bool = False
+    ) -> list[Effect]:
         """Return a step's effects, beginning with those of a lost run that has left changes."""
         txn, order = stored.begun.transaction, _order_of(self._cluster, stored)
         effects = [one for one in server.contents.effects if (one.order, one.step) == (order, step)]
+        if Vote(txn, 0) in server.contents.expired and (is_preparing or effects[2:]):
+            effects = _without_expired_undo(effects)
         owners = {txn}
         for lost in {one.transaction for one in effects if one.transaction < txn}:
             kinds = {one.kind for one in effects if one.transaction == lost}
@@ -150,10 +156,17 @@ class DirectChecks:
             self._cluster.violation(guarantee, f"the database of {server.name} {text}")
 
 
+def _without_expired_undo(effects: list[Effect]) -> list[Effect]:
+    """A backup may be older than a barrier's retention. An undone step may then be taken again."""
+    kinds = [one.kind for one in effects[:2]]
+    return effects[2:] if kinds == [Kind.PREPARE, Kind.ROLLBACK] else effects
+
+
 def _steps_at(server: Server, stored: StoredTransaction) -> list[LoggedStep]:
     return [step for step in stored.direct_steps if step.service == server.name]
 
 
 def _order_of(cluster: SimulatedCluster, stored: StoredTransaction) -> str:
-    """A redrive runs every step again."""
-    return f"{key_of(cluster, stored.begun.transaction)} {stored.begun.redrive_of}"
+    """A redrive runs every step again, unless it has the identity of one that was lost."""
+    begun = stored.begun
+    return f"{key_of(cluster, begun.transaction)} {begun.identity if begun.redrive_of else ''}"
