@@ -1,4 +1,4 @@
-"""What operators and `raytx test` are told about direct steps."""
+"""Direct steps in the operator's commands, the deploy check and `raytx test`."""
 
 import sys
 from types import ModuleType
