@@ -146,12 +146,13 @@ def is_app_error(error: BaseException) -> bool:
     return isinstance(error, (Exception, SystemExit)) or type(error).__module__ == "pyo3_runtime"
 
 
-def describe_failure(error: BaseException) -> str:
+def describe_failure(error: BaseException, handler: Any = None) -> str:
     """Describe an error in an app's code: type, message, file, line and source line.
 
     The line shown is the last line of the app's own code, even if a library raised the error,
     because the app probably passed the library a bad argument. The text has no secrets and at most
-    1,000 characters.
+    1,000 characters. If no code of the app was running, as when an ORM flushes after `handler` has
+    returned, the first line of that handler is shown.
     """
     cause, *groups = _members(error)
     _collect(error, cause)
@@ -170,7 +171,20 @@ def describe_failure(error: BaseException) -> str:
     raised = max(
         (cause, *groups), key=lambda candidate: (_has_own_line(candidate), failed_in_app(candidate))
     )
-    return text + app_line(traceback.extract_tb(raised.__traceback__), secrets)
+    steps = traceback.extract_tb(raised.__traceback__)
+    return text + (_line_of_absent(handler, steps) or app_line(steps, secrets))
+
+
+def _line_of_absent(handler: Any, steps: traceback.StackSummary) -> str:
+    """Name a handler if a library has failed on its behalf, without any frame of the app."""
+    code = getattr(inspect.unwrap(handler), "__code__", None)
+    files = [step.filename for step in steps]
+    if code is None or code.co_filename in files or any(map(is_own_file, files)):
+        return ""
+    if not any(map(is_app_file, files)):
+        return ""
+    file = source_file_of(code.co_filename)
+    return f" ({file}, line {code.co_firstlineno}, in {code.co_name})"
 
 
 def app_line(steps: traceback.StackSummary, secrets: Iterable[str] = ()) -> str:

@@ -1,5 +1,7 @@
 """A service from before `engine` existed keeps working, and loses nothing in silence."""
 
+import re
+
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
@@ -39,6 +41,11 @@ def test_an_engine_that_cannot_replace_the_url_is_left_alone(url, steps_of, diff
     steps = steps_of(type("Released", (Orm,), {"engine": engine})(url))
     steps.run(lambda db: add(db, "a"))
     assert steps.commit() == ["a"]
+
+
+def test_a_flush_after_the_handler_names_the_handler(url, steps_of):
+    failure = steps_of(Orm(url)).attempt(lambda db: db.add(Note(name=object())))
+    assert re.search(r"stacks.py, line \d+, in transact_work\)$", failure.message)
 
 
 def test_a_bound_session_never_loses_a_flush_in_silence(url, steps_of):

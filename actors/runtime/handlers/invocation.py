@@ -61,9 +61,11 @@ def describe_raised(error: BaseException) -> str:
     return mistake.args[1] if mistake else describe_failure(error)
 
 
-def log_failure(service: str, command: Command, error: BaseException) -> str:
+def log_failure(
+    service: str, command: Command, error: BaseException, handler: object = None
+) -> str:
     """Log a handler's exception, and return its description."""
-    message = describe_failure(error)
+    message = describe_failure(error, handler)
     log_event(
         "handler_failed",
         level="ERROR",

@@ -397,8 +397,12 @@ class DatabaseLane:
         if found and found.case is SpecialCase.CANCELLED:
             # The service itself cancels the statements of flows that give way, so log nothing.
             return Failure(cause, ErrorCode.SERVICE_ERROR, describe_failure(error))
-        message = log_failure(self._service.name, command, error)
+        message = log_failure(self._service.name, command, error, self._handler_of(command))
         return Failure(cause, ErrorCode.SERVICE_ERROR, message)
+
+    def _handler_of(self, command: Command) -> object:
+        verb = command.kind.name.lower() if command.direct else "transact"
+        return getattr(type(self._service), f"{verb}_{command.operation}", None)
 
     def _misfit(self, command: Command, error: BaseException) -> str:
         """Describe an error that says that the app's code cannot run in a step, if it does."""
