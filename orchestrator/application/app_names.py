@@ -37,20 +37,28 @@ def path_of(app: Any) -> str:
             "app: actors import the app by name, but this app has no name: assign it to a "
             "variable at the top level of a module"
         )
+    home = getattr(app, "_raytx_module", "")
     parts = [
         *(type(service).__module__ for service in app.services),
         *(saga.input.__module__ for saga in app.sagas),
     ]
     packages = {name.partition(".")[0] for name in parts}
 
-    def likelihood(index: int) -> tuple[bool, bool, int]:
+    def likelihood(index: int) -> tuple[bool, bool, bool, int]:
         name = candidates[index][0].__name__
-        # A module is added to sys.modules before the modules that it imports, so prefer later
-        # entries.
-        return name not in SCRIPT_NAMES, name.partition(".")[0] in packages, index
+        # The other criteria matter if a function has created the app for another module.
+        return name == home, name not in SCRIPT_NAMES, name.partition(".")[0] in packages, index
 
     module, attribute = candidates[max(range(len(candidates)), key=likelihood)]
     return f"{importable(module)}:{attribute}"
+
+
+def module_being_run() -> str:
+    """Return the module whose top-level code has led to this call, perhaps through a factory."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_name != "<module>":
+        frame = frame.f_back
+    return str(frame.f_globals.get("__name__", "")) if frame else ""
 
 
 def module_variables() -> Iterator[tuple[ModuleType, str, Any]]:

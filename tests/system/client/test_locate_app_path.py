@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from integration.user_programs import run as run_program
 from polling import WAIT_S
 from raytx.actors.bank import app as bank
 from raytx.client.locate import named_app
@@ -103,3 +104,22 @@ def test_a_module_that_connects_on_import_gets_advice_to_add_a_main_guard(
     ):
         connect("data", app="unguarded:app")
     assert not (tmp_path / "data").exists()
+
+
+def test_an_app_is_named_after_its_module_but_known_under_its_importers(tmp_path) -> None:
+    files = {
+        "factory": "from raytx import App\ndef create(): return App(flows=[])",
+        "process": "from factory import create\napp, other = create(), create()",
+        "web": "from process import app",
+        "worker": "from process import app",
+    }
+    for name, text in files.items():
+        (tmp_path / f"{name}.py").write_text(text)
+    program = """
+import web
+from raytx.client.locate import named_app
+from raytx.orchestrator.application.app import same_app
+path = named_app(web.app)[0]
+print(path, *(same_app(path, one) for one in ("worker:app", "process:other", "gone:app")))
+"""
+    assert run_program(tmp_path, "-c", program) == ["process:app True False False"]

@@ -123,6 +123,13 @@ def test_a_flow_without_an_app_is_pickled_by_its_name():
     assert pickle.loads(pickle.dumps(write)) is write
 
 
+renamed = Flow.define(name="renamed", services=write.services)(write.run)
+
+
+def test_a_flow_is_pickled_although_its_variable_and_function_differ():
+    assert pickle.loads(pickle.dumps(renamed)) is renamed
+
+
 def test_a_change_in_a_called_flow_is_a_change_of_the_loaded_code():
     def digest(text):
         @define
