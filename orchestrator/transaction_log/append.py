@@ -65,7 +65,7 @@ from raytx.orchestrator.wire.log_messages import (
     ScheduleMove,
 )
 from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Redrive, SubflowCall, Tick
-from raytx.orchestrator.wire.reasons import failed_step_in
+from raytx.orchestrator.wire.reasons import UNKNOWN_KEY, failed_step_in
 from raytx.orchestrator.wire.records import (
     DEFERRED_STAGE,
     WAKE_CANCELLED,
@@ -381,13 +381,7 @@ class AppendBatch:
                 Begun(record.transaction, record.key, b"", "", 0, b"", at_ms, at_ms, 0)
             )
             self._decided(
-                Decided(
-                    record.transaction,
-                    Decision.ABORT,
-                    at_ms,
-                    ErrorCode.CANCELLED,
-                    "cancelled before it was submitted",
-                )
+                Decided(record.transaction, Decision.ABORT, at_ms, ErrorCode.CANCELLED, UNKNOWN_KEY)
             )
             self._end(Ended(record.transaction, at_ms))
         return AppendResult(AppendStatus.STORED, decided=self._ended_decision(record.transaction))

@@ -38,6 +38,7 @@ from raytx.orchestrator.values.plain import decode_for_caller
 from raytx.orchestrator.values.readers import describe
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import FlowWait, OutcomeMessage, OutcomeStatus, StepResult
+from raytx.orchestrator.wire.reasons import is_unknown_key
 from raytx.orchestrator.wire.records import StoredTransaction
 
 T = TypeVar("T")
@@ -45,7 +46,7 @@ ValueT = TypeVar("ValueT", default=Any)
 AnswerT = TypeVar("AnswerT", default=Any)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SHOWN = ("status", "key", "transaction", "results", "results_missing")
-_SHOWN_OF_ABORT = ("code", "message", "service", "step", "attempts", "redrive_of")
+_SHOWN_OF_ABORT = ("code", "message", "service", "step", "attempts", "redrive_of", "not_found")
 
 
 class OutcomeKind(StrEnum):
@@ -83,6 +84,9 @@ class Outcome(Generic[ValueT]):
         forgotten: whether `raytx forget` has erased the results and the value of a commit.
         redrive_of: the id of the aborted transaction that this one has replaced, if an operator has
             redriven the key.
+        not_found: whether a cancel has found no transaction with the key, and so has undone
+            nothing. The key was never submitted, or its transaction ended before the retention
+            period and may have committed. The status is ABORTED, and the code is E_CANCELLED.
     """
 
     transaction: str
@@ -101,6 +105,7 @@ class Outcome(Generic[ValueT]):
     value_type: Any = field(default=Any, repr=False, compare=False)
     forgotten: bool = field(default=False, repr=False, compare=False)
     redrive_of: str = ""
+    not_found: bool = field(default=False, compare=False)
 
     def __repr__(self) -> str:
         """Show the results and every field that has a value. Secrets are redacted."""
@@ -691,6 +696,7 @@ def from_message(
         value_type=value_type,
         forgotten=message.is_forgotten,
         redrive_of=message.redrive_of,
+        not_found=is_unknown_key(message.code, message.message),
     )
     return outcome, None
 

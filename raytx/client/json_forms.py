@@ -81,6 +81,7 @@ def json_outcome(
         "results": results if found.has_results else None,
         "value": values.returned(found.encoded_value) if found.encoded_value else None,
         **({"redrive_of": found.redrive_of} if found.redrive_of else {}),
+        **({"not_found": True} if found.not_found else {}),
         **values.notice(),
     }
 

@@ -92,6 +92,13 @@ _RedriveOf = Annotated[
         "this one has taken over. This outcome replaces that abort."
     ),
 ]
+_NotFound = Annotated[
+    bool,
+    Meta(
+        description="Present only if a cancel has found no transaction with the key, and so has "
+        "undone nothing. The key was never used, or has expired and may have committed."
+    ),
+]
 
 
 class Wait(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -143,6 +150,7 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
     ] = None
     reformatted: _Reformatted | msgspec.UnsetType = msgspec.UNSET
     redrive_of: _RedriveOf | msgspec.UnsetType = msgspec.UNSET
+    not_found: _NotFound | msgspec.UnsetType = msgspec.UNSET
 
 
 class ChangeDocument(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,5 +1,6 @@
 """With `fail_fast`, a bug runs once, whether or not its step is in a subflow."""
 
+import socket
 import sqlite3
 from datetime import timedelta
 from urllib.error import HTTPError
@@ -121,6 +122,16 @@ def test_other_failures_behave_as_in_production(raytx_connect, flow):
     assert client.submit(flow, Order()).outcome(WAIT_S).value == "done"
     SCRIPT["state"] = [Refused("NONE_LEFT")] * 9
     assert client.submit(flow, Order()).outcome(WAIT_S).value == "fallback"
+
+
+def test_a_group_counts_as_its_members_would(raytx_connect):
+    client = raytx_connect(app, FAST)
+    busy = type("SdkError", (Exception,), {"http_status": 409})()
+    outage = socket.gaierror("no such host")
+    SCRIPT["provider"] = [busy, ExceptionGroup("", [outage, busy])]
+    assert client.submit("plain", Order()).outcome(WAIT_S).value == "done"
+    SCRIPT["provider"] = [ExceptionGroup("", [outage, NameError("typo")])]
+    assert "NameError: typo" in client.submit("plain", Order()).outcome(WAIT_S).message
 
 
 @each_flow

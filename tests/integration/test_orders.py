@@ -192,6 +192,7 @@ def test_a_cancel_may_arrive_before_its_submit(shop: Shop, occurred) -> None:
     before = shop.audit()
     cancelled = shop.client.cancel(key="early").outcome(WAIT_S)
     assert cancelled.code == "E_CANCELLED"
+    assert cancelled.not_found
     outcome = shop.client.submit("place_order", order(), key="early").outcome(WAIT_S)
     assert (outcome.transaction, outcome.status) == (cancelled.transaction, OutcomeKind.ABORTED)
     assert change(before, shop.audit()) == {}

@@ -18,6 +18,11 @@ from raytx.actors.runtime.handler_state.cache import LruCache
 from raytx.actors.runtime.handlers.invocation import RefusedRequest, call_outside
 from raytx.actors.runtime.handlers.operation import NotYet, Operation
 from raytx.actors.runtime.handlers.quarantine import CALLING
+from raytx.actors.runtime.providers.call_errors import (
+    is_bad_request,
+    requested_delay,
+    with_diagnosis,
+)
 from raytx.actors.runtime.providers.outside_calls import (
     FINISHERS,
     OutsideCalls,
@@ -26,12 +31,7 @@ from raytx.actors.runtime.providers.outside_calls import (
     call_failed,
     undoes_unknown,
 )
-from raytx.actors.runtime.providers.provider import (
-    Provider,
-    is_bad_request,
-    is_unreachable,
-    requested_delay,
-)
+from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.providers.rate_limits import PAUSE_MS_DEFAULT, RateLimit
 from raytx.actors.runtime.providers.rejections import Rejections
 from raytx.actors.runtime.providers.shared_limit import PausedError, SharedLimit
@@ -43,7 +43,7 @@ from raytx.orchestrator.app_code import user_code
 from raytx.orchestrator.application.app_loop import take_app_loop
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.retry import AWAITS_TURN, PROVIDER_IS_DOWN
+from raytx.orchestrator.retry import AWAITS_TURN
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.watchdog import LoopProbe
 from raytx.orchestrator.values.redaction import redact
@@ -419,8 +419,8 @@ class AsyncCalls:
         if not pending.running and (waiting := self._calls.dropped(key)):
             self._cancel(key)
             # A call may also exceed its time because the app blocks the event loop.
-            if is_unreachable(error) and not isinstance(error, _TooLongError):
-                message = clipped(message + PROVIDER_IS_DOWN)
+            if not (delay.is_rate_limit or isinstance(error, _TooLongError)):
+                message = with_diagnosis(message, error)
             more = {"retry_after_ms": wait_ms, "is_set_aside": delay.is_rejection}
             more["is_bad_request"] = command.kind is Kind.PERFORM and is_bad_request(error)
             # The retry of a rejected prepare waits here, so that its shard extends its deadline.

@@ -6,7 +6,7 @@ import asyncio
 from typing import Final, NamedTuple
 
 from raytx.actors.runtime.handler_state.cache import LruCache
-from raytx.actors.runtime.providers.provider import Delay
+from raytx.actors.runtime.providers.call_errors import Delay
 from raytx.actors.runtime.providers.turns import Turns
 from raytx.actors.runtime.steps.ledger import Key
 from raytx.orchestrator.retry import RetryPolicy

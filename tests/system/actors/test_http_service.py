@@ -25,7 +25,7 @@ from raytx import Call, HttpService, NotYet, Refused, Saga, Service, Step
 from raytx.actors import http_service
 from raytx.actors.http_service import JsonObject
 from raytx.actors.runtime.providers.async_calls import CallThread
-from raytx.actors.runtime.providers.provider import is_unreachable
+from raytx.actors.runtime.providers.call_errors import is_unreachable
 from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, OutsideCall

@@ -20,8 +20,8 @@ from raytx.actors.runtime.handlers.operation import Call, NotYet, Operation, Ref
 from raytx.actors.runtime.inquiries import inquirer
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.providers.async_calls import CallsOnSameLoop, CallThread
+from raytx.actors.runtime.providers.call_errors import requested_delay
 from raytx.actors.runtime.providers.outside_calls import RunningCall
-from raytx.actors.runtime.providers.provider import requested_delay
 from raytx.actors.runtime.providers.rate_limits import RateLimit, RateLimited
 from raytx.actors.runtime.service_kinds import operations_of
 from raytx.actors.runtime.steps.work import REPORT_AFTER_MS

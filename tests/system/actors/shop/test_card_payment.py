@@ -13,7 +13,7 @@ from pydantic import SecretStr
 
 from providers.payment_provider import SECRET_KEY, VERSIONS, PaymentProvider, serving
 from raytx import Call, NotYet, Refused
-from raytx.actors.runtime.providers.provider import is_unreachable
+from raytx.actors.runtime.providers.call_errors import is_unreachable
 from raytx.actors.shop import payment_intents
 from raytx.actors.shop.card_payment import CardPayment, CardRequest, PayBackRequest
 from raytx.actors.shop.payment import Authorized

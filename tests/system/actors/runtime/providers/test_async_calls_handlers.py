@@ -22,7 +22,8 @@ from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.handlers import invocation
 from raytx.actors.runtime.handlers.invocation import RefusedRequest
 from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop, CallThread
-from raytx.actors.runtime.providers.provider import Provider, is_unreachable
+from raytx.actors.runtime.providers.call_errors import is_unreachable
+from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.steps.ledger import Retention, RowState
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.stored_state.store import Store

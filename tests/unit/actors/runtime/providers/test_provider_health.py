@@ -11,7 +11,8 @@ import httpx2
 import pytest
 import urllib3
 
-from raytx.actors.runtime.providers.provider import Provider, is_unreachable
+from raytx.actors.runtime.providers.call_errors import is_unreachable
+from raytx.actors.runtime.providers.provider import Provider
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.rpc.http_connections import HttpAnswer, UnknownEffectError
 

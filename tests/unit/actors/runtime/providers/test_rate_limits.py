@@ -15,7 +15,8 @@ from pydantic import BaseModel
 
 from raytx import Call, DefiniteError, HttpService, RateLimit, RateLimited, Service
 from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop
-from raytx.actors.runtime.providers.provider import Delay, Provider, rate_limit_of, requested_delay
+from raytx.actors.runtime.providers.call_errors import Delay, requested_delay
+from raytx.actors.runtime.providers.provider import Provider, rate_limit_of
 from raytx.actors.runtime.providers.turns import Claim, Group, Slots, Turns
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop

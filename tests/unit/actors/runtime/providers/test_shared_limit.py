@@ -7,7 +7,7 @@ import pytest
 
 from raytx import RateLimit
 from raytx.actors.runtime.providers import shared_limit
-from raytx.actors.runtime.providers.provider import is_bad_request
+from raytx.actors.runtime.providers.call_errors import is_bad_request
 from raytx.actors.runtime.providers.turns import Claim, Group, Slots
 from raytx.orchestrator.wire.messages import Kind
 from unit.actors.runtime.providers.desk import Desk, HttpStatusError, taking
