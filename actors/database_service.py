@@ -17,6 +17,7 @@ from raytx.actors.service import Service
 from raytx.editions.hazards import HazardRules
 from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.application.participant import LedgerReader, LedgerRow, ServiceAudit
+from raytx.orchestrator.definitions.flow import commits_last
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.extras import from_extra
@@ -51,7 +52,7 @@ class DatabaseService(Service):
     its flow may wait afterwards. `rollback_x(db, request, result)` undoes it if the flow aborts,
     and may take a last argument `reason: AbortReason`. Write `rollback_x = None` if the changes
     should stay. An optional `commit_x(db, request, result)` runs once the flow has committed. Only
-    `transact_` handlers need prepared transactions.
+    `transact_` handlers need prepared transactions, and only without `commits_last`.
 
     `query_x(db, request)` and `audit` get a read-only transaction.
 
@@ -84,6 +85,9 @@ class DatabaseService(Service):
         workers: how many processes run the handlers, from 1 (the default) to 64. They share
             `connections_max`.
         queries_max: how many queries may run at once, each on its own connection; 4 by default.
+        commits_last: if True, this database commits once all other services of a flow have voted,
+            and so needs no prepared transactions. A flow can have one such service. Deploying it
+            converts raytx's data to a format that releases before 0.9.0 refuse.
         frees_rows_in_outages: if True, a flow that waits to retry a failing step always frees its
             rows here for other programs, even if it must then repeat a call to a provider. An
             order with a caller then makes that call at most five times.
@@ -111,11 +115,18 @@ class DatabaseService(Service):
     queries_max: Any
     workers: Any
     connections_max: int = 16
+    commits_last: bool = False
     frees_rows_in_outages: bool = False
     lock_timeout_ms: int = 2_000
     statement_timeout_ms: int = LOCK_MS_MAX
 
     def __init__(self, url: str | Callable[[], str] | None = None) -> None:
+        if self.raytx_prepares_early and self.commits_last is True:
+            problem = (
+                "cannot be set on a WebService, whose app prepares each write itself: remove it, "
+                "or set it on a DatabaseService of the flow"
+            )
+            raise definition_error(type(self), "commits_last", problem)
         if url is not None:
             self.url = url
         if not self.uses_django:
@@ -184,8 +195,9 @@ class DatabaseService(Service):
 
     @property
     def raytx_needs_votes(self) -> bool:
-        """Whether the service has `transact_` handlers, which need prepared transactions."""
-        return any(operation.locks for operation in self.bound.values())
+        """Whether the service needs prepared transactions."""
+        has_locking_steps = any(operation.locks for operation in self.bound.values())
+        return has_locking_steps and not commits_last(self)
 
     def external_operations(self) -> set[str]:
         """All operations, because a restore of the deployment does not undo them."""

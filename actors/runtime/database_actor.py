@@ -12,11 +12,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+import msgspec
+
 from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.databases.lanes.job_runner import Database, JobRunner
 from raytx.actors.runtime.databases.lanes.pool import PoolOwner, WorkerPool
 from raytx.actors.runtime.databases.lanes.queries import QueryPool
 from raytx.actors.runtime.databases.protocol.core import DatabaseCore
+from raytx.actors.runtime.databases.protocol.jobs import FINISH_LANE, EraseDecisions, Failure
 from raytx.actors.runtime.databases.protocol.sweeper import SWEEP_MS, TICK_MS, Sweeper
 from raytx.actors.runtime.handlers.suspects import SUSPECTS, Suspects
 from raytx.actors.runtime.queries.query import Query
@@ -29,6 +32,7 @@ from raytx.orchestrator.rpc.transport import worker_actors
 from raytx.orchestrator.storage.place import Loss, lost_period
 from raytx.orchestrator.storage.restores import RECEIPT_MARK
 from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
+from raytx.orchestrator.wire.erasure import EraseRequest
 from raytx.orchestrator.wire.identities import service_identity
 from raytx.orchestrator.wire.log_messages import RedoReply
 from raytx.orchestrator.wire.messages import (
@@ -88,6 +92,18 @@ class DatabaseActor(ServiceActor):
             return b"1"
         report = self._database.report()
         return b"1" if report["committed" if self._core.outage else "callbacks"] else b""
+
+    async def erase(self, payload: bytes) -> bytes:
+        """Also remove the copies of the transactions' decisions from their receipts."""
+        request = msgspec.msgpack.decode(payload, type=EraseRequest)
+        obstacle = await super().erase(payload)
+        if obstacle or self._spec.name not in request.deciders:
+            return obstacle
+        result: asyncio.Future[Failure | None] = asyncio.get_running_loop().create_future()
+        self._database.run(FINISH_LANE, EraseDecisions(request.transactions), result.set_result)
+        # The job sets the result even if the log has stopped waiting for it.
+        failure = await asyncio.shield(result)
+        return failure.message.encode() if failure else b""
 
     async def _stand_by(self, data: str, run: str) -> None:
         if is_replica(run):

@@ -37,6 +37,7 @@ from raytx.orchestrator.storage.tables import (
     Columns,
     StoreSnapshot,
 )
+from raytx.orchestrator.wire.deciders import DECIDERS
 
 # Chunks are small because a single row can be a megabyte.
 CHUNK_ROWS: Final = 500
@@ -90,6 +91,7 @@ _META: Final = (
     "retention",
     RESTORES,
     CLOSED_LOSSES,
+    DECIDERS,
     INHERITED_LOSS_MS,
     RECEIPT_MARK,
     OTHER_KEYS_MS,

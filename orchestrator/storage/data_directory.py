@@ -8,7 +8,12 @@ from typing import Any
 
 import msgspec
 
-from raytx.orchestrator.storage.formats import StoreSchemas, schemas_of, stored_schemas
+from raytx.orchestrator.storage.formats import (
+    SCHEMAS_WITH_DECIDERS,
+    StoreSchemas,
+    schemas_of,
+    stored_schemas,
+)
 from raytx.orchestrator.storage.owner_lock import is_locked
 from raytx.orchestrator.storage.place import (
     DIRECTORY_SCHEMA,
@@ -119,6 +124,8 @@ class DataDirectory(Place):
             )
             with closing(tables):
                 tables.load(kind, snapshot)
+                if isinstance(tables, SqliteLogTables) and schemas == SCHEMAS_WITH_DECIDERS:
+                    tables.admit_deciders()
         return manifest
 
     def read_note(self, name: str) -> Any:

@@ -1,5 +1,6 @@
 """Names the data format of a deployment's stores, and the version of raytx that last ran them."""
 
+from collections.abc import Collection
 from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
@@ -11,6 +12,7 @@ from raytx.orchestrator.version import VERSION
 
 # The releases that stored no version all had this one.
 UNSTORED_VERSION: Final = "0.1.0"
+NO_WAY_BACK: Final = "this deploy ends the way back to raytx 0.8.0"
 
 
 class StoreSchemas(NamedTuple):
@@ -22,6 +24,10 @@ class StoreSchemas(NamedTuple):
     postgres: int
 
 
+# A start converts older data to these formats.
+NEWEST_SCHEMAS: Final = StoreSchemas(24, log=14, service=11, postgres=12)
+# Only an app with `commits_last` converts its data to these.
+SCHEMAS_WITH_DECIDERS: Final = StoreSchemas(26, log=15, service=11, postgres=13)
 _SCHEMAS: Final = (
     StoreSchemas(2, log=3, service=2, postgres=1),
     StoreSchemas(4, log=4, service=3, postgres=2),
@@ -34,9 +40,9 @@ _SCHEMAS: Final = (
     StoreSchemas(18, log=11, service=9, postgres=9),
     StoreSchemas(20, log=12, service=10, postgres=10),
     StoreSchemas(22, log=13, service=11, postgres=11),
-    StoreSchemas(24, log=14, service=11, postgres=12),
+    NEWEST_SCHEMAS,
+    SCHEMAS_WITH_DECIDERS,
 )
-NEWEST_SCHEMAS: Final = _SCHEMAS[-1]
 # The formats, by the schema of the log.
 DIRECTORY_FORMATS: Final = {1: 1, 2: 1} | {one.log: one.directory_format for one in _SCHEMAS}
 POSTGRES_FORMATS: Final = {one.postgres: one.directory_format + 1 for one in _SCHEMAS}
@@ -87,7 +93,7 @@ def stored_schemas(place: Place) -> StoreSchemas:
 
 
 def is_outdated(place: Place) -> bool:
-    return stored_schemas(place) != NEWEST_SCHEMAS
+    return stored_schemas(place) < NEWEST_SCHEMAS
 
 
 def conversion_notice(place: Place, subject: str = "this start") -> str:
@@ -96,13 +102,32 @@ def conversion_notice(place: Place, subject: str = "this start") -> str:
     with suppress(RaytxError):
         if is_outdated(place):
             found = data_version(place)
-            newest = max((POSTGRES_FORMATS if place.is_shared else DIRECTORY_FORMATS).values())
+            newest = _format_of(NEWEST_SCHEMAS, place)
             return (
                 f"{subject} converts {place.data} from data format {found.data_format} to "
                 f"{newest}, for raytx {VERSION}. Afterwards, raytx {found.raytx} "
                 "can use only a backup from before the conversion"
             )
     return ""
+
+
+def decider_notices(place: Place, deciders: Collection[tuple[str, str]]) -> list[str]:
+    """Announce that an app's first decider converts existing data. The pairs are `App.deciders`."""
+    # The start itself reports data that cannot be read.
+    with suppress(RaytxError):
+        if deciders and place.exists() and stored_schemas(place) < SCHEMAS_WITH_DECIDERS:
+            service = min(service for _, service in deciders)
+            notice = (
+                f"{NO_WAY_BACK}: service {service!r} has commits_last = True, which converts "
+                f"{place.data} to data format {_format_of(SCHEMAS_WITH_DECIDERS, place)}. Even if "
+                "you remove the attribute, 0.8.0 and older can then use only an earlier backup"
+            )
+            return [notice]
+    return []
+
+
+def _format_of(schemas: StoreSchemas, place: Place) -> int:
+    return POSTGRES_FORMATS[schemas.postgres] if place.is_shared else schemas.directory_format
 
 
 def _has_first_services(place: Place) -> bool:

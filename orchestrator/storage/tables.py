@@ -500,6 +500,12 @@ class LogTables(Tables):
     def recover(self) -> LogMemory:
         """Load the owner's in-memory state; the cost does not grow with the log's history."""
 
+    def admit_deciders(self) -> None:
+        """Store the format that earlier releases refuse, in a write transaction of its own.
+
+        They would abort an order whose decision is only in the receipt of its decider.
+        """
+
     def drop_cached_records(self) -> None:
         """Forget cached records, after stored records have been rewritten."""
 

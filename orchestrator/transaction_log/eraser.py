@@ -58,7 +58,10 @@ class Eraser:
         if not part.last_act:
             await self._await_votes()
         if part.transactions:
-            await self._at_all_services("erasing", EraseRequest(part.transactions))
+            deciders = await self._in_log(lambda store: store.deciders)
+            services = tuple(decider.service for decider in deciders)
+            request = EraseRequest(part.transactions, deciders=services)
+            await self._at_all_services("erasing", request)
         elif part.compacts and not part.last_act:
             await (self._analyze() if self._place.is_shared else self._compact(part.number))
         await self._in_log(lambda store: store.erasures.complete(part))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import TypeVar
 
 import msgspec
@@ -65,6 +65,7 @@ from raytx.orchestrator.transaction_log.wake_order import WakeOrder
 from raytx.orchestrator.transaction_log.wake_queues import WakeQueues
 from raytx.orchestrator.transaction_log.watermark import Watermark
 from raytx.orchestrator.version import VERSION
+from raytx.orchestrator.wire.deciders import DECIDERS, Decider, decode_deciders, with_pairs
 from raytx.orchestrator.wire.erasure import ForgetReply, ForgetRequest
 from raytx.orchestrator.wire.ids import PARTITIONS, epoch_after_loss
 from raytx.orchestrator.wire.log_messages import (
@@ -208,6 +209,11 @@ class LogStore:
     def schedules(self) -> list[ScheduleState]:
         """The state of each deployed schedule; safe to read from any thread."""
         return list(self._schedules.by_name.values())
+
+    @property
+    def deciders(self) -> list[Decider]:
+        """The services that have ever had `commits_last`, with their flows."""
+        return decode_deciders(self.tables.meta(DECIDERS))
 
     def owner(self, partition: int) -> Owner | None:
         """The owner of a partition; safe to call from any thread."""
@@ -461,6 +467,8 @@ class LogStore:
             del ids[:count]
 
     def _take(self, request: TakeRequest, now_ms: int) -> TakeReply:
+        if request.deciders and not self.deciders:
+            self.tables.admit_deciders()
         with self._writing() as changes:
             self._watermark.advance(now_ms)
             self._schedules.deploy(request.schedules, now_ms)
@@ -482,6 +490,7 @@ class LogStore:
             count = count_that_fits(open_ids, sizes.__getitem__, TAKE_BYTES_MAX)
             self._note_loss_at_upgrade(changes, now_ms)
             self._start_recording_cancels(changes, now_ms)
+            deciders = self._add_deciders(request, owners, changes)
             loss = self.last_loss()
             deployment = self._deployment_id()
             stored = [
@@ -507,7 +516,20 @@ class LogStore:
             deployment,
             loss.at_ms,
             loss.keys_lost_since_ms,
+            tuple(deciders),
+            max([self.tables.loss_epoch, *(restore.epoch for restore in self._restores)]),
         )
+
+    def _add_deciders(
+        self, request: TakeRequest, owners: Mapping[int, Owner], changes: LogChanges
+    ) -> list[Decider]:
+        """Remember a shard's deciders, because a later shard may run code without them."""
+        known = self.deciders
+        epoch = max((owner.epoch for owner in owners.values()), default=0)
+        deciders = with_pairs(known, request.deciders, epoch)
+        if deciders != known:
+            changes.meta.append((DECIDERS, msgspec.msgpack.encode(deciders)))
+        return deciders
 
     def _start_recording_cancels(self, changes: LogChanges, now_ms: int) -> None:
         if self._late_cancels_ms is None:

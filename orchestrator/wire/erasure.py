@@ -78,6 +78,8 @@ class EraseRequest(Wire, frozen=True):
     # The retention by which the service purges expired rows before it compacts.
     watermark_ms: int = 0
     exempt: list[str] = []  # noqa: RUF012
+    # The services whose receipts may have copies of decisions.
+    deciders: tuple[str, ...] = ()
 
 
 def erased(value: T) -> T:

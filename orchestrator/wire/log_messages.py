@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from enum import IntEnum
 
+from raytx.orchestrator.wire.deciders import Decider
 from raytx.orchestrator.wire.messages import Wire
 from raytx.orchestrator.wire.records import Act, Begun, Decided, Record, StoredTransaction
 
@@ -190,6 +191,8 @@ class TakeRequest(Wire, frozen=True):
     after: str = ""
     # The `Schedule.rule` of each of the app's schedules, by name.
     schedules: dict[str, str] = {}  # noqa: RUF012
+    # Each flow that has a service with `commits_last`, and that service.
+    deciders: tuple[tuple[str, str], ...] = ()
 
 
 class ScheduleState(Wire, frozen=True):
@@ -260,3 +263,7 @@ class TakeReply(Wire, frozen=True):
     loss_ms: int = 0
     # When the earliest period began whose loss is still open.
     lost_since_ms: int = 0
+    # The deciders of this shard and of all earlier ones.
+    deciders: tuple[Decider, ...] = ()
+    # Higher than every epoch from before the latest loss, even if that loss is closed.
+    loss_epoch: int = 0

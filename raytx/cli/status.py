@@ -19,7 +19,9 @@ from raytx.admin.health.observation import Observed, observe
 from raytx.admin.health.schedules import schedule_reports
 from raytx.admin.number_text import number, plural
 from raytx.admin.transactions.waits import (
+    awaited_deciders,
     database_lines,
+    decider_lines,
     hold_lines,
     holds_by_service,
     lock_wait_lines,
@@ -119,6 +121,7 @@ def _state_json(place: Place, observed: Observed, advice: Sequence[Advice]) -> d
         ],
         "deferred": dict(observed.backlog.deferred),
         "databases": database_reports(actors),
+        "awaited_deciders": {name: len(ids) for name, ids in awaited_deciders(actors).items()},
         "holds": holds_by_service(actors),
         "lock_waits": [waiter._asdict() for waiter in lock_waiters(actors)],
         "schedules": [report._asdict() for report in schedule_reports(actors)],
@@ -208,6 +211,7 @@ def backlog_lines(observed: Observed) -> Iterator[str]:
     for (saga, version), count in sorted(backlog.sleepers.items()):
         yield f"{plural(count, 'sleeping flow')} of {saga} version {version}"
     yield from database_lines(observed.actors)
+    yield from decider_lines(observed.actors)
     yield from hold_lines(observed.actors)
     yield from (report.describe() for report in schedule_reports(observed.actors))
     yield from lock_wait_lines(observed.actors, observed.now_ms)
@@ -215,7 +219,7 @@ def backlog_lines(observed: Observed) -> Iterator[str]:
 
 def _without_keys(actor: Mapping[str, Any]) -> dict[str, Any]:
     """Remove the lock waits, whose keys are not redacted yet, and the data for other reports."""
-    left_out = ("lock_waits", "carried_locks", "recent_decisions")
+    left_out = ("lock_waits", "carried_locks", "recent_decisions", "awaited_deciders")
     return {name: value for name, value in actor.items() if name not in left_out}
 
 

@@ -69,8 +69,9 @@ def ignored_attributes(service: object) -> Iterator[str]:
         yield "`queries_max` is ignored, because it must be at least 1"
     if not isinstance(getattr(service, "settings_outlast_commits", None), bool | None):
         yield "`settings_outlast_commits` is ignored, because it must be True or False"
-    if not isinstance(getattr(service, "frees_rows_in_outages", None), bool | None):
-        yield "`frees_rows_in_outages` is ignored, because it must be True or False"
+    for name in ("commits_last", "frees_rows_in_outages"):
+        if not isinstance(getattr(service, name, None), bool | None):
+            yield f"`{name}` is ignored, because it must be True or False"
     if isinstance(getattr(type(service), "rate_limit", None), RateLimit):
         yield "`rate_limit` is ignored, because it limits calls to providers: use connections_max"
     if problem := _read_workers(service)[1]:

@@ -130,6 +130,15 @@ class ServerConnection(Protocol):
     def find(self, prefix: str) -> Receipt | None:
         """See `jobs.FindReceipt`. The row has no steps."""
 
+    def row_of(self, transaction: str) -> Receipt | None:
+        """Return a transaction's committed receipt or tombstone."""
+
+    def fence(self, up_to: Vote) -> Receipt:
+        """See `jobs.FenceOff`; return the transaction's row. Wait at most a second for a lock."""
+
+    def rewrite_steps(self, transactions: Sequence[str], change: Callable[[bytes], bytes]) -> None:
+        """Durably replace the `steps` of these transactions' receipts."""
+
     def mark_committed(self, barriers: Sequence[str], number: int) -> set[str]:  # noqa: ARG002 - for dialects
         """See `jobs.MarkCommitted`. The commit must be durable."""
         return set()
@@ -212,6 +221,10 @@ class LaneSession(Protocol):
 
         With `seal.commits`, commit them durably instead.
         """
+
+    def after_commit(self) -> list[Callable[[], object]]:
+        """Return the functions that `seal` would return."""
+        return []
 
     def rollback(self) -> None:
         """Undo all steps unless they have been sealed, and reset the session."""

@@ -107,6 +107,8 @@ class Decisions:
         self._finishing.finish(txn)
 
     def _append(self, txn: Transaction, decided: Decided) -> None:
+        if txn.databases and txn.driver.delegate(txn, decided):
+            return
         execution, chains = txn.execution, self._executions.chains
         if execution is None or not execution.is_concluding:
             self._call.append(decided)

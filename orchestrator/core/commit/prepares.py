@@ -51,9 +51,9 @@ class Prepares:
         if step.operation == SEAL and self._call.now_ms < self.seals_from_ms and not is_sealed(txn):
             self._delivery.retry_at(txn, progress, SEAL_CHECK_MS)
             return
-        if self._delivery.service_limits.open_breakers and self._delivery.blocked_by_breaker(
-            txn, progress
-        ):
+        # Once a decision is proposed, no deadline would end the wait of the seal that carries it.
+        has_breaker = self._delivery.service_limits.open_breakers and txn.deciding is None
+        if has_breaker and self._delivery.blocked_by_breaker(txn, progress):
             # The step stays unsent: if the transaction aborts meanwhile, there is nothing to undo.
             return
         if txn.fault and (before := txn.fault.attempts.get(step.name, 0)) > progress.attempt:

@@ -2,7 +2,8 @@
 
 This module builds the parts of the protocol, and dispatches each reply and timer to them. A vote
 travels in one direction: from `votes`, or `locking_votes`, to the transaction's `driver`, and from
-there to `prepares` for the next step, or to `decisions`. A stored decision goes to `finishing`.
+there to `prepares` for the next step, or to `decisions`. A stored decision goes to `finishing`. A
+database with `commits_last` gets the decision before the log does; see `delegation`.
 
 If anything goes wrong on that way, the part asks a rule in `policy`, and `enforcement` carries out
 the rule's verdict.
@@ -16,6 +17,7 @@ from operator import attrgetter
 
 from raytx.orchestrator.core.commit.attempts import Attempts
 from raytx.orchestrator.core.commit.decisions import Decisions
+from raytx.orchestrator.core.commit.delegation import Delegation
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.commit.enforcement import Enforcement
 from raytx.orchestrator.core.commit.finishing import Finishing
@@ -92,6 +94,7 @@ class TwoPhaseCommit:
         self.locking_votes = LockingVotes(
             call, delivery, executions, decisions, prepares, votes, held_keys
         )
+        self._delegation = Delegation(call, delivery, attempts, decisions, self.locking_votes)
         call.enforce = Enforcement(
             call, delivery, executions, parking, decisions, prepares, self.finishing, held_keys
         ).enforce
@@ -124,6 +127,8 @@ class TwoPhaseCommit:
         elif reply.kind is not progress.kind or reply.execution != progress.execution:
             # The reply belongs to an earlier message of the step.
             return
+        elif progress is txn.delegated:
+            self._delegation.on_reply(txn, progress, reply)
         elif progress.execution and progress.kind is _PREPARE:
             self.locking_votes.on_reply(txn, progress, reply)
         elif progress.phase is _SENT:
@@ -175,7 +180,9 @@ class TwoPhaseCommit:
         unanswered = progress.attempt > progress.answered_attempt and not by_operator
         if unanswered:
             self.service_limits.on_timeout(txn.id, progress, self.call.now_ms)
-        if progress.phase in (Phase.SENT, Phase.YES):
+        if progress is txn.delegated and progress.phase is _SENT:
+            delivery.resend(txn, progress, unanswered=unanswered)
+        elif progress.phase in (Phase.SENT, Phase.YES):
             self.votes.resend(txn, progress, unanswered=unanswered)
         elif progress.phase is Phase.WAITING:
             # The step is a delayed prepare, or a perform whose request could not be built.

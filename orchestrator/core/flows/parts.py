@@ -108,7 +108,12 @@ class Parts:
             return []
         sent = (step.service for step in self.steps if step.answer and not step.answer.is_left_out)
         services = (service for service in dict.fromkeys(sent) if service in self._databases)
-        return [_built_in(seal_name(service), service, SEAL, NO_FIELDS) for service in services]
+        return [seal_step(service, NO_FIELDS) for service in services]
+
+    def answers_to_last_seal(self) -> list[StepAnswer]:
+        """Return the answer that a decision presumes, because it counts only if that seal does."""
+        unsent = (step for step in self.steps if step.operation == SEAL and step.answer is None)
+        return [StepAnswer(step.name, NO_FIELDS) for step in unsent]
 
     def is_replayed(self, stage: Staged) -> bool:
         """Whether the function has asked for all steps of the stage's part."""
@@ -207,6 +212,10 @@ class Parts:
                 reached.add(service)
             if service not in reached:
                 self._settled.add(name)
+
+
+def seal_step(service: str, request: bytes) -> FlowStep:
+    return _built_in(seal_name(service), service, SEAL, request)
 
 
 def logged_step_of(step: FlowStep) -> LoggedStep:

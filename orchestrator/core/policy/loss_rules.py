@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from raytx.orchestrator.core.policy.facts import StepFacts
 from raytx.orchestrator.core.policy.verdicts import ParkOrder, RuleName
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import Act, Decided, StoredTransaction
+from raytx.orchestrator.wire.messages import ActKind, epoch_of_execution
+from raytx.orchestrator.wire.records import Act, Decided, FlowEnd, FlowRecords, StoredTransaction
 
 # Stripe, among others, may forget an idempotency key after a day. The last hour is left for an
 # operator to follow the advice.
@@ -100,6 +100,20 @@ def is_confirmed_by_retry(sleeper: StoredTransaction) -> bool:
 def served_step(found: str) -> str:
     """Return the step's name from a finding, which may be `STEP@DIGEST`; see `served_requests`."""
     return found.partition("@")[0]
+
+
+def may_adopt(stored: StoredTransaction, decided: Decided, loss_epoch: int) -> bool:
+    """Whether the log may copy a decision from the receipt of a database with `commits_last`.
+
+    After a loss, the votes of the other services may be gone. A decision with steps that the log
+    does not know reveals a restore that nobody has declared.
+    """
+    records = stored.flow or FlowRecords()
+    known = {step.name for step in (decided.flow or FlowEnd()).locking}
+    known.update(step.name for stage in records.stages for step in stage.steps)
+    known.update(answered.step.name for part in records.parts for answered in part.steps)
+    is_after_loss = epoch_of_execution(decided.execution) >= loss_epoch
+    return is_after_loss and known.issuperset(decided.commits or ())
 
 
 def on_restore(evidence: Evidence) -> ParkOrder | None:

@@ -99,12 +99,11 @@ class Recovery:
         self._newest = admission.newest(sagas.values())
         self._queue = RecoveryQueue()
 
-    def take_over(self, transactions: Iterable[StoredTransaction]) -> int:
-        """Restore and queue the open transactions of new partitions, and return their number."""
+    def take_over(self, transactions: Iterable[StoredTransaction]) -> None:
+        """Restore and queue the open transactions of new partitions."""
         restored = [self.restore(stored) for stored in transactions]
         self._queue.add(pending for pending in restored if pending.may_resume)
         self.resume_next()
-        return len(restored)
 
     def answer(
         self, stored: StoredTransaction, subscribers: Iterable[Subscriber], watermark_ms: int

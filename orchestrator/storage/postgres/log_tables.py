@@ -18,6 +18,7 @@ from raytx.orchestrator.storage.postgres.expiry import Expiry
 from raytx.orchestrator.storage.postgres.histories import last_loss
 from raytx.orchestrator.storage.postgres.log_purge import LogPurge
 from raytx.orchestrator.storage.postgres.replica_identity import are_identified, identify_tables
+from raytx.orchestrator.storage.postgres.schema import VERSION_WITH_DECIDERS
 from raytx.orchestrator.storage.postgres.tables import PostgresTables, statements_of
 from raytx.orchestrator.storage.sql_tables import FORGET_ACTS, SqlLogTables
 from raytx.orchestrator.storage.tables import CUTS, LogChanges, LookedUp, SqlQuery
@@ -56,6 +57,9 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
         sizes = add_sizes(lengths) + self._long_flows.sizes(transactions, rows)
         stored = complete_heads(self, heads, self._long_flows.load(transactions, rows))
         return LookedUp(bindings_in(bound), stored, sizes)
+
+    def admit_deciders(self) -> None:
+        self.rewrite({"UPDATE deployment SET schema = ?": [(VERSION_WITH_DECIDERS,)]}, {})
 
     def purge(self, watermark_ms: int, acts_before_ms: int, limit: int) -> int:
         has_more = False

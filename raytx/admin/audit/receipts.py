@@ -14,8 +14,9 @@ from raytx.admin.number_text import plural
 from raytx.orchestrator.application.participant import ServiceAudit
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.deciders import deciders_of
 from raytx.orchestrator.wire.ids import ID_LENGTH, began_ms_of
-from raytx.orchestrator.wire.messages import seal_name
+from raytx.orchestrator.wire.messages import epoch_of_execution, seal_name
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.orchestrator.wire.records import Decided, Decision, Resolved, StoredTransaction
 
@@ -57,6 +58,7 @@ class ReceiptAudit:
         # The orders whose receipts may still name the transaction that the log has lost.
         self._repeated: set[str] = set()
         self._excused = 0
+        self._deciding = 0
 
     def judge(self, stored: StoredTransaction) -> Iterator[Violation]:
         transaction, decided = stored.begun.transaction, stored.decided
@@ -67,6 +69,8 @@ class ReceiptAudit:
                 yield from self._judge_missing(decided)
         elif decided and decided.is_resolved and decided.decision is Decision.COMMIT:
             self._note_repeat(stored)
+        elif receipt and decided is None and self._has_decided(stored, receipt):
+            self._deciding += 1
         elif receipt and decided is None:
             text = f"{self._subject} has committed it, but the log has lost the decision"
             yield Violation(Check.DURABILITY, transaction, f"{text}: run `raytx reconcile`")
@@ -102,9 +106,19 @@ class ReceiptAudit:
                 f"{plural(len(votes), 'prepared transaction')} in {self._subject}, which a running "
                 "deployment or `raytx settle` finishes"
             )
+        if self._deciding:
+            yield (
+                f"{plural(self._deciding, 'transaction')} that {self._subject} has committed last, "
+                "and that a running deployment finishes"
+            )
         if self._excused:
             count = plural(self._excused, "difference")
             yield f"{count} between the log and {self._subject}, accepted by an operator"
+
+    def _has_decided(self, stored: StoredTransaction, receipt: Receipt) -> bool:
+        """Whether a receipt has a decision that the log has yet to copy."""
+        is_after_loss = epoch_of_execution(receipt.execution) >= self._later.loss_epoch()
+        return is_after_loss and self.service in deciders_of(stored, self._later.deciders())
 
     def _note_repeat(self, stored: StoredTransaction) -> None:
         order = OrderName.of(stored.begun)

@@ -31,7 +31,14 @@ from raytx.admin.timeline.steps import (
     step_views,
 )
 from raytx.admin.transactions.descendants import ChildView, Descendants, children_of, descendants_of
-from raytx.admin.transactions.waits import LockWaiter, awaited, event_name, lock_waiters, wait_json
+from raytx.admin.transactions.waits import (
+    LockWaiter,
+    awaited,
+    awaited_deciders,
+    event_name,
+    lock_waiters,
+    wait_json,
+)
 from raytx.deploy.connection.app_outline import services_with_data
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import LedgerReader, LedgerRow, LockedStep
@@ -165,6 +172,8 @@ class Timeline(msgspec.Struct, frozen=True):
     # The lock waits in which this transaction is the waiter or the holder. Lock waits are known
     # only while the deployment runs.
     lock_waits: list[LockWaiter] = []
+    # The service with `commits_last` for whose answer the transaction waits, or "".
+    awaited_decider: str = ""
     # The transaction or the schedule that started this transaction, and the end of its delay.
     parent: str = ""
     schedule: str = ""
@@ -366,6 +375,9 @@ def with_live_state(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> Ti
     ]
     lock_waits = own + caused[:LOCKS_SHOWN_MAX]
     view = replace(view, lock_waits=lock_waits, failing=list(failing.values()), steps=steps)
+    for service, transactions in awaited_deciders(statuses).items():
+        if view.transaction in transactions and not view.decision:
+            view = replace(view, awaited_decider=service)
     return replace(view, rules=merged(view.rules, _live_rule(view, statuses)))
 
 

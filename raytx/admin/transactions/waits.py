@@ -105,6 +105,29 @@ def database_lines(statuses: Iterable[Mapping[str, Any]]) -> list[str]:
     ]
 
 
+def awaited_deciders(statuses: Iterable[Mapping[str, Any]]) -> dict[str, list[str]]:
+    """Return the transactions that wait for the answer of each service with `commits_last`."""
+    found: dict[str, list[str]] = {}
+    for status in statuses:
+        for service, transactions in (status.get("awaited_deciders") or {}).items():
+            found.setdefault(service, []).extend(transactions)
+    return dict(sorted(found.items()))
+
+
+def decider_lines(statuses: Sequence[Mapping[str, Any]]) -> list[str]:
+    reports = database_reports(statuses)
+    lines = []
+    for service, transactions in awaited_deciders(statuses).items():
+        address = f" ({reports[service]['name']})" if service in reports else ""
+        count = plural(len(transactions), "transaction")
+        lines.append(f"{count} waiting for {describe_decider(service + address)}")
+    return lines
+
+
+def describe_decider(service: str) -> str:
+    return f"the database of {service}, which commits last and must first say whether it has"
+
+
 def holds_by_service(statuses: Iterable[Mapping[str, Any]]) -> dict[str, int]:
     counts = {status["role"]: int(total(status.get("figures"), "holds")) for status in statuses}
     return {service: count for service, count in counts.items() if count}

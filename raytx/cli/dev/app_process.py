@@ -30,6 +30,7 @@ from raytx.console.security import Access
 from raytx.console.site import build_site
 from raytx.deploy.check.obstacles import UnfitCodeError
 from raytx.deploy.databases.foreign_votes import foreign_votes
+from raytx.deploy.databases.own_databases import need_for_votes
 from raytx.orchestrator.app_code.user_code import traceback_end
 from raytx.orchestrator.application.app import App, load_app
 from raytx.orchestrator.definitions.settings import Settings
@@ -86,7 +87,10 @@ def _run(run: DevRun, *, is_fresh: bool) -> None:
     if is_fresh:
         start_afresh(folder, app)
     folder.note_other_runs()
-    _introduce(run, app, _databases(folder, app, schema))
+    databases = _databases(folder, app, schema)
+    if app.databases:
+        databases.append(f"In production, {need_for_votes(app)}.")
+    _introduce(run, app, databases)
     orders, settings = OrderLines(folder.place), Settings(fail_fast=True)
     # The deploy check would run a copy of the previous code, and stop at its breakpoints.
     with connect_in_process(folder.path, path, settings, copies_code=False) as client:

@@ -15,6 +15,7 @@ from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.log_rows import load_stored
 from raytx.orchestrator.storage.place import Definitions, Place
+from raytx.orchestrator.wire.deciders import DECIDERS, deciders_of, decode_deciders
 
 
 def stranded_votes(place: Place, app: App, before: Definitions) -> Iterator[Obstacle]:
@@ -57,7 +58,9 @@ def _dependents(place: Place, before: Definitions, name: str) -> Iterator[str]:
     with closing(place.read_log_of_any_release()) as log:
         rows = log.rows("SELECT txn, saga, version FROM transactions WHERE ended_sequence = 0")
         ids = [txn for txn, saga, version in rows if version_key(saga, version) in users]
+        deciders = decode_deciders(log.meta.get(DECIDERS))
         for start in range(0, len(ids), CHUNK_SIZE):
             for stored in load_stored(log, ids[start : start + CHUNK_SIZE]):
-                if noted is None or (stored.decided and name in stored.decided.sealed):
+                needed = stored.decided.sealed if stored.decided else deciders_of(stored, deciders)
+                if noted is None or name in needed:
                     yield stored.begun.transaction

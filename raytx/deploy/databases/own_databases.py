@@ -190,6 +190,18 @@ def address_of(service: Any) -> str:
     return name_of(options)
 
 
+def need_for_votes(app: App) -> str:
+    """Say which of an app's services need a server with prepared transactions."""
+    names = [name for name, service in app.databases.items() if service.raytx_needs_votes]
+    if not names:
+        return "no service needs prepared transactions"
+    need = "services {} need" if names[1:] else "service {} needs"
+    return (
+        f"{need.format(', '.join(names))} prepared transactions, which PostgreSQL offers only "
+        "with max_prepared_transactions above 0"
+    )
+
+
 def deployed_databases(place: Place) -> dict[str, str]:
     """Return the address of each `DatabaseService` of the last run, without importing the app."""
     record = place.record()

@@ -5,6 +5,9 @@ operator's explicit choice. An undecided flow is aborted only if the deployment 
 log cannot have lost the flow's decision. Such a flow gets E_CANCELLED, and only its votes are
 rolled back at once; the next start rolls back its steps at providers and in raytx's state. Records
 are durable before any vote is touched, so an interrupted settlement can be repeated.
+
+A flow with a database that commits last may have its decision there. It stays in doubt while that
+database is silent.
 """
 
 import time
@@ -18,6 +21,7 @@ import msgspec
 
 from raytx.actors.database_service import DatabaseService
 from raytx.actors.runtime.databases.protocol.jobs import Vote
+from raytx.deploy.databases.deciders import DeciderQuestions
 from raytx.deploy.databases.open_votes import note_votes
 from raytx.deploy.databases.own_databases import (
     ServiceDatabases,
@@ -35,6 +39,8 @@ from raytx.deploy.successor import check_successor
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.commit.inquiries import answer_stored
 from raytx.orchestrator.core.commit.parking import parked_code
+from raytx.orchestrator.core.policy.loss_rules import may_adopt
+from raytx.orchestrator.core.recovery.in_doubt import records_to_adopt
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.errors import (
     ErrorCode,
@@ -48,6 +54,7 @@ from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.transaction_log.lost_work import is_unstarted_backup
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.deciders import deciders_of
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.log_messages import AppendRequest, AppendStatus, EpochRecord
 from raytx.orchestrator.wire.messages import SCHEMA_VERSION, Inquiry
@@ -101,7 +108,7 @@ class Settlement(msgspec.Struct, frozen=True):
 class _Ruling(NamedTuple):
     fate: Fate
     reason: str
-    record: Record | None = None
+    records: Sequence[Record] = ()
 
 
 def settle(
@@ -128,7 +135,7 @@ def settle(
     ):
         if takes_over:
             databases.ask(lambda database: database.end_sessions())
-        votes, records = _plan(place, databases, chosen, is_running=is_running)
+        votes, records = _plan(place, databases, chosen, is_running=is_running, dry_run=dry_run)
         if takes_over and records:
             _store(place, records)
         if not dry_run:
@@ -160,7 +167,7 @@ def free_rows(place: Place, app: App, *, is_takeover: bool = False) -> bool:
     with ServiceDatabases(place, app) as databases:
         databases.ask(lambda database: database.end_sessions())
         votes, records = _plan(place, databases, {}, is_running=False)
-        _store(place, [record for record in records if isinstance(record, Parked)])
+        _store(place, [record for record in records if not _is_abort(record)])
         left = [vote for vote in votes if not _finish(databases, vote).is_finished]
     for text in (*databases.problems.values(), *(f"{v.transaction}: {v.reason}" for v in left)):
         log_event("votes_left", level="ERROR", message=text)
@@ -219,13 +226,19 @@ def _taken_over(place: Place, app: App) -> Iterator[None]:
 
 
 def _plan(
-    place: Place, databases: ServiceDatabases, chosen: Mapping[str, Fate], *, is_running: bool
+    place: Place,
+    databases: ServiceDatabases,
+    chosen: Mapping[str, Fate],
+    *,
+    is_running: bool,
+    dry_run: bool = False,
 ) -> tuple[list[SettledVote], list[Record]]:
     found = databases.ask(lambda database: (database.name, database.votes()))
     # The log is read after the votes, so it knows their transactions unless it has lost them.
     try:
         with closing(LogReader(place.read_log())) as log:
-            judge = _Judge(place, log, databases, is_running=is_running)
+            deciders = DeciderQuestions(databases, log.epochs(), only_reads=dry_run)
+            judge = _Judge(place, log, databases, deciders, is_running=is_running)
             distinct = {vote for _, votes in found.values() for vote in votes}
             rulings = {vote: judge.rule(vote) for vote in sorted(distinct)}
     except StoreError as error:
@@ -237,13 +250,20 @@ def _plan(
         for service, (address, votes) in found.items()
         for vote, age_ms in votes.items()
     ]
-    return planned, [ruling.record for ruling in rulings.values() if ruling.record]
+    return planned, [record for ruling in rulings.values() for record in ruling.records]
 
 
 class _Judge:
     def __init__(
-        self, place: Place, log: LogReader, databases: ServiceDatabases, *, is_running: bool
+        self,
+        place: Place,
+        log: LogReader,
+        databases: ServiceDatabases,
+        deciders: DeciderQuestions,
+        *,
+        is_running: bool,
     ) -> None:
+        self._deciders = deciders
         self._log, self._databases, self._is_running = log, databases, is_running
         self._is_backup = is_unstarted_backup(place)
         self._loss_ms = max((loss.at_ms for loss in place.losses()), default=0)
@@ -251,15 +271,10 @@ class _Judge:
 
     def rule(self, vote: Vote) -> _Ruling:
         stored = self._log.stored(vote.transaction)
-        if stored and (decided := stored.decided):
-            if decided.sealed and decided.execution == vote.execution:
-                return _Ruling(Fate.COMMIT, "the log has committed it")
-            what = (
-                "aborted it"
-                if decided.decision is Decision.ABORT
-                else "committed another run of it"
-            )
-            return _Ruling(Fate.ROLL_BACK, f"the log has {what}")
+        if stored and stored.decided:
+            return _by_decision(vote, stored.decided, "the log")
+        if stored and (ruling := self._rule_by_decider(stored, vote)):
+            return ruling
         if any(self._databases.ask(lambda database: database.has_committed(vote)).values()):
             return _Ruling(Fate.COMMIT, "another database has committed it", _parking(stored))
         receipts = _unasked(self._databases.problems) or "no receipt was found"
@@ -268,6 +283,24 @@ class _Judge:
         if self._may_be_lost(stored, vote):
             return _Ruling(Fate.IN_DOUBT, f"the log may have lost its decision, and {receipts}")
         return self._rule_undecided(stored)
+
+    def _rule_by_decider(self, stored: StoredTransaction, vote: Vote) -> _Ruling | None:
+        """Return None if no database that commits last has decided the flow, or ever can."""
+        if not (deciders := deciders_of(stored, self._log.deciders())):
+            return None
+        may_be_lost = self._may_be_lost(stored, vote)
+        if self._is_running:
+            return None if may_be_lost else self._rule_undecided(stored)
+        decided, silent = self._deciders.ask(vote.transaction, deciders, may_be_lost=may_be_lost)
+        if silent:
+            reason = f"the database of {silent!r} commits last, and cannot say whether it has"
+            return _Ruling(Fate.IN_DOUBT, reason)
+        if decided is None or self._is_backup:
+            return None
+        if not may_adopt(stored, decided, self._log.loss_epoch()):
+            return None
+        ruling = _by_decision(vote, decided, "the database that commits last")
+        return ruling._replace(records=records_to_adopt(stored, decided))
 
     def _may_be_lost(self, stored: StoredTransaction, vote: Vote) -> bool:
         if stored.sleeper is not None:
@@ -287,20 +320,26 @@ class _Judge:
             return _Ruling(Fate.ROLL_BACK, "it is undecided, and continues at the next start")
         transaction, code = stored.begun.transaction, ErrorCode.CANCELLED.value
         abort = Decided(transaction, Decision.ABORT, _now_ms(), code, _ABORTED, flow=FlowEnd())
-        return _Ruling(Fate.ROLL_BACK, "it was undecided, so it aborts", abort)
+        return _Ruling(Fate.ROLL_BACK, "it was undecided, so it aborts", [abort])
 
 
-def _parking(stored: StoredTransaction | None) -> Parked | None:
+def _by_decision(vote: Vote, decided: Decided, source: str) -> _Ruling:
+    if decided.sealed and decided.execution == vote.execution:
+        return _Ruling(Fate.COMMIT, f"{source} has committed it")
+    what = "aborted it" if _is_abort(decided) else "committed another run of it"
+    return _Ruling(Fate.ROLL_BACK, f"{source} has {what}")
+
+
+def _is_abort(record: Record) -> bool:
+    return isinstance(record, Decided) and record.decision is Decision.ABORT
+
+
+def _parking(stored: StoredTransaction | None) -> list[Parked]:
     """Keep the next start from aborting an order, even if nobody has declared the restore."""
     if stored is None or stored.sleeper or stored.predates_loss:
-        return None
-    return Parked.park(
-        stored.begun.transaction,
-        WHOLE_TRANSACTION,
-        _now_ms(),
-        code=ErrorCode.FAILOVER,
-        message=_PROVEN,
-    )
+        return []
+    where = stored.begun.transaction, WHOLE_TRANSACTION
+    return [Parked.park(*where, _now_ms(), code=ErrorCode.FAILOVER, message=_PROVEN)]
 
 
 def _unasked(problems: Mapping[str, str]) -> str:
@@ -353,8 +392,8 @@ def _append(store: LogStore, record: Record) -> None:
         SCHEMA_VERSION, _NO_SHARD, owner.incarnation, 1, [EpochRecord(owner.epoch, record)]
     )
     (result,) = store.append([request], _now_ms())[0].results
-    has_committed = result.decided is not None and result.decided.decision is Decision.COMMIT
-    if result.status is not AppendStatus.STORED or has_committed:
+    is_overruled = _is_abort(record) and result.decided and not _is_abort(result.decided)
+    if result.status is not AppendStatus.STORED or is_overruled:
         raise InvariantViolation(f"{record.transaction} has changed in the log during a settlement")
 
 

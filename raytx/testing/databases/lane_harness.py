@@ -18,6 +18,7 @@ from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
 from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.core.policy.services import CONSTRAINT_ATTEMPTS
 from raytx.orchestrator.definitions.asked import FlowStep
+from raytx.orchestrator.definitions.flow import commits_last
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.values.codec import encode_plain
@@ -57,10 +58,14 @@ class LaneHarness:
         Sweeper(core).sweep()
         self._run_jobs()
 
+    @property
+    def _commits_plainly(self) -> bool:
+        return self._is_direct or commits_last(self._service)
+
     def answer(self, transaction: str, step: FlowStep) -> StepAnswer:
         """Run one of the app's steps, an undo or the seal."""
         entry, request = self._core.entries.get(transaction), step.request
-        if step.operation == SEAL and self._is_direct:
+        if step.operation == SEAL and self._commits_plainly:
             # The handlers of direct steps follow, and a prepared transaction may not allow theirs.
             return StepAnswer(step.name, NO_FIELDS)
         if step.operation == UNDO:
@@ -128,9 +133,10 @@ class LaneHarness:
         return is_done
 
     def finish(self, transaction: str, *, commits: bool) -> None:
-        if (entry := self._core.entries.get(transaction)) and commits and self._is_direct:
+        entry = self._core.entries.get(transaction)
+        if entry and commits and self._commits_plainly:
             self._commit_plainly(entry)
-        elif entry:
+        if entry:
             kind = Kind.COMMIT if commits else Kind.ROLLBACK
             self._send(Command(transaction, "", kind, 1, 1, "", execution=1))
         self._called, self._undone = {}, ""
@@ -165,15 +171,15 @@ class LaneHarness:
         )
 
     def _commit_plainly(self, entry: SqlEntry) -> None:
-        """The server of a service with only direct steps may have no prepared transactions."""
+        """With `commits_last` or only direct steps, a server needs no prepared transactions."""
         assert entry.lane is not None
         transaction = entry.transaction
         receipt = jobs.Receipt(transaction, transaction, 1, self._core.next_number(), b"")
-        failure = self._do(entry.lane, jobs.Seal(receipt, None, commits=True))
-        problem = f"the commit failed with {failure.message}" if failure else ""
-        self.verdicts.expect(Rule.FINISHES, not failure, " or ".join(self._called), problem)
-        self._core.drop(entry)
-        self._run_jobs()
+        result = self._do(entry.lane, jobs.Seal(receipt, None, commits=True))
+        problem = ""
+        if isinstance(result, jobs.Failure):
+            problem = f"the commit failed with {result.message}"
+        self.verdicts.expect(Rule.FINISHES, not problem, " or ".join(self._called), problem)
 
     def _note(self, step: FlowStep, reply: Reply) -> None:
         self._is_direct |= bool(step.direct)

@@ -33,8 +33,26 @@ class DatabaseChecks:
             return
         txn, execution = prepared.vote
         self._cluster.note(f"database {event}", f"{server.name} {txn} {execution:x}")
-        check = {"prepare": self._prepared, "commit": self._committed}.get(event, self._rolled_back)
-        self._report(server, check(server, prepared))
+        checks = {"prepare": self._prepared, "commit": self._committed, "decide": self._decided}
+        self._report(server, checks.get(event, self._rolled_back)(server, prepared))
+
+    def _decided(self, server: Server, commit: Prepared) -> Findings:
+        """Check a commit that was not prepared, and that therefore decides its flow."""
+        yield from self._prepared(server, commit)
+        vote, decided = commit.vote, commit.decision
+        logged = self._cluster.decisions.get(vote.transaction)
+        # Nothing reaches the log unless the database has committed it, or never can.
+        if logged is not None and not self._has_lost(server, vote.transaction):
+            yield Guarantee.ATOMIC, f"commits {vote}, although the log has decided {logged}"
+        if (decided.transaction, decided.execution) != vote:
+            yield Guarantee.ATOMIC, f"commits {vote} with the decision {decided}"
+        for other in map(self._cluster.databases.get, decided.sealed):
+            if other is not server and vote not in {*other.contents.votes, *other.lost}:
+                yield Guarantee.ATOMIC, f"commits {vote}, for which {other.name} has no vote"
+        yield from self._repeats(server, commit)
+
+    def _has_lost(self, server: Server, transaction: str) -> bool:
+        return any(vote.transaction == transaction for vote in server.lost)
 
     def _prepared(self, server: Server, prepared: Prepared) -> Findings:
         self._cluster.reach(Situation.SEALED)
@@ -44,10 +62,14 @@ class DatabaseChecks:
             server.contents.keys[txn] = key_of(self._cluster, txn)
 
     def _committed(self, server: Server, prepared: Prepared) -> Findings:
-        vote, cluster = prepared.vote, self._cluster
-        others = (one for one in cluster.databases.values() if one is not server)
-        if not (self._is_decided(vote) or any(vote in one.ever_committed for one in others)):
+        vote = prepared.vote
+        others = (one for one in self._cluster.databases.values() if one is not server)
+        if not (self._is_decided(vote) or any(one.proves_lost_decision(vote) for one in others)):
             yield Guarantee.ATOMIC, f"commits {vote}, which the log has not decided to commit"
+        yield from self._repeats(server, prepared)
+
+    def _repeats(self, server: Server, prepared: Prepared) -> Findings:
+        vote = prepared.vote
         for earlier in _same_order(server, prepared) if prepared.steps else ():
             if earlier.steps and not self._is_key_reused(server, earlier, vote.transaction):
                 yield Guarantee.EXACTLY_ONCE, f"commits twice: {earlier.vote}, then {vote}"
@@ -68,7 +90,7 @@ class DatabaseChecks:
         vote, servers = prepared.vote, self._cluster.databases.values()
         if self._is_decided(vote):
             yield Guarantee.ATOMIC, f"rolls back the committed {vote}"
-        elif any(vote in one.ever_committed for one in servers):
+        elif any(one.has_bound_others_to(vote) for one in servers):
             yield Guarantee.ATOMIC, f"rolls back what another database has committed: {vote}"
         elif not (self._is_known(vote.transaction) or vote in server.settled):
             yield Guarantee.DECIDED, f"rolls back {vote}, although the log has lost its decision"
@@ -141,6 +163,10 @@ def differences_from_serial_order(server: Server, decisions: list[Decided]) -> F
     commits = server.contents.commits
     # The log has lost the order of an earlier era, whose commits precede all others.
     places = [order[one.vote.transaction] if one.era == server.era else -1 for one in commits]
+    # A decider frees its rows before the log has the decision, so later commits may overtake it.
+    for at in reversed(range(len(commits) - 1)):
+        if commits[at].vote in server.decided:
+            places[at] = min(places[at:])
     for _, commit in sorted(zip(places, commits, strict=True), key=lambda pair: pair[0]):
         for savepoint in commit.savepoints:
             if (due := {row: rows.get(row, 0) for row in savepoint.locked}) != savepoint.locked:
@@ -153,9 +179,9 @@ def _results(server: Server, commit: Prepared | None) -> _Results:
     """Return a commit's steps or, if it only replaced a receipt, those of the lost run."""
     if commit is None:
         return []
-    steps_of = server.contents.steps_of
+    is_same = server.contents.has_same_steps
     lost = (one for one in _same_order(server, commit) if one.era < commit.era)
-    repeated = (one.steps for one in lost if steps_of(one.receipt) == commit.receipt.steps)
+    repeated = (one.steps for one in lost if is_same(one.receipt, commit.receipt))
     return [(command.step, result) for command, result in commit.steps or next(repeated, [])]
 
 

@@ -17,7 +17,9 @@ from raytx.actors.runtime.databases.protocol.barriers import (
     prepared_result,
     seal_after,
 )
+from raytx.actors.runtime.databases.protocol.entries import without_decision
 from raytx.actors.runtime.databases.protocol.jobs import Answer, Failure, FailureCause, Vote
+from raytx.actors.runtime.databases.protocol.tombstones import after_fence, is_tombstone
 from raytx.actors.runtime.handlers.invocation import encode_result, read_request
 from raytx.actors.runtime.handlers.operation import Operation, Refused
 from raytx.actors.runtime.steps.ledger import Retention
@@ -41,6 +43,7 @@ LOST = Failure(FailureCause.LOST, ErrorCode.UNAVAILABLE, SIMULATED_FAILURE)
 _DOWN = LOST._replace(cause=FailureCause.UNREACHABLE)
 _RAISED = Failure(FailureCause.RAISED, ErrorCode.SERVICE_ERROR, SIMULATED_FAILURE)
 _VIOLATED = _RAISED._replace(cause=FailureCause.CONSTRAINT)
+_DEFERRED = _RAISED._replace(cause=FailureCause.MISFIT, code=ErrorCode.SERVICE_DEFINITION)
 _CONFLICT = Failure(FailureCause.CONFLICT, "", "")
 _STALE = Failure(FailureCause.STALE, "", "could not serialize access")
 _LOCKED = Failure(FailureCause.LOCKED, "", "")
@@ -49,6 +52,22 @@ Done = Callable[[Any], None]
 
 class ConstraintError(Exception):
     """A simulated handler has violated a constraint."""
+
+
+def may_insert(db: OpenTransaction, seal: jobs.Seal) -> bool:
+    """Lock both unique keys of a receipt, and return whether the seal may store it."""
+    contents, new = db.server.contents, seal.receipt
+    db.lock(f"receipt {new.identity}")
+    db.lock(f"txn {new.transaction}")
+    old = contents.receipts.get(new.identity)
+    if old and not (seal.replaces and old[:4] == seal.replaces[:4]):
+        return False
+    other = contents.row_of(new.transaction)
+    return other is None or other is old or gives_way(other, new)
+
+
+def gives_way(row: jobs.Receipt, new: jobs.Receipt) -> bool:
+    return is_tombstone(row) and -row.execution < new.execution
 
 
 class SimulatedDatabase:
@@ -228,25 +247,44 @@ class SimulatedDatabase:
         db.savepoints[-1].result, _ = encode_result(operation, result)
         return Answer(db.savepoints[-1].result)
 
-    def _seal(self, db: OpenTransaction, seal: jobs.Seal) -> Failure | None:
-        identity = seal.receipt.identity
-        db.lock(f"receipt {identity}")
-        old = self._server.contents.receipts.get(identity)
-        if old and not (seal.replaces and old[:4] == seal.replaces[:4]):
+    def _seal(self, db: OpenTransaction, seal: jobs.Seal) -> Failure | bool | None:
+        cluster, server = self._cluster, self._server
+        if not may_insert(db, seal):
             return _CONFLICT
-        end = self._server.commit if seal.commits else self._server.prepare
-        end(db, seal.receipt, self._cluster.wall_ms)
-        return None
+        if not seal.decides:
+            end = server.commit if seal.commits else server.prepare
+            end(db, seal.receipt, cluster.wall_ms)
+            return None
+        if cluster.faulty and cluster.rng.hits("deferred check", cluster.options.database_errors):
+            return cluster.rng.pick("how a check fails", (_STALE, _DEFERRED))
+        server.decide(db, seal.receipt, cluster.wall_ms)
+        # Some flows have callbacks, and so need a commit message.
+        return seal.receipt.number % 4 == 0
+
+    def _fence(self, up_to: Vote) -> jobs.Began | Failure:
+        server = self._server
+        if server.holder_of(f"txn {up_to.transaction}"):
+            return _LOCKED._replace(message="lock timeout")
+        row = after_fence(server.contents.row_of(up_to.transaction), up_to)
+        if not is_tombstone(row):
+            return jobs.Began(row, server.contents.top)
+        server.contents.store(row._replace(sealed_ms=self._cluster.wall_ms))
+        return jobs.Began(None, server.contents.top)
+
+    def _erase_decisions(self, transactions: Sequence[str]) -> None:
+        contents = self._server.contents
+        for row in filter(None, map(contents.row_of, transactions)):
+            contents.store(row._replace(steps=without_decision(row.steps)))
 
     def _prepare_late(self, db: OpenTransaction, seal: jobs.Seal) -> None:
-        def done(failure: Failure | None) -> None:
+        def done(result: Failure | bool | None) -> None:
             self._server.end(db)
-            if failure is None:
+            if not isinstance(result, Failure):
                 self._cluster.reach(Situation.PREPARE_LATE)
 
         self._continue(db, seal, done)
 
-    def _do(self, lane: int, job: jobs.Job) -> object:  # noqa: PLR0911 - one for each job
+    def _do(self, lane: int, job: jobs.Job) -> object:  # noqa: C901, PLR0911 - one for each job
         server, contents, now_ms = self._server, self._server.contents, self._cluster.wall_ms
         match job:
             case jobs.Begin():
@@ -262,6 +300,10 @@ class SimulatedDatabase:
                 return jobs.Surveyed(ages, tickets, contents.top, VOTES_MAX, server.waits())
             case jobs.FindReceipt():
                 return self._find(job.prefix)
+            case jobs.FenceOff():
+                return self._fence(job.up_to)
+            case jobs.EraseDecisions():
+                self._erase_decisions(job.transactions)
             case jobs.MarkCommitted():
                 return {identity for identity in job.barriers if self._mark(identity, job.number)}
             case jobs.FindWaits():
@@ -323,9 +365,10 @@ class SimulatedDatabase:
 
     def _purge(self, retention: Retention, losses: Sequence[Loss]) -> None:
         contents = self._server.contents
-        for receipt, _, sealed_ms, _ in (*contents.commits, *contents.direct):
+        for receipt in list(contents.receipts.values()):
+            sealed_ms = receipt.sealed_ms
             if (
-                contents.receipts.get(receipt.identity) is receipt
+                receipt.execution
                 and sealed_ms < retention.watermark_ms
                 and receipt.transaction.startswith(owner_of(receipt))
                 and retention.has_expired(owner_of(receipt))

@@ -40,7 +40,8 @@ def _look(cluster: SimulatedCluster) -> None:
         for one in stored.parked:
             # A flow that has waited is parked if it violates a constraint.
             is_planned = SIMULATED_FAILURE in one.message
-            has_failed = one.code == ErrorCode.SERVICE_ERROR and not one.step and is_planned
+            is_error = one.code in (ErrorCode.SERVICE_ERROR, ErrorCode.SERVICE_DEFINITION)
+            has_failed = is_error and not one.step and is_planned
             if one.code == ErrorCode.VIOLATION and txn in lost:
                 _act(cluster, ActKind.RESOLVE, txn, one.step)
             elif has_failed or any(text in one.message for text in _PLANNED_MISTAKES):

@@ -13,9 +13,13 @@ from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from typing import NamedTuple
 
+import msgspec
+
 from raytx.actors.runtime.databases.protocol.barriers import Barrier, Stage, owner_of
+from raytx.actors.runtime.databases.protocol.entries import decision_in, without_decision
 from raytx.actors.runtime.databases.protocol.jobs import Blocker, Receipt, Vote, Waits
 from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.orchestrator.wire.records import Decided
 
 # In PostgreSQL, a newcomer gets a free row ahead of its waiters only by winning a race.
 OVERTAKES_MAX = 8
@@ -46,6 +50,12 @@ class Prepared(NamedTuple):
     savepoints: list[Savepoint]
     wall_ms: int
     era: int
+
+    @property
+    def decision(self) -> Decided | None:
+        """The decision of a transaction that has committed without being prepared."""
+        encoded = decision_in(self.receipt)
+        return msgspec.msgpack.decode(encoded, type=Decided) if encoded else None
 
     @property
     def vote(self) -> Vote:
@@ -100,6 +110,18 @@ class Contents:
 
     def steps_of(self, receipt: Receipt) -> bytes:
         return receipt.steps or self.answers.get(Vote(receipt.transaction, receipt.execution), b"")
+
+    def has_same_steps(self, one: Receipt, other: Receipt) -> bool:
+        return without_decision(self.steps_of(one)) == without_decision(other.steps)
+
+    def row_of(self, transaction: str) -> Receipt | None:
+        """Return the receipt or tombstone that has this `txn`, which is unique."""
+        return next((one for one in self.receipts.values() if one.transaction == transaction), None)
+
+    def store(self, row: Receipt) -> None:
+        if (old := self.row_of(row.transaction)) is not None:
+            del self.receipts[old.identity]
+        self.receipts[row.identity] = row
 
     @property
     def top(self) -> int:
@@ -173,8 +195,10 @@ class Server:
         era: the number of times that the deployment's log has been restored.
         lost: the votes and commits that restores of this database have discarded.
         settled: the votes that an operator has finished.
+        decided: the executions that have committed in this era without being prepared.
         ever_committed: the receipt's number for every commit, including the lost ones.
-        observers: told of each "prepare", "commit" and "rollback" of a vote, and of "direct" ones.
+        observers: told of each "prepare", "commit" and "rollback" of a vote, of "direct" commits,
+            and of those that "decide".
     """
 
     def __init__(self, name: str, soon: Callable[[Callable[[], None]], None]) -> None:
@@ -189,6 +213,7 @@ class Server:
         self.versions: dict[str, int] = {}
         self.lost: set[Vote] = set()
         self.settled: set[Vote] = set()
+        self.decided: set[Vote] = set()
         self.ever_committed: dict[Vote, int] = {}
         # The direct steps that have committed, by transaction, including the lost ones.
         self._finished: defaultdict[str, set[str]] = defaultdict(set)
@@ -219,6 +244,22 @@ class Server:
         self.contents.votes[prepared.vote] = prepared
         self._tell("prepare", prepared)
 
+    def decide(self, transaction: OpenTransaction, receipt: Receipt, wall_ms: int) -> None:
+        receipt = receipt._replace(sealed_ms=wall_ms)
+        commit = Prepared(receipt, transaction.savepoints, wall_ms, self.era)
+        self.end(transaction)
+        self.apply(commit)
+        self.decided.add(commit.vote)
+        self._tell("decide", commit)
+
+    def apply(self, commit: Prepared) -> None:
+        for savepoint in commit.savepoints:
+            self.contents.rows |= savepoint.writes
+            self.note_change(savepoint.writes)
+        self.contents.store(commit.receipt)
+        self.contents.commits.append(commit)
+        self.ever_committed[commit.vote] = commit.receipt.number
+
     def commit(self, transaction: OpenTransaction, barrier: Receipt, wall_ms: int) -> None:
         barrier = barrier._replace(sealed_ms=wall_ms)
         commit = Prepared(barrier, transaction.savepoints, wall_ms, self.era)
@@ -229,6 +270,14 @@ class Server:
         if barrier.execution == Stage.COMMITTED:
             self._finished[commit.owner].add(Barrier.of(barrier).contents.step)
         self._tell("direct", commit)
+
+    def proves_lost_decision(self, vote: Vote) -> bool:
+        """Whether the vote has committed here. A decider does so before the log has decided."""
+        return vote in self.ever_committed and vote not in self.decided
+
+    def has_bound_others_to(self, vote: Vote) -> bool:
+        """A decider that has lost its commit may let the flow run again, if nobody has heard."""
+        return vote in self.ever_committed and vote not in self.decided & self.lost
 
     def finished_steps(self, transaction: str) -> set[str]:
         """Name an order's committed direct steps. A lost run may have committed them."""
@@ -241,12 +290,7 @@ class Server:
         if (prepared := contents.votes.pop(vote, None)) is None:
             return
         if commits:
-            for savepoint in prepared.savepoints:
-                contents.rows |= savepoint.writes
-                self.note_change(savepoint.writes)
-            contents.receipts[prepared.receipt.identity] = prepared.receipt
-            contents.commits.append(prepared)
-            self.ever_committed[vote] = prepared.receipt.number
+            self.apply(prepared)
         self.wake_waiters()
         self._tell("commit" if commits else "rollback", prepared)
 

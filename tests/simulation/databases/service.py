@@ -19,6 +19,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.messages import (
     A_CONNECTION,
+    FENCE,
     RECEIPT,
     Command,
     Inquiry,
@@ -96,7 +97,7 @@ class SimulatedDatabaseService(SimulatedService):
             self.database.close()
 
     def _check_begun(self, prepare: Command) -> None:
-        if prepare.operation != RECEIPT:
+        if prepare.operation not in (RECEIPT, FENCE):
             super()._check_begun(prepare)
 
     def _check_lets_sleep(self, inquiries: list[Inquiry]) -> None:

@@ -81,7 +81,8 @@ class _CheckedLanes(SimulatedDatabase):
             self._owners.pop(lane, None)
             self._answered[lane] = set()
         step = jobs.step_of(job)
-        if named := step or (isinstance(job, jobs.Seal) and not job.commits and job.receipt):
+        is_seal = isinstance(job, jobs.Seal) and (job.decides or not job.commits)
+        if named := step or (is_seal and job.receipt):
             vote = Vote(named.transaction, named.execution)
             if self._owners.setdefault(lane, vote) != vote:
                 self._violation(f"runs a job of {vote} in the transaction of {self._owners[lane]}")

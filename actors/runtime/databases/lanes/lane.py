@@ -29,6 +29,7 @@ from raytx.actors.runtime.databases.port import (
 )
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.barriers import owner_of, prepared_result, seal_after
+from raytx.actors.runtime.databases.protocol.entries import without_decision
 from raytx.actors.runtime.databases.protocol.jobs import (
     Answer,
     Failure,
@@ -36,6 +37,7 @@ from raytx.actors.runtime.databases.protocol.jobs import (
     Vote,
     without_votes,
 )
+from raytx.actors.runtime.databases.protocol.tombstones import is_tombstone
 from raytx.actors.runtime.handlers.invocation import (
     RefusedRequest,
     encode_result,
@@ -124,6 +126,8 @@ class Shared:
     deferrables: Deferrables = field(default_factory=Deferrables)
     # The receipt's number and the callbacks of each vote that this process has sealed.
     sealed: dict[Vote, tuple[int, list[Callable[[], object]]]] = field(default_factory=dict)
+    # Those of them whose seal was a commit, which may have failed.
+    decided: set[Vote] = field(default_factory=set)
     # The votes that have committed, and whose callbacks are running.
     calling_back: set[Vote] = field(default_factory=set)
     warnings: list[str] = field(default_factory=list)
@@ -246,7 +250,9 @@ class DatabaseLane:
         if isinstance(job, jobs.Suspend):
             return cast("MovableSession", self._current()).suspend()
         if isinstance(job, jobs.Seal):
-            return self._seal(job)
+            return self._decide(job) if job.decides else self._seal(job)
+        if isinstance(job, jobs.FenceOff):
+            return self._fence(job.up_to)
         if isinstance(job, jobs.Finish):
             return self._end(job)
         if isinstance(job, jobs.CallBack):
@@ -284,6 +290,8 @@ class DatabaseLane:
                 )
             case jobs.FindReceipt(prefix):
                 return connection.find(prefix)
+            case jobs.EraseDecisions(transactions):
+                connection.rewrite_steps(transactions, without_decision)
             case jobs.MarkCommitted(barriers, number):
                 return connection.mark_committed(barriers, number)
             case jobs.FindWaits():
@@ -416,6 +424,24 @@ class DatabaseLane:
         place += self._shared.note_on_engine() if isinstance(found, HazardError) else ""
         return str(redact(found.describe(place)))
 
+    def _decide(self, seal: jobs.Seal) -> Failure | bool:
+        """Keep the callbacks before the COMMIT is sent, because its answer may be lost."""
+        vote = Vote(seal.receipt.transaction, seal.receipt.execution)
+        if callbacks := self._current().after_commit():
+            with self._shared.lock:
+                self._shared.decided.add(vote)
+                self._shared.sealed[vote] = 0, callbacks
+        return self._seal(seal) or bool(callbacks)
+
+    def _fence(self, up_to: Vote) -> jobs.Began:
+        """Also run or drop the callbacks of the commits whose fate is now certain."""
+        row = self._connected(lambda session: session.connection.fence(up_to))
+        top = self._connected(lambda session: session.connection.top())
+        for vote in self._shared.decided.copy():
+            if vote.transaction == up_to.transaction and vote.execution <= up_to.execution:
+                self._conclude(vote, commits=True, existed=False)
+        return jobs.Began(None if is_tombstone(row) else row, top)
+
     def _seal(self, seal: jobs.Seal) -> Failure | None:
         receipt = seal.receipt
         try:
@@ -425,6 +451,8 @@ class DatabaseLane:
         except Exception as error:
             return self._failed_seal(diagnose_or_raise(error), commits=seal.commits)
         self._is_open = False
+        if seal.decides:
+            return None
         if seal.commits:
             self._start_callbacks(Vote(owner_of(receipt), 0), callbacks)
             return None
@@ -473,13 +501,17 @@ class DatabaseLane:
                 return False
             return connection.finish(vote, commits=commits)
 
-        existed = self._connected(lambda session: finish(session.connection))
+        was_prepared = vote not in self._shared.decided
+        existed = was_prepared and self._connected(lambda session: finish(session.connection))
         return self._conclude(vote, commits=commits, existed=existed)
 
     def _call_back(self, votes: tuple[Vote, ...]) -> list[Vote]:
         prepared = self._connected(lambda session: session.connection.votes())
         for vote in votes:
-            if vote in self._shared.sealed and vote not in prepared:
+            if vote in self._shared.decided:
+                # Its COMMIT may still be on its way.
+                self._fence(vote)
+            elif vote in self._shared.sealed and vote not in prepared:
                 self._conclude(vote, commits=True, existed=False)
         return [vote for vote in votes if vote in self._shared.sealed]
 
@@ -492,6 +524,7 @@ class DatabaseLane:
             )
         # Another lane may be finishing the same vote, and only one of them gets its callbacks.
         with self._shared.lock:
+            self._shared.decided.discard(vote)
             calls_back = self._shared.sealed.pop(vote, None) and commits and number and callbacks
             if calls_back:
                 self._shared.calling_back.add(vote)

@@ -124,6 +124,9 @@ class Worker:
     def _start(self, transaction: _Transaction, job: jobs.TransactionJob) -> None:
         def done(result: object) -> None:
             self.problem = why_unreachable(result) or self.problem
+            if result is False:
+                # A seal has committed, and has left no callbacks.
+                transaction.vote = None
             if isinstance(job, jobs.Finish):
                 self._release(transaction, _ROLLBACK if isinstance(result, Failure) else job)
             future.set_result(result)
@@ -131,7 +134,7 @@ class Worker:
         future = transaction.result = asyncio.get_running_loop().create_future()
         self.steps += jobs.step_of(job) is not None
         transaction.is_open = not isinstance(job, jobs.Finish)
-        if isinstance(job, jobs.Seal) and not job.commits:
+        if isinstance(job, jobs.Seal) and (job.decides or not job.commits):
             transaction.vote = Vote(job.receipt.transaction, job.receipt.execution)
         self._database.run(transaction.slot, job, done)
 

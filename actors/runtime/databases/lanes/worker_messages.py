@@ -73,6 +73,7 @@ _RESULTS: Final[dict[type, msgspec.msgpack.Decoder[Any]]] = {
     jobs.Begin: msgspec.msgpack.Decoder(tuple[Failure | None, jobs.Began | None]),
     jobs.Run: msgspec.msgpack.Decoder(tuple[Failure | None, jobs.Answer | None]),
     jobs.Suspend: msgspec.msgpack.Decoder(tuple[Failure | None, bytes | None]),
+    jobs.Seal: msgspec.msgpack.Decoder(tuple[Failure | None, bool | None]),
     jobs.Finish: msgspec.msgpack.Decoder(tuple[Failure | None, jobs.Finished | None]),
 }
 

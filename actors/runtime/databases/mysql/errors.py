@@ -63,7 +63,7 @@ _kind("UndefinedColumn", 1054, cause=FailureCause.RAISED)
 _kind("UndefinedFunction", 1305, cause=FailureCause.RAISED)
 UnknownId = _kind("UndefinedObject", 1094, 1397, cause=FailureCause.RAISED)
 # These get their texts from raytx or from the driver.
-_Duplicate = _kind("UniqueViolation", cause=FailureCause.CONSTRAINT)
+Duplicate = _kind("UniqueViolation", cause=FailureCause.CONSTRAINT)
 Unavailable = _kind("OperationalError", **_PASSING)
 VoteBusy = _kind("VoteBusy", case=SpecialCase.VOTE_BUSY)
 UnfitServer, _Untrusted, _BadCall = map(_kind, ("UnfitServer", "UntrustedCertificate", "DataError"))
@@ -93,7 +93,7 @@ def classified(error: pymysql.Error) -> MysqlError:
     if not number or number in _OF_CLIENT:
         return (kind or Unavailable)(text or "the connection to MySQL is closed")
     if number in _DUPLICATES:
-        kind, text = _Duplicate, f"duplicate entry for key{text.rpartition(' for key')[2]}"
+        kind, text = Duplicate, f"duplicate entry for key{text.rpartition(' for key')[2]}"
     elif kind is None:
         kind, text = _Mistake, f"{_NAMES[number]}; {_LEFT_OUT}" if number in _NAMES else _LEFT_OUT
     elif number == READ_ONLY:

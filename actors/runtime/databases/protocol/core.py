@@ -3,7 +3,8 @@
 The steps of an execution share one open transaction, which its seal turns into a vote. The service
 may drop an open transaction at any time: the next message then names a ticket that no longer
 exists, and the flow runs again. A vote is finished only on a shard's word. Every message names its
-execution, so a stale shard can do no harm and needs no fence.
+execution, so a stale shard can do no harm and needs no fence. A seal that commits at once is the
+exception; see `last_commits`.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from raytx.actors.runtime.databases.protocol.jobs import (
     Vote,
 )
 from raytx.actors.runtime.databases.protocol.lane_queue import LaneQueue
+from raytx.actors.runtime.databases.protocol.last_commits import LastCommits
 from raytx.actors.runtime.databases.protocol.lost_receipts import describe_lost_receipts
 from raytx.actors.runtime.handlers.suspects import Suspects, mark_of
 from raytx.actors.runtime.steps import ledger
@@ -38,6 +40,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
     BUILT_IN,
+    FENCE,
     NO_FIELDS,
     RECEIPT,
     SEAL,
@@ -115,6 +118,7 @@ class DatabaseCore:
         self._ending: dict[str, list[Work]] = {}
         self._running_ends: list[jobs.Finish] = []
         self._direct_calls = DirectCalls(self)
+        self._last_commits = LastCommits(self)
 
     def take_effects(self) -> DatabaseEffects:
         effects, self.effects = self.effects, DatabaseEffects([], [], [])
@@ -123,6 +127,8 @@ class DatabaseCore:
     def handle(self, work: Work) -> None:
         if work.command.operation == RECEIPT:
             self._check_receipt(work)
+        elif work.command.operation == FENCE:
+            self._last_commits.answer_new_shard(work)
         elif work.command.direct is not None:
             self._direct_calls.handle(work)
         elif work.command.kind is Kind.PREPARE:
@@ -164,7 +170,7 @@ class DatabaseCore:
             entry.is_surplus = True
             if self.may_interrupt:
                 message = f"a row that is locked by {entry.lock.holder}"
-                self._fail(entry, Failure(FailureCause.CONFLICT, "", message))
+                self.fail(entry, Failure(FailureCause.CONFLICT, "", message))
         self._grant_lanes()
 
     def problem(self) -> tuple[str, str] | None:
@@ -216,6 +222,9 @@ class DatabaseCore:
 
     def _accept(self, work: Work) -> None:
         command = work.command
+        if command.has_decision and not self._last_commits.has_transaction(command):
+            self._last_commits.ask(work)
+            return
         entry = self.entries.get(command.transaction)
         if entry is not None and entry.execution > command.execution:
             message = "the step has been prepared again by a later execution"
@@ -223,7 +232,7 @@ class DatabaseCore:
             return
         if entry is None or entry.execution < command.execution:
             entry = None
-            self._end_before(command)
+            self.end_before(command.transaction, command.execution)
         if self._needs_rerun(entry, command):
             self.reply(work, Status.DOUBTED)
         elif entry is None and self.is_stopping:
@@ -243,11 +252,13 @@ class DatabaseCore:
         vote = Vote(command.transaction, command.execution)
         return bool(command.ticket) or (self.prepares_early and vote in self.votes)
 
-    def _end_before(self, command: Command) -> None:
+    def end_before(self, transaction: str, execution: int) -> None:
         """Roll back the earlier executions, which can no longer be decided."""
-        end = self._end_of(command.transaction, command.execution - 1, commits=False)
+        end = self._end_of(transaction, execution - 1, commits=False)
         is_needed = end.rollbacks and end not in self._running_ends
-        if (earlier := self.entries.get(command.transaction)) or is_needed:
+        entry = self.entries.get(transaction)
+        earlier = entry if entry is not None and entry.execution < execution else None
+        if earlier or is_needed:
             self._end(earlier, end)
 
     def new_entry(self, work: Work, execution: int) -> SqlEntry:
@@ -290,7 +301,7 @@ class DatabaseCore:
             elif command.operation == UNDO:
                 self._undo(entry, msgspec.msgpack.decode(command.request, type=list[str]))
             elif why := self.quarantine(command):
-                self._fail(entry, Failure(FailureCause.MISFIT, ErrorCode.QUARANTINED, why))
+                self.fail(entry, Failure(FailureCause.MISFIT, ErrorCode.QUARANTINED, why))
             elif entry.past is None:
                 self.start(entry, jobs.Run(command, self._early_number()), self._on_ran)
             elif answer := entry.past_answer(command):
@@ -376,9 +387,9 @@ class DatabaseCore:
         # A seal replaces no barrier.
         entry.receipt = None if receipt and is_barrier(receipt) else receipt
         if problem := self.problem():
-            self._fail(entry, Failure(FailureCause.UNREACHABLE, *problem))
+            self.fail(entry, Failure(FailureCause.UNREACHABLE, *problem))
         elif began.failure:
-            self._fail(entry, began.failure)
+            self.fail(entry, began.failure)
         elif began.answer:
             self._on_ran(entry, began.answer)
         elif receipt and self.lost.proves(
@@ -394,7 +405,7 @@ class DatabaseCore:
             return
         if entry.answers:
             # The receipt has appeared since the entry was suspended, and must answer every step.
-            self._fail(entry, Failure(FailureCause.CONFLICT, "", "the order has a receipt"))
+            self.fail(entry, Failure(FailureCause.CONFLICT, "", "the order has a receipt"))
             return
         entry.replay(receipt)
         command = entry.works[0].command
@@ -426,7 +437,12 @@ class DatabaseCore:
         order, number = OrderName.decode(command.identity), self.next_number()
         # A lost run of release 0.3.0 may still have this order prepared.
         former = order.former if self.lost.until_ms and entry.receipt is None else ""
-        receipt = Receipt(order.name, *entry.vote, number, entry.encoded_steps(order), former)
+        decision = command.request if command.has_decision else b""
+        steps = entry.encoded_steps(order, decision)
+        receipt = Receipt(order.name, *entry.vote, number, steps, former)
+        if decision:
+            self._last_commits.commit(entry, receipt)
+            return
         self.votes.setdefault(entry.vote, self.now_ms)
         self.start(entry, jobs.Seal(receipt, entry.receipt), self._answer)
 
@@ -441,7 +457,7 @@ class DatabaseCore:
             f"the database of {self.service!r} has already committed this order, as transaction "
             f"{entry.receipt.transaction} and with {difference}"
         )
-        self._fail(entry, Failure(FailureCause.MISFIT, ErrorCode.FAILOVER, message))
+        self.fail(entry, Failure(FailureCause.MISFIT, ErrorCode.FAILOVER, message))
 
     def start(self, entry: SqlEntry, job: jobs.Job, then: Callable[[SqlEntry, Any], None]) -> None:
         assert entry.lane is not None
@@ -461,7 +477,7 @@ class DatabaseCore:
         if is_crash and (step := jobs.step_of(job)):
             self._suspects.note_crash([mark_of(step)])
         if self.is_live(entry):
-            (self._fail if isinstance(result, Failure) else then)(entry, result)
+            (self.fail if isinstance(result, Failure) else then)(entry, result)
             self._advance(entry)
 
     def _on_ran(self, entry: SqlEntry, answer: Answer) -> None:
@@ -477,9 +493,12 @@ class DatabaseCore:
     def _answer(self, entry: SqlEntry, answer: Answer | None) -> None:
         self._tell(entry, entry.note_answer(answer or _DONE))
 
-    def _fail(self, entry: SqlEntry, failure: Failure) -> None:
+    def fail(self, entry: SqlEntry, failure: Failure) -> None:
         if entry.call is not None:
             entry.call.fail(failure)
+            return
+        if entry.is_committing:
+            self._last_commits.on_failure(entry, failure)
             return
         if failure.cause is FailureCause.EXPIRED:
             failure = self._after_expiry(entry, failure)
@@ -500,15 +519,20 @@ class DatabaseCore:
             self.reply(work, Status.NO, code, message, has_committed=entry.past is not None)
         elif cause in jobs.CONFLICTS or is_seal:
             # Unlike a retry, a rerun frees the votes in the other databases at once.
-            is_stale = cause is FailureCause.STALE
-            reply = ledger.answer(command, Status.DOUBTED, code, message, is_stale=is_stale)
-            self.reruns.append(Handled(work, reply))
+            self.rerun(work, failure)
         else:
             status = Status.NOT_SERVING if cause is FailureCause.UNREACHABLE else Status.ERROR
             self.reply(work, status, code, message, retry_after_ms=retry_after_ms)
         is_usable = cause in (FailureCause.RAISED, *_PERMANENT, FailureCause.MISFIT)
         if not (is_usable and entry.works) or command.operation in BUILT_IN:
             self.drop(entry)
+
+    def rerun(self, work: Work, failure: Failure) -> None:
+        """Have a flow run again after the next tick."""
+        why = failure.code, failure.message
+        is_stale = failure.cause is FailureCause.STALE
+        reply = ledger.answer(work.command, Status.DOUBTED, *why, is_stale=is_stale)
+        self.reruns.append(Handled(work, reply))
 
     def _after_expiry(self, entry: SqlEntry, failure: Failure) -> Failure:
         command = entry.works[len(entry.answers)].command

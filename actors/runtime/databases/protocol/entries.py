@@ -26,6 +26,8 @@ class RecordedStep(NamedTuple):
 
 # A receipt stores the fingerprint of its order's input like that of a step with this name.
 _INPUT = "(input)"
+# The receipt of a service with `commits_last` has the encoded decision as the result of this step.
+_DECISION = "(decision)"
 _RECORDED = msgspec.msgpack.Decoder(dict[str, RecordedStep])
 
 
@@ -81,6 +83,8 @@ class SqlEntry:
     past: dict[str, RecordedStep] | None = None
     # Set if the transaction is one call of a direct step. It then has no works, and never a vote.
     call: OwnCall | None = None
+    # Whether a seal that decides the flow has been sent to the database.
+    is_committing: bool = False
 
     @property
     def key(self) -> str:
@@ -124,7 +128,7 @@ class SqlEntry:
         return next((n for n, at in self.kept.items() if at > first and n not in undone), None)
 
     def replay(self, receipt: Receipt) -> None:
-        self.past = _RECORDED.decode(receipt.steps) if receipt.steps else {}
+        self.past = _RECORDED.decode(without_decision(receipt.steps)) if receipt.steps else {}
 
     def repeats_input(self, order: OrderName) -> bool:
         """Whether the receipt is for this input. Release 0.3.0 had the input in the identity."""
@@ -143,14 +147,17 @@ class SqlEntry:
             name for name, step in (self.past or {}).items() if step.is_kept
         }
 
-    def encoded_steps(self, order: OrderName) -> bytes:
+    def encoded_steps(self, order: OrderName, decision: bytes = b"") -> bytes:
         commands = (self.works[at].command for at in range(len(self.answers)))
         steps = {
             command.step: RecordedStep(_fingerprint(command), answer, command.step in self.kept)
             for command, answer in zip(commands, self.answers, strict=True)
         }
         given = RecordedStep(bytes.fromhex(order.fingerprint), Answer(b""), is_kept=False)
-        return msgspec.msgpack.encode({_INPUT: given} | (self.past or steps))
+        recorded = {_INPUT: given} | (self.past or steps)
+        if decision:
+            recorded[_DECISION] = RecordedStep(b"", Answer(decision), is_kept=False)
+        return msgspec.msgpack.encode(recorded)
 
     def reply_to(self, command: Command) -> Reply:
         """Return a step's vote, or say what the step is waiting for."""
@@ -170,6 +177,21 @@ class SqlEntry:
             has_locks=True,
             has_committed=self.past is not None,
         )
+
+
+def decision_in(receipt: Receipt | None) -> bytes:
+    """Return the encoded `Decided` with which a receipt has decided its flow, or b""."""
+    if receipt is None or not receipt.steps:
+        return b""
+    found = _RECORDED.decode(receipt.steps).get(_DECISION)
+    return found.answer.result if found else b""
+
+
+def without_decision(steps: bytes) -> bytes:
+    recorded = _RECORDED.decode(steps) if steps else {}
+    if recorded.pop(_DECISION, None) is None:
+        return steps
+    return msgspec.msgpack.encode(recorded)
 
 
 def _fingerprint(command: Command) -> bytes:

@@ -17,6 +17,10 @@ from raytx.orchestrator.wire.messages import Command, Wire
 # These lanes run no handlers, so lock waits cannot delay them. The others are numbered from 0.
 FINISH_LANE: Final = -1
 WATCH_LANE: Final = -2
+WITHOUT_PREPARING: Final = (
+    "set commits_last = True on the service, which one database of each flow may do, or write "
+    "direct steps, with prepare_ and rollback_ handlers"
+)
 
 
 class Vote(NamedTuple):
@@ -93,8 +97,7 @@ def without_votes(service: str, connections_max: int) -> str:
     return (
         f"service {service!r} needs prepared transactions, but its database server has "
         f"max_prepared_transactions = 0: set it to at least {connections_max} on the standbys and "
-        "then on the primary, and restart them. Steps that commit at once, with prepare_ and "
-        "rollback_ handlers, need no such setting"
+        f"then on the primary, and restart them. To keep the server as it is, {WITHOUT_PREPARING}"
     )
 
 
@@ -118,12 +121,20 @@ class StepFailedError(Exception):
 class Seal(Wire, frozen=True, tag=True):
     """Delete the receipt that `Begin` found, insert a new one, and prepare the transaction.
 
-    With `commits`, the transaction commits instead, and its callbacks run.
+    The new receipt also replaces a tombstone that forbids only earlier executions.
+
+    With `commits`, the transaction commits instead, and the callbacks of a direct step run. If the
+    seal `decides`, the result is True if there are callbacks, which then wait for a `Finish`.
     """
 
     receipt: Receipt
     replaces: Receipt | None
     commits: bool = False
+
+    @property
+    def decides(self) -> bool:
+        """Whether this commits a flow's `transact_` steps, and not a direct step."""
+        return self.commits and self.receipt.execution > 0
 
 
 class Begin(Wire, frozen=True, tag=True):
@@ -216,6 +227,22 @@ class FindReceipt(NamedTuple):
     prefix: str
 
 
+class FenceOff(NamedTuple):
+    """Make sure that no execution up to this one commits from now on; see `tombstones`.
+
+    The result is a `Began`, with the transaction's receipt if there is one. The job always writes,
+    so that it waits until a synchronous standby has that receipt too.
+    """
+
+    up_to: Vote
+
+
+class EraseDecisions(NamedTuple):
+    """Remove the copies of these transactions' decisions from their receipts."""
+
+    transactions: Sequence[str]
+
+
 class MarkCommitted(NamedTuple):
     """Turn the applied barriers with these identities into committed ones, with this number.
 
@@ -280,9 +307,8 @@ class CallBack(NamedTuple):
 
 # These jobs can be sent to a worker.
 TransactionJob = Begin | Run | Undo | Suspend | Seal | Finish
-Job = (
-    TransactionJob | FindReceipt | MarkCommitted | Survey | FindWaits | Interrupt | Purge | CallBack
-)
+_ReceiptJob = FindReceipt | FenceOff | EraseDecisions | MarkCommitted | Purge
+Job = TransactionJob | _ReceiptJob | Survey | FindWaits | Interrupt | CallBack
 
 
 def step_of(job: Job) -> Command | None:

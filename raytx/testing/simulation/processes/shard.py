@@ -251,6 +251,8 @@ class SimulatedShard(SimulatedProcess):
                 isinstance(record, Decided)
                 and record.decision is Decision.COMMIT
                 and record.transaction in self._overdue
+                # A database that commits last may have decided in time.
+                and record.transaction not in self.core.in_doubt.held
             ):
                 self.cluster.violation(
                     Guarantee.LIVE,

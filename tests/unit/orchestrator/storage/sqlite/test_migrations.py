@@ -17,6 +17,7 @@ from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_dat
 from raytx.orchestrator.storage.sqlite.migrations import (
     Migration,
     check_readable,
+    no_table_changes,
     schema_after,
     statements,
 )
@@ -60,6 +61,8 @@ SECOND: tuple[Migration, ...] = (
 THIRD: tuple[Migration, ...] = (*SECOND, in_cents)
 NEXT_LOG = (
     *LOG_MIGRATIONS,
+    # This is the schema of format 26.
+    no_table_changes,
     statements("CREATE TABLE notes (txn TEXT PRIMARY KEY, text TEXT NOT NULL)"),
 )
 NEXT_STORE = (

@@ -1,0 +1,49 @@
+"""The rows that make it final that a flow has not committed in a database with `commits_last`.
+
+A *tombstone* is a row of `raytx_receipts` that has the unique `txn` of the flow's receipt, so only
+one of the two can exist. It forbids all executions up to a number, which only rises. The seal of a
+later execution replaces it.
+
+| Column | Contents |
+|---|---|
+| `identity` | `(tombstone) ID`, which no search for an order finds. |
+| `txn` | The transaction's id. |
+| `execution` | The negative of the last execution that it forbids. |
+| `number` | 0, because it proves no commit. |
+
+These names and values are stored, and must never change.
+"""
+
+from typing import Final
+
+from raytx.actors.runtime.databases.protocol.jobs import Receipt, Vote
+from raytx.orchestrator.wire.ids import epoch_of
+from raytx.orchestrator.wire.messages import first_execution
+
+TOMBSTONE_TAG: Final = "(tombstone) "
+
+
+def tombstone_for(up_to: Vote) -> Receipt:
+    identity = TOMBSTONE_TAG + up_to.transaction
+    return Receipt(identity, up_to.transaction, -up_to.execution, 0, b"")
+
+
+def is_tombstone(row: Receipt) -> bool:
+    return row.identity.startswith(TOMBSTONE_TAG)
+
+
+def after_fence(row: Receipt | None, up_to: Vote) -> Receipt:
+    """Return the row that a `jobs.FenceOff` leaves in place of the transaction's present one."""
+    if row is None or (is_tombstone(row) and -row.execution < up_to.execution):
+        return tombstone_for(up_to)
+    return row
+
+
+def may_meet_tombstone(new: Receipt) -> bool:
+    """Whether a receipt belongs to an execution that is not its transaction's first."""
+    return new.execution > 1 and new.execution > first_execution(epoch_of(new.transaction))
+
+
+def replaceable_by(new: Receipt, table: str = "") -> str:
+    """Return the SQL condition for the tombstones that give way to a receipt."""
+    return f"{table}execution BETWEEN {1 - new.execution:d} AND -1"

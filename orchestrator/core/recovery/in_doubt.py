@@ -1,0 +1,116 @@
+"""Keeps undecided flows out of a new shard's memory until their deciders have answered.
+
+An earlier shard may have committed such a flow in a database with `commits_last`, or may be about
+to. The decider's answer is final: it has either the decision, which the log then copies without
+running the flow's code, or a tombstone for all earlier shards. Meanwhile the flow is awake and only
+in the log, so nothing can abort it or release its votes, and its callers are asked to retry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from raytx.orchestrator.core.commit.parking import parked_code
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.policy import loss_rules
+from raytx.orchestrator.core.recovery.receipt_checks import ReceiptCheck, ReceiptChecks
+from raytx.orchestrator.core.state.open_transactions import OpenTransactions
+from raytx.orchestrator.wire.deciders import Decider, deciders_of
+from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.messages import first_execution
+from raytx.orchestrator.wire.records import (
+    WHOLE_TRANSACTION,
+    Decided,
+    Parked,
+    Record,
+    StoredTransaction,
+)
+
+_DECISION: Final = msgspec.msgpack.Decoder(Decided)
+
+
+class InDoubt:
+    """The shell sets `deciders` and `loss_epoch` from the `TakeReply`.
+
+    Attributes:
+        held: the flows that wait for a decider, or for the log to store its decision.
+    """
+
+    def __init__(
+        self,
+        call: CoreCall,
+        open_transactions: OpenTransactions,
+        receipts: ReceiptChecks,
+        restore: Callable[[list[StoredTransaction]], object],
+    ) -> None:
+        self.deciders: Collection[Decider] = ()
+        self.loss_epoch = 0
+        self.held: dict[str, StoredTransaction] = {}
+        self._call = call
+        self._open = open_transactions
+        self._receipts = receipts
+        self._restore = restore
+
+    def take_over(self, transactions: Iterable[StoredTransaction]) -> None:
+        """Restore the open transactions of new partitions, or ask their deciders first."""
+        certain = []
+        for stored in transactions:
+            if services := deciders_of(stored, self.deciders):
+                self._ask(stored, services)
+            else:
+                certain.append(stored)
+        self._restore(certain)
+
+    def on_decided(self, transaction: str, decided: Decided) -> None:
+        if (stored := self.held.get(transaction)) is not None:
+            parked = [one for one in stored.parked if one.step != WHOLE_TRANSACTION]
+            self._release(replace(stored, decided=decided, parked=parked))
+
+    def hand_over(self, partitions: Collection[int]) -> None:
+        for transaction in [txn for txn in self.held if partition_of(txn) in partitions]:
+            del self.held[transaction]
+
+    def awaited(self) -> Iterator[tuple[str, str]]:
+        """Yield the id of each flow that waits for an answer, with the service that owes it."""
+        for check, service, _ in self._receipts.asked.values():
+            if check.fenced and check.transaction in self.held:
+                yield check.transaction, service
+        for txn in self._open.by_id.values():
+            # A commit that is under way is no news.
+            if (seal := txn.delegated) and (seal.error_code or seal.working or seal.attempt > 1):
+                yield txn.id, seal.step.service
+
+    def _ask(self, stored: StoredTransaction, services: Collection[str]) -> None:
+        transaction = stored.begun.transaction
+        self.held[transaction] = stored
+        earlier = first_execution(self._open.epochs[partition_of(transaction)]) - 1
+        self._receipts.fence(transaction, earlier, services, self._on_answered)
+
+    def _on_answered(self, check: ReceiptCheck) -> None:
+        stored = self.held.get(check.transaction)
+        if stored is None:
+            return
+        decided = _DECISION.decode(check.decision) if check.decision else None
+        if decided is None and check.has_vote and not stored.predates_loss:
+            self._receipts.fence_after_rollback(check)
+        elif decided is None:
+            self._release(stored)
+        elif loss_rules.may_adopt(stored, decided, self.loss_epoch):
+            self._call.effects.records += records_to_adopt(stored, decided)
+        else:
+            self._release(replace(stored, predates_loss=True, retried_after_loss=True))
+
+    def _release(self, stored: StoredTransaction) -> None:
+        del self.held[stored.begun.transaction]
+        self._restore([stored])
+
+
+def records_to_adopt(stored: StoredTransaction, decided: Decided) -> list[Record]:
+    """A parked flow may have run again and committed before the log had heard of its retry."""
+    if not parked_code(stored):
+        return [decided]
+    return [Parked.unpark(decided.transaction, WHOLE_TRANSACTION, decided.at_ms), decided]
