@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 
 from raytx.actors.runtime.databases.protocol.jobs import Vote
@@ -17,6 +18,8 @@ from simulation.databases.server import Prepared, Server
 Findings = Iterator[tuple[Guarantee, str]]
 # The name and result of each step.
 _Results = list[tuple[str, bytes]]
+# The last faults may still cause a few.
+CALM_TOMBSTONES_MAX = 4
 
 
 class DatabaseChecks:
@@ -24,6 +27,7 @@ class DatabaseChecks:
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
+        self._tombstones: Counter[str] = Counter()
         cluster.final_checks.append(self._check_rows)
         for server in cluster.databases.values():
             server.observers.append(self._changed)
@@ -33,8 +37,22 @@ class DatabaseChecks:
             return
         txn, execution = prepared.vote
         self._cluster.note(f"database {event}", f"{server.name} {txn} {execution:x}")
-        checks = {"prepare": self._prepared, "commit": self._committed, "decide": self._decided}
-        self._report(server, checks.get(event, self._rolled_back)(server, prepared))
+        checks = {
+            "prepare": self._prepared,
+            "commit": self._committed,
+            "rollback": self._rolled_back,
+            "decide": self._decided,
+            "forbid": self._forbidden,
+        }
+        self._report(server, checks[event](server, prepared))
+
+    def _forbidden(self, _server: Server, tombstone: Prepared) -> Findings:
+        """Once the faults have ended, a new execution must be able to commit."""
+        txn = tombstone.vote.transaction
+        if not self._cluster.faulty:
+            self._tombstones[txn] += 1
+        if self._tombstones[txn] > CALM_TOMBSTONES_MAX:
+            yield Guarantee.LIVE, f"keeps refusing the commits of {txn}"
 
     def _decided(self, server: Server, commit: Prepared) -> Findings:
         """Check a commit that was not prepared, and that therefore decides its flow."""

@@ -25,6 +25,7 @@ from raytx.actors.runtime.handlers.operation import Operation, Refused
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.actors.runtime.steps.work import UNASKED
 from raytx.actors.runtime.under_test.fault_injection import SIMULATED_FAILURE
+from raytx.orchestrator.definitions.flow import commits_last
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.storage.place import Loss
@@ -32,6 +33,7 @@ from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.testing.simulation.exploration.situations import Situation
 from raytx.testing.simulation.processes.process import SimulatedProcess
+from simulation.databases.replaced_shards import replace_shard_sometimes
 from simulation.databases.server import Blocked, OpenTransaction, Outdated, RowWait, Savepoint
 
 VOTES_MAX = 100
@@ -66,6 +68,13 @@ def may_insert(db: OpenTransaction, seal: jobs.Seal) -> bool:
     return other is None or other is old or gives_way(other, new)
 
 
+def _transaction_in(job: jobs.Job) -> str:
+    if isinstance(job, jobs.Seal) and job.decides:
+        return job.receipt.transaction
+    step = jobs.step_of(job)
+    return step.transaction if step else ""
+
+
 def gives_way(row: jobs.Receipt, new: jobs.Receipt) -> bool:
     return is_tombstone(row) and -row.execution < new.execution
 
@@ -85,6 +94,7 @@ class SimulatedDatabase:
         self._server = process.cluster.databases[service_of_worker(process.role) or process.role]
         self._operations, self._lock_timeout_ms = operations, service.lock_timeout_ms
         self._is_serializable = isolation_of(service) == "serializable"
+        self._commits_last = commits_last(service)
         self._queues: dict[int, deque[tuple[jobs.Job, Done]]] = {}
         self._open: dict[int, OpenTransaction] = {}
         # The numbered lanes that have a connection, and the votes whose callbacks have not run.
@@ -116,6 +126,8 @@ class SimulatedDatabase:
             fault = cluster.rng.pick(f"how {kind}", _FAULTS)
             delay_ms = cluster.rng.pick(f"how {kind}", DELAYS_MS)
             cluster.note(f"{kind} fails", f"{self._process} {fault}, {delay_ms} ms")
+        if self._commits_last and (transaction := _transaction_in(job)):
+            replace_shard_sometimes(cluster, transaction)
         if fault == "late" and isinstance(job, jobs.Seal) and lane in self._open:
             late = self._open.pop(lane)
             late.is_detached = True
@@ -268,7 +280,7 @@ class SimulatedDatabase:
         row = after_fence(server.contents.row_of(up_to.transaction), up_to)
         if not is_tombstone(row):
             return jobs.Began(row, server.contents.top)
-        server.contents.store(row._replace(sealed_ms=self._cluster.wall_ms))
+        server.forbid(row, self._cluster.wall_ms)
         return jobs.Began(None, server.contents.top)
 
     def _erase_decisions(self, transactions: Sequence[str]) -> None:

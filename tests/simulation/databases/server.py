@@ -198,7 +198,7 @@ class Server:
         decided: the executions that have committed in this era without being prepared.
         ever_committed: the receipt's number for every commit, including the lost ones.
         observers: told of each "prepare", "commit" and "rollback" of a vote, of "direct" commits,
-            and of those that "decide".
+            of those that "decide", and of the tombstones that "forbid" one.
     """
 
     def __init__(self, name: str, soon: Callable[[Callable[[], None]], None]) -> None:
@@ -251,6 +251,12 @@ class Server:
         self.apply(commit)
         self.decided.add(commit.vote)
         self._tell("decide", commit)
+
+    def forbid(self, tombstone: Receipt, wall_ms: int) -> None:
+        is_new = tombstone is not self.contents.row_of(tombstone.transaction)
+        self.contents.store(tombstone._replace(sealed_ms=wall_ms))
+        if is_new:
+            self._tell("forbid", Prepared(tombstone, [], wall_ms, self.era))
 
     def apply(self, commit: Prepared) -> None:
         for savepoint in commit.savepoints:

@@ -1,0 +1,124 @@
+"""The simulator finds each way in which a database that commits last could break a promise."""
+
+from unittest.mock import patch
+
+import pytest
+
+from raytx.actors.runtime.databases.protocol import last_commits
+from raytx.actors.runtime.databases.protocol.last_commits import LastCommits
+from raytx.actors.runtime.databases.protocol.tombstones import after_fence, is_tombstone
+from raytx.orchestrator.core.commit.decisions import Decisions
+from raytx.orchestrator.core.flows.run import FlowRun
+from raytx.orchestrator.core.recovery import in_doubt
+from raytx.testing import Options
+from simulation.databases import lanes
+from simulation.databases.server import Contents, Server
+from simulation.generated import BLOCK, FOCUSED
+from simulation.generated_last import simulator
+from simulation.planted import instead
+
+SMALL = {"transactions": 3, "delay_ms": 10, "phase_ms": 500, "ticks": False}
+ERRORS = {"database_errors": 0.1}
+CANCELS = ERRORS | {"cancel": 0.6}
+SEEDS_MAX = 1_500
+
+
+def run(seed, options):
+    return simulator().run(seed, Options(first_example=FOCUSED.start + BLOCK * seed, **options))
+
+
+def _without_other_votes(real):
+    real()
+    return []
+
+
+def _impatiently(real, txn, verdict):
+    if txn.delegated is not None:
+        txn.withdraw_proposal()
+    real(txn, verdict)
+
+
+def _as_a_rollback(real, entry, failure):
+    core = real.__self__._core
+    core.drop(entry)
+    core.rerun(entry.works[len(entry.answers)], failure)
+
+
+def _unless_tombstone(real, row):
+    if not is_tombstone(row):
+        real(row)
+
+
+def _only_once(row, up_to):
+    return row or after_fence(None, up_to)
+
+
+def _losing_the_last_commit(real, until_ms):
+    server = real.__self__
+    contents = server.contents
+    if contents.commits and contents.commits[-1].vote in server.decided:
+        commit = contents.commits.pop()
+        contents.receipts.pop(commit.receipt.identity, None)
+        for savepoint in reversed(commit.savepoints):
+            contents.rows |= savepoint.locked
+    real(until_ms)
+
+
+# Each bug has the words of its finding, and the faults that reveal it.
+BUGS = {
+    "commits before the other votes": (
+        instead(FlowRun, "_add_seals", _without_other_votes),
+        "has no vote",
+        {},
+    ),
+    "aborts before the answer": (
+        instead(Decisions, "propose_abort", _impatiently),
+        "what another database has committed",
+        CANCELS,
+    ),
+    "takes a failed commit for a rollback": (
+        instead(LastCommits, "on_failure", _as_a_rollback),
+        "although the log has decided",
+        CANCELS,
+    ),
+    "stores no tombstone": (
+        instead(Contents, "store", _unless_tombstone),
+        "although the log has decided",
+        CANCELS,
+    ),
+    "never raises a tombstone": (
+        patch.object(lanes, "after_fence", _only_once),
+        "the database of north",
+        {"database_errors": 0.2},
+    ),
+    "replaces the receipt of a later execution": (
+        patch.object(last_commits, "_is_later", lambda *_: False),
+        "although the log has decided",
+        {"zombies": 3},
+    ),
+    "goes on without asking": (
+        patch.object(in_doubt, "deciders_of", lambda *_: []),
+        "differs from the log",
+        {"kills": 3, "crash": 0.02, "cancel": 0.3},
+    ),
+    "does not sync its commit": (
+        instead(Server, "crash", _losing_the_last_commit),
+        "differs from the log",
+        {"database_faults": 3},
+    ),
+    "keeps a tombstone forever": (
+        patch.object(lanes, "gives_way", lambda *_: False),
+        "keeps refusing",
+        ERRORS,
+    ),
+}
+
+
+@pytest.mark.parametrize("name", BUGS)
+@pytest.mark.gate_sample(2)
+def test_a_planted_bug_is_found(name):
+    bug, words, faults = BUGS[name]
+    with bug:
+        runs = (run(seed, SMALL | faults) for seed in range(SEEDS_MAX))
+        found = next(one for one in runs if one.violation and words in one.violation[1])
+    assert simulator().run(found.seed, found.options).violation is None
