@@ -1,11 +1,13 @@
 """The program of a `Side` that uses DBOS. Its own argument is `datasources` or `steps`.
 
 Datasources are DBOS's idiom for exactly-once SQL. Plain steps are quicker, but their SQL must be
-made idempotent by hand. Both run at READ COMMITTED, and refund the debit of a refused order.
+made idempotent by hand. Both run at READ COMMITTED, and refund the debit of a refused order. With
+the further argument `provider`, an order authorizes a payment, and then captures or voids it.
 """
 
 import sys
 import threading
+import time
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
@@ -13,7 +15,7 @@ from typing import Any
 import psycopg
 from dbos import DBOS, SetWorkflowID, SQLAlchemyDatasource
 
-from benchmarks.network.workload import CALLERS, INSERT, PAY, ROWS, SELL, Callers, serve
+from benchmarks.network.workload import CALLERS, INSERT, PAY, PROVIDER_S, ROWS, SELL, Callers, serve
 
 Step = Callable[[int, int], None]
 
@@ -63,7 +65,7 @@ def _connection(url: str, _thread: int) -> psycopg.Connection[Any]:
     return psycopg.connect(url, autocommit=True)
 
 
-def main(program: str, own: str, stock: str, wallets: str, idiom: str) -> None:
+def main(program: str, own: str, stock: str, wallets: str, *variant: str) -> None:
     DBOS(
         config={
             "name": "raytx-bench",
@@ -76,7 +78,7 @@ def main(program: str, own: str, stock: str, wallets: str, idiom: str) -> None:
             "db_engine_kwargs": {"pool_pre_ping": False},
         }
     )
-    pay, sell = (with_steps if idiom == "steps" else with_datasources)(stock, wallets)
+    pay, sell = (with_steps if "steps" in variant else with_datasources)(stock, wallets)
 
     @DBOS.workflow()
     def order(number: int, item: int) -> bool:
@@ -88,9 +90,24 @@ def main(program: str, own: str, stock: str, wallets: str, idiom: str) -> None:
             return False
         return True
 
+    @DBOS.step()
+    def call_provider(_action: str) -> None:
+        time.sleep(PROVIDER_S)
+
+    @DBOS.workflow()
+    def order_at_provider(number: int, item: int) -> bool:
+        call_provider("authorize")
+        try:
+            sell(number, item)
+        except NoItemError:
+            call_provider("void")
+            return False
+        call_provider("capture")
+        return True
+
     def place(number: int, item: int) -> bool:
         with SetWorkflowID(str(number)):
-            return order(number, item)
+            return (order_at_provider if "provider" in variant else order)(number, item)
 
     DBOS.launch()
     try:

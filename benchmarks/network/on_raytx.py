@@ -75,7 +75,7 @@ class Shop:
 def main(program: str, own: str, stock: str, wallets: str, *variant: str) -> None:
     os.environ.update(RAYTX_STOCK_URL=stock, RAYTX_WALLETS_URL=wallets)
     (app, mode), callers = variant, Callers(int(program))
-    path = "direct_app:app" if app == "direct" else f"app:{app}"
+    path = app if ":" in app else f"app:{app}"
     join = partial(connect, own, app=f"benchmarks.network.{path}", in_process=mode == "process")
     with join() as client, psycopg.connect(own, autocommit=True) as log:
         shop = Shop(client, join, log, callers)

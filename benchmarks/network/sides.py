@@ -76,6 +76,7 @@ class Side:
         self._net, self.tree = net, source_of(release, net.folder)
         self._urls = [self._create_database(schema) for schema in ("", SCHEMA, SCHEMA)]
         self._pipes: list[tuple[IO[str], IO[str]]] = []
+        self._has_wallets = not any(word.endswith("provider") for word in command)
         self._sold: dict[int, int] = {}
         self._roots: list[psutil.Process] = []
         net.stack.callback(psutil.wait_procs, self._roots, PATIENCE_S)
@@ -108,7 +109,8 @@ class Side:
         )
 
     def verify(self) -> None:
-        if wrong := wrong_tables(self._urls[1], self._urls[2], self._sold):
+        _, stock, wallets = self._urls
+        if wrong := wrong_tables(stock, wallets, self._sold, has_wallets=self._has_wallets):
             raise SystemExit(f"the run is invalid: the outcomes do not match {', '.join(wrong)}")
 
     def _create_database(self, schema: str) -> str:

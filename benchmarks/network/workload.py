@@ -1,6 +1,7 @@
 """The orders that every system places, and the commands by which a `Side` drives its programs.
 
 An order debits a wallet in one database, and sells an item in another. One in 20 is refused there.
+A second kind of order pays at a fake provider instead of the wallet.
 """
 
 import gc
@@ -20,6 +21,8 @@ ROWS: Final = 10_000
 CALLERS: Final = 32
 REFUSED_EVERY: Final = 20
 MISSING_ITEM: Final = -1
+# How long each call to the provider takes.
+PROVIDER_S: Final = 0.002
 SCHEMA: Final = f"""CREATE TABLE stock (id int PRIMARY KEY, sold bigint DEFAULT 0);
 CREATE TABLE orders (id int PRIMARY KEY, item int);
 CREATE TABLE wallets (id int PRIMARY KEY, spent bigint DEFAULT 0);
@@ -70,13 +73,16 @@ def serve(**commands: Callable[..., Any]) -> None:
             print(json.dumps(commands[name](*arguments)), file=answers)
 
 
-def wrong_tables(stock_url: str, wallets_url: str, sold: Mapping[int, int]) -> list[str]:
+def wrong_tables(
+    stock_url: str, wallets_url: str, sold: Mapping[int, int], *, has_wallets: bool = True
+) -> list[str]:
     """Compare the databases with the item of each committed order."""
+    paid = sold if has_wallets else {}
     with psycopg.connect(stock_url) as stock, psycopg.connect(wallets_url) as wallets:
         expected: dict[str, tuple[Any, Mapping[int, int]]] = {
             "orders": (stock, sold),
             "stock WHERE sold <> 0": (stock, Counter(sold.values())),
-            "wallets WHERE spent <> 0": (wallets, Counter(number % ROWS for number in sold)),
+            "wallets WHERE spent <> 0": (wallets, Counter(number % ROWS for number in paid)),
             "pg_prepared_xacts": (stock, {}),
         }
         return [

@@ -110,7 +110,7 @@ class SimulatedDatabaseService(SimulatedService):
 
     def _note_error(self, reply: Reply) -> None:
         """A lost worker is not the app's mistake."""
-        if not reply.message.startswith(f"service-{self.role}-worker-"):
+        if not reply.message.startswith((f"service-{self.role}-worker-", "no worker is usable")):
             super()._note_error(reply)
 
     def _check_fence(self, shard: SimulatedShard, partition: int) -> None:
