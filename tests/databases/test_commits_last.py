@@ -1,6 +1,6 @@
 """A database with `commits_last` decides its flows with an ordinary commit."""
 
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import timedelta
 from unittest.mock import patch
 
@@ -20,7 +20,7 @@ from databases.deciders import (
 from databases.incidents import purchase
 from databases.tills import DirectTill, install_till, journal
 from polling import WAIT_S, until
-from raytx import App, DefiniteError, Flow, SerializableService, WebService
+from raytx import App, DefiniteError, Flow, SerializableService, StepError, WebService
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.mysql.session import MysqlSession
 from raytx.actors.runtime.databases.postgres.session import AppSession
@@ -55,6 +55,24 @@ def test_it_decides_for_another_database_a_provider_and_state(rig, ops):
     assert (rig.balances(), rig.prepared(), rig.cards.calls) == ([90, 110], [0, 0], CAPTURED)
     assert rig.client.query("points", "total", None).answer() == 5
     assert (ops.violations(), tombstones(rig)) == ([], 0)
+
+
+@pytest.mark.parametrize("at_decider", ["reads", "is refused", "is undone", "is unused"])
+def test_the_others_commit_although_the_decider_changes_nothing(rig, ops, at_decider):
+    async def order(tx):
+        await tx.step("west.add", (0, 1))
+        with suppress(StepError):
+            if at_decider == "reads":
+                await tx.step("east.run", ["SELECT 1"])
+            elif at_decider == "is refused":
+                await tx.step("east.add", (0, -1_000))
+            elif at_decider == "is undone":
+                async with tx.attempt():
+                    await tx.step("east.add", (0, 1))
+                    await tx.step("east.add", (0, -1_000))
+
+    assert rig.run(order).committed
+    assert (rig.balances(), rig.prepared(), ops.violations()) == ([100, 101], [0, 0], [])
 
 
 @pytest.mark.parametrize(("harm", "runs"), [(lose_answer, 1), (lose_commit, 2)])
@@ -294,6 +312,37 @@ def test_a_default_server_suffices_and_every_commit_is_synced(rig, tmp_path):
         with server.crashing():
             pass
         assert plain.balances()[0] == 101
+
+
+@pytest.mark.postgres_only
+@pytest.mark.slow
+def test_a_cancelled_wait_for_a_standby_is_noticed_although_warnings_are_hidden(rig, tmp_path):
+    waiting = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+
+    async def paid(tx):
+        await tx.step("cards.charge", "card")
+        await tx.step("east.add", (0, 1))
+
+    def require_standby(name):
+        server.sql(f"ALTER SYSTEM SET synchronous_standby_names = '{name}'")
+        server.sql("SELECT pg_reload_conf()")
+        until(lambda: server.sql("SHOW synchronous_standby_names") == name)
+
+    with (
+        PostgresServer(client_min_messages="error") as server,
+        BanksRig(server, tmp_path / "quiet") as quiet,
+    ):
+        quiet.east.commits_last, quiet.west = True, rig.west
+        assert quiet.run(at_east).committed
+        require_standby("absent")
+        handle = quiet.submit(paid)
+        for _ in range(2):
+            until(lambda: server.sql(f"SELECT count(pg_cancel_backend(pid)) {waiting}") > 0)
+        until(lambda: server.sql(f"SELECT count(*) {waiting}") > 0)
+        assert quiet.cards.calls == ["prepare card"]
+        require_standby("")
+        assert handle.applied().answer(WAIT_S).committed
+        assert (quiet.balances()[0], quiet.cards.calls) == (102, CAPTURED)
 
 
 @pytest.mark.postgres_only

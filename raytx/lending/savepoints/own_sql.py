@@ -10,8 +10,10 @@ ROLLBACK: Final = "ROLLBACK; RESET default_transaction_read_only"
 FORBID_COMMIT: Final = (
     "DECLARE raytx_guard CURSOR WITH HOLD FOR SELECT current_setting('raytx forbids COMMIT here')"
 )
-# PREPARE TRANSACTION always syncs, but COMMIT does so only if this setting asks for it.
+# PREPARE TRANSACTION always syncs, but COMMIT does so only if this setting asks for it. A
+# cancelled wait for a synchronous standby causes only a warning, which must reach the client.
 SYNCED_COMMIT: Final = (
+    "SET LOCAL client_min_messages = warning; "
     "SELECT set_config('synchronous_commit', 'local', true) "
     "WHERE current_setting('synchronous_commit') = 'off'; COMMIT"
 )
