@@ -18,6 +18,8 @@ from raytx.admin.deployed import deployed_app, deployed_names, existing, import_
 from raytx.admin.health.failing_steps import failing_in
 from raytx.admin.number_text import age, format_duration
 from raytx.admin.timeline.history import TimelineEvent, log_events
+from raytx.admin.transactions.descendants import ChildView
+from raytx.admin.transactions.folding import find_orders, subflow_children
 from raytx.admin.transactions.label_names import unknown_label
 from raytx.admin.transactions.listed import one_line, redriven_attempts, returned_values
 from raytx.admin.transactions.waits import awaited, wait_json
@@ -57,6 +59,9 @@ def list_transactions(
         str | None, option("ID", "Show the next page, starting after this transaction.")
     ] = None,
     limit: Annotated[int, typer.Option(min=1, max=10_000, help="Transactions per page.")] = 50,
+    fold: Annotated[
+        bool, typer.Option("--fold", help="List the children of subflows under their order.")
+    ] = False,
     as_json: Json = False,
 ) -> None:
     """List transactions, newest first. The deployment need not be running.
@@ -72,9 +77,9 @@ def list_transactions(
     place = existing(data)
     with open_log(place) as log:
         query = correct_names(query, log, lambda: deployed_names(place))
-        found = log.find(
-            msgspec.structs.replace(query, after=after and log.identify(after, "--after"))
-        )
+        page = msgspec.structs.replace(query, after=after and log.identify(after, "--after"))
+        found = find_orders(log, page) if fold else log.find(page)
+        children = subflow_children(log, found) if fold else {}
         values, redriven = returned_values(log, found), redriven_attempts(log, found)
         if not found:
             print_note(unknown_code_hint(query.code, log))
@@ -84,10 +89,16 @@ def list_transactions(
     plain = [
         _summary_json(one)
         | {"value": finite.get(one.transaction), "redriven_as": redriven.get(one.transaction, "")}
+        | ({"children": msgspec.to_builtins(children.get(one.transaction, []))} if fold else {})
         for one in found
     ]
     table = transactions_table(
-        found, time.time_ns() // 1_000_000, output.console().width, values, redriven
+        found,
+        time.time_ns() // 1_000_000,
+        output.console().width,
+        values,
+        redriven,
+        children=children,
     )
     reasons = [] if as_json else [*_parked_messages(found), *_failing_messages(place, found)]
     shown = Group(table, *reasons) if found else "no matching transactions"
@@ -100,6 +111,8 @@ def transactions_table(
     width: int,
     values: Mapping[str, Any] | None = None,
     redriven: Mapping[str, str] | None = None,
+    *,
+    children: Mapping[str, Sequence[ChildView]] | None = None,
 ) -> Table:
     is_wide = width >= WIDE
     cells: dict[str, Callable[[TransactionSummary], Text | str]] = {
@@ -126,9 +139,25 @@ def transactions_table(
         # Scripts search these rows for ids and states, so the mark is neither.
         cells["note"] = lambda row: "redriven" if row.transaction in redriven else ""
     headers = [name for name in cells if width >= _WIDTH_NEEDED.get(name, 0)]
-    return output.make_table(
-        *headers, rows=([cells[name](summary) for name in headers] for summary in found)
-    )
+    rows = []
+    for summary in found:
+        rows.append([cells[name](summary) for name in headers])
+        for child in (children or {}).get(summary.transaction, ()):
+            own = _child_cells(child, is_wide=is_wide)
+            rows.append([own.get(name, "") for name in headers])
+    return output.make_table(*headers, rows=rows)
+
+
+def _child_cells(child: ChildView, *, is_wide: bool) -> dict[str, Text | str]:
+    state = styled_state(child.state.lower())
+    return {
+        "transaction": "  "
+        + (child.transaction if is_wide else child.transaction[: output.ID_CHARS]),
+        "state": state.append(" parked", style="bold yellow") if child.parked else state,
+        "flow": f"  {child.saga}",
+        "key": f"  {child.title}",
+        "code": child.code,
+    }
 
 
 def _parked_messages(found: Sequence[TransactionSummary]) -> list[Text]:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from raytx.admin.health.abort_kinds import AbortKind, abort_kind
+from raytx.admin.transactions.folding import order_of
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.undone_work import is_failure
@@ -64,8 +65,7 @@ def failure_groups(log: LogReader) -> list[FailureGroup]:
     found = {txn.transaction: txn for page in (*by_code.values(), *others) for txn in page}
     # An abort that has lost its key was redriven.
     current = set(log.bound_to([txn.key for txn in found.values()]).values())
-    listed = (txn for txn in found.values() if txn.transaction in current)
-    failures = [pair for txn in listed for pair in _failures_of(txn)]
+    failures = _by_order(log, [txn for txn in found.values() if txn.transaction in current])
     since_ms = max((failure.at_ms for _, failure in failures), default=0) - RECENT_MS
     by_cause: defaultdict[Cause, dict[str, Failure]] = defaultdict(dict)
     for cause, failure in failures:
@@ -91,6 +91,24 @@ def fresh_bugs(groups: list[FailureGroup], now_ms: int) -> int:
 def raised_in(code: str, message: str) -> Raised:
     """Return the exception that a failure's message describes; empty if there is none."""
     return exception_in(message) if is_failure(code) else Raised()
+
+
+def _by_order(log: LogReader, listed: list[TransactionSummary]) -> list[tuple[Cause, Failure]]:
+    """Count a subflow's failure for its order, and only if it is news that needs attention."""
+    children = [txn for txn in listed if order_of(txn)]
+    orders = log.summaries(list({order_of(child) for child in children}))
+    failures = [pair for txn in listed if order_of(txn) not in orders for pair in _failures_of(txn)]
+    with_bug = {failure.transaction for cause, failure in failures if cause.kind is AbortKind.BUG}
+    parked = {failure.transaction for cause, failure in failures if cause.is_parked}
+    for child in children:
+        if (order := orders.get(order_of(child))) is None:
+            continue
+        for cause, failure in _failures_of(child):
+            is_new_bug = cause.kind is AbortKind.BUG and order.transaction not in with_bug
+            if is_new_bug or (cause.is_parked and order.transaction not in parked):
+                key = order.business_key or order.key
+                failures.append((cause, failure._replace(transaction=order.transaction, key=key)))
+    return failures
 
 
 def _failures_of(txn: TransactionSummary) -> Iterator[tuple[Cause, Failure]]:

@@ -23,6 +23,8 @@ from raytx.admin.health.observation import Observed
 from raytx.admin.health.schedules import schedule_reports
 from raytx.admin.number_text import UNKNOWN, number, plural, size, zone_of
 from raytx.admin.timeline.history import timeline, tracebacks_of, with_live_state
+from raytx.admin.timeline.wording import for_people
+from raytx.admin.transactions.folding import order_of
 from raytx.admin.transactions.waits import awaited, describe_lock, lock_waiters, quoted
 from raytx.console.charts import picture, plots
 from raytx.console.connection import (
@@ -41,7 +43,7 @@ from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.telemetry.event_log import failed_attempts, iso
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.transaction_log.names import unknown_code_hint
-from raytx.orchestrator.transaction_log.queries import TransactionQuery
+from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
 from raytx.orchestrator.values.redaction import redact
 from raytx.web_safety.pages import templates_of
 
@@ -163,9 +165,10 @@ def search(site: Site, request: Request) -> Response:
         return RedirectResponse("/transactions", 303)
     with open_log(site.queries.place) as log:
         found, more = matches(log, text) if len(text) <= TEXT_LENGTH_MAX else ([], [])
-    if len(found) == 1 and not more:
-        return RedirectResponse(f"/transactions/{found[0]}", 303)
-    listed = list(site.queries.summaries(found).values())
+    summaries = site.queries.summaries(found)
+    listed = [one for one in summaries.values() if order_of(one) not in summaries]
+    if len(listed) == 1 and not more:
+        return RedirectResponse(f"/transactions/{listed[0].transaction}", 303)
     return site.render(
         request,
         "search.html",
@@ -174,6 +177,7 @@ def search(site: Site, request: Request) -> Response:
         found=listed,
         values=site.queries.values(listed),
         redriven=site.queries.redriven(listed),
+        children=site.queries.children(listed),
         more=more,
     )
 
@@ -184,7 +188,7 @@ def transactions(site: Site, request: Request) -> Response:
     filters = filters._replace(
         saga=query.saga or "", service=query.service or "", code=query.code or ""
     )
-    found = site.queries.find(query)
+    found = site.queries.orders(query)
     with open_log(site.queries.place) as log:
         hint = "" if found else unknown_code_hint(filters.code, log)
     possible = BULK_ACTIONS if site.can_act and filters.restrict else {}
@@ -202,6 +206,7 @@ def transactions(site: Site, request: Request) -> Response:
         found=found[: filters.limit],
         values=site.queries.values(found[: filters.limit]),
         redriven=site.queries.redriven(found[: filters.limit]),
+        children=site.queries.children(found[: filters.limit]),
         more=len(found) > filters.limit,
         states=STATES,
         deployed=site.queries.deployed(),
@@ -218,12 +223,12 @@ def transaction(site: Site, request: Request) -> Response:
     return site.render(
         request,
         "transaction.html",
-        found=with_live_state(found, site.statuses),
+        found=for_people(with_live_state(found, site.statuses)),
         event_names=list(flow.by_event) if flow else [],
         tracebacks=tracebacks_of(found, logs) if failed else [],
         kind=abort_kind(found.code, found.message),
         raised=raised_in(found.code, found.message),
-        picture=picture(found, site.now_ms(), failed),
+        picture=picture(for_people(found), site.now_ms(), failed),
     )
 
 
@@ -235,7 +240,7 @@ def waiting(site: Site, request: Request) -> Response:
         request,
         "waiting.html",
         backlog=backlog,
-        sleepers=site.queries.find(TransactionQuery(sleeping=True, limit=WAITERS_MAX)),
+        sleepers=site.queries.orders(TransactionQuery(sleeping=True, limit=WAITERS_MAX)),
         lock_waits=waiters[:WAITERS_MAX],
         lock_wait_count=len(waiters),
     )
@@ -243,9 +248,15 @@ def waiting(site: Site, request: Request) -> Response:
 
 def parked(site: Site, request: Request) -> Response:
     found = site.queries.find(TransactionQuery(parked=True, limit=LIMIT_MAX + 1))
-    steps = [(summary, step) for summary in found[:LIMIT_MAX] for step in summary.parked_steps]
+    # A child has actions of its own, so it keeps its row, just below that of its order.
+    listed = sorted(found[:LIMIT_MAX], key=_place_below_order, reverse=True)
+    steps = [(summary, step) for summary in listed for step in summary.parked_steps]
     more = len(found) > LIMIT_MAX
     return site.render(request, "parked.html", found=steps, more=more, shown=LIMIT_MAX)
+
+
+def _place_below_order(one: TransactionSummary) -> tuple[str, bool]:
+    return order_of(one) or one.transaction, not order_of(one)
 
 
 def services(site: Site, request: Request) -> Response:
@@ -492,5 +503,5 @@ def _templates() -> Environment:
     )
     templates.filters.update(redact=redact, code_marked=code_marked)
     templates.filters.update(aborted_remedy=aborted_remedy_of, parked_remedy=parked_remedy_of)
-    templates.filters.update(awaited=awaited, lock=describe_lock, quoted=quoted)
+    templates.filters.update(awaited=awaited, lock=describe_lock, quoted=quoted, order=order_of)
     return templates

@@ -28,6 +28,8 @@ class TrackPhase(StrEnum):
     PREPARE = "prepare"
     # The step is prepared, but the transaction is undecided.
     HELD = "held"
+    # A subflow has committed, and holds nothing, but its order is undecided.
+    APPLIED = "applied"
     # This phase lasts from the decision until the commit is stored.
     COMMIT = "commit"
     ROLLBACK = "rollback"
@@ -145,7 +147,9 @@ def _spans(step: StepView, before: list[StepView], view: Timeline, now_ms: int) 
         yield _span(
             TrackPhase.PREPARE, ready_ms, voted_ms, step.answered_ms or view.decided_ms, now_ms
         )
-    if step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK") and (
+    if view.has_committed(step.step, "do"):
+        yield from _subflow_spans(step, view, now_ms)
+    elif step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK") and (
         step.prepared_ms or step.is_tombstone
     ):
         # A flow rolls back an abandoned step without waiting for the transaction's decision.
@@ -163,6 +167,19 @@ def _spans(step: StepView, before: list[StepView], view: Timeline, now_ms: int) 
             yield _span(phase, view.decided_ms, finished_ms, view.ended_ms, now_ms)
 
 
+def _subflow_spans(step: StepView, view: Timeline, now_ms: int) -> Iterator[Span]:
+    """Show the time after a subflow's `do` has committed. Only an `undo` takes any more time."""
+    if not step.prepared_ms or step.state == "ASKED":
+        return
+    is_undone = step.state in ("ROLLED_BACK", "ABORTING")
+    is_early = is_undone and 0 < step.finished_ms < (view.decided_ms or inf)
+    until_ms = step.finished_ms if is_early else view.decided_ms
+    yield _span(TrackPhase.APPLIED, step.prepared_ms, until_ms, 0, now_ms)
+    if is_undone and view.decided_ms and not is_early:
+        finished_ms = step.finished_ms if step.state == "ROLLED_BACK" else 0
+        yield _span(TrackPhase.ROLLBACK, view.decided_ms, finished_ms, view.ended_ms, now_ms)
+
+
 def _perform_spans(
     step: StepView, before: list[StepView], view: Timeline, now_ms: int
 ) -> Iterator[Span]:
@@ -172,7 +189,7 @@ def _perform_spans(
         # The row has been purged, or an operator has resolved the step.
         return
     if step.after_abort:
-        before = [step for step in view.steps if step.state == "ROLLED_BACK"]
+        before = [step for step in view.steps if step.state in ("ROLLED_BACK", "KEPT")]
     finished = [step.finished_ms or now_ms for step in before if step.prepared_ms or not view.flow]
     ready_ms = max([view.decided_ms, *finished])
     if step.finished_ms:

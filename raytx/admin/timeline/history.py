@@ -210,6 +210,16 @@ class Timeline(msgspec.Struct, frozen=True):
         steps = (step for step in self.steps if step.due_handler and step.step in stuck)
         return [describe_awaited(step.step, step.due_handler) for step in steps]
 
+    @property
+    def kept_steps(self) -> list[str]:
+        """Name the steps whose changes no rollback has undone."""
+        return [step.step for step in self.steps if step.state == "KEPT"]
+
+    def has_committed(self, step: str, role: str) -> bool:
+        """Whether the `do` or `undo` of a subflow's step has committed."""
+        states = (one.state for one in self.children if (one.step, one.role) == (step, role))
+        return any(state in ("COMMITTING", "COMMITTED") for state in states)
+
     def is_delay(self, stage: StageView) -> bool:
         """Whether a stage is the wait before the start, which the log stores like a timer."""
         return self.start_ms > 0 and stage.number == 0

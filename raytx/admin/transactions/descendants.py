@@ -60,6 +60,11 @@ class ChildView(msgspec.Struct, frozen=True):
     def title(self) -> str:
         return f"{self.role} of step {self.step}" if self.role else self.key
 
+    @property
+    def status(self) -> str:
+        words = self.state, "parked" if self.parked else "", self.code
+        return " ".join(filter(None, words))
+
 
 class Descendants(msgspec.Struct, frozen=True):
     """Counts of the descendants that were read. The `open` ones include the `parked` ones."""
@@ -92,7 +97,11 @@ class Descendants(msgspec.Struct, frozen=True):
 
 
 def children_of(log: LogReader, parent: str) -> list[ChildView]:
-    return [_detailed(log, child) for child in _children(log, [parent])]
+    return children_of_all(log, [parent])
+
+
+def children_of_all(log: LogReader, parents: Sequence[str]) -> list[ChildView]:
+    return [_detailed(log, child) for child in _children(log, parents)]
 
 
 def descendants_of(log: LogReader, root: str, children: Sequence[ChildView]) -> Descendants:

@@ -10,6 +10,8 @@ from typing import Final
 import typer
 
 from raytx.admin.deployed import open_log
+from raytx.admin.transactions.descendants import ChildView
+from raytx.admin.transactions.folding import order_of, subflow_children
 from raytx.admin.transactions.listed import one_line, returned_values
 from raytx.admin.transactions.waits import awaited
 from raytx.cli.output import ID_CHARS
@@ -22,6 +24,8 @@ from raytx.orchestrator.values.redaction import redact
 _POLL_S: Final = 0.05
 _VALUE_CHARS_MAX: Final = 80
 _NAMED_MAX: Final = 10
+# This puts a child below the name of its order's flow.
+_INDENT: Final = " " * 23
 # A longer traceback loses its middle, which is usually inside a library.
 _FIRST_LINES, _LAST_LINES = 9, 9
 _COLOURS: Final = {"committed": "green", "aborted": "red", "parked": "yellow"}
@@ -56,7 +60,7 @@ class WarningLines(logging.Handler):
 
 
 class OrderLines(threading.Thread):
-    """Prints a line whenever an order ends, falls asleep or is parked.
+    """Prints a line whenever an order ends, falls asleep or is parked, and its subflows below it.
 
     Create it before the deployment starts, so that it sees the work that the start resumes.
     """
@@ -65,6 +69,7 @@ class OrderLines(threading.Thread):
         super().__init__(name="raytx-order-lines", daemon=True)
         self._place, self._sequence = place, 0
         self._shown: dict[str, tuple[str, str]] = {}
+        self._shown_children = set[ChildView]()
         if place.manifest():
             with open_log(place) as log:
                 self._sequence = log.end.sequence
@@ -76,16 +81,37 @@ class OrderLines(threading.Thread):
                 for record in log.records_after(self._sequence):
                     self._sequence = changed[record.record.transaction] = record.sequence
                 for order in filter(None, map(log.lookup, changed)):
-                    self._show(log, order)
+                    self.show(log, order)
                 time.sleep(_POLL_S)
                 log.renew()
 
-    def _show(self, log: LogReader, order: TransactionSummary) -> None:
+    def show(self, log: LogReader, changed: TransactionSummary) -> None:
+        if not order_of(changed):
+            self._show_order(log, changed)
+        elif changed.parked:
+            # Its order may go on waiting, and so get no line of its own.
+            self._show_parked_child(log, changed)
+
+    def _show_order(self, log: LogReader, order: TransactionSummary) -> None:
         state, detail = found = _state_of(log, order)
         if state and self._shown.get(order.transaction) != found:
             self._shown[order.transaction] = found
             line = f"{time.strftime('%X')}  {state:<9}  {_name_of(order)}  {detail}"
             say(line.rstrip(), _COLOURS.get(state))
+            for child in subflow_children(log, [order]).get(order.transaction, ()):
+                if child not in self._shown_children:
+                    self._shown_children.add(child)
+                    say(f"{_INDENT}{child.title}: {child.status}")
+
+    def _show_parked_child(self, log: LogReader, child: TransactionSummary) -> None:
+        state, detail = found = _state_of(log, child)
+        order = log.lookup(order_of(child))
+        if order and self._shown.get(child.transaction) != found:
+            self._shown[child.transaction] = found
+            line = (
+                f"{time.strftime('%X')}  {state:<9}  {_name_of(order)}  in {child.saga}: {detail}"
+            )
+            say(line, _COLOURS[state])
 
 
 def name_orders(place: Place, transactions: Collection[str]) -> None:

@@ -1,0 +1,73 @@
+"""Rewords a timeline for people. JSON keeps the states that the ledgers have.
+
+The ledger of a `Subflow` has the states of any compensating step, which mislead here: a "prepared"
+step has committed, and a "rolled back" one may have had nothing to undo it.
+"""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from raytx.admin.timeline.applied_rules import AppliedRule, RuleEffect
+from raytx.admin.timeline.history import Timeline, TimelineEvent
+from raytx.admin.timeline.steps import StepView
+from raytx.orchestrator.core.policy.verdicts import RuleName
+
+# Orders run again by these rules in the ordinary course of isolation, and nobody needs to act.
+_ROUTINE: Final = (
+    RuleName.NEEDS_STORED_VOTES,
+    RuleName.CHANGED_VOTE,
+    RuleName.MISLED_CODE,
+    RuleName.FAILED_LOCKING_STEP,
+    RuleName.LOST_DATABASE_TRANSACTION,
+    RuleName.SLOW_CHAIN,
+    RuleName.WOUND,
+)
+
+
+def for_people(view: Timeline) -> Timeline:
+    """Say what has become of each subflow's changes, and move routine reruns into the history."""
+    routine = [one for one in view.rules if _is_routine(one)]
+    events = [*(_reworded_event(event, view) for event in view.events), *map(_as_event, routine)]
+    return replace(
+        view,
+        steps=[replace(step, state=_state_of(step, view)) for step in view.steps],
+        rules=[one for one in view.rules if one not in routine],
+        events=sorted(events, key=lambda event: event.at_ms),
+    )
+
+
+def _is_routine(applied: AppliedRule) -> bool:
+    return applied.effect is RuleEffect.RAN_AGAIN and applied.rule in _ROUTINE
+
+
+def _as_event(applied: AppliedRule) -> TimelineEvent:
+    what = f"{applied.heading} by the rule {applied.rule}"
+    return TimelineEvent(applied.at_ms, "shard", what, message=applied.explanation)
+
+
+def _state_of(step: StepView, view: Timeline) -> str:
+    if not view.has_committed(step.step, "do"):
+        return step.state
+    if step.state == "ROLLED_BACK":
+        return step.state if _was_undone(step.step, view) else "KEPT"
+    if step.state != "PREPARED":
+        return step.state
+    if any(child.step == step.step and child.role == "undo" for child in view.children):
+        return "ABORTING"
+    return "COMMITTED" if view.decision == "COMMIT" and not step.abandoned else "APPLIED"
+
+
+def _was_undone(step: str, view: Timeline) -> bool:
+    return view.has_committed(step, "undo")
+
+
+def _reworded_event(event: TimelineEvent, view: Timeline) -> TimelineEvent:
+    operation, _, state = event.what.partition(": ")
+    if event.source != event.service or not view.has_committed(event.step, "do"):
+        return event
+    if state == "PREPARED":
+        return replace(event, what=f"{operation}: APPLIED")
+    if state == "ROLLED_BACK" and not _was_undone(event.step, view):
+        return replace(event, what=f"{operation}: KEPT")
+    return event
