@@ -46,7 +46,7 @@ SECTIONS: Final = {
         MissingResultsError ErrorCode""",
     "Testing": """testing.given testing.Scenario testing.Ended testing.ServiceBench
         testing.SqlServiceBench testing.provider_books testing.check_app testing.with_fakes
-        testing.temporary_databases""",
+        testing.temporary_databases testing.load_project testing.Project""",
     "HTTP API": "serve.create_app serve.Token serve.ray_serve_app serve.error_response",
     "Web middleware": "raytx_web.Join raytx_web.after_commit",
     "Operators": "Operator TransactionQuery TransactionSummary",
@@ -59,6 +59,7 @@ SECTIONS: Final = {
 # Only raytx constructs these classes, so the page omits their constructors.
 RETURNED: Final = {
     "Client",
+    "Project",
     "Handle",
     "QueryHandle",
     "AnswerHandle",

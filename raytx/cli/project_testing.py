@@ -1,14 +1,25 @@
-"""`raytx test` without a target, which tests the app that pyproject.toml names."""
+"""Completes `raytx test` from the project: its app, its variables, and a schema on a server."""
+
+# ruff: noqa: PLC0415 - late imports keep --help fast, and psycopg is an extra
 
 from contextlib import ExitStack
 from dataclasses import replace
-from typing import Annotated
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from raytx.cli.options import Json
-from raytx.cli.project import read_project
+from raytx.cli.output import print_note
 from raytx.cli.testing import Effort, Setup, prove
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.extras import from_extra
+from raytx.project.env_file import ENV_FILE, load_env_for_tests
+from raytx.project.settings import PYPROJECT, Project, read_project, require_app
+
+if TYPE_CHECKING:
+    from raytx.testing.private_databases.for_tests import ProjectDatabases
 
 OptionalTarget = Annotated[
     str | None,
@@ -24,15 +35,63 @@ def prove_project(
     target: OptionalTarget = None, *, effort: Effort, setup: Setup, as_json: Json = False
 ) -> None:
     with ExitStack() as stack:
-        if target is None:
-            from raytx.testing.postgres_server import FOR_SERVICES, PostgresServer  # noqa: PLC0415 - keeps --help fast
-
-            target, schema = read_project(setup.app, setup.schema)
-            setup = replace(setup, schema=schema)
-            if schema and not (setup.postgres or setup.mysql):
-                server = stack.enter_context(PostgresServer(fsync="off", **FOR_SERVICES))
-                setup = replace(setup, postgres=server.url)
-        prove(target, effort=effort, setup=setup, as_json=as_json)
+        project = _project_for(target, setup)
+        _load_env()
+        completed = _completed(target, setup, project, stack)
+        # A replay gets these from the project too, which is the only source of a private server.
+        implied = {name for name in ("postgres", "schema") if not getattr(setup, name)}
+        implied.update(["target"] if target is None else [])
+        prove(
+            target or project.app, effort=effort, setup=completed, as_json=as_json, implied=implied
+        )
 
 
 prove_project.__doc__ = prove.__doc__
+
+
+def _project_for(target: str | None, setup: Setup) -> Project:
+    if target is None:
+        return require_app(read_project(app=setup.app, schema=setup.schema))
+    try:
+        project = read_project()
+    except DefiniteError as error:
+        print_note(f"{PYPROJECT} is ignored: {error.message}")
+        return Project()
+    has_tables = project.schema or project.migrate
+    return read_project(schema=setup.schema) if has_tables else project
+
+
+def _load_env() -> None:
+    """The test may well pass without the file, and needs no extra then."""
+    try:
+        load_env_for_tests()
+    except DefiniteError as error:
+        print_note(f"{ENV_FILE} is ignored: {error.message}")
+
+
+def _completed(target: str | None, setup: Setup, project: Project, stack: ExitStack) -> Setup:
+    from raytx.testing.private_databases.guarded_server import TemporaryServer
+    from raytx.testing.run_all import CheckPlan, app_with_tables
+
+    databases = _databases(project, stack) if project.database_variables else None
+    schema = project.schema
+    if not (schema or project.migrate):
+        return setup
+    if target is not None or project.migrate:
+        plan = CheckPlan(target=target or project.app, app=setup.app, schema=setup.schema)
+        app = app_with_tables(plan, only_if_used=target is not None)
+        if app is None:
+            return setup
+        if project.migrate:
+            databases = databases or _databases(project, stack)
+            schema = databases.dump_schema(app, Path(stack.enter_context(TemporaryDirectory())))
+    if setup.postgres or setup.mysql:
+        return replace(setup, schema=schema)
+    server = databases.server if databases else stack.enter_context(TemporaryServer().running())
+    return replace(setup, schema=schema, postgres=server.url)
+
+
+def _databases(project: Project, stack: ExitStack) -> "ProjectDatabases":
+    with from_extra("postgres", "a test on PostgreSQL"):
+        from raytx.testing.private_databases.for_tests import project_databases
+    return stack.enter_context(project_databases(project))

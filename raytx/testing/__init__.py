@@ -1,5 +1,6 @@
 """Tests for your own sagas and services, without Ray and within seconds."""
 
+from raytx.project.settings import Project
 from raytx.testing.benches import ServiceBench, SqlServiceBench
 from raytx.testing.contract.check import check_app, check_service
 from raytx.testing.contract.report import ContractReport, Finding, Rule
@@ -10,7 +11,7 @@ from raytx.testing.simulation.outside import provider_books
 from raytx.testing.simulation.scenario import Ended, Scenario, given
 from raytx.testing.simulation.simulator import Explored, Simulator, explore, tell
 from raytx.testing.simulation.workload import Workload
-from raytx.testing.temporary_servers import temporary_databases
+from raytx.testing.temporary_servers import load_project, temporary_databases
 
 __all__ = [
     "ContractReport",
@@ -18,6 +19,7 @@ __all__ = [
     "Explored",
     "Finding",
     "Options",
+    "Project",
     "Rule",
     "Scenario",
     "ServiceBench",
@@ -29,6 +31,7 @@ __all__ = [
     "check_service",
     "explore",
     "given",
+    "load_project",
     "provider_books",
     "sweep",
     "tell",

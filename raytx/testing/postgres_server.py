@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import pwd
+import re
 import shutil
 import subprocess
 import tempfile
@@ -15,7 +16,7 @@ from typing import Any, Self
 
 import psutil
 
-from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 
@@ -24,6 +25,7 @@ USER = "postgres"
 PORT = 5432
 START_S_MAX = 120
 POLL_S = 0.01
+_LOGGED_PROBLEM = re.compile(r"(?:FATAL|PANIC|DETAIL|HINT): +(.*)")
 # The settings of a server for the databases of several `DatabaseService`s.
 FOR_SERVICES: Mapping[str, Any] = {"max_prepared_transactions": "256", "max_connections": "300"}
 
@@ -75,8 +77,8 @@ class PostgresServer:
         self._account: dict[str, Any] = {}
         if os.getuid() == 0:
             nobody = pwd.getpwnam("nobody")
-            os.chown(self.directory, nobody.pw_uid, nobody.pw_gid)
-            self._account = {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
+            group = self._share_directory(nobody.pw_uid, nobody.pw_gid)
+            self._account = {"user": nobody.pw_uid, "group": group, "extra_groups": []}
 
     def __enter__(self) -> Self:
         if self._empty:
@@ -101,16 +103,15 @@ class PostgresServer:
 
     def start(self) -> None:
         """Start the server, and wait until it accepts connections."""
-        self._run(
-            "pg_ctl",
-            "-l",
-            self.directory / "log",
-            "-t",
-            START_S_MAX,
-            "-w",
-            "start",
-            more=self._environment,
-        )
+        log = self.directory / "log"
+        known = log.stat().st_size if log.exists() else 0
+        try:
+            self._run("pg_ctl", "-l", log, "-t", START_S_MAX, "-w", "start", more=self._environment)
+        except DefiniteError as error:
+            text = log.read_bytes()[known:].decode(errors="replace") if log.exists() else ""
+            if problems := _LOGGED_PROBLEM.findall(text) or text.splitlines()[-1:]:
+                raise config_error(f"PostgreSQL has not started: {'; '.join(problems)}") from error
+            raise
 
     def stop(self) -> None:
         """Stop the server without a checkpoint, as a crash would."""
@@ -198,6 +199,11 @@ class PostgresServer:
     def _make_directory(self, scratch: str) -> Path:
         return Path(tempfile.mkdtemp(prefix="raytx-pg-", dir=scratch or None))
 
+    def _share_directory(self, user: int, group: int) -> int:
+        """Let the server's user into the directory, and return the group that it must run with."""
+        os.chown(self.directory, user, group)
+        return group
+
     def _create(self) -> None:
         self._run("initdb", "-U", USER, "-A", "trust", "-E", "UTF8", "--no-locale", "--no-sync")
 
@@ -218,18 +224,38 @@ class PostgresServer:
             file.writelines(f"{name} = '{value}'\n" for name, value in self._settings.items())
 
     def _run(self, program: str, *arguments: object, more: Mapping[str, str] | None = None) -> None:
-        done = subprocess.run(  # noqa: S603 - PostgreSQL's own programs
-            [str(word) for word in (self._programs / program, "-D", self._data, *arguments)],
-            check=False,
-            cwd=self.directory,
-            env={**os.environ, **(more or {})},
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            **self._account,
-        )
+        self._run_program(program, "-D", self._data, *arguments, more=more)
+
+    def _run_program(
+        self, program: str, *arguments: object, more: Mapping[str, str] | None = None
+    ) -> str:
+        # These variables are meant for other servers, and the server itself reads some of them.
+        variables = {name: value for name, value in os.environ.items() if not name.startswith("PG")}
+        try:
+            done = subprocess.run(  # noqa: S603 - PostgreSQL's own programs
+                [str(word) for word in (self._programs / program, *arguments)],
+                check=False,
+                cwd=self.directory,
+                env={**variables, **(more or {})},
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                encoding="utf-8",
+                errors="replace",
+                **self._account,
+            )
+        except OSError as error:
+            raise config_error(self._why_not_run(self._programs / program, error)) from None
         if done.returncode:
             raise config_error(f"{program} failed: {done.stderr.strip()}")
+        return str(done.stdout)
+
+    def _why_not_run(self, program: Path, error: OSError) -> str:
+        if self._account and isinstance(error, PermissionError):
+            return (
+                f"PostgreSQL refuses to run as root, and the user `nobody` may not run {program}: "
+                "install PostgreSQL in a folder that every user can read, or work as another user"
+            )
+        return f"{program} cannot be run ({error.strerror}): install all of PostgreSQL's programs"
 
 
 def url_of_all(*servers: PostgresServer) -> str:

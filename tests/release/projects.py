@@ -48,6 +48,8 @@ def unpacked(release: str, kind: str, to: Path) -> Iterator[Path]:
     _replace(data.glob("*.json"), {_PROJECT: str(project), _SOCKETS: str(socket_folder(data))})
     try:
         if dumps := sorted(to.glob("*.sql")):
+            # Without its mark, the server is created anew.
+            (data / "postgres.created").unlink()
             with _private_server(data) as server:
                 for dump in dumps:
                     _run_program("psql", "--no-psqlrc", "--set=ON_ERROR_STOP=1", "--file", dump, server.url)

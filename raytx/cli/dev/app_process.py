@@ -1,6 +1,7 @@
 """One run of the app under `raytx dev`, from its import until the next save."""
 
 import logging
+import os
 import secrets
 import shlex
 import signal
@@ -11,16 +12,16 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from starlette.responses import PlainTextResponse
 from starlette.types import Receive, Scope, Send
 
 from raytx.cli.dev.folder import DevFolder
-from raytx.cli.dev.fresh_start import start_afresh
+from raytx.cli.dev.fresh_start import start_afresh, supplied_databases
+from raytx.cli.dev.outside_files import imported_from_outside
 from raytx.cli.dev.terminal import OrderLines, WarningLines, name_orders, say
 from raytx.cli.options import DATA_DEFAULT
-from raytx.cli.project import load_env, read_project
 from raytx.cli.web import CONSOLE_CONNECTIONS_MAX, WebServer, run_server, token_in_environment
 from raytx.client.client import Client
 from raytx.client.connecting import connect_in_process
@@ -37,7 +38,12 @@ from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.values.redaction import redact
+from raytx.project.env_file import load_env
+from raytx.project.settings import Project, read_project, require_app
 from raytx.serve.app import create_app
+
+if TYPE_CHECKING:
+    from raytx.cli.dev.databases import DevDatabases
 
 # The console has all other paths.
 _API_PATHS: Final = ("/v1/", "/docs", "/openapi.json")
@@ -81,13 +87,11 @@ def answer_for_app(run: DevRun) -> None:
 
 
 def _run(run: DevRun, *, is_fresh: bool) -> None:
-    load_env()
-    folder, (path, schema) = run.folder, read_project(run.app, run.schema)
-    app = load_app(path)
-    if is_fresh:
-        start_afresh(folder, app)
-    folder.note_other_runs()
-    databases = _databases(folder, app, schema)
+    folder = run.folder
+    _load_env(folder)
+    project = require_app(read_project(app=run.app, schema=run.schema))
+    path = project.app
+    app, databases = _prepared_app(folder, project, is_fresh=is_fresh)
     if app.databases:
         databases.append(f"In production, {need_for_votes(app)}.")
     _introduce(run, app, databases)
@@ -105,14 +109,49 @@ def _run(run: DevRun, *, is_fresh: bool) -> None:
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
 
-def _databases(folder: DevFolder, app: App, schema: Path | None) -> list[str]:
-    if not app.databases:
-        return []
-    with from_extra("postgres", f"service {min(app.databases)!r}"):
-        from raytx.cli.dev.databases import provide  # noqa: PLC0415 - psycopg is an extra
-    lines = provide(folder, app, schema)
-    foreign = foreign_votes(folder.place, app)
-    return [*lines, *(f"warning   {vote.problem}; {vote.remedy}" for vote in foreign)]
+def _load_env(folder: DevFolder) -> None:
+    was_set = "RAYTX_DATA" in os.environ
+    load_env()
+    named = "" if was_set else os.environ.get("RAYTX_DATA", "")
+    if named and Path(named).expanduser().resolve() != folder.path:
+        say(
+            f"warning: .env sets RAYTX_DATA, which raytx's commands do not read there. This run "
+            f"uses {folder.typed}: give --data, or export the variable in your shell.",
+            "yellow",
+        )
+
+
+def _prepared_app(folder: DevFolder, project: Project, *, is_fresh: bool) -> tuple[App, list[str]]:
+    """Import the app and give it its databases. Also return the lines that describe those."""
+    databases = None
+    if project.database_variables:
+        databases = _databases(folder, project, "`database_variable`")
+    if is_fresh:
+        # The import may need the databases that are about to be replaced.
+        can_wait = databases is not None and not supplied_databases(folder)
+        start_afresh(folder, App([], []) if can_wait else _imported(folder, project.app))
+    folder.note_other_runs()
+    if databases:
+        databases.create_named()
+    app = _imported(folder, project.app)
+    if app.databases and not databases:
+        databases = _databases(folder, project, f"service {min(app.databases)!r}")
+    lines = databases.provide(app) if databases else []
+    foreign = foreign_votes(folder.place, app) if app.databases else []
+    return app, [*lines, *(f"warning   {vote.problem}; {vote.remedy}" for vote in foreign)]
+
+
+def _imported(folder: DevFolder, path: str) -> App:
+    try:
+        return load_app(path)
+    finally:
+        folder.note(outside_files=imported_from_outside(Path.cwd(), sys.exception()))
+
+
+def _databases(folder: DevFolder, project: Project, feature: str) -> "DevDatabases":
+    with from_extra("postgres", feature):
+        from raytx.cli.dev.databases import DevDatabases  # noqa: PLC0415 - psycopg is an extra
+    return DevDatabases(folder, project)
 
 
 def _introduce(run: DevRun, app: App, databases: list[str]) -> None:

@@ -7,10 +7,10 @@ import typer
 
 from raytx.cli.dev.folder import DevFolder
 from raytx.cli.options import DATA_DEFAULT, option, parse_directory
-from raytx.cli.project import read_project
 from raytx.cli.web import API_PACKAGES, API_PORT_DEFAULT, Port, WebServer, check_packages, listen
 from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.storage.postgres.url import is_url
+from raytx.project.settings import read_project, require_app
 
 _HOST = "127.0.0.1"
 
@@ -42,7 +42,7 @@ def dev(
     check_packages("dev", (*API_PACKAGES, "dotenv", "watchfiles"))
     if is_url(data):
         raise invalid_input("--data or RAYTX_DATA: raytx dev needs a folder of its own, not a URL")
-    read_project(app, schema)
+    require_app(read_project(app=app, schema=schema))
     # Import these lazily, because they need the extra.
     from raytx.cli.dev.app_process import DevRun  # noqa: PLC0415
     from raytx.cli.dev.reloader import Reloader  # noqa: PLC0415

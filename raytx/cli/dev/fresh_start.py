@@ -3,7 +3,7 @@
 from contextlib import ExitStack
 
 from raytx.cli.dev.folder import DevFolder
-from raytx.cli.dev.private_server import socket_folder, stop_server
+from raytx.cli.dev.private_server import is_private, stop_server
 from raytx.cli.dev.terminal import say
 from raytx.deploy.databases.own_databases import ServiceDatabases, deployed_databases
 from raytx.deploy.databases.settle import databases_without_code, settle
@@ -14,8 +14,8 @@ from raytx.orchestrator.storage.place import Place
 
 def start_afresh(folder: DevFolder, app: App) -> None:
     _refuse_real_data(folder)
-    place, private = folder.place, socket_folder(folder.path).name
-    supplied = [name for name, at in deployed_databases(place).items() if private not in at]
+    place = folder.place
+    supplied = supplied_databases(folder)
     known = {**databases_without_code(place).databases, **app.databases} if supplied else {}
     if supplied and not place.is_taken():
         # An order that has committed in one database must commit in the others too.
@@ -29,6 +29,12 @@ def start_afresh(folder: DevFolder, app: App) -> None:
     say("Starting from nothing. Holds at providers, such as card authorizations, remain.", "yellow")
     if supplied:
         say(f"Your own databases keep their rows: {', '.join(supplied)}.", "yellow")
+
+
+def supplied_databases(folder: DevFolder) -> list[str]:
+    """Name the services of the last run that have used a database of the user's."""
+    addresses = deployed_databases(folder.place)
+    return [name for name, address in addresses.items() if not is_private(address, folder.path)]
 
 
 def _refuse_real_data(folder: DevFolder) -> None:

@@ -1,60 +1,98 @@
 """The PostgreSQL server of a data directory, which outlasts the restarts of the app.
 
-It listens only on a Unix socket, in a folder that no other user can open. That folder is outside
-the data directory, because a socket's path must be short. Under root, it has the server's data too:
-the server then runs as `nobody`, who cannot enter the data directory.
+Its socket is in a folder outside the data directory, because a socket's path must be short. Under
+root, that folder has the server's data too: the server then runs as `nobody`, who cannot enter the
+data directory.
 """
 
 import hashlib
 import os
 import pwd
 import shutil
+import signal
 import stat
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+import psutil
+
+from raytx.cli.dev.folder import SERVER_MARK
 from raytx.orchestrator.errors import DefiniteError, config_error
-from raytx.testing.postgres_server import FOR_SERVICES, PostgresServer
+from raytx.testing.postgres_server import POLL_S, START_S_MAX
+from raytx.testing.private_databases.guarded_server import (
+    LOOPBACK,
+    NAMED_PREFIX,
+    GuardedServer,
+    LoopbackLogin,
+)
 
 # Unlike /tmp, this survives a reboot.
-_SOCKETS: Final = Path("/var/tmp")  # noqa: S108 - `_make_directory` checks the owner
+_SOCKETS: Final = Path("/var/tmp")  # noqa: S108 - `_is_own` checks the owner
+_PID_FILE: Final = "postmaster.pid"
+_START_AGAIN: Final = "press Ctrl-C, and start again from nothing with `raytx dev --fresh`"
 
 
-class PrivateServer(PostgresServer):
-    def __init__(self, data: Path) -> None:
-        super().__init__(str(socket_folder(data)), **FOR_SERVICES)
-        self._is_complete = data / "postgres.created"
-        if not self._account:
-            self._data = data / "postgres"
+class PrivateServer(GuardedServer):
+    def __init__(self, data: Path, login: LoopbackLogin | None = None) -> None:
+        super().__init__(str(socket_folder(data)), login)
+        self._is_complete = data / SERVER_MARK
+        self._data = _files_of(data)
 
     def ensure_running(self) -> None:
         """Create or start the server, or adopt one that a killed command has left."""
-        if not (self._is_complete.exists() and self._data.exists()):
+        if not self._is_complete.exists():
             self.stop()
             shutil.rmtree(self._data, ignore_errors=True)
             self._create()
             self._is_complete.touch()
-        if not self._is_running():
+        elif not (self._data / "postgresql.conf").exists():
+            raise config_error(
+                f"the private databases are no longer in {self._data}, but the orders that used "
+                "them remain. The project's folder may have moved, or be in another container, or "
+                f"have run under another user. Move it back, or {_START_AGAIN}"
+            )
+        if not self._serves_here():
+            self.stop()
+            self._remove_stale_locks()
             self._configure()
-            self.start()
+            try:
+                self.start()
+            except DefiniteError as error:
+                raise config_error(
+                    f"{error.message}. If that has no cure, {_START_AGAIN}"
+                ) from None
 
     def stop(self) -> None:
-        if self._is_running():
-            self._run("pg_ctl", "-m", "fast", "-w", "stop")
+        _stop(self._data)
 
     def _make_directory(self, scratch: str) -> Path:
-        (folder := Path(scratch)).mkdir(mode=0o700, exist_ok=True)
-        found, owners = folder.lstat(), (os.getuid(), os.getuid() or pwd.getpwnam("nobody").pw_uid)
-        if found.st_uid not in owners or not stat.S_ISDIR(found.st_mode) or found.st_mode & 0o077:
+        folder = Path(scratch)
+        try:
+            folder.mkdir(mode=0o700, exist_ok=True)
+        except OSError as error:
+            problem = f"cannot create {folder} for PostgreSQL ({error.strerror})"
+            raise config_error(f"{problem}: make {folder.parent} writable") from None
+        if not _is_own(folder):
             raise config_error(f"{folder} is not private, so PostgreSQL cannot use it: remove it")
         return folder
 
-    def _is_running(self) -> bool:
-        with suppress(DefiniteError):
-            self._run("pg_ctl", "status")
-            return True
-        return False
+    def _serves_here(self) -> bool:
+        if _postmaster_of(self._data) is None:
+            return False
+        return _lock_lines(self._data)[3:5] == [str(self.port), str(self.directory)]
+
+    def _remove_stale_locks(self) -> None:
+        """PostgreSQL removes the lock files of a dead process itself, but not those of a stranger.
+
+        The former also let it check that no backend of the dead server is left.
+        """
+        pid = "".join(_lock_lines(self._data)[:1])
+        if not pid.isdecimal() or psutil.pid_exists(int(pid)):
+            (self._data / _PID_FILE).unlink(missing_ok=True)
+        for lock in self.directory.glob(".s.PGSQL.*.lock"):
+            lock.unlink()
 
 
 def socket_folder(data: Path) -> Path:
@@ -62,9 +100,85 @@ def socket_folder(data: Path) -> Path:
     return _SOCKETS / f"raytx-{digest[:12]}"
 
 
+def is_private(address: str, data: Path) -> bool:
+    """Whether a service's address in the deployment's record names a private database."""
+    is_named = address.startswith(NAMED_PREFIX) and f" on {LOOPBACK}:" in address
+    return is_named or socket_folder(data).name in address
+
+
+def listening_port(data: Path) -> int | None:
+    """Return the port of the directory's server, if that is running."""
+    files = _files_of(data)
+    port = "".join(_lock_lines(files)[3:4])
+    return int(port) if port.isdecimal() and _postmaster_of(files) else None
+
+
 def stop_server(data: Path, *, deletes: bool = False) -> None:
     """Stop the directory's server, if it has one."""
-    if (folder := socket_folder(data)).exists():
-        PrivateServer(data).stop()
-        if deletes or not (folder / "data").exists():
-            shutil.rmtree(folder)
+    folder = socket_folder(data)
+    has_folder = _is_own(folder)
+    if has_folder or os.getuid():
+        _stop(_files_of(data))
+    if not has_folder:
+        return
+    if deletes or not (folder / "data").exists():
+        shutil.rmtree(folder)
+    else:
+        # No group needs access until the next start, and earlier releases insist on that.
+        folder.chmod(0o700)
+
+
+def _files_of(data: Path) -> Path:
+    return data / "postgres" if os.getuid() else socket_folder(data) / "data"
+
+
+def _is_own(folder: Path) -> bool:
+    try:
+        found = folder.lstat()
+    except OSError:
+        return False
+    if not stat.S_ISDIR(found.st_mode):
+        return False
+    if found.st_uid == os.getuid():
+        return not found.st_mode & (0o077 if os.getuid() else 0o007)
+    # Earlier releases gave root's folder to the server's user.
+    is_released = not os.getuid() and found.st_uid == pwd.getpwnam("nobody").pw_uid
+    return is_released and not found.st_mode & 0o077
+
+
+def _lock_lines(files: Path) -> list[str]:
+    """Return the server's pid, data, start time, port, socket folder and so on."""
+    try:
+        return (files / _PID_FILE).read_text(errors="replace").splitlines()
+    except OSError:
+        return []
+
+
+def _postmaster_of(files: Path) -> psutil.Process | None:
+    """Find the server that runs on these files. A pid file may be stale, or a copy."""
+    with suppress(psutil.Error, OSError, ValueError, IndexError):
+        process = psutil.Process(int(_lock_lines(files)[0]))
+        words = process.cmdline()
+        # A server's other processes have the same name, but replace their command line.
+        if Path(words[0]).name != "postgres" or words[1] != "-D":
+            return None
+        try:
+            # The folder may have been renamed since the start.
+            used = process.cwd()
+        except psutil.AccessDenied:
+            used = words[2]
+        return process if files.samefile(used) else None
+    return None
+
+
+def _stop(files: Path) -> None:
+    if (server := _postmaster_of(files)) is None:
+        return
+    # This signal asks for PostgreSQL's fast shutdown.
+    with suppress(psutil.NoSuchProcess):
+        server.send_signal(signal.SIGINT)
+    until_s = time.monotonic() + START_S_MAX
+    while _postmaster_of(files):
+        if time.monotonic() > until_s:
+            raise config_error(f"the private PostgreSQL server does not stop: end pid {server.pid}")
+        time.sleep(POLL_S)

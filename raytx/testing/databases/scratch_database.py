@@ -57,7 +57,7 @@ IDLE_TIMEOUT: Final = "SET idle_in_transaction_session_timeout = '5min'"
 _BEGIN: Final = re.compile(r"BEGIN;[^;]*; COMMIT; BEGIN ([^;]*)")
 _SAVEPOINT: Final = "SAVEPOINT raytx_batch"
 # pg_dump encloses its output in these psql commands.
-_RESTRICT: Final = re.compile(r"^\\(un)?restrict \w+$", re.MULTILINE)
+_RESTRICT: Final = re.compile(r"^\\(un)?restrict[ \t]+\w+[ \t\r]*$", re.MULTILINE)
 # The lines in which pg_dump names roles: those for owners and privileges, and a policy's list.
 _PRIVILEGE: Final = re.compile(
     r"^(?:GRANT .* TO|REVOKE .* FROM|ALTER DEFAULT PRIVILEGES|ALTER .* OWNER TO) (.*);$",
@@ -361,13 +361,21 @@ def read_script(schema: Path, *, is_binary: bool = False) -> str:
     try:
         if is_binary:
             return schema.read_bytes().decode("utf-8-sig", "surrogateescape")
-        return _RESTRICT.sub("", schema.read_text("utf-8-sig"))
+        return plain_script(schema.read_text("utf-8-sig"), schema)
     except OSError as error:
         raise schema_error(schema, f"the file cannot be read: {error.strerror}") from None
     except UnicodeDecodeError:
         raise schema_error(
             schema, "the file is not UTF-8 text: name a file of SQL statements"
         ) from None
+
+
+def plain_script(text: str, schema: Path) -> str:
+    """Remove what is not SQL from a dump."""
+    if "\0" in text:
+        line = text.count("\n", 0, text.index("\0")) + 1
+        raise schema_error(schema, f"line {line} has a NUL character: save the file as plain UTF-8")
+    return _RESTRICT.sub("", text.removeprefix("\ufeff"))
 
 
 def run_script(connection: PostgresConnection, script: str, schema: Path) -> None:

@@ -159,6 +159,11 @@ def test_a_fresh_start_frees_the_rows_of_a_supplied_database_and_keeps_them(
     project, postgres_installed
 ):
     folder, prepared = project("--postgres"), "SELECT count(*) FROM pg_prepared_xacts"
+    # Both databases must vote, so replace the template's direct step and its last commit.
+    for file in folder / APP, folder / SERVICES:
+        text = file.read_text().replace("commits_last = True", "commits_last = False")
+        text = text.replace("prepare_earn", "transact_earn").replace("rollback_earn", "unused")
+        file.write_text(text)
     # This trigger keeps the second database from preparing.
     with (folder / "schema/loyalty.sql").open("a") as schema:
         schema.write(
@@ -202,3 +207,33 @@ def test_only_the_projects_own_source_restarts_the_app(tmp_path):
     source = ["app.py", "a/b.py", "schema/a.sql", ".env", "pyproject.toml"]
     others = ["out.log", "a.sqlite", ".#app.py", "app.py~", "env/lib/a.py", ".tox/a.py"]
     assert [name for name in source + others if is_source(root / name, root)] == source
+
+
+@pytest.mark.slow
+def test_a_save_in_an_editable_package_or_a_linked_env_file_restarts_the_app(
+    project, tmp_path, monkeypatch
+):
+    folder = project()
+    (tmp_path / "prices.py").write_text("CENTS = (")
+    (tmp_path / "shared.env").write_text("A=1")
+    (folder / ".env").symlink_to(tmp_path / "shared.env")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with (folder / APP).open("a") as app:
+        app.write("import os, prices\nprint('sees', prices.CENTS, os.environ['A'])")
+    with dev_terminal(folder) as dev:
+        dev.expect(STOPPED)
+        dev.edit("../prices.py", "(", "5", "sees 5 1")
+        dev.edit("../shared.env", "1", "22", "sees 5 22")
+
+
+@pytest.mark.slow
+def test_a_schema_file_does_not_run_on_a_database_that_has_tables(project, postgres_installed):
+    file = project("--postgres") / "schema/stock.sql"
+    schema = file.read_text()
+    file.unlink()
+    with dev_terminal(file.parents[1]) as dev:
+        url = re.search("RAYTX_STOCK_URL='(.*)'", dev.expect(RUNNING))[1]
+        with psycopg.connect(url) as database:
+            database.execute(schema)
+        file.write_text(schema)
+        assert "--fresh" in dev.expect(RUNNING)

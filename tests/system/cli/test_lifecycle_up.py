@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -40,6 +41,23 @@ def up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
     monkeypatch.delenv("RAYTX_DATA", raising=False)
     monkeypatch.chdir(tmp_path)
     return run
+
+
+def test_new_data_gets_the_projects_app_and_existing_data_keeps_its_own(up) -> None:
+    up("--data old")
+    Path("pyproject.toml").write_text('[tool.raytx]\napp = "raytx.actors.bank:app"')
+    Path(".env").write_text("FROM_THE_FILE=1")
+    results = [up(f"--json --data {data}") for data in ("old", "new")]
+    apps = [json.loads(result.stdout)["app"] for result in results]
+    assert apps == [DEFAULT_APP, "raytx.actors.bank:app"]
+    assert results[1].stderr == ""
+    assert "FROM_THE_FILE" not in os.environ
+
+
+def test_data_with_private_databases_is_pointed_out(up) -> None:
+    up("")
+    Path("raytx-data/postgres.created").touch()
+    assert "private databases of `raytx dev`" in up("").stderr
 
 
 @pytest.mark.parametrize(

@@ -30,6 +30,7 @@ def test_a_project_passes_its_own_checks(tmp_path, options, postgres_installed):
     assert "3 passed" in run(folder, "-m", "pytest")[-1]
     run(folder, "-m", "raytx.cli.main", "test", "--only", "contract", "--strict")
     if options:
+        run(folder, "-m", "raytx.cli.main", "test", "shop.app:buy", "--only", "contract")
         run(folder, "-m", "raytx.cli.main", "test", "shop.fakes:app", "--only", "contract")
     run(folder, "-m", "mypy")
     if find_spec("ruff"):

@@ -45,6 +45,7 @@ RUN_BY = {
     ],
     "system/docs/test_front_page.py": ["python two_banks.py"],
     "system/cli/test_new.py": ["raytx new shop", "raytx new journeys"],
+    "system/cli/test_dev_migrations.py": ["database_variable ="],
     "smoke/test_readme.py": ["python trip.py"],
     "integration/test_demo.py": ["raytx demo\n", "raytx demo  "],
     "system/docs/test_examples.py": ["+from datetime", "use tx.now"],

@@ -1,0 +1,1 @@
+"""Reads a project for every command: `[tool.raytx]` in pyproject.toml, and the file `.env`."""

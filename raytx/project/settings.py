@@ -1,0 +1,98 @@
+"""The table `[tool.raytx]` in a project's pyproject.toml."""
+
+import re
+import tomllib
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
+
+PYPROJECT: Final = Path("pyproject.toml")
+_KEYS: Final = ("app", "schema", "migrate", "database_variable", "database_driver")
+_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Project:
+    """The settings under `[tool.raytx]` in a project's pyproject.toml.
+
+    Attributes:
+        folder: the folder with that file.
+        app: the app's import path.
+        schema: a file of SQL, or a folder with a SERVICE.sql for each service.
+        migrate: the shell command that creates and changes the tables, in place of a `schema`.
+        database_variables: the variables from which the app reads the URLs of its databases.
+        database_driver: the SQLAlchemy driver that those URLs name, such as "asyncpg".
+    """
+
+    folder: Path = Path()
+    app: str = ""
+    schema: Path | None = None
+    migrate: str = ""
+    database_variables: tuple[str, ...] = ()
+    database_driver: str = ""
+
+
+def read_project(
+    folder: Path = Path(), *, app: str | None = None, schema: Path | None = None
+) -> Project:
+    """Read a folder's project, which may be empty. A command's arguments replace its settings."""
+    table = _table(folder / PYPROJECT)
+    project = Project(
+        folder=folder,
+        app=app or table.get("app", ""),
+        schema=folder / table["schema"] if "schema" in table else None,
+        migrate=table.get("migrate", ""),
+        database_variables=tuple(dict.fromkeys(_listed(table.get("database_variable", [])))),
+        database_driver=table.get("database_driver", ""),
+    )
+    return replace(project, schema=schema, migrate="") if schema else project
+
+
+def require_app(project: Project) -> Project:
+    if not project.app:
+        raise config_error(
+            'no app is named: give MODULE:APP, or set app = "MODULE:APP" under [tool.raytx] in '
+            "this folder's pyproject.toml. `raytx new FOLDER` creates such a project"
+        )
+    return project
+
+
+def _table(file: Path) -> dict[str, Any]:
+    if not file.exists():
+        return {}
+    try:
+        table = dict(tomllib.loads(read_text(file)).get("tool", {}).get("raytx", {}))
+    except UnreadableFileError as error:
+        raise config_error(f"{file} {error}") from None
+    except (ValueError, TypeError, AttributeError) as error:
+        raise config_error(f"{file}: the table [tool.raytx] cannot be read: {error}") from None
+    for key, value in table.items():
+        if problem := _problem_of(key, value):
+            raise _mistake(file, key, problem)
+    if "schema" in table and "migrate" in table:
+        raise _mistake(file, "migrate", "takes the place of `schema`: remove one of the two")
+    return table
+
+
+def _problem_of(key: str, value: object) -> str:
+    if key not in _KEYS:
+        return f"is unknown: use {', '.join(f'`{known}`' for known in _KEYS)}"
+    if key == "database_variable":
+        are_names = all(isinstance(one, str) and _NAME.fullmatch(one) for one in _listed(value))
+        return "" if are_names else 'must be a name such as "DATABASE_URL", or a list of names'
+    if not isinstance(value, str):
+        return "must be text"
+    if key == "database_driver" and not _NAME.fullmatch(value):
+        return 'must be a name such as "asyncpg"'
+    return ""
+
+
+def _listed(value: object) -> list[Any]:
+    return value if isinstance(value, list) else [value]
+
+
+def _mistake(file: Path, key: str, problem: str) -> DefiniteError:
+    return config_error(f"{file}: `{key}` under [tool.raytx] {problem}")

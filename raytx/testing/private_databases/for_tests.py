@@ -1,0 +1,146 @@
+"""New databases for a project's tests, which never reach the project's real ones."""
+
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final
+from unittest.mock import patch
+
+from raytx.actors.runtime.databases.attributes import has_engine
+from raytx.actors.runtime.databases.connector import url_variable
+from raytx.actors.runtime.databases.dialect import MYSQL, name_in_url, name_of
+from raytx.actors.runtime.databases.postgres.engines import engine_of
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.project.settings import Project
+from raytx.testing.databases.scratch_database import read_script, run_script
+from raytx.testing.private_databases.guarded_server import TemporaryServer, database_of
+from raytx.testing.private_databases.reserved_login import named_urls, reserved_login
+from raytx.testing.private_databases.tables import (
+    connected,
+    create_database,
+    database_used_by,
+    has_tables,
+    migrate,
+    schema_file_of,
+    takes_url_from_variable,
+)
+
+_SHARED_FILE: Final = "raytx.sql"
+
+
+class ProjectDatabases:
+    """The databases of a project's variables, which the app may need when it is imported.
+
+    Attributes:
+        urls: the URL of each database so far, by variable.
+    """
+
+    def __init__(self, project: Project, server: TemporaryServer) -> None:
+        self.server = server
+        self.urls = named_urls(project)
+        self._project = project
+        for variable in self.urls:
+            create_database(server, database_of(variable))
+        if project.migrate and self.urls:
+            migrate(project, server, self.urls)
+
+    def provide_for(self, app: App) -> dict[str, str]:
+        """Set the services' variables, fill their databases, and return these by service."""
+        services = [one for name, one in app.databases.items() if name not in app.web_services]
+        added = self._set_service_variables(services)
+        databases = {one.name: database_used_by(one, self.server) for one in services}
+        for service in services:
+            if not databases[service.name]:
+                _refuse_real_database(service)
+        databases = {service: name for service, name in databases.items() if name}
+        if self._project.migrate and added:
+            migrate(self._project, self.server, self.urls)
+        if self._project.migrate:
+            self._require_tables(databases)
+        else:
+            self._run_schema_files(databases)
+        return databases
+
+    def dump_schema(self, app: App, folder: Path) -> Path:
+        """Store the migrated databases as SQL, and return what `--schema` would name."""
+        with patch.dict(os.environ):
+            databases = self.provide_for(app)
+        files = {f"{service}.sql": name for service, name in databases.items()}
+        # The tables of a `SqlService` are in the project's first database.
+        for variable in self._project.database_variables[:1]:
+            files[_SHARED_FILE] = database_of(variable)
+        dumps = {name: self.server.dump(name) for name in set(files.values())}
+        for file, name in files.items():
+            (folder / file).write_text(dumps[name], "utf-8")
+        return folder if app.databases else folder / _SHARED_FILE
+
+    def _set_service_variables(self, services: list[Any]) -> bool:
+        added = {}
+        for service in services:
+            variable = url_variable(service)
+            if variable in self.urls or _has_mysql_variable(service):
+                continue
+            # The shell's value would take precedence over an engine, and over Django's settings.
+            os.environ.pop(variable, None)
+            if takes_url_from_variable(service):
+                create_database(self.server, service.name)
+                added[variable] = self.server.url_of(service.name)
+        os.environ.update(added)
+        self.urls |= added
+        return bool(added)
+
+    def _require_tables(self, databases: Mapping[str, str]) -> None:
+        if databases and not any(has_tables(self.server, name) for name in databases.values()):
+            raise config_error(
+                f"`{self._project.migrate}` has created no table in the private databases: make it "
+                f"read its URL from {' or '.join(self.urls)}"
+            )
+
+    def _run_schema_files(self, databases: Mapping[str, str]) -> None:
+        schema = self._project.schema
+        files = ((name, schema_file_of(service, schema)) for service, name in databases.items())
+        for name, file in dict.fromkeys(files):
+            if file is not None:
+                with connected(self.server, name) as connection:
+                    run_script(connection, read_script(file), file)
+
+
+@contextmanager
+def project_databases(project: Project) -> Iterator[ProjectDatabases]:
+    """Run a private server, with the project's variables set."""
+    login = reserved_login() if project.database_variables else None
+    with TemporaryServer(login).running() as server, patch.dict(os.environ, named_urls(project)):
+        yield ProjectDatabases(project, server)
+
+
+def forget_connections(app: App) -> None:
+    """Close what the app's pools have kept, since the next block has a new server."""
+    django = sys.modules.get("django.db")
+    if django and any(service.uses_django for service in app.databases.values()):
+        django.connections.close_all()
+    for service in filter(has_engine, app.databases.values()):
+        with suppress(DefiniteError):
+            engine = engine_of(service)
+            # Only its own event loop could close an asynchronous connection.
+            engine.dispose(close=not engine.dialect.is_async)
+
+
+def _has_mysql_variable(service: Any) -> bool:
+    """There are no private MySQL databases, so the shell may name one for the tests."""
+    return name_in_url(os.environ.get(url_variable(service), "")) == MYSQL
+
+
+def _refuse_real_database(service: Any) -> None:
+    try:
+        options = service.connection_options()
+    except DefiniteError:
+        return
+    if not _has_mysql_variable(service):
+        raise config_error(
+            f"service {service.name!r} would use {name_of(options)} instead of a private database. "
+            "Read its URL from a variable, name that as `database_variable` under [tool.raytx], "
+            "and call raytx.testing.load_project before the tests import the app"
+        )
