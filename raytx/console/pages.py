@@ -155,6 +155,7 @@ def overview(site: Site, request: Request) -> Response:
         failures=failures,
         causes_max=CAUSES_SHOWN_MAX,
         sagas=saga_metrics(window, since_start, site.queries.deployed().sagas) if statuses else {},
+        subflows=site.queries.subflow_names(),
         plots=plots(site.connection.metrics.points(), site.now_ms()),
     )
 

@@ -77,6 +77,7 @@ class DevDatabases:
             self._migrate()
         if self._urls:
             self._fill_all(services)
+        self._folder.note(hidden_variables=sorted(self._hidden.keys() - os.environ.keys()))
         lines = [f"database  {variable}='{url}'" for variable, url in self._urls.items()]
         skipped = ", and runs no migration" if self._project.migrate else ""
         lines += [

@@ -97,6 +97,7 @@ def test_dev_migrates_its_own_database_after_each_save_but_no_other(project):
         url = re.search("DATABASE_URL='(.*)'", shown)[1]
         dev.submit("add", "first", name="a")
         dev.expect("committed  add  first")
+        assert "audit ok" in run(project, *RAYTX, "audit")
         change = '(name text); ALTER TABLE notes ADD IF NOT EXISTS size innt DEFAULT 3")'
         failure = dev.edit("migrate.py", '(name text)")', change, STOPPED)
         assert 'type "innt" does not exist' in failure

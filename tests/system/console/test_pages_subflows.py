@@ -21,7 +21,7 @@ from raytx.console.security import Access
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from unit.console.page_text import read, text_of
-from unit.console.site import ConsoleSite
+from unit.console.site import ConsoleSite, shard_status
 
 PATH = f"{__name__}:app"
 
@@ -107,6 +107,14 @@ def test_dev_prints_children_below_their_order(place, capsys):
     lines = capsys.readouterr().out.splitlines()
     assert [" dine " in line for line in lines if not line.startswith(" ")] == [True] * 4
     assert sum(line.startswith(" ") for line in lines) == 9
+
+
+def test_the_overview_sets_the_flows_of_subflows_apart(place):
+    site = ConsoleSite(place, Access(), PATH)
+    site.link.attach(shard_status(0, 5, "dine"))
+    orders, _, children = read(site, "/").partition("3 flows that subflows run")
+    assert ">dine</a>" in orders
+    assert [">cook</a>" in part for part in (orders, children)] == [False, True]
 
 
 def test_a_failure_counts_once(place):
