@@ -1,5 +1,6 @@
 """A database with `commits_last` decides its flows with an ordinary commit."""
 
+import random
 from contextlib import closing, suppress
 from datetime import timedelta
 from unittest.mock import patch
@@ -20,6 +21,7 @@ from databases.deciders import (
 from databases.incidents import purchase
 from databases.tills import DirectTill, install_till, journal
 from polling import WAIT_S, until
+from postgres.pgbouncer import pgbouncer
 from raytx import App, DefiniteError, Flow, SerializableService, StepError, WebService
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.mysql.session import MysqlSession
@@ -81,6 +83,33 @@ def test_a_failed_commit_is_no_answer(rig, harm, runs):
         assert rig.run(purchase).committed
     assert (rig.balances(), rig.east.calls, rig.cards.calls) == ([90, 110], runs, CAPTURED)
     assert tombstones(rig) == 0
+
+
+def test_a_commit_that_was_visible_but_never_confirmed_is_no_loss(rig):
+    """A commit that has stopped waiting for the standby is visible until that one is promoted."""
+
+    def commit_and_fail_over(lane, commit):
+        commit()
+        codes.append(rig.run(transfer, 1_000, 1, deadline_ms=20_000).code)
+        sql(rig.urls[0], "DELETE FROM raytx_receipts")
+        sql(rig.urls[0], "UPDATE accounts SET balance = 100")
+        codes.append(rig.run(transfer, 1_000, 1, deadline_ms=20_000).code)
+        return lose_commit(lane, commit)
+
+    codes = []
+    with instead_of_first_commit(commit_and_fail_over):
+        handle = rig.submit(at_east)
+        until(lambda: len(codes), 2)
+    assert codes == ["NO_FUNDS"] * 2
+    assert (handle.outcome(WAIT_S).committed, rig.balances()[0], rig.east.calls) == (True, 101, 4)
+
+
+@pytest.mark.slow
+def test_the_loss_of_a_commit_that_a_question_has_confirmed_is_noticed(rig, ops):
+    with instead_of_first_commit(lose_answer):
+        assert rig.run(at_east).committed
+    sql(rig.urls[0], "DELETE FROM raytx_receipts")
+    until(lambda: ops.command("status")["databases"]["east"]["has_lost"])
 
 
 @pytest.mark.parametrize("harm", [lambda _, commit: commit(), lose_answer, lose_commit])
@@ -221,6 +250,31 @@ def test_forget_clears_the_copy_of_the_decision(rig, ops):
     until(lambda: ops.stored().ended_ms)
     ops.command("forget", outcome.transaction, "--yes", "--reason", "ticket 1")
     assert (rows_of(rig, has_value), rows_of(rig, "execution > 0"), ops.violations()) == (0, 1, [])
+
+
+@pytest.mark.slow
+def test_a_receipt_holds_a_return_value_of_five_megabytes(rig, ops):
+    async def large(tx):
+        await tx.step("east.add", (0, 1))
+        return value
+
+    value = random.Random(1).randbytes(2_500_000).hex()
+    with in_doubt(ops, large, commits=True):
+        is_intact = resumed(rig).value == value
+    assert (is_intact, rig.balances()[0], rig.east.calls, ops.violations()) == (True, 101, 1, [])
+
+
+@pytest.mark.postgres_only
+@pytest.mark.slow
+@pytest.mark.parametrize("commits", [True, False])
+def test_it_works_behind_a_pooler_in_transaction_mode(rig, ops, commits):
+    with pgbouncer(rig.server, rig.urls[0], pool_mode="transaction") as rig.east.url:
+        with instead_of_first_commit(lose_answer if commits else lose_commit):
+            assert rig.run(transfer, 1).committed
+        with in_doubt(ops, purchase, commits=commits):
+            assert resumed(rig).value == [111, 89]
+        assert (rig.balances(), rig.cards.calls, ops.violations()) == ([89, 111], CAPTURED, [])
+        rig.stop()
 
 
 def test_one_service_has_direct_steps_and_commits_last(rig, ops):

@@ -110,7 +110,7 @@ class DatabaseCore:
         self.reruns: list[Handled] = []
         # The entry on each lane that is in use. It may have been dropped or suspended.
         self.by_lane: dict[int, SqlEntry] = {}
-        self.next_ticket = self._number = first_ticket
+        self.next_ticket = self._number = self._first_number = first_ticket
         self.queue = LaneQueue(lanes, self.by_lane.values(), self.is_live)
         self._free = list(reversed(range(lanes)))
         self._expired: deque[str] = deque(maxlen=EXPIRED_MAX)
@@ -154,9 +154,15 @@ class DatabaseCore:
                 self.drop(entry)
 
     def note_top(self, top: int, mark_before: int) -> None:
-        """Compare the highest receipt with the mark from before the database was asked."""
-        self.has_lost, self.mark = top < mark_before, max(self.mark, top)
+        """Compare the highest receipt with the mark from before the database was asked.
+
+        A receipt of this process raises the mark only once its commit is confirmed. It may be
+        visible before a synchronous standby has it, and a failover then loses nothing.
+        """
+        self.has_lost = top < mark_before
         self.has_receipts = top > 0
+        if not self._first_number < top <= self._number:
+            self.mark = max(self.mark, top)
 
     def free_lanes(self) -> None:
         """Make room for queued flows, if others are idle or too many wait for the same holder."""
@@ -215,6 +221,7 @@ class DatabaseCore:
             return
         if isinstance(found, jobs.Finished) and found.number:
             # The proven vote has now committed here too, so a retry must not bypass this database.
+            self.mark = max(self.mark, found.number)
             self.reply(work, Status.YES, result=work.command.request)
             return
         vote = evidence_in(found if isinstance(found, Receipt) else None, work.command)

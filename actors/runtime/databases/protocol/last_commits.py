@@ -117,6 +117,8 @@ class LastCommits:
                 core.reply(work, Status.NOT_SERVING, ErrorCode.UNAVAILABLE, found.message)
             return
         core.note_top(found.top, mark_before)
+        if found.receipt is not None:
+            core.mark = max(core.mark, found.receipt.number)
         for work in question.works.values():
             self._answer(work, question, found.receipt)
 
