@@ -114,8 +114,8 @@ def conversion_notice(place: Place, subject: str = "this start") -> str:
 def decider_notices(place: Place, deciders: Collection[tuple[str, str]]) -> list[str]:
     """Announce that an app's first decider converts existing data. The pairs are `App.deciders`."""
     # The start itself reports data that cannot be read.
-    with suppress(RaytxError):
-        if deciders and place.exists() and stored_schemas(place) < SCHEMAS_WITH_DECIDERS:
+    with suppress(RaytxError, StoreError):
+        if deciders and place.exists() and _has_run_without_deciders(place):
             service = min(service for _, service in deciders)
             notice = (
                 f"{NO_WAY_BACK}: service {service!r} has commits_last = True, which converts "
@@ -124,6 +124,13 @@ def decider_notices(place: Place, deciders: Collection[tuple[str, str]]) -> list
             )
             return [notice]
     return []
+
+
+def _has_run_without_deciders(place: Place) -> bool:
+    """A failed start, or a replica that is still starting, has only created empty stores."""
+    with closing(place.read_log_of_any_release()) as log:
+        is_older = schemas_of(log) < SCHEMAS_WITH_DECIDERS
+        return is_older and bool(log.value("SELECT count(*) FROM partitions"))
 
 
 def _format_of(schemas: StoreSchemas, place: Place) -> int:

@@ -39,6 +39,7 @@ from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, config_error
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.formats import NO_WAY_BACK
 from raytx.orchestrator.storage.owner_lock import is_in_development
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import tell_program
@@ -133,7 +134,7 @@ def _check_deployment(deployment: Deployment, *, may_deploy: bool) -> None:
     # An in-process deployment logs its warnings in this program anyway.
     is_unheard = deployment.owned and not deployment.record.in_process
     for warning in deployment.warnings if is_unheard else ():
-        if warning.startswith((COPIED, UPGRADED, LEFT_OUT, CHECK_SETTINGS)):
+        if warning.startswith((COPIED, UPGRADED, LEFT_OUT, CHECK_SETTINGS, NO_WAY_BACK)):
             tell_program(logging.WARNING, "%s: %s", deployment.place.data, warning)
     # Every task would repeat its driver's warning.
     if not is_ray_worker():

@@ -38,7 +38,7 @@ from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.settings import Settings, make_settings
 from raytx.orchestrator.errors import RaytxError, unreachable_error
 from raytx.orchestrator.rpc.gateway import Gateway
-from raytx.orchestrator.storage.formats import conversion_notice
+from raytx.orchestrator.storage.formats import conversion_notice, decider_notices
 from raytx.orchestrator.storage.place import (
     Definitions,
     DeploymentRecord,
@@ -162,7 +162,7 @@ class Host:
     def _start(self, settings: Settings | None, *, copies_code: bool) -> None:
         place, app = self.place, self.app
         check_settings(app, settings)
-        warnings = prepare_place(place, app)
+        warnings = [*prepare_place(place, app), *decider_notices(place, app.deciders)]
         self._lock = place.lock()
         self._resources.callback(self._lock.release)
         refuse_surviving_actors(place)

@@ -48,7 +48,7 @@ from raytx.orchestrator.errors import DefiniteError, RaytxError, unreachable_err
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.rpc.ray_calls import RayTransport
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import is_outdated
+from raytx.orchestrator.storage.formats import decider_notices, is_outdated
 from raytx.orchestrator.storage.place import (
     DeploymentRecord,
     DirectoryLock,
@@ -234,6 +234,7 @@ def start_deployment(
     app = checked_app(app_path, settings)
     code = supervision.code
     warnings = [*prepare_place(place, app), *(code.warnings if code else [])]
+    warnings += decider_notices(place, app.deciders)
     definitions = definitions_of(app, app_path, code.digest if code else "")
     check = partial(
         check_deploy, place, app_path, code, import_path(), progress, definitions=definitions
