@@ -28,11 +28,15 @@ UPDATE {name}.histories SET
 
 def restore(name: str, server: PostgresServer, source: Path = FOLDER) -> str:
     """Restore a dump into a schema of its name; returns the URL."""
-    with psycopg.connect(server.url) as connection:
-        connection.execute(lzma.decompress((source / f"{name}.sql.xz").read_bytes()))
+    load(name, server, source)
     # An upgrade of raytx is no failover, which would park undecided transactions
     server.sql(_SAME_SERVER.format(name=name))
     return f"{server.url}&schema={name}"
+
+
+def load(name: str, server: PostgresServer, source: Path) -> None:
+    with psycopg.connect(server.url) as connection:
+        connection.execute(lzma.decompress((source / f"{name}.sql.xz").read_bytes()))
 
 
 def restore_in_place(name: str, server: PostgresServer) -> str:
@@ -59,6 +63,10 @@ def make(name: str, server: PostgresServer, scratch: Path, to: Path = FOLDER) ->
 def dump(name: str, server: PostgresServer, to: Path) -> None:
     """Dump the schemas of a deployment and of its app."""
     server.sql(f"UPDATE {name}.deployment SET url = ''")
+    dump_schemas(name, server, to)
+
+
+def dump_schemas(name: str, server: PostgresServer, to: Path) -> None:
     script = subprocess.check_output(
         [find_programs() / "pg_dump", "--no-owner", "--rows-per-insert=500", "-n", f"{name}*", server.url])
     # Without commands of psql

@@ -79,7 +79,7 @@ def wait_until_ended(data: Path, *, parked_too: bool = False) -> None:
 
 def folder(name: str) -> Path:
     """Where a stored data directory is kept."""
-    formats = {one: f"format_{number}" for one, number in (DIRECTORIES | {"theatre": 4, "ferry": 6, "choir": 8, "regatta": 10, "orchard": 12, "magazine": 14, "outfitter": 16, "invoicing": 18, "declared_invoicing": 20, "swapping": 22, "dispensary": 24, "cafeteria": 24}).items()}
+    formats = {one: f"format_{number}" for one, number in (DIRECTORIES | {"theatre": 4, "ferry": 6, "choir": 8, "regatta": 10, "orchard": 12, "magazine": 14, "outfitter": 16, "invoicing": 18, "declared_invoicing": 20, "swapping": 22, "dispensary": 24, "cafeteria": 24, "bakery": 26}).items()}
     commits = dict.fromkeys(OF_BC56C65, "bc56c65") | dict.fromkeys(OF_2762885, "2762885") | dict.fromkeys(OF_9EE530C, "9ee530c")
     commits |= dict.fromkeys((*OF_315714B, "kiosk"), "315714b") | dict.fromkeys((*OF_2847C9D, "stranded"), "2847c9d")
     commits |= dict.fromkeys(OF_F4E22ED, "f4e22ed") | dict.fromkeys(OF_24EC799, "24ec799") | dict.fromkeys(OF_417DB3C4, "417db3c4")
