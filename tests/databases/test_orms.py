@@ -3,6 +3,7 @@
 from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import count
 from typing import NamedTuple
 
 import psycopg
@@ -15,6 +16,7 @@ from sqlalchemy import make_url, text
 from sqlalchemy.orm import Session
 
 from databases.banks import ONCE, sql, transfer
+from databases.deciders import instead_of_first_commit, lose_answer, lose_commit
 from databases.dialects import OnMysql, OnPostgres
 from databases.django_banks import account_model, accounts, use_in_django
 from polling import WAIT_S, until
@@ -79,6 +81,22 @@ def test_on_commit_runs_after_the_commit_and_only_for_the_steps_that_stay(shop):
     shop.east.also = register
     assert [shop.run(order, last).code for last in (-500, 2)] == ["NO_FUNDS", ""]
     assert seen == [(1, 103), (2, 103)]
+
+
+@pytest.mark.parametrize(("harm", "run"), [(lose_answer, 1), (lose_commit, 2)])
+def test_on_commit_runs_once_for_the_run_that_has_committed_last(shop, harm, run):
+    def register(_):
+        number = next(runs)
+        transaction.on_commit(lambda: seen.append((number, accounts().get(id=0).balance)), "east")
+
+    seen, runs = [], count(1)
+    shop.east.commits_last = True
+    shop.east.also = register
+    with instead_of_first_commit(harm):
+        assert shop.run(transfer, 10).committed
+    until(lambda: seen)
+    shop.stop()
+    assert (seen, shop.balances()) == ([(run, 90)], [90, 110])
 
 
 @pytest.mark.postgres_only
