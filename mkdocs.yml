@@ -63,6 +63,7 @@ nav:
           - how-to/develop.md
           - how-to/in-process.md
           - how-to/test.md
+          - how-to/check-amounts.md
           - how-to/older-styles.md
   - Operate:
       - Deploy:

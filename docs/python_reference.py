@@ -44,9 +44,9 @@ SECTIONS: Final = {
     "Apps": "App Schedule Settings",
     "Errors": """RaytxError DefiniteError RefusedForNowError OverloadedError IndefiniteError
         MissingResultsError ErrorCode""",
-    "Testing": """testing.given testing.Scenario testing.Ended testing.ServiceBench
-        testing.SqlServiceBench testing.provider_books testing.check_app testing.with_fakes
-        testing.temporary_databases testing.load_project testing.Project""",
+    "Testing": """testing.given testing.Scenario testing.Ended testing.FinalState
+        testing.ServiceBench testing.SqlServiceBench testing.provider_books testing.check_app
+        testing.with_fakes testing.temporary_databases testing.load_project testing.Project""",
     "HTTP API": "serve.create_app serve.Token serve.ray_serve_app serve.error_response",
     "Web middleware": "raytx_web.Join raytx_web.after_commit",
     "Operators": "Operator TransactionQuery TransactionSummary",
@@ -70,6 +70,7 @@ RETURNED: Final = {
     "Tx",
     "Scenario",
     "Ended",
+    "FinalState",
     "Web",
     "ReceivedEvent",
     "StepError",

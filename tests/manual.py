@@ -39,11 +39,28 @@ OUTPUTS = {
     for block in blocks("console")
     if (run := re.match(r"\$ (?:pip .* && )?python (\w+)\.py(?: +#.*)?\n", block))
 }
+# With this module, the tests of the food order's variants need no database.
+FAKE_ORDERS = """
+from raytx import SerializableService, State
+from restaurant import Move, Order
+
+
+class FakeOrders(SerializableService):
+    name = "orders"
+
+    def transact_save(self, state: State, order: Order) -> None:
+        state[order.id] = "PENDING"
+
+    def transact_move(self, state: State, move: Move) -> None:
+        state[move.id] = move.state
+"""
 
 
 def write_examples(folder: Path) -> None:
     for name, source in EXAMPLES.items():
         (folder / f"{name}.py").write_text(source)
+    for name in ("store", "orders"):
+        (folder / f"{name}.sql").write_text(block_with(f"-- {name}.sql"))
 
 
 def patched(source: str, page: str) -> str:

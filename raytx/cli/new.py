@@ -77,12 +77,10 @@ def _files(package: str, source: str, *, postgres: bool) -> dict[Path, str]:
     extras = "[dev,postgres]" if postgres else "[dev]"
     # A bare name would install whichever project has that name in a registry.
     unknown = f'# {_NO_SOURCE}. Add "raytx{extras} @ URL".'
-    fakes = f"# checks the SQL handlers\n$ raytx test {package}.fakes:app --strict   "
     values = {
         "package": package,
         "raytx": json.dumps(f"raytx{extras} @ {source}") + "," if source else unknown,
         "schema": 'schema = "schema"\n' if postgres else "",
-        "fakes": fakes if postgres else "",
         "data": "PostgreSQL databases, which `schema/` fills" if postgres else "raytx",
     }
     files = {}

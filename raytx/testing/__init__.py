@@ -7,6 +7,7 @@ from raytx.testing.contract.report import ContractReport, Finding, Rule
 from raytx.testing.fakes import with_fakes
 from raytx.testing.simulation.crash_sweep import SweepReport, sweep
 from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.final_state import FinalState
 from raytx.testing.simulation.outside import provider_books
 from raytx.testing.simulation.scenario import Ended, Scenario, given
 from raytx.testing.simulation.simulator import Explored, Simulator, explore, tell
@@ -17,6 +18,7 @@ __all__ = [
     "ContractReport",
     "Ended",
     "Explored",
+    "FinalState",
     "Finding",
     "Options",
     "Project",

@@ -71,6 +71,7 @@ def test_the_example(server, tmp_path, monkeypatch):
         run(tmp_path, "two_databases.py") == shown.partition("two_databases.py\n")[2].splitlines()
     )
     words = test.replace("postgresql:///postgres", server.url).split()[2:]
+    words[words.index("--seconds") + 1] = "10"
     assert "runs of the flow" in "".join(run(tmp_path, "-m", "raytx.cli.main", *words, "--strict"))
 
 

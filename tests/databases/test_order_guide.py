@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import subprocess
 import sys
 from importlib import import_module
 
@@ -29,7 +30,6 @@ def default_server(postgres_installed):
 def url(default_server, tmp_path, monkeypatch):
     write_examples(tmp_path)
     schema = block_with("-- store.sql")
-    (tmp_path / "store.sql").write_text(schema)
     url = new_database(default_server, schema)
     monkeypatch.setenv("RAYTX_STORE_URL", url)
     return url
@@ -77,7 +77,30 @@ def test_the_app_passes_the_doctor_and_a_strict_test(default_server, url, tmp_pa
     assert "is set up" in raytx(tmp_path, command("raytx doctor --no-ray --app purchase"))
     words = command("raytx test purchase:app")
     words[words.index("--postgres") + 1] = default_server.url
+    words[words.index("--seconds") + 1] = "10"
     assert "runs of the flow" in raytx(tmp_path, words)
+
+
+def test_the_scenarios_of_the_guides_pass(url, tmp_path):
+    assert "4 passed" in run(tmp_path, "-m", "pytest", "test_purchase.py", "test_ordering.py")[-1]
+
+
+def test_the_food_order_passes_with_a_fake_kitchen(server, url, tmp_path):
+    words = f"raytx test test_ordering:app --seconds 10 --schema . --strict --postgres {server.url}"
+    assert "undisturbed" in raytx(tmp_path, words.split())
+
+
+def test_the_invariant_passes_and_reports_a_missing_undo_as_shown(default_server, url, tmp_path):
+    words = command("raytx test books:app")
+    words[words.index("--postgres") + 1] = default_server.url
+    words[words.index("--seconds") + 1] = "1e-9"
+    assert "several orders" in raytx(tmp_path, words)
+    broken = EXAMPLES["store"].replace("rollback_review =", "rollback_take = rollback_review =")
+    (tmp_path / "store.py").write_text(broken)
+    program = [sys.executable, "-m", "raytx.cli.main", *words[1:]]
+    ended = subprocess.run(program, cwd=tmp_path, capture_output=True, text=True, check=False)
+    _, shown, _ = block_with("$ raytx test books:app").split("[...]\n")
+    assert shown in ended.stdout
 
 
 def test_the_endpoints_outlast_an_outage_and_read_their_own_writes(url, web, tmp_path):

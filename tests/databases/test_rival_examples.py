@@ -1,7 +1,10 @@
 """`raytx test` runs examples against each other on real databases."""
 
 import socket
+import sys
 import uuid
+from types import ModuleType
+from unittest.mock import Mock
 
 import pytest
 import sqlalchemy as sa
@@ -12,11 +15,16 @@ from sqlalchemy.orm import Session
 
 from databases.stacks import DRIVERS, new_engine
 from django_setup import set_up_django
-from raytx import App, DatabaseService, DjangoService, Flow, Refused, Subflow, Tx
+from raytx import App, DatabaseService, DjangoService, Flow, Refused, Subflow, Tx, Web, WebService
 from raytx.editions.hazards import hazard_in
 from raytx.orchestrator.storage.postgres.url import find_url
-from raytx.testing import check_app
-from raytx.testing.databases.database_harness import database_harnesses
+from raytx.orchestrator.values.codec import encode_plain
+from raytx.orchestrator.wire.records import StepAnswer
+from raytx.testing import ContractReport
+from raytx.testing.contract import flows
+from raytx.testing.race_check import with_races
+from raytx.testing.real_runs import Servers
+from raytx.testing.run_all import CheckPlan, run_all
 
 SCHEMA = """
 CREATE TABLE courses (id int PRIMARY KEY, free int);
@@ -74,15 +82,19 @@ def flow_of(name, school, steps, **options):
 
 
 @pytest.fixture(params=["server", pytest.param("mysql", marks=pytest.mark.slow)])
-def check(request, tmp_path):
+def check(request, tmp_path, monkeypatch):
+    monkeypatch.setattr(flows, "HASH_SEEDS", ())
     url = request.getfixturevalue(request.param).url
     postgres, mysql = (None, url) if request.param == "mysql" else (find_url(url), "")
     (tmp_path / "school.sql").write_text(SCHEMA)
 
-    def run(flow):
-        app = App(flows=[flow], edition=2027)
-        with database_harnesses(app.databases.values(), postgres, tmp_path, mysql=mysql) as found:
-            return check_app(app, examples=6, databases=found)
+    def run(flow, schema=None):
+        if schema:
+            (tmp_path / "school.sql").write_text(schema)
+        monkeypatch.setitem(sys.modules, "school_app", module := ModuleType("school_app"))
+        module.app = App(flows=[flow], edition=2027)
+        servers = {"postgres": postgres, "mysql": mysql, "schema": tmp_path}
+        return run_all(CheckPlan("school_app:app", parts=("contract",), **servers)).contracts
 
     return run
 
@@ -119,6 +131,102 @@ def test_a_result_that_no_serial_order_gives_is_a_warning(check, steps, level, i
     school = type("Isolated", (School,), {"transaction_isolation": level} if level else {})()
     reports = check(flow_of("enrol", school, steps, example=example))
     assert hazards_of(reports) == "unlocked_read" * is_wrong
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("check", ["server"], indirect=True)
+def test_a_check_before_an_insert_is_told_to_use_a_unique_key(check):
+    reports = check(flow_of("enrol", School(), [[IS_EMPTY, SEAT]], example=example))
+    assert "add a unique key" in reports[0].warnings[0]
+
+
+class Office(School):
+    name = "office"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("check", ["server"], indirect=True)
+@pytest.mark.parametrize(
+    ("steps", "hazard"),
+    [
+        ([("office", [f"{READ} FOR UPDATE"]), ("school", [READ, WRITE])], ""),
+        ([("office", [READ]), ("school", [READ, WRITE])], "unlocked_read"),
+    ],
+)
+def test_a_lock_in_one_database_can_protect_another(check, tmp_path, steps, hazard):
+    @Flow.define(services=[Office(), School()], example=example)
+    async def enrol(tx: Tx, enrolment: Enrolment) -> None:
+        for service, statements in steps:
+            await tx.step(f"{service}.run", (statements, enrolment))
+
+    (tmp_path / "office.sql").write_text(SCHEMA)
+    assert hazards_of(check(enrol)) == hazard
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("check", ["server"], indirect=True)
+@pytest.mark.parametrize(
+    ("steps", "words"),
+    [
+        ([[READ], [TAKE]], "check and write in one step"),
+        ([[TAKE.replace("-", "+")], [READ, WRITE.replace("-", "+")]], "read with FOR UPDATE"),
+        ([[READ, f"{TAKE} AND free > 0"], ["SELECT 1 FROM courses LIMIT 1", SEAT]], ""),
+    ],
+)
+def test_direct_steps_race_within_a_step_and_between_steps(check, steps, words):
+    class Direct(DatabaseService):
+        name, prepare_run, rollback_run = "school", School.transact_run, None
+
+    warnings = check(flow_of("enrol", Direct(), steps, example=example))[0].warnings
+    assert len(warnings) == bool(words), warnings
+    assert words in "".join(warnings)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("check", ["server"], indirect=True)
+@pytest.mark.parametrize("is_direct", [True, False])
+def test_the_undos_of_the_last_step_race_too(check, is_direct):
+    giving = [READ.replace("free", "free + 1"), WRITE.replace(" - 1", "")]
+
+    class Direct(DatabaseService):
+        name, prepare_run = "school", School.transact_run
+
+        def rollback_run(
+            self, db: Session, request: tuple[list[str], Enrolment], result: Enrolment
+        ) -> None:
+            School.transact_run(self, db, (giving, result))
+
+    school = School()
+    taking = Subflow(do=flow_of("take", school, [[TAKE]]), undo=flow_of("give", school, [giving]))
+
+    @Flow.define(services=[taking], example=example)
+    async def enrol(tx: Tx, enrolment: Enrolment) -> None:
+        await tx.step(taking.prepare, enrolment)
+
+    plenty = f"{SCHEMA} UPDATE courses SET free = 99"
+    flow = flow_of("enrol", Direct(), [[TAKE]], example=example) if is_direct else enrol
+    assert hazards_of(check(flow, plenty)) == "unlocked_read"
+
+
+@pytest.mark.slow
+def test_examples_race_while_a_web_service_repeats_its_answers(server, tmp_path):
+    class Library(WebService):
+        name = "library"
+
+        def transact_lend(self, web: Web, pupil: int) -> int: ...
+
+    @Flow.define(services=[Library(), School()], example=example)
+    async def enrol(tx: Tx, enrolment: Enrolment) -> None:
+        assert await tx.step("library.lend", enrolment.pupil) == 7
+        await tx.step("school.run", ([READ, WRITE], enrolment))
+
+    (tmp_path / "school.sql").write_text(SCHEMA)
+    lent = {("lend", encode_plain(0)): StepAnswer("lend", encode_plain(7))}
+    harnesses = {"school": Mock(statements=[READ]), "library": Mock(answers=lent)}
+    servers = Servers(find_url(server.url), "", tmp_path)
+    clean, app = [ContractReport("school", 0, 0, {}, {}, ())], App(flows=[enrol])
+    reports = with_races(clean, app, ["enrol"], harnesses, servers=servers, real=pytest.fail)
+    assert hazards_of(reports) == "unlocked_read"
 
 
 @pytest.mark.parametrize(

@@ -22,9 +22,10 @@ class Rerun:
         # If this is false when the flow returns, its transaction is rolled back.
         self.may_commit = True
 
-    def repeat(self, path: Path, payload: bytes = b"", *, keep: bool = True) -> Commit | None:
+    def repeat(self, path: Path, payload: bytes = b"") -> Commit | None:
         """Run a path's flow, possibly with another input; return None unless it has committed."""
-        self._answers, self.may_commit = path.answers, keep
+        self._answers = path.answers
+        self.may_commit = True
         check = FlowCheck(self._app, flow_of(self._app, path), self, 0)
         last = check.transact(payload or path.begun.input)
         return last if isinstance(last, Commit) and self.may_commit else None

@@ -1,11 +1,11 @@
-"""Sets up the checks in which the examples meet each other's changes: undos and races."""
+"""Sets up the checks in which the examples meet each other's changes: the undos."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from typing import Any
 
-from raytx.editions.hazards import Hazard
 from raytx.orchestrator.app_code.user_code import describe_failure, tracebacks_collected
 from raytx.orchestrator.application.app import App, rules_of
 from raytx.orchestrator.definitions.saga import decode_plain
@@ -17,7 +17,7 @@ from raytx.testing.contract.harness import ContractHarness, Setup
 from raytx.testing.contract.reruns import Rerun, calls
 from raytx.testing.contract.subflows import Undone
 from raytx.testing.contract.suspicions import Suspicion, unchecked
-from raytx.testing.contract.undos import check_undos, untouched
+from raytx.testing.contract.undos import Cells, check_undos, untouched
 from raytx.testing.databases.table_contents import cells_of
 
 # The transactions of these checks are numbered from here, well after the opening's.
@@ -53,15 +53,8 @@ def check_direct_undos(app: App, name: str, run: CleanRun, database: Any) -> lis
 
 
 def _check_direct(app: App, name: str, run: CleanRun, database: Any) -> Iterator[Suspicion]:
-    from raytx.testing.contract.races import racers  # noqa: PLC0415 - psycopg is an extra
-
-    with racers(app, name, database) as (read, racer, _):
-        for path in run.opening_paths:
-            if calls(path, name):
-                racer.repeat(path)
-        undos = DirectUndos(
-            app.by_service[name], racer, lambda: cells_of(read()), database.verdicts
-        )
+    with _opened_again(app, name, run, database) as (harness, _, read):
+        undos = DirectUndos(app.by_service[name], harness, read, database.verdicts)
         yield from undos.check(run.direct_orders)
 
 
@@ -72,7 +65,7 @@ def _collected(name: str, check: Iterator[Suspicion]) -> list[Suspicion]:
         try:
             found += check
         except (Exception, OutsideCall) as error:  # noqa: BLE001 - for example, a second CREATE ROLE
-            found.append(unchecked(name, "undos and concurrent examples", describe_failure(error)))
+            found.append(unchecked(name, "undos", describe_failure(error)))
     return found
 
 
@@ -107,14 +100,24 @@ def _unreversed(
 def _check_database(
     app: App, name: str, run: CleanRun, orders: list[list[Undone]], database: Any
 ) -> Iterator[Suspicion]:
-    from raytx.testing.contract.races import check_races, racers  # noqa: PLC0415 - psycopg is an extra
-
-    opening = [path for path in run.opening_paths if calls(path, name)]
     if any(orders):
-        with racers(app, name, database) as (read, racer, _):
-            for path in opening:
-                racer.repeat(path)
-            yield from check_undos(app, name, orders, racer.rerun, lambda: cells_of(read()))
-    if rules_of(app, name).warns_of(Hazard.UNLOCKED_READ):
-        paths = [*run.example_paths, *(pair.undo for order in orders for pair in order)]
-        yield from check_races(app, name, database, opening, [p for p in paths if calls(p, name)])
+        with _opened_again(app, name, run, database) as (_, rerun, read):
+            yield from check_undos(app, name, orders, rerun, read)
+
+
+@contextmanager
+def _opened_again(
+    app: App, name: str, run: CleanRun, database: Any
+) -> Iterator[tuple[Any, Rerun, Callable[[], Cells]]]:
+    """Run the opening on a new scratch database, and yield the means to change and to read it."""
+    with database.new_scratch() as scratch:
+        service, rules = app.by_service[name], rules_of(app, name)
+        with closing(type(database)(service, scratch, database.new_scratch, rules)) as harness:
+            # An undo's statements may run only here.
+            harness.statements = database.statements
+            rerun = Rerun(app, name, CleanRun(app, Setup(0), {name: harness}, {}, _FIRST))
+            for path in run.opening_paths:
+                if calls(path, name):
+                    rerun.repeat(path)
+            reader = scratch.reader()
+            yield harness, rerun, lambda: cells_of(reader.read())

@@ -80,6 +80,12 @@ def expect_answer(harness: ContractHarness, sample: Sample, reply: Reply) -> Non
         f"it raised {reply.message}: return {instead} instead, since an exception is retried "
         "until the deadline"
     )
+    if sample.operation in harness.service.external_operations():
+        problem = (
+            f"it raised {reply.message}: fix the handler or its fake provider, which must answer "
+            "in a test. A handler should raise if its call fails, and may return Refused only if "
+            "the provider has surely done nothing"
+        )
     if is_raised := reply.message.startswith(RETURN_REFUSED):
         problem = reply.message
     harness.expect(

@@ -73,24 +73,26 @@ def database_harnesses(
     mysql: str = "",
 ) -> Iterator[dict[str, DatabaseHarness]]:
     """Give each service a scratch database, from `schema` or from its file in that folder."""
-
-    def scratch_for(service: Any, script: Path) -> AbstractContextManager[Scratch]:
-        if server and server_for(service, has_postgres=True, has_mysql=bool(mysql)) == POSTGRES:
-            return postgres_scratch(service, server, script)
-        with from_extra("mysql", "a test on MySQL"):
-            from raytx.testing.databases.mysql_scratch import mysql_scratch  # noqa: PLC0415 - PyMySQL is an extra
-        return mysql_scratch(service, mysql, script)
-
     with ExitStack() as stack:
         found = {}
         for service in services:
-            script = schema / f"{service.name}.sql" if schema.is_dir() else schema
-            new = partial(scratch_for, service, script)
+            new = partial(scratch_for, service, server, schema, mysql)
             harness = DatabaseHarness(
                 service, stack.enter_context(new()), new, rules_of(service.name)
             )
             found[service.name] = stack.enter_context(closing(harness))
         yield found
+
+
+def scratch_for(
+    service: Any, server: DatabaseUrl | None, schema: Path, mysql: str
+) -> AbstractContextManager[Scratch]:
+    script = schema / f"{service.name}.sql" if schema.is_dir() else schema
+    if server and server_for(service, has_postgres=True, has_mysql=bool(mysql)) == POSTGRES:
+        return postgres_scratch(service, server, script)
+    with from_extra("mysql", "a test on MySQL"):
+        from raytx.testing.databases.mysql_scratch import mysql_scratch  # noqa: PLC0415 - PyMySQL is an extra
+    return mysql_scratch(service, mysql, script)
 
 
 class DatabaseHarness(LaneHarness):

@@ -5,6 +5,7 @@
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
 from importlib import import_module
 from typing import Any, Final
 from unittest.mock import patch
@@ -21,6 +22,8 @@ SELECT oid::regclass, query_to_xml(format(
     'SELECT count(*), sum(xmin::text::bigint) FROM ONLY %s', oid::regclass), false, true, '')
 FROM pg_class WHERE relkind = 'r' AND oid >= 16384 AND relpersistence <> 't'
     AND relname <> 'raytx_receipts'"""
+# The scratch database of each active `with` block.
+_pooled_databases: list[str] = []
 
 
 def table_digests(link: Link) -> dict[str, str] | None:
@@ -81,18 +84,26 @@ def _moved(conninfo: str, options: Mapping[str, Any]) -> str:
 @contextmanager
 def _without_pooled_connections(database: str) -> Iterator[None]:
     """Make SQLAlchemy replace the connections that its pools have to other databases."""
+    _watch_pools()
+    _pooled_databases.append(database)
+    try:
+        yield
+    finally:
+        _pooled_databases.pop()
+
+
+@cache
+def _watch_pools() -> None:
+    """Listen for good, because adding and removing a listener takes longer than most statements."""
     from sqlalchemy import event, exc, pool  # noqa: PLC0415 - an extra
 
     def connect(_connection: Any, record: Any) -> None:
-        record.info[__name__] = database
+        record.info[__name__] = _pooled_databases[-1:]
 
     def checkout(_connection: Any, record: Any, lent: Any) -> None:
         is_postgres = getattr(lent._pool._dialect, "name", "") == "postgresql"
-        if is_postgres and record.info.get(__name__) != database:
+        if is_postgres and record.info.get(__name__, []) != _pooled_databases[-1:]:
             raise exc.DisconnectionError
 
-    with ExitStack() as stack:
-        for listener in (connect, checkout):
-            event.listen(pool.Pool, listener.__name__, listener)
-            stack.callback(event.remove, pool.Pool, listener.__name__, listener)
-        yield
+    for listener in (connect, checkout):
+        event.listen(pool.Pool, listener.__name__, listener)

@@ -55,6 +55,8 @@ class LaneHarness:
         self._undone = ""
         self._fallbacks: dict[str, None] = {}
         self._samples: dict[Sample, None] = {}
+        # The first answer to each operation and request.
+        self.answers: dict[tuple[str, bytes], StepAnswer] = {}
         Sweeper(core).sweep()
         self._run_jobs()
 
@@ -84,7 +86,9 @@ class LaneHarness:
         elif step.operation != UNDO:
             self._note(step, reply)
         code = "" if reply.status is Status.YES else reply.code or ErrorCode.TIMEOUT
-        return StepAnswer(step.name, reply.result, code, reply.message)
+        answer = StepAnswer(step.name, reply.result, code, reply.message)
+        self.answers.setdefault((step.operation, step.request), answer)
+        return answer
 
     def note_refusal(self, step: FlowStep) -> None:
         """Note that a step was refused, by its handler or by the test."""

@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass
+from decimal import Decimal
 from enum import StrEnum, auto
 from typing import NamedTuple
 
@@ -23,6 +24,8 @@ from raytx.orchestrator.wire.erasure import ERASED_TEXT
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.messages import Command, Kind
 from raytx.orchestrator.wire.records import Decided, Decision
+
+Amount = int | Decimal
 
 
 class HoldState(StrEnum):
@@ -41,6 +44,9 @@ class ProviderHold:
     state: HoldState
     # The transaction and step whose handler has released it.
     released_by: tuple[str, str] | None = None
+    # What is held or captured now, after any refunds. It is None if the fake has named no amount.
+    amount: Amount | None = None
+    was_captured: bool = False
 
 
 class ProviderBooks:
@@ -57,23 +63,39 @@ class ProviderBooks:
         self._keys: set[str] = set()
         self._step = ("", "")
 
-    def hold(self, name: str, idempotency_key: str = "") -> None:
+    def hold(self, name: str, idempotency_key: str = "", *, amount: Amount | None = None) -> None:
         """Record an authorization or reservation; a name is held only once."""
         hold = self.holds.setdefault(name, ProviderHold(*self._step, HoldState.IGNORED))
         if self._admit("hold", idempotency_key) and hold.state is HoldState.IGNORED:
-            self.holds[name] = ProviderHold(*self._step, HoldState.HELD)
+            self.holds[name] = ProviderHold(*self._step, HoldState.HELD, amount=amount)
 
-    def capture(self, name: str, idempotency_key: str = "") -> None:
-        """Make the hold with this name final, if there is one."""
+    def capture(
+        self, name: str, idempotency_key: str = "", *, amount: Amount | None = None
+    ) -> None:
+        """Make the hold with this name final, if there is one. `amount` replaces the held one."""
         hold = self.holds.get(name)
         if self._admit("capture", idempotency_key) and hold and hold.state is HoldState.HELD:
             hold.state = HoldState.CAPTURED
+            hold.was_captured = True
+            hold.amount = hold.amount if amount is None else amount
 
-    def release(self, name: str, idempotency_key: str = "") -> None:
-        """Undo the hold or capture with this name, if there is one."""
+    def release(
+        self, name: str, idempotency_key: str = "", *, amount: Amount | None = None
+    ) -> None:
+        """Undo the hold or capture with this name, if there is one, or only `amount` of it."""
         hold = self.holds.get(name)
-        if self._admit("release", idempotency_key) and hold and hold.state is not HoldState.IGNORED:
-            hold.state, hold.released_by = HoldState.RELEASED, hold.released_by or self._step
+        is_new = self._admit("release", idempotency_key)
+        if not is_new or hold is None or hold.state is HoldState.IGNORED:
+            return
+        if amount is not None and hold.amount is not None:
+            hold.amount -= amount
+            # An excessive refund leaves a negative capture, which an invariant can see.
+            if hold.amount > 0 or (hold.was_captured and hold.amount < 0):
+                return
+        elif hold.amount is not None:
+            hold.amount = min(hold.amount, 0)
+        hold.state = HoldState.RELEASED
+        hold.released_by = hold.released_by or self._step
 
     @contextmanager
     def opened_for(self, transaction: str, step: str) -> Iterator[None]:
@@ -98,6 +120,9 @@ def provider_books() -> ProviderBooks:
     reservation. Call `capture` with the same name when the fake makes that final, and `release`
     when it undoes it. `raytx test` and `given` compare these records with the transactions'
     outcomes. A later flow that commits may release an earlier flow's hold, as a refund does.
+
+    Give `hold` an `amount=`, so that an invariant can add up the captures. `capture` and `release`
+    take one too, for a partial capture or refund.
 
     Note:
         Outside those tests, and in an `ask_x` handler, the records are temporary and are not

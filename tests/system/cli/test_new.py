@@ -28,10 +28,10 @@ def test_a_project_passes_its_own_checks(tmp_path, options, postgres_installed):
     folder = tmp_path / "shop"
     assert new(folder, *options).exit_code == 0
     assert "3 passed" in run(folder, "-m", "pytest")[-1]
-    run(folder, "-m", "raytx.cli.main", "test", "--only", "contract", "--strict")
+    command = "test", "--seconds", "1e-9", "--strict", "--json"
+    assert '"amounts_checked": true' in "".join(run(folder, "-m", "raytx.cli.main", *command))
     if options:
         run(folder, "-m", "raytx.cli.main", "test", "shop.app:buy", "--only", "contract")
-        run(folder, "-m", "raytx.cli.main", "test", "shop.fakes:app", "--only", "contract")
     run(folder, "-m", "mypy")
     if find_spec("ruff"):
         run(folder, "-m", "ruff", "check")

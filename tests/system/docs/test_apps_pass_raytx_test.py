@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from manual import EXAMPLES, ROOT, write_examples
+from manual import EXAMPLES, FAKE_ORDERS, ROOT, write_examples
 
 _WITH_FAKES = """
 from dataclasses import replace
@@ -18,8 +18,7 @@ import delivering, ordering, queued_orders, revising
 from raytx import App, Call, Service
 from raytx.testing import with_fakes
 
-fakes = importlib.import_module("test_ordering")
-FakeKitchen, FakeOrders = fakes.FakeKitchen, fakes.FakeOrders
+FakeKitchen = importlib.import_module("test_ordering").FakeKitchen
 
 
 class FakeRabbit(Service):
@@ -36,18 +35,19 @@ def order(n):
     return {"id": f"o{n}", "charge": {"card": "tok_1", "amount_minor": 5}}
 
 
+food = with_fakes(ordering.app, FakeOrders(), FakeKitchen())
 revisable = faked(revising.create_order, ordering.example, FakeOrders(), FakeKitchen())
 delivery = faked(delivering.deliver, ordering.example, FakeOrders(), FakeKitchen())
 queued = faked(queued_orders.order, order, FakeRabbit())
 """
 # The tests of their pages give these apps their servers.
 NEED_SERVERS = {"ordering", "points", "queued_orders", "web_stock", "two_databases"}
-NEED_SERVERS |= {"warehouse", "orm_warehouse", "two_banks", "purchase"}
+NEED_SERVERS |= {"warehouse", "orm_warehouse", "two_banks", "purchase", "books", "test_ordering"}
 DEFINED = {name for name, text in EXAMPLES.items() if re.search(r"\napp = (App|with_f)", text)}
 APPS = [
     f"{name}:app" for name in [*sorted(DEFINED - NEED_SERVERS), "marketplace", "divided_accounts"]
 ]
-APPS += [f"faked:{name}" for name in ("revisable", "delivery", "queued")]
+APPS += [f"faked:{name}" for name in ("food", "revisable", "delivery", "queued")]
 # The time runs out after a fixed amount of work, so that a busy machine tests as much as any other.
 _COMMAND = """
 from itertools import islice
@@ -63,7 +63,7 @@ cli()
 
 def write_apps(folder):
     write_examples(folder)
-    (folder / "faked.py").write_text(_WITH_FAKES)
+    (folder / "faked.py").write_text(FAKE_ORDERS + _WITH_FAKES)
     for example in (ROOT / "docs/examples").glob("*.py"):
         shutil.copy(example, folder)
 

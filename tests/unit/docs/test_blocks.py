@@ -65,7 +65,13 @@ RUN_BY = {
         "python two_databases.py",
         "two_databases:buy",
     ],
-    "databases/test_order_guide.py": ["-- store.sql", "raytx test purchase:app", "createdb store"],
+    "databases/test_order_guide.py": [
+        "-- store.sql",
+        "-- orders.sql",
+        "raytx test purchase:app",
+        "raytx test books:app",
+        "createdb store",
+    ],
     "databases/test_mysql_backups.py": [
         "CLONE LOCAL",
         "--source-data",

@@ -8,7 +8,7 @@ class Guarantee(LetteredRule):
 
     ATOMIC = "A", "all or nothing"
     SPARED = "B", "one order's trouble aborts no other"
-    CONSERVED = "C", "the services' audits pass"
+    CONSERVED = "C", "the audits and invariants pass"
     DECIDED = "D", "one durable decision"
     EFFICIENT = "E", "no needless message or wait"
     FENCED = "F", "superseded shards get no answer"

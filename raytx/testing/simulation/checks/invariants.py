@@ -23,6 +23,7 @@ from raytx.orchestrator.wire.records import Begun, LoggedStep, StoredTransaction
 from raytx.orchestrator.wire.replacements import plain_name
 from raytx.testing.simulation.callers.redrives import wrong_attempts
 from raytx.testing.simulation.callers.waits import wrong_events
+from raytx.testing.simulation.checks.amounts import wrong_amounts
 from raytx.testing.simulation.checks.bystanders import lost_work
 from raytx.testing.simulation.checks.calm_phase import REQUESTS
 from raytx.testing.simulation.checks.guarantees import Guarantee
@@ -68,7 +69,7 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
         if histories:
             yield from _purged(cluster, log, histories)
         for name, reader in readers.items():
-            if name in cluster.worked:
+            if name in cluster.worked and name not in cluster.databases:
                 yield from (
                     (Guarantee.CONSERVED, f"{name}: {text}") for text in reader.audit().violations
                 )
@@ -100,6 +101,7 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
         yield from ((Guarantee.NO_ORPHAN, text) for text in cluster.outside.early_voids())
         for check in cluster.final_checks:
             check()
+        yield from ((Guarantee.CONSERVED, text) for text in wrong_amounts(cluster, log))
     finally:
         for reader in readers.values():
             reader.close()

@@ -85,6 +85,9 @@ class SimulatedCluster(Network):
     def has_injected_fault(self) -> bool:
         return any(kind != "transaction" for kind, _ in self.rng.fired)
 
+    def database_fault(self, service: str) -> str:  # noqa: ARG002 - for scripts
+        return ""
+
     def while_faulty(self, fault: Callable[[], None]) -> None:
         if self.faulty:
             fault()

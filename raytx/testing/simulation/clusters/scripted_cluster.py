@@ -69,8 +69,23 @@ class ProviderFault:
     nth: int
     after_ms: int
 
+    def described(self) -> str:
+        return f"call {self.nth} to the provider of {self.service}: {self.fault}"
 
-Fault = Crash | MessageFault | ProviderFault
+
+@dataclass(frozen=True, slots=True)
+class DatabaseFault:
+    """A connection breaks "before" or "after" the n-th job of a service in its own database."""
+
+    service: str
+    when: str
+    nth: int
+
+    def described(self) -> str:
+        return f"{self.service} loses its database connection {self.when} job {self.nth}"
+
+
+Fault = Crash | MessageFault | ProviderFault | DatabaseFault
 F = TypeVar("F", bound=Fault)
 
 
@@ -81,6 +96,9 @@ class ScriptedCluster(SimulatedCluster):
         pending: for each fault, how many more matches must occur before the fault fires.
         points: the names of the crash points that were passed since the boot.
         messages: the number of messages that were sent since the boot.
+        parties: for each message, the service that sends or gets it, or else the role that gets it.
+        calls: the number of requests to its provider, by service.
+        jobs: the number of jobs for transactions in its own database, by service.
         on_milestone: callbacks that get the transaction's key and the stored record.
     """
 
@@ -100,6 +118,9 @@ class ScriptedCluster(SimulatedCluster):
         self.pending = {fault: fault.nth for fault in faults}
         self.points: list[str] = []
         self.messages = 0
+        self.parties: list[str] = []
+        self.calls = Counter[str]()
+        self.jobs = Counter[str]()
         self.on_milestone: list[Callable[[str, Milestone], None]] = []
         self._reported: set[tuple[str, type, int]] = set()
         # The pending actions, sorted by wall-clock time.
@@ -133,8 +154,19 @@ class ScriptedCluster(SimulatedCluster):
         return 0 in self.pending.values() or super().has_injected_fault()
 
     def provider_fault(self, service: str, _call_ms_max: int) -> tuple[str, int]:
+        if not self.watched:
+            return "", 0
+        self.calls[service] += 1
         found = next(self.due(ProviderFault, lambda fault: fault.service == service), None)
         return (found.fault, found.after_ms) if found else ("", 0)
+
+    def database_fault(self, service: str) -> str:
+        """Return when the connection breaks for a service's next job, or "" if it does not."""
+        if not self.watched:
+            return ""
+        self.jobs[service] += 1
+        found = next(self.due(DatabaseFault, lambda fault: fault.service == service), None)
+        return found.when if found else ""
 
     def send_event(self, signal: Signal, after_ms: int = 0) -> None:
         self.plan_by_wall_clock(after_ms, lambda: self.client.signal(signal))
@@ -179,7 +211,10 @@ class ScriptedCluster(SimulatedCluster):
         def matches(one: MessageFault) -> bool:
             return one.method in ("", message.method) and one.to in ("", message.target_role)
 
-        self.messages += self.watched
+        if self.watched:
+            self.messages += 1
+            source = message.source.role
+            self.parties.append(source if source in self.app.by_service else message.target_role)
         found = next(self.due(MessageFault, matches), None) if self.watched else None
         if found is None:
             super()._transmit(message)

@@ -61,6 +61,8 @@ class World(ABC):
     set_back_ms = 0
     # The run's id, which changes whenever the whole deployment is restarted.
     run = "run-1"
+    # Whether the cluster was started from a backup.
+    is_restored = False
     # Whether random faults may happen.
     faulty = False
     # Whether crash points are counted, and processes may crash there.

@@ -256,6 +256,12 @@ def settle(cluster: SimulatedCluster) -> None:
             cluster.violation(guarantee, text)
 
 
+def rest(cluster: SimulatedCluster) -> None:
+    """Run until every transaction has ended, and leave the final checks for later."""
+    with exceptions_as_findings(cluster):
+        _run_until_rest(cluster)
+
+
 def _run_until_rest(cluster: SimulatedCluster) -> None:
     end_ms, asleep_ms = cluster.now_ms - cluster.idle_ms + HEAL_MS, 0
     pause_ms = unlucky_ms = 0

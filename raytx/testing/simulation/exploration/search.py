@@ -125,6 +125,8 @@ class Search:
         started: the number of schedules that were handed out.
     """
 
+    is_local = False
+
     def __init__(
         self, run: Callable[[list[Case]], Batch], first: Case, names: Iterable[str] = ()
     ) -> None:
@@ -209,6 +211,8 @@ class Batched(Protocol):
     """Work that is done in batches, as `Search` describes."""
 
     run: Callable[[list[Any]], Any]
+    # Whether `run` cannot be sent to a worker process.
+    is_local: bool
 
     @property
     def is_ready(self) -> bool: ...
@@ -235,12 +239,14 @@ def run_searches(
 
     with ExitStack() as stack:
         for search, count in turns:
-            if pool is None and workers > 1 and (is_long or started >= IN_PROCESS):
+            is_shared = workers > 1 and not search.is_local
+            if pool is None and is_shared and (is_long or started >= IN_PROCESS):
                 pool = stack.enter_context(_worker_pool(workers))
             while not search.is_ready:
                 yield finish()
             job, started = partial(search.run, search.next_cases(count)), started + count
-            running.append((search, pool.submit(_Worker.run, job).result if pool else job))
+            result = pool.submit(_Worker.run, job).result if pool and is_shared else job
+            running.append((search, result))
             if pool is None or len(running) > 2 * workers:
                 yield finish()
         while running:

@@ -9,6 +9,7 @@ import traceback
 from abc import abstractmethod
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping
+from copy import deepcopy
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, NoReturn
 
@@ -31,7 +32,7 @@ from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.transaction_log.store import StaleMemoryError
 from raytx.orchestrator.wire.log_messages import AppendResult
-from raytx.orchestrator.wire.messages import Kind
+from raytx.orchestrator.wire.messages import Kind, Reply
 from raytx.orchestrator.wire.records import Record
 from raytx.orchestrator.wire.runs import of_start
 from raytx.testing.simulation.checks.calm_phase import COMMANDS, REQUESTS
@@ -96,6 +97,8 @@ class Network(World):
 
     # Maps each step that a test wants refused to the code of the refusal.
     refusals: Mapping[str, str] = {}
+    # If set, it gets each reply of a service, and returns how many ms the reply is held back.
+    reply_delay_ms: Callable[[Reply], int] | None = None
     _running: SimulatedProcess | None = None
     # The point at which the running process is crashing.
     _crashed_when = ""
@@ -104,6 +107,7 @@ class Network(World):
     def __init__(self, initial: InitialState, options: Options, rng: SeededRandom) -> None:
         super().__init__(initial.app, options, rng, initial.decisions)
         self.initial, self.shards = initial, options.shards
+        self.outside.books.update(deepcopy(initial.books))
         self.service_faults = self._choose_service_faults()
         # The current process of each role, and any predecessor that is still alive.
         self.roles: dict[str, SimulatedProcess] = {}
@@ -181,6 +185,7 @@ class Network(World):
         self.run, self.trace, self.now_ms = "restored", lost.trace, lost.now_ms
         self.horizon, self.migrations, self._numbers = lost.horizon, lost.migrations, lost._numbers
         self.reached = lost.reached
+        self.is_restored = True
         self.jumped_ms += wall_ms - self.wall_ms
 
     def _add_process(self, role: str) -> SimulatedProcess:

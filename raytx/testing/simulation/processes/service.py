@@ -107,6 +107,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         self.actor = self.actor_class(spec, None, self)
         server = self.actor._server  # noqa: SLF001
         server.put = partial(self._put, server.put)
+        if self.cluster.reply_delay_ms is not None:
+            server.put = partial(self._put_later, server.put, self.cluster.reply_delay_ms)
 
     def load_service(self, spec: ParticipantSpec) -> Participant:
         return self.app.by_service[spec.name]
@@ -469,6 +471,22 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             self.cluster.prepared_results.setdefault(reply.transaction, {})[reply.step] = (
                 reply.result
             )
+
+    def _put_later(
+        self,
+        put: Callable[[str, list[Reply]], None],
+        delay_of: Callable[[Reply], int],
+        peer: str,
+        replies: list[Reply],
+    ) -> None:
+        prompt = []
+        for reply in replies:
+            if delay_ms := delay_of(reply):
+                self.after(delay_ms, partial(self.loop.run, put, peer, [reply]))
+            else:
+                prompt.append(reply)
+        if prompt:
+            put(peer, prompt)
 
     def _put(
         self, put: Callable[[str, list[Reply]], None], peer: str, replies: list[Reply]

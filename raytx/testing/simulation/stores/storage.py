@@ -41,6 +41,7 @@ from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.wire.records import Decided
 from raytx.testing.simulation.checks.guarantees import Guarantee
 from raytx.testing.simulation.clusters.world import World
+from raytx.testing.simulation.outside import ProviderBooks
 from raytx.testing.simulation.stores.database_model import DatabaseModel
 from raytx.testing.simulation.stores.journal_sql import JournalSql
 
@@ -54,6 +55,7 @@ class InitialState:
         stores: a function that returns one cluster's stores, initialized with this state.
         decisions: the decisions of the transactions that led to this state.
         ended_ms: the simulated time that those transactions took.
+        books: what the fake providers have recorded for those transactions, by service.
     """
 
     app: App
@@ -61,6 +63,7 @@ class InitialState:
     decisions: Mapping[str, Decided] = field(default_factory=dict)
     ended_ms: int = 0
     database_model: DatabaseModel | None = None
+    books: Mapping[str, ProviderBooks] = field(default_factory=dict)
 
 
 class Stores(ABC):

@@ -1,0 +1,77 @@
+"""Adds the warnings about reads that need a lock to the contract check's reports."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from typing import TYPE_CHECKING, Any
+
+from raytx.editions.hazards import Hazard
+from raytx.orchestrator.app_code.user_code import describe_failure, tracebacks_collected
+from raytx.orchestrator.application.app import App, rules_of
+from raytx.orchestrator.errors import OutsideCall
+from raytx.testing.budget import checkpoint
+from raytx.testing.contract.clean_run import services_of
+from raytx.testing.contract.report import ContractReport
+from raytx.testing.contract.suspicions import Suspicion, unchecked, with_warnings
+from raytx.testing.databases.races import check_races
+from raytx.testing.databases.recorded_service import recorded_service
+from raytx.testing.databases.sql_history import is_unlocked_read
+from raytx.testing.fakes import with_stand_ins
+from raytx.testing.real_runs import Servers, on_scratch_databases
+from raytx.testing.simulation.workload import Workload
+
+if TYPE_CHECKING:
+    from raytx.testing.databases.real_databases import RealDatabases
+
+
+def with_races(
+    reports: Sequence[ContractReport],
+    app: App,
+    flows: Sequence[str],
+    harnesses: Mapping[str, Any],
+    *,
+    servers: Servers,
+    real: Callable[[], RealDatabases],
+) -> list[ContractReport]:
+    """`harnesses` are those of the contract check, and `real` returns the sweep's databases."""
+    readers = {
+        name
+        for name, harness in harnesses.items()
+        if name not in app.web_services
+        and rules_of(app, name).warns_of(Hazard.UNLOCKED_READ)
+        and any(map(is_unlocked_read, harness.statements))
+    }
+    racing = [name for name in flows if readers & services_of(app, app.saga(name))]
+    found: list[Suspicion] = []
+    # These runs may meet states that the app never has, so its exceptions mean nothing.
+    with tracebacks_collected():
+        try:
+            found += _suspicions(app, racing, harnesses, servers, real)
+        except (Exception, OutsideCall) as error:  # noqa: BLE001 - for example, a second CREATE ROLE
+            found += [
+                unchecked(name, "concurrent examples", describe_failure(error)) for name in readers
+            ]
+    return [with_warnings(one, found, rules_of(app, one.service), strict=False) for one in reports]
+
+
+def _suspicions(
+    app: App,
+    flows: Sequence[str],
+    harnesses: Mapping[str, Any],
+    servers: Servers,
+    real: Callable[[], RealDatabases],
+) -> Iterator[Suspicion]:
+    if not flows:
+        return
+    with ExitStack() as stack:
+        if any(app.web_services.keys() & services_of(app, app.saga(name)) for name in flows):
+            web = app.web_services.items()
+            stand_ins = [recorded_service(one, harnesses[name].answers) for name, one in web]
+            opening = on_scratch_databases(with_stand_ins(app, stand_ins), servers)
+            databases = stack.enter_context(opening)
+        else:
+            databases = real()
+        for name in flows:
+            checkpoint(f"{name}: concurrent examples")
+            yield from check_races(Workload(databases.initial.app, name), databases)
