@@ -32,6 +32,7 @@ class DatabaseFaults:
         self._servers = list(cluster.databases.values())
         self._backups = {one: [one.contents.copy()] for one in self._servers}
         self._restores_left = options.database_restores
+        self._with_tombstones: set[Server] = set()
         cluster.plan_faults("database fault", options.database_faults, self._strike)
         if cluster.worker_roles:
             cluster.final_checks.append(partial(check_workers, cluster))
@@ -49,10 +50,12 @@ class DatabaseFaults:
         again = partial(self._write, server, every_ms)
         self._cluster.after(every_ms, None, partial(self._cluster.while_faulty, again))
 
-    def _changed(self, server: Server, _event: str, _prepared: Prepared) -> None:
+    def _changed(self, server: Server, event: str, _prepared: Prepared) -> None:
         """Aim faults at the moments after a vote has been made or finished."""
         cluster = self._cluster
         self._backups[server].append(server.contents.copy())
+        if event == "forbid":
+            self._with_tombstones.add(server)
         if cluster.faulty and self._restores_left and self._rng.hits("database restore", 0.3):
             self._restores_left -= 1
             self._soon(partial(self._restore, server))
@@ -102,6 +105,14 @@ class DatabaseFaults:
         self._crash(server)
         self._cluster.note("database is restored", server.name)
         server.restore(backups[-1])
+        if server in self._with_tombstones:
+            self._end_replaced_shards()
+
+    def _end_replaced_shards(self) -> None:
+        """The restore may have lost the rows that kept these shards from committing."""
+        for role, zombie in list(self._cluster.zombies.items()):
+            if role.startswith("shard-"):
+                self._cluster.crash(zombie)
 
     def _end_sessions(self, server: Server) -> None:
         self._cluster.note("database ends its sessions", server.name)

@@ -10,7 +10,8 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 
 from raytx.checkers.serial_replay import got_no_vote
-from raytx.orchestrator.wire.messages import Kind, Reply, Status
+from raytx.orchestrator.core.recovery.receipt_checks import CHECK_STEP
+from raytx.orchestrator.wire.messages import Kind, Reply, Status, seal_name
 from raytx.orchestrator.wire.records import Decided, Decision
 
 
@@ -19,11 +20,15 @@ class SqlAnswers:
 
     def __init__(self) -> None:
         self._given: defaultdict[str, set[tuple[int, str, str, bytes]]] = defaultdict(set)
+        # The transactions for which a new shard has found a receipt, in place of a seal's answer.
+        self._found: set[str] = set()
 
     def note(self, reply: Reply) -> None:
         if reply.kind is Kind.PREPARE and reply.status in (Status.YES, Status.NO):
             vote = reply.execution, reply.step, reply.code, reply.result
             self._given[reply.transaction].add(vote)
+            if reply.step.startswith(CHECK_STEP) and reply.result:
+                self._found.add(reply.transaction)
 
     def stale(self, decisions: Iterable[Decided], databases: Collection[str]) -> Iterator[str]:
         for decided in decisions:
@@ -32,6 +37,8 @@ class SqlAnswers:
             if not (given and end and decided.decision is Decision.COMMIT):
                 continue
             names = {step.name for step in end.locking if step.service in databases}
+            if decided.transaction in self._found:
+                names -= {seal_name(service) for service in databases}
             for answer in end.answers:
                 vote = decided.execution, answer.step, answer.code, answer.result
                 if answer.step in names and not got_no_vote(answer) and vote not in given:
