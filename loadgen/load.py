@@ -142,7 +142,7 @@ class LoadSession:
                 # individual steps do not have it.
                 "capacity_p99_ms": self._plan.capacity_p99_ms,
                 "embedded": deployment.owned,
-                **({"in_process": True} if deployment.record.in_process else {}),
+                **({"in_process": True} if deployment.record.is_without_ray else {}),
                 "deployment": deployment.settings.model_dump(mode="json"),
             },
             skipped_returns=placed.skipped,
@@ -182,7 +182,7 @@ class LoadSession:
 
     def _actor_statuses(self) -> Statuses:
         statuses = self.deployment.statuses()
-        if not self.deployment.record.in_process:
+        if not self.deployment.record.is_without_ray:
             return statuses
         # The actors share one process, so their CPU times cannot be told apart.
         return [status | {"role": "process"} for status in statuses]
@@ -225,9 +225,9 @@ def connected(plan: LoadPlan) -> Iterator[Client]:
     in_process = False if plan.chaos is not None else plan.in_process or None
     with connect(plan.data, app=plan.app, settings=settings, in_process=in_process) as client:
         deployment = client.deployment
-        if plan.chaos is not None and deployment.record.in_process:
+        if plan.chaos is not None and deployment.record.is_without_ray:
             raise config_error(
-                f"--chaos: the deployment on {plan.data} runs inside another program, which the "
+                f"--chaos: the deployment on {plan.data} runs in a single process, which the "
                 "faults would kill: choose another directory"
             )
         unknown = settings.faults.keys() - deployment.app.by_service.keys()

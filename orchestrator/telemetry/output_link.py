@@ -3,7 +3,7 @@
 import os
 import socket
 from contextlib import suppress
-from typing import Final, Self
+from typing import Final, Protocol, Self
 
 # The environment variable with the name of the command's abstract socket.
 OUTPUT_SOCKET: Final = "RAYTX_OUTPUT_SOCKET"
@@ -11,6 +11,10 @@ OUTPUT_SOCKET: Final = "RAYTX_OUTPUT_SOCKET"
 PACKET_BYTES_MAX: Final = 128 * 1024
 # The command reads at once, whatever happens to its output, so only a frozen one takes this long.
 _SEND_S_MAX: Final = 0.2
+
+
+class Link(Protocol):
+    def send(self, packet: bytes) -> None: ...
 
 
 class OutputLink:

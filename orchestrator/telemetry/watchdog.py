@@ -79,7 +79,7 @@ class Watchdog:
         self._checked_s = now_s
         for watched in (*self._watched, self._watched_loop):
             if watched.check(counts=counts) >= CHECKS:
-                self._end(watched.what, self._stuck_after_ms, _stack(watched.thread()))
+                self._end(watched.what, self._stuck_after_ms, formatted_stack(watched.thread()))
 
     def _loop_progress(self) -> object:
         """Return None if the loop is responsive, or else a value that changes with progress.
@@ -169,9 +169,9 @@ class _Guard:
     timer expires, SIGPROF dumps all stacks to stderr and kills the process.
     """
 
-    def __init__(self, cpu_s: float) -> None:
+    def __init__(self, cpu_s: float, output: int = _STDERR) -> None:
         self._cpu_s = cpu_s
-        faulthandler.register(signal.SIGPROF, file=_STDERR, all_threads=True, chain=True)
+        faulthandler.register(signal.SIGPROF, file=output, all_threads=True, chain=True)
 
     def arm(self) -> None:
         signal.setitimer(signal.ITIMER_PROF, self._cpu_s)
@@ -186,7 +186,20 @@ class _NoGuard:
     def disarm(self) -> None: ...
 
 
-def _stack(thread: int) -> str:
+def guard_process(stuck_after_ms: int, output: int) -> None:
+    """Keep a `_Guard` for as long as this process lives. It dumps the stacks to `output`."""
+    cpu_s = stuck_after_ms / 1_000
+    guard = _Guard(cpu_s, output)
+
+    def keep() -> None:
+        while True:
+            guard.arm()
+            time.sleep(cpu_s / CHECKS)
+
+    threading.Thread(target=keep, name="watchdog", daemon=True).start()
+
+
+def formatted_stack(thread: int) -> str:
     frames = stack_of(thread)
     return "".join(traceback.format_stack(frames[0])) if frames else ""
 

@@ -149,12 +149,16 @@ def report_errors(*, as_json: bool) -> Iterator[None]:
     try:
         yield
     except RaytxError as error:
-        message = complete_commands(redact(error.message))
-        data = {"error": {"code": str(error.code), "message": message}}
-        typer.echo(json.dumps(data) if as_json else f"error {error.code}: {message}", err=True)
+        print_error(error, as_json=as_json)
         raise typer.Exit(
             EXIT_WRONG_USE if isinstance(error, DefiniteError) else EXIT_UNREACHABLE
         ) from None
+
+
+def print_error(error: RaytxError, *, as_json: bool) -> None:
+    message = complete_commands(redact(error.message))
+    data = {"error": {"code": str(error.code), "message": message}}
+    typer.echo(json.dumps(data) if as_json else f"error {error.code}: {message}", err=True)
 
 
 @contextmanager
@@ -181,7 +185,7 @@ def progress_bar() -> Iterator[Callable[[str, int, int], None]]:
 def deployment_json(record: DeploymentRecord, data: str) -> dict[str, Any]:
     found = {"data": data, "pid": record.owner.pid}
     found |= {name: getattr(record, name) for name in (*_RUN_FIELDS, *_APP_FIELDS)}
-    found |= {"in_process": True} if record.in_process else {}
+    found |= {"in_process": True} if record.is_without_ray else {}
     return found | {"host": record.host} if record.on_cluster else found
 
 
@@ -194,8 +198,8 @@ def deployment_text(record: DeploymentRecord, data: str) -> Text:
     lines = [
         f"deployment  {data}  ({record.namespace})",
         f"app         {app}: log, {shards}, services {', '.join(record.services)}",
-        f"in process  pid {record.owner.pid}, without Ray"
-        if record.in_process
+        f"in process  pid {record.owner.pid}{host}, without Ray"
+        if record.is_without_ray
         else f"Ray         {record.address}{joined}  {supervisor} pid {record.owner.pid}{host}",
     ]
     if record.dashboard:

@@ -156,9 +156,9 @@ def _release_advice(
     """Say how the app's files differ from the deployed code."""
     before = read_code(place.path, record.previous_code) if record.previous_code else None
     is_rolled_back = before is not None and before.folders == code.folders and not before.changed()
-    advice = code_advice(changed, in_process=record.in_process, is_rolled_back=is_rolled_back)
+    advice = code_advice(changed, in_process=record.is_without_ray, is_rolled_back=is_rolled_back)
     if link := switched_link(record, code):
-        advice.append(_link_advice(link, in_process=record.in_process))
+        advice.append(_link_advice(link, in_process=record.is_without_ray))
     return advice
 
 

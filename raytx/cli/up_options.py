@@ -45,6 +45,12 @@ Dashboard = Annotated[
 InForeground = Annotated[
     bool, typer.Option("--foreground", help="Keep running until SIGTERM or SIGINT.")
 ]
+InProcess = Annotated[
+    bool,
+    typer.Option(
+        "--in-process", help="Run in this one process, without Ray. Implies --foreground."
+    ),
+]
 Level = Annotated[
     LogLevel | None, typer.Option(case_sensitive=False, help="Lowest level in the log files.")
 ]
@@ -81,6 +87,7 @@ class UpOptions:
     working_dir: WorkingDir = None
     dashboard: Dashboard = True
     foreground: InForeground = False
+    in_process: InProcess = False
     log_level: Level = None
     log_format: Format = LogFormat.TEXT
     setting: Assignments = None
@@ -95,13 +102,19 @@ class UpOptions:
         return Listening(self.listen, self.certificate, self.private_key, self.advertise)
 
     @property
+    def stays_in_foreground(self) -> bool:
+        return self.foreground or self.in_process
+
+    @property
     def logs_json(self) -> bool:
         return self.log_format is LogFormat.JSON
 
     def check(self, place: Place) -> None:
         """Raise E_CONFIG for options that do not go together, or do not suit the data."""
-        if self.logs_json and not self.foreground:
+        if self.logs_json and not self.stays_in_foreground:
             raise config_error("--log-format: the log goes to stderr only with --foreground")
+        if self.in_process and self.address:
+            raise config_error("--address: --in-process uses no Ray cluster; omit one of the two")
         if not (self.inherit or self.app):
             raise config_error("--no-inherit: the app of the last start does not apply; give --app")
         if self.listen is not None:
@@ -114,7 +127,7 @@ class UpOptions:
             raise config_error("--advertise: only a replica has such an address; give --listen")
 
     def _check_replica(self, place: Place, listen: str) -> None:
-        if not self.foreground:
+        if not self.stays_in_foreground:
             raise config_error(
                 "--listen: a service manager must restart a replica; give --foreground"
             )

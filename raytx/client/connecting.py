@@ -216,6 +216,8 @@ def _join_as_standby(
         use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
         # An app without an import path exists only in the program that runs it.
         standby = Standby(deployment, settings) if deployment.app_path else None
+        if standby is not None:
+            standby.warn_if_unfit()
         return Client(deployment, standby=standby, hands_over=True)
     except IndefiniteError:
         time.sleep(REJOIN_S)

@@ -36,12 +36,14 @@ def follow_edits(deployment: Deployment, *, may_deploy: bool) -> None:
     if not (edited := _not_reloaded(code) if deployment.owned else code.changed()):
         return
     is_redefined = _STARTED.get(record.owner, deployment.app) is not deployment.app
-    if may_deploy and is_redefined and not record.in_process:
+    if may_deploy and is_redefined and not record.is_without_ray:
         reload_code(place, warn=_warn)
         _STARTED[record.owner] = deployment.app
         return
     how = f"run `raytx reload --data {place.data}`"
-    if record.in_process:
+    if record.in_one_process:
+        how = "restart `raytx up --in-process`"
+    elif record.in_process:
         how = (
             "restart the program that runs the deployment, or call importlib.reload there on each "
             "changed module and then on the app's module, and connect again"

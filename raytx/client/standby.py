@@ -1,13 +1,20 @@
 """Takes over an in-process deployment when the program that ran it has gone."""
 
+import logging
 import threading
 from collections.abc import Callable
 from contextlib import suppress
 
 from raytx.deploy.connection.attachment import Deployment
 from raytx.deploy.in_process.hosts import share_or_start
+from raytx.deploy.in_process.takeover_check import why_unfit
+from raytx.deploy.record import poll
 from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
+from raytx.orchestrator.telemetry.event_log import tell_program
+
+# How long a program that cannot run the deployment waits for another one to take it over.
+OTHERS_S_MAX = 3.0
 
 
 class Standby:
@@ -23,6 +30,18 @@ class Standby:
         self._thread: threading.Thread | None = None
         self._share: Deployment | None = None
         self._is_closed = False
+
+    def warn_if_unfit(self) -> None:
+        """Tell the program now if it could not take over, while the other one still serves."""
+        joined = self._joined
+        if why := why_unfit(joined.place, joined.app, joined.app_path, self._settings):
+            tell_program(
+                logging.WARNING,
+                "this program cannot take over the deployment on %s, so orders will fail once "
+                "the programs that can have exited: %s",
+                joined.place.data,
+                why,
+            )
 
     def take_over(self, fail: Callable[[str], None]) -> None:
         """Start the deployment in the background, and report a failed start to `fail`."""
@@ -54,7 +73,12 @@ class Standby:
             # The client calls `take_over` again while no deployment runs.
             return
         except DefiniteError as error:
-            if error.code != ErrorCode.DATA_DIR_IN_USE:
+            if error.code != ErrorCode.DATA_DIR_IN_USE and not self._has_other_host():
                 fail(f"the deployment has stopped, and this program cannot run it: {error}")
         else:
             self._share.on_failure(fail)
+
+    def _has_other_host(self) -> bool:
+        with suppress(RaytxError):
+            return poll(self._joined.place.running, bool, OTHERS_S_MAX) is not None
+        return False

@@ -28,7 +28,8 @@ def stop_remotely(place: Place, progress: Callable[[str], None]) -> None:
     if state.request == STOP and state.record is not None and state.record.state != "stopped":
         progress("no supervisor answers: revoking the actors' access to the stores")
         _fence(place, state.record)
-        if not (state.record.own_head or _remove_actors(state.record)):
+        is_private = state.record.own_head or state.record.is_without_ray
+        if not (is_private or _remove_actors(state.record)):
             progress("remaining actors cannot write; the next `raytx up` removes them")
     # A supervisor on this machine exits the next time it reads the record.
     _wait(place, lambda _: not place.is_taken(), KILL_S_MAX)

@@ -121,9 +121,11 @@ class Quarantine(Suspects):
             self.note_crash(marks.found)
 
     @classmethod
-    def open(cls, service: str, store: Store, run: str, path: Path) -> Quarantine | None:
+    def open(
+        cls, service: str, store: Store, run: str, path: Path, *, may_have_crashed: bool = False
+    ) -> Quarantine | None:
         """Load the previous process's marks, or return None if the service has never crashed."""
-        if not store.tables.restarts and not suspects.stored_suspects(store, run):
+        if not (may_have_crashed or store.tables.restarts or suspects.stored_suspects(store, run)):
             return None
         try:
             marks = CrashMarks(path, run)

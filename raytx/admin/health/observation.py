@@ -120,7 +120,7 @@ def observe(
         previous_release=previous.digest
         if previous
         and previous.files
-        and not (record.in_process or record.has_replicas)
+        and not (record.is_without_ray or record.has_replicas)
         and [previous.digest] == [release.code for release in releases[-2:-1]]
         else "",
         releases=releases,

@@ -124,8 +124,8 @@ def check_deploy(
         )
 
 
-def check_loaded_app(place: Place, app: App, definitions: Definitions) -> None:
-    """Like `check_deploy`, but run the new code in this process, which has already loaded it."""
+def obstacles_of_loaded(place: Place, app: App, definitions: Definitions) -> list[Obstacle]:
+    """Run the checks of `check_deploy` in this process, which has already loaded the new code."""
     found: list[Obstacle] = []
     if _must_check(place, definitions):
         with (
@@ -136,7 +136,7 @@ def check_loaded_app(place: Place, app: App, definitions: Definitions) -> None:
             found += obstacles_of(place, app, definitions, _read_requests(file))
     if _may_migrate(place, definitions):
         found += migration_obstacles(place, app, lambda text: log_event("migrating", message=text))
-    refuse(found)
+    return found
 
 
 def _must_check(place: Place, definitions: Definitions | None) -> bool:

@@ -1,5 +1,6 @@
 """The reasons for refusing a deploy, and the wait for those that pass by themselves."""
 
+import time
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import closing
 from typing import Final, NamedTuple
@@ -50,6 +51,13 @@ def ending_soon(place: Place, transactions: Collection[str], until_ms: float) ->
             for stored in load_stored(log, ids[start : start + CHUNK_SIZE])
             if not stored.parked and ((stored.flow and stored.flow.wake_ms) or 0) < until_ms
         }
+
+
+def lasting(place: Place, found: Sequence[Obstacle]) -> list[Obstacle]:
+    """Leave out the obstacles that will pass within seconds, if the deployment keeps serving."""
+    ids = {txn for obstacle in found for txn in obstacle.transactions}
+    soon = ending_soon(place, ids, (time.time() + WAIT_S_MAX) * 1_000)
+    return [one for one in found if not (one.transactions and soon >= set(one.transactions))]
 
 
 def _refusal(obstacles: Sequence[Obstacle]) -> str:

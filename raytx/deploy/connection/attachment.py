@@ -147,7 +147,7 @@ class Deployment:
             DefiniteError: E_CONFIG: this process is connected to another Ray cluster.
             IndefiniteError: E_UNREACHABLE: the actor is not running.
         """
-        if self.record.in_process:
+        if self.record.is_without_ray:
             raise config_error(f"the deployment on {self.place.data} runs without Ray actors")
         if self.record.has_replicas and not is_local(self.record.owner):
             raise config_error(f"only programs on {self.record.host} can join that replica's Ray")
@@ -315,7 +315,9 @@ def out_of_reach(place: Place, record: DeploymentRecord) -> str:
         return ""
     if not place.is_shared:
         return describe_other_container(place, record)
-    how = "inside a program" if record.in_process else "with a private Ray head"
+    how = "with a private Ray head"
+    if record.is_without_ray:
+        how = "inside a program" if record.in_process else "without --listen"
     stop = "run `raytx down`" if record.keeper else "stop the programs that use it"
     return (
         f"the deployment on {place.data} runs on {record.host} {how}, so only that machine or "

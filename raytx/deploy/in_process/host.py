@@ -17,14 +17,14 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from raytx.deploy.check.app_definitions import definitions_of
-from raytx.deploy.check.check_process import check_loaded_app
+from raytx.deploy.check.check_process import obstacles_of_loaded
+from raytx.deploy.check.obstacles import refuse
 from raytx.deploy.code_copy import DeployedCode, copy_code, remove_other_code
 from raytx.deploy.databases.open_votes import finish_votes
 from raytx.deploy.databases.own_databases import refuse_connected_original
 from raytx.deploy.decimal_context import decimal_context_of
 from raytx.deploy.in_process.actor_group import ActorGroup
-from raytx.deploy.in_process.loaded_code import digest_of_loaded, imported_files
+from raytx.deploy.in_process.loaded_code import imported_files, loaded_definitions
 from raytx.deploy.in_process.lock_keeper import LOCK_KEEPER
 from raytx.deploy.launch import Supervision, check_settings, launches_of, new_record, prepare_place
 from raytx.deploy.processes.leftovers import (
@@ -166,12 +166,11 @@ class Host:
         self._lock = place.lock()
         self._resources.callback(self._lock.release)
         refuse_surviving_actors(place)
-        place.acquire(partial(self.fail, "it was stopped or taken over from another machine"))
+        place.acquire(self._lose_place)
         self._resources.callback(place.release)
         code = self._copy_code() if copies_code else None
         warnings += code.warnings if code else []
-        definitions = self._definitions(code)
-        check_loaded_app(place, app, definitions)
+        definitions = self._checked_definitions(code)
         is_takeover = may_still_be_connected(place, clean_up(place))
         manifest = place.create_stores(app.by_service)
         refuse_connected_original(place, app, is_takeover=is_takeover)
@@ -179,9 +178,8 @@ class Host:
         record = new_record(
             place, manifest.log, app, self.app_path, settings, supervision=Supervision(code=code)
         )
-        self.record = replace(record, in_process=True, workers={}, warnings=warnings)
-        if notice := conversion_notice(place):
-            tell_program(logging.WARNING, "%s", notice)
+        self.record = self._with_owner(replace(record, workers={}, warnings=warnings))
+        self._announce_conversion()
         place.begin_run(record.run)
         place.write_record(self.record)
         self._resources.callback(self._note_stop)
@@ -199,17 +197,31 @@ class Host:
             return None
         return copy_code(self.place.path, self.app, only=imported_files(self.app_path))
 
-    def _definitions(self, code: DeployedCode | None) -> Definitions:
-        found = definitions_of(self.app, self.app_path, code.digest if code else "")
-        return replace(found, source=f"{found.source}-{digest_of_loaded(self.app)}")
+    def _lose_place(self) -> None:
+        self.fail("it was stopped or taken over from another machine")
 
-    def _serve(self, settings: Settings, definitions: Definitions) -> None:
+    def _checked_definitions(self, code: DeployedCode | None) -> Definitions:
+        definitions = loaded_definitions(self.app, self.app_path, code.digest if code else "")
+        refuse(obstacles_of_loaded(self.place, self.app, definitions))
+        return definitions
+
+    def _with_owner(self, record: DeploymentRecord) -> DeploymentRecord:
+        return replace(record, in_process=True)
+
+    def _announce_conversion(self) -> None:
+        if notice := conversion_notice(self.place):
+            tell_program(logging.WARNING, "%s", notice)
+
+    def _create_group(self, settings: Settings) -> ActorGroup:
         events = EventSink(self.place.path / "logs", settings.log_level)
         self._resources.callback(events.close)
-        self._resources.callback(LOCK_KEEPER.release, self.place.path)
         launches = launches_of(self.place, self.record, self.app)
         decimals = decimal_context_of(self.app, self.app_path)
-        group = self._group = ActorGroup(self.app, decimals, launches, events, self.fail)
+        return ActorGroup(self.app, decimals, launches, events, self.fail)
+
+    def _serve(self, settings: Settings, definitions: Definitions) -> None:
+        group = self._group = self._create_group(settings)
+        self._resources.callback(LOCK_KEEPER.release, self.place.path)
         try:
             group.start()
         except RaytxError:
@@ -224,7 +236,7 @@ class Host:
         self.record = replace(record, state="serving", gateway=gateway.address)
         self.place.write_record(self.record)
         context = self._logging
-        context.run(send_events_to, events, "keeper")
+        context.run(send_events_to, group.events, "keeper")
         context.run(log_event, "serving", status="serving", run=self.record.run)
         for text in self.record.warnings:
             context.run(log_event, "exposed", level="WARNING", message=text)

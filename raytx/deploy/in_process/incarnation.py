@@ -31,21 +31,25 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.sqlite.tables import SqliteTables
 from raytx.orchestrator.storage.tables import Tables
 from raytx.orchestrator.storage.writer_thread import Writer
-from raytx.orchestrator.telemetry.event_log import EventSink, send_events_to
+from raytx.orchestrator.telemetry.event_log import ActorEvents, send_events_to
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.transaction_log.actor import LogProcess, LogSpec
 from raytx.orchestrator.transaction_log.store import LogStore
 
 
 class Surroundings(Protocol):
-    """What the incarnations of one deployment share."""
+    """What the incarnations of one deployment share.
+
+    `release` is the digest of the code if a service manager restarts this process, and else "".
+    """
 
     app: App
+    release: str
     decimals: decimal.Context
     clock: DebuggerClock
     loop: SharedLoop
     calls: dict[str, AppLoopThread]
-    events: EventSink
+    events: ActorEvents
     ports: MakePort
 
     def ended(self, incarnation: Incarnation, error: BaseException) -> None:
@@ -110,8 +114,15 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
 
     def open_quarantine(self, spec: ParticipantSpec, store: Store) -> Quarantine | None:
         marks = place_at(spec.data_dir).path / "marks" / spec.name
-        self._quarantine = _ExceptionQuarantine.open(spec.name, store, spec.run, marks)
+        # A handler that ends the whole process also ends the run, so count its crashes by release.
+        release = self._around.release
+        self._quarantine = _ExceptionQuarantine.open(
+            spec.name, store, release or spec.run, marks, may_have_crashed=bool(release)
+        )
         return self._quarantine
+
+    def start_standby(self) -> None:
+        """Do nothing, since the actor has not served yet."""
 
     def start_serving(self) -> None:
         """Leave the program's garbage collector as it is."""

@@ -28,9 +28,6 @@ class Foreground:
         if self.must_stop:
             self._stop()
 
-    def note(self, text: str) -> None:
-        self.output.write_text(f"raytx: {text}")
-
     def close(self) -> None:
         self.output.close()
 

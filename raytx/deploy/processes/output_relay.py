@@ -30,25 +30,25 @@ _EVENTS: Final = msgspec.json.Decoder(dict[str, Any])
 class OutputRelay:
     """Relays from its creation until `close`.
 
+    Unless it `listens`, only its own process can send it events.
+
     Attributes:
         pipe: the descriptor for the supervisor's stdout and stderr.
         variables: the environment variables by which the processes find this relay.
     """
 
-    def __init__(self, *, as_json: bool, output: int = _STDERR) -> None:
+    def __init__(self, *, as_json: bool, output: int = _STDERR, listens: bool = True) -> None:
         self._as_json, self._output = as_json, output
         self._lines: deque[bytes] = deque()
         self._queued_bytes = self._dropped = 0
         self._changed, self._is_closing = threading.Condition(), False
         self._printed, self.pipe = os.pipe()
         self._unfinished = b""
-        self.variables = {OUTPUT_SOCKET: f"raytx-output-{secrets.token_hex(16)}"}
-        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._listener.bind(f"\0{self.variables[OUTPUT_SOCKET]}")
-        self._listener.listen(socket.SOMAXCONN)
+        self.variables: dict[str, str] = {}
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._printed, selectors.EVENT_READ, self._read_printed)
-        self._selector.register(self._listener, selectors.EVENT_READ, self._accept)
+        if listens:
+            self._listen()
         self._reader = threading.Thread(target=self._read, name="raytx-output", daemon=True)
         self._reader.start()
         threading.Thread(target=self._write, name="raytx-output", daemon=True).start()
@@ -56,6 +56,15 @@ class OutputRelay:
     def log_event(self, event: str, *, level: str = "INFO", message: str) -> None:
         """Write one of the command's own events, whatever the log level."""
         self._put(self._line_of(make_event(SUPERVISOR, level, event, message)))
+
+    def send(self, packet: bytes) -> None:
+        """Write an event that is encoded as JSON."""
+        # An app's own program may inherit the variable, so a packet could be anything.
+        with suppress(msgspec.DecodeError, KeyError):
+            self._put(self._line_of(_EVENTS.decode(packet)))
+
+    def note(self, text: str) -> None:
+        self.write_text(f"raytx: {text}")
 
     def write_text(self, text: str) -> None:
         """Write whole lines that are not an event."""
@@ -72,6 +81,13 @@ class OutputRelay:
         self._reader.join(FLUSH_S_MAX)
         with self._changed:
             self._changed.wait_for(lambda: not self._lines, FLUSH_S_MAX)
+
+    def _listen(self) -> None:
+        name = self.variables[OUTPUT_SOCKET] = f"raytx-output-{secrets.token_hex(16)}"
+        listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        listener.bind(f"\0{name}")
+        listener.listen(socket.SOMAXCONN)
+        self._selector.register(listener, selectors.EVENT_READ, self._accept)
 
     def _read(self) -> None:
         while ready := self._selector.select(0 if self._is_closing else None):
@@ -98,9 +114,7 @@ class OutputRelay:
             self._selector.unregister(link)
             link.close()
             return
-        # An app's own program may inherit the variable, so a packet could be anything.
-        with suppress(msgspec.DecodeError, KeyError):
-            self._put(self._line_of(_EVENTS.decode(packet)))
+        self.send(packet)
 
     def _read_printed(self, pipe: int) -> None:
         data = self._unfinished + os.read(pipe, PACKET_BYTES_MAX)

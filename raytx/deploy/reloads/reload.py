@@ -215,6 +215,12 @@ def _refuse_unless_reloadable(place: Place, record: DeploymentRecord) -> None:
             f"each replica on {place.data} runs its own code: replace the replicas, by starting "
             "new ones and then stopping the old ones"
         )
+    if record.in_one_process:
+        raise config_error(
+            f"the deployment on {place.data} runs in one process, which cannot load new code: "
+            "restart `raytx up --in-process`. To deploy without a stop, run replicas with "
+            "--listen, and replace them in a rollout"
+        )
     if record.in_process:
         raise config_error(
             f"the deployment on {place.data} runs inside process {record.owner.pid}: restart that "

@@ -48,7 +48,7 @@ def reload_turn(place: Place, progress: Callable[[str], None]) -> Iterator[None]
 
 def reload_in_progress(place: Place, record: DeploymentRecord) -> str | None:
     """Return the digest that is being deployed, "" while code is being checked, or else None."""
-    if record.in_process or record.state != "serving":
+    if record.is_without_ray or record.state != "serving":
         return None
     if digest := _requested(place, record):
         return digest

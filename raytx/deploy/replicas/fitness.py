@@ -4,7 +4,7 @@ import time
 
 from raytx.deploy.check.app_definitions import is_unchanged
 from raytx.deploy.check.check_process import Checker, Release
-from raytx.deploy.check.obstacles import WAIT_S_MAX, Obstacle, ending_soon
+from raytx.deploy.check.obstacles import lasting
 from raytx.orchestrator.app_code.import_path import import_path
 from raytx.orchestrator.storage.place import Definitions, Place
 from raytx.orchestrator.telemetry.event_log import log_event
@@ -62,8 +62,9 @@ class Fitness:
         found = [] if self._is_audited else checker.migration_obstacles()
         self._is_audited = not found
         found = found or [*checker.latest_obstacles(), *checker.latest_migration_obstacles()]
-        lasting = self._lasting(found) if found and is_served else found
-        before, self.problem = self.problem, lasting[0].message if lasting else ""
+        counted = lasting(self._place, found) if found and is_served else found
+        before = self.problem
+        self.problem = counted[0].message if counted else ""
         if self.problem not in ("", before):
             log_event("replica_unfit", level="ERROR", message=self.problem)
         self._due_s = time.monotonic() + CHECK_EVERY_S
@@ -72,8 +73,3 @@ class Fitness:
     def close(self) -> None:
         if self._checker is not None:
             self._checker.close()
-
-    def _lasting(self, found: list[Obstacle]) -> list[Obstacle]:
-        ids = {txn for obstacle in found for txn in obstacle.transactions}
-        soon = ending_soon(self._place, ids, (time.time() + WAIT_S_MAX) * 1_000)
-        return [one for one in found if not (one.transactions and soon >= set(one.transactions))]

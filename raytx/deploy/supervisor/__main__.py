@@ -6,12 +6,14 @@ re-executes itself with the same pid and data. If the supervisor crashes, `guard
 The supervisor can join and leave a user's cluster, but never repairs such a cluster. The supervisor
 of an embedded deployment (`connect`) exits when the last program that uses the deployment is gone.
 For PostgreSQL on a joined cluster, see `cluster`, and for `--listen`, see `replica`.
+`raytx up --in-process` needs no such process; see `one_process`.
 
 A supervisor of an earlier release re-executes this module, so the module's name and options must
 not change.
 
 If its data directory is deleted, the supervisor stops the deployment within seconds. Releases up to
-0.3.0 and the in-process mode do not, so their processes must be ended by hand before a restore.
+0.3.0 and `connect(in_process=True)` do not, so their processes must be ended by hand before a
+restore.
 """
 
 from __future__ import annotations
@@ -27,7 +29,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from types import FrameType
 from typing import TYPE_CHECKING, NoReturn
 
 from raytx.deploy.code_copy import (
@@ -46,7 +47,8 @@ from raytx.deploy.processes.ray_logs import limit_logs, session_of
 from raytx.deploy.record import log_serving
 from raytx.deploy.reloads.reload_requests import RELOAD_SIGNAL, note_answered, wanted_code
 from raytx.deploy.replicas.folder import ReplicaFolder
-from raytx.deploy.start_stop import supervisor_command
+from raytx.deploy.start_stop import Listening, supervisor_command
+from raytx.deploy.supervisor.endings import EXIT_FAILED, Stopped, report_failure, stop_on_signals
 from raytx.deploy.supervisor.guardian import SERVING_SIGNAL, STABLE_S, backoff_s
 from raytx.orchestrator.app_code.import_path import (
     CODE_PATH,
@@ -55,7 +57,7 @@ from raytx.orchestrator.app_code.import_path import (
     named_import_path,
 )
 from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError, config_error
+from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord, DirectoryLock, Place
 from raytx.orchestrator.storage.processes import ProcessId, identify, open_pidfd, wait_for_end
@@ -65,7 +67,6 @@ from raytx.orchestrator.transaction_log.reader import wait_until_finished
 if TYPE_CHECKING:
     from raytx.deploy.supervisor.deployment import HostedDeployment
 
-EXIT_REFUSED, EXIT_FAILED = 2, 3
 # While the database is unavailable, the delay between starts stops growing after this many
 # failures.
 AWAY_FAILURES = 3
@@ -83,14 +84,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = _parse(arguments)
     if options.parent:
         die_with_parent(options.parent)
-    _on_stop_signals(_stop)
+    stop_on_signals()
     reporter = Reporter(options.report_fd)
     try:
         return _run(options, reporter)
     except Stopped:
         return 0
     except RaytxError as error:
-        return _failed(reporter, error)
+        return report_failure(reporter, error)
     except Exception:
         # An import or a class definition turns the `Stopped` that interrupts it into another error.
         if not Stopped.was_raised:
@@ -118,16 +119,9 @@ def _run(options: argparse.Namespace, reporter: Reporter) -> int:
     if place.is_shared and options.address and not options.embedded:
         from raytx.deploy.supervisor.cluster import supervise_cluster  # noqa: PLC0415 - psycopg is an extra
 
-        return supervise_cluster(place, options, reporter, partial(_failed, reporter))
+        return supervise_cluster(place, options, reporter, partial(report_failure, reporter))
     _supervise(place, lock, options, reporter)
     return 0
-
-
-def _failed(reporter: Reporter, error: RaytxError) -> int:
-    _on_stop_signals(signal.SIG_IGN)
-    log_event("start_failed", level="ERROR", code=error.code, message=error.message)
-    reporter.error(error)
-    return EXIT_REFUSED if isinstance(error, DefiniteError) else EXIT_FAILED
 
 
 def _replicate(place: Place, options: argparse.Namespace, reporter: Reporter) -> NoReturn:
@@ -136,11 +130,17 @@ def _replicate(place: Place, options: argparse.Namespace, reporter: Reporter) ->
     reporter.progress("importing Ray and the app")
     code = _deployed_code(options, place.path)
     from raytx.deploy.supervisor.replica import Replica  # noqa: PLC0415 - psycopg is an extra
+    from raytx.deploy.supervisor.replica_on_ray import RayActors  # noqa: PLC0415 - `_deployed_code` has imported Ray
 
-    replica = Replica(place, options, code, reporter)
-    replica.run(
-        folder, partial(_await_crash, unused=None, data_dir=place.path), partial(_failed, reporter)
+    await_crash = partial(_await_crash, unused=None, data_dir=place.path)
+    actors = partial(RayActors, place, await_crash, dashboard=options.dashboard)
+    listening = Listening(
+        options.listen, options.certificate, options.private_key, options.advertise
     )
+    replica = Replica(
+        place, options.app, settings, listening, code, reporter=reporter, make_actors=actors
+    )
+    replica.run(folder)
 
 
 def _supervise(
@@ -269,13 +269,6 @@ class _Reloads:
             note_answered(self._folder)
 
 
-class Stopped(BaseException):
-    """Raised when SIGTERM or SIGINT arrives."""
-
-    # The exception is lost if it interrupts a finalizer, or if the app's import catches it.
-    was_raised = False
-
-
 def _retry_start(
     options: argparse.Namespace,
     place: Place,
@@ -365,17 +358,6 @@ def _restart(options: argparse.Namespace, lock: int, code: str, **more: object) 
     os.execv(sys.executable, command)  # noqa: S606 - itself
 
 
-def _stop(_number: int, _frame: FrameType | None) -> None:
-    _on_stop_signals(signal.SIG_IGN)
-    Stopped.was_raised = True
-    raise Stopped
-
-
-def _on_stop_signals(handler: Callable[..., None] | signal.Handlers) -> None:
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, handler)
-
-
 def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m raytx.deploy.supervisor", description="Runs a deployment; see `raytx up`."
@@ -387,8 +369,8 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--working-dir", default="", help="folder with the code for a cluster")
     parser.add_argument("--listen", default="", help="the HOST:PORT of this replica")
     parser.add_argument("--advertise", default="", help="the HOST:PORT for its clients")
-    parser.add_argument("--certificate", default="")
-    parser.add_argument("--private-key", default="")
+    parser.add_argument("--certificate", type=Path)
+    parser.add_argument("--private-key", type=Path)
     parser.add_argument("--dashboard", action="store_true")
     parser.add_argument(
         "--embedded", action="store_true", help="exit when the last user disconnects"

@@ -13,10 +13,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.check.check_process import check_deploy
 from raytx.deploy.databases.own_databases import refuse_connected_original
-from raytx.deploy.launch import Supervision, checked_app, new_record, prepare_place
+from raytx.deploy.launch import Supervision, check_opening, new_record
 from raytx.deploy.processes.leftovers import (
     clean_up,
     may_be_of_original,
@@ -48,7 +47,7 @@ from raytx.orchestrator.errors import DefiniteError, RaytxError, unreachable_err
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.rpc.ray_calls import RayTransport
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import decider_notices, is_outdated
+from raytx.orchestrator.storage.formats import is_outdated
 from raytx.orchestrator.storage.place import (
     DeploymentRecord,
     DirectoryLock,
@@ -231,11 +230,9 @@ def start_deployment(
         IndefiniteError: E_UNREACHABLE if Ray or an actor did not start.
     """
     place = place_at(data_dir)
-    app = checked_app(app_path, settings)
     code = supervision.code
-    warnings = [*prepare_place(place, app), *(code.warnings if code else [])]
-    warnings += decider_notices(place, app.deciders)
-    definitions = definitions_of(app, app_path, code.digest if code else "")
+    app, definitions, warnings, notices = check_opening(place, app_path, settings, code)
+    warnings += notices
     check = partial(
         check_deploy, place, app_path, code, import_path(), progress, definitions=definitions
     )

@@ -21,7 +21,7 @@ from ray.exceptions import GetTimeoutError, RayActorError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raytx.deploy.check.migration_check import PROGRESS_S
-from raytx.deploy.launch import launches_of, refusal_of
+from raytx.deploy.launch import announce_conversion, launches_of, refusal_of
 from raytx.deploy.processes.ray_logs import keep_logs
 from raytx.deploy.record import START_S_MAX, STATUS_S, actor_names, unreachable
 from raytx.deploy.supervisor.ray_head import (
@@ -48,10 +48,8 @@ from raytx.orchestrator.rpc.ray_calls import namespace_of
 from raytx.orchestrator.rpc.transport import LOG_ACTOR
 from raytx.orchestrator.shard.actor import Shard
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import conversion_notice
 from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, Place
 from raytx.orchestrator.storage.sqlite.file_system import check_nodes
-from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.runs import is_reload, is_upgrade
 
 # The interval between status calls to a starting actor. Polling is needed because Ray provides no
@@ -184,10 +182,6 @@ class Launcher:
             for name in names:
                 self.create(name)
 
-    def announce_conversion(self) -> None:
-        if notice := conversion_notice(self.place):
-            log_event("converting", level="WARNING", message=notice)
-
     def create_standbys(self) -> None:
         """Create all actors but the log."""
         for name in actor_names(self.record):
@@ -230,7 +224,7 @@ class Launcher:
         """Let the log convert the data only once every other actor has loaded the app."""
         self.create_standbys()
         self.await_standby(lambda _: None, lambda _: None)
-        self.announce_conversion()
+        announce_conversion(self.place)
         progress("converting the data")
         self.create(LOG_ACTOR)
 

@@ -1,0 +1,77 @@
+"""The output and the exit of `raytx up --in-process`, which is its own supervisor."""
+
+import faulthandler
+import os
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, NoReturn
+
+from raytx.deploy.processes.child_process import Reporter
+from raytx.deploy.processes.output_relay import OutputRelay
+from raytx.orchestrator.errors import RaytxError
+
+_STDOUT: Final = 1
+_STDERR: Final = 2
+
+
+class OwnCommand(Reporter):
+    """Prints the reports that a supervisor in another process would send to the command.
+
+    With `logs_json`, everything that this process prints becomes an event, until `close`.
+
+    Attributes:
+        stderr: a descriptor that always leads to the command's real stderr.
+        on_serving: called when the deployment serves, or when this replica stands by.
+    """
+
+    def __init__(self, print_error: Callable[[RaytxError], None], *, logs_json: bool) -> None:
+        super().__init__(None)
+        self._print_error = print_error
+        self._error: RaytxError | None = None
+        self._has_started = False
+        self.on_serving: Callable[[], None] = lambda: None
+        self.stderr = os.dup(_STDERR)
+        self.output = OutputRelay(as_json=logs_json, output=self.stderr, listens=False)
+        self._redirected = (_STDOUT, _STDERR) if logs_json else ()
+        for descriptor in self._redirected:
+            os.dup2(self.output.pipe, descriptor)
+        # After a crash in C code, no thread is left to relay the stacks.
+        faulthandler.enable(self.stderr)
+
+    def progress(self, text: str) -> None:
+        if not self._has_started:
+            self.output.note(text)
+
+    def result(self, text: str = "") -> None:  # noqa: ARG002 - a supervisor's result is empty
+        if not self._has_started:
+            self._has_started = True
+            self.on_serving()
+            _flush()
+
+    def error(self, error: RaytxError) -> None:
+        """Keep the error of a failed start for `leave`. Later ones are only logged."""
+        if not self._has_started:
+            self._error = self._error or error
+
+    def close(self) -> None:
+        _flush()
+        for descriptor in self._redirected:
+            os.dup2(self.stderr, descriptor)
+        self.output.close()
+
+    def leave(self, code: int) -> NoReturn:
+        """Exit from any thread, without waiting for the threads that run the app's code."""
+        try:
+            self.close()
+            if self._error is not None:
+                self._print_error(self._error)
+        finally:
+            os._exit(code)
+
+
+def _flush() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        # The app may have closed or replaced a stream, and its reader may have gone.
+        with suppress(AttributeError, OSError, ValueError):
+            stream.flush()

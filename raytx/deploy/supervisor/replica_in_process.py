@@ -1,0 +1,99 @@
+"""The actors of a replica in its own process. They open in milliseconds, so none stands by."""
+
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, NoReturn
+
+from msgspec.structs import replace
+
+from raytx.deploy.decimal_context import decimal_context_of
+from raytx.deploy.in_process.actor_group import ActorGroup, last_frame_of
+from raytx.deploy.launch import Opening, launches_of
+from raytx.deploy.replicas.folder import ReplicaFolder
+from raytx.deploy.supervisor.endings import Stopped
+from raytx.orchestrator.errors import RaytxError, unreachable_error
+from raytx.orchestrator.rpc.transport import MakePort
+from raytx.orchestrator.storage.place import DeploymentRecord, Place
+from raytx.orchestrator.storage.postgres.lease import LEASE_S
+from raytx.orchestrator.telemetry.event_log import ProcessSink
+from raytx.orchestrator.telemetry.watchdog import LoopProbe, formatted_stack
+
+_LOOK_S: Final = 0.25
+
+
+class InProcessActors:
+    """Implements `ReplicaActors`. `leave` ends this process."""
+
+    def __init__(
+        self,
+        place: Place,
+        leave: Callable[[int], NoReturn],
+        record: DeploymentRecord,
+        opening: Opening,
+    ) -> None:
+        self._place = place
+        self._leave = leave
+        self._record = replace(record, in_one_process=True, workers={}, warnings=opening.warnings)
+        self._failure = ""
+        self._has_failed = threading.Event()
+        self._is_opened = self._is_serving = False
+        app = opening.app
+        launches = launches_of(place, self._record, app)
+        decimals = decimal_context_of(app, record.app)
+        self._group = ActorGroup(
+            app, decimals, launches, ProcessSink(), self._fail, release=record.code
+        )
+
+    def ports(self) -> MakePort:
+        return self._group.ports_of_other_loop()
+
+    def statuses(self, timeout_s: float) -> list[dict[str, Any]]:
+        return self._group.statuses(timeout_s) if self._is_opened else []
+
+    def scrape(self, timeout_s: float) -> str:  # noqa: ARG002 - only Ray has agents to ask
+        return ""
+
+    def warm_up(self, folder: ReplicaFolder, progress: Callable[[str], None]) -> DeploymentRecord:  # noqa: ARG002 - the app is already imported
+        return self._record
+
+    def serve(self, progress: Callable[[str], None], polled: Callable[[], None]) -> None:
+        progress("opening the stores")
+        self._is_opened = True
+        try:
+            self._group.start(polled)
+        except RaytxError:
+            if self._failure:
+                raise unreachable_error(self._failure) from None
+            raise
+        self._is_serving = True
+
+    def await_crash(self) -> str:
+        """Code that blocks the actors' event loop freezes the replica, although its lease lives on.
+
+        Count looks instead of seconds, so that a suspended process is not taken for a blocked one.
+        """
+        probe = LoopProbe(self._group.loop)
+        blocked_looks = 0
+        while not (self._has_failed.wait(_LOOK_S) or Stopped.was_raised):
+            is_blocked = probe.progress() is not None and self._is_serving
+            blocked_looks = blocked_looks + 1 if is_blocked else 0
+            if blocked_looks * _LOOK_S >= LEASE_S and self._has_standby():
+                where = last_frame_of(formatted_stack(self._group.loop.thread.ident or 0))
+                return f"all actors have been blocked for {LEASE_S:g} s, at {where}"
+        return self._failure
+
+    def keep_logs(self) -> str:
+        return ""
+
+    def leave(self, code: int) -> NoReturn:
+        self._leave(code)
+
+    def _has_standby(self) -> bool:
+        with suppress(RaytxError):
+            return bool(self._place.count_standbys())
+        return False
+
+    def _fail(self, reason: str) -> None:
+        self._failure = reason
+        self._has_failed.set()
