@@ -30,6 +30,7 @@ from raytx.actors.runtime.handlers.operation import Call, NotYet, Operation, Ref
 from raytx.actors.runtime.providers.rate_limits import RateLimit
 from raytx.actors.service import Service
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
+from raytx.orchestrator.extras import install_extra
 from raytx.orchestrator.rpc.http_connections import (
     Connections,
     HttpAnswer,
@@ -106,7 +107,7 @@ class HttpService(Service):
             self.call_ms_max = call_ms_max
         super().__init__()
         if find_spec("httpx2") is None:
-            raise config_error(f"service {name!r} needs httpx2: pip install 'raytx[http]'")
+            raise config_error(f"service {name!r} needs httpx2: {install_extra('http')}")
         if not (isinstance(url, str) and re.fullmatch(r"[!-~]+", url) and is_http_url(url)):
             raise _argument_error(name, "url", "must begin with https:// or http:// and a host")
         configured_proxy()

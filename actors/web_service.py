@@ -13,6 +13,7 @@ from raytx.actors.database_service import DatabaseService
 from raytx.actors.runtime.databases.web import definition
 from raytx.editions.hazards import HazardRules
 from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.extras import install_extra
 
 if TYPE_CHECKING:
     from raytx.actors.runtime.databases.port import LaneSession
@@ -104,7 +105,7 @@ class WebService(DatabaseService):
         definition.check_staying_open(self, DatabaseService)
         super().__init__(url)
         if find_spec("httpx2") is None:
-            message = f"service {self.name!r} needs httpx2: pip install 'raytx[http,postgres]'"
+            message = f"service {self.name!r} needs httpx2: {install_extra('http,postgres')}"
             raise config_error(message)
 
     def check_settings(self) -> None:

@@ -29,6 +29,7 @@ from pydantic import SecretStr
 from raytx.actors.models import RefusalCode
 from raytx.actors.service import NotYet, Refused
 from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.extras import install_extra
 from raytx.orchestrator.retry import CALL_MS_MAX
 from raytx.orchestrator.rpc.http_connections import (
     Connections,
@@ -87,7 +88,7 @@ class PaymentIntents:
             DefiniteError: E_CONFIG, naming the environment variable.
         """
         if find_spec("httpx2") is None:
-            raise config_error("payments need httpx2: pip install 'raytx[http]'")
+            raise config_error(f"payments need httpx2: {install_extra('http')}")
         if not self._url:
             raise config_error(f"set {URL_VARIABLE} to the payment provider's URL")
         parts = urlsplit(self._url if is_http_url(self._url) else "")

@@ -21,6 +21,7 @@ from hdrh.histogram import HdrHistogram
 from raytx.admin.number_text import plain_number
 from raytx.loadgen.results.schema import LoadResult, SecondResult
 from raytx.orchestrator.errors import config_error, invalid_input
+from raytx.orchestrator.extras import install_extra
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -86,7 +87,7 @@ def check_library() -> None:
         import matplotlib  # noqa: F401, ICN001, PLC0415 - an extra, and slow to import
     except ImportError:
         raise config_error(
-            "--report needs matplotlib: pip install 'raytx[report]', or pass --save now and "
+            f"--report needs matplotlib: {install_extra('report')}, or pass --save now and "
             "create the report later"
         ) from None
 

@@ -21,7 +21,6 @@ from contextlib import aclosing
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from functools import partial
-from importlib.metadata import version
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote_to_bytes, urlsplit
@@ -30,6 +29,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError,
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
 from raytx.orchestrator.retry import RETRY_AFTER_MS_MAX
 from raytx.orchestrator.values.json_documents import read_document
+from raytx.orchestrator.version import VERSION
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
@@ -119,7 +119,7 @@ class Connections:
         self, url: str, call_s_max: float, transport: httpx2.AsyncBaseTransport | None
     ) -> None:
         self._url, self._call_s_max, self._given = url, call_s_max, transport
-        self._headers = {"User-Agent": f"raytx/{version('raytx')}", "Accept-Encoding": "identity"}
+        self._headers = {"User-Agent": f"raytx/{VERSION}", "Accept-Encoding": "identity"}
         if login := re.fullmatch(r"(\w+://)([^/?#]*)@(.*)", url):
             # Remove the login from the URL, so that it cannot appear in a library's error messages.
             self._url = login[1] + login[3]

@@ -18,11 +18,13 @@ import tempfile
 import time
 from contextlib import suppress
 from functools import cache
+from importlib.util import find_spec
 from pathlib import Path
 
 import psutil
 
 from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.extras import install_module
 
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 # The pid, uid and gid returned by SO_PEERCRED; see unix(7).
@@ -53,6 +55,16 @@ def require_ray_support() -> None:
             "deployment in your own process with `connect(..., in_process=True)`, "
             "RAYTX_IN_PROCESS=1 or --in-process"
         )
+    if not has_ray():
+        raise config_error(
+            "a deployment on Ray cannot start, because Ray is not installed. Either run it without "
+            "Ray, in one process: use `raytx up --in-process`, another command's --in-process, or "
+            f"`connect(..., in_process=True)`. Or install Ray: {install_module('ray')}"
+        )
+
+
+def has_ray() -> bool:
+    return "ray" in sys.modules or find_spec("ray") is not None
 
 
 def boot_id() -> str:

@@ -13,7 +13,7 @@ PACKET_BYTES_MAX: Final = 128 * 1024
 _SEND_S_MAX: Final = 0.2
 
 
-class Link(Protocol):
+class EventLink(Protocol):
     def send(self, packet: bytes) -> None: ...
 
 

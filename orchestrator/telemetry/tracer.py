@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Callable, Mapping, Sequence
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -27,6 +26,7 @@ from opentelemetry.trace import (
 from raytx.orchestrator.app_code.import_path import import_error_message
 from raytx.orchestrator.errors import ErrorCode, config_error
 from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.version import VERSION
 from raytx.orchestrator.wire.trace_context import TraceParent
 
 ZERO_ID = "0" * 16
@@ -113,7 +113,7 @@ class Tracer:
     """Starts and writes spans, from one thread. Needs an SDK provider to choose span ids."""
 
     def __init__(self, provider: Any) -> None:
-        self._tracer: Any = provider.get_tracer("raytx", version("raytx"))
+        self._tracer: Any = provider.get_tracer("raytx", VERSION)
         if not (hasattr(self._tracer, "id_generator") and hasattr(self._tracer, "sampler")):
             raise config_error(
                 f"tracing: a {type(provider).__name__} is not a TracerProvider from the "

@@ -55,9 +55,13 @@ def doctor(
     """
     place = place_at(data)
     address = address or (_cluster_of(place) if ray else "")
-    findings = list(
-        examine(Machine(data), with_ray=ray and not address, with_files=not place.is_shared)
+    of_machine = examine(
+        Machine(data),
+        with_ray=ray and not address,
+        with_files=not place.is_shared,
+        in_one_process=_runs_in_one_process(place),
     )
+    findings = list(of_machine)
     findings += examine_database(data)
     findings += examine_data(place)
     if app:
@@ -84,6 +88,14 @@ def doctor(
     ]
     print_result(result, make_table("check", "", "found", "what to do", rows=rows), as_json=as_json)
     raise typer.Exit(EXIT_BAD if failed else 0)
+
+
+def _runs_in_one_process(place: Place) -> bool:
+    # Another check reports an unreadable data location.
+    with suppress(RaytxError):
+        record = place.running()
+        return record is not None and record.in_one_process
+    return False
 
 
 def _cluster_of(place: Place) -> str:

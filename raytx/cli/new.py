@@ -17,6 +17,7 @@ import typer
 from raytx.cli.options import parse_directory
 from raytx.cli.output import print_note
 from raytx.orchestrator.errors import invalid_input
+from raytx.orchestrator.extras import installed_distribution
 
 _TEMPLATES: Final = Path(__file__).with_name("templates")
 _RESERVED: Final = sys.stdlib_module_names | {"raytx", "schema", "test", "tests"}
@@ -54,7 +55,7 @@ def new(
 def installed_from() -> str:
     """Return the URL that the installer has recorded for this copy (PEP 610), or ""."""
     with suppress(metadata.PackageNotFoundError):
-        if recorded := metadata.distribution("raytx").read_text("direct_url.json"):
+        if recorded := metadata.distribution(installed_distribution()).read_text("direct_url.json"):
             origin = json.loads(recorded)
             url: str = origin["url"]
             if vcs := origin.get("vcs_info"):
@@ -75,11 +76,12 @@ def _package_for(root: Path) -> str:
 
 def _files(package: str, source: str, *, postgres: bool) -> dict[Path, str]:
     extras = "[dev,postgres]" if postgres else "[dev]"
+    requirement = installed_distribution() + extras
     # A bare name would install whichever project has that name in a registry.
-    unknown = f'# {_NO_SOURCE}. Add "raytx{extras} @ URL".'
+    unknown = f'# {_NO_SOURCE}. Add "{requirement} @ URL".'
     values = {
         "package": package,
-        "raytx": json.dumps(f"raytx{extras} @ {source}") + "," if source else unknown,
+        "raytx": json.dumps(f"{requirement} @ {source}") + "," if source else unknown,
         "schema": 'schema = "schema"\n' if postgres else "",
         "data": "PostgreSQL databases, which `schema/` fills" if postgres else "raytx",
     }

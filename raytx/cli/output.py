@@ -32,6 +32,7 @@ from raytx.admin.audit.auditor import AuditReport
 from raytx.admin.health.deployment_rules import describe_loss
 from raytx.admin.number_text import number, plural
 from raytx.orchestrator.errors import DefiniteError, RaytxError
+from raytx.orchestrator.extras import beyond_slim
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.values.redaction import redact
@@ -147,7 +148,8 @@ def complete_commands(text: str) -> str:
 @contextmanager
 def report_errors(*, as_json: bool) -> Iterator[None]:
     try:
-        yield
+        with beyond_slim("this command"):
+            yield
     except RaytxError as error:
         print_error(error, as_json=as_json)
         raise typer.Exit(

@@ -28,6 +28,7 @@ from raytx.cli.options import DATA_DEFAULT, AppPath, Data, app_path, option
 from raytx.deploy.code_copy import prefer_deployed_code
 from raytx.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import config_error, unreachable_error
+from raytx.orchestrator.extras import install_extra
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.values.text_files import BYTE_ORDER_MARK, UnreadableFileError, read_text
@@ -403,9 +404,7 @@ def check_packages(command: str, names: Iterable[str]) -> None:
     """Raise E_CONFIG unless the packages of the command's extra are installed."""
     missing = [name for name in names if importlib.util.find_spec(name) is None]
     if missing:
-        raise config_error(
-            f"raytx {command} needs {', '.join(missing)}: pip install 'raytx[{command}]'"
-        )
+        raise config_error(f"raytx {command} needs {', '.join(missing)}: {install_extra(command)}")
 
 
 def check_certificate(certificate: Path | None, private_key: Path | None) -> None:

@@ -24,6 +24,7 @@ import psutil
 
 from raytx.doctor import Diagnosis, Health, graded
 from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.extras import FULL, SLIM
 from raytx.orchestrator.storage.sqlite.database import SQLITE_VERSION
 from raytx.orchestrator.storage.sqlite.file_system import (
     REMEDY,
@@ -51,6 +52,8 @@ OPEN_FILES_BAD = 256
 OPEN_FILES_WARN = 1_024
 MEMORY_BYTES_BAD = 512 << 20
 MEMORY_BYTES_WARN = 2 << 30
+ONE_PROCESS_BYTES_BAD = 128 << 20
+ONE_PROCESS_BYTES_WARN = 384 << 20
 CLOCK_STEP_MS = 50.0
 FUTURE_MS = 60_000
 # The path limit of unix(7), minus the suffix that Ray adds.
@@ -62,13 +65,23 @@ FSYNC_BYTES = 4_096
 CLOCK_WATCH_S = 0.2
 
 
-def examine(machine: Machine, *, with_ray: bool, with_files: bool = True) -> Iterator[Diagnosis]:
+def examine(
+    machine: Machine, *, with_ray: bool, with_files: bool = True, in_one_process: bool = False
+) -> Iterator[Diagnosis]:
     """Run every check. A check that cannot run counts as failed.
 
     `with_ray` starts a Ray head, which takes seconds. `with_files` includes the checks for SQLite.
+    Ray is not checked at all for a deployment `in_one_process`, or if raytx-slim comes without it.
     """
     checks = [check for check in CHECKS if with_files or check not in OF_FILES]
-    for check in (*checks, *(SLOW if with_ray else ())):
+    if in_one_process or _is_slim(machine):
+        checks = [check for check in checks if check not in OF_RAY]
+        checks.append(memory_for_one_process)
+    elif with_ray:
+        checks += SLOW
+    if machine.package(FULL) and machine.package(SLIM):
+        checks.append(distributions)
+    for check in checks:
         try:
             yield check(machine)
         except OSError as error:
@@ -88,6 +101,12 @@ def ray(machine: Machine) -> Diagnosis:
         return Diagnosis("ray", Health.OK, found)
     do = f"pip install 'ray[default]>={_dotted(RAY_MIN)},<{_dotted(RAY_BELOW)}'"
     return Diagnosis("ray", Health.BAD, found or "not installed", do)
+
+
+def distributions(_machine: Machine) -> Diagnosis:
+    found = f"both {FULL} and {SLIM} are installed, and each overwrites the other's files"
+    do = f"pip uninstall {FULL} {SLIM}, and then install one of them"
+    return Diagnosis("installation", Health.WARN, found, do)
 
 
 def sqlite(machine: Machine) -> Diagnosis:
@@ -223,6 +242,13 @@ def memory(machine: Machine) -> Diagnosis:
     return graded("memory", health, f"{found / 2**30:.1f} GiB available", do)
 
 
+def memory_for_one_process(machine: Machine) -> Diagnosis:
+    found = machine.memory_bytes()
+    health = _grade(found, ONE_PROCESS_BYTES_BAD, ONE_PROCESS_BYTES_WARN)
+    do = "free up memory: a deployment in one process takes up to 200 MB, and its checks as much"
+    return graded("memory", health, f"{found / 2**30:.1f} GiB available", do)
+
+
 def processors(machine: Machine) -> Diagnosis:
     found = machine.processors()
     do = "expect low throughput: the log, the shard and the services share one processor"
@@ -296,7 +322,12 @@ CHECKS: tuple[Callable[[Machine], Diagnosis], ...] = (
     authentication,
 )
 OF_FILES = frozenset({sqlite, file_system, room, fsync, locks})
+OF_RAY = frozenset({ray, memory, processors, dashboard, sockets, authentication})
 SLOW: tuple[Callable[[Machine], Diagnosis], ...] = (starts_ray,)
+
+
+def _is_slim(machine: Machine) -> bool:
+    return bool(machine.package(SLIM)) and not machine.package("ray")
 
 
 def _imported(machine: Machine, package: str, module: str) -> Diagnosis:

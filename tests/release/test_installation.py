@@ -1,15 +1,19 @@
-"""Both packages are complete, whether or not their source has kept its symbolic links."""
+"""The three distributions are complete, whether or not their source has kept its symbolic links."""
 
 import shutil
 import subprocess
 import sys
 import zipfile
+from email import message_from_bytes
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+
+from raytx.orchestrator.extras import LEFT_OUT_OF_SLIM
 
 ROOT = Path(__file__).parents[2]
-SOURCES = ("actors", "loadgen", "orchestrator", "raytx", "web")
+SOURCES = ("actors", "loadgen", "orchestrator", "raytx", "slim", "web")
 PACKAGES = {".": ("raytx", {"actors.py", "loadgen.py", "orchestrator.py"}), "web": ("raytx_web", set())}
 NO_CACHES = shutil.ignore_patterns("__pycache__")
 
@@ -50,6 +54,41 @@ def test_a_wheel_has_every_file_once(project, has_links, through_sdist, tmp_path
     with zipfile.ZipFile(build(source, "wheel")) as wheel:
         found = [name for name in wheel.namelist() if ".dist-info/" not in name]
     assert sorted(found) == sorted([*files_in(ROOT / project / package, package), *aliases])
+
+
+def contents_of(path: Path):
+    """Return a wheel's files, its entry points and its metadata."""
+    with zipfile.ZipFile(path) as wheel:
+        files = {name: wheel.read(name) for name in wheel.namelist()}
+    about = {name.partition("/")[2]: files.pop(name) for name in list(files) if ".dist-info/" in name}
+    return files, about["entry_points.txt"], message_from_bytes(about["METADATA"])
+
+
+@pytest.mark.parametrize(("has_links", "through_sdist"), [(True, False), (False, True)])
+def test_the_slim_wheel_differs_only_by_four_dependencies(has_links, through_sdist, tmp_path):
+    source = checkout(tmp_path / "source", has_links=has_links)
+    slim_source = source / "slim"
+    if through_sdist:
+        subprocess.run(["tar", "xf", build(slim_source, "sdist")], cwd=tmp_path, check=True)
+        (slim_source,) = tmp_path.glob("raytx_slim*")
+    files, entry_points, full = contents_of(build(source, "wheel"))
+    slim_files, slim_entry_points, slim = contents_of(build(slim_source, "wheel"))
+    assert (slim_files, slim_entry_points) == (files, entry_points)
+    for field in ("Version", "Requires-Python", "Provides-Extra"):
+        assert slim.get_all(field) == full.get_all(field)
+    needed = set(map(Requirement, full.get_all("Requires-Dist")))
+    named_in_errors = {Requirement(one) for some in LEFT_OUT_OF_SLIM.values() for one in some}
+    assert len(named_in_errors) == 4
+    assert named_in_errors <= needed
+    assert set(map(Requirement, slim.get_all("Requires-Dist"))) == needed - named_in_errors
+
+
+def test_the_slim_folder_alone_says_what_to_do(tmp_path):
+    shutil.copytree(ROOT / "slim", tmp_path / "slim")
+    with pytest.raises(subprocess.CalledProcessError) as failed:
+        build(tmp_path / "slim", "wheel")
+    assert "pip wheel --no-deps ./slim" in failed.value.stderr
+    assert "Traceback" not in failed.value.stderr
 
 
 @pytest.mark.parametrize("project", PACKAGES)

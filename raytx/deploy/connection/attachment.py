@@ -46,6 +46,7 @@ from raytx.orchestrator.errors import (
     RaytxError,
     config_error,
 )
+from raytx.orchestrator.extras import beyond_slim
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.rpc.framing import Payload, encode
 from raytx.orchestrator.rpc.gateway import ForwardedCall
@@ -54,6 +55,7 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import conversion_notice
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import ask_to_end, is_local, wait_for_exit
+from raytx.orchestrator.storage.system import require_ray_support
 from raytx.orchestrator.telemetry.event_log import tell_program
 
 # How long an embedded deployment may take to stop after its last user has left.
@@ -151,7 +153,8 @@ class Deployment:
             raise config_error(f"the deployment on {self.place.data} runs without Ray actors")
         if self.record.has_replicas and not is_local(self.record.owner):
             raise config_error(f"only programs on {self.record.host} can join that replica's Ray")
-        from raytx.deploy.supervisor.ray_head import find_actor, join  # noqa: PLC0415 - Ray takes a second to import
+        with beyond_slim("an actor's handle"):
+            from raytx.deploy.supervisor.ray_head import find_actor, join  # noqa: PLC0415 - Ray takes a second to import
 
         if not self._joined:
             join(self.address, Path(self.record.token_path) if self.record.token_path else None)
@@ -396,6 +399,7 @@ def _start(
     address: str | None,
 ) -> Deployment:
     app_path, app, code = app_to_start(place, app_path, app)
+    require_ray_support()
     settings = settings or make_settings(**place.settings())
     if notice := conversion_notice(place):
         tell_program(logging.WARNING, "%s", notice)

@@ -33,6 +33,7 @@ from raytx.actors.runtime.databases.web.envelope import (
 )
 from raytx.actors.runtime.databases.web.outcomes import failure
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.extras import install_extra
 from raytx.orchestrator.rpc.http_connections import Signer
 
 BUFFERED: Final = (
@@ -150,7 +151,7 @@ def _cipher() -> Any:
     try:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415 - it is optional
     except ImportError:
-        message = "`stays_open` needs cryptography: pip install 'raytx[stays-open]'"
+        message = f"`stays_open` needs cryptography: {install_extra('stays-open')}"
         missing = Failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message)
         raise StepFailedError(missing) from None
     return AESGCM
