@@ -31,6 +31,8 @@ from raytx import (
     SqlService,
     Tx,
 )
+from raytx.lending.silence import watcher
+from raytx.lending.watched_threads import WATCHED
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.testing import FinalState, given, provider_books, run_all
 from raytx.testing.contract import flows
@@ -157,6 +159,7 @@ def test_a_correct_app_passes_every_kind_of_fault(raytx_test):
     told = raytx_test(app_of(), seconds=3_600)
     assert (told["violations"], told["notes"], told["amounts_checked"]) == ([], [], True)
     assert told["last_line"] == "passed, with every kind of fault at every service"
+    assert told["tracebacks"] == []
     kinds = {"single crashes", "messages", CONNECTIONS, PROVIDERS, "several orders", "redrives"}
     assert kinds <= told["sweeps"]["hire"]["trials"].keys()
 
@@ -238,7 +241,7 @@ def test_an_audit_that_rejects_the_initial_rows_gives_only_a_note(raytx_test, qu
             return ServiceAudit({}, [] if db.scalar(sa.text(query)) else ["no harbour master"])
 
     told = raytx_test(app_of(Strict, invariants=()), strict=True)
-    assert told["ok"]
+    assert (told["ok"], told["amounts_checked"]) == (True, False)
     assert "this audit is not used" in told["notes"][0]
 
 
@@ -251,6 +254,7 @@ def test_a_redrive_that_would_park_gives_a_note(raytx_test):
 
     told = raytx_test(app_of(Naming), strict=True)
     assert told["ok"]
+    assert told["tracebacks"] == []
     assert any("a redrive" in note and "names_pkey" in note for note in told["notes"])
 
 
@@ -265,6 +269,19 @@ def test_a_handler_may_wait_for_a_lock_in_python(raytx_test, monkeypatch):
                 return super().prepare_reserve(db, hire)
 
     assert raytx_test(app_of(Locking), sweep_run=("hire", 1))["ok"]
+
+
+def test_no_inquiry_is_made_about_a_lane(servers):
+    watched = []
+
+    class Watched(Harbour):
+        def transact_book(self, db: Session, hire: Hire) -> None:
+            activity = WATCHED.get().link.activity
+            watched.append(any(one.is_of(activity) for one in watcher._watcher._watches.copy()))
+            super().transact_book(db, hire)
+
+    scenario(servers, app_of(Watched)).signalled(returned, True).expect("COMMITTED")
+    assert watched == [False]
 
 
 def scenario(servers, app):

@@ -78,6 +78,9 @@ class Watch:
     def is_pooled(self) -> bool:
         return self.login is not None and self.login.pid != self._pid
 
+    def is_of(self, activity: Activity) -> bool:
+        return self._activity() is activity
+
     def look(self) -> bool:
         """Count one look, and return whether the connection still exists."""
         if (activity := self._activity()) is None:
@@ -209,6 +212,10 @@ class _Watcher:
             self._watches.add(watch)
             self._is_running = self._is_running or _start(self._run, "raytx-silence")
 
+    def remove(self, activity: Activity) -> None:
+        with self._lock:
+            self._watches -= {watch for watch in self._watches if watch.is_of(activity)}
+
     def _run(self) -> None:
         # Tests often replace `time.sleep`.
         never = threading.Event()
@@ -240,6 +247,10 @@ class _Watcher:
             )
             if _start(inquiry.run, "raytx-inquiry"):
                 self._inquiries[key] = inquiry
+
+
+def stop_watching(activity: Activity) -> None:
+    _watcher.remove(activity)
 
 
 def _start(work: Callable[[], None], name: str) -> bool:

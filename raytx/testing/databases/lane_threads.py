@@ -8,15 +8,20 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from concurrent.futures import Future, wait
+from contextlib import nullcontext
 from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
 from threading import Thread
 from typing import Any, Final
 
+from raytx.actors.runtime.databases.adapters.errors import diagnosis_in
 from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
+from raytx.actors.runtime.databases.port import LaneSession, SpecialCase
 from raytx.actors.runtime.databases.protocol import jobs
-from raytx.orchestrator.app_code.user_code import fresh_context
+from raytx.lending.silence.watcher import stop_watching
+from raytx.orchestrator.app_code.user_code import fresh_context, tracebacks_collected
+from raytx.orchestrator.wire.messages import Command
 from raytx.testing.budget import checkpoint
 from raytx.testing.databases.database_harness import Scratch
 from raytx.testing.databases.scratch_control import ScratchControl
@@ -90,6 +95,18 @@ class LaneThread(DatabaseLane):
     def _run_and_seal(self, run: jobs.Run) -> jobs.Answer | jobs.Failure:
         """Leave a direct step's commit to a later job, so that other orders can come in between."""
         return fresh_context().run(self._run, run)
+
+    def _connect(self) -> LaneSession:
+        session = super()._connect()
+        unwatch(session.connection)
+        return session
+
+    def _failure_of(self, command: Command, error: BaseException) -> jobs.Failure:
+        """Keep a statement that raytx has cancelled out of the report of the app's exceptions."""
+        found = diagnosis_in(error)
+        is_cancelled = found is not None and found.case is SpecialCase.CANCELLED
+        with tracebacks_collected() if is_cancelled else nullcontext():
+            return super()._failure_of(command, error)
 
     def _serve(self) -> None:
         while (work := self._work.get()) is not None:
@@ -176,6 +193,15 @@ class LaneThreads:
             if future.done():
                 del self._running[lane]
                 done(future.result())
+
+
+def unwatch(connection: Any) -> None:
+    """Exempt a connection from the search for silent ones.
+
+    It may wait while another service runs. An inquiry would then be led to that service's scratch
+    database, and conclude that the sessions of this one are gone.
+    """
+    stop_watching(connection.link.activity)
 
 
 def _ignore(_result: object) -> None: ...

@@ -29,7 +29,7 @@ from raytx.orchestrator.wire.messages import Kind, Reply, Status
 from raytx.testing.contract.suspicions import placed
 from raytx.testing.databases.confined_handlers import confined
 from raytx.testing.databases.database_harness import Scratch
-from raytx.testing.databases.lane_threads import LaneThread, LaneThreads
+from raytx.testing.databases.lane_threads import LaneThread, LaneThreads, unwatch
 from raytx.testing.databases.readers import Readers
 from raytx.testing.databases.scratch_control import SavedRows, control_of
 from raytx.testing.databases.sql_history import SqlHistory
@@ -71,6 +71,10 @@ class RealDatabase:
         self._auditor = DatabaseLane(self._shared)
         # The answers to the jobs that only look. They stay true until another job runs.
         self._answers: dict[type, Any] = {}
+
+    @property
+    def is_audited(self) -> bool:
+        return has_audit(self.service) and not self.audit_problem
 
     def keep_rows(self) -> None:
         """Make the present rows those with which every run begins."""
@@ -162,7 +166,7 @@ class RealDatabase:
         return found
 
     def violations(self) -> list[str]:
-        if self.audit_problem or not has_audit(self.service):
+        if not self.is_audited:
             return []
         subject = f"the audit of {self.service.name}"
         try:
@@ -191,7 +195,9 @@ class RealDatabase:
     @cached_property
     def _connection(self) -> ServerConnection:
         with self.scratch.confining():
-            return Connector(self.scratch.settings).connect()
+            connection = Connector(self.scratch.settings).connect()
+        unwatch(connection)
+        return connection
 
     def _end(
         self, lane: LaneThread, job: jobs.Job, done: Callable[[Any], None], result: Any
