@@ -10,6 +10,8 @@ from raytx.actors.runtime.databases.lanes.lane import DatabaseLane
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.orchestrator.core.commit.delegation import Delegation
 
+# Only a seal that decides has this entry in its receipt.
+DECIDING_SEAL = b"(decision)".hex().encode()
 LOST = jobs.Failure(jobs.FailureCause.LOST, "E_UNAVAILABLE", "the connection was cut")
 
 

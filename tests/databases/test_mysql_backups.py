@@ -18,7 +18,8 @@ from unittest.mock import patch
 
 import pytest
 
-from databases.banks import BanksRig, transfer
+from databases.banks import Bank, BanksRig, new_database, transfer
+from databases.deciders import instead_of_first_commit
 from databases.dialects import OnMysql
 from manual import ROOT, blocks
 from polling import WAIT_S, until
@@ -167,6 +168,23 @@ def site(new_mysql, tmp_path):
         yield Site(new_server, rig)
 
 
+@contextmanager
+def with_a_late_commit():
+    """Delay a commit that decides, as `with_prepared_orders` does for the others."""
+
+    def commit_later(_lane, commit):
+        assert may_go_on.wait(WAIT_S)
+        return commit()
+
+    may_go_on = threading.Event()
+    with instead_of_first_commit(commit_later) as seen:
+        try:
+            until(lambda: seen)
+            yield
+        finally:
+            may_go_on.set()
+
+
 def copies(site):
     """Yield running clones. The last one is certain to have a prepared transaction."""
     for number in range(COPIES, 0, -1):
@@ -201,6 +219,31 @@ def test_a_replica_from_an_ordinary_dump_stops(site, tmp_path):
         shell(replica, "mysql < dump", tmp_path)
         site.follow(replica)
         assert "XAER_NOTA" in site.catch_up(replica)
+
+
+def test_a_replica_from_an_ordinary_dump_catches_up_if_its_database_commits_last(
+    site, server, tmp_path
+):
+    """The other bank prepares on PostgreSQL, so the orders stay open for as long as usual."""
+    with site.new_server() as replica:
+        site.rig.stop()
+        site.rig.east.commits_last = True
+        site.rig.west = Bank("west", new_database(server))
+        site.rig.data = tmp_path / "with a decider"
+        assert site.rig.run(transfer, 0).committed
+        names = " ".join(site.names)
+        for number in range(COPIES):
+            MYSQL.sql(replica.url, "STOP REPLICA; RESET REPLICA ALL; RESET BINARY LOGS AND GTIDS")
+            with site.under_load():
+                with nullcontext() if number % 2 else with_a_late_commit():
+                    shell(
+                        site.primary, f"mysqldump --single-transaction -B {names} > dump", tmp_path
+                    )
+                shell(replica, "mysql < dump", tmp_path)
+                site.follow(replica)
+            assert not site.catch_up(replica)
+            site.check_copy(replica)
+            print(f"replica {number + 1} has caught up after {len(site.committed)} orders")
 
 
 def test_a_dump_during_a_pause_seeds_a_replica_and_a_recovery(site, tmp_path):

@@ -1,19 +1,23 @@
 """Workers on Ray and PostgreSQL. `simulation/test_workers.py` has their failures."""
 
 import json
+import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from databases.banks import sql, transfer
+from databases.bank_runs import rows_of
+from databases.banks import new_database, sql, transfer
+from databases.deciders import DECIDING_SEAL
 from databases.stacks import Plain
 from integration.user_programs import run
-from polling import until
+from polling import WAIT_S, until
 from raytx.actors.runtime.databases.attributes import ignored_attributes, workers_of
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.lending.loan import LOAN
+from silencing_proxy import SilencingProxy, in_background, socket_of
 
 SOURCE = Path(__file__).with_name("workers_app.py").read_text()
 
@@ -92,6 +96,58 @@ def test_a_reload_adds_workers_that_run_existing_code(url, tmp_path, monkeypatch
     assert sql(url, "SELECT array_agg(name ORDER BY name) FROM notes") == sorted(posts)
 
 
+@pytest.mark.slow
+@pytest.mark.on_ray
+def test_a_workers_callbacks_run_once_whatever_happens_to_a_last_commit(
+    server, tmp_path, monkeypatch
+):
+    def raytx(*words):
+        return run(code, "-m", "raytx.cli.main", *words, "--data", str(tmp_path / "data"))
+
+    def runs_in_a_worker(name):
+        return run(code, "-c", POST_LAST, name) == ["True"]
+
+    def post_with_a_cut(name, *, is_delivered):
+        links = []
+
+        def arm(link):
+            link.passes_trigger = is_delivered
+            link.trigger = DECIDING_SEAL
+            links.append(link)
+
+        proxy.prepare = arm
+        for link in proxy.open_links():
+            arm(link)
+        posted = in_background(lambda: runs_in_a_worker(name))
+        held, *_ = until(lambda: [link for link in links if link.trigger is None])
+        proxy.prepare = lambda _link: None
+        for link in links:
+            link.trigger = None
+        if is_delivered:
+            until(lambda: sql(url, f"SELECT id FROM posts WHERE name = '{name}'"))
+        held.close()
+        assert posted.result(WAIT_S)
+
+    url = new_database(server, "CREATE TABLE posts (id serial, name text)")
+    code, callbacks = tmp_path / "code", tmp_path / "callbacks"
+    code.mkdir()
+    shutil.copy(Path(__file__).with_name("deciding_site.py"), code)
+    with SilencingProxy(socket_of(server)) as proxy, ExitStack() as stack:
+        database = sql(url, "SELECT current_database()")
+        monkeypatch.setenv("RAYTX_SITE_URL", proxy.postgres_url(database))
+        monkeypatch.setenv("CALLBACKS", str(callbacks))
+        stack.callback(raytx, "down")
+        raytx("up", "--app", "deciding_site:app", "--no-dashboard")
+        until(lambda: runs_in_a_worker("first"))
+        post_with_a_cut("answer", is_delivered=True)
+        post_with_a_cut("commit", is_delivered=False)
+    posts = dict(rows_of(url, "SELECT name, id FROM posts"))
+    # The run whose commit was lost has used up an id.
+    assert posts["commit"] == posts["answer"] + 2
+    due = [line for (line,) in rows_of(url, "SELECT name || ' ' || id FROM posts")]
+    assert sorted(callbacks.read_text().splitlines()) == due
+
+
 # The app configures Django, so only other processes may import it.
 POST = """
 import sys
@@ -103,6 +159,15 @@ with connect("../data") as client:
         outcome = client.submit(flow, flow.input(name), deadline_ms=120_000).outcome()
         print(outcome.code or outcome.value)
     print([status["pid"] for status in client.deployment.statuses() if "worker" in status["name"]])
+"""
+POST_LAST = """
+import sys
+from deciding_site import flow
+from raytx import connect
+
+with connect("../data") as client:
+    pid = client.submit(flow, flow.input(sys.argv[1]), deadline_ms=120_000).outcome().value
+    print(any(one["pid"] == pid for one in client.deployment.statuses() if "worker" in one["name"]))
 """
 HAS_CALLBACKS = """
 from raytx import connect
