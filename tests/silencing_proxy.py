@@ -24,6 +24,8 @@ class ProxiedLink:
         # The client's bytes with which the link falls silent, and whether the server gets them.
         self.trigger = None
         self.passes_trigger = False
+        # Whether the server has sent bytes that the link is holding back.
+        self.holds_answer = False
         self.bytes_per_s = 0
         self._flows = {client: threading.Event(), server: threading.Event()}
         self.resume()
@@ -36,6 +38,7 @@ class ProxiedLink:
 
     def resume(self):
         """Deliver the bytes that were held back, and all later ones."""
+        self.holds_answer = False
         for flow in self._flows.values():
             flow.set()
 
@@ -57,6 +60,8 @@ class ProxiedLink:
         with suppress(OSError):
             while data := source.recv(16_384):
                 passes = source is self.client and self._note(data)
+                if source is self.server:
+                    self.holds_answer = not self._flows[source].is_set()
                 if not passes:
                     self._flows[source].wait()
                 time.sleep(len(data) / self.bytes_per_s if self.bytes_per_s else 0)

@@ -46,13 +46,14 @@ def books_of(bank: str, committed: list[Transfer]) -> list[list[tuple]]:
     return [entries, [(account, OPENING + change) for account, change in enumerate(sums)]]
 
 
-def kill(client, name: str) -> None:
-    def pid() -> int | None:
-        serving = (one for one in client.deployment.statuses() if one["state"] == "serving")
-        return next((one["pid"] for one in serving if name in one["name"]), None)
+def pid_of(client, name: str) -> int | None:
+    serving = (one for one in client.deployment.statuses() if one["state"] == "serving")
+    return next((one["pid"] for one in serving if name in one["name"]), None)
 
+
+def kill(client, name: str) -> None:
     with suppress(ProcessLookupError):
-        os.kill(until(pid), signal.SIGKILL)
+        os.kill(until(partial(pid_of, client, name)), signal.SIGKILL)
 
 
 class BankRun(ExitStack):
