@@ -1,6 +1,7 @@
 """A database with `commits_last` decides its flows with an ordinary commit."""
 
 import random
+import threading
 from contextlib import closing, suppress
 from datetime import timedelta
 from unittest.mock import patch
@@ -30,6 +31,7 @@ from raytx.actors.runtime.databases.protocol.jobs import Receipt, Vote
 from raytx.actors.runtime.databases.protocol.tombstones import is_tombstone
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.doctor.database_servers import NEED, examine_servers
+from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import first_execution
 from raytx.testing.postgres_server import PostgresServer
@@ -287,6 +289,32 @@ def test_one_service_has_direct_steps_and_commits_last(rig, ops):
     with instead_of_first_commit(lose_commit):
         assert rig.run(both).committed
     assert (journal(rig), ops.violations()) == (["take 1", "add 5", "commit 1 (99)"], [])
+
+
+def test_it_commits_while_a_direct_step_is_still_being_undone(rig, ops):
+    async def falls_back(tx):
+        with suppress(StepError):
+            async with tx.attempt():
+                await tx.step("east.hold", 1)
+                await tx.step("east.add", (0, 5))
+                await tx.step("cards.charge", "bad")
+        await tx.step("cards.charge", "card")
+
+    def note_proposal(*given):
+        commit(*given)
+        proposed.set()
+
+    def await_proposal():
+        proposed.wait(WAIT_S)
+
+    commit = FlowDriver._commit
+    proposed = threading.Event()
+    install_till(rig).commits_last = True
+    rig.east.hooks["release 1"] = await_proposal
+    with patch.object(FlowDriver, "_commit", note_proposal):
+        assert rig.run(falls_back).committed
+    assert (journal(rig), rig.balances()[0]) == (["hold 1", "release 1"], 100)
+    assert ops.violations() == []
 
 
 def test_a_tombstone_only_rises_gives_way_to_later_executions_and_expires(rig):

@@ -85,6 +85,9 @@ def note_reply(flow: FlowProgress, progress: StepProgress, code: str) -> None:
 
 def must_wait(txn: Transaction, flow: FlowProgress, service: str) -> bool:
     """Whether a new step at this service must wait for an unfinished rollback."""
+    if txn.deciding is not None:
+        # Nothing would send a decider's seal later, and no deadline would end its wait.
+        return False
     return any(
         delays and txn.steps[name].step.service == service
         for name, delays in flow.unreleased.items()
