@@ -10,7 +10,7 @@ import psycopg
 import pytest
 from pydantic import BaseModel
 
-from databases.banks import Bank, BanksRig, sql, transfer
+from databases.banks import Bank, BanksRig, Script, sql, transfer
 from databases.deciders import (
     in_doubt,
     instead_of_first_commit,
@@ -20,10 +20,19 @@ from databases.deciders import (
     tombstones,
 )
 from databases.incidents import purchase
-from databases.tills import DirectTill, install_till, journal
+from databases.tills import A_DAY, DirectTill, install_till, journal
 from polling import WAIT_S, until
 from postgres.pgbouncer import pgbouncer
-from raytx import App, DefiniteError, Flow, SerializableService, StepError, WebService
+from raytx import (
+    App,
+    DefiniteError,
+    Event,
+    Flow,
+    SerializableService,
+    Settings,
+    StepError,
+    WebService,
+)
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.mysql.session import MysqlSession
 from raytx.actors.runtime.databases.postgres.session import AppSession
@@ -213,6 +222,58 @@ def test_settle_asks_the_decider_and_leaves_the_order_in_doubt_without_it(rig, o
     assert (rig.balances(), rig.prepared()) == ([90, 110] if commits else [100, 100], [0, 0])
     assert (resumed(rig).committed, tombstones(rig)) == (commits, int(not commits))
     assert ops.violations() == []
+
+
+@pytest.mark.postgres_only
+@pytest.mark.slow
+@pytest.mark.parametrize("choice", ["--commit", "--roll-back"])
+@pytest.mark.parametrize("trouble", ["is down", "lacks its receipts"])
+def test_an_operator_cannot_answer_for_a_silent_decider(rig, ops, choice, trouble):
+    assert rig.run(transfer, 1, 5).committed
+    rig.stop()
+    with in_doubt(ops, purchase, commits=True) as transaction:
+        if trouble == "is down":
+            rig.east.url = rig.dialect.NOWHERE
+        else:
+            sql(rig.urls[0], "DELETE FROM raytx_receipts")
+        advice = ops.command("settle", exit_code=1, as_json=False)
+        assert "--accept-loss east" in advice
+        assert choice not in advice
+        refusal = ops.command("settle", choice, transaction, exit_code=2, as_json=False)
+        assert "commits last" in refusal
+        assert rig.prepared() == [0, 1]
+
+
+@pytest.mark.postgres_only
+@pytest.mark.slow
+def test_settle_does_not_wait_for_a_decider_that_a_deploy_has_removed(rig, ops):
+    async def approved(tx):
+        await tx.wait(approval, timeout=A_DAY)
+        await tx.step("west.add", (0, 1))
+
+    approval = Event("approval", Script)
+    rig.events = [approval]
+    rig.submit(approved, key="order").waiting().answer(WAIT_S)
+    rig.stop()
+    rig.east = Bank("north", rig.urls[0])
+    with patch.object(FlowDriver, "_commit"):
+        rig.client.signal(approval, Script(name=""), key="order")
+        until(rig.prepared, [0, 1])
+        ops.kill()
+    ops.command("settle")
+    assert rig.prepared() == [0, 0]
+
+
+@pytest.mark.postgres_only
+@pytest.mark.slow
+def test_settle_completes_a_commit_from_before_a_restore_while_the_deployment_is_paused(rig, ops):
+    with in_doubt(ops, purchase, commits=True):
+        ops.back_up()
+        ops.restore()
+    rig.settings = Settings(paused=True)
+    assert rig.client
+    ops.command("settle")
+    assert (rig.balances(), rig.prepared()) == ([90, 110], [0, 0])
 
 
 def test_a_restore_parks_an_order_instead_of_copying_its_decision(rig, ops):

@@ -7,7 +7,7 @@ rolled back at once; the next start rolls back its steps at providers and in ray
 are durable before any vote is touched, so an interrupted settlement can be repeated.
 
 A flow with a database that commits last may have its decision there. It stays in doubt while that
-database is silent.
+database is silent, and no operator can answer in its place.
 """
 
 import time
@@ -57,7 +57,7 @@ from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.deciders import deciders_of
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.log_messages import AppendRequest, AppendStatus, EpochRecord
-from raytx.orchestrator.wire.messages import SCHEMA_VERSION, Inquiry
+from raytx.orchestrator.wire.messages import SCHEMA_VERSION, Inquiry, epoch_of_execution
 from raytx.orchestrator.wire.records import (
     WHOLE_TRANSACTION,
     Decided,
@@ -83,7 +83,7 @@ class Fate(StrEnum):
     ROLL_BACK = "roll back"
     # The running deployment is about to decide.
     RUNNING = "running"
-    # Only an operator can choose.
+    # Only an operator can choose, unless a database that commits last has yet to answer.
     IN_DOUBT = "in doubt"
 
 
@@ -96,6 +96,7 @@ class SettledVote(msgspec.Struct, frozen=True):
     fate: Fate
     reason: str
     is_finished: bool = False
+    awaited_decider: str = ""
 
 
 class Settlement(msgspec.Struct, frozen=True):
@@ -109,6 +110,7 @@ class _Ruling(NamedTuple):
     fate: Fate
     reason: str
     records: Sequence[Record] = ()
+    awaited_decider: str = ""
 
 
 def settle(
@@ -246,11 +248,16 @@ def _plan(
     for transaction, fate in chosen.items():
         rulings |= _chosen(transaction, fate, rulings, databases.problems)
     planned = [
-        SettledVote(service, address, *vote, age_ms, rulings[vote].fate, rulings[vote].reason)
+        _planned(service, address, vote, age_ms, rulings[vote])
         for service, (address, votes) in found.items()
         for vote, age_ms in votes.items()
     ]
     return planned, [record for ruling in rulings.values() for record in ruling.records]
+
+
+def _planned(service: str, address: str, vote: Vote, age_ms: int, ruling: _Ruling) -> SettledVote:
+    fate, reason, _, decider = ruling
+    return SettledVote(service, address, *vote, age_ms, fate, reason, awaited_decider=decider)
 
 
 class _Judge:
@@ -264,6 +271,10 @@ class _Judge:
         is_running: bool,
     ) -> None:
         self._deciders = deciders
+        self._known_deciders = log.deciders()
+        if deployed := deployed_databases(place):
+            # The deploy check lets a decider go only once its flows are decided.
+            self._known_deciders = [one for one in log.deciders() if one.service in deployed]
         self._log, self._databases, self._is_running = log, databases, is_running
         self._is_backup = is_unstarted_backup(place)
         self._loss_ms = max((loss.at_ms for loss in place.losses()), default=0)
@@ -286,15 +297,16 @@ class _Judge:
 
     def _rule_by_decider(self, stored: StoredTransaction, vote: Vote) -> _Ruling | None:
         """Return None if no database that commits last has decided the flow, or ever can."""
-        if not (deciders := deciders_of(stored, self._log.deciders())):
+        if not (deciders := deciders_of(stored, self._known_deciders)):
             return None
         may_be_lost = self._may_be_lost(stored, vote)
         if self._is_running:
-            return None if may_be_lost else self._rule_undecided(stored)
+            # No shard copies a decision from before a loss, and a paused one parks nothing.
+            predates_loss = epoch_of_execution(vote.execution) < self._log.loss_epoch()
+            return None if may_be_lost or predates_loss else self._rule_undecided(stored)
         decided, silent = self._deciders.ask(vote.transaction, deciders, may_be_lost=may_be_lost)
         if silent:
-            reason = f"the database of {silent!r} commits last, and cannot say whether it has"
-            return _Ruling(Fate.IN_DOUBT, reason)
+            return _by_silence(silent, may_be_lost=may_be_lost)
         if decided is None or self._is_backup:
             return None
         if not may_adopt(stored, decided, self._log.loss_epoch()):
@@ -330,6 +342,18 @@ def _by_decision(vote: Vote, decided: Decided, source: str) -> _Ruling:
     return _Ruling(Fate.ROLL_BACK, f"{source} has {what}")
 
 
+def _by_silence(decider: str, *, may_be_lost: bool) -> _Ruling:
+    """Without a loss, no caller or provider has seen an outcome that an operator could go by."""
+    reason = f"the database of {decider!r} commits last, and cannot say whether it has"
+    if may_be_lost:
+        return _Ruling(Fate.IN_DOUBT, reason)
+    remedy = (
+        "Settle again when it is back. If it is gone for good or has lost commits, first run "
+        f"`raytx settle --accept-loss {decider}` with the URL of what remains or replaces it"
+    )
+    return _Ruling(Fate.IN_DOUBT, f"{reason}. {remedy}", awaited_decider=decider)
+
+
 def _is_abort(record: Record) -> bool:
     return isinstance(record, Decided) and record.decision is Decision.ABORT
 
@@ -357,7 +381,8 @@ def _chosen(
             f"cannot {fate} {transaction!r}: no database that answers has prepared it; "
             "`raytx settle --dry-run` lists the full ids"
         )
-    if (latest := rulings[own[-1]]).fate not in (fate, Fate.IN_DOUBT):
+    latest = rulings[own[-1]]
+    if latest.fate not in (fate, Fate.IN_DOUBT) or latest.awaited_decider:
         raise invalid_input(f"cannot {fate} {transaction}: {latest.reason}")
     if fate is Fate.ROLL_BACK and latest.fate is Fate.IN_DOUBT and problems:
         service = min(problems)
