@@ -24,6 +24,7 @@ from raytx.admin.health.parts import (
 from raytx.admin.health.schedules import schedule_reports
 from raytx.admin.health.undone_work import undone_groups, undone_work
 from raytx.admin.number_text import plural
+from raytx.admin.transactions.waits import awaited_deciders, describe_decider
 from raytx.deploy.databases.open_votes import database_reports
 from raytx.deploy.reloads.releases import may_return_to
 from raytx.editions.hazards import Hazard, tagged
@@ -141,14 +142,24 @@ def overdue(observed: Observed) -> Iterator[Advice]:
     ages_ms = (
         actor.get("serving_ms") for actor in observed.actors if actor["name"].startswith("shard-")
     )
+    brief = f"{plural(count, 'transaction')} past the deadline"
     # Deadlines also pass while a shard is down, so a new shard gets the same time to react.
-    if any(age_ms is not None and age_ms < OVERDUE_MS for age_ms in ages_ms):
+    has_new_shard = any(age_ms is not None and age_ms < OVERDUE_MS for age_ms in ages_ms)
+    if deciders := list(awaited_deciders(observed.actors)):
+        yield problem(
+            what,
+            f"transactions wait for {describe_decider(deciders[0])}: they continue once it accepts "
+            "writes again; see docs/how-to/operate-databases.md",
+            brief=brief,
+            depends_on=[STORAGE, ACTORS, *map(service_part, deciders)],
+        )
+    elif has_new_shard:
         yield warning(what, "wait: a shard has just started, and aborts expired transactions")
     else:
         yield problem(
             what,
             "a shard or the log is stalled: read logs/shard-*.jsonl and logs/log-*.jsonl",
-            brief=f"{plural(count, 'transaction')} past the deadline",
+            brief=brief,
             depends_on=[STORAGE, ACTORS],
         )
 

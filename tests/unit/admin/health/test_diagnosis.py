@@ -160,6 +160,15 @@ def test_without_problems_there_is_no_advice() -> None:
             "logs/shard-*.jsonl",
         ),
         (
+            {
+                "backlog": Backlog(overdue=1),
+                "actors": [actor("shard-0", awaited_deciders={"stock": ["a"]})],
+            },
+            "bad",
+            "1 transaction still undecided more than 10 s after",
+            "the database of stock, which commits last",
+        ),
+        (
             {"backlog": Backlog(unfinished=4, oldest_unfinished_ms=90_000)},
             "warn",
             "4 decided but not finished, the oldest for 90 s",
