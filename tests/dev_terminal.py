@@ -18,9 +18,9 @@ RUNNING, STOPPED = "is running. Save", "The app has stopped"
 
 
 @contextmanager
-def dev_terminal(folder, *arguments):
+def dev_terminal(folder, *arguments, python=sys.executable):
     ours, theirs = pty.openpty()
-    command = [sys.executable, "-m", "raytx.cli.main", "dev", "--port", "0", *arguments]
+    command = [python, "-m", "raytx.cli.main", "dev", "--port", "0", *arguments]
     streams = dict.fromkeys(("stdin", "stdout", "stderr"), theirs)
     with ChildProcess(command, cwd=folder, start_new_session=True, **streams) as process:
         os.close(theirs)

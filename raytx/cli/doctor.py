@@ -16,6 +16,7 @@ from raytx.cli.output import EXIT_BAD, make_table, print_result
 from raytx.doctor import Health
 from raytx.doctor.database import examine_database
 from raytx.doctor.edition import examine_edition
+from raytx.doctor.installation import examine_installation, is_without_ray
 from raytx.doctor.machine import Machine, examine
 from raytx.doctor.own_databases import examine_app, examine_own_databases
 from raytx.doctor.stored_data import examine_data
@@ -59,9 +60,9 @@ def doctor(
         Machine(data),
         with_ray=ray and not address,
         with_files=not place.is_shared,
-        in_one_process=_runs_in_one_process(place),
+        in_one_process=is_without_ray() or _runs_in_one_process(place),
     )
-    findings = list(of_machine)
+    findings = [*examine_installation(), *of_machine]
     findings += examine_database(data)
     findings += examine_data(place)
     if app:

@@ -24,7 +24,6 @@ import psutil
 
 from raytx.doctor import Diagnosis, Health, graded
 from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.extras import FULL, SLIM
 from raytx.orchestrator.storage.sqlite.database import SQLITE_VERSION
 from raytx.orchestrator.storage.sqlite.file_system import (
     REMEDY,
@@ -71,16 +70,14 @@ def examine(
     """Run every check. A check that cannot run counts as failed.
 
     `with_ray` starts a Ray head, which takes seconds. `with_files` includes the checks for SQLite.
-    Ray is not checked at all for a deployment `in_one_process`, or if raytx-slim comes without it.
+    Ray is not checked at all for a deployment `in_one_process`.
     """
     checks = [check for check in CHECKS if with_files or check not in OF_FILES]
-    if in_one_process or _is_slim(machine):
+    if in_one_process:
         checks = [check for check in checks if check not in OF_RAY]
         checks.append(memory_for_one_process)
     elif with_ray:
         checks += SLOW
-    if machine.package(FULL) and machine.package(SLIM):
-        checks.append(distributions)
     for check in checks:
         try:
             yield check(machine)
@@ -101,12 +98,6 @@ def ray(machine: Machine) -> Diagnosis:
         return Diagnosis("ray", Health.OK, found)
     do = f"pip install 'ray[default]>={_dotted(RAY_MIN)},<{_dotted(RAY_BELOW)}'"
     return Diagnosis("ray", Health.BAD, found or "not installed", do)
-
-
-def distributions(_machine: Machine) -> Diagnosis:
-    found = f"both {FULL} and {SLIM} are installed, and each overwrites the other's files"
-    do = f"pip uninstall {FULL} {SLIM}, and then install one of them"
-    return Diagnosis("installation", Health.WARN, found, do)
 
 
 def sqlite(machine: Machine) -> Diagnosis:
@@ -324,10 +315,6 @@ CHECKS: tuple[Callable[[Machine], Diagnosis], ...] = (
 OF_FILES = frozenset({sqlite, file_system, room, fsync, locks})
 OF_RAY = frozenset({ray, memory, processors, dashboard, sockets, authentication})
 SLOW: tuple[Callable[[Machine], Diagnosis], ...] = (starts_ray,)
-
-
-def _is_slim(machine: Machine) -> bool:
-    return bool(machine.package(SLIM)) and not machine.package("ray")
 
 
 def _imported(machine: Machine, package: str, module: str) -> Diagnosis:

@@ -2,7 +2,6 @@
 
 import shutil
 import subprocess
-import sys
 import zipfile
 from email import message_from_bytes
 from pathlib import Path
@@ -11,29 +10,9 @@ import pytest
 from packaging.requirements import Requirement
 
 from raytx.orchestrator.extras import LEFT_OUT_OF_SLIM
+from release.distributions import ROOT, build, checkout
 
-ROOT = Path(__file__).parents[2]
-SOURCES = ("actors", "loadgen", "orchestrator", "raytx", "slim", "web")
 PACKAGES = {".": ("raytx", {"actors.py", "loadgen.py", "orchestrator.py"}), "web": ("raytx_web", set())}
-NO_CACHES = shutil.ignore_patterns("__pycache__")
-
-
-def checkout(to: Path, *, has_links: bool) -> Path:
-    for name in SOURCES:
-        shutil.copytree(ROOT / name, to / name, symlinks=True, ignore=NO_CACHES)
-    for name in ("pyproject.toml", "README.md"):
-        shutil.copy(ROOT / name, to)
-    for link in [path for path in to.rglob("*") if path.is_symlink() and not has_links]:
-        target = link.readlink()
-        link.unlink()
-        link.write_text(str(target))
-    return to
-
-
-def build(project: Path, kind: str) -> Path:
-    program = f"import hatchling.build; print(hatchling.build.build_{kind}('dist'))"
-    done = subprocess.run([sys.executable, "-c", program], cwd=project, capture_output=True, text=True, check=True)
-    return project / "dist" / done.stdout.strip()
 
 
 def files_in(folder: Path, prefix: str) -> list[str]:

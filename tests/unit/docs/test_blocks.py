@@ -51,6 +51,7 @@ RUN_BY = {
     "system/docs/test_examples.py": ["+from datetime", "use tx.now"],
     "system/orchestrator/storage/test_system_without_linux.py": ["single crashes"],
     "replicas/test_on_ray.py": ["--listen $POD_IP"],
+    "release/slim_installation.py": ["#subdirectory=slim"],
     "replicas/operations_story.py": ["CREATE ROLE web"],
     "system/docs/test_production.py": ["[Service]"],
     "system/docs/test_http_page.py": ["POST / HTTP"],

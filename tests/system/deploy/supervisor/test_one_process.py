@@ -1,0 +1,193 @@
+"""`raytx up --in-process`, alone and as a replica."""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+from itertools import count
+from pathlib import Path
+
+import psutil
+import pytest
+from typer.testing import CliRunner
+
+from child_processes import ChildProcess
+from polling import WAIT_S, until
+from raytx import connect
+from raytx.cli.main import cli
+from raytx.orchestrator.storage.engines import place_at
+
+APP = Path(__file__).with_name("one_process_app.py")
+REPLICA = ("--listen", "127.0.0.1:0")
+
+
+class OneProcess:
+    def __init__(self, process, log):
+        self.process = process
+        self._log = log
+
+    def await_start(self):
+        line = self.process.stdout.readline()
+        assert line, self._log.read_text()
+        return json.loads(line)
+
+    def events(self, *names):
+        """Every line of stderr must be JSON."""
+        lines = self._log.read_text().splitlines()
+        return [one for one in map(json.loads, lines) if one.get("event") in names]
+
+    def exit_code(self):
+        return self.process.wait(WAIT_S)
+
+    def error_output(self):
+        return self._log.read_text()
+
+
+@pytest.fixture
+def up(tmp_path, monkeypatch):
+    (code := tmp_path / "code").mkdir()
+    shutil.copy(APP, code)
+    monkeypatch.chdir(code)
+    monkeypatch.setattr(sys, "path", [str(code), *sys.path])
+    numbers = count()
+
+    def start(data, *options, waits=True, **variables):
+        command = [
+            sys.executable,
+            "-m",
+            "raytx.cli.main",
+            "up",
+            "--in-process",
+            "--data",
+            str(data),
+        ]
+        command += ["--app", f"{APP.stem}:app", "--log-format", "json", *options]
+        log = tmp_path / f"{next(numbers)}.log"
+        with log.open("w") as errors:
+            process = ChildProcess(
+                command, stdout=subprocess.PIPE, stderr=errors, env=os.environ | variables
+            )
+        stack.enter_context(process)
+        stack.callback(process.kill)
+        started = OneProcess(process, log)
+        if waits:
+            started.await_start()
+        return started
+
+    with ExitStack() as stack:
+        yield start
+    sys.modules.pop(APP.stem, None)
+
+
+def raytx(*words):
+    return CliRunner().invoke(cli, list(map(str, words)))
+
+
+def test_one_process_serves_and_its_clients_outlast_a_restart(up, tmp_path):
+    data = tmp_path / "data"
+    first = up(data, "--shards", "2")
+    server = psutil.Process(first.process.pid)
+    assert server.children() == []
+    assert not [one for one in server.memory_maps() if "/ray/" in one.path]
+    with connect(data) as client:
+        assert client.submit("add", {"how": "print"}).outcome(WAIT_S).value == 1
+        failing = client.submit("add", {"how": "raise"}, key="bug")
+        (failure, *_) = until(lambda: first.events("handler_failed"))
+        assert (failure["role"], "raised by the app" in str(failure)) == ("tally", True)
+        client.cancel(key="bug").outcome(WAIT_S)
+        assert not failing.outcome(WAIT_S).committed
+        refused = raytx("reload", "--data", data)
+        assert (refused.exit_code, "rollout" in refused.output) == (2, True)
+        first.process.terminate()
+        assert first.exit_code() == 0
+        waiting = client.submit("add", {})
+        second = up(data)
+        assert waiting.outcome(WAIT_S).value == 2
+    assert "printed by the app" in [one["message"] for one in first.events("printed")]
+    assert not first.events("log")
+    logged = "".join(path.read_text() for path in data.glob("logs/*.jsonl"))
+    assert '"role":"shard-' in logged
+    assert "a line of the flow" in logged
+    assert raytx("down", "--data", data).exit_code == 0
+    assert second.exit_code() == 0
+    assert (place_at(data).record().state, place_at(data).record().shards) == ("stopped", 2)
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        (["--address", "auto"], "--address"),
+        (["--dashboard"], "--dashboard"),
+        (["--working-dir", "."], "--working-dir"),
+        (REPLICA, "--listen"),
+        (["--app", "missing:app"], "missing"),
+    ],
+)
+def test_a_refused_start_says_why(up, tmp_path, options, named):
+    refused = up(tmp_path / "data", *options, waits=False)
+    assert refused.exit_code() == 2
+    assert named in json.loads(refused.error_output().splitlines()[-1])["error"]["message"]
+
+
+@pytest.mark.slow
+def test_a_second_start_is_refused_and_a_deleted_directory_ends_the_first(up, tmp_path):
+    first = up(tmp_path / "data")
+    second = up(tmp_path / "data", waits=False)
+    assert (second.exit_code(), "E_DATA_DIR_IN_USE" in second.error_output()) == (2, True)
+    shutil.rmtree(tmp_path / "data")
+    assert first.exit_code() == 0
+
+
+@pytest.mark.slow
+def test_a_handler_that_ends_the_process_is_quarantined(up, tmp_path):
+    data = tmp_path / "data"
+    running = up(data)
+    with connect(data, start=False) as client:
+        client.start("add", {"how": "exit"}, key="fatal")
+        for _ in range(3):
+            assert running.exit_code() == 70
+            running = up(data, waits=False)
+        until(lambda: running.events("quarantined") or running.process.poll())
+        assert running.process.poll() is None
+        assert client.submit("add", {}).outcome(WAIT_S).value == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("how", "code"), [("sleep", 3), ("spin in C", -signal.SIGPROF)])
+def test_stuck_code_ends_the_process_and_is_named(up, tmp_path, how, code):
+    data = tmp_path / "data"
+    stuck = up(data, "--set", "stuck_after_ms=3000", MISBEHAVES="1")
+    with connect(data, start=False) as client:
+        order = client.submit("add", {"how": how})
+        assert stuck.exit_code() == code
+        assert "_misbehave" in stuck.error_output()
+        up(data)
+        assert order.outcome(WAIT_S).value == 1
+
+
+def test_replicas_take_over_after_a_stop_and_a_kill(up, postgres_url):
+    first = up(postgres_url, *REPLICA)
+    second = up(postgres_url, *REPLICA)
+    with connect(postgres_url, start=False) as client:
+        assert client.submit("add", {}).outcome(WAIT_S).value == 1
+        first.process.terminate()
+        assert first.exit_code() == 0
+        assert client.submit("add", {}).outcome(WAIT_S).value == 2
+        third = up(postgres_url, *REPLICA)
+        second.process.kill()
+        assert client.submit("add", {}).outcome(WAIT_S).value == 3
+    assert raytx("down", "--data", postgres_url).exit_code == 0
+    assert third.exit_code() == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["hold the interpreter", "sleep"])
+def test_a_blocked_replica_is_replaced(up, postgres_url, how):
+    up(postgres_url, *REPLICA, MISBEHAVES="1")
+    standby = up(postgres_url, *REPLICA)
+    with connect(postgres_url, start=False) as client:
+        assert client.submit("add", {"how": how}).outcome(WAIT_S).value == 1
+    assert standby.events("taking_over")
