@@ -206,11 +206,11 @@ class LoadCommand:
     def __post_init__(self) -> None:
         if self.context.invoked_subcommand is not None:
             return
-        # Ray takes a second to import, so import it only here to keep --help fast.
-        from raytx.loadgen.load import run_load  # noqa: PLC0415
-        from raytx.loadgen.load_plan import DryRun, prepare  # noqa: PLC0415
-
         with report_errors(as_json=self.as_json), reserve_stdout():
+            # These imports keep --help fast, and need a package that raytx-slim leaves out.
+            from raytx.loadgen.load import run_load  # noqa: PLC0415
+            from raytx.loadgen.load_plan import DryRun, prepare  # noqa: PLC0415
+
             self._check_outputs()
             plan, console = self._plan(), Console(emoji=False, stderr=True)
             result = DryRun(prepare(plan)) if self.dry_run else run_load(plan, console)

@@ -11,8 +11,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 
-import ray
-
 from raytx.deploy.connection.attachment import Deployment
 from raytx.loadgen.chaos.fault_plan import (
     DATABASE_KINDS,
@@ -185,6 +183,8 @@ class FaultInjector:
 
 def ray_kill(deployment: Deployment, actor: str) -> int:
     """Kill an actor so that Ray restarts it; return the monotonic time in ns, or 0 on failure."""
+    import ray  # noqa: PLC0415 - a load without chaos needs no Ray
+
     name = actor if actor == "log" or actor.startswith("shard-") else service_actor(actor)
     try:
         handle = deployment.actor(name)

@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 import tomllib
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,7 @@ from dev_terminal import RUNNING, dev_terminal
 from polling import WAIT_S
 from raytx.cli.dev.private_server import stop_server
 from raytx.testing import temporary_databases
-from release.distributions import build, checkout
+from release.distributions import ROOT, build, checkout
 
 MEGABYTES_MAX = 60
 ORDER = {"customer": "ada", "card": "visa", "item": {"sku": "lamp", "count": 1}}
@@ -46,8 +47,9 @@ class SlimEnvironment:
         self.folder = folder
         self.python = str(folder / "bin/python")
         subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
-        install = ["uv", "pip", "install", "-q", "--python", self.python]
-        subprocess.run([*install, f"raytx-slim[dev,postgres] @ {url}"], check=True)
+        self.install = ["uv", "pip", "install", "-q", "--python", self.python]
+        self.install += ["--constraint", str(ROOT / ".ci/constraints.txt")]
+        subprocess.run([*self.install, f"raytx-slim[dev,postgres] @ {url}"], check=True)
 
     def megabytes(self):
         files = (path for path in (self.folder / "lib").rglob("*") if path.is_file())
@@ -104,6 +106,12 @@ def check_missing_packages(slim):
     assert "pip install 'hdrhistogram" in slim.run("load", "--orders", "1", exits=2)
     assert "pip install '" in slim.run("chaos", exits=2)
     assert "pip install 'ray[default]" in slim.run("doctor", "--address", "auto", exits=2)
+    with zipfile.ZipFile("orders.xlsx", "w") as workbook:
+        workbook.writestr("xl/workbook.xml", "")
+    subprocess.run([*slim.install, "hdrhistogram"], check=True)
+    assert "pip install 'ray[default]" in slim.run("demo", exits=2)
+    slim.run("load", "--in-process", "--orders", "20", "--data", "load-data")
+    assert "pip install 'python-calamine" in slim.run("load", "--trace", "orders.xlsx", exits=2)
     program = [slim.python, "-c", WITHOUT_A_DEPLOYMENT]
     advice = subprocess.check_output(program, text=True, env=os.environ | {"RAYTX_IN_PROCESS": "0"})
     assert "in_process=True" in advice

@@ -45,6 +45,8 @@ tally = Tally()
 @Flow.define(services=[tally], deadline_ms=300_000)
 async def add(tx: Tx, order: Order) -> int:
     tx.log.info("a line of the flow")
+    if order.how == "block the actors" and os.environ.get("MISBEHAVES"):
+        _misbehave("sleep")
     return await tx.step(tally.transact_add, order.how)
 
 

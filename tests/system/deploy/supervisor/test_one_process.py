@@ -184,10 +184,15 @@ def test_replicas_take_over_after_a_stop_and_a_kill(up, postgres_url):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["hold the interpreter", "sleep"])
+@pytest.mark.parametrize("how", ["hold the interpreter", "block the actors"])
 def test_a_blocked_replica_is_replaced(up, postgres_url, how):
-    up(postgres_url, *REPLICA, MISBEHAVES="1")
+    blocked = up(postgres_url, *REPLICA, MISBEHAVES="1")
     standby = up(postgres_url, *REPLICA)
     with connect(postgres_url, start=False) as client:
         assert client.submit("add", {"how": how}).outcome(WAIT_S).value == 1
     assert standby.events("taking_over")
+    if how == "block the actors":
+        assert blocked.exit_code() == 3
+        (lost,) = blocked.events("replica_lost")
+        assert "all actors have been blocked" in lost["message"]
+        assert "_misbehave" in lost["message"]
