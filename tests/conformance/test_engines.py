@@ -27,6 +27,7 @@ RUNS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "seed"), RUNS)
 def test_the_log_answers_like_its_model(engine, name, seed) -> None:
     seen = run_log(engine(name), seed).seen
@@ -38,6 +39,7 @@ def test_a_service_reads_its_own_commits(engine, name, seed) -> None:
     assert run_service(engine(name), seed).seen.keys() == {*RowState.__members__, "purged"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_log_readers_agree_across_engines(engine, seed) -> None:
     found = []

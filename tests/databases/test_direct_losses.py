@@ -40,6 +40,7 @@ def listed(ops):
     return [(one["key"], one["step"], one["state"]) for one in steps]
 
 
+@pytest.mark.slow
 def test_a_resubmitted_order_takes_its_lost_steps_over(rig, till, ops):
     lose(rig, ops, sleeper)
     assert rig.client
@@ -51,6 +52,7 @@ def test_a_resubmitted_order_takes_its_lost_steps_over(rig, till, ops):
     until(lambda: journal(rig), ["take 10", "undo 10 (90, E_CANCELLED)"])
 
 
+@pytest.mark.slow
 def test_a_lost_paid_order_is_neither_charged_again_nor_cancelled(rig, till, ops):
     lose(rig, ops, purchase)
     with pytest.raises(DefiniteError, match="E_TOO_LATE"):
@@ -65,6 +67,7 @@ def test_a_lost_paid_order_is_neither_charged_again_nor_cancelled(rig, till, ops
     assert (journal(rig), ops.violations()) == (["hold 10"], [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kinds", [("hold", "add"), ("add", "hold")])
 def test_a_lost_order_is_recognised_although_its_step_has_changed_its_kind(rig, till, ops, kinds):
     requests, (operation, later) = {"hold": 10, "add": (0, -10)}, kinds
@@ -80,6 +83,7 @@ def test_a_lost_order_is_recognised_although_its_step_has_changed_its_kind(rig, 
     assert (rig.cards.calls.count("commit card"), rig.balances()[0]) == (1, 90)
 
 
+@pytest.mark.slow
 def test_an_order_whose_step_a_lost_run_has_undone_cannot_commit(rig, till, ops):
     async def approved(tx):
         await tx.step("east.take", 10)

@@ -47,6 +47,7 @@ def test_an_abort_undoes_the_steps_newest_first(rig, till, ops):
     assert (rig.balances()[0], ops.violations()) == (100, [])
 
 
+@pytest.mark.slow
 def test_a_sleeping_flow_locks_nothing_and_is_undone_after_a_crash(rig, till, ops):
     rig.submit(sleeper, key="order").waiting().answer(WAIT_S)
     ops.kill()
@@ -268,6 +269,7 @@ def test_a_fallback_never_sees_the_changes_of_an_abandoned_step(rig, till, is_lo
         assert outcome.value == 102
 
 
+@pytest.mark.slow
 @pytest.mark.postgres_only
 def test_a_subflow_cannot_make_a_direct_step(rig, till, monkeypatch, caplog):
     async def take_fee(tx, _script: Script) -> None:

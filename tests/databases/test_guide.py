@@ -32,6 +32,7 @@ with connect("data", app=App(flow.services, [flow]), in_process=True) as client:
 """
 
 
+@pytest.mark.slow
 def test_django_staff_with_the_site_settings(server, tmp_path, monkeypatch):
     write_examples(tmp_path)
     server.sql("CREATE DATABASE site")
@@ -75,6 +76,7 @@ def test_the_example(server, tmp_path, monkeypatch):
     assert "runs of the flow" in "".join(run(tmp_path, "-m", "raytx.cli.main", *words, "--strict"))
 
 
+@pytest.mark.slow
 def test_the_wallet_on_mysql_needs_only_the_listed_privileges(mysql, tmp_path, monkeypatch):
     async def pay(tx):
         await tx.step("wallet.debit", ("ann", 60))

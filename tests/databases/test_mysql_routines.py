@@ -73,6 +73,7 @@ def refusal_of(steps, *statements):
     return failure.message
 
 
+@pytest.mark.slow
 def test_matching_boundaries_pass_and_their_writes_end_with_the_flow(url, steps):
     notes_by_body = {
         PAIR: 1,

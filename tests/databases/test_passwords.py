@@ -77,6 +77,7 @@ def test_a_url_in_the_environment_reaches_the_ray_actors_and_nothing_else(server
     assert (sql(url, "SELECT max(balance) FROM accounts"), leaks(tmp_path)) == (121, [])
 
 
+@pytest.mark.slow
 def test_no_error_has_the_password(rig, ops, tmp_path, caplog):
     rig.east.url = rig.urls[0].replace("@", f":{CANARY}@")
     rig.run(purchase)

@@ -148,6 +148,7 @@ def test_a_vote_on_a_silent_connection_is_applied_once(rig, east, statement, is_
     assert rig.balances() == [98, 102]
 
 
+@pytest.mark.slow
 def test_a_restart_of_the_server_logs_no_traceback(postgres_installed, caplog):
     caplog.set_level(logging.INFO, "raytx")
     with (

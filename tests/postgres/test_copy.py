@@ -54,6 +54,7 @@ def test_data_of_earlier_releases_survives_a_copy_to_postgres_and_back(
         assert lost(expected(name)["found"], contents(target)) == []
 
 
+@pytest.mark.slow
 def test_open_transactions_and_keys_still_work_in_each_copy(tmp_path, postgres_url):
     places, first = [tmp_path / "first", postgres_url, tmp_path / "back"], set()
     for number, data in enumerate(places):

@@ -82,6 +82,7 @@ class Running:
             assert kind.stored(self.stores) == [*self.kept[kind], last]
 
 
+@pytest.mark.slow
 def test_owners_wait_for_a_server_restart_and_lose_nothing(pair, beside):
     primary, _, stores = pair
     running = Running(stores)
@@ -115,6 +116,7 @@ def test_a_synchronous_standby_has_every_confirmed_write(pair, beside):
     assert stores.losses() == []
 
 
+@pytest.mark.slow
 def test_writes_missing_from_a_lagging_standby_are_counted(pair, monkeypatch):
     primary, standby, stores = pair
     events = []
@@ -135,6 +137,7 @@ def test_writes_missing_from_a_lagging_standby_are_counted(pair, monkeypatch):
     assert events == [("history_cut", 2, 0), ("history_cut", 3, 3)]
 
 
+@pytest.mark.slow
 def test_writes_missing_from_a_base_backup_are_counted(pair):
     primary, backup, stores = pair
     running = Running(stores)

@@ -411,6 +411,7 @@ def test_an_invalid_limit_is_named_in_the_error(name, value):
         Scripted(**{name: value})
 
 
+@pytest.mark.slow
 def test_the_public_names_can_be_imported_without_psycopg():
     script = "import sys; from raytx import SqlService, testing; sys.exit('psycopg' in sys.modules)"
     subprocess.run([sys.executable, "-c", script], check=True)

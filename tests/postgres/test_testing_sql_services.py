@@ -212,6 +212,7 @@ def test_crashes_and_zombies_apply_each_step_once_and_a_seed_gives_one_trace(war
     assert (runs[0].digest, positions[0]) == (runs[-1].digest, positions[-1])
 
 
+@pytest.mark.slow
 def test_the_users_own_tables_are_not_touched(warehouse, admin) -> None:
     warehouse.edit(first_in(COMMIT, "db.execute('DELETE FROM public.precious')"))
     warehouse.schema.write_text(

@@ -96,6 +96,7 @@ def test_a_seeded_ledger_table_entry_that_changes_nothing_is_an_error() -> None:
         pass
 
 
+@pytest.mark.slow
 def test_the_bug_hunt_finds_nothing_in_the_unchanged_product() -> None:
     assert hunt(Bug("none", "", ()), range(20)).by == ""
     blackout().expect("COMMITTED")

@@ -120,6 +120,7 @@ def test_probes_of_a_dead_consumer_do_not_grow_the_log() -> None:
         cluster.check()
 
 
+@pytest.mark.slow
 def test_requests_that_always_fail_do_not_hold_up_the_others() -> None:
     consumer["mode"] = "up"
     with driven(APPS["flow"], open_max=OPEN_MAX, shards=1) as cluster:

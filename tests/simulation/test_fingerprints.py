@@ -74,6 +74,7 @@ def test_a_deadline_alters_the_digest():
     assert digest_of_an_order() == digest_of_an_order() != digest_of_an_order(duration_ms=500)
 
 
+@pytest.mark.slow
 def test_the_plugin_records_only_the_tests_that_use_a_core(tmp_path):
     (sample := tmp_path / "test_sample.py").write_text(SAMPLE)
     options = "-p", "simulation.fingerprints", f"--fingerprints={tmp_path / 'digests'}"

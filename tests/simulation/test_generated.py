@@ -66,6 +66,7 @@ def test_an_erasure_that_misses_the_ledgers_is_found() -> None:
     assert simulator(on_disk=True).run(run.seed, run.options).violation is None
 
 
+@pytest.mark.slow
 def test_a_failing_schedule_is_shrunk_and_printed_with_its_command() -> None:
     with patch.object(LockTable, "conflicts", lambda *_: {}):
         run = first_failure(transactions=16, double=0.1)

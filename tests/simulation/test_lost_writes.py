@@ -43,6 +43,7 @@ def test_each_kind_of_loss_exposes_a_missing_sync(monkeypatch, scope, name) -> N
     assert simulator(caught.bug.workload).run(caught.seed, LOSSES).violation is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scope", sorted(set(process.LOSS_SCOPES)))
 @pytest.mark.gate_sample(1)
 def test_lost_commits_are_redone(monkeypatch, scope) -> None:

@@ -25,6 +25,7 @@ def explored(seeds: int = SEEDS):
     return simulator, explore(simulator, range(seeds))
 
 
+@pytest.mark.slow
 def test_no_hold_remains_at_a_provider() -> None:
     simulator, found = explored()
     if found.violation is not None:
@@ -44,6 +45,7 @@ def _without_call(self, work, row, batch):
     return batch.acknowledge(work.command, ledger.finished(row, work.command, batch.now_ms))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "name", "wrong"),
     [

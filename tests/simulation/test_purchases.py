@@ -38,6 +38,7 @@ def test_a_wrong_assumption_about_the_lost_run_is_found(sign) -> None:
     assert simulator().vary(run.seed, "").violation is None
 
 
+@pytest.mark.slow
 def test_an_operator_settles_the_vote_of_a_restored_sleeper_that_blocks_other_flows() -> None:
     """The flow's lost run may have committed, so the services keep the vote while it sleeps."""
     waits_and_books = 3

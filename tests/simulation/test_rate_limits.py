@@ -206,6 +206,7 @@ def test_an_order_that_times_out_in_the_queue_never_reaches_the_provider() -> No
     assert cards.calls == {"prepare": 1, "commit": 1}
 
 
+@pytest.mark.slow
 def test_lasting_overload_does_not_waste_the_turns_on_orders_about_to_time_out() -> None:
     scenario = given(app_of(Gateway(RateLimit(4))))
     for number in range(120):

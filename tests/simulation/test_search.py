@@ -151,6 +151,7 @@ def blocks(pipe: Path, _cases: list[Case]) -> None:
         raise
 
 
+@pytest.mark.slow
 def test_an_interrupted_search_unwinds_a_blocked_worker(tmp_path) -> None:
     def turns():
         yield Search(partial(blocks, pipe), Case(0)), 1

@@ -58,6 +58,7 @@ def test_a_saga_with_one_step_gets_valid_schedules() -> None:
     assert explore(Simulator(Workload(app, "short")), range(10)).schedules > 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("app", "saga", "first"), [(shop, "place_order", 0), (trips, "book_trip", 100)]
 )

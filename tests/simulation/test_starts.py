@@ -17,6 +17,7 @@ def test_random_schedules_keep_every_guarantee() -> None:
     run_clean(Simulator(Workload(club.app, "enrolment"), on_disk=True), range(1))
 
 
+@pytest.mark.slow
 def test_the_sweep_crashes_at_each_point_between_the_commit_and_the_start() -> None:
     async def run(tx: Tx, entry: Entry) -> None:
         if entry != ADA:

@@ -65,6 +65,7 @@ def test_a_planted_bug_is_found(rule: str) -> None:
     assert simulator().run(run.seed, run.options).violation is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize("simulator", [simulator, generated_open.simulator], ids=["call", "open"])
 @pytest.mark.gate_sample(1)

@@ -34,6 +34,7 @@ def skip_the_deploy_check(monkeypatch) -> None:
     monkeypatch.setattr(check_process, "refuse", lambda _: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_converted", [True, False])
 def test_held_values_commit_in_the_new_form(data, monkeypatch, is_converted) -> None:
     def is_lost(command) -> bool:

@@ -198,6 +198,7 @@ def test_a_write_without_the_database_causes_one_warning(rig, caplog, allows):
     assert "/files/a/2 has" not in caplog.text
 
 
+@pytest.mark.slow
 def test_paths_with_ids_do_not_crowd_other_warnings_out(rig, caplog):
     def script(web):
         for name in (*range(30), *ascii_lowercase):

@@ -138,6 +138,7 @@ def test_a_flow_that_has_written_keeps_its_connection(rig):
     assert (rig.balances()[0], rig.site.requests) == (101, ["POST /accounts/0"])
 
 
+@pytest.mark.slow
 def test_without_an_edition_one_connection_serves_one_flow_at_a_time(rig):
     async def priced(tx):
         before = await tx.step("east.read", 0)

@@ -45,6 +45,7 @@ def broken(report):
     return {finding.rule for finding in report.findings}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("service", app.services, ids=lambda service: service.name)
 @pytest.mark.gate_sample(2)
 def test_the_shipped_services_keep_the_contract(service):
@@ -253,6 +254,7 @@ def test_the_same_seed_gives_the_same_report():
     )
 
 
+@pytest.mark.slow
 def test_expected_differences_can_be_declared():
     assert check(wrong.LeaksOnRefusal(), ignore_attributes=["open"]).ok
     assert check(wrong.ForgetsToRelease(), ignore_keys=["held", "rollbacks"]).ok
@@ -412,6 +414,7 @@ def over(store, make_participant=LocalService):
     return Broken()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("store", "make_participant", "rules"),
     [

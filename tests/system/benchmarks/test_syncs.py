@@ -22,6 +22,7 @@ with open(sys.argv[1], "w") as file:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not can_build(), reason="no C compiler is installed")
 def test_both_kinds_of_sync_are_delayed_and_recorded(tmp_path):
     path = tmp_path.resolve() / "a file"

@@ -53,6 +53,7 @@ def value_in(url, query="SELECT count FROM stock"):
         return database.execute(query).fetchone()[0]
 
 
+@pytest.mark.slow
 def test_each_mistake_is_shown_once_and_the_next_save_recovers(project):
     with dev_terminal(folder := project()) as dev:
         dev.expect(RUNNING)

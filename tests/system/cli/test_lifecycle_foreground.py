@@ -52,6 +52,7 @@ def test_sigterm_during_the_start_stops_the_supervisor(tmp_path):
         assert identify(supervisor.pid) is None
 
 
+@pytest.mark.slow
 def test_the_supervisor_ends_with_a_killed_command(tmp_path):
     with foreground(tmp_path, APP) as (up, _):
         up.kill()

@@ -129,6 +129,7 @@ def seen(data: Path, code: code_copy.DeployedCode, expression: str, *entries: Pa
     return done.stdout.strip()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROJECTS)
 @pytest.mark.gate_sample(3)
 def test_actors_import_the_code_that_was_deployed(tmp_path: Path, name: str) -> None:
@@ -178,6 +179,7 @@ def test_files_beside_the_code_are_reachable_through_dunder_file_but_not_copied(
     )
 
 
+@pytest.mark.slow
 def test_the_code_copy_is_private_and_replaces_earlier_copies(tmp_path: Path) -> None:
     project, data = lay_out(tmp_path / "project", {"shop.py": APP}), tmp_path / "data"
     first = deploy(data, "shop:app", project)

@@ -74,6 +74,7 @@ def crash(directory: DataDirectory) -> DeploymentRecord:
     return record
 
 
+@pytest.mark.slow
 def test_a_crashed_supervisor_is_restarted_until_it_serves_its_deployed_code(
     tmp_path: Path,
 ) -> None:
@@ -92,6 +93,7 @@ def test_a_crashed_supervisor_is_restarted_until_it_serves_its_deployed_code(
         assert (second.namespace, second.crash) == ("old", "the supervisor was killed by signal 9")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["down", "up", "delete", "SIGTERM"])
 @pytest.mark.gate_sample(1)
 def test_restarts_end_when_the_operator_takes_over(action: str, tmp_path: Path) -> None:
@@ -187,6 +189,7 @@ def test_down_waits_for_a_start_that_has_no_record_yet(tmp_path: Path) -> None:
         assert directory.record().state == "stopped"
 
 
+@pytest.mark.slow
 def test_a_deployment_stops_once_its_directory_is_deleted(tmp_path: Path) -> None:
     (shop := tmp_path / "project/shop.py").parent.mkdir()
     shop.write_text(APP)
@@ -295,6 +298,7 @@ def test_a_restore_is_noted_when_up_replaces_a_crashed_deployment(tmp_path: Path
         assert directory.read_note(BACKUP_NOTE)
 
 
+@pytest.mark.slow
 def test_a_client_finds_the_copy_of_an_app_that_has_an_old_import_name(tmp_path: Path) -> None:
     (shop := tmp_path / "project/actors/trips.py").parent.mkdir(parents=True)
     shop.write_text(APP)

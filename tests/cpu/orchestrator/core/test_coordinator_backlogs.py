@@ -89,6 +89,7 @@ def test_a_stalled_backlog_leaves_room_for_timers_and_other_flows(trouble) -> No
     assert bench.calls("other")[0].backlog == "other"
 
 
+@pytest.mark.slow
 def test_an_outage_does_not_fill_the_room_for_timers_with_parked_starts() -> None:
     bench = Backlog(DOWN)
     bench.start(300)

@@ -20,6 +20,7 @@ from system.deploy.in_process.inn import Stay, app, book, booked, hooks, run_scr
 FORKS = "import warnings\nwarnings.filterwarnings('ignore', '.*fork', DeprecationWarning)\n"
 
 
+@pytest.mark.slow
 def test_a_forked_child_uses_the_deployment_and_holds_no_lock(tmp_path: Path) -> None:
     program = """
 client = connect("data", app=app, in_process=True)

@@ -107,6 +107,7 @@ def test_two_deployments_in_one_process_are_independent(tmp_path: Path) -> None:
         assert booked(one) == ["R1", "R3"]
 
 
+@pytest.mark.slow
 def test_another_program_shares_the_deployment_unless_it_insists(tmp_path: Path) -> None:
     program = """
 from raytx import DefiniteError
