@@ -10,7 +10,7 @@ import psycopg
 import pytest
 from pydantic import BaseModel
 
-from databases.banks import Bank, BanksRig, Script, sql, transfer
+from databases.banks import Bank, BanksRig, Points, Script, sql, transfer
 from databases.deciders import (
     in_doubt,
     instead_of_first_commit,
@@ -33,11 +33,14 @@ from raytx import (
     StepError,
     WebService,
 )
+from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.databases.connector import Connector
+from raytx.actors.runtime.databases.lanes.lane import DatabaseLane
 from raytx.actors.runtime.databases.mysql.session import MysqlSession
 from raytx.actors.runtime.databases.postgres.session import AppSession
-from raytx.actors.runtime.databases.protocol.jobs import Receipt, Vote
+from raytx.actors.runtime.databases.protocol.jobs import FenceOff, Receipt, Vote
 from raytx.actors.runtime.databases.protocol.tombstones import is_tombstone
+from raytx.actors.runtime.migrations.migrator import Migrator
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.doctor.database_servers import NEED, examine_servers
 from raytx.orchestrator.core.flows.driver import FlowDriver
@@ -519,3 +522,37 @@ def test_other_kinds_of_service_cannot_commit_last(rig):
     assert "`commits_last` is ignored" in state._raytx_ignored_settings()[0]
     (found,) = (one.found for one in examine_servers(rig.app) if one.check == NEED)
     assert found.startswith("service west needs prepared transactions")
+
+
+def to_cents(key, value):
+    return {key: value * 100}
+
+
+@pytest.mark.postgres_only
+def test_a_state_migration_keeps_the_vote_of_an_order_that_only_the_decider_knows(rig, ops):
+    def fence_after_the_migration(lane, job):
+        if isinstance(job, FenceOff):
+            assert is_waiting_or_done.wait(WAIT_S)
+        return do(lane, job)
+
+    def report(actor, progress):
+        is_waiting_or_done.set()
+        report_migration(actor, progress)
+
+    def replace_state(*arguments):
+        is_waiting_or_done.set()
+        replace(*arguments)
+
+    is_waiting_or_done = threading.Event()
+    do = DatabaseLane.do
+    report_migration = ServiceActor._report_migration
+    replace = Migrator._replace_state
+    with (
+        in_doubt(ops, purchase, commits=True),
+        patch.object(Points, "state_migrations", [to_cents]),
+        patch.object(DatabaseLane, "do", fence_after_the_migration),
+        patch.object(ServiceActor, "_report_migration", report),
+        patch.object(Migrator, "_replace_state", replace_state),
+    ):
+        assert resumed(rig).committed
+        assert rig.client.query("points", "total", None).answer() == 500

@@ -6,9 +6,12 @@ transactions stay as they are.
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import count
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from raytx.actors.runtime.batches.batch import BatchRunner, run_batch
 from raytx.actors.runtime.locking.runner import SerializableRunner
@@ -34,11 +37,21 @@ from raytx.orchestrator.storage.tables import (
 from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.messages import HOLD, Command, Inquiry, Kind, Position, first_execution
+from raytx.orchestrator.wire.messages import (
+    HOLD,
+    Command,
+    CommandBatch,
+    Inquiry,
+    Kind,
+    Position,
+    first_execution,
+)
 from raytx.orchestrator.wire.records import NO_PART, FlowRecords
 
 LOG_EVERY_S: Final = 5.0
 HOLDERS_PER_CALL: Final = 500
+# A wait for the deciders is reported once the shards have been asked this often.
+QUIET_ROUNDS: Final = 20
 
 
 def migration_record(service: Any, stored: str | None = None) -> str | None:
@@ -114,6 +127,7 @@ class Migrator:
             return
         load = partial(self._owner.flows, sorted({inquiry.transaction for inquiry in inquiries}))
         await self._await_new_owners(inquiries, await call_until_answered(load))
+        await self._await_deciders(inquiries)
         # Until they were fenced, the shards could still log a decision or a part.
         position = await call_until_answered(self._owner.position)
         flows = await call_until_answered(load)
@@ -141,6 +155,40 @@ class Migrator:
             ask = partial(self._owner.epoch_of, partition)
             while first_execution(await call_until_answered(ask)) <= execution:  # noqa: ASYNC110 - another process takes the partition
                 await asyncio.sleep(RETRY_S)
+
+    async def _await_deciders(self, inquiries: Sequence[Inquiry]) -> None:
+        """Wait until the log has every decision that a database with `commits_last` has stored."""
+        waiting = {inquiry.transaction: inquiry for inquiry in inquiries}
+        position = await call_until_answered(self._owner.position)
+        aborted = await call_until_answered(partial(self._owner.aborted, list(waiting)))
+        for transaction in (*aborted, *(commit.transaction for commit in position.committing)):
+            waiting.pop(transaction, None)
+        for round_number in count():
+            if not waiting:
+                return
+            if round_number:
+                await asyncio.sleep(RETRY_S)
+            if round_number == QUIET_ROUNDS:
+                self._report(
+                    f"waiting to migrate its state until it is known whether {min(waiting)} has "
+                    "committed in a database with `commits_last`. That needs the database, and a "
+                    "start without --paused"
+                )
+            answers = await call_until_answered(partial(self._ask_owners, waiting.values()))
+            for answer in answers:
+                for transaction in answer.past_deciders:
+                    waiting.pop(transaction, None)
+
+    async def _ask_owners(self, inquiries: Iterable[Inquiry]) -> list[CommandBatch]:
+        """Only the current owner of a partition answers an inquiry with the current epoch."""
+        epochs: dict[int, int] = {}
+        current = []
+        for inquiry in inquiries:
+            partition = partition_of(inquiry.transaction)
+            if partition not in epochs:
+                epochs[partition] = await self._owner.epoch_of(partition)
+            current.append(replace(inquiry, epoch=epochs[partition], is_migrating=True))
+        return await self._owner.ask(current)
 
     def _replace_state(self, pending: Sequence[StateMigration], held: HeldValues) -> None:
         store, tables, name = self._store, self._store.tables, self._service.name
@@ -177,9 +225,9 @@ class Migrator:
 
     def _rows(self, scratch: ScratchStore) -> Iterator[Columns]:
         total = scratch.value("SELECT count(*) FROM state")
-        for count, row in enumerate(scratch.stream("SELECT * FROM state ORDER BY key")):
-            if count % state_migrations.PROGRESS_EVERY == 0:
-                self._note(f"{count:,} of {total:,} keys are written")
+        for number, row in enumerate(scratch.stream("SELECT * FROM state ORDER BY key")):
+            if number % state_migrations.PROGRESS_EVERY == 0:
+                self._note(f"{number:,} of {total:,} keys are written")
             yield row
 
     def _note(self, text: str) -> None:

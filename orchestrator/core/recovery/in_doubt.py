@@ -49,7 +49,7 @@ class InDoubt:
     ) -> None:
         self.deciders: Collection[Decider] = ()
         self.loss_epoch = 0
-        self.held: dict[str, StoredTransaction] = {}
+        self.held = open_transactions.in_doubt
         self._call = call
         self._open = open_transactions
         self._receipts = receipts

@@ -124,7 +124,7 @@ class Recovery:
             and self._has_final_outcome(stored, watermark_ms)
         ):
             self._answer_ended(stored, stored.decided, fitting)
-        elif txn is None and not self._open.owns(stored.begun.transaction):
+        elif txn is None and not self._open.may_load(stored.begun.transaction):
             for subscriber in fitting:
                 self._call.ask_to_retry(subscriber.caller)
         else:

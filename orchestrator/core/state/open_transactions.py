@@ -7,6 +7,7 @@ from collections.abc import Callable
 from raytx.orchestrator.core.state.states import Phase, RunState
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.records import StoredTransaction
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
 # This many parked or waiting transactions count as one open transaction at admission.
@@ -24,6 +25,7 @@ class OpenTransactions:
     slots. Such parents reserve up to `reserved_max` slots instead, which clients cannot use.
 
     Attributes:
+        in_doubt: the flows that must stay out of memory until their deciders have answered.
         waiting: ids of the transactions that wait on `NotYet`, or that are parked and have no
             caller, by saga. Parents are not included.
         parents: ids of the parents that wait, by saga.
@@ -38,6 +40,7 @@ class OpenTransactions:
         self.epochs: dict[int, int] = {}
         self.by_id: dict[str, Transaction] = {}
         self.by_key: dict[str, Transaction] = {}
+        self.in_doubt: dict[str, StoredTransaction] = {}
         self.waiting: dict[str, set[str]] = {}
         self.parents: dict[str, set[str]] = {}
         self.unattended: set[str] = set()
@@ -56,6 +59,7 @@ class OpenTransactions:
         )
 
     def add(self, txn: Transaction) -> None:
+        assert txn.id not in self.in_doubt
         self.by_id[txn.id] = self.by_key[txn.begun.key] = txn
         if txn.begun.origin is not None or txn.begun.start_ms:
             self.unattended.add(txn.id)
@@ -125,6 +129,10 @@ class OpenTransactions:
     def owns(self, transaction: str) -> bool:
         """Whether the shard owns the partition of this transaction id."""
         return partition_of(transaction) in self.epochs
+
+    def may_load(self, transaction: str) -> bool:
+        """Whether the shard may wake or reopen a transaction from what the log says about it."""
+        return self.owns(transaction) and transaction not in self.in_doubt
 
 
 def _waits_to_send(txn: Transaction) -> bool:
