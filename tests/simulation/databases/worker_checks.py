@@ -14,16 +14,19 @@ _LOOK_EVERY_MS = 500
 
 def check_workers(cluster: SimulatedCluster) -> None:
     # Only the simulator's network keeps alternating between a worker and its predecessor.
+    # The predecessor may then have got the end of a transaction that both had begun.
+    doubled = set(cluster.zombies)
     for zombie in list(cluster.zombies.values()):
         cluster.crash(zombie)
     end_ms = cluster.now_ms + SETTLED_MS_MAX
-    while found := [text for name in cluster.databases for text in _problems(cluster, name)]:
+    names = cluster.databases
+    while found := [text for name in names for text in _problems(cluster, name, doubled)]:
         if cluster.now_ms >= end_ms:
             cluster.violation(Guarantee.LIVE, "; ".join(found))
         cluster.run_until(cluster.now_ms + _LOOK_EVERY_MS)
 
 
-def _problems(cluster: SimulatedCluster, name: str) -> Iterator[str]:
+def _problems(cluster: SimulatedCluster, name: str, doubled: set[str]) -> Iterator[str]:
     roles = [role for role in cluster.worker_roles if service_of_worker(role) == name]
     if not all(map(cluster.is_serving, (name, *roles))):
         yield f"{name} or a worker does not serve"
@@ -34,7 +37,7 @@ def _problems(cluster: SimulatedCluster, name: str) -> Iterator[str]:
         yield f"{name} leaves a worker unused"
         return
     for worker in workers:
-        if worker.actor._worker.slots:
+        if worker.actor._worker.slots and worker.role not in doubled:
             yield f"{worker} keeps a lane in use"
         if votes := worker.database.sealed:
             yield f"{worker} never runs the callbacks of {sorted(votes)}"
