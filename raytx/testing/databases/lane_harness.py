@@ -140,7 +140,7 @@ class LaneHarness:
         entry = self._core.entries.get(transaction)
         if entry and commits and self._commits_plainly:
             self._commit_plainly(entry)
-        if entry:
+        elif entry:
             kind = Kind.COMMIT if commits else Kind.ROLLBACK
             self._send(Command(transaction, "", kind, 1, 1, "", execution=1))
         self._called, self._undone = {}, ""
@@ -184,6 +184,8 @@ class LaneHarness:
         if isinstance(result, jobs.Failure):
             problem = f"the commit failed with {result.message}"
         self.verdicts.expect(Rule.FINISHES, not problem, " or ".join(self._called), problem)
+        self._core.drop(entry)
+        self._run_jobs()
 
     def _note(self, step: FlowStep, reply: Reply) -> None:
         self._is_direct |= bool(step.direct)
