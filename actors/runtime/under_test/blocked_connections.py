@@ -6,7 +6,8 @@ removed, but they do nothing outside this module's `with` blocks.
 
 The guards miss sockets and psycopg2 connections that were already open, psycopg's low-level `pq`
 module, and other compiled clients, such as mysqlclient, pyodbc, grpcio and confluent-kafka. Threads
-are covered only if an `async def` handler has started them, and an `audit` method is not covered.
+are covered only if an `async def` handler has started them, and an `audit` method only if it
+belongs to a `DatabaseService`.
 """
 
 from collections.abc import Callable, Iterator

@@ -14,6 +14,7 @@ from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
 from raytx.actors.runtime.databases.port import ServerConnection
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.handlers.operation import Operation, with_wrapped_handlers
+from raytx.actors.runtime.under_test.blocked_connections import blocked_in_thread
 from raytx.editions.hazards import HazardRules
 from raytx.orchestrator.app_code.user_code import (
     describe_failure,
@@ -22,7 +23,7 @@ from raytx.orchestrator.app_code.user_code import (
     tracebacks_collected,
 )
 from raytx.orchestrator.application.participant import ServiceAudit
-from raytx.orchestrator.errors import invalid_input
+from raytx.orchestrator.errors import OutsideCall, invalid_input
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.storage.app_sql import Timeouts
 from raytx.orchestrator.wire.messages import Kind, Reply, Status
@@ -155,7 +156,8 @@ class RealDatabase:
 
     def audit(self) -> ServiceAudit:
         def audit(db: Any) -> ServiceAudit:
-            found: ServiceAudit = self.service.audit(db, iter(()), purged=True)
+            with blocked_in_thread():
+                found: ServiceAudit = self.service.audit(db, iter(()), purged=True)
             return found
 
         with self.scratch.confining():
@@ -171,7 +173,7 @@ class RealDatabase:
         subject = f"the audit of {self.service.name}"
         try:
             violations = self.audit().violations
-        except Exception as error:  # noqa: BLE001 - the app's code may raise anything
+        except (Exception, OutsideCall) as error:  # noqa: BLE001 - the app's code may raise anything
             return [f"{subject} raised {describe_failure(error)}"]
         place = location_of(type(self.service).audit)
         return [placed(place, f"{subject} finds: {text}") for text in violations]
