@@ -2,6 +2,7 @@
 
 import asyncio
 import shlex
+import socket
 import sys
 import threading
 from datetime import timedelta
@@ -34,7 +35,7 @@ from raytx import (
 from raytx.lending.silence import watcher
 from raytx.lending.watched_threads import WATCHED
 from raytx.orchestrator.storage.postgres.url import find_url
-from raytx.testing import FinalState, given, provider_books, run_all
+from raytx.testing import FinalState, given, load_project, provider_books, run_all
 from raytx.testing.contract import flows
 from raytx.testing.databases import lane_threads
 from raytx.testing.kept_databases import kept
@@ -164,13 +165,32 @@ def test_a_correct_app_passes_every_kind_of_fault(raytx_test):
     assert kinds <= told["sweeps"]["hire"]["trials"].keys()
 
 
-@on_postgres
-def test_a_decider_passes_on_a_server_without_prepared_transactions(raytx_test, postgres):
-    class Deciding(Harbour):
-        commits_last = True
+class Deciding(Harbour):
+    commits_last = True
 
-    told = raytx_test(app_of(Deciding), seconds=3_600, postgres=find_url(postgres.url))
+
+def test_a_decider_passes_without_prepared_transactions(raytx_test, servers, postgres):
+    server = {} if "mysql" in servers else {"postgres": find_url(postgres.url)}
+    told = raytx_test(app_of(Deciding), seconds=3_600, **server)
     assert told["last_line"] == "passed, with every kind of fault at every service"
+
+
+@on_postgres
+def test_the_contract_check_of_direct_steps_uses_no_prepared_transaction(raytx_test, postgres):
+    class Direct(DatabaseService):
+        name = "harbour"
+        prepare_reserve = Harbour.prepare_reserve
+        rollback_reserve = Harbour.rollback_reserve
+
+    @Flow.define(services=[Direct()], example=lambda n: Hire(cents=n))
+    async def hire(tx: Tx, order: Hire) -> None:
+        await tx.step("harbour.reserve", order)
+
+    log = postgres.directory / "log"
+    known = log.stat().st_size
+    told = raytx_test(App(flows=[hire]), parts=("contract",), postgres=find_url(postgres.url))
+    assert told["ok"]
+    assert b"PREPARE" not in log.read_bytes()[known:]
 
 
 @on_postgres
@@ -178,7 +198,7 @@ def test_faults_need_a_time_limit(raytx_test):
     told = raytx_test(app_of())
     assert {"undisturbed", "several orders", "redrives"} == told["sweeps"]["hire"]["trials"].keys()
     assert "add --seconds 60" in told["notes"][0]
-    assert told["last_line"].startswith("passed, but without faults in hire")
+    assert (told["last_line"], told["tried_every_fault"]) == ("passed", False)
 
 
 class Unaudited(Harbour):
@@ -241,6 +261,22 @@ def test_an_audit_that_rejects_the_initial_rows_gives_only_a_note(raytx_test, qu
             return ServiceAudit({}, [] if db.scalar(sa.text(query)) else ["no harbour master"])
 
     told = raytx_test(app_of(Strict, invariants=()), strict=True)
+    assert (told["ok"], told["amounts_checked"]) == (True, False)
+    assert "this audit is not used" in told["notes"][0]
+
+
+def test_an_audit_reaches_nothing_but_its_scratch_database(raytx_test):
+    with socket.create_server(("127.0.0.1", 0)) as provider:
+
+        class Reconciling(Harbour):
+            def audit(self, db: Session, rows, *, purged=False) -> ServiceAudit:
+                socket.create_connection(provider.getsockname()).close()
+                return ServiceAudit({}, [])
+
+        told = raytx_test(app_of(Reconciling, invariants=()), sweep_run=("hire", 1), strict=True)
+        provider.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            provider.accept()
     assert (told["ok"], told["amounts_checked"]) == (True, False)
     assert "this audit is not used" in told["notes"][0]
 
@@ -386,6 +422,25 @@ def test_a_flow_may_also_have_a_sql_service(servers, raytx_test):
     told = raytx_test(App(flows=[hire]), parts=("contract", "sweep"))
     assert "this read takes no lock" in told["warnings"][0]
     assert "-1 + 4 boats" in told["violations"][0]
+
+
+@pytest.mark.usefixtures("postgres_installed")
+@pytest.mark.parametrize(
+    "setting", ['schema = "schema.sql"', 'migrate = "python migrate.py"'], ids=["schema", "migrate"]
+)
+def test_a_scenario_takes_its_tables_from_the_project(tmp_path, monkeypatch, request, setting):
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    request.addfinalizer(kept().close)
+    (tmp_path / "pyproject.toml").write_text(f'[tool.raytx]\napp = "boats:app"\n{setting}')
+    (tmp_path / "schema.sql").write_text(SCHEMA)
+    (tmp_path / "migrate.py").write_text(
+        "import os, psycopg\n"
+        "with psycopg.connect(os.environ['RAYTX_HARBOUR_URL']) as db:\n"
+        "    db.execute(open('schema.sql').read())"
+    )
+    app = app_of(lambda _url: Harbour())
+    paid = scenario({"schema": load_project(tmp_path)}, app).signalled(returned, True)
+    assert paid.expect("COMMITTED").totals("harbour") == {"free": 2}
 
 
 def test_a_server_needs_a_schema():
