@@ -126,6 +126,33 @@ def test_a_refused_connection_is_an_outage(call):
         assert kinds_of(error_of(call, closed.getsockname()[1])) == {"outage"}
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("code", "kind"),
+    [("UNAVAILABLE", "outage"), ("DEADLINE_EXCEEDED", "outage"), ("INVALID_ARGUMENT", "bug")],
+)
+def test_a_grpc_status_is_recognised(code, kind):
+    grpc = pytest.importorskip("grpc")
+    error = grpc.aio.AioRpcError(grpc.StatusCode[code], grpc.aio.Metadata(), grpc.aio.Metadata())
+    assert kinds_of(error) == {kind}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "is_outage"),
+    [
+        ("ConnectionError", True),
+        ("TimeoutError", True),
+        ("BusyLoadingError", True),
+        ("AuthenticationError", False),
+        ("ResponseError", False),
+    ],
+)
+def test_an_error_of_redis_is_recognised(name, is_outage):
+    error = getattr(pytest.importorskip("redis"), name)("no")
+    assert kinds_of(error) == {"outage" if is_outage else "bug"}
+
+
 @pytest.mark.parametrize(
     ("error", "kind"),
     [
