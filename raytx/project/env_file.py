@@ -3,6 +3,7 @@
 import io
 import os
 import re
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +19,11 @@ LIBPQ_VARIABLE: Final = re.compile(
     r"|TARGETSESSIONATTRS|LOADBALANCEHOSTS|DATESTYLE|M(IN|AX)PROTOCOLVERSION)"
 )
 _ADDRESS_VARIABLE: Final = re.compile(r"RAYTX_(DATA|\w+_URL)")
+# Many projects build an address from parts, such as DB_HOST or POSTGRES_SERVER.
+_HOST_VARIABLE: Final = re.compile(
+    r"(\w+_)?(DB|DATABASE|SQL|PG|POSTGRES(QL)?|MYSQL|MARIADB|RDS)_(\w+_)?(HOST|HOSTNAME|SERVER)",
+    re.IGNORECASE,
+)
 _DATABASE_URL: Final = re.compile(
     r"\s*(?P<scheme>(postgres(ql)?|postgis|pgsql|psql|mysql2?|mariadb)(\+\w+)?)://"
     r"((?P<user>[^:@/?]*)(:.*)?@)?[^/?]*(?P<path>[^?]*)(\?(?P<query>.*))?",
@@ -59,15 +65,22 @@ def load_env_for_tests(file: Path = ENV_FILE) -> None:
     leads nowhere.
     """
     variables = {
-        name: leading_nowhere(value)
+        name: value
         for name, value in read_env(file).items()
         if not (_ADDRESS_VARIABLE.fullmatch(name) or LIBPQ_VARIABLE.fullmatch(name))
     }
-    _set(variables, file)
+    _set(leading_nowhere(variables), file)
 
 
-def leading_nowhere(value: str) -> str:
-    """Replace the server and password in a database's address. Any other value is unchanged."""
+def leading_nowhere(variables: Mapping[str, str]) -> dict[str, str]:
+    """Replace the servers and passwords in databases' addresses. Other values are unchanged."""
+    return {
+        name: _NOWHERE if _HOST_VARIABLE.fullmatch(name) else _without_server(value)
+        for name, value in variables.items()
+    }
+
+
+def _without_server(value: str) -> str:
     if _CONNINFO.fullmatch(value):
         return f"host={_NOWHERE} dbname=hidden"
     if (url := _DATABASE_URL.fullmatch(value)) is None:

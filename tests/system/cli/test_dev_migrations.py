@@ -89,6 +89,14 @@ def test_a_service_that_would_use_a_real_database_is_refused(project):
     assert "would use real on /nonexistent instead of a private database" in " ".join(lines)
 
 
+def test_a_migration_cannot_reach_another_server(project, postgres):
+    hard_coded = MIGRATE.replace('os.environ["DATABASE_URL"]', repr(postgres.url))
+    (project / "migrate.py").write_text(hard_coded)
+    lines = run(project, *RAYTX, "test", fails=True)
+    assert postgres.sql("SELECT to_regclass('notes')") is None
+    assert "must read its URL from DATABASE_URL" in " ".join(lines)
+
+
 def test_dev_migrates_its_own_database_after_each_save_but_no_other(project):
     (project / ".env").write_text("GREETING=reflect\nPGSSLMODE=require\nRAYTX_DATA=other\n")
     with dev_terminal(project) as dev:

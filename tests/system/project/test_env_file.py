@@ -36,11 +36,13 @@ def test_the_shell_also_wins_in_a_reference(tmp_path):
 def test_tests_get_every_variable_but_no_real_address(tmp_path):
     left_out = "RAYTX_DATA", "RAYTX_STOCK_URL", "RAYTX_WEB_BASE_URL", "PGHOST", "PGSERVICE"
     kept = {"KEY": "sandbox", "API": "https://example.org", "PGP_KEY": "a", "RAYTX_A_SECRET": "b"}
+    kept |= {"SMTP_HOST": "mail", "DB_PORT": "5432"}
     databases = {
         "A": "postgresql+asyncpg://ann:real@real:5/shop?host=/real&options=-cx%3Dy",
         "B": "postgres://real",
         "C": "mysql://ann:p@real/x@real/shop",
         "D": "host=real dbname=shop password=real",
+        **dict.fromkeys(("DB_HOST", "POSTGRES_SERVER", "SHOP_MYSQL_REPLICA_HOST"), "real"),
     }
     variables = dict.fromkeys(left_out, "real") | kept | databases
     text = "\n".join(f"{name}='{value}'" for name, value in variables.items())
