@@ -1,7 +1,11 @@
 """`raytx dev` deletes and overwrites only what it has made."""
 
+import sys
+
 import pytest
 
+from child_processes import ChildProcess
+from polling import WAIT_S
 from raytx import DefiniteError, Settings, connect
 from raytx.actors.shop import app
 from raytx.cli.dev.folder import DevFolder
@@ -37,3 +41,22 @@ def test_data_that_has_run_outside_development_is_kept(tmp_path):
                 start_afresh(folder, app)
             assert folder.place.exists()
             run_app(folder, as_dev=True)
+
+
+@pytest.mark.slow
+def test_the_folder_of_a_start_that_has_failed_is_used(tmp_path):
+    data = tmp_path / "data"
+    words = ["up", "--in-process", "--data", str(data), "--app", "missing:app"]
+    with ChildProcess([sys.executable, "-m", "raytx.cli.main", *words], cwd=tmp_path) as up:
+        assert up.wait(WAIT_S) == 2
+    assert (data / "lock").exists()
+    with (folder := DevFolder(data)).claim():
+        run_app(folder, as_dev=True)
+
+
+def test_a_users_folder_with_code_and_logs_is_refused(tmp_path):
+    (tmp_path / ".gitignore").touch()
+    (tmp_path / "code").mkdir()
+    (tmp_path / "logs").mkdir()
+    with pytest.raises(DefiniteError, match="did not create"), DevFolder(tmp_path).claim():
+        pass
