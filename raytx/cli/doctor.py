@@ -19,11 +19,13 @@ from raytx.doctor.edition import examine_edition
 from raytx.doctor.installation import examine_installation, is_without_ray
 from raytx.doctor.machine import Machine, examine
 from raytx.doctor.own_databases import examine_app, examine_own_databases
+from raytx.doctor.project_app import examine_project
 from raytx.doctor.stored_data import examine_data
 from raytx.orchestrator.application.app import load_app
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
+from raytx.project.settings import read_project
 
 _STYLES = {Health.OK: "green", Health.WARN: "yellow", Health.BAD: "bold red"}
 
@@ -69,6 +71,9 @@ def doctor(
         findings += examine_app(place, load_app(app), deployed_app)
     else:
         findings += examine_own_databases(place, deployed_app)
+        # Another check reports an unreadable data location, and `raytx up` a broken project.
+        with suppress(RaytxError, OSError):
+            findings += examine_project(place, read_project().app)
     # Another check reports an unreadable data location.
     with suppress(RaytxError, OSError):
         findings += examine_edition(load_app(app) if app else deployed_app(place))
