@@ -42,6 +42,7 @@ from raytx.actors.runtime.databases.protocol.jobs import FenceOff, Receipt, Vote
 from raytx.actors.runtime.databases.protocol.tombstones import is_tombstone
 from raytx.actors.runtime.migrations.migrator import Migrator
 from raytx.actors.runtime.steps.ledger import Retention
+from raytx.deploy.databases.own_databases import need_for_votes
 from raytx.doctor.database_servers import NEED, examine_servers
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.wire.ids import make_id
@@ -556,3 +557,10 @@ def test_a_state_migration_keeps_the_vote_of_an_order_that_only_the_decider_know
     ):
         assert resumed(rig).committed
         assert rig.client.query("points", "total", None).answer() == 500
+
+
+@pytest.mark.postgres_only
+def test_commits_last_is_suggested_until_a_database_has_it(rig):
+    assert "commits_last" not in need_for_votes(rig.app)
+    rig.east.commits_last = False
+    assert "commits_last = True" in need_for_votes(rig.app)

@@ -196,10 +196,13 @@ def need_for_votes(app: App) -> str:
     if not names:
         return "no service needs prepared transactions"
     need = "services {} need" if names[1:] else "service {} needs"
-    return (
+    text = (
         f"{need.format(', '.join(names))} prepared transactions, which PostgreSQL offers only "
         "with max_prepared_transactions above 0"
     )
+    if app.deciders or all(name in app.web_services for name in names):
+        return text
+    return f"{text}. One database of each flow can set commits_last = True instead"
 
 
 def deployed_databases(place: Place) -> dict[str, str]:
