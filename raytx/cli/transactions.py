@@ -120,7 +120,7 @@ def transactions_table(
             row.transaction if is_wide else row.transaction[: output.ID_CHARS]
         ),
         "state": _state,
-        "flow": lambda row: row.saga + (f" v{row.version}" if is_wide or row.version > 1 else ""),
+        "flow": lambda row: _flow(row, is_wide=is_wide),
         "key": lambda row: redact(row.business_key or row.key) or "-",
         "began": lambda row: iso(row.began_ms),
         "age": lambda row: format_duration(max(now_ms - row.began_ms, 0)),
@@ -203,6 +203,15 @@ def _summary_json(one: TransactionSummary) -> dict[str, Any]:
     ]
     found = msgspec.to_builtins(one) | {"parked_steps": [["parked", *step] for step in parked]}
     return {**redact(found), "transaction": one.transaction, "wait": wait_json(one.wait)}
+
+
+def _flow(row: TransactionSummary, *, is_wide: bool) -> str:
+    # A key that was cancelled before it was submitted has no flow.
+    if not row.saga:
+        return "-"
+    if is_wide or row.version > 1:
+        return f"{row.saga} v{row.version}"
+    return row.saga
 
 
 def _state(one: TransactionSummary) -> Text:

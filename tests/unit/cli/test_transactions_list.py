@@ -109,3 +109,8 @@ def test_text_that_stdout_cannot_encode_is_escaped(errors: str, monkeypatch) -> 
     table = transactions_table([at(0, business_key="café")], NOW, 200, {ID: "5 €"})
     print_result({}, table, as_json=False)
     assert all(word in out.buffer.getvalue() for word in (rb"caf\xe9", rb"5 \u20ac"))
+
+
+def test_a_key_that_was_only_cancelled_has_no_flow_or_version():
+    _, row = drawn(at(0, saga="", version=0), width=200)
+    assert row.split()[1:3] == ["aborted", "-"]
