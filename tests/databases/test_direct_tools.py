@@ -161,6 +161,22 @@ def test_sound_steps_pass_on_a_server_with_default_settings(check, default_serve
 
 
 @pytest.mark.slow
+def test_a_numeric_status_may_rise_with_the_step_and_its_rollback(check, default_server, tmp_path):
+    class Numbering(Notifying):
+        def prepare_take(self, db, amount: int) -> int:
+            db.execute("UPDATE tickets SET status = 2")
+            return amount
+
+        def rollback_take(self, db, amount: int, result: int) -> None:
+            db.execute("UPDATE tickets SET status = 3")
+
+    with (tmp_path / "schema.sql").open("a") as schema:
+        schema.write("; CREATE TABLE tickets (id int PRIMARY KEY, status int)")
+        schema.write("; INSERT INTO tickets VALUES (1, 1)")
+    assert check(default_server, Numbering) == []
+
+
+@pytest.mark.slow
 def test_a_service_with_both_kinds_of_step_passes(check, server):
     class Mixed(Till, Notifying):
         def transact_add(self, db, request: tuple[int, int]) -> None:

@@ -60,6 +60,9 @@ class DirectUndos:
             handler = f"rollback_{operation}"
             is_effective[handler] = is_effective.get(handler, False) or bool(undone)
             problem = _wrong_sign(changes, undone)
+            # A numeric status may go from 1 to 2 to 3. Unlike an amount, it then stays there.
+            if problem and len(undone) == 1 and self._undo(applied) == {}:
+                problem = ""
             self._verdicts.expect(Rule.RESTORES, not problem, handler, problem)
             place = location_of(getattr(self._service, handler))
             for text in overwritten_cells(self._service.name, changes, undone):
