@@ -83,6 +83,9 @@ class InProcessActors:
                 return f"all actors have been blocked for {LEASE_S:g} s, at {where}"
         return self._failure
 
+    def halt(self) -> None:
+        self._group.halt()
+
     def keep_logs(self) -> str:
         return ""
 

@@ -76,6 +76,9 @@ class RayActors:
     def await_crash(self) -> str:
         return self._await_crash(self._record)
 
+    def halt(self) -> None:
+        """Do nothing, since only the loss of the head is a crash here."""
+
     def keep_logs(self) -> str:
         return keep_logs(Path(self._record.temp_dir), self._place.path)
 
