@@ -12,9 +12,11 @@ import asyncio
 import hashlib
 import hmac
 import ipaddress
+import os
 import re
 import socket
 import ssl
+import weakref
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
@@ -68,6 +70,7 @@ class OpenPort:
         self._pages = pages
         self._tls, self._fingerprint = _load_tls(certificate, private_key)
         self._listener = _listen(listen, is_advertised=bool(advertise))
+        _LISTENERS.add(self._listener)
         self._advertised = parse_advertised(advertise) if advertise else None
         # The host of each visitor, the oldest first.
         self._visitors: dict[asyncio.Task[None], str] = {}
@@ -288,3 +291,13 @@ def _load_tls(certificate: str, private_key: str) -> tuple[ssl.SSLContext | None
             "and its unencrypted key, in PEM format"
         ) from None
     return context, hashlib.sha256(ssl.PEM_cert_to_DER_cert(own)).digest()
+
+
+def _leave_all_to_parent() -> None:
+    """A forked child that outlives its replica must not keep the successor from the port."""
+    for listener in list(_LISTENERS):
+        listener.close()
+
+
+_LISTENERS: weakref.WeakSet[socket.socket] = weakref.WeakSet()
+os.register_at_fork(after_in_child=_leave_all_to_parent)

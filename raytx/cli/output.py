@@ -65,13 +65,13 @@ STATE_STYLES = {
 }
 
 
-def console() -> Console:
-    if isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.encoding.lower().startswith(
-        "utf"
-    ):
+def console(file: TextIO | None = None) -> Console:
+    stream = file or sys.stdout
+    if isinstance(stream, io.TextIOWrapper) and not stream.encoding.lower().startswith("utf"):
         # Users' text may have characters that this encoding lacks.
-        sys.stdout.reconfigure(errors="backslashreplace")
-    return Console(emoji=False, width=None if sys.stdout.isatty() else PIPE_WIDTH, highlight=False)
+        stream.reconfigure(errors="backslashreplace")
+    width = None if stream.isatty() else PIPE_WIDTH
+    return Console(file=file, emoji=False, width=width, highlight=False)
 
 
 class _Reserved:
@@ -123,7 +123,7 @@ def print_result(data: dict[str, Any], text: Any, *, as_json: bool) -> None:
     if as_json:
         print_plain(json.dumps(data))
     else:
-        console().print(text, markup=False)
+        console(_Reserved.stdout).print(text, markup=False)
 
 
 def print_note(text: str) -> None:

@@ -1,24 +1,28 @@
 """The output and the exit of `raytx up --in-process`, which is its own supervisor."""
 
 import faulthandler
+import fcntl
 import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NoReturn
 
+from raytx.deploy.processes.app_children import AppChildren
 from raytx.deploy.processes.child_process import Reporter
 from raytx.deploy.processes.output_relay import OutputRelay
 from raytx.orchestrator.errors import RaytxError
 
 _STDOUT: Final = 1
 _STDERR: Final = 2
+_PIPE_BYTES: Final = 1024 * 1024
 
 
 class OwnCommand(Reporter):
     """Prints the reports that a supervisor in another process would send to the command.
 
-    With `logs_json`, everything that this process prints becomes an event, until `close`.
+    Until `close`, everything that this process prints goes through `output`, so that a reader who
+    stops blocks no handler. With `logs_json`, it becomes an event there.
 
     Attributes:
         stderr: a descriptor that always leads to the command's real stderr.
@@ -33,8 +37,11 @@ class OwnCommand(Reporter):
         self.on_serving: Callable[[], None] = lambda: None
         self.stderr = os.dup(_STDERR)
         self.output = OutputRelay(as_json=logs_json, output=self.stderr, listens=False)
-        self._redirected = (_STDOUT, _STDERR) if logs_json else ()
-        for descriptor in self._redirected:
+        self._children = AppChildren()
+        # The relay cannot empty the pipe while C code prints without releasing the GIL.
+        with suppress(AttributeError, OSError):
+            fcntl.fcntl(self.output.pipe, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+        for descriptor in (_STDOUT, _STDERR):
             os.dup2(self.output.pipe, descriptor)
         # After a crash in C code, no thread is left to relay the stacks.
         faulthandler.enable(self.stderr)
@@ -56,13 +63,14 @@ class OwnCommand(Reporter):
 
     def close(self) -> None:
         _flush()
-        for descriptor in self._redirected:
+        for descriptor in (_STDOUT, _STDERR):
             os.dup2(self.stderr, descriptor)
         self.output.close()
 
     def leave(self, code: int) -> NoReturn:
         """Exit from any thread, without waiting for the threads that run the app's code."""
         try:
+            self._children.kill()
             self.close()
             if self._error is not None:
                 self._print_error(self._error)
