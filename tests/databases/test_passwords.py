@@ -11,7 +11,11 @@ from databases.banks import new_database, sql
 from databases.incidents import purchase
 from polling import WAIT_S
 from raytx import DefiniteError
+from raytx.deploy.code_copy import copy_code
 from raytx.deploy.databases.own_databases import password_warnings
+from raytx.deploy.launch import check_opening
+from raytx.orchestrator.application.app import load_app
+from raytx.orchestrator.storage.engines import place_at
 
 CANARY = "canary-5f1c9e"
 APP = """
@@ -102,3 +106,19 @@ def test_a_password_in_the_copied_code_gets_a_warning(rig):
     warnings = password_warnings(rig.app, files)
     assert [one.split()[0] for one in warnings] == ["a.py", "b.py"]
     assert CANARY not in str(warnings)
+
+
+def test_every_supervisor_opens_with_the_warning_about_a_password(server, tmp_path, monkeypatch):
+    url = new_database(server).replace("@", f":{CANARY}@")
+    (folder := tmp_path / "code").mkdir()
+    (folder / "careless_till.py").write_text(APP.replace("= Till()", f"= Till(url={url!r})"))
+    monkeypatch.syspath_prepend(folder)
+    place = place_at(tmp_path / "data")
+    place.prepare()
+    try:
+        code = copy_code(place.path, load_app("careless_till:app"), str(folder))
+        opening = check_opening(place, "careless_till:app", None, code)
+    finally:
+        del sys.modules["careless_till"]
+    (warning,) = (one for one in opening.warnings if "password" in one)
+    assert "careless_till.py contains the database password of service 'till'" in warning
