@@ -1,4 +1,4 @@
-"""The web apps of `operations_story.py`, for gunicorn: a shop that starts orders, and a bank."""
+"""The web apps of the stories, for gunicorn: two shops that place orders, and a bank."""
 
 import logging
 import os
@@ -26,6 +26,19 @@ def shop():
             return started.answer(START_S_MAX), 202
         except raytx.IndefiniteError as error:
             return str(error), 503
+
+    app.get("/version")(lambda: raytx.__version__)
+    return app
+
+
+def till():
+    """Answer with the outcome of an order of `rollout_shop.py`."""
+    app = flask.Flask("till")
+    client = raytx.connect(os.environ["RAYTX_DATA"], start=False)
+
+    @app.post("/orders/<name>")
+    def order(name):
+        return str(client.submit("buy", {"name": name}, key=name).outcome(START_S_MAX).status)
 
     app.get("/version")(lambda: raytx.__version__)
     return app

@@ -22,11 +22,9 @@ from raytx import __version__
 from raytx.loadgen.chaos.ray_cluster import free_port
 from raytx.testing.postgres_server import PostgresServer
 from release.envelopes import banks_server
-from replicas.programs import PATIENCE_S, Program, WebTier, path_of, say
+from replicas.programs import PATIENCE_S, PREVIOUS_VERSION, Program, WebTier, path_of, say
 from web_services.web_banks import SECRET
 
-# The version of `PREVIOUS`.
-PREVIOUS_VERSION = "0.8.0"
 PAUSE_S_MIN = 1.0
 ENTRIES = """CREATE TABLE entries (number int PRIMARY KEY); GRANT ALL ON entries TO app;
 GRANT CREATE ON SCHEMA public TO finisher"""

@@ -10,6 +10,8 @@ from pathlib import Path
 from polling import until
 
 PATIENCE_S = 300
+# The version of `benchmarks.releases.PREVIOUS`.
+PREVIOUS_VERSION = "0.8.0"
 
 
 def say(text):

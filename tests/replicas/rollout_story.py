@@ -4,29 +4,22 @@ Run it by name, with -s to see each step. It needs the repository's history.
 """
 
 import sys
-import time
-from collections import Counter
-from contextlib import contextmanager
-from itertools import count
 from pathlib import Path
 
-import psycopg
 import pytest
 from typer.main import get_command
 from typer.testing import CliRunner
 
 from benchmarks.paired_runs import say
 from benchmarks.releases import CURRENT, OLDER_FORMAT, PREVIOUS, ReleaseSite, hand_over
-from benchmarks.replicas import longest_gap, repeating
 from polling import WAIT_S, until
-from raytx import __version__, connect
+from raytx import __version__
 from raytx.cli.main import cli
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import data_version, is_outdated
 from raytx.testing.postgres_server import PostgresServer
 from replicas import rollout_shop
+from replicas.rollout_orders import RolloutShop
 
-CALLERS = 6
 # Each command, with its exit code on a running and on a stopped deployment of the older format.
 COMMANDS = {
     "doctor --no-ray": (0, 0),
@@ -66,73 +59,6 @@ COMMANDS = {
 }
 # These start a deployment, use none, or serve pages from the same readers until they are stopped.
 LEFT_OUT = {"up", "dev", "serve", "load", "chaos", "demo", "new", "test", "console"}
-
-
-class RolloutShop:
-    """Places orders, and remembers whether each must commit."""
-
-    def __init__(self, site, server, charges):
-        self.site, self.server, self._charges = site, server, charges
-        self.place, self.commits, self._numbers = place_at(site.data), {}, count()
-        self.order_file = str(charges.with_name("order.json"))
-        Path(self.order_file).write_text('{"key": "x", "input": {"name": "x"}}')
-
-    def connect(self):
-        self.client = self.site.enter_context(connect(self.site.data, start=False))
-
-    def sleepers(self, number=4):
-        names = [f"sleeper-{next(self._numbers)}" for _ in range(number)]
-        for name in names:
-            self.client.submit("buy", {"name": name}, key=name).waiting().answer(WAIT_S)
-        return names
-
-    def wake(self, names):
-        """Accept every other order, and reject the rest."""
-        for at, name in enumerate(names):
-            self.commits[name] = at % 2 == 0
-            self.client.signal("verdict", self.commits[name], key=name).answer(WAIT_S)
-            self.client.lookup(key=name).applied().answer(WAIT_S)
-
-    def buy(self):
-        self.commits[name := f"order-{next(self._numbers)}"] = True
-        outcome = self.client.submit("buy", {"name": name}, key=name).outcome(WAIT_S)
-        assert outcome.committed, outcome
-
-    @contextmanager
-    def under_load(self, step):
-        with repeating(self.buy, CALLERS) as orders_s:
-            time.sleep(2)
-            yield
-            self.buy()
-            time.sleep(2)
-        found, pause_s = data_version(self.place).describe(), longest_gap(orders_s)
-        say(f"{step}: {len(orders_s)} orders, longest pause {pause_s:.1f} s; {found}")
-
-    def check_books(self, *, has_subflow=False, other_entries=()):
-        ended = {name: self.client.lookup(key=name).applied() for name in self.commits}
-        assert {name: one.answer(WAIT_S).committed for name, one in ended.items()} == self.commits
-        sold = [name for name, commits in self.commits.items() if commits]
-        due = [*other_entries, *((name, "sold") for name in sold)]
-        if has_subflow:
-            due += [(name, "reserved") for name in self.commits]
-            due += [(name, "released") for name in self.commits.keys() - sold]
-        until(self._entries, Counter(due))
-        until(lambda: self._calls("captured"), Counter(sold))
-        until(lambda: self._calls("voided"), Counter(self.commits.keys() - sold))
-        assert self._calls("authorized") == Counter(self.commits.keys())
-        assert self.client.query("sales", "sold").answer() == len(sold)
-        until(self.prepared, 0)
-        say(f"{len(sold)} orders have committed once, and {len(ended) - len(sold)} were rejected")
-
-    def prepared(self):
-        return self.server.sql("SELECT count(*) FROM pg_prepared_xacts")
-
-    def _entries(self):
-        with psycopg.connect(self.server.url) as db:
-            return Counter(db.execute("TABLE entries"))
-
-    def _calls(self, what):
-        return Counter(path.name.split()[0] for path in self._charges.glob(f"*.{what}"))
 
 
 @pytest.fixture
