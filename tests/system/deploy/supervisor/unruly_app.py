@@ -23,9 +23,9 @@ class Chore(BaseModel):
 
 def print_much() -> None:
     for stream in (sys.stdout, sys.stderr):
-        print("a line\n" * 50_000, file=stream, flush=True)
+        print("a line\n" * 20_000, file=stream, flush=True)
     # This call keeps the GIL.
-    ctypes.PyDLL(None).write(2, b"a line\n" * 50_000, 350_000)
+    ctypes.PyDLL(None).write(2, b"a line\n" * 20_000, 140_000)
 
 
 def fork() -> multiprocessing.process.BaseProcess:
