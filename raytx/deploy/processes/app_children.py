@@ -3,12 +3,13 @@
 import os
 import signal
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 import psutil
 
-_DEFAULT_HANDLERS: Final = {
+_DEFAULT_HANDLERS: Final[dict[int, Callable[..., object] | signal.Handlers]] = {
     signal.SIGTERM: signal.SIG_DFL,
     signal.SIGINT: signal.default_int_handler,
 }
