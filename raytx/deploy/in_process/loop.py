@@ -15,7 +15,6 @@ from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from queue import SimpleQueue
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import uvloop
 
@@ -28,6 +27,9 @@ from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
 WORKERS = 2
 # uvloop rounds delays to milliseconds, so a timer may fire this much too early.
 _EARLY_S_MAX = 0.002
+# The attribute in which a task names its `Lifetime`. A table of owners would keep ended actors
+# alive, even with weak keys, because an actor refers to its tasks.
+_OWNER = "raytx_lifetime"
 
 
 class Lifetime:
@@ -47,7 +49,6 @@ class SharedLoop(uvloop.Loop):
     def __init__(self, clock: DebuggerClock, context: Context) -> None:
         super().__init__()
         self.now_s = clock.now_s
-        self._owners: WeakKeyDictionary[asyncio.Future[Any], Lifetime] = WeakKeyDictionary()
         self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         super().set_exception_handler(self._uncaught)
         self.thread = _start("raytx-actors", context, self._serve)
@@ -68,7 +69,7 @@ class SharedLoop(uvloop.Loop):
             return self.create_future()
         task = super().create_task(coroutine, **options)
         if owner is not None:
-            self._owners[task] = owner
+            setattr(task, _OWNER, owner)
         return task
 
     def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:  # type: ignore[override]
@@ -87,8 +88,9 @@ class SharedLoop(uvloop.Loop):
             owner.on_error = handler
 
     def cancel_tasks_of(self, owner: Lifetime) -> None:
-        for task in [task for task, its_owner in self._owners.items() if its_owner is owner]:
-            task.cancel()
+        for task in asyncio.all_tasks(self):
+            if getattr(task, _OWNER, None) is owner:
+                task.cancel()
 
     def finish(self) -> None:
         """Ask the threads to exit. This method may be called from any thread."""
@@ -112,8 +114,8 @@ class SharedLoop(uvloop.Loop):
                 job()
 
     def _uncaught(self, loop: Any, context: dict[str, Any]) -> None:
-        task = context.get("future")
-        owner = LIFETIME.get() if task is None else self._owners.get(task, LIFETIME.get())
+        task = context.get("future") or context.get("task")
+        owner = getattr(task, _OWNER, LIFETIME.get())
         if isinstance(context.get("exception"), ActorEnded) or (owner and owner.is_over):
             return
         if owner is None or owner.on_error is None:
