@@ -80,3 +80,13 @@ def test_a_purge_spares_the_receipts_of_a_loss_that_is_open(connections):
 
     assert kept(now_ms + HOUR_MS) == ["asleep", "later", "newest"]
     assert kept(now_ms - HOUR_MS // 2) == ["newest"]
+
+
+def test_a_purge_spares_a_lost_order_whose_row_was_rewritten_after_the_loss(connections):
+    (own, _), now_ms = connections, int(time.time() * 1_000)
+    began = {"lost": now_ms - 2 * HOUR_MS, "later": now_ms, "newest": now_ms + 1}
+    for number, (name, began_ms) in enumerate(began.items(), 1):
+        own.rows(own.insertion(Receipt(name, oldest_id(began_ms), 1, number, b"")))
+    loss = Loss(now_ms - HOUR_MS, now_ms - 3 * HOUR_MS, 0, 0, is_counted=False)
+    own.purge(Retention(now_ms + 2 * HOUR_MS), [loss])
+    assert [name for name in began if own.look_up(name)[0]] == ["lost", "newest"]

@@ -29,6 +29,7 @@ from raytx.orchestrator.definitions.flow import commits_last
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.testing.simulation.exploration.situations import Situation
@@ -73,6 +74,11 @@ def _transaction_in(job: jobs.Job) -> str:
         return job.receipt.transaction
     step = jobs.step_of(job)
     return step.transaction if step else ""
+
+
+def _is_of_loss(row: jobs.Receipt, loss: Loss) -> bool:
+    times_ms = row.sealed_ms, began_ms_of(owner_of(row))
+    return any(loss.kept_ms <= ms <= loss.at_ms for ms in times_ms)
 
 
 def gives_way(row: jobs.Receipt, new: jobs.Receipt) -> bool:
@@ -384,7 +390,7 @@ class SimulatedDatabase:
                 and sealed_ms < retention.watermark_ms
                 and receipt.transaction.startswith(owner_of(receipt))
                 and retention.has_expired(owner_of(receipt))
-                and not any(loss.kept_ms <= sealed_ms <= loss.at_ms for loss in losses)
+                and not any(_is_of_loss(receipt, loss) for loss in losses)
                 and receipt.number < contents.top
                 and not self._server.holder_of(f"receipt {receipt.identity}")
             ):

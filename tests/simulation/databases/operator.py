@@ -40,6 +40,8 @@ def _look(cluster: SimulatedCluster) -> None:
         for one in stored.parked:
             # A flow that has waited is parked if it violates a constraint.
             is_planned = SIMULATED_FAILURE in one.message
+            # Three lost workers in a row quarantine a prepare, which only a deploy would release.
+            is_planned |= bool(cluster.worker_roles) and ErrorCode.QUARANTINED in one.message
             is_error = one.code in (ErrorCode.SERVICE_ERROR, ErrorCode.SERVICE_DEFINITION)
             has_failed = is_error and not one.step and is_planned
             if one.code == ErrorCode.VIOLATION and txn in lost:
