@@ -43,7 +43,7 @@ from raytx.actors.runtime.databases.protocol.tombstones import is_tombstone
 from raytx.actors.runtime.migrations.migrator import Migrator
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.deploy.databases.own_databases import need_for_votes
-from raytx.doctor.database_servers import NEED, examine_servers
+from raytx.doctor.database_servers import examine_need
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import first_execution
@@ -508,9 +508,7 @@ def test_a_flow_has_one_decider_among_its_services_with_transact_handlers(rig):
         flow_with(rig.east, rig.west)
     app = App(flows=[flow_with(DirectTill(rig.urls[0]), rig.west)])
     assert app.deciders == (("flow", "west"),)
-    assert [one.found for one in examine_servers(app) if one.check == NEED] == [
-        "no service needs prepared transactions"
-    ]
+    assert [one.found for one in examine_need(app)] == ["no service needs prepared transactions"]
 
 
 @pytest.mark.postgres_only
@@ -521,7 +519,7 @@ def test_other_kinds_of_service_cannot_commit_last(rig):
     state = type("State", (type(rig.points),), attributes)()
     assert isinstance(state, SerializableService)
     assert "`commits_last` is ignored" in state._raytx_ignored_settings()[0]
-    (found,) = (one.found for one in examine_servers(rig.app) if one.check == NEED)
+    (found,) = (one.found for one in examine_need(rig.app))
     assert found.startswith("service west needs prepared transactions")
 
 

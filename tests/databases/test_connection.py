@@ -14,10 +14,10 @@ from raytx.actors.runtime.databases.protocol.jobs import Receipt, Seal, Vote
 from raytx.actors.runtime.steps.ledger import Retention
 from raytx.orchestrator.storage.app_sql import Timeouts
 from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.wire.ids import oldest_id
+from raytx.orchestrator.wire.ids import make_id, oldest_id
 
 HOUR_MS = 3_600_000
-VOTE = Vote(oldest_id(1), 1)
+VOTE = Vote(make_id(1, 0, 1, 1), 1)
 RECEIPT = Receipt("order", *VOTE, 1, b"")
 TIMEOUTS = Timeouts(20, 60_000)
 
@@ -38,7 +38,7 @@ def begin(connection: DatabaseConnection) -> AppSession:
     return session
 
 
-@pytest.mark.parametrize("changed", [{"transaction": oldest_id(2)}, {"identity": "other"}])
+@pytest.mark.parametrize("changed", [{"transaction": make_id(2, 0, 1, 1)}, {"identity": "other"}])
 def test_a_second_receipt_for_an_order_or_a_transaction_cannot_be_prepared(connections, changed):
     own, _ = connections
     begin(own).seal(Seal(RECEIPT, None))

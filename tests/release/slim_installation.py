@@ -8,7 +8,6 @@ import os
 import subprocess
 import sys
 import tomllib
-import zipfile
 from pathlib import Path
 
 import pytest
@@ -106,12 +105,12 @@ def check_missing_packages(slim):
     assert "pip install 'hdrhistogram" in slim.run("load", "--orders", "1", exits=2)
     assert "pip install '" in slim.run("chaos", exits=2)
     assert "pip install 'ray[default]" in slim.run("doctor", "--address", "auto", exits=2)
-    with zipfile.ZipFile("orders.xlsx", "w") as workbook:
-        workbook.writestr("xl/workbook.xml", "")
+    # Every workbook of the older Excel format begins with these bytes.
+    Path("orders.xls").write_bytes(bytes.fromhex("d0cf11e0a1b11ae1") + bytes(512))
     subprocess.run([*slim.install, "hdrhistogram"], check=True)
     assert "pip install 'ray[default]" in slim.run("demo", exits=2)
     slim.run("load", "--in-process", "--orders", "20", "--data", "load-data")
-    assert "pip install 'python-calamine" in slim.run("load", "--trace", "orders.xlsx", exits=2)
+    assert "pip install 'python-calamine" in slim.run("load", "--trace", "orders.xls", exits=2)
     program = [slim.python, "-c", WITHOUT_A_DEPLOYMENT]
     advice = subprocess.check_output(program, text=True, env=os.environ | {"RAYTX_IN_PROCESS": "0"})
     assert "in_process=True" in advice

@@ -79,7 +79,7 @@ def test_the_log_says_why_once_and_every_timeout_repeats_it(  # noqa: PLR0917
         gone.place.hand_over(stopped(gone.record))
     elif cause == "newer release":
         with borrowed(gone.place.url) as connection:
-            connection.script("UPDATE deployment SET schema = schema + 1")
+            connection.script("UPDATE deployment SET schema = schema + 100")
     elif cause == "refused login":
         own_server.sql("ALTER ROLE web NOLOGIN")
         own_server.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename='web'")

@@ -53,7 +53,8 @@ INTERNAL = {
     "raytx.App": {"opening_inputs", "saga", "serializable", "databases", "web_services"},
     "raytx.Tx": set(),
     "raytx.Event": {"encode", "read"},
-    "raytx.testing.Ended": set(),
+    # These have a section under `FinalState`.
+    "raytx.testing.Ended": {"captured", "committed", "database", "stored", "totals"},
     "raytx.testing.ServiceBench": set(),
 }
 

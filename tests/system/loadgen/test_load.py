@@ -36,7 +36,7 @@ class Client:
             app=shop.app,
             settings=Settings(),
             owned=True,
-            record=SimpleNamespace(in_process=False),
+            record=SimpleNamespace(is_without_ray=False),
             data_dir=shop.path,
             statuses=list,
         )

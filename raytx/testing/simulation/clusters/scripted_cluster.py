@@ -97,7 +97,7 @@ class ScriptedCluster(SimulatedCluster):
         points: the names of the crash points that were passed since the boot.
         messages: the number of messages that were sent since the boot.
         parties: for each message, the service that sends or gets it, or else the role that gets it.
-        calls: the number of requests to its provider, by service.
+        provider_calls: the number of requests to its provider, by service.
         jobs: the number of jobs for transactions in its own database, by service.
         on_milestone: callbacks that get the transaction's key and the stored record.
     """
@@ -119,7 +119,7 @@ class ScriptedCluster(SimulatedCluster):
         self.points: list[str] = []
         self.messages = 0
         self.parties: list[str] = []
-        self.calls = Counter[str]()
+        self.provider_calls = Counter[str]()
         self.jobs = Counter[str]()
         self.on_milestone: list[Callable[[str, Milestone], None]] = []
         self._reported: set[tuple[str, type, int]] = set()
@@ -156,7 +156,7 @@ class ScriptedCluster(SimulatedCluster):
     def provider_fault(self, service: str, _call_ms_max: int) -> tuple[str, int]:
         if not self.watched:
             return "", 0
-        self.calls[service] += 1
+        self.provider_calls[service] += 1
         found = next(self.due(ProviderFault, lambda fault: fault.service == service), None)
         return (found.fault, found.after_ms) if found else ("", 0)
 
