@@ -164,7 +164,7 @@ def log_calls(batches) -> dict[str, list[tuple]]:
     ]
     plain = (
         "iterate pauses resolved records renew epochs verify counts open_count sleeper_counts"
-        " label_names votes"
+        " label_names votes deciders loss_epoch"
     )
     return {name: [()] for name in plain.split()} | {
         "find": [*zip(queries)],
