@@ -11,7 +11,9 @@ from raytx.orchestrator.application.participant import LedgerRow
 
 VIOLATIONS_MAX = 100
 # The states of ledger rows.
-PREPARED, COMMITTED, DONE = "PREPARED", "COMMITTED", "DONE"
+PREPARED = "PREPARED"
+COMMITTED = "COMMITTED"
+DONE = "DONE"
 
 # Amounts by account or SKU.
 Sums = defaultdict[str, int]

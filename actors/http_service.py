@@ -117,7 +117,8 @@ class HttpService(Service):
             variable=variable,
             connections=Connections(url, call_ms_max_of(self) / 1_000, transport),
         )
-        prepared, performed = _models(name, operations), _models(name, after_commit)
+        prepared = _models(name, operations)
+        performed = _models(name, after_commit)
         if both := prepared.keys() & performed.keys():
             raise _argument_error(
                 name,
@@ -147,7 +148,9 @@ class _Participant:
     """
 
     def __init__(self, *, signer: Signer | None, variable: str, connections: Connections) -> None:
-        self._signer, self._variable, self._connections = signer, variable, connections
+        self._signer = signer
+        self._variable = variable
+        self._connections = connections
 
     async def run(
         self, message: str, result: type[BaseModel], call: Call, request: BaseModel
@@ -224,7 +227,8 @@ class _Participant:
         found = self._read(message, call, answer)
         if answer.status == HTTPStatus.OK:
             return found
-        code, text = found.get("code"), found.get("message") or ""
+        code = found.get("code")
+        text = found.get("message") or ""
         try:
             if isinstance(code, str) and isinstance(text, str):
                 return Refused(code, text)

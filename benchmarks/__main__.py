@@ -104,7 +104,9 @@ def to_json(name: str, comparison: Comparison, rounds: Rounds, once: Rounds) -> 
 
 
 def _side_json(side: str, comparison: Comparison, rounds: Rounds) -> dict[str, Any]:
-    runs, base, shown = rounds[side], comparison.base, comparison.shown
+    runs = rounds[side]
+    base = comparison.base
+    shown = comparison.shown
     ratios = {figure: ratio(rounds, side, base, figure) for figure in shown if base}
     return {
         "plan": msgspec.to_builtins(comparison.sides[side]),

@@ -24,7 +24,9 @@ from benchmarks.systems.raytx import STATUS_S
 from raytx import Client, Settings, connect
 from raytx.orchestrator.transaction_log.reader import LogReader
 
-IDLE_CHECKOUTS, CHECKOUT_EVERY_S, STARTS_AT_ONCE = 9, 2.0, 500
+IDLE_CHECKOUTS = 9
+CHECKOUT_EVERY_S = 2.0
+STARTS_AT_ONCE = 500
 
 
 class Drain(NamedTuple):
@@ -37,7 +39,8 @@ class Drain(NamedTuple):
 
 def run(parent: str, orders: int, seconds: float) -> tuple[float, Drain]:
     """Return the median time of a checkout on a new deployment, and how a backlog drains there."""
-    app, settings = "benchmarks.limited_cards:app", Settings(shards=1)
+    app = "benchmarks.limited_cards:app"
+    settings = Settings(shards=1)
     with (
         TemporaryDirectory(dir=parent) as folder,
         connect(Path(folder, "data"), app=app, settings=settings) as client,
@@ -63,8 +66,11 @@ def _watch(client: Client, seconds: float) -> Drain:
     statuses = client.deployment.statuses(STATUS_S)
     actors = [psutil.Process(status["pid"]) for status in statuses]
     shard = actors[[status["role"] for status in statuses].index("orchestrator")]
-    began_s, before, cpu_s = time.monotonic(), _committed(client), _cpu_s(actors)
-    checkouts_s, peak = [], 0
+    began_s = time.monotonic()
+    before = _committed(client)
+    cpu_s = _cpu_s(actors)
+    checkouts_s = []
+    peak = 0
     while time.monotonic() < began_s + seconds:
         checkouts_s.append(_check_out(client))
         peak = max(peak, shard.memory_info().rss)

@@ -8,7 +8,8 @@ from raytx.actors.runtime.databases.mysql.options import driver_options, options
 class BareMysql:
     def __init__(self, url: str) -> None:
         self._db = pymysql.connect(**driver_options(options_of("bare", url)), autocommit=True)
-        self.cursor, self.close = self._db.cursor, self._db.close
+        self.cursor = self._db.cursor
+        self.close = self._db.close
         self._name = ""
 
     def tpc_begin(self, name: str) -> None:

@@ -45,7 +45,8 @@ _NUMBERS = count()
 
 def follower(folder: Path, options: argparse.Namespace) -> None:
     size = options.orders
-    total, firsts = (2 * options.pairs + 1) * size, count(0, size)
+    total = (2 * options.pairs + 1) * size
+    firsts = count(0, size)
     workload = ShopWorkload(make_baskets(total, 1, parse_lines(None)), orders=total, run=new_run())
     with connect(folder / "shop", app=SHOP) as client:
 
@@ -56,7 +57,8 @@ def follower(folder: Path, options: argparse.Namespace) -> None:
 
         Driver(client, workload.opening(), concurrency=8, patience_s=orders.PATIENCE_S).run()
         rate(is_followed=False)
-        followed, alone = partial(rate, is_followed=True), partial(rate, is_followed=False)
+        followed = partial(rate, is_followed=True)
+        alone = partial(rate, is_followed=False)
         compare({"followed": followed, "alone": alone}, options.pairs)
 
 

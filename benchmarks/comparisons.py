@@ -35,7 +35,8 @@ OTHERS = (*FLOWS, System.PLAIN_RAY, *sorted(ON_DBOS))
 FEW_IN_FLIGHT = 16
 # The concurrency levels that SmallBank tries. For raytx they count transactions in flight, and for
 # PostgreSQL they count connections.
-IN_FLIGHT_TRIED, CONNECTIONS_TRIED = (64, 256, 1_024), (2, 4, 8, 16, 32)
+IN_FLIGHT_TRIED = (64, 256, 1_024)
+CONNECTIONS_TRIED = (2, 4, 8, 16, 32)
 # A rate below this fraction of the best rate counts as a real drop rather than noise.
 _FALLEN = 0.85
 _USUAL = Plan()
@@ -154,7 +155,8 @@ def systems(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
     The other systems are slower, so they get fewer orders, with the same number in flight. DBOS
     with threads works on 20 orders at a time, and the remaining orders wait in its queue.
     """
-    plan, fewer = asked.plan, min(asked.plan.orders, asked.other_orders)
+    plan = asked.plan
+    fewer = min(asked.plan.orders, asked.other_orders)
     slower = replace(plan, orders=fewer, warm_up=min(plan.warm_up, fewer // 10), settings=[])
     sides = {System.RAYTX.value: plan}
     for system in _others(asked, OTHERS):
@@ -194,7 +196,8 @@ def shards(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
 
 def latency(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
     """Measure latency with 1 and 16 orders in flight, and in an open loop at half capacity."""
-    plan, rate = asked.plan, asked.rate
+    plan = asked.plan
+    rate = asked.rate
     if not rate:
         rate = _valid_run(plan).orders_per_s / 2
         progress(f"capacity: {2 * rate:,.0f} orders/s at {plan.concurrency:,} in flight")

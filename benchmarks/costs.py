@@ -69,7 +69,9 @@ def listing(folder: Path, scaled: Scaled) -> str:
     Every bucket of the time index has a committed order and an aborted return, so the index rules
     out nothing. Only the oldest transaction matches. The command's startup is not included.
     """
-    place, buckets, times_s = place_at(folder / "data"), scaled(400), []
+    place = place_at(folder / "data")
+    buckets = scaled(400)
+    times_s = []
 
     def history(number: int, begun: Begun) -> list[Record]:
         if number % BUCKET_MS:
@@ -102,9 +104,13 @@ def restart(folder: Path, _: Scaled) -> str:
 
 def backup(folder: Path, scaled: Scaled) -> str:
     """Place one order at a time on Ray, in turn without and during `raytx backup`."""
-    data, count, plan = folder / "data", scaled(100_000), Plan(orders=20_000, concurrency=1)
+    data = folder / "data"
+    count = scaled(100_000)
+    plan = Plan(orders=20_000, concurrency=1)
     write_history(data, count, plan=plan, span_ms=DAY_MS)
-    workload, alone, during = orders.workload_of(plan), list[Interval](), list[Interval]()
+    workload = orders.workload_of(plan)
+    alone = list[Interval]()
+    during = list[Interval]()
     with connect(data, app=SHOP, in_process=False) as client:
         orders.warm_up(client, workload, plan)
         placed = _one_at_a_time(client, workload)
@@ -121,7 +127,9 @@ def deploy_check(folder: Path, scaled: Scaled) -> str:
 
     Both passes run in this process, so the startup and the pipes of their processes are left out.
     """
-    data, count, checked = folder / "data", scaled(20_000), set[str]()
+    data = folder / "data"
+    count = scaled(20_000)
+    checked = set[str]()
     # A deployment stores the definitions with which the check compares the new code.
     connect(data, app=SHOP, in_process=True).close()
     workload = orders.workload_of(Plan(orders=count))
@@ -129,7 +137,8 @@ def deploy_check(folder: Path, scaled: Scaled) -> str:
         stores.seed(workload)
         for first in range(0, count, GROUP):
             _prepare(stores, _inputs(workload, first, min(first + GROUP, count)))
-    place, changed = place_at(data), definitions_of(stores.app, SHOP, "changed")
+    place = place_at(data)
+    changed = definitions_of(stores.app, SHOP, "changed")
     began_s = time.process_time()
     previous = list(next_requests(place, stores.app))
     check_app(place, stores.app, changed, previous, starting=checked.add)
@@ -140,8 +149,10 @@ def deploy_check(folder: Path, scaled: Scaled) -> str:
 
 def tracing(folder: Path, scaled: Scaled) -> str:
     """Measure the shard's CPU time as `benchmarks.stages` does; the variants take turns."""
-    count, counter = scaled(10_000), _SpanCounter()
-    workload, variants = orders.workload_of(Plan(orders=count)), dict[str, Stages]()
+    count = scaled(10_000)
+    counter = _SpanCounter()
+    workload = orders.workload_of(Plan(orders=count))
+    variants = dict[str, Stages]()
     samplers = {"untraced": None, "unsampled": sampling.ALWAYS_OFF, "sampled": sampling.ALWAYS_ON}
     with ExitStack() as stack:
         for name, sampler in samplers.items():
@@ -180,7 +191,9 @@ def expiry(folder: Path, scaled: Scaled) -> str:
 
     The log's only writer runs the purge, so appends wait for as long.
     """
-    count, now_ms, times_s = scaled(100_000), MIDNIGHT_MS, []
+    count = scaled(100_000)
+    now_ms = MIDNIGHT_MS
+    times_s = []
     wait = messages.FlowWait("approval", "", MIDNIGHT_MS, MIDNIGHT_MS + 30 * DAY_MS)
 
     def history(number: int, begun: Begun) -> list[Record]:
@@ -195,7 +208,8 @@ def expiry(folder: Path, scaled: Scaled) -> str:
         server.sql("VACUUM ANALYZE")
         with closing(LogStore(place.open_log(""), "", DAY_MS, clock=lambda: now_ms)) as log:
             for _ in range(5):
-                now_ms, began_s = now_ms + DAY_MS, time.perf_counter()
+                now_ms = now_ms + DAY_MS
+                began_s = time.perf_counter()
                 if log.purge(now_ms, GROUP):
                     times_s.append(time.perf_counter() - began_s)
         with open_log(place) as reader:
@@ -256,7 +270,8 @@ def _write_log(place: Place, count: int, history: Callable[[int, Begun], list[Re
 
 
 def _ended(begun: Begun, decision: Decision) -> list[Record]:
-    txn, at_ms = begun.transaction, begun.began_ms
+    txn = begun.transaction
+    at_ms = begun.began_ms
     return [begun, Decided(txn, decision, at_ms), Ended(txn, at_ms)]
 
 
@@ -304,14 +319,16 @@ def _latency(times_s: Sequence[Interval]) -> str:
 
 def _prepare(stores: BaselineStores, inputs: Sequence[dict[str, Any]]) -> None:
     """Begin orders and prepare their steps, but leave them undecided."""
-    saga, now_ms = stores.app.saga(PLACE_ORDER), stores.now_ms()
+    saga = stores.app.saga(PLACE_ORDER)
+    now_ms = stores.now_ms()
     begun = [stores.begun(saga, x["order_id"], saga.encode_input(x), "", now_ms) for x in inputs]
     stores.append(begun)
     results: dict[str, dict[str, Any]] = {begin.transaction: {} for begin in begun}
     for step in (step for step in saga.steps if not step.is_performed):
         works = []
         for record in begun:
-            txn, epoch = record.transaction, stores.epochs[partition_of_key(record.key)]
+            txn = record.transaction
+            epoch = stores.epochs[partition_of_key(record.key)]
             request = step.request(Context(txn, saga.decode_input(record.input), results[txn]))
             fields = messages.Kind.PREPARE, 1, epoch, step.operation, encode_plain(request)
             works.append(Work(messages.Command(txn, step.name, *fields), ""))
@@ -338,7 +355,8 @@ def _check_peak_bytes(data: Path, count: int) -> int:
 
 
 class _SpanCounter(SpanProcessor):
-    spans = roots = 0
+    spans = 0
+    roots = 0
 
     def on_end(self, span: ReadableSpan) -> None:
         self.spans += 1

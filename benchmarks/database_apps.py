@@ -38,7 +38,8 @@ class Stock(DatabaseService):
 
 
 class Wallets(DatabaseService):
-    name, transaction_isolation = "wallets", "READ COMMITTED"
+    name = "wallets"
+    transaction_isolation = "READ COMMITTED"
 
     def transact_pay(self, db: Any, order: Order) -> None:
         pay(db, order)
@@ -78,4 +79,5 @@ def _app(*services: DatabaseService | SqlService) -> App:
     return App(services, [Flow(name="order", input=Order, run=place, services=services)])
 
 
-database_app, sql_app = _app(Stock(), Wallets()), _app(SqlStock(), SqlWallets())
+database_app = _app(Stock(), Wallets())
+sql_app = _app(SqlStock(), SqlWallets())

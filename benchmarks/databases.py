@@ -52,7 +52,8 @@ def on_raytx(app: str, urls: list[str], *, in_process: bool) -> Iterator[Place]:
 @contextmanager
 def bare(urls: list[str]) -> Iterator[Place]:
     def transact(order: Order) -> float:
-        began_s, pair = time.perf_counter(), pairs.get()
+        began_s = time.perf_counter()
+        pair = pairs.get()
         for db in pair:
             db.tpc_begin(str(order.number))
         pay(pair[1], order)

@@ -32,7 +32,8 @@ api.post("{_PATH}")(lambda: f"paid {{PRICE_CENTS}} cents")
 """
 # Python would reuse the bytecode of a file that is saved twice within a second.
 _REST_S: Final = 1.1
-_POLL_S, _WAIT_S_MAX = 0.02, 120
+_POLL_S = 0.02
+_WAIT_S_MAX = 120
 
 
 def main(pairs: Annotated[int, typer.Option(min=1, help="Saves for each server.")] = 7) -> None:
@@ -52,7 +53,9 @@ def main(pairs: Annotated[int, typer.Option(min=1, help="Saves for each server."
 
 class _Server:
     def __init__(self, folder: Path, http: httpx2.Client) -> None:
-        self._folder, self._http, self._price = folder, http, 2_500
+        self._folder = folder
+        self._http = http
+        self._price = 2_500
         self._output = folder.with_name("output").read_text
 
     def has_price(self) -> bool:
@@ -69,7 +72,8 @@ class _Server:
         _edit(self._folder / "shop/services.py", "if left <", "if lfet <")
         _time_until(lambda: self._output().count("is running") > starts)
         time.sleep(_REST_S)
-        seen, began_s = len(self._output()), time.monotonic()
+        seen = len(self._output())
+        began_s = time.monotonic()
         self._order()
         _time_until(lambda: "aborted" in (new := self._output()[seen:]) and "lfet" in new)
         took_s = time.monotonic() - began_s
@@ -88,7 +92,8 @@ def _serving(*command: str) -> Iterator[_Server]:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
     with TemporaryDirectory() as scratch, Path(scratch, "output").open("w") as output:
-        folder, url = Path(scratch, "shop"), f"http://127.0.0.1:{port}"
+        folder = Path(scratch, "shop")
+        url = f"http://127.0.0.1:{port}"
         subprocess.run([*_RAYTX, "new", folder], check=True, stdout=output)  # noqa: S603
         (folder / "web.py").write_text(_WEB_APP)
         _edit(folder / "shop/app.py", "count=100", "count=1_000_000")

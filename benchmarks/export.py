@@ -28,7 +28,8 @@ PREFIXES = {"inventory": "order/", "payment": "payment/", "shipping": "shipment/
 
 def export_until(done: threading.Event, folder: Path) -> int:
     """Export repeatedly, check each export, and return their number."""
-    count, out = 0, folder / "export"
+    count = 0
+    out = folder / "export"
     while not done.is_set():
         command = [sys.executable, "-m", "raytx.cli.main", "export", str(out)]
         subprocess.run([*command, "--data", str(folder / "data")], check=True, capture_output=True)  # noqa: S603 - raytx
@@ -53,7 +54,9 @@ def main() -> None:
     parser.add_argument("--pairs", type=int, default=3)
     parser.add_argument("--dir", default=".", help="where to create the data directory")
     options = parser.parse_args()
-    count, total, ratios = options.orders, 2 * options.pairs * options.orders, []
+    count = options.orders
+    total = 2 * options.pairs * options.orders
+    ratios = []
     workload = ShopWorkload(make_baskets(total, 1, parse_lines(None)), orders=total, run=new_run())
     with (
         TemporaryDirectory(dir=options.dir) as folder,

@@ -59,7 +59,8 @@ class KitchenTickets(WebService):
 
 
 class IdleCards(Service):
-    name, call_ms_max = "cards", 5_000
+    name = "cards"
+    call_ms_max = 5_000
 
     async def prepare_charge(self, call: Call, request: str) -> None: ...
 

@@ -46,7 +46,8 @@ class CounterReading(msgspec.Struct, frozen=True):
 
 
 def look(statuses: Statuses, data: Path, app: App) -> CounterReading:
-    rss, written = {}, {}
+    rss = {}
+    written = {}
     for status in statuses:
         if status["pid"] is not None:
             process = psutil.Process(status["pid"])
@@ -54,7 +55,9 @@ def look(statuses: Statuses, data: Path, app: App) -> CounterReading:
             written[status["name"]] = process.io_counters().write_bytes
     directory = DataDirectory(data)
     services = {name: directory.service_path(name) for name in app.by_service}
-    commits, size, oldest_ms = {}, {}, {}
+    commits = {}
+    size = {}
+    oldest_ms = {}
     for name, path in {LOG_ROLE: directory.log_path, **services}.items():
         commits[name] = int(select_value(path, "SELECT value FROM meta WHERE name = 'sequence'"))
         size[name] = select_value(path, _SIZE)
@@ -155,7 +158,8 @@ def check_audit(measured: Measured, data: Path, app: App) -> AuditReport:
 
 def check_outcomes(measured: Measured, asked: int) -> None:
     """Check that every order has committed, as no benchmark order should be refused."""
-    found, aborted = measured.orders, measured.orders - measured.committed
+    found = measured.orders
+    aborted = measured.orders - measured.committed
     problem = f"{asked} orders were placed, but only {found} have an outcome"
     measured.require(found == asked, f"{problem}: the others were refused or are unknown")
     measured.require(

@@ -21,7 +21,10 @@ from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended, Record
 
-PER_CUSTOMER, PAGE, BATCH, SEARCHES = 25, 20, 2_000, 200
+PER_CUSTOMER = 25
+PAGE = 20
+BATCH = 2_000
+SEARCHES = 200
 
 
 def fill(place: Place, count: int) -> None:
@@ -54,7 +57,8 @@ def main() -> None:
     parser.add_argument("--dir", default=".", help="where to create the data directories")
     parser.add_argument("--postgres", default="", metavar="URL", help="use new schemas instead")
     options = parser.parse_args()
-    counts, url = (10_000, options.transactions), options.postgres
+    counts = (10_000, options.transactions)
+    url = options.postgres
     with TemporaryDirectory(dir=options.dir) as folder:
         prefix = f"{url}{'&' if '?' in url else '?'}schema=" if url else f"{Path(folder)}/"
         places = [place_at(f"{prefix}l{uuid.uuid4().hex[:12]}") for _ in counts]

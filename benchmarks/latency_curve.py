@@ -25,7 +25,9 @@ WARM_UP = 2_000
 def measure(folder: str) -> list[tuple[float, dict[str, float]]]:
     """Return the rate and the latencies of each load."""
     plan = Plan(orders=sum(LOADS.values()), warm_up=WARM_UP, lines="1-3")
-    workload, first, points = orders.workload_of(plan), WARM_UP, []
+    workload = orders.workload_of(plan)
+    first = WARM_UP
+    points = []
     with connect(Path(folder, "shop"), app=SERIALIZABLE_FLOW_SHOP) as client:
         orders.warm_up(client, workload, plan)
         for in_flight, size in LOADS.items():

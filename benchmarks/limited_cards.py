@@ -6,7 +6,8 @@ from pydantic import BaseModel
 
 from raytx import App, Call, Flow, RateLimit, Service, Tx
 
-CALLS_PER_S, CALL_S = 100, 0.05
+CALLS_PER_S = 100
+CALL_S = 0.05
 # The prepare and the commit both count towards the limit.
 CALLS_PER_ORDER = 2
 
@@ -16,7 +17,9 @@ class Order(BaseModel):
 
 
 class Cards(Service):
-    name, call_ms_max, rate_limit = "cards", 10_000, RateLimit(calls_per_s=CALLS_PER_S)
+    name = "cards"
+    call_ms_max = 10_000
+    rate_limit = RateLimit(calls_per_s=CALLS_PER_S)
 
     async def prepare_charge(self, _call: Call, _number: int) -> None:
         await asyncio.sleep(CALL_S)

@@ -102,8 +102,10 @@ def _submitted_per_s(client: Client, name: str, count: int) -> float:
 def _started_per_s(client: Client, name: str, count: int, *, is_delayed: bool) -> float:
     """Start children in waves that have as many transactions as the client keeps in flight."""
     _wait_until_idle(client)
-    before, began_s = _counts(client), time.perf_counter()
-    parents, wave = count // CHILDREN_PER_PARENT, IN_FLIGHT // CHILDREN_PER_PARENT
+    before = _counts(client)
+    began_s = time.perf_counter()
+    parents = count // CHILDREN_PER_PARENT
+    wave = IN_FLIGHT // CHILDREN_PER_PARENT
 
     def submit(number: int) -> Any:
         batch = Batch(prefix=f"{name}-{number}", is_delayed=is_delayed)
@@ -113,7 +115,8 @@ def _started_per_s(client: Client, name: str, count: int, *, is_delayed: bool) -
         _commit_all(submit, range(first, min(first + wave, parents)))
         _wait_until_idle(client, open_max=IN_FLIGHT)
     _wait_until_idle(client)
-    took_s, children = time.perf_counter() - began_s, parents * CHILDREN_PER_PARENT
+    took_s = time.perf_counter() - began_s
+    children = parents * CHILDREN_PER_PARENT
     expected = (parents, children) if is_delayed else (parents + children, 0)
     if (
         found := tuple(now - then for now, then in zip(_counts(client), before, strict=True))

@@ -27,7 +27,8 @@ START_S_MAX = 60.0
 
 
 def rate_with(shards: int, plan: Plan, share: float) -> Figures:
-    workload, settings = orders.workload_of(plan), Settings(shards=shards)
+    workload = orders.workload_of(plan)
+    settings = Settings(shards=shards)
     with (
         TemporaryDirectory(dir=plan.scratch) as folder,
         connect(Path(folder, "shop"), app=SERIALIZABLE_FLOW_SHOP, settings=settings) as client,
@@ -56,7 +57,9 @@ def throttled(pids: list[int], share: float) -> Iterator[None]:
 
 
 def _throttle(pids: list[int], share: float, running: Event) -> None:
-    allowed_s, last_s, paused = {pid: _cpu_s(pid) for pid in pids}, time.monotonic(), set[int]()
+    allowed_s = {pid: _cpu_s(pid) for pid in pids}
+    last_s = time.monotonic()
+    paused = set[int]()
     running.set()
     try:
         while running.is_set():

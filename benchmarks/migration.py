@@ -51,7 +51,8 @@ class Who(BaseModel):
 
 
 def split_name(key: str, value: Any) -> Mapping[str, Any]:
-    number, (first, last) = key.removeprefix("customer/"), value["name"].split()
+    number = key.removeprefix("customer/")
+    (first, last) = value["name"].split()
     person = {"first": first, "visits": value["seen"], "migrated": value.get("migrated", 0) + 1}
     return {f"person/{number}": person, f"last/{last}": number}
 
@@ -116,13 +117,15 @@ async def visit(tx: Tx, who: Who) -> None:
 def app_of(*, is_new: bool) -> App:
     services = customers, gate = Customers(), Gate()
     if is_new:
-        customers.state_migrations, gate.state_migrations = [split_name], [negate]
+        customers.state_migrations = [split_name]
+        gate.state_migrations = [negate]
     deadline = timedelta(days=1)
     flow = Flow(name="visit", input=Who, run=visit, services=services, deadline_ms=deadline)
     return App(list(services), [flow])
 
 
-old, new = app_of(is_new=False), app_of(is_new=True)
+old = app_of(is_new=False)
+new = app_of(is_new=True)
 
 
 def run(data: str, app: App) -> Client:

@@ -20,7 +20,8 @@ from benchmarks.wrong_minimum import QueuedOrder
 from raytx import Client, Operator, Settings, TransactionQuery, connect
 from raytx.orchestrator.transaction_log.reader import LogReader
 
-STARTS_AT_ONCE, POLL_S = 500, 0.05
+STARTS_AT_ONCE = 500
+POLL_S = 0.05
 
 
 class RedriveCost(NamedTuple):
@@ -33,7 +34,8 @@ class RedriveCost(NamedTuple):
 
 
 def run(parent: str, orders: int) -> RedriveCost:
-    app, settings = "benchmarks.wrong_minimum:app", Settings(shards=1)
+    app = "benchmarks.wrong_minimum:app"
+    settings = Settings(shards=1)
     with (
         TemporaryDirectory(dir=parent) as folder,
         connect(Path(folder, "data"), app=app, settings=settings) as client,
@@ -65,7 +67,8 @@ def _redrive(client: Client, orders: int) -> RedriveCost:
     def cpu_s() -> float:
         return float(sum(sum(process.cpu_times()[:2]) for process in (*actors, psutil.Process())))
 
-    began_s, before_s = time.monotonic(), cpu_s()
+    began_s = time.monotonic()
+    before_s = cpu_s()
     Operator(client).redrive(TransactionQuery(saga="place", code="BELOW_MINIMUM"), who="benchmark")
     command_s = time.monotonic() - began_s
     _wait_until_ended(client)
@@ -86,7 +89,8 @@ def main() -> None:
     parser.add_argument("--orders", type=int, default=50_000, help="the larger redrive")
     parser.add_argument("--dir", default=".", help="where to create the data; use a real disk")
     options = parser.parse_args()
-    small, large = run(options.dir, options.orders // 10), run(options.dir, options.orders)
+    small = run(options.dir, options.orders // 10)
+    large = run(options.dir, options.orders)
     for name, less, more in zip(("command", "time", "CPU"), small, large, strict=True):
         say(f"{name} per order, against a tenth of the orders: {more / less:.2f}")
 

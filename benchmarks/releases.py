@@ -59,7 +59,9 @@ class ReleaseSite(ExitStack):
 
     def __init__(self, folder: Path, data: str, module: Path, app: str = "app") -> None:
         super().__init__()
-        self.data, self.app_path, self._folder = data, f"{module.stem}:{app}", folder
+        self.data = data
+        self.app_path = f"{module.stem}:{app}"
+        self._folder = folder
         self.code = folder / "app"
         self.code.mkdir(exist_ok=True)
         shutil.copy(module, self.code)

@@ -30,8 +30,12 @@ from raytx.loadgen.workloads.workload import Work
 from raytx.testing.postgres_server import PostgresServer
 
 APP = "benchmarks.database_apps:database_app"
-CUSTOMERS, IN_FLIGHT, RATE_ORDERS = 2, 32, 500
-STEADY_S, SETTLE_S, IDLE_S = 0.5, 5.0, 10.0
+CUSTOMERS = 2
+IN_FLIGHT = 32
+RATE_ORDERS = 500
+STEADY_S = 0.5
+SETTLE_S = 5.0
+IDLE_S = 10.0
 _NUMBERS = count()
 
 
@@ -94,7 +98,8 @@ def _take_over(replicas: ReplicaSet, client: Client, kind: FaultKind) -> tuple[f
 def repeating(work: Callable[[], None], threads: int) -> Iterator[list[float]]:
     """Repeat some work during a block, and collect the times at which it was done."""
     work()
-    times_s, is_over = [time.monotonic()], threading.Event()
+    times_s = [time.monotonic()]
+    is_over = threading.Event()
 
     def repeat() -> None:
         while not is_over.is_set():

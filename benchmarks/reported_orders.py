@@ -35,6 +35,7 @@ async def place(tx: Tx, order: Order) -> None:
     tx.after_commit(analytics.perform_publish, order)
 
 
-wallets, analytics = Wallets(), Analytics()
+wallets = Wallets()
+analytics = Analytics()
 flow = Flow(name="order", input=Order, run=place, services=[wallets, analytics])
 app = App(services=[wallets, analytics], sagas=[flow])

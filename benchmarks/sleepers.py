@@ -45,7 +45,8 @@ WAIT_S_MAX = 600.0
 
 def run(plan: Plan) -> Measured:
     plan = replace(plan, settings=[f"in_doubt_after_ms={INQUIRE_AFTER_MS}", *plan.settings])
-    place, began_s = place_at(plan.history), time.perf_counter()
+    place = place_at(plan.history)
+    began_s = time.perf_counter()
     if plan.scenario is LoadKind.APPROVE:
         return _approve(plan, place)
     with deploy(plan, plan.history, FLOW_SHOP) as client:

@@ -35,7 +35,8 @@ async def place(tx: Tx, order: flow.Order) -> None:
     await tx.step(provider.prepare_check, Check(order_id=order.order_id))
 
 
-shop, provider = flow.serializable_app, Provider()
+shop = flow.serializable_app
+provider = Provider()
 services = [*shop.services, provider]
 order = replace(shop.saga("place_order"), version=99, run=place, services=services)  # type: ignore[call-arg]  # it is a `Flow`
 app = App(services=services, sagas=[order, *shop.sagas], opening=shop.opening)

@@ -219,7 +219,8 @@ def _staged(
 
 def _modelled(workload: ShopWorkload, count: int) -> float:
     app = load_app(SHOP)
-    models, saga = Models(app, list(workload.seed_inputs())), app.saga("place_order")
+    models = Models(app, list(workload.seed_inputs()))
+    saga = app.saga("place_order")
     inputs = [workload.work(number).input for number in range(count)]
     began_s = time.thread_time()
     for data in inputs:

@@ -70,7 +70,8 @@ class BaselineStores:
         for name in self.app.serializable:
             self.log.redo(RedoRequest(name, self.services[name].tables.epoch))
         self._incarnation = f"direct-{os.getpid()}-{time.time_ns()}"
-        self._sequence = self._counter = 0
+        self._sequence = 0
+        self._counter = 0
         partitions = list(range(PARTITIONS))
         take = TakeRequest(SCHEMA_VERSION, SHARD, self._incarnation, partitions, os.getpid(), RUN)
         taken = self.log.take(take, now_ms())
@@ -126,7 +127,8 @@ class BaselineStores:
         model = saga.validate_input(data)
         begun = self.begun(saga, key, saga.encode_input(data), "", self.now_ms())
         self.append([begun])
-        txn, epoch = begun.transaction, self.epochs[partition_of_key(key)]
+        txn = begun.transaction
+        epoch = self.epochs[partition_of_key(key)]
         for step in saga.steps:
             request = encode_plain(step.request(Context(txn, model, {})))
             prepare = Command(txn, step.name, Kind.PREPARE, 1, epoch, step.operation, request)

@@ -51,7 +51,8 @@ def measure(
 
     actors = [psutil.Process(status["pid"]) for status in client.deployment.statuses(STATUS_S)]
     web = [one for one in psutil.Process().children(recursive=True) if "gunicorn" in one.cmdline()]
-    before, orders = cpu_s(), list(islice(numbers, size))
+    before = cpu_s()
+    orders = list(islice(numbers, size))
     place(client, orders)
     request_all(decide, orders, IN_FLIGHT)
     await_rest(client, asleep=0)
@@ -108,7 +109,8 @@ def main() -> None:
     parser = parser_for(__doc__)
     parser.add_argument("--orders", type=int, default=500)
     parser.add_argument("--waiting", type=int, default=10_000)
-    options, numbers = parser.parse_args(), count()
+    options = parser.parse_args()
+    numbers = count()
     with ExitStack() as stack:
         enter = stack.enter_context
         servers = [enter(PostgresServer(max_prepared_transactions="64")) for _ in range(2)]

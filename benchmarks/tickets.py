@@ -58,7 +58,8 @@ async def buy(tx: Tx, purchase: Purchase) -> str:
     return sold.kind
 
 
-box_office, cards = BoxOffice(), SlowCards()
+box_office = BoxOffice()
+cards = SlowCards()
 app = App(
     services=[box_office, cards],
     sagas=[

@@ -63,7 +63,8 @@ def main() -> None:
         os.environ["XDG_STATE_HOME"] = folder
         create_databases(own)
         for number, old in enumerate([*pauses_s] * options.repeats):
-            data, module = f"{server.url}&schema=run_{number}", Path(database_apps.__file__)
+            data = f"{server.url}&schema=run_{number}"
+            module = Path(database_apps.__file__)
             with ReleaseSite(Path(folder), data, module, "database_app") as site:
                 pauses_s[old].append(measure_rollout(site, old))
             say(f"from {old}: orders pause for {pauses_s[old][-1]:.2f} s")

@@ -40,7 +40,8 @@ class Order(BaseModel):
 
 class Counts(WebService):
     def __init__(self, name: str) -> None:
-        self.name, self.connections_max = name, IN_FLIGHT
+        self.name = name
+        self.connections_max = IN_FLIGHT
         self.stays_open = "BENCHMARK_STAYS_OPEN" in os.environ
         super().__init__()
 
@@ -62,7 +63,8 @@ def served(name: str, postgres: PostgresServer, module: ModuleType = web_app) ->
     for statement in module.SCHEMA:
         postgres.sql(statement)
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        url, fd = f"http://127.0.0.1:{listener.getsockname()[1]}", listener.fileno()
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        fd = listener.fileno()
         values = {"URL": postgres.url, "BASE_URL": url, "SECRET": SECRET}
         os.environ.update({f"RAYTX_{name.upper()}_{key}": text for key, text in values.items()})
         own = {"DATABASE_URL": postgres.url.replace("://", "+psycopg://"), "RAYTX_SECRET": SECRET}
@@ -113,7 +115,8 @@ def main() -> None:
     parser = parser_for(__doc__)
     parser.add_argument("--orders", type=int, default=400)
     parser.add_argument("--open", action="store_true")
-    options, numbers = parser.parse_args(), count()
+    options = parser.parse_args()
+    numbers = count()
     with ExitStack() as stack:
         enter = stack.enter_context
         servers = [enter(PostgresServer(max_prepared_transactions="64")) for _ in services]

@@ -20,7 +20,9 @@ from benchmarks.run_plan import Measured, Plan
 from raytx.testing.postgres_server import PostgresServer
 
 HERE: Final = Path(__file__).resolve().parent
-FOUR, ONE, OTHER = "four workers", "one worker", "the other checkout"
+FOUR = "four workers"
+ONE = "one worker"
+OTHER = "the other checkout"
 IN_FLIGHT: Final = 16
 
 

@@ -39,7 +39,9 @@ def find_capacity(plan: LoadPlan, p99_ms_max: float, run: Run, console: Console)
         DefiniteError: E_INVALID_INPUT when no rate, or every rate, is within the bound.
     """
     search = _Search(plan, p99_ms_max, run, console)
-    low, high, rate = 0.0, inf, search.closed_loop() / 2
+    low = 0.0
+    high = inf
+    rate = search.closed_loop() / 2
     while low == 0 or high / low > SEARCH_RATIO:
         if search.holds(rate):
             low = rate
@@ -70,14 +72,17 @@ def _checked(rate: float, p99_ms_max: float) -> float:
 class _Search:
     def __init__(self, plan: LoadPlan, p99_ms_max: float, run: Run, console: Console) -> None:
         self.steps: list[RateResult] = []
-        self._p99_ms_max, self._run, self._console = p99_ms_max, run, console
+        self._p99_ms_max = p99_ms_max
+        self._run = run
+        self._console = console
         self._step_s = STEP_S if plan.duration_s is None else plan.duration_s
         self._plan = replace(plan, capacity_p99_ms=None, duration_s=None)
 
     def closed_loop(self) -> float:
         """Return the throughput of a closed loop, which approximates the deployment's maximum."""
         placed = self._run(replace(self._plan, duration_s=self._step_s))
-        step, tally = self._record(0.0, placed), placed.tally
+        step = self._record(0.0, placed)
+        tally = placed.tally
         # If the step ended during its warm-up, use the rate over the whole run.
         overall = tally.orders.outcomes.total() / tally.wall_s if tally.wall_s else 0.0
         return max(RATE_MIN, step.told_per_s, overall)

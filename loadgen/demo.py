@@ -40,7 +40,9 @@ class KillAndRecover:
         pid = next(status["pid"] for status in statuses if status["name"] == KILLED)
         if pid is None:
             raise unreachable_error(f"cannot find the pid of {KILLED}, because it does not answer")
-        self._pid, self._console, self._outcomes = pid, console, itertools.count(1)
+        self._pid = pid
+        self._console = console
+        self._outcomes = itertools.count(1)
         self._deployment = deployment
         self._timer = RecoveryTimer(SHARDS, self._on_recovery)
         self.text = "[yellow]no order reached the shard after the kill[/yellow]"

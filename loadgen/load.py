@@ -54,7 +54,8 @@ def run_load(plan: LoadPlan, console: Console) -> Summary:
     result of those checks before the error is raised.
     """
     plan.check()
-    bound_ms, capacity = plan.capacity_p99_ms, None
+    bound_ms = plan.capacity_p99_ms
+    capacity = None
     # An invalid trace or saga is reported before anything starts.
     prepared = prepare(plan) if bound_ms is None else None
     with Evidence("load", console) as evidence, LoadSession(plan, console, evidence) as session:
@@ -69,12 +70,15 @@ class LoadSession:
     """A context manager that connects, runs several plans in turn, and reports the last plan."""
 
     def __init__(self, plan: LoadPlan, console: Console, evidence: Evidence) -> None:
-        self._plan, self._console, self._evidence = plan, console, evidence
+        self._plan = plan
+        self._console = console
+        self._evidence = evidence
         self._chaos: ChaosSummary | None = None
         self._is_concluded = False
 
     def __enter__(self) -> Self:
-        plan, self._began_ms = self._plan, time.time_ns() // 1_000_000
+        plan = self._plan
+        self._began_ms = time.time_ns() // 1_000_000
         with ExitStack() as files, ExitStack() as connection:
             path = plan.history or self._evidence.path / "history.jsonl"
             self._files = files.enter_context(histories(path))
@@ -83,7 +87,8 @@ class LoadSession:
             self.deployment = client.deployment
             self._client = RecordedClient(client, history, plan.observed)
             self._earlier = read_state_before(plan.data, self.deployment.app, REPLAY_ROWS_MAX)
-            self._files_kept, self._connection = files.pop_all(), connection.pop_all()
+            self._files_kept = files.pop_all()
+            self._connection = connection.pop_all()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -119,8 +124,11 @@ class LoadSession:
         """Disconnect, then audit the stores and check the history."""
         self._connection.close()
         self._is_concluded = True
-        prepared, placed, deployment = self._prepared, self._placed, self.deployment
-        plan, (audited, checked) = prepared.plan, self._check()
+        prepared = self._prepared
+        placed = self._placed
+        deployment = self.deployment
+        plan = prepared.plan
+        (audited, checked) = self._check()
         notes = [] if plan.arrivals is None else list(plan.arrivals.notes)
         if not self._all_ended or audited.open or placed.tally.orders.outcomes[Answer.UNKNOWN]:
             notes += explain_open_orders(place_at(plan.data), prepared.workload.run, placed.tally)
@@ -160,18 +168,21 @@ class LoadSession:
     def _measure(
         self, place_all: Callable[..., PlacedOrders], drivers: Statuses = ()
     ) -> PlacedOrders:
-        plan, history = self._prepared.plan, self._client.history
+        plan = self._prepared.plan
+        history = self._client.history
         began_ms = time.time_ns() // 1_000_000
         meter = Meter(lambda: [*self._actor_statuses(), *drivers])
         total = None if plan.is_timed else self._prepared.workload.orders
         watcher = SnapshotWatcher(plan.data, self.deployment.app, history)
-        before, began_s = self.deployment.statuses(), time.monotonic()
+        before = self.deployment.statuses()
+        began_s = time.monotonic()
         with _shown(self._console, total, meter) as show, watcher if plan.watch else nullcontext():
             self._placed = place_all(progress=show)
         # Stop measuring only the clients, which are idle by now. The actors' work after the last
         # outcome is still part of an order's cost.
         meter.end_clients()
-        took_s, after = time.monotonic() - began_s, self.deployment.statuses()
+        took_s = time.monotonic() - began_s
+        after = self.deployment.statuses()
         self._all_ended = self._wait_until_ended(stretched(END_WAIT_S_MAX), began_ms)
         self._usage = meter.stop()
         generator_cores = self._usage.cpu_s.get(CLIENT, 0) / took_s / plan.processes
@@ -192,8 +203,10 @@ class LoadSession:
         return wait_until_finished(place_at(self._plan.data), limit_s, since_ms=since_ms)
 
     def _check(self) -> tuple[AuditReport, CheckReport]:
-        data, app = self._plan.data, self.deployment.app
-        audited, history = audit(data, app), read_history(self._files.all)
+        data = self._plan.data
+        app = self.deployment.app
+        audited = audit(data, app)
+        history = read_history(self._files.all)
         limits = Limits(replay_rows_max=REPLAY_ROWS_MAX)
         return audited, check(history, data, app, limits, audited, earlier=self._earlier)
 
@@ -264,7 +277,8 @@ def _shown(console: Console, total: int | None, meter: Meter) -> Iterator[Progre
     """Sample the CPU and show progress, as a bar on a terminal or as periodic lines elsewhere."""
     columns = "orders", BarColumn(), "{task.description}", TimeElapsedColumn()
     bar = ProgressBar(*columns, console=console, disable=not console.is_terminal, transient=True)
-    task, lined_s = bar.add_task("", total=total), time.monotonic()
+    task = bar.add_task("", total=total)
+    lined_s = time.monotonic()
 
     def show(tally: Tally, in_flight: int) -> None:
         nonlocal lined_s
@@ -290,7 +304,8 @@ def describe(tally: Tally, in_flight: int, total: int | None, recovered: int) ->
     second = tally.seconds.get(last - 1) or tally.seconds.get(last)
     parts = [f"{done:,}" if total is None else f"{done:,} of {total:,}"]
     if second is not None:
-        p50, p99 = second.percentile_ms(50), second.percentile_ms(99)
+        p50 = second.percentile_ms(50)
+        p99 = second.percentile_ms(99)
         parts[0] += f": {second.outcomes.total():,}/s"
         parts.append(f"p50 {p50:,.1f} p99 {p99:,.1f} ms")
     codes = ", ".join(

@@ -212,7 +212,8 @@ class LoadCommand:
             from raytx.loadgen.load_plan import DryRun, prepare  # noqa: PLC0415
 
             self._check_outputs()
-            plan, console = self._plan(), Console(emoji=False, stderr=True)
+            plan = self._plan()
+            console = Console(emoji=False, stderr=True)
             result = DryRun(prepare(plan)) if self.dry_run else run_load(plan, console)
         try:
             show(result, as_json=self.as_json)

@@ -134,7 +134,8 @@ class LoadPlan:
             yield "--stock-share does not apply to append, which has no stock"
 
     def _loop_problems(self) -> Iterator[str]:
-        arrivals, limit = self.arrivals, f"{SECONDS_MAX:,} s"
+        arrivals = self.arrivals
+        limit = f"{SECONDS_MAX:,} s"
         if self.capacity_p99_ms is not None and self.stock_share is not None:
             yield "--find-capacity needs a load in which nothing is refused: drop --stock-share"
         if arrivals is not None and self.orders is not None:
@@ -214,7 +215,8 @@ class LoadPlan:
 
     def share(self, index: int) -> Self:
         """Return the part of the plan for one of its processes, counted from 0."""
-        of, orders = self.processes, self._orders_asked
+        of = self.processes
+        orders = self._orders_asked
         return replace(
             self,
             index=index,
@@ -312,7 +314,8 @@ def _event_bodies(plan: LoadPlan) -> dict[str, Any]:
 
 
 def _generated(plan: LoadPlan, run: str) -> Source:
-    orders, seed = plan.orders_made, plan.seed + plan.index
+    orders = plan.orders_made
+    seed = plan.seed + plan.index
     if plan.workload == BANK:
         return Transfers(orders=orders, run=run, seed=seed, share=plan.stock_share)
     if plan.workload == APPEND:
@@ -321,7 +324,8 @@ def _generated(plan: LoadPlan, run: str) -> Source:
         app, _, name = _saga_of(plan.workload, plan.app)
         first = plan.first_sample + plan.index
         return Samples(app, app.saga(name), orders=orders, run=run, first=first, step=plan.of)
-    distinct, profile = min(orders, DISTINCT_MAX), OrderProfile(plan.workload)
+    distinct = min(orders, DISTINCT_MAX)
+    profile = OrderProfile(plan.workload)
     baskets = _cached_baskets(distinct, plan.seed, plan.lines, profile, part=plan.index)
     return ShopWorkload(baskets, orders=orders, run=run, stock_share=plan.stock_share)
 
@@ -356,7 +360,8 @@ def _from_trace(plan: LoadPlan, trace: Trace, run: str) -> Prepared:
     unmatched = None
     if plan.returns:
         found = match_returns(baskets, trace.credit_notes)
-        matched, unmatched = found.matched, found.unmatched_lines
+        matched = found.matched
+        unmatched = found.unmatched_lines
     return Prepared(plan, _replay(plan, baskets, run, matched), trace, unmatched)
 
 
@@ -384,7 +389,9 @@ class DryRun:
     """The orders, returns and arrivals that a load would place."""
 
     def __init__(self, prepared: Prepared) -> None:
-        plan, workload, arrivals = prepared.plan, prepared.workload, prepared.plan.arrivals
+        plan = prepared.plan
+        workload = prepared.workload
+        arrivals = prepared.plan.arrivals
         count = workload.orders if arrivals is None else sum(1 for _ in arrivals.offsets())
         # With a duration or a capacity search, the number of orders is not known in advance.
         open_end = plan.duration_s is not None or plan.capacity_p99_ms is not None
@@ -404,7 +411,8 @@ class DryRun:
             ]
             self._rows += [("rows", "\n".join([f"{rows['read']:,} read", *skipped, *rows["bad"]]))]
         if arrivals is not None:
-            took_s, rate = arrivals.duration_s, round(arrivals.rate_per_s, 6)
+            took_s = arrivals.duration_s
+            rate = round(arrivals.rate_per_s, 6)
             self._plain["arrivals"] = {"count": count, "duration_s": took_s, "rate_per_s": rate}
             self._plain["notes"] = list(arrivals.notes)
             shown = f"{count:,} in {plain_number(took_s, 6)} s, {plain_number(rate, 6)} a second"

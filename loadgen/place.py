@@ -64,7 +64,8 @@ def place(
     progress: Progress | None = None,
 ) -> PlacedOrders:
     """Place every order, in a closed loop or at the plan's arrival times; see `Loop`."""
-    plan, source = prepared.plan, prepared.workload
+    plan = prepared.plan
+    source = prepared.workload
     feed = source.feed()
     times = replace(plan.times, begin_ns=begin_ns)
     loop: Callable[..., Driver | OpenLoop]

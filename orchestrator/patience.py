@@ -34,9 +34,11 @@ class Patience:
 
     def renew(self) -> None:
         """Start over, because the awaited work has made progress."""
-        self._left_s, self._checked_s = self._limit_s, time.monotonic()
+        self._checked_s = time.monotonic()
+        self._left_s = self._limit_s
 
     def is_over(self) -> bool:
-        before_s, self._checked_s = self._checked_s, time.monotonic()
+        before_s = self._checked_s
+        self._checked_s = time.monotonic()
         self._left_s -= (self._checked_s - before_s) / slowdown()
         return self._left_s <= 0

@@ -100,7 +100,8 @@ class RetryBudget:
     __slots__ = ("_millitokens", "_per_first", "_per_s", "_refilled_ms", "firsts")
 
     def __init__(self, per_s: int = BUDGET_PER_S, percent: int = BUDGET_PERCENT) -> None:
-        self._per_s, self._per_first = per_s, percent * 10
+        self._per_s = per_s
+        self._per_first = percent * 10
         self._millitokens = BUDGET_TOKENS_MAX * 1_000
         self._refilled_ms = 0
         # First attempts since the last call of `take`; `ServiceLimits` counts them.

@@ -252,7 +252,8 @@ def current_name(name: str) -> str:
     Args:
         name: an old name such as `actors.service`, or one that begins with `raytx.`.
     """
-    parent, rest = name.removeprefix("raytx."), ""
+    parent = name.removeprefix("raytx.")
+    rest = ""
     moved = MOVED | _MOVED_IN_RAYTX
     while parent not in moved and parent:
         parent, _, last = parent.rpartition(".")

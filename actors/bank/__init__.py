@@ -12,11 +12,14 @@ from raytx.actors.models import LINES_MAX, Identifier, Message
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.saga import Context, Saga, Step
 
-NORTH, SOUTH = "north_bank", "south_bank"
+NORTH = "north_bank"
+SOUTH = "south_bank"
 # The number of ordinary accounts that each bank has in the examples.
 ACCOUNTS = 4
-POOR, BLOCKED = "account-poor", "account-blocked"
-POOR_MINOR, RICH_MINOR = 1_000, 10**11
+POOR = "account-poor"
+BLOCKED = "account-blocked"
+POOR_MINOR = 1_000
+RICH_MINOR = 10**11
 
 
 class Transfer(Message):
@@ -59,10 +62,12 @@ def sample_transfer(number: int) -> dict[str, Any]:
     Of every sixteen transfers, one has insufficient funds, one goes to a blocked account, and one
     goes to an account that does not exist.
     """
-    payer, payee = f"account-{number % ACCOUNTS}", f"account-{number // ACCOUNTS % ACCOUNTS}"
+    payer = f"account-{number % ACCOUNTS}"
+    payee = f"account-{number // ACCOUNTS % ACCOUNTS}"
     amount_minor = 100 + number % 900
     if number % 16 == 3:  # noqa: PLR2004 - which of sixteen
-        payer, amount_minor = POOR, POOR_MINOR * 2 // 3
+        payer = POOR
+        amount_minor = POOR_MINOR * 2 // 3
     if number % 16 == 7:  # noqa: PLR2004
         payee = BLOCKED
     if number % 16 == 11:  # noqa: PLR2004

@@ -172,7 +172,9 @@ def _new_account() -> dict[str, Any]:
 def _check_account(
     checks: AuditChecks, name: str, account: Mapping[str, Any], ledger: LedgerSums
 ) -> None:
-    where, prepared, committed = f"account {name}", ledger.prepared, ledger.committed
+    where = f"account {name}"
+    prepared = ledger.prepared
+    committed = ledger.committed
     balance, held, announced, opened, sent, received = (account[total] for total in _TOTALS)
     checks.within(where, "amount held, limited by the balance", held, balance)
     checks.equal(where, "opened + received vs. balance + sent", opened + received, balance + sent)

@@ -81,8 +81,11 @@ REGISTER_S = 5.0
 REGISTER_RETRY_S_MIN = 0.05
 REGISTER_RETRY_S_MAX = 2.0
 # These members are cached, because looking up an enum member costs as much as a function call.
-_ROLLBACK, _YES, _NO = Kind.ROLLBACK, Status.YES, Status.NO
-_ACK, _APPLIED = Status.ACK, Status.APPLIED
+_ROLLBACK = Kind.ROLLBACK
+_YES = Status.YES
+_NO = Status.NO
+_ACK = Status.ACK
+_APPLIED = Status.APPLIED
 _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 _QUERIES = msgspec.msgpack.Decoder(QueryBatch)
 
@@ -104,7 +107,8 @@ class ServiceActor(Actor):
         owner: RemoteOwners | None = None,
         process: ServiceProcess | None = None,
     ) -> None:
-        name, process = service_actor(spec.name), process or ServiceProcess()
+        name = service_actor(spec.name)
+        process = process or ServiceProcess()
         methods = {"exchange": self.exchange, "query": self.query, "erase": self.erase}
         super().__init__(name, spec.deployment, spec.settings, methods, process)
         self._monotonic_s = process.monotonic_s
@@ -119,7 +123,8 @@ class ServiceActor(Actor):
         breaker = self._settings.service_limits().breaker
         self._provider = Provider(spec.name, breaker, self._monotonic_s)
         self._pending: list[Work] = []
-        self._running = self._is_migrating = False
+        self._running = False
+        self._is_migrating = False
         # Every batch sets this event, so that an idle service need not wake up periodically.
         self._active = asyncio.Event()
         # The batch that is running in the store's writer thread.
@@ -206,7 +211,9 @@ class ServiceActor(Actor):
                 self._runner.quarantine,
                 holds=self._runner.holds,
             )
-        name, server, position = self._spec.name, self._query_server, batch.position
+        name = self._spec.name
+        server = self._query_server
+        position = batch.position
         if position is None:
             return await server.answer(batch.queries)
         if why := self._runner.why_no_snapshots():
@@ -253,7 +260,8 @@ class ServiceActor(Actor):
     def _locks_in_memory(self) -> dict[str, Any]:
         if self._state != "serving" or self._locking is None:
             return {}
-        locks, now_ms = self._locking.locks, _in_ms(self._monotonic_s())
+        locks = self._locking.locks
+        now_ms = _in_ms(self._monotonic_s())
         refusals = self._held_refusals.report(locks.holds, now_ms)
         return {"carried_locks": carried_locks(locks), "held_refusals": refusals}
 
@@ -271,7 +279,8 @@ class ServiceActor(Actor):
         if self._state == "serving":
             await self._async_calls.close()
             await self._writer.result(self._store.close)
-        self._state, self._detail = "refused", "the service was stopped"
+        self._state = "refused"
+        self._detail = "the service was stopped"
         await asyncio.to_thread(self._call_thread.close)
         await asyncio.to_thread(self._writer.close)
 
@@ -332,7 +341,8 @@ class ServiceActor(Actor):
         self._inquirer.sweep_after(held)
 
     def _port_maker(self) -> MakePort:
-        transport, refused = self._settings.transport, self._endpoint.refused
+        transport = self._settings.transport
+        refused = self._endpoint.refused
         return self._process.port_maker(self._spec.deployment, transport, refused)
 
     async def _migrate_state(self) -> None:
@@ -349,7 +359,8 @@ class ServiceActor(Actor):
                 self._is_migrating = False
 
     def _report_migration(self, progress: str) -> None:
-        self._detail, self._is_migrating = progress, True
+        self._detail = progress
+        self._is_migrating = True
 
     def _make_background_jobs(self) -> None:
         parts = ServiceParts(
@@ -451,9 +462,12 @@ class ServiceActor(Actor):
         # Put commits and rollbacks first, so that new work cannot crowd them out of the batch.
         if len(works) > (most := self._runner.batch_max):
             ordered = finish_first(works)
-            works, self._pending = ordered[:most], ordered[most:]
-        self._batch, self._reported = works, 0
-        self._running = self._server.busy = True
+            works = ordered[:most]
+            self._pending = ordered[most:]
+        self._batch = works
+        self._reported = 0
+        self._running = True
+        self._server.busy = True
         self._active.set()
         self._meter.began_s = self._monotonic_s()
         retention = self._retention
@@ -466,7 +480,8 @@ class ServiceActor(Actor):
     def _run(
         self, works: list[Work], retention: Retention, undo: UndoLog | None, stamp: int
     ) -> list[Handled]:
-        self._runner.undo, self._runner.announced = undo, self._announced
+        self._runner.undo = undo
+        self._runner.announced = self._announced
         if undo is not None:
             undo.stamp = stamp
         return run_batch(self._runner, self._store, works, retention, self._process.wall_ms())
@@ -509,9 +524,12 @@ class ServiceActor(Actor):
         """
         by_peer: dict[str, list[Reply]] = {}
         answered: set[Key] | None = None
-        now_ms, debug, answers = _in_ms(self._monotonic_s()), debug_enabled(), self._meter.answers
+        now_ms = _in_ms(self._monotonic_s())
+        debug = debug_enabled()
+        answers = self._meter.answers
         for outcome in outcomes:
-            work, reply = outcome.work, outcome.reply
+            work = outcome.work
+            reply = outcome.reply
             if reply is None:
                 answered = self._answered(outcomes) if answered is None else answered
                 if (work.command.transaction, work.command.step) in answered:
@@ -521,7 +539,8 @@ class ServiceActor(Actor):
                 else:
                     self._ask(work, now_ms)
                 continue
-            key, status = (reply.transaction, reply.step), reply.status
+            key = (reply.transaction, reply.step)
+            status = reply.status
             answers[reply.kind][status] += 1
             if status is _YES or (reply.ticket and status is _NO):
                 self._in_doubt.refresh(key, now_ms)
@@ -634,7 +653,8 @@ class ServiceActor(Actor):
         if not self._running or waited_s < REPORT_AFTER_MS / 1_000:
             return []
         waiting = [*self._batch, *self._pending]
-        new, self._reported = waiting[self._reported :], len(waiting)
+        new = waiting[self._reported :]
+        self._reported = len(waiting)
         return working(new)
 
     def _obey(self, answers: list[CommandBatch]) -> None:
@@ -667,7 +687,8 @@ class ServiceActor(Actor):
         log_event("fatal", level="ERROR", service=self._spec.name, message=message)
 
     def _refuse(self, error: DefiniteError) -> None:
-        self._state, self._detail = "refused", str(error)
+        self._detail = str(error)
+        self._state = "refused"
         self._refusal = {"code": error.code, "message": error.message, "field": error.field}
         self._pending.clear()
         self._opened.set()

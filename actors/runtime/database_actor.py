@@ -58,7 +58,8 @@ class DatabaseActor(ServiceActor):
     _lanes: Database
     _database: JobRunner
     _query_pool: QueryPool | None = None
-    _saved_mark = _inquiry_calls = 0
+    _saved_mark = 0
+    _inquiry_calls = 0
 
     async def close(self) -> None:
         await self.save_mark()
@@ -155,7 +156,8 @@ class DatabaseActor(ServiceActor):
         return suspects
 
     def _open_pool(self, names: list[str], owner: PoolOwner) -> WorkerPool:
-        transport, refused = self._settings.transport, self._endpoint.refused
+        transport = self._settings.transport
+        refused = self._endpoint.refused
         make_port = self._process.port_maker(self._deployment, transport, refused)
         ports = {name: make_port(name, "work") for name in names}
         return WorkerPool(self._lanes, ports, owner, self._spawn, self._process.stretched)
@@ -168,7 +170,8 @@ class DatabaseActor(ServiceActor):
 
         while (losses := await self._writer.result(read)) is None:  # noqa: ASYNC110 - no event
             await asyncio.sleep(SWEEP_MS / 1_000)
-        self._sweeper.losses, self._core.lost = losses, lost_period(losses)
+        self._core.lost = lost_period(losses)
+        self._sweeper.losses = losses
 
     async def _await_closing(self) -> None:
         while self._sweeper.losses:
@@ -224,7 +227,8 @@ class DatabaseActor(ServiceActor):
             self._call(self._sweeper.tick)
 
     async def _sweep_regularly(self) -> None:
-        saving, was_down = None, False
+        saving = None
+        was_down = False
         while True:
             self._call(self._sweeper.sweep)
             await asyncio.sleep(SWEEP_MS / 1_000)
@@ -236,7 +240,8 @@ class DatabaseActor(ServiceActor):
                 saving = self._spawn(self._save_mark())
 
     def _log_outage(self) -> None:
-        name, outage = self._spec.name, self._core.outage
+        name = self._spec.name
+        outage = self._core.outage
         if outage:
             log_event("unreached", level="WARNING", service=name, message=outage)
         else:
@@ -255,7 +260,8 @@ class DatabaseActor(ServiceActor):
     def _call(self, function: Callable[..., None], *arguments: Any) -> None:
         """Call into the core, and carry out its effects."""
         core = self._core
-        core.now_ms, core.retention = int(self._monotonic_s() * 1_000), self._retention
+        core.now_ms = int(self._monotonic_s() * 1_000)
+        core.retention = self._retention
         try:
             function(*arguments)
         except Exception as error:  # noqa: BLE001 - the core's memory may be inconsistent

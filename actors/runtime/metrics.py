@@ -12,7 +12,8 @@ from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 from raytx.orchestrator.wire.messages import Kind, Status
 
-_KINDS, _STATUSES = list(Kind), list(Status)
+_KINDS = list(Kind)
+_STATUSES = list(Status)
 
 
 class ServiceMeter:
@@ -25,12 +26,16 @@ class ServiceMeter:
     def __init__(self, service: str, refused: Mapping[str, int]) -> None:
         self.since_ms = time.time_ns() // 1_000_000
         self.answers = [[0] * len(_STATUSES) for _ in _KINDS]
-        self.messages, self.took_ms = Histogram(), Histogram()
-        self.inquiries = self.wounds = 0
-        self.began_s, self.is_provider_down = 0.0, False
+        self.messages = Histogram()
+        self.took_ms = Histogram()
+        self.inquiries = 0
+        self.wounds = 0
+        self.began_s = 0.0
+        self.is_provider_down = False
         # The status of the service's own database, if it has one.
         self.database: Mapping[str, Any] | None = None
-        self._service, self._refused = service, refused
+        self._service = service
+        self._refused = refused
 
     def finished(self, messages: int, now_s: float) -> None:
         self.messages.observe(messages)
@@ -44,7 +49,8 @@ class ServiceMeter:
         locking: SerializableRunner | None = None,
     ) -> dict[str, Any]:
         """Return a service's metrics. If there is no store, report only that it is not serving."""
-        metrics, service = MetricsSnapshot(self.since_ms), self._service
+        metrics = MetricsSnapshot(self.since_ms)
+        service = self._service
         metrics.value("serving", int(store is not None))
         metrics.refused(self._refused)
         if store is None:

@@ -27,7 +27,8 @@ class ServiceSpans:
     """Makes the spans of one service; used from its event loop."""
 
     def __init__(self, tracer: Tracer, service: str) -> None:
-        self._tracer, self._service = tracer, service
+        self._tracer = tracer
+        self._service = service
         self._open: dict[MessageKey, Span] = {}
         self.broken = False
 
@@ -48,7 +49,8 @@ class ServiceSpans:
             return
         try:
             for outcome in outcomes:
-                work, reply = outcome.work, outcome.reply
+                work = outcome.work
+                reply = outcome.reply
                 span = self._open.pop(_key(work.command), None) if reply is not None else None
                 if span is None or reply is None:
                     continue

@@ -38,10 +38,12 @@ class DatabaseWorker(Actor):
     _worker: Worker | None = None
 
     def __init__(self, spec: WorkerSpec, process: ServiceProcess | None = None) -> None:
-        service, process = spec.service, process or ServiceProcess()
+        service = spec.service
+        process = process or ServiceProcess()
         methods = {"work": self.work}
         super().__init__(spec.name, service.deployment, service.settings, methods, process)
-        self._spec, self._role = service, spec.name.removeprefix("service-")
+        self._spec = service
+        self._role = spec.name.removeprefix("service-")
         self._since_ms = process.wall_ms()
         self._spawn(self._run())
 
@@ -78,7 +80,8 @@ class DatabaseWorker(Actor):
         return metrics.plain()
 
     async def _run(self) -> None:
-        spec, process = self._spec, self._process
+        spec = self._spec
+        process = self._process
         process.configure_logging(self._role, spec.data_dir, self._settings.log_level)
         try:
             self._service = process.load_service(spec)
@@ -101,7 +104,8 @@ class DatabaseWorker(Actor):
                 self._worker.tick(process.stretched(SILENT_S))
 
     def _open_worker(self, ping: Ping) -> Worker:
-        operations, process = self._operations, self._process
+        operations = self._operations
+        process = self._process
         if (faults := self._settings.faults.get(self._spec.name)) is not None:
             operations = FaultyService(operations, faults, ping.generation.attempt).bound
         database = process.open_database(
@@ -110,7 +114,8 @@ class DatabaseWorker(Actor):
         return Worker(process.new_id(), database)
 
     def _refuse(self, error: DefiniteError) -> None:
-        self._state, self._detail = "refused", str(error)
+        self._detail = str(error)
+        self._state = "refused"
         self._refusal = {"code": error.code, "message": error.message, "field": error.field}
         self._opened.set()
         log_event("refused", level="ERROR", code=error.code, message=error.message)

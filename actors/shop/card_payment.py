@@ -195,13 +195,16 @@ class CardPayment(Service):
         self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False
     ) -> ServiceAudit:
         """Check that payments and ledger rows agree, for each customer."""
-        checks, payments = AuditChecks(purged=purged), PaymentSums()
+        checks = AuditChecks(purged=purged)
+        payments = PaymentSums()
         for key, payment in state.items():
             payments.add(key, payment, checks)
         ledger = LedgerSums(rows, {"record": moved_money, "refund": moved_money})
-        prepared, committed = ledger.prepared, ledger.committed
+        prepared = ledger.prepared
+        committed = ledger.committed
         for name in sorted(ledger.names().union(payments.held, payments.captured)):
-            where, claimed = f"account {name}", payments.claimed[name]
+            where = f"account {name}"
+            claimed = payments.claimed[name]
             checks.equal(
                 where,
                 "amount held vs. prepared rows",

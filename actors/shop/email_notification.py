@@ -28,7 +28,8 @@ from raytx.actors.service import Refused, State
 from raytx.actors.shop.notification import SMS, Notification, SendRequest, Sent, confirmation
 from raytx.orchestrator.errors import config_error
 
-URL_VARIABLE, SENDER_VARIABLE = "RAYTX_SMTP_URL", "RAYTX_SMTP_FROM"
+URL_VARIABLE = "RAYTX_SMTP_URL"
+SENDER_VARIABLE = "RAYTX_SMTP_FROM"
 # The timeout for each reply from the server. RFC 5321, 4.5.3.2.6, requires a client to wait this
 # long after sending a message's data. A client that gave up earlier might resend a message that the
 # server has accepted.
@@ -73,7 +74,8 @@ class MailServer:
     """
 
     def __init__(self, url: SecretStr, sender: str) -> None:
-        self._url, self._sender = url, sender
+        self._url = url
+        self._sender = sender
 
     @classmethod
     def from_environment(cls) -> Self:
@@ -118,7 +120,8 @@ class MailServer:
             smtplib.SMTPException: the server reports a temporary failure, or rejects the login or
             the sender.
         """
-        sender, recipient = _mailbox(self._sender), _mailbox(address)
+        sender = _mailbox(self._sender)
+        recipient = _mailbox(address)
         if not recipient:
             return _refused("it is not a valid e-mail address")
         message = _message(sender, recipient, subject, text, message_id)
@@ -143,7 +146,8 @@ class MailServer:
     def _session(self, domain: str) -> Iterator[smtplib.SMTP]:
         parts = self._parts()
         port = parts.port or _PORTS[parts.scheme]
-        host, context = parts.hostname or "", ssl.create_default_context()
+        host = parts.hostname or ""
+        context = ssl.create_default_context()
         if parts.scheme == "smtps":
             server: smtplib.SMTP = smtplib.SMTP_SSL(
                 host, port, domain, timeout=ANSWER_S_MAX, context=context
@@ -175,7 +179,8 @@ class EmailNotification(Notification):
     """
 
     def __init__(self, server: MailServer) -> None:
-        self.server, self._sends = server, _Sends()
+        self.server = server
+        self._sends = _Sends()
         super().__init__()
 
     def check_settings(self) -> None:
@@ -209,7 +214,8 @@ class EmailNotification(Notification):
             return answer
         if not answer:
             return Delivered(channels=super().perform_send(state, request).channels, emailed=False)
-        key, channels = f"outbox/{request.order_id}/{SMS}", []
+        key = f"outbox/{request.order_id}/{SMS}"
+        channels = []
         if request.phone and state.get(key) is None:
             state[key] = [request.phone, confirmation(request)]
             channels.append(SMS)

@@ -7,16 +7,16 @@ occurs.
 from typing import Any
 
 PRICES_MINOR = {"MUG": 450, "TEAPOT": 2_495, "LAMP": 1_999, "CLOCK": 12_900}
-SCARCE, SCARCE_UNITS, SCARCE_MINOR = "VASE", 3, 34_900
+SCARCE = "VASE"
+SCARCE_UNITS = 3
+SCARCE_MINOR = 34_900
 CUSTOMERS = 4
 POOR = "customer-poor"
 POOR_MINOR = 5_000
-RETURNED_ORDER, RETURNED_CUSTOMER, RETURNED_SKU, RETURNED_UNITS = (
-    "order-before",
-    "customer-0",
-    "MUG",
-    10_000,
-)
+RETURNED_ORDER = "order-before"
+RETURNED_CUSTOMER = "customer-0"
+RETURNED_SKU = "MUG"
+RETURNED_UNITS = 10_000
 
 _ADDRESS = {
     "name": "Ada Byron",
@@ -41,7 +41,8 @@ def sample_order(number: int) -> dict[str, Any]:
     if number % 16 == 3:  # noqa: PLR2004 - which of sixteen
         lines = [{"sku": SCARCE, "quantity": 2, "unit_price_minor": SCARCE_MINOR}]
     if number % 16 == 7:  # noqa: PLR2004
-        customer, lines = POOR, [_line("CLOCK", 1)]
+        customer = POOR
+        lines = [_line("CLOCK", 1)]
     return {
         "order_id": f"order-{number}",
         "customer": customer,

@@ -308,7 +308,8 @@ def claim_return(state: State, request: RestockRequest) -> Restocked | Refused |
         return Refused(
             RefusalCode.DUPLICATE_RETURN, f"return {request.return_id} has already been used"
         )
-    units, refunds = sum_units(request.lines), _refunds(request)
+    units = sum_units(request.lines)
+    refunds = _refunds(request)
     refusal = _check_units(request.order_id, units, order) or _check_refunds(
         request.order_id, units, refunds, order
     )
@@ -461,7 +462,8 @@ class _OrderSums:
             self.sold[sku] += quantity
         for sku, quantity in order["claimed"].items():
             self.claimed[sku] += quantity
-            returned, sold = _returned(order, sku), order["sold"].get(sku, 0)
+            returned = _returned(order, sku)
+            sold = order["sold"].get(sku, 0)
             checks.within(key, f"units of {sku} claimed back", returned, sold)
 
 
@@ -486,7 +488,9 @@ def _units_received(row: LedgerRow) -> Iterable[tuple[str, int]]:
 def _check_sku(
     checks: AuditChecks, sku: str, units: list[int], orders: _OrderSums, ledger: LedgerSums
 ) -> None:
-    where, prepared, committed = f"sku {sku}", ledger.prepared, ledger.committed
+    where = f"sku {sku}"
+    prepared = ledger.prepared
+    committed = ledger.committed
     on_hand, reserved, sold, returned, received = units
     checks.within(where, "units reserved, limited by the units on hand", reserved, on_hand)
     checks.equal(

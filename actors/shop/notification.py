@@ -23,7 +23,8 @@ from raytx.actors.models import (
 from raytx.actors.service import Service, State
 from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
 
-EMAIL, SMS = "email", "sms"
+EMAIL = "email"
+SMS = "sms"
 # The states of ledger rows whose step has written messages. COMMITTED occurs in the serializable
 # shop, where this step commits together with its order.
 _WRITTEN = (DONE, COMMITTED)

@@ -170,7 +170,8 @@ class Payment(Service):
         """Create the missing accounts, so that the commit cannot fail."""
         accounts: dict[str, Any] = {}
         for line in request.lines:
-            name, currency = line.account, line.currency
+            name = line.account
+            currency = line.currency
             account = accounts.get(name) or state.get(f"account/{name}") or _new_account(currency)
             if account["currency"] != currency:
                 return refuse_currency(name, account["currency"], currency)
@@ -190,7 +191,8 @@ class Payment(Service):
         account = state.get(f"account/{request.account}")
         if account is None or not account["opened"]:
             return refuse_unknown(request.account)
-        balance_minor, held_minor = account["balance_minor"], account["held_minor"]
+        balance_minor = account["balance_minor"]
+        held_minor = account["held_minor"]
         return Balance(
             balance_minor=balance_minor,
             held_minor=held_minor,
@@ -343,7 +345,8 @@ class PaymentSums:
 
     def add(self, key: str, payment: Mapping[str, Any], checks: AuditChecks) -> None:
         """Add one payment, and check that its refunds do not exceed the captured amount."""
-        account, amount_minor = payment["account"], payment["amount_minor"]
+        account = payment["account"]
+        amount_minor = payment["amount_minor"]
         captured = payment["phase"] == CAPTURED
         sums = self.captured if captured else self.held
         sums[account] += amount_minor
@@ -359,7 +362,9 @@ def _check_account(
     payments: PaymentSums,
     ledger: LedgerSums,
 ) -> None:
-    where, prepared, committed = f"account {name}", ledger.prepared, ledger.committed
+    where = f"account {name}"
+    prepared = ledger.prepared
+    committed = ledger.committed
     balance, held, deposited, captured, refunded = (
         account[f"{part}_minor"]
         for part in ("balance", "held", "deposited", "captured", "refunded")

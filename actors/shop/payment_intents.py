@@ -44,7 +44,8 @@ from raytx.orchestrator.values.redaction import redact
 if TYPE_CHECKING:
     import httpx2
 
-URL_VARIABLE, KEY_VARIABLE = "RAYTX_PAYMENT_URL", "RAYTX_PAYMENT_SECRET"
+URL_VARIABLE = "RAYTX_PAYMENT_URL"
+KEY_VARIABLE = "RAYTX_PAYMENT_SECRET"
 # The API version is pinned, because otherwise the account's default version applies. Later versions
 # reject `payment_method_types`. That parameter cannot be dropped for an open payment, because an
 # idempotency key is bound to the parameters of its first request.
@@ -72,7 +73,8 @@ class PaymentIntents:
     def __init__(
         self, url: str, secret_key: SecretStr, transport: httpx2.AsyncBaseTransport | None = None
     ) -> None:
-        self._url, self._secret_key = url, secret_key
+        self._url = url
+        self._secret_key = secret_key
         self._connections = Connections(url.rstrip("/"), CALL_MS_MAX / 1_000, transport)
 
     @classmethod
@@ -325,7 +327,8 @@ def _is_stored_failure(answer: HttpAnswer) -> bool:
 def _outcome_of(refund: Mapping[str, Any]) -> Refused | NotYet | None:
     if "error" in refund:
         return _refused(refund["error"])
-    name, status = f"refund {_id_of(refund)}", refund.get("status")
+    name = f"refund {_id_of(refund)}"
+    status = refund.get("status")
     if status == "succeeded":
         return None
     if status in _REFUND_PENDING:

@@ -43,7 +43,9 @@ def divide_amount(lines: Iterable[OrderLine], amount_minor: int, fees_minor: int
     minor: list[int] = []
     fees = fees_minor
     for line in lines:
-        price, sku, quantity = line.unit_price_minor, line.sku, line.quantity
+        price = line.unit_price_minor
+        sku = line.sku
+        quantity = line.quantity
         if price >= 0 and sku not in FEES:
             units.append((sku, quantity))
             minor.append(quantity * price if type(price) is int else line_cost(line))
@@ -84,7 +86,9 @@ def _scale(minor: Sequence[int], full: int, paid: int) -> list[int]:
 
     The result adds up exactly, because each line's rounding remainder is carried to the next.
     """
-    scaled, before, upto = [], 0, 0
+    scaled = []
+    before = 0
+    upto = 0
     for cost in minor:
         upto += cost
         share = upto * paid // full

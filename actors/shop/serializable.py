@@ -104,7 +104,8 @@ class Payment(SerializableService):
     def transact_authorize(
         self, state: State, request: payment.AuthorizeRequest
     ) -> payment.Authorized | Refused:
-        name, currency = request.account, request.currency
+        name = request.account
+        currency = request.currency
         if refusal := check_account(state.get(f"account/{name}"), name, currency):
             return refusal
         try:
@@ -149,7 +150,8 @@ class Payment(SerializableService):
         if (account := state.get(f"account/{request.account}")) is None:
             return refuse_unknown(request.account)
         key = f"balance/{request.account}"
-        balance_minor, held_minor = state[key], state.held(key)
+        balance_minor = state[key]
+        held_minor = state.held(key)
         return payment.Balance(
             balance_minor=balance_minor,
             held_minor=held_minor,

@@ -97,10 +97,12 @@ class Shipping(Service):
             sums["shipments"] += 1
             sums["units"] += shipment["units"]
         ledger = LedgerSums(rows, {"create": _row_sums})
-        prepared, committed = ledger.prepared["create"], ledger.committed["create"]
+        prepared = ledger.prepared["create"]
+        committed = ledger.committed["create"]
         checks = AuditChecks(purged=purged)
         for what in ("shipments", "units"):
-            created, dispatched = stored[CREATED][what], stored[DISPATCHED][what]
+            created = stored[CREATED][what]
+            dispatched = stored[DISPATCHED][what]
             checks.equal(self.name, f"{what} created vs. prepared rows", created, prepared[what])
             checks.matches_rows(self.name, f"{what} dispatched", dispatched, committed[what])
         totals = {

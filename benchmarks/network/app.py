@@ -67,7 +67,8 @@ async def hold(tx: Tx, order: Order) -> None:
     await tx.wait(go, timeout=timedelta(days=1))
 
 
-_SQL, _OWN = (Stock(), Wallets()), (OwnStock(), OwnWallets())
+_SQL = (Stock(), Wallets())
+_OWN = (OwnStock(), OwnWallets())
 databases = App(_SQL, [Flow(name="order", input=Order, run=place, services=_SQL)], edition=2027)
 plain = App(
     _OWN,

@@ -28,7 +28,9 @@ class _Proxy:
     """Holds each request for the whole round trip, which takes one timer instead of two."""
 
     def __init__(self, listener: socket.socket, target: str, delay_s: float) -> None:
-        self._listener, self._target, self._delay_s = listener, target, delay_s
+        self._listener = listener
+        self._target = target
+        self._delay_s = delay_s
         self._poll = select.epoll()
         self._ends: dict[int, tuple[socket.socket, socket.socket]] = {}
         self._held: deque[tuple[float, socket.socket, bytes]] = deque()
@@ -54,7 +56,8 @@ class _Proxy:
             self._unsent = {to: rest for to, rest in self._unsent.items() if not _send(to, rest)}
 
     def _accept(self) -> None:
-        client, server = self._listener.accept()[0], socket.socket(socket.AF_UNIX)
+        client = self._listener.accept()[0]
+        server = socket.socket(socket.AF_UNIX)
         client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         server.connect(self._target)
         for source, sink in (client, server), (server, client):

@@ -26,7 +26,10 @@ class Shop:
         log: psycopg.Connection[Any],
         callers: Callers,
     ) -> None:
-        self._client, self._connect, self._log, self._callers = client, connect, log, callers
+        self._client = client
+        self._connect = connect
+        self._log = log
+        self._callers = callers
 
     def place(self, number: int, item: int) -> bool:
         order = {"number": number, "item": item}
@@ -34,7 +37,8 @@ class Shop:
 
     def wake(self, flows: int) -> float:
         """Put flows to sleep, and return the seconds from the first event until all have ended."""
-        client, numbers = self._client, list(islice(self._callers.numbers, flows))
+        client = self._client
+        numbers = list(islice(self._callers.numbers, flows))
         batches = [numbers[at : at + BATCH] for at in range(0, flows, BATCH)]
         sold = client.query("stock", "sold").answer()
         for batch in batches:
@@ -74,7 +78,8 @@ class Shop:
 
 def main(program: str, own: str, stock: str, wallets: str, *variant: str) -> None:
     os.environ.update(RAYTX_STOCK_URL=stock, RAYTX_WALLETS_URL=wallets)
-    (app, mode), callers = variant, Callers(int(program))
+    (app, mode) = variant
+    callers = Callers(int(program))
     path = app if ":" in app else f"app:{app}"
     join = partial(connect, own, app=f"benchmarks.network.{path}", in_process=mode == "process")
     with join() as client, psycopg.connect(own, autocommit=True) as log:

@@ -73,7 +73,8 @@ class Side:
     def __init__(
         self, net: Network, command: Sequence[str], programs: int = 1, release: str = CURRENT
     ) -> None:
-        self._net, self.tree = net, source_of(release, net.folder)
+        self._net = net
+        self.tree = source_of(release, net.folder)
         self._urls = [self._create_database(schema) for schema in ("", SCHEMA, SCHEMA)]
         self._pipes: list[tuple[IO[str], IO[str]]] = []
         self._has_wallets = not any(word.endswith("provider") for word in command)
@@ -95,9 +96,11 @@ class Side:
 
     def burst(self, seconds: float, callers: int = CALLERS, rows: int = ROWS) -> Burst:
         programs = min(callers, len(self._pipes))
-        before, began_s = self._cpu_s(), time.monotonic()
+        before = self._cpu_s()
+        began_s = time.monotonic()
         answers = self.ask("place", seconds, callers // programs, rows, programs=programs)
-        took_s, placed = time.monotonic() - began_s, [one for some in answers for one in some]
+        took_s = time.monotonic() - began_s
+        placed = [one for some in answers for one in some]
         self.ask("finish")
         spent_s = [now - then for now, then in zip(self._cpu_s(), before, strict=True)]
         self._sold |= {number: item for number, item, _ in placed if item != MISSING_ITEM}
@@ -120,7 +123,9 @@ class Side:
         return url
 
     def _start(self, module: str, *arguments: str) -> int:
-        folder, stack, (reading, writing) = self._net.folder, self._net.stack, os.pipe()
+        folder = self._net.folder
+        stack = self._net.stack
+        (reading, writing) = os.pipe()
         answers = stack.enter_context(os.fdopen(reading))
         variables = {"PYTHONPATH": self.tree, "XDG_STATE_HOME": folder, "ANSWERS_FD": writing}
         process = subprocess.Popen(  # noqa: S603 - this package

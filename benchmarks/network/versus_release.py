@@ -32,7 +32,8 @@ def databases(side: Side, seconds: float) -> Figures:
 
 
 def main() -> None:
-    parser, loads = parser_for(__doc__), {load.__name__: load for load in (wakes, plain, databases)}
+    parser = parser_for(__doc__)
+    loads = {load.__name__: load for load in (wakes, plain, databases)}
     parser.add_argument("load", choices=loads)
     parser.add_argument(
         "--against",
@@ -45,7 +46,8 @@ def main() -> None:
     parser.add_argument("--in-process", action="store_true", help="run raytx without Ray")
     parser.set_defaults(dir="")
     options = parser.parse_args()
-    load, runs = loads[options.load], {}
+    load = loads[options.load]
+    runs = {}
     size = options.flows if load is wakes else options.seconds
     app = "databases" if load is databases else "plain"
     command = "on_raytx", app, "process" if options.in_process else "ray"

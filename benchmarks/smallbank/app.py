@@ -78,7 +78,8 @@ class Savings(Accounts):
         return Balance(balance_minor=left)
 
     def transact_empty(self, state: State, request: Request) -> Balance:
-        found, state[request.customer] = state[request.customer], 0
+        found = state[request.customer]
+        state[request.customer] = 0
         return Balance(balance_minor=found)
 
 
@@ -98,7 +99,8 @@ class Checking(Accounts):
         return Balance(balance_minor=left)
 
     def transact_merge(self, state: State, request: Request) -> Balance:
-        total, state[request.customer] = request.savings_minor + state[request.customer], 0
+        total = request.savings_minor + state[request.customer]
+        state[request.customer] = 0
         state[request.other] += total
         return Balance(balance_minor=total)
 

@@ -30,7 +30,9 @@ from raytx.loadgen.workloads.workload import Answer
 from raytx.testing.postgres_server import PostgresServer
 
 # The possible results of a transaction.
-ABORTED, COMMITTED, OVERDRAWN = -1, 0, 1
+ABORTED = -1
+COMMITTED = 0
+OVERDRAWN = 1
 # The number of transactions that a client claims at a time.
 CHUNK = 16
 START_S_MAX = 120.0
@@ -212,7 +214,8 @@ def _run_clients(server: PostgresServer, plan: Plan, calls: Sequence[BankRequest
         start.wait()
         server_s = server.cpu_s()
         reports = [client.result() for client in clients]
-    tally, penalties = Tally(frozenset(MIX), repeats=sum(report.retries for report in reports)), 0
+    tally = Tally(frozenset(MIX), repeats=sum(report.retries for report in reports))
+    penalties = 0
     tally.wall_s = max(report.ended_s for report in reports) - min(
         report.began_s for report in reports
     )
@@ -229,7 +232,9 @@ def _run_clients(server: PostgresServer, plan: Plan, calls: Sequence[BankRequest
 def _client(url: str, system: System) -> _Report:
     with closing(Teller(url, system)) as teller:
         _shared["start"].wait()
-        outcomes, began_s, cpu_s = [], time.monotonic(), time.process_time()
+        outcomes = []
+        began_s = time.monotonic()
+        cpu_s = time.process_time()
         while chunk := _take_chunk():
             for call in chunk:
                 sent_ns = time.perf_counter_ns()

@@ -55,8 +55,10 @@ class Shop:
     """The services in memory, shared by threads."""
 
     def __init__(self) -> None:
-        self.stock, self.money = rivals.Stock(), rivals.Money()
-        self.parcels, self.outbox = rivals.Parcels(), rivals.Outbox()
+        self.stock = rivals.Stock()
+        self.money = rivals.Money()
+        self.parcels = rivals.Parcels()
+        self.outbox = rivals.Outbox()
         # The lock is needed because `+=` on a number is not atomic.
         self._lock = threading.Lock()
 
@@ -92,8 +94,11 @@ class Shop:
 
 
 def _in_threads(shop: Shop, plan: Plan) -> ThreadedPort:
-    take, charge = _step(shop.take), _step(shop.charge)
-    ship, tell, undo = _step(shop.ship), _step(shop.tell), _step(shop.undo)
+    take = _step(shop.take)
+    charge = _step(shop.charge)
+    ship = _step(shop.ship)
+    tell = _step(shop.tell)
+    undo = _step(shop.undo)
 
     @DBOS.workflow(name=PLACE_ORDER)
     def place(order: dict[str, Any]) -> str:
@@ -118,8 +123,11 @@ def _in_threads(shop: Shop, plan: Plan) -> ThreadedPort:
 
 
 def _on_a_loop(shop: Shop) -> AsyncPort:
-    take, charge = _async_step(shop.take), _async_step(shop.charge)
-    ship, tell, undo = _async_step(shop.ship), _async_step(shop.tell), _async_step(shop.undo)
+    take = _async_step(shop.take)
+    charge = _async_step(shop.charge)
+    ship = _async_step(shop.ship)
+    tell = _async_step(shop.tell)
+    undo = _async_step(shop.undo)
 
     @DBOS.workflow(name=PLACE_ORDER)
     async def place(order: dict[str, Any]) -> str:
@@ -164,7 +172,8 @@ def _async_step(work: Callable[..., Any]) -> Callable[..., Any]:
 def _start_meter(server: PostgresServer | None) -> Callable[[], Usage]:
     # Ask the server for its CPU time, because a `Meter` would miss the server processes that start
     # or exit during the run.
-    before_s, meter = server.cpu_s() if server else 0.0, Meter(list)
+    before_s = server.cpu_s() if server else 0.0
+    meter = Meter(list)
 
     def stop() -> Usage:
         usage = meter.stop()

@@ -58,7 +58,8 @@ def run(plan: Plan) -> Measured:
 
 def _write(writer: OrderWriter, placed: list[dict[str, Any]], group: int) -> tuple[float, float]:
     """Write the orders in groups; return the wall time and the CPU time in seconds."""
-    wall_s, cpu_s = time.perf_counter(), time.process_time()
+    wall_s = time.perf_counter()
+    cpu_s = time.process_time()
     for first in range(0, len(placed), group):
         writer.write(placed[first : first + group])
     writer.finish()
@@ -109,7 +110,10 @@ def write_history(
 
 
 _encode = msgspec.msgpack.Encoder().encode
-RESERVE, AUTHORIZE, SHIP, NOTIFY = "reserve", "authorize", "ship", "notify"
+RESERVE = "reserve"
+AUTHORIZE = "authorize"
+SHIP = "ship"
+NOTIFY = "notify"
 # The service and operation of each step.
 OPERATIONS: Mapping[str, tuple[str, str]] = {
     RESERVE: ("inventory", "reserve"),
@@ -117,7 +121,9 @@ OPERATIONS: Mapping[str, tuple[str, str]] = {
     SHIP: ("shipping", "create"),
     NOTIFY: ("notification", "send"),
 }
-PREPARED, COMMITTED, DONE = RowState.PREPARED, RowState.COMMITTED, RowState.DONE
+PREPARED = RowState.PREPARED
+COMMITTED = RowState.COMMITTED
+DONE = RowState.DONE
 WAREHOUSE = "main"
 
 Plain = dict[str, Any]
@@ -129,7 +135,8 @@ class OrderWriter:
     """Writes the same records, rows and values as a deployment, in the same order."""
 
     def __init__(self, stores: BaselineStores) -> None:
-        self._stores, self._saga = stores, stores.app.saga("place_order")
+        self._stores = stores
+        self._saga = stores.app.saga("place_order")
         self._stock = _decoded(stores.services["inventory"], "sku/")
         self._accounts = _decoded(stores.services["payment"], "account/")
         self._ended: list[Ended] = []
@@ -139,7 +146,8 @@ class OrderWriter:
 
         The group's Ended records are written with the next group, or by `finish`.
         """
-        stores, now_ms = self._stores, self._stores.now_ms()
+        stores = self._stores
+        now_ms = self._stores.now_ms()
         begun = [
             stores.begun(self._saga, order["order_id"], _encode(order), order["order_id"], now_ms)
             for order in orders
@@ -248,7 +256,8 @@ def _outbox(placed: Sequence[_Placed]) -> Values:
 
 def _row(one: _Placed, step: str, state: RowState) -> Row:
     request, result = one.steps[step]
-    payload, operation = _encode(request), OPERATIONS[step][1]
+    payload = _encode(request)
+    operation = OPERATIONS[step][1]
     return Row(
         one.transaction,
         step,
@@ -274,9 +283,12 @@ class _Placed:
     """The requests, results and values that the shop's handlers would produce for an order."""
 
     def __init__(self, begun: Begun, order: Mapping[str, Any]) -> None:
-        self.transaction, self.at_ms = begun.transaction, begun.began_ms
-        self.order_id, self.customer = order["order_id"], order["customer"]
-        self.amount_minor, self.currency = order["amount_minor"], order["currency"]
+        self.transaction = begun.transaction
+        self.at_ms = begun.began_ms
+        self.order_id = order["order_id"]
+        self.customer = order["customer"]
+        self.amount_minor = order["amount_minor"]
+        self.currency = order["currency"]
         self.units: dict[str, int] = {}
         self.tracking = _code("T", self.order_id, b"tracking")
         self.steps = {
@@ -287,9 +299,11 @@ class _Placed:
         }
 
     def _reserve(self, lines: Sequence[Plain]) -> tuple[Plain, Plain]:
-        units, costs = self.units, dict[str, list[list[int]]]()
+        units = self.units
+        costs = dict[str, list[list[int]]]()
         for line in lines:
-            sku, quantity = line["sku"], line["quantity"]
+            sku = line["sku"]
+            quantity = line["quantity"]
             units[sku] = units.get(sku, 0) + quantity
             costs.setdefault(sku, []).append([quantity, quantity * line["unit_price_minor"]])
         self.sold = {"sold": units, "claimed": {}, "returns": [], "costs": costs, "refunded": {}}

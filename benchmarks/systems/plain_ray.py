@@ -44,8 +44,10 @@ class PlainSaga:
     """Places orders and loads seed data by calling the four actors."""
 
     def __init__(self, actors: Mapping[str, Any]) -> None:
-        self._stock, self._money = actors["inventory"], actors["payment"]
-        self._parcels, self._outbox = actors["shipping"], actors["notification"]
+        self._stock = actors["inventory"]
+        self._money = actors["payment"]
+        self._parcels = actors["shipping"]
+        self._outbox = actors["notification"]
 
     async def load_seed_data(self, _: str, data: dict[str, Any]) -> str:
         await self._stock.receive.remote(data["stock"])

@@ -37,7 +37,9 @@ STATUS_S = 5.0
 END_WAIT_S_MAX = 60.0
 # A run with this problem has measured the time limit instead of the deployment's speed.
 STILL_OPEN = f"transactions were still open {END_WAIT_S_MAX:.0f} s after the last outcome"
-KILLED, STOPPED, STOPPED_DATABASE = "shard-0", "service-payment", "payment"
+KILLED = "shard-0"
+STOPPED = "service-payment"
+STOPPED_DATABASE = "payment"
 # The orders must all be open within this time, which is shorter than their deadline of 30 s.
 OPEN_S_MAX = 25.0
 POLL_S = 0.02
@@ -49,7 +51,8 @@ _COUNT_OPEN = "SELECT COUNT(*) FROM transactions WHERE ended_sequence = 0 AND sa
 
 def run(plan: Plan) -> Measured:
     with data_directory(plan) as data:
-        began_ms, began_s = time.time_ns() // 1_000_000, time.perf_counter()
+        began_ms = time.time_ns() // 1_000_000
+        began_s = time.perf_counter()
         with deploy(plan, data, APPS[plan.system]) as client:
             start_s = time.perf_counter() - began_s
             run_of = _Run(client, plan, data)
@@ -79,11 +82,13 @@ def metered(
 ) -> tuple[Tally, Measured]:
     """Measure a load's CPU time by role, and how much some counters increase per order."""
     statuses = partial(client.deployment.statuses, STATUS_S)
-    before, meter = MetricsWindow.between((), statuses()), Meter(statuses)
+    before = MetricsWindow.between((), statuses())
+    meter = Meter(statuses)
     tally = drive()
     meter.end_clients()
     all_ended = wait_until_finished(place_at(client.deployment.data_dir), END_WAIT_S_MAX)
-    measured, after = summary(tally, meter.stop()), MetricsWindow.between((), statuses())
+    measured = summary(tally, meter.stop())
+    after = MetricsWindow.between((), statuses())
     measured.require(all_ended, STILL_OPEN)
     for name in counters:
         increase = (after.total(name) or 0) - (before.total(name) or 0)
@@ -95,7 +100,9 @@ class _Run:
     """The measured part of a run, which starts with a deployment that is already warmed up."""
 
     def __init__(self, client: Client, plan: Plan, data: Path) -> None:
-        self._client, self._plan, self._data = client, plan, data
+        self._client = client
+        self._plan = plan
+        self._data = data
         self._workload = orders.workload_of(plan)
         self._statuses = partial(client.deployment.statuses, STATUS_S)
         self.all_ended = True
@@ -103,8 +110,11 @@ class _Run:
         self._wait_until_ended()
 
     def measure_load(self) -> Measured:
-        plan, client = self._plan, self._client
-        syncs, before, meter = count_recorded(), self._look(), Meter(self._statuses)
+        plan = self._plan
+        client = self._client
+        syncs = count_recorded()
+        before = self._look()
+        meter = Meter(self._statuses)
         daemons = inspection.daemons(client.deployment.server_pids().values())
         of_ray = Meter(lambda: daemons)
         tally = orders.measure(client, self._workload, plan, lambda *_: meter.sample())
@@ -128,13 +138,15 @@ class _Run:
     def measure_kill(self) -> Measured:
         """Keep all orders open by suspending a service, and then kill the orders' shard."""
         pids = {status["name"]: status["pid"] for status in self._statuses()}
-        before, meter = self._look(), Meter(self._statuses)
+        before = self._look()
+        meter = Meter(self._statuses)
         with ThreadPoolExecutor(1, "bench-placing") as thread:
             os.kill(pids[STOPPED], signal.SIGSTOP)
             try:
                 placing = thread.submit(self._place_all)
                 self._wait_until_open()
-                while_open, killed_s = self._look(), time.time()
+                while_open = self._look()
+                killed_s = time.time()
                 os.kill(pids[KILLED], signal.SIGKILL)
             finally:
                 os.kill(pids[STOPPED], signal.SIGCONT)
@@ -170,7 +182,8 @@ class _Run:
 
     def _place_all(self) -> tuple[Tally, float]:
         """Place all orders at once, and also return the Unix time of the last outcome."""
-        first, count = self._plan.warm_up, self._plan.orders
+        first = self._plan.warm_up
+        count = self._plan.orders
         return orders.place(self._client, self._workload, first, count, count), time.time()
 
     def _look(self) -> CounterReading:
@@ -180,7 +193,8 @@ class _Run:
         self.all_ended &= wait_until_finished(DataDirectory(self._data), END_WAIT_S_MAX)
 
     def _wait_until_open(self) -> None:
-        until_s, count = time.monotonic() + OPEN_S_MAX, self._plan.orders
+        until_s = time.monotonic() + OPEN_S_MAX
+        count = self._plan.orders
         while select_value(DataDirectory(self._data).log_path, _COUNT_OPEN) < count:
             if time.monotonic() > until_s:
                 raise TimeoutError(f"not all of {count} orders were open within {OPEN_S_MAX:.0f} s")

@@ -19,7 +19,8 @@ from raytx.loadgen.clients.cpu_usage import Usage
 from raytx.orchestrator.errors import unreachable_error
 from raytx.testing.disk.sync_shim import count_recorded
 
-REFUSED, UNDELIVERABLE = "REFUSED", "UNDELIVERABLE"
+REFUSED = "REFUSED"
+UNDELIVERABLE = "UNDELIVERABLE"
 # These functions run one order, given its key and input. They return the abort code, or "" for a
 # commit.
 PlaceAsync = Callable[[str, dict[str, Any]], Awaitable[str]]
@@ -93,7 +94,8 @@ def measure(
     workload = orders.workload_of(plan)
     with closing(port):
         warm = orders.warm_up(port, workload, plan)
-        syncs, stop_meter = count_recorded(), start_meter()
+        syncs = count_recorded()
+        stop_meter = start_meter()
         tally = orders.measure(port, workload, plan)
         measured = orders.summarize(tally, stop_meter().us_per_order(tally.orders.decided))
         orders.note_syncs(measured, syncs)

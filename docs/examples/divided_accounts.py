@@ -101,7 +101,9 @@ def make_app(*counts: int) -> App:
 
 
 def balance(client: Client, owner: str, count: int) -> int | None:
-    asked, copy, amount = "", home(owner, count), None
+    asked = ""
+    copy = home(owner, count)
+    amount = None
     while copy != asked:
         asked = copy
         copy, amount = client.query(asked, "find", owner).answer()

@@ -89,7 +89,8 @@ class Cards(Service):
 
 class Carrier(SerializableService):
     def __init__(self, name: str, countries: set[str]) -> None:
-        self.name, self.countries = name, countries
+        self.name = name
+        self.countries = countries
         super().__init__()
 
     def transact_book(self, state: State, request: Address) -> Label | Refused:
@@ -107,9 +108,12 @@ def example(number: int) -> Order:
     return Order(baskets=baskets, card="plain" if number % 3 else "3ds", address=address)
 
 
-stock, cards = Stock(), Cards()
-courier, post = Carrier("courier", {"GB"}), Carrier("post", {"GB", "IE"})
-verification, review = Event("verification", Verdict), Event("review", Verdict)
+stock = Stock()
+cards = Cards()
+courier = Carrier("courier", {"GB"})
+post = Carrier("post", {"GB", "IE"})
+verification = Event("verification", Verdict)
+review = Event("review", Verdict)
 
 
 @Flow.define(services=[stock, cards, courier, post], events=[verification, review], example=example)

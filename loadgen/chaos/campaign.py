@@ -81,7 +81,9 @@ class Fault(ABC):
     kind: FaultKind | None = None
 
     def __init__(self, options: ChaosOptions, rounds: int) -> None:
-        self.options, self.rounds, self.seconds = options, rounds, rounds * ROUND_S
+        self.options = options
+        self.rounds = rounds
+        self.seconds = rounds * ROUND_S
         self.counts: Counter[str] = Counter()
         self.required = RequiredFaults(others={self.kind: rounds} if self.kind else {})
         # Taken before the deployment starts, so that only other programs extend a time limit.
@@ -91,7 +93,8 @@ class Fault(ABC):
         self.limits = Limits(commits_min=20 * rounds, aborts_min=rounds, duplicates_min=rounds)
 
     def settings(self, **more: object) -> Settings:
-        options, services = self.options, load_app(self.options.app_path).by_service
+        options = self.options
+        services = load_app(self.options.app_path).by_service
         simulated = {
             name: {"seed": options.seed, **values}
             for name, values in SIMULATED.items()
@@ -184,7 +187,8 @@ class CliDeployment:
         command: Sequence[str] = (),
     ) -> None:
         self.place = place_at(data)
-        self.environment, self.command = environment or os.environ, command
+        self.environment = environment or os.environ
+        self.command = command
         self._options = ["--app", app, "--no-dashboard"]
         self._options += ["--address", address] if address else []
         self._options += set_options(settings)
@@ -224,8 +228,11 @@ class Campaign:
     def __init__(
         self, fault: Fault, deployed: CliDeployment, histories: Path, console: Console
     ) -> None:
-        options, data = fault.options, deployed.place.path
-        self._fault, self._histories, self._app = fault, histories, load_app(options.app_path)
+        options = fault.options
+        data = deployed.place.path
+        self._fault = fault
+        self._histories = histories
+        self._app = load_app(options.app_path)
         self._isolates = bool(self._app.serializable - self._app.databases.keys())
         has_snapshots = self._isolates or options.has_flows or options.workload == APPEND
         self._load_options = load = LoadOptions(
@@ -240,7 +247,8 @@ class Campaign:
             flows=options.has_flows,
             snapshots=has_snapshots and options.workload != DATABASES,
         )
-        self.deployed, self.targets = deployed, Targets(data)
+        self.deployed = deployed
+        self.targets = Targets(data)
         self.load = LoadProcess(load, deployed.environment, deployed.command)
         self.follower = FeedFollower(deployed.place, histories, options.seed)
         self.view = ChaosView(console, fault.rounds, self.load)
@@ -287,7 +295,8 @@ class Campaign:
 
     def recovery_ms(self, at_ns: int) -> float | None:
         """Return the time until a new order has committed and every shard has answered an order."""
-        load, actors = self.load, self.targets.actors()
+        load = self.load
+        actors = self.targets.actors()
         numbers = [load.watch_recovery(actor, at_ns) for actor in actors if is_waited_for(actor)]
         longest_ms = 0.0
         for number in numbers:
@@ -302,7 +311,8 @@ class Campaign:
             self._rss_mb[name] = max(rss_mb, self._rss_mb.get(name, 0))
 
     def finish(self) -> ChaosReport:
-        report, data = self._report, self.deployed.place.path
+        report = self._report
+        data = self.deployed.place.path
         self._history.note(HEALED)
         memory = {f"rss_mb:{actor}": rss_mb for actor, rss_mb in self._rss_mb.items()}
         self._history.note(MEASURED, values=memory)
@@ -338,7 +348,8 @@ class Campaign:
         report.checks["offline audit"] = offline
         report.counts["operations"] = len(history.operations)
         report.counts["rss_mb_max"] = max(self._rss_mb.values(), default=0)
-        report.outcomes, report.starts = self.load.total(), self.load.starts
+        report.outcomes = self.load.total()
+        report.starts = self.load.starts
         report.aborted_by_code = self.load.counts.aborted_by_code
         report.failures += self._fault.verify()
         report.counts |= self._fault.counts

@@ -43,21 +43,25 @@ BASKETS = 10_000
 # The number of orders reserved as probes. Each is placed once, right after a kill.
 PROBES = 10_000
 # One SKU in SCARCE_ONE_IN is scarce: its stock covers only 1/SCARCE_PART of the demand.
-SCARCE_ONE_IN, SCARCE_PART = 8, 200
+SCARCE_ONE_IN = 8
+SCARCE_PART = 200
 # Every flow among the first orders waits, and one of these orders is submitted twice and another is
 # cancelled. A short run thus does not depend on luck to meet its minimum counts.
 OPENING_ORDERS = 8
 # One order in TWICE_ONE_IN is submitted twice, and one in CANCELLED_ONE_IN is cancelled.
-TWICE_ONE_IN, CANCELLED_ONE_IN = 40, 80
+TWICE_ONE_IN = 40
+CANCELLED_ONE_IN = 80
 # One flow in WAITS_ONE_IN waits for an event, for at most WAIT_MS.
-WAITS_ONE_IN, WAIT_MS = 32, 1_500
+WAITS_ONE_IN = 32
+WAIT_MS = 1_500
 # The delays between a submit and its event, which are used in turn. Events arrive before the flow's
 # wait, never, during the wait, too late, or at the timeout.
 EVENT_DELAYS_S = (0.0, None, 0.5, 3.0, 0.0, 1.5, 0.5, 1.2)
 # For each flow, the input field that makes it wait and the event that it waits for.
 _WAITS = {PLACE_ORDER: ("review_ms", "review"), FLOW: ("wait_ms", "go")}
 # The number of orders and lists that one snapshot reads.
-SNAPSHOT_ORDERS, SNAPSHOT_LISTS = 4, 12
+SNAPSHOT_ORDERS = 4
+SNAPSHOT_LISTS = 12
 SNAPSHOT_S_MAX = 5.0
 
 # A service, one of its queries, and the request.
@@ -89,14 +93,18 @@ class ChaosWorkload:
     """
 
     def __init__(self, options: LoadOptions) -> None:
-        self.run, self.orders, self._flows = options.run, options.orders + PROBES, options.flows
-        self.shop = self.lists = None
+        self.run = options.run
+        self.orders = options.orders + PROBES
+        self._flows = options.flows
+        self.shop = None
+        self.lists = None
         if options.workload not in (APPEND, DATABASES):
             lines = parse_lines(options.lines)
             self.shop = make_workload(self.run, options.seed, options.orders, lines)
         if options.workload in (APPEND, MIXED, DATABASES):
             kind = SqlAppends if options.workload == DATABASES else Appends
-            seed, flows = options.seed, options.flows
+            seed = options.seed
+            flows = options.flows
             self.lists = kind(orders=self.orders, run=self.run, seed=seed, flow=flows)
         self._sources = [source for source in (self.shop, self.lists) if source]
 
@@ -156,7 +164,8 @@ class EndlessFeed(Feed):
 
     def __init__(self, workload: ChaosWorkload, first: int) -> None:
         super().__init__(workload.work, self._until_drained(workload.orders - PROBES))
-        self.next, self.draining = first, False
+        self.next = first
+        self.draining = False
         self._settled: deque[tuple[int, str, str]] = deque()
 
     def _until_drained(self, end: int) -> Iterator[int]:
@@ -175,7 +184,9 @@ class Probes:
     """Reserved orders that measure recovery without waiting for the next regular order."""
 
     def __init__(self, workload: ChaosWorkload, taken: int, shards: int) -> None:
-        self._workload, self.taken, self._shards = workload, taken, shards
+        self._workload = workload
+        self.taken = taken
+        self._shards = shards
 
     def take(self, actor: str) -> Work | None:
         """Return the next probe order that involves the actor, or None if no such order is left."""
@@ -199,16 +210,20 @@ class ChaosClient:
     """A driver's `Port` that records every request, and resubmits or cancels some orders."""
 
     def __init__(self, client: Client, history: HistoryWriter, recoveries: RecoveryTimer) -> None:
-        self._client, self._history, self._recoveries = client, history, recoveries
+        self._client = client
+        self._history = history
+        self._recoveries = recoveries
         self._recorded = RecordedClient(client, history, Appends.orders_are)
         self._lock = threading.Lock()
         self.counts: Counter[str] = Counter()
         # The monotonic time, key and name of the events that are still to be sent.
         self._events: list[tuple[float, str, str]] = []
-        self._submits, self._delays_s = count(), cycle(EVENT_DELAYS_S)
+        self._submits = count()
+        self._delays_s = cycle(EVENT_DELAYS_S)
 
     def submit(self, saga: str, data: Any, *, key: str) -> Handle:
-        handle, number = self._submit(saga, data, key), next(self._submits)
+        handle = self._submit(saga, data, key)
+        number = next(self._submits)
         if number % TWICE_ONE_IN == 0:
             self._count("repeated")
             self._submit(saga, data, key)

@@ -19,7 +19,8 @@ ON CONFLICT (key) DO UPDATE SET items = lists.items || excluded.items RETURNING 
 
 class SqlLists(DatabaseService):
     def __init__(self, name: str, workers: int = 1) -> None:
-        self.name, self.workers = name, workers
+        self.name = name
+        self.workers = workers
         super().__init__()
 
     def transact_run(self, db: Any, request: Operations) -> Reads | Refused:
@@ -41,4 +42,5 @@ def _app(workers: int) -> App:
     return App(services=services, sagas=[replace(flow, services=services)])
 
 
-app, app_with_workers = _app(workers=1), _app(workers=2)
+app = _app(workers=1)
+app_with_workers = _app(workers=2)

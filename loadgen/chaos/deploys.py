@@ -21,7 +21,9 @@ class Releases:
 
     def __init__(self, folder: Path, app_path: str) -> None:
         self.app_path = f"{MODULE}:app"
-        self._file, self._passed_on, self._number = folder / f"{MODULE}.py", app_path, 0
+        self._file = folder / f"{MODULE}.py"
+        self._passed_on = app_path
+        self._number = 0
         self.write_next()
 
     def environment(self, inherited: Mapping[str, str]) -> dict[str, str]:
@@ -43,7 +45,9 @@ class Deploys:
     """
 
     def __init__(self, deployed: CliDeployment, releases: Releases, counts: Counter[str]) -> None:
-        self._deployed, self._releases, self._counts = deployed, releases, counts
+        self._deployed = deployed
+        self._releases = releases
+        self._counts = counts
         self._asked: queue.Queue[FaultKind | None] = queue.Queue()
         self._healed = threading.Event()
         self._problems: list[str] = []

@@ -146,9 +146,11 @@ def inject_during_load(
 ) -> Iterator[tuple[InProcessLoad, ChaosSummary]]:
     targets = Targets(deployment.data_dir)
     plan = PlanText.parse(text).plan(targets.actors(), has_files=not targets.place.is_shared)
-    load, summary = InProcessLoad(deployment), ChaosSummary(plan)
+    load = InProcessLoad(deployment)
+    summary = ChaosSummary(plan)
     console.print(f"chaos seed {plan.seed}: {plan}", highlight=False, soft_wrap=True)
-    view, over = ChaosView(console, len(plan.steps), None), threading.Event()
+    view = ChaosView(console, len(plan.steps), None)
+    over = threading.Event()
     injector = FaultInjector(targets, load, lambda: None, view.show)
     summary.faults = injector.faults
 

@@ -159,7 +159,8 @@ _SLOW_MS = (1_000, 3_000)
 _HOLD_MS = {FaultKind.FULL_DISK: (1_000, 4_000)} | dict.fromkeys(
     (*SERVER_KINDS, FaultKind.DATABASE), (50, 500)
 )
-_SYNC_CALLS, _WRITE_CALLS = ("fsync", "fdatasync"), ("pwrite64",)
+_SYNC_CALLS = ("fsync", "fdatasync")
+_WRITE_CALLS = ("pwrite64",)
 
 
 @dataclass(frozen=True, slots=True)

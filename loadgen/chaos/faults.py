@@ -136,7 +136,8 @@ class PlannedFaults(Fault):
     _PUSH_TASK = "CoreWorkerService.grpc_client.PushTask"
 
     def __init__(self, options: ChaosOptions) -> None:
-        minutes, kinds = options.minutes, possible_kinds(options)
+        minutes = options.minutes
+        kinds = possible_kinds(options)
         shards = [f"shard-{index}" for index in range(options.shards)]
         actors = ["log", *load_app(options.app_path).by_service, *shards]
         self._plan = make_plan(options.seed, minutes * 60, actors, kinds)
@@ -181,11 +182,13 @@ class PlannedFaults(Fault):
             shim = SyncShim(self.evidence.folder("syncs"))
             self._environment = os.environ | shim.environment(tracks=True)
             self._losses = PowerCuts(shim, data, self.counts)
-        app, settings = self.options.app_path, self.settings()
+        app = self.options.app_path
+        settings = self.settings()
         releases = None
         if any(kind in self._plan.kinds() for kind in DEPLOYS):
             releases = Releases(self.evidence.folder("releases"), app)
-            app, self._environment = releases.app_path, releases.environment(self._environment)
+            app = releases.app_path
+            self._environment = releases.environment(self._environment)
         deployed = CliDeployment(data, app, settings, environment=self.environment())
         stack.enter_context(deployed)
         if releases is not None:
@@ -221,7 +224,8 @@ class PlannedFaults(Fault):
         # Ray keeps dropping calls until it is restarted. Skip the restart if the run has already
         # failed.
         if self.options.rpc_percent and sys.exception() is None:
-            load, deployed = self.campaign.load, self.campaign.deployed
+            load = self.campaign.load
+            deployed = self.campaign.deployed
             load.kill()
             deployed.down()
             deployed.environment = load.environment = self._environment
@@ -319,13 +323,16 @@ class Failovers(Fault):
         deployed = CliDeployment(location, self.options.app_path, self.settings())
         stack.enter_context(deployed)
         if self.options.lag_ms:
-            done, pool = threading.Event(), stack.enter_context(ThreadPoolExecutor(1))
+            done = threading.Event()
+            pool = stack.enter_context(ThreadPoolExecutor(1))
             stack.callback(pool.submit(self._cancel_parked, deployed, done).result)
             stack.callback(done.set)
         return deployed
 
     def inject(self, number: int) -> None:
-        primary, standby, lag_ms = self._primary, self._standby, self.options.lag_ms
+        primary = self._primary
+        standby = self._standby
+        lag_ms = self.options.lag_ms
         self.campaign.view.begin(number, "the primary crashes, and its standby is promoted")
         standby.follow(primary, synchronous=not lag_ms)
         safe_ms = time.time_ns() // 1_000_000
@@ -338,7 +345,8 @@ class Failovers(Fault):
         self.campaign.record(fault)
         standby.promote()
         self.campaign.await_recoveries([fault])
-        self._primary, self._standby = standby, primary
+        self._primary = standby
+        self._standby = primary
 
     def amend(self, history: History) -> None:
         place = self.campaign.deployed.place
@@ -413,7 +421,8 @@ class KilledNodes(Fault):
         return self._deploy()
 
     def inject(self, number: int) -> None:
-        campaign, kind = self.campaign, self.KINDS[(number - 1) % len(self.KINDS)]
+        campaign = self.campaign
+        kind = self.KINDS[(number - 1) % len(self.KINDS)]
         ip, actors = self._choose(kind)
         for process in self._cluster.nodes[ip].processes():
             campaign.measure_memory(ip, process.pid)
@@ -521,7 +530,8 @@ class LostReplicas(Fault):
         return f"{self.rounds} takeovers among {self.options.replicas} replicas"
 
     def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:  # noqa: ARG002 - in PostgreSQL
-        options, settings = self.options, self.settings()
+        options = self.options
+        settings = self.settings()
         assert options.replicas is not None
         if options.workload == DATABASES:
             self._databases = OwnDatabases(stack, self.evidence)
@@ -535,7 +545,8 @@ class LostReplicas(Fault):
         return CliDeployment(location, options.app_path, settings)
 
     def inject(self, number: int) -> None:
-        campaign, kind = self.campaign, TAKEOVERS[(number - 1) % len(TAKEOVERS)]
+        campaign = self.campaign
+        kind = TAKEOVERS[(number - 1) % len(TAKEOVERS)]
         campaign.view.begin(number, f"the active replica is lost: {kind}")
         for process in self._replicas.active().processes():
             campaign.measure_memory("replica", process.pid)
@@ -628,7 +639,8 @@ class Zombies(_LostNodes):
         return stack.enter_context(self._deploy(data))
 
     def inject(self, number: int) -> None:
-        campaign, counts = self.campaign, self.counts
+        campaign = self.campaign
+        counts = self.counts
         campaign.view.begin(number, "a node is lost, and its actors keep running")
         node, actors = self._fullest(self._alive)
         at_ns = time.monotonic_ns()
@@ -686,7 +698,8 @@ class Partitions(_LostNodes):
     # How long a node that Ray has declared dead may take to exit once it is reachable again.
     _EXIT_S_MAX = 10.0
     # The namespaces of the nodes.
-    _HEAD, _OTHERS = 0, (1, 2)
+    _HEAD = 0
+    _OTHERS = (1, 2)
 
     def describe(self) -> str:
         return f"{self.rounds} partitions: {', '.join(Drop)}, short and long"
@@ -701,7 +714,8 @@ class Partitions(_LostNodes):
         return stack.enter_context(self._deploy(data, self._network.command(self._HEAD)))
 
     def inject(self, number: int) -> None:
-        drop, is_long = list(Drop)[number % len(Drop)], number % 2 == 0
+        drop = list(Drop)[number % len(Drop)]
+        is_long = number % 2 == 0
         self.campaign.view.begin(number, f"packets dropped: {drop}")
         indexes = {self._network.ip(index): index for index in self._OTHERS}
         node, shards = self._fullest([self._cluster.nodes[ip] for ip in indexes])

@@ -88,7 +88,8 @@ class Targets:
         self, before: Mapping[str, ProcessId | None], limit_s: float
     ) -> Iterator[tuple[str, ProcessId]]:
         """Yield the replacement process of each actor as it appears, until the time is up."""
-        waiting, end_s = dict(before), time.monotonic() + limit_s
+        waiting = dict(before)
+        end_s = time.monotonic() + limit_s
         while waiting and time.monotonic() < end_s:
             for name, old in list(waiting.items()):
                 found = self.actor(name)

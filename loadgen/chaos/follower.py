@@ -43,9 +43,12 @@ class FeedFollower:
     """
 
     def __init__(self, place: Place, folder: Path, seed: int) -> None:
-        self._place, self._path = place, folder / "changes.txt"
-        self._draw, self.kills = random.Random(seed), 0
-        self._is_calm, self._closed = False, threading.Event()
+        self._place = place
+        self._path = folder / "changes.txt"
+        self._draw = random.Random(seed)
+        self.kills = 0
+        self._is_calm = False
+        self._closed = threading.Event()
         # Held while a process is started, and for as long as none may run.
         self._power = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
@@ -110,7 +113,8 @@ class FeedFollower:
 def feed_problems(seen: Sequence[Seen], commits: Sequence[str]) -> Iterator[str]:
     """Compare what a follower has seen with the ids of the log's commits, in the log's order."""
     ids = [sighting.transaction for sighting in seen]
-    known, counts = set(commits), Counter(ids)
+    known = set(commits)
+    counts = Counter(ids)
     wrong = {
         "were never seen": [txn for txn in commits if txn not in counts],
         "were seen more than once": [txn for txn, count in counts.items() if count > 1],

@@ -55,8 +55,12 @@ class FaultInjector:
         databases: OwnDatabases | None = None,
     ) -> None:
         self._databases = databases
-        self._targets, self._load, self._losses = targets, load, losses
-        self._bring_up, self._on_fault, self._in_blackout = bring_up, on_fault, in_blackout
+        self._targets = targets
+        self._load = load
+        self._losses = losses
+        self._bring_up = bring_up
+        self._on_fault = on_fault
+        self._in_blackout = in_blackout
         self._healing = threading.Event()
         self.faults: list[InjectedFault] = []
 
@@ -127,7 +131,8 @@ class FaultInjector:
         self._kill(step, actor, *processes)
 
     def _lose_driver(self, step: PlannedFault) -> None:
-        at_ns, targets = time.monotonic_ns(), self._targets
+        at_ns = time.monotonic_ns()
+        targets = self._targets
         match step.kind:
             case FaultKind.DRIVER:
                 self._record(step, "driver", at_ns, missed=not self._load.kill())
@@ -211,7 +216,8 @@ def has_strace() -> bool:
 @contextmanager
 def injected(process: ProcessId, calls: Sequence[str], fault: str) -> Iterator[None]:
     """Have strace inject a fault such as `error=EIO:when=3` into a process's system calls."""
-    names, null = ",".join(calls), subprocess.DEVNULL
+    names = ",".join(calls)
+    null = subprocess.DEVNULL
     command = ["strace", "-f", "-qq", "-p", str(process.pid), "-o", os.devnull]
     command += ["-e", f"trace={names}", "-e", f"inject={names}:{fault}"]
     tracer = subprocess.Popen(command, stdin=null, stdout=null, stderr=null)  # noqa: S603 - a fixed command

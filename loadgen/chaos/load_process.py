@@ -81,7 +81,9 @@ class LoadProcess(Load):
         self, options: LoadOptions, environment: Mapping[str, str], command: Sequence[str]
     ) -> None:
         super().__init__()
-        self._options, self.environment, self._command = options, environment, command
+        self._options = options
+        self.environment = environment
+        self._command = command
         self._process: subprocess.Popen[bytes] | None = None
         self._ray_killed_ns: int | None = None
         self.drained = False
@@ -96,7 +98,9 @@ class LoadProcess(Load):
         self._past.update(self.progress.counts)
         self.progress = Progress(max(0, self.progress.next - REPEATED), self.progress.probe + 1)
         self.starts += 1
-        self._placing = self._ended = self.drained = False
+        self._placing = False
+        self._ended = False
+        self.drained = False
         log = Path(self._options.histories, "driver.log")
         arguments = msgspec.json.encode([self._options, self.starts, self.progress])
         with log.open("ab") as errors:
@@ -123,7 +127,8 @@ class LoadProcess(Load):
 
     def close(self) -> None:
         self.kill()
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         for pipe in filter(None, [process.stdin, process.stdout] if process else []):
             # Flushing the buffer fails if the driver has already exited.
             with suppress(OSError):
@@ -194,9 +199,13 @@ class LoadWorker:
     def __init__(
         self, client: Client, options: LoadOptions, life: int, first: Progress, out: int
     ) -> None:
-        self._client, self._options, self._life, self._out = client, options, life, out
+        self._client = client
+        self._options = options
+        self._life = life
+        self._out = out
         self._write_lock = threading.Lock()
-        shards, self._workload = client.deployment.settings.shards, ChaosWorkload(options)
+        shards = client.deployment.settings.shards
+        self._workload = ChaosWorkload(options)
         self._feed = EndlessFeed(self._workload, first.next)
         self._probes = Probes(self._workload, first.probe, shards)
         self._recoveries = RecoveryTimer(shards, self._on_recovery)
@@ -241,7 +250,8 @@ class LoadWorker:
         outbox = notification is not None and notification.raytx_kind.locks
         while self._options.snapshots:
             time.sleep(SNAPSHOT_PAUSE_S)
-            is_healed, end = self._feed.draining, self._feed.next + 1
+            is_healed = self._feed.draining
+            end = self._feed.next + 1
             in_flight = range(max(0, end - 1 - self._options.concurrency), end)
             queries = self._workload.queries(in_flight, draw, outbox=outbox)
             if self._port.take_snapshot(queries) and is_healed:

@@ -40,7 +40,9 @@ class PowerCuts(LostWrites):
     """
 
     def __init__(self, shim: SyncShim, data: Path, counts: Counter[str]) -> None:
-        self._shim, self._directory, self._counts = shim, DataDirectory(data), counts
+        self._shim = shim
+        self._directory = DataDirectory(data)
+        self._counts = counts
         self._untracked: set[str] = set()
         counts["unsynced_logs_cut"] = 0
 

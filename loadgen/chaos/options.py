@@ -133,7 +133,8 @@ class ChaosOptions:
         flags["minutes"] = f"{self.minutes:g}" if is_timed else None
         flags["transport"] = None if self.transport is Transport.DIRECT else self.transport
         flags["workload"] = None if self.workload == "retail" else self.workload
-        flags["seed"], flags["data"] = self.seed, None
+        flags["seed"] = self.seed
+        flags["data"] = None
         words = ["raytx", "chaos"]
         for name, value in flags.items():
             if value is not None:

@@ -54,7 +54,8 @@ class OwnDatabases:
 
 def compare_appends(records: Iterable[Record], found: Iterable[str]) -> Iterator[str]:
     """Check that `found` has "KEY VALUE" once for each committed append, and nothing else."""
-    inputs, balance = {}, Counter(found)
+    inputs = {}
+    balance = Counter(found)
     for record in records:
         if isinstance(record, Begun):
             inputs[record.transaction] = record.input

@@ -23,7 +23,8 @@ from raytx.orchestrator.errors import DefiniteError, config_error, unreachable_e
 from raytx.orchestrator.storage.processes import ProcessId, end_all, identify
 
 # The Ray resources that mark nodes for actors with a database, and nodes for shards.
-STORE, SHARD = "raytx_store", "raytx_shard"
+STORE = "raytx_store"
+SHARD = "raytx_shard"
 _STOP_S_MAX = 20.0
 _STARTS_MAX = 3
 # The Ray head's usual environment, plus health checks that detect a dead node in about 2 s.
@@ -226,7 +227,8 @@ class SimulatedMachine:
     """
 
     def __init__(self, ip: str, disk: Path) -> None:
-        self.ip, self.disk = ip, disk
+        self.ip = ip
+        self.disk = disk
         user = ["--map-root-user"] if os.geteuid() else []
         unshare = ["env", "unshare", *user, *_NAMESPACES, "--kill-child", "--mount-proc"]
         self._process = subprocess.Popen(  # noqa: S603 - a fixed script
@@ -283,7 +285,9 @@ class Network:
     _SUBNET = "10.231"
 
     def __init__(self, name: str, size: int) -> None:
-        self._name, self._size, self._router = name, size, f"{name}-router"
+        self._name = name
+        self._size = size
+        self._router = f"{name}-router"
         self._dropped: dict[int, Drop] = {}
 
     def __enter__(self) -> Self:
@@ -325,7 +329,8 @@ class Network:
             _ip(f"-n {self._router} rule {action} from {self.ip(index)}/32 blackhole")
 
     def _connect(self, index: int) -> None:
-        router, gateway = self._router, f"{self._SUBNET}.{index}.1"
+        router = self._router
+        gateway = f"{self._SUBNET}.{index}.1"
         space, near, far = (f"{self._name}{part}{index}" for part in "-re")
         _ip(f"netns add {space}")
         _ip(f"link add {near} netns {router} type veth peer name {far} netns {space}")

@@ -64,7 +64,8 @@ class Load(ABC):
         self._changed = threading.Condition()
         self._numbers = itertools.count(1)
         self._took_ms: dict[int, float] = {}
-        self._placing = self._ended = False
+        self._placing = False
+        self._ended = False
 
     def watch_recovery(self, actor: str, at_ns: int) -> int:
         """Watch for the first outcome after a kill; return an id to pass to `took_ms`."""
@@ -128,7 +129,8 @@ class RecoveryTimer:
     """
 
     def __init__(self, shards: int, on_recovery: Callable[[Kill, float], None]) -> None:
-        self._shards, self._on_recovery = shards, on_recovery
+        self._shards = shards
+        self._on_recovery = on_recovery
         self._open: tuple[Kill, ...] = ()
         self._lock = threading.Lock()
 

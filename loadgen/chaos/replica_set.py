@@ -37,8 +37,11 @@ class SimulatedReplica(ExitStack):
 
     def __init__(self, ip: str, log: Path) -> None:
         super().__init__()
-        self.ip, self.port, self.log = ip, free_port(ip), log
-        self.is_linked, self._frozen = threading.Event(), list[psutil.Process]()
+        self.ip = ip
+        self.port = free_port(ip)
+        self.log = log
+        self.is_linked = threading.Event()
+        self._frozen = list[psutil.Process]()
         self.is_linked.set()
 
     def start(
@@ -119,15 +122,19 @@ class ReplicaSet(ExitStack):
         servers: Sequence[PostgresServer] = (),
     ) -> None:
         super().__init__()
-        self.place, self.releases = place_at(url), Releases(folder, app)
+        self.place = place_at(url)
+        self.releases = Releases(folder, app)
         self.members: list[SimulatedReplica] = []
         self._options = ["--data", url, "--app", self.releases.app_path, *options]
-        self._folder, self._linked = folder, [server.directory for server in servers]
-        self._numbers, self._problems = count(), list[str]()
+        self._folder = folder
+        self._linked = [server.directory for server in servers]
+        self._numbers = count()
+        self._problems = list[str]()
 
     def start(self) -> SimulatedReplica:
         """Start a replica with the newest release, without waiting for it."""
-        number, used = next(self._numbers), {replica.ip for replica in self.members}
+        number = next(self._numbers)
+        used = {replica.ip for replica in self.members}
         ip = next(ip for last in count(2) if (ip := f"127.0.0.{last}") not in used)
         replica = self.enter_context(SimulatedReplica(ip, self._folder / f"replica-{number}.log"))
         replica.start(self._options, self.releases.environment(os.environ), self._linked)

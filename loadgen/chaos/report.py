@@ -229,7 +229,8 @@ def _totals(data: Mapping[str, Any]) -> Table:
     def listed(counts: Iterable[tuple[str, int]]) -> str:
         return "  ".join(f"{name} {number:,}" for name, number in counts)
 
-    rate, terminal_s = f"{data['orders_per_s']:,}/s over {data['placed_s']:,} s", data["terminal_s"]
+    rate = f"{data['orders_per_s']:,}/s over {data['placed_s']:,} s"
+    terminal_s = data["terminal_s"]
     rows = {
         "orders with an outcome": f"{data['orders']:,} ({rate})",
         "outcomes": listed(sorted(data["told"].items())),
@@ -254,9 +255,12 @@ class ChaosView:
 
     def __init__(self, console: Console, steps: int, load: LoadProcess | None) -> None:
         self.faults: list[InjectedFault] = []
-        self._console, self._steps, self._load = console, steps, load
+        self._console = console
+        self._steps = steps
+        self._load = load
         self._began_s = time.monotonic()
-        self._number, self._doing = 0, ""
+        self._number = 0
+        self._doing = ""
         self._live = Live(
             get_renderable=self._render, console=console, refresh_per_second=4, transient=True
         )
@@ -271,7 +275,8 @@ class ChaosView:
         self._live.stop()
 
     def begin(self, number: int, doing: str) -> None:
-        self._number, self._doing = number, doing
+        self._number = number
+        self._doing = doing
 
     def say(self, text: str) -> None:
         line = f"{time.monotonic() - self._began_s:7.1f} s  {text}"
@@ -300,7 +305,8 @@ class ChaosView:
         step = f"{elapsed_s:.0f} s  step {self._number} of {self._steps}: {self._doing}"
         lines = [step, f"killed: {kills_by_role(faults)}"]
         if self._load is not None:
-            outcomes, in_flight = self._load.total(), self._load.progress.in_flight
+            outcomes = self._load.total()
+            in_flight = self._load.progress.in_flight
             ended = f"{outcomes['COMMITTED']:,} committed, {outcomes['ABORTED']:,} aborted"
             lines.append(f"orders: {ended}, {in_flight:,} in flight")
         return Group(table, *lines)
@@ -311,7 +317,8 @@ def _what_failed(result: Mapping[str, Any]) -> str:
 
     Both count as failed, so the command exits with 1.
     """
-    count, worst = result["violations"], result.get("worst") or result.get("worst_violation")
+    count = result["violations"]
+    worst = result.get("worst") or result.get("worst_violation")
     if result.get("by_invariant", {}).get(Invariant.ENOUGH) == count:
         return f"no guarantee was broken, but the run tested too little ({worst}): raise --minutes"
     return f"{count} violations" + (f", such as {worst}" if worst else "")

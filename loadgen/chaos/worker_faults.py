@@ -18,7 +18,9 @@ _POLL_S = 0.5
 
 class WorkerFaults:
     def __init__(self, run: Fault, cluster: MachineCluster, deployment: Deployment) -> None:
-        self._run, self._cluster, self._deployment = run, cluster, deployment
+        self._run = run
+        self._cluster = cluster
+        self._deployment = deployment
         self._problems: list[str] = []
         self._nodes_max = 0
 
@@ -41,9 +43,11 @@ class WorkerFaults:
 
     def _await_working(self, number: int) -> list[Status]:
         """Wait until every worker runs steps, which shows that the last victims have rejoined."""
-        patience, first = Patience(OUTCOME_S_MAX), dict[tuple[str, int], float]()
+        patience = Patience(OUTCOME_S_MAX)
+        first = dict[tuple[str, int], float]()
         while True:
-            statuses, idle = self._deployment.statuses(), []
+            statuses = self._deployment.statuses()
+            idle = []
             workers: list[Status] = [s for s in statuses if service_of_worker(s["name"])]
             for worker in workers:
                 steps = total(worker.get("figures"), "worker_steps")
@@ -58,7 +62,8 @@ class WorkerFaults:
             time.sleep(_POLL_S)
 
     def _strike(self, number: int, worker: Status, kind: FaultKind) -> None:
-        at_ns, is_hit = time.monotonic_ns(), self._signal(worker, kind.name)
+        at_ns = time.monotonic_ns()
+        is_hit = self._signal(worker, kind.name)
         self._run.counts["workers_killed" if kind is FaultKind.KILL else "workers_frozen"] += is_hit
         self._run.campaign.record(
             InjectedFault(number, kind, worker["role"], at_ns, missed=not is_hit, waited=False)
@@ -66,6 +71,7 @@ class WorkerFaults:
 
     def _signal(self, worker: Status, name: str) -> bool:
         """Send a signal from within the worker's machine, where alone its pid is valid."""
-        machine, command = self._cluster.machines[worker["node"]], f"kill -{name} {worker['pid']:d}"
+        machine = self._cluster.machines[worker["node"]]
+        command = f"kill -{name} {worker['pid']:d}"
         ended = machine.run("bash", "-c", command, environment=self._cluster.environment)
         return ended.returncode == 0

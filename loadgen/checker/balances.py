@@ -33,8 +33,11 @@ _EXAMPLE_PACKAGES: Final = ("raytx.actors.shop.", "raytx.actors.bank.")
 BANKS: Final = ("north_bank", "south_bank")
 # How each kind of transition changes a balance, per unit. `_CREDITS` lists the operations that
 # credit a balance at commit.
-_HOLD, _RELEASE = Balance(0, 1, 0, 0, 0), Balance(0, -1, 0, 0, 0)
-_SELL, _RETURN, _RECEIVE = Balance(-1, -1, 1, 0, 0), Balance(1, 0, 0, 1, 0), Balance(1, 0, 0, 0, 1)
+_HOLD = Balance(0, 1, 0, 0, 0)
+_RELEASE = Balance(0, -1, 0, 0, 0)
+_SELL = Balance(-1, -1, 1, 0, 0)
+_RETURN = Balance(1, 0, 0, 1, 0)
+_RECEIVE = Balance(1, 0, 0, 0, 1)
 _CREDITS: Final = {
     ("inventory", "restock"): _RETURN,
     ("inventory", "receive"): _RECEIVE,
@@ -283,7 +286,8 @@ def check_amounts(
 ) -> None:
     """Check that the logged amounts match the clients' requests, and no order is paid twice."""
     for key, claim in claims.items():
-        asked, logged = claim.asked.get("amount_minor"), expected.amounts.get(key)
+        asked = claim.asked.get("amount_minor")
+        logged = expected.amounts.get(key)
         if asked is not None and logged is not None and key in found.by_key:
             report.equal(Invariant.KEPT, key, "the amount that was logged", logged, asked)
     for order_id, order in expected.orders.items():
@@ -333,8 +337,10 @@ _NO_EFFECT: Final = {
 
 class _StateCheck:
     def __init__(self, expected: Expected, report: CheckReport) -> None:
-        self._expected, self._report = expected, report
-        self._orders, self._open = expected.orders, expected.open_orders
+        self._expected = expected
+        self._report = report
+        self._orders = expected.orders
+        self._open = expected.open_orders
         # The number of keys seen for each key prefix.
         self.kinds: Counter[str] = Counter()
         # Each check returns whether the record shows the effect that a committed order must have.
@@ -346,8 +352,10 @@ class _StateCheck:
 
     def check(self, service: str, state: Mapping[str, Any]) -> int:
         """Check one service's state in one pass; return the sum of its balances."""
-        book, on_hand = _BOOKS.get(service), 0
-        balances, orders = set(), set()
+        book = _BOOKS.get(service)
+        on_hand = 0
+        balances = set()
+        orders = set()
         for key, record in as_records(state.items()) if service in SERVICES else state.items():
             kind, _, name = key.partition("/")
             self.kinds[kind] += 1
@@ -371,7 +379,9 @@ class _StateCheck:
         return on_hand
 
     def _balance(self, service: str, name: str, record: Any) -> int:
-        book, report, about = _BOOKS[service], self._report, f"{service} {name}"
+        book = _BOOKS[service]
+        report = self._report
+        about = f"{service} {name}"
         on_hand, held, sold, returned, received = book.read(record)
         fields = record if isinstance(record, dict) else {}
         for field, amount in fields.items():
@@ -408,7 +418,8 @@ class _StateCheck:
         return True
 
     def _payment(self, order_id: str, record: Mapping[str, Any]) -> bool:
-        order, captured = self._orders.get(order_id), record["amount_minor"]
+        order = self._orders.get(order_id)
+        captured = record["amount_minor"]
         if record["phase"] != "CAPTURED":
             self._held(order_id, "money")
         elif order is None:
@@ -549,7 +560,8 @@ class NeverNegativeCheck:
             text = f"{refused}, but the ledger allows {least} to {most}"
             oversold(name, text, weight=max(least - units, units - most))
         ends = dict(self._database.execute("SELECT name, SUM(units) FROM moves GROUP BY name"))
-        stored, equal = dict(_available(ledgers)), partial(self._report.equal, Invariant.REPLAYED)
+        stored = dict(_available(ledgers))
+        equal = partial(self._report.equal, Invariant.REPLAYED)
         for name in stored | ends:
             equal(name, "available in the state", stored.get(name, 0), ends.get(name, 0))
 

@@ -67,7 +67,8 @@ def _gather(claim: Claims, operation: RecordedOperation, report: CheckReport) ->
     if operation.outcome not in (Answer.COMMITTED, Answer.ABORTED):
         return
     if claim.outcome is Answer.UNKNOWN:
-        claim.outcome, claim.transaction = operation.outcome, operation.transaction
+        claim.transaction = operation.transaction
+        claim.outcome = operation.outcome
         return
     if operation.outcome is not claim.outcome:
         text = (
@@ -159,7 +160,9 @@ class DecisionCheck:
         self._after_abort = {
             (saga.name, step.name) for saga in app.sagas for step in saga.steps if step.after_abort
         }
-        self._found, self._report, self._clock_ms = found.by_id, report, clock_ms
+        self._found = found.by_id
+        self._report = report
+        self._clock_ms = clock_ms
         self._purged_below = oldest_id(watermark_ms)
         self._previous: dict[str, tuple[str, str]] = {}
 
@@ -170,7 +173,8 @@ class DecisionCheck:
             self._report.add(invariant, row.transaction, text)
 
     def _problems(self, service: str, row: LedgerRow) -> Iterator[tuple[Invariant, str]]:
-        previous, self._previous[service] = self._previous.get(service), (row.transaction, row.step)
+        previous = self._previous.get(service)
+        self._previous[service] = (row.transaction, row.step)
         if previous and (row.transaction, row.step) <= previous:
             yield Invariant.EXACTLY_ONCE, "it is there twice, or out of order"
         if (logged := self._found.get(row.transaction)) is not None:
@@ -182,7 +186,8 @@ class DecisionCheck:
     def _against_decision(
         self, service: str, row: LedgerRow, logged: Logged
     ) -> Iterator[tuple[Invariant, str]]:
-        commits, says = logged.commits(row.step), f"the log says {logged}"
+        commits = logged.commits(row.step)
+        says = f"the log says {logged}"
         is_over = logged.ended_ms and not logged.moving and row.step not in logged.resolved
         if logged.committed and not commits:
             says += " without this step"
@@ -219,7 +224,8 @@ class DecisionCheck:
         began_ms = began_ms_of(row.transaction) if may_be_early else logged.begun_ms
         if (early_ms := began_ms - row.prepared_ms) > self._clock_ms:
             yield f"it was written {early_ms} ms before its transaction began"
-        held, is_reversed = row.state in _HELD, row.prepared_ms - row.finished_ms > self._clock_ms
+        held = row.state in _HELD
+        is_reversed = row.prepared_ms - row.finished_ms > self._clock_ms
         if (row.finished_ms == 0) is not held or (is_reversed and not held):
             yield f"prepared at {row.prepared_ms} ms, finished at {row.finished_ms} ms"
         decided = row.state in _APPLIED or row.state == "ROLLED_BACK"

@@ -102,7 +102,8 @@ def _check_holders(read: Read, found: Transactions, report: CheckReport) -> None
 def _check_phase(
     read: Read, order: str, before: str | None, logged: Logged | None, report: CheckReport
 ) -> None:
-    phase, service = read.phases[order], read.service
+    phase = read.phases[order]
+    service = read.service
     violated = partial(report.add, Invariant.ISOLATED, order)
     if logged is None:
         violated(f"it was seen {phase or 'absent'} at {service}, but the log does not know it")
@@ -121,7 +122,8 @@ class VersionCheck:
     """Collects the transitions of the keys that were read, then looks for dependency cycles."""
 
     def __init__(self, reads: Sequence[Read], report: CheckReport) -> None:
-        self._reads, self._report = reads, report
+        self._reads = reads
+        self._report = report
         self._wanted: defaultdict[str, set[str]] = defaultdict(set)
         for read in reads:
             self._wanted[read.service].update(_observed(read))
@@ -130,7 +132,8 @@ class VersionCheck:
     def row(self, service: str, row: LedgerRow) -> None:
         if service not in self._wanted:
             return
-        wanted, moves = self._wanted[service], self._moves
+        wanted = self._wanted[service]
+        moves = self._moves
         for ms, last, per_unit, phase in transitions_of(service, row):
             if phase is not None and (order := f"order {row.request['order_id']}") in wanted:
                 moves[service, order].append(_Move(ms, last, phase))

@@ -48,10 +48,8 @@ def settle_losses(
     This function modifies `history`, so that the other checks judge only the surviving outcomes.
     `decided_ms` has the time of each transaction's decision in the log.
     """
-    safe_ms, stopped_ms = (
-        [failover.safe_ms for failover in failovers],
-        [failover.stopped_ms for failover in failovers],
-    )
+    safe_ms = [failover.safe_ms for failover in failovers]
+    stopped_ms = [failover.stopped_ms for failover in failovers]
     # Lost outcomes by failover index, where -1 stands for the time before the first failover.
     lost: defaultdict[int, list[RecordedOperation]] = defaultdict(list)
     waiting: defaultdict[int, set[str]] = defaultdict(set)
@@ -70,17 +68,16 @@ def settle_losses(
     for number in range(len(failovers)):
         found.append(_compare(lost[number], len(waiting[number]), reported[number]))
         for operation in lost[number]:
-            operation.outcome, operation.transaction = Answer.UNKNOWN, ""
+            operation.outcome = Answer.UNKNOWN
+            operation.transaction = ""
     return found
 
 
 def _compare(
     lost: Sequence[RecordedOperation], waiting: int, losses: Sequence[Loss]
 ) -> OutcomeComparison:
-    count, reported = (
-        len({operation.transaction for operation in lost}),
-        sum(loss.decisions for loss in losses),
-    )
+    count = len({operation.transaction for operation in lost})
+    reported = sum(loss.decisions for loss in losses)
     problem = ""
     if not all(loss.is_counted for loss in losses):
         problem = "the loss is reported without a count"

@@ -157,7 +157,8 @@ class _RowsAhead:
     _TRANSITIONS = 256
 
     def __init__(self, ledger: LedgerView, transitions: list[_Transition]) -> None:
-        self._ledger, self._transitions = ledger, transitions
+        self._ledger = ledger
+        self._transitions = transitions
         self._rows: dict[tuple[str, str], LedgerRow] = {}
 
     def of(self, transition: _Transition) -> LedgerRow:
@@ -178,7 +179,8 @@ class _Replay:
     ) -> None:
         self._earlier = earlier.state
         self._state = BatchState(earlier.state.get, lambda: earlier.state)
-        self._operations, self._rows = operations, rows
+        self._operations = operations
+        self._rows = rows
         self._begun = {key for key, state in earlier.rows.items() if state == "PREPARED"}
 
     def run(self, group: list[_Transition]) -> list[_Transition]:
@@ -234,7 +236,8 @@ def _run(operation: Operation, state: State, row: LedgerRow, *, last: bool) -> b
 def _compare(
     name: str, replayed: Mapping[str, Any], live: Mapping[str, Any], report: CheckReport
 ) -> None:
-    violated, missing = partial(report.add, Invariant.REPLAYED), set(replayed)
+    violated = partial(report.add, Invariant.REPLAYED)
+    missing = set(replayed)
     for key, value in live.items():
         missing.discard(key)
         expected = replayed.get(key)

@@ -124,7 +124,8 @@ class CheckReport(msgspec.Struct):
     def render(self) -> RenderableType:
         counts = (f"{name.replace('_', ' ')} {count:,}" for name, count in self.counts.items())
         notes = [", ".join(counts), *(f"not checked: {text}" for text in self.left_out)]
-        head, dimmed = verdict("history", ok=True), Text("\n".join(notes), "dim")
+        head = verdict("history", ok=True)
+        dimmed = Text("\n".join(notes), "dim")
         if self.ok:
             return Group(f"{head}: {len(Invariant)} invariants hold", dimmed)
         table = Table("", "invariant", "count", "first", "worst")

@@ -120,7 +120,8 @@ class FlowFacts(msgspec.Struct):
         return "" if is_new else "the event is already stored"
 
     def wake(self, record: Woken, *, is_cancelled: bool) -> str:
-        wait, self.wait = self.wait, None
+        wait = self.wait
+        self.wait = None
         if wait is None or record.stage != self.stages - 1:
             return f"its flow does not sleep in stage {record.stage}"
         if self.any_of:
@@ -236,7 +237,8 @@ class _Reading:
         log = stores.log
         self._settled_sequence = stores.settled_sequence
         self.found = Transactions()
-        self._report, self._on_decided = report, on_decided
+        self._report = report
+        self._on_decided = on_decided
         self._given = log.epochs()
         self._highest: dict[int, int] = {}
         self._purged_below = oldest_id(log.watermark_ms)
@@ -296,7 +298,8 @@ class _Reading:
 
     def _check_identity(self, record: Begun) -> None:
         fenced = partial(self._report.add, Invariant.FENCED, record.transaction)
-        partition, epoch = partition_of(record.transaction), epoch_of(record.transaction)
+        partition = partition_of(record.transaction)
+        epoch = epoch_of(record.transaction)
         began = f"it began in epoch {epoch} of partition {partition}"
         if partition != partition_of_key(record.key):
             fenced(
@@ -317,7 +320,8 @@ class _Reading:
             )
             self._report.add(Invariant.DECIDED, known.transaction, text)
             return
-        known.decision, known.decided_ms = record.decision, stored.at_ms
+        known.decided_ms = stored.at_ms
+        known.decision = record.decision
         if known.flow is not None and record.flow is not None:
             performs = {step.name for step in record.flow.performs}
             known.flow.steps |= performs | {step.name for step in record.flow.locking}
@@ -357,10 +361,12 @@ class _Reading:
     def _ended(self, known: Logged, stored: StoredRecord) -> None:
         if known.decision is None:
             self._illegal(stored, "it ends before a decision")
-        known.ended_ms, known.moving = stored.at_ms, stored.sequence > self._settled_sequence
+        known.ended_ms = stored.at_ms
+        known.moving = stored.sequence > self._settled_sequence
         if not known.moving:
             self.found.open.pop(known.transaction, None)
 
     def _illegal(self, stored: StoredRecord, text: str) -> None:
-        transaction, kind = stored.record.transaction, type(stored.record).__name__
+        transaction = stored.record.transaction
+        kind = type(stored.record).__name__
         self._report.add(Invariant.LEGAL, transaction, f"record {stored.sequence} ({kind}): {text}")

@@ -248,7 +248,8 @@ def _is_value(cell: str) -> bool:
     return is_number(cell) or is_date(cell)
 
 
-TIME, COUNT = "time", "count"
+TIME = "time"
+COUNT = "count"
 # Header names for the number of arrivals until the next row. The names in the first set apply even
 # if the column is empty.
 _SURE_COUNTS: Final = frozenset({"count", "requests", "arrivals"})
@@ -269,9 +270,13 @@ _BETWEEN_WORDS = re.compile(r"[\W_]+|(?<=[a-z])(?=[A-Z])")
 
 class _Column:
     def __init__(self, at: int, name: str, body: Sequence[TableRow], numbers: Numbers) -> None:
-        self.at, self.name, self.plain, self._numbers = at, name.strip(), plain_name(name), numbers
+        self.at = at
+        self.name = name.strip()
+        self.plain = plain_name(name)
+        self._numbers = numbers
         self.cells = ["".join(row.cells[at : at + 1]).strip() for row in body]
-        self.is_dated, self.is_numeric = is_date(self.cells[0]), is_number(self.cells[0])
+        self.is_dated = is_date(self.cells[0])
+        self.is_numeric = is_number(self.cells[0])
         words = _BETWEEN_WORDS.split(self.name)
         self.is_named_time = plain_name(_UNIT.sub("", name)) in TIMES
         self.mentions_time = self.is_named_time or any(word.lower() in TIMES for word in words)
@@ -331,7 +336,8 @@ def _choose_columns(
         notes.append(f"{first.name!r} is read as seconds: --duration sets how long it plays")
     if count is None:
         notes += _other_counts(others)
-    time_at, count_at = [column.at for column in times], -1 if count is None else count.at
+    time_at = [column.at for column in times]
+    count_at = -1 if count is None else count.at
     return _Layout(table, line, len(header), time_at, first.name, count_at, notes)
 
 
@@ -380,7 +386,8 @@ def _with_time_of_day(dated: Sequence[_Column]) -> list[_Column]:
     finer = [column for column in dated[:2] if not column.has_days_only]
     if not days or not finer:
         return []
-    (day,), (other,) = days, finer
+    (day,) = days
+    (other,) = finer
     rows = list(zip(map(day_of, day.cells), other.cells, strict=True))
     if not is_clock(other.cells[0]):
         return [other] if all(whole.startswith(begin) for begin, whole in rows) else []

@@ -47,7 +47,8 @@ class Arrivals:
 
     def offsets(self) -> Iterator[int]:
         """Yield increasing arrival offsets in ns. Every call yields the same sequence."""
-        draw, rate_per_s = random.Random(self.seed), self.rate_per_s
+        draw = random.Random(self.seed)
+        rate_per_s = self.rate_per_s
         end_ns = int(self.duration_s * NS)
         at_ns = int(draw.expovariate(rate_per_s) * NS)
         while at_ns <= end_ns:

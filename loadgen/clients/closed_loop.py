@@ -30,7 +30,9 @@ class Driver(Loop):
         # The number of retries so far for each transaction in flight.
         self._retries: dict[int, int] = {}
         self._due: list[tuple[float, int]] = []
-        self._pumping = self._over = self._feed_ended = False
+        self._pumping = False
+        self._over = False
+        self._feed_ended = False
         self._failure: BaseException | None = None
 
     def run(self) -> Tally:
@@ -74,7 +76,8 @@ class Driver(Loop):
 
     def _next(self) -> Work | None:
         with self._lock:
-            work, now_ns = None, time.perf_counter_ns()
+            work = None
+            now_ns = time.perf_counter_ns()
             has_room = len(self._flights) < self.concurrency
             if has_room and not self._over and now_ns < self._stop_ns:
                 try:

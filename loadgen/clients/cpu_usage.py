@@ -48,7 +48,8 @@ class Usage:
 
     def crowding(self, processors: int) -> float:
         """Return the share of the machine that other programs took, or 0 if it was not full."""
-        whole_s = busy_s = 0.0
+        whole_s = 0.0
+        busy_s = 0.0
         for before, after in pairwise(self.samples):
             whole_s += (span_s := (after.at_ns - before.at_ns) / 1e9 * processors)
             busy_s += after.busy * span_s
@@ -90,7 +91,8 @@ class Meter:
     """
 
     def __init__(self, statuses: Callable[[], Statuses]) -> None:
-        self._statuses, self._usage = statuses, Usage()
+        self._statuses = statuses
+        self._usage = Usage()
         # The executor starts its thread only when an actor first disappears.
         self._executor = ThreadPoolExecutor(1, "raytx-meter")
         self._requested: Future[Statuses] | None = None
@@ -140,7 +142,8 @@ class Meter:
 
     def _take_statuses(self) -> None:
         if self._requested is not None and self._requested.done():
-            answered, self._requested = self._requested, None
+            answered = self._requested
+            self._requested = None
             self._watch(answered.result(), from_birth=True)
 
     def _spent(self) -> defaultdict[str, float]:
@@ -152,7 +155,9 @@ class Meter:
     def _watch(self, statuses: Statuses, *, from_birth: bool) -> None:
         here = socket.gethostname()
         for status in statuses:
-            pid, role, name = status["pid"], status["role"], status["name"]
+            pid = status["pid"]
+            role = status["role"]
+            name = status["name"]
             if pid is None or pid in self._watched:
                 continue
             if status.get("node", here) != here:

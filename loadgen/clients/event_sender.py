@@ -65,7 +65,9 @@ class _EventSender:
     def __init__(
         self, port: RecordedClient, bodies: Mapping[str, Any], loop: asyncio.AbstractEventLoop
     ) -> None:
-        self._port, self._bodies, self._loop = port, bodies, loop
+        self._port = port
+        self._bodies = bodies
+        self._loop = loop
 
     def submit(self, saga: str, data: Any, *, key: str) -> Handle:
         handle = self._port.submit(saga, data, key=key)
@@ -74,7 +76,8 @@ class _EventSender:
 
     async def _answer_waits(self, saga: str, handle: Handle) -> None:
         """Follow a flow until it ends. The driver reports the errors of its handle."""
-        client, sent = self._port.client, Counter[tuple[str, str]]()
+        client = self._port.client
+        sent = Counter[tuple[str, str]]()
         flow = client.deployment.app.saga(saga)
         assert isinstance(flow, Flow)
         while (wait := await handle.waiting()) is not None:
@@ -89,7 +92,8 @@ class _EventSender:
             sent[chosen] += 1
             # The wait may have timed out meanwhile.
             with suppress(RaytxError):
-                event, body = flow.by_event[name], self._bodies[name]
+                event = flow.by_event[name]
+                body = self._bodies[name]
                 await client.signal(event, body, key=handle.key, item=item, sender="raytx load")
                 continue
             await asyncio.sleep(POLL_S_MIN)

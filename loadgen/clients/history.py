@@ -302,12 +302,14 @@ def read_history(paths: Iterable[Path]) -> History:
 
 
 def _read_file(path: Path, history: History) -> None:
-    process, begun = "", dict[int, RecordedOperation]()
+    process = ""
+    begun = dict[int, RecordedOperation]()
     for line in _lines(path):
         match line:
             case Opened():
                 history.killed += [process] if process else []
-                process, begun = line.process, {}
+                process = line.process
+                begun = {}
             case Closed():
                 process = ""
             case Invoke():
@@ -332,14 +334,17 @@ def _begin(process: str, line: Invoke) -> RecordedOperation:
     operation = RecordedOperation(
         process, line.call, line.key, intern(line.saga), line.asked, line.wall_ms
     )
-    operation.invoked_us, operation.input = line.mono_us, line.input
+    operation.input = line.input
+    operation.invoked_us = line.mono_us
     return operation
 
 
 def _end(operation: RecordedOperation, line: Ok | Failed | Unknown) -> None:
-    operation.ended_ms, operation.ended_us = line.wall_ms, line.mono_us
+    operation.ended_ms = line.wall_ms
+    operation.ended_us = line.mono_us
     if isinstance(line, Ok):
-        operation.outcome, operation.transaction = Answer.COMMITTED, line.transaction
+        operation.transaction = line.transaction
+        operation.outcome = Answer.COMMITTED
         operation.results = line.results
         return
     operation.code = intern(line.code)
@@ -390,7 +395,9 @@ class RecordedClient:
     def __init__(
         self, client: Client, history: HistoryWriter, observed: Container[str] = ()
     ) -> None:
-        self.client, self.history, self._observed = client, history, observed
+        self.client = client
+        self.history = history
+        self._observed = observed
 
     def submit(self, saga: str, data: Any, *, key: str) -> Handle:
         is_checked = isinstance(data, dict) and CHECKED_FIELD in data

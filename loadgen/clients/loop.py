@@ -59,9 +59,14 @@ class Loop:
 
     def __post_init__(self) -> None:
         self.tally = Tally(self.orders_are)
-        self.begin_ns = self._warm_ns = self._stop_ns = self._ended_ns = self._ticks = 0
+        self.begin_ns = 0
+        self._warm_ns = 0
+        self._stop_ns = 0
+        self._ended_ns = 0
+        self._ticks = 0
         self._flights: dict[int, Flight] = {}
-        self._lock, self._wake = threading.Lock(), threading.Event()
+        self._lock = threading.Lock()
+        self._wake = threading.Event()
         # Latencies that have not been added to the tally yet. The key is the second, and whether
         # the order began after the warm-up.
         self._latencies_us = defaultdict[tuple[int, bool], "array[int]"](lambda: array("q"))
@@ -89,7 +94,8 @@ class Loop:
         flight = self._flights.pop(number, None)
         if flight is None:
             return None
-        tally, second = self.tally, self._second_at(ended_ns)
+        tally = self.tally
+        second = self._second_at(ended_ns)
         tally.by_saga[flight.saga].add(answer, code)
         tally.seconds[second].outcomes[answer] += 1
         self._ended_ns = max(self._ended_ns, ended_ns)
@@ -108,7 +114,8 @@ class Loop:
         return max(0, at_ns - self.begin_ns) // NS
 
     def _tick(self) -> bool:
-        before, self._ticks = self._ticks, (time.perf_counter_ns() - self.begin_ns) // _TICK_NS
+        before = self._ticks
+        self._ticks = (time.perf_counter_ns() - self.begin_ns) // _TICK_NS
         return self._ticks > before
 
     def _overdue(self, now_ns: int) -> list[int]:

@@ -65,7 +65,8 @@ class View:
     """Reads the snapshots of one service and remembers the orders that it follows."""
 
     def __init__(self, service: str, seed: int = 1) -> None:
-        self._service, self._key = service, _ORDER_KEYS[service]
+        self._service = service
+        self._key = _ORDER_KEYS[service]
         self._random = random.Random(seed)
         # The number of reads that remain for each followed order.
         self._followed: dict[str, int] = {}
@@ -102,8 +103,10 @@ class SnapshotWatcher:
     def __init__(
         self, data_dir: Path, app: App, history: HistoryWriter, *, pause_s: float = PAUSE_S
     ) -> None:
-        self._place, self._app = place_at(data_dir), app
-        self._history, self._pause_s = history, pause_s
+        self._place = place_at(data_dir)
+        self._app = app
+        self._history = history
+        self._pause_s = pause_s
         self._views = {name: View(name) for name in HOLDS if name in app.by_service}
         self._failure: Exception | None = None
         self._stop = threading.Event()
@@ -147,7 +150,8 @@ class SnapshotWatcher:
 
 def units_of(service: str, row: LedgerRow) -> Counter[str]:
     """Return the units by SKU, or the minor units by account, that a shop's ledger row moves."""
-    request, units = row.request, Counter[str]()
+    request = row.request
+    units = Counter[str]()
     if service == "payment":
         for line in request.get("lines", [request]):
             units[line["account"]] += line["amount_minor"]

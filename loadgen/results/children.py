@@ -30,7 +30,8 @@ def describe_children(place: Place, run: str) -> list[str]:
 
 
 def _descendants(place: Place, run: str) -> Iterator[TransactionSummary]:
-    family, children = set[str](), []
+    family = set[str]()
+    children = []
     with closing(LogReader(place.read_log())) as log:
         for begun in (one.record for one in log.records() if isinstance(one.record, Begun)):
             if isinstance(begun.origin, Parent) and begun.origin.transaction in family:

@@ -16,11 +16,14 @@ IGNORED = frozenset({"data", "history"})
 
 class RunComparison:
     def __init__(self, first: LoadResult, second: LoadResult) -> None:
-        self._first, self._second = first, second
+        self._first = first
+        self._second = second
         roles = sorted(first.cpu_us_per_order | second.cpu_us_per_order)
-        a, b = _figures(first, roles), _figures(second, roles)
+        a = _figures(first, roles)
+        b = _figures(second, roles)
         self._rows = [(what, a[what], b[what]) for what in a if what in b]
-        asked, asked_second = _settings(first), _settings(second)
+        asked = _settings(first)
+        asked_second = _settings(second)
         self.differing = {
             name: (asked.get(name), asked_second.get(name))
             for name in sorted((asked.keys() | asked_second.keys()) - IGNORED)

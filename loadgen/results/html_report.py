@@ -341,7 +341,8 @@ def _capacity(axes: Axes, result: LoadResult) -> None:
     steps = [step for step in result.capacity.steps if step.rate_per_s]
     for holds, colour in ((True, COLOURS["committed"]), (False, COLOURS["rejected"])):
         some = [step for step in steps if step.holds is holds]
-        rates, latencies = [step.rate_per_s for step in some], [step.p99_ms for step in some]
+        rates = [step.rate_per_s for step in some]
+        latencies = [step.p99_ms for step in some]
         axes.scatter(rates, latencies, color=colour, label="holds" if holds else "too high")
     axes.axhline(result.capacity.p99_ms_max, color=MARK, linestyle="--", linewidth=0.9)
     _log_scale(axes, [result.capacity.p99_ms_max, *(step.p99_ms for step in steps if step.p99_ms)])

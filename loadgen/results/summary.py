@@ -183,7 +183,8 @@ class Summary:
 
     @property
     def _all_in_warm_up(self) -> bool:
-        outcomes, tally = self.tally.orders.outcomes, self.tally
+        outcomes = self.tally.orders.outcomes
+        tally = self.tally
         answered = outcomes.total() - outcomes[Answer.REJECTED]
         return answered > 0 and not tally.latencies.get_total_count() and not tally.lateness_us
 
@@ -223,7 +224,8 @@ class Summary:
         return Group(*parts, *self._audit_verdict(), self._history_verdict())
 
     def _metrics(self) -> Table:
-        tally, capacity = self.tally, self.capacity
+        tally = self.tally
+        capacity = self.capacity
         rows = {name: f"{value:,}" for name, value in self.placed.items()}
         rows["wall"] = f"{tally.wall_s:,.2f} s, {tally.window_s:,.2f} s of it measured"
         if capacity is not None:
@@ -353,16 +355,19 @@ class _CpuTimeline:
     """CPU time between any two moments, interpolated between the samples."""
 
     def __init__(self, samples: Sequence[CpuSample]) -> None:
-        self._samples, self._times_ns = samples, [sample.at_ns for sample in samples]
+        self._samples = samples
+        self._times_ns = [sample.at_ns for sample in samples]
 
     def within(self, begin_ns: int, end_ns: int) -> tuple[dict[str, float], float | None]:
         """Return the processors that each role used, and the share of the machine that was busy."""
         times_ns = self._times_ns
         end_ns = min([end_ns, *times_ns[-1:]])
-        first, last = bisect_right(times_ns, begin_ns) - 1, bisect_left(times_ns, end_ns)
+        first = bisect_right(times_ns, begin_ns) - 1
+        last = bisect_left(times_ns, end_ns)
         if first < 0 or end_ns - begin_ns < LAST_NS_MIN:
             return {}, None
-        used, busy = dict.fromkeys(sorted(self._samples[last].cpu_s), 0.0), 0.0
+        used = dict.fromkeys(sorted(self._samples[last].cpu_s), 0.0)
+        busy = 0.0
         for before, after in pairwise(self._samples[first : last + 1]):
             gap_ns = after.at_ns - before.at_ns
             if gap_ns > SAMPLE_GAP_NS_MAX:

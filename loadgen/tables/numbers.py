@@ -11,7 +11,8 @@ from decimal import Decimal
 from enum import StrEnum
 from typing import Final
 
-POINT, COMMA = ".", ","
+POINT = "."
+COMMA = ","
 
 
 class DecimalMark(StrEnum):

@@ -35,7 +35,8 @@ OPEN_QUOTE: Final = "it has a quotation mark that is never closed"
 # The maximum number of lines in one row. A line such as `1","2` closes one quote and opens another,
 # so without this limit every such row would be read to the end of the file.
 _ROW_LINES_MAX = 1_000
-_DIGIT, _LETTER = re.compile(r"\d"), re.compile(r"[^\W\d_]")
+_DIGIT = re.compile(r"\d")
+_LETTER = re.compile(r"[^\W\d_]")
 
 
 class TableRow(NamedTuple):
@@ -51,7 +52,8 @@ def split_rows(lines: Iterable[str], separator: str, first: int = 1) -> Iterator
 
     An unclosed quote spoils only the line that contains it.
     """
-    left, number = _Lines(lines), first
+    left = _Lines(lines)
+    number = first
     for line in left:
         if '"' not in line:
             text = line.rstrip("\r\n")
@@ -133,7 +135,9 @@ READ_ERRORS: Final = (
     UnicodeError,
 )
 
-_XZ, _ZIP, _OLE = b"\xfd7zXZ\x00", b"PK\x03\x04", b"\xd0\xcf\x11\xe0"
+_XZ = b"\xfd7zXZ\x00"
+_ZIP = b"PK\x03\x04"
+_OLE = b"\xd0\xcf\x11\xe0"
 # Check UTF-32 first, because its byte-order mark starts with the UTF-16 mark.
 _MARKS: Final = {
     "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
@@ -338,11 +342,14 @@ def counts_up(rows: Sequence[TableRow]) -> bool:
 
 def _texts(text: io.TextIOWrapper) -> list[Table]:
     head = list(islice(text, HEAD_LINES))
-    first, separators = 1, list(SEPARATORS)
+    first = 1
+    separators = list(SEPARATORS)
     # Excel files may name their separator in a directive on the first line.
     directive = head[0].strip().strip('"') if head else ""
     if directive.lower().startswith("sep=") and len(directive) == len("sep=;"):
-        head, first, separators = head[1:], 2, [directive[-1]]
+        head = head[1:]
+        first = 2
+        separators = [directive[-1]]
 
     def table(separator: str) -> Table:
         return Table(

@@ -101,7 +101,8 @@ class Times:
     def __init__(
         self, numbers: Numbers, order: DateOrder | None = None, unit: TimeUnit | None = None
     ) -> None:
-        self._numbers, self._unit = numbers, unit
+        self._numbers = numbers
+        self._unit = unit
         self._ways: dict[DateOrder | None, tuple[Callable[[str], int], array[int]]] = {
             each: (partial(_date_ns, order=each), array("q"))
             for each in DateOrder
@@ -256,7 +257,9 @@ def _day(text: str, order: DateOrder) -> int:
 
 
 def _clock_ns(found: re.Match[str]) -> int:
-    hour, minute, half = int(found[2]), int(found[3]), (found[5] or "").lower()
+    hour = int(found[2])
+    minute = int(found[3])
+    half = (found[5] or "").lower()
     second = float((found[4] or "0").replace(",", "."))
     hours_max = 12 if half == "a" else 23
     if hour > hours_max or max(minute, int(found[7] or 0)) >= 60 or second >= 61:  # noqa: PLR2004 - of a clock
@@ -264,5 +267,6 @@ def _clock_ns(found: re.Match[str]) -> int:
     if half:
         hour = hour % 12 + 12 * (half == "p")
     if found[6]:
-        hour, minute = hour - int(found[6]), minute - int(found[6][0] + found[7])
+        hour = hour - int(found[6])
+        minute = minute - int(found[6][0] + found[7])
     return (hour * 3_600 + minute * 60) * NS + round(second * NS)

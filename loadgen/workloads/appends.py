@@ -23,7 +23,10 @@ class Appends(Source):
     orders_are = frozenset({SAGA, FLOW})
 
     def __init__(self, *, orders: int, run: str, seed: int, flow: bool = False) -> None:
-        self.orders, self.run, self._seed, self._flow = orders, run, seed, flow
+        self.orders = orders
+        self.run = run
+        self._seed = seed
+        self._flow = flow
 
     def work(self, number: int) -> Work:
         data = make_transaction(number, prefix=f"{self.run}-", seed=self._seed, keys=KEYS)

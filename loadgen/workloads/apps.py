@@ -4,7 +4,10 @@ from typing import Final
 
 from raytx.orchestrator.errors import invalid_input
 
-BANK, APPEND, MIXED, DATABASES = "bank", "append", "mixed", "databases"
+BANK = "bank"
+APPEND = "append"
+MIXED = "mixed"
+DATABASES = "databases"
 SHOP_APP: Final = "raytx.actors.shop:app"
 _APPS: Final = {
     BANK: "raytx.actors.bank:app",

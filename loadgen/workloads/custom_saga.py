@@ -61,8 +61,12 @@ class Samples(Source):
     def __init__(
         self, app: App, saga: Saga, *, orders: int, run: str, first: int = 0, step: int = 1
     ) -> None:
-        self.orders, self.run, self.orders_are = orders, run, frozenset({saga.name})
-        self._saga, self._first, self._step = saga, first, step
+        self.orders = orders
+        self.run = run
+        self.orders_are = frozenset({saga.name})
+        self._saga = saga
+        self._first = first
+        self._step = step
         self._opening = app.opening_inputs()
         saga.sample(first)
 

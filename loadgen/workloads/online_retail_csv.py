@@ -252,7 +252,8 @@ class _Sorter:
     def __init__(self, header: _Header, form: TableFormat, *, skip_bad: bool) -> None:
         self.trace = Trace([], [])
         self._skip_bad = skip_bad
-        self._width, self._at = header.width, header.at
+        self._width = header.width
+        self._at = header.at
         self._cells = _Cells(header, form)
         self._orders: dict[str, Basket] = {}
         # Reuse one object for equal lines, because ten years of orders have four million lines and
@@ -292,11 +293,14 @@ class _Sorter:
     def _sort(self, row: TableRow) -> Skipped | None:
         if row.problem:
             raise _BadRowError(row.problem)
-        cells, at = row.cells, self._at
+        cells = row.cells
+        at = self._at
         if len(cells) != self._width and not has_width(cells, self._width):
             raise _BadRowError(f"{len(cells)} cells, but the header has {self._width}")
-        invoice, sku = _name("InvoiceNo", cells[at[0]]), _name("StockCode", cells[at[1]]).upper()
-        quantity, price = self._cells.quantity(cells[at[2]]), self._cells.pence(cells[at[3]])
+        invoice = _name("InvoiceNo", cells[at[0]])
+        sku = _name("StockCode", cells[at[1]]).upper()
+        quantity = self._cells.quantity(cells[at[2]])
+        price = self._cells.pence(cells[at[3]])
         customer = _customer(cells[at[4]])
         if not invoice:
             raise _BadRowError("empty", "InvoiceNo")
@@ -335,7 +339,9 @@ class _Sequence:
     """Detects from the first row of each order whether a file is sorted by invoice."""
 
     def __init__(self, header: _Header) -> None:
-        self._orders = self._fallen = self._invoice = 0
+        self._orders = 0
+        self._fallen = 0
+        self._invoice = 0
         self._cells: Sequence[str] = [""] * header.width
         self._changes = dict.fromkeys(_columns_of_lines(header), 0)
 
@@ -344,7 +350,8 @@ class _Sequence:
         self._fallen += invoice < self._invoice
         for at in self._changes:
             self._changes[at] += cells[at] != self._cells[at]
-        self._invoice, self._cells = invoice, cells
+        self._invoice = invoice
+        self._cells = cells
 
     def is_by_invoice(self) -> bool:
         """Return whether invoice numbers are monotonic while the other columns vary.
@@ -499,7 +506,8 @@ def match_returns(baskets: Baskets, notes: Sequence[CreditNote]) -> Returns:
         (note.customer, line.sku, line.unit_price_minor) for note in notes for line in note.lines
     }
     sold: defaultdict[_Goods, list[_Sold]] = defaultdict(list)
-    position = unmatched = 0
+    position = 0
+    unmatched = 0
     matched: list[Return] = []
     for note in notes:
         for order in range(position, note.after):

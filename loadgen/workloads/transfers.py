@@ -12,7 +12,9 @@ ACCOUNTS: Final = 1_000
 # The number of distinct transfers. A longer run repeats them with new ids.
 DISTINCT: Final = 20_000
 AMOUNT_MINOR: Final = (1, 10_000)
-TRANSFER, TRANSFER_BACK, OPEN_ACCOUNTS = "transfer", "transfer_back", "open_accounts"
+TRANSFER = "transfer"
+TRANSFER_BACK = "transfer_back"
+OPEN_ACCOUNTS = "open_accounts"
 
 
 class Transfers(Source):
@@ -25,7 +27,9 @@ class Transfers(Source):
     orders_are = frozenset({TRANSFER, TRANSFER_BACK})
 
     def __init__(self, *, orders: int, run: str, seed: int, share: Decimal | None = None) -> None:
-        self.orders, self.run, self._share = orders, run, share
+        self.orders = orders
+        self.run = run
+        self._share = share
         draw = random.Random(f"{seed}/transfers")
         self._distinct = [
             (draw.randrange(ACCOUNTS), draw.randrange(ACCOUNTS), draw.randint(*AMOUNT_MINOR))
@@ -54,7 +58,8 @@ class Transfers(Source):
         return Work(number, TRANSFER_BACK if number % 2 else TRANSFER, key, data)
 
     def _opening_minor(self, bank: int) -> dict[str, int]:
-        paid, share = self._paid(bank), self._share or 1
+        paid = self._paid(bank)
+        share = self._share or 1
         return {f"account-{account}": int(paid[account] * share) for account in range(ACCOUNTS)}
 
     def _paid(self, bank: int) -> Counter[int]:

@@ -16,7 +16,9 @@ from raytx.loadgen.workloads.baskets import Baskets, Line, demand_of
 from raytx.loadgen.workloads.online_retail_csv import Return
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 
-PLACE_ORDER, RETURN_ITEMS, OPEN_BOOKS = "place_order", "return_items", "open_books"
+PLACE_ORDER = "place_order"
+RETURN_ITEMS = "return_items"
+OPEN_BOOKS = "open_books"
 # The maximum number of lines in one seed data transaction.
 SEED_LINES_MAX = 1_000
 SEED_ATTEMPTS_MAX = 50
@@ -61,7 +63,8 @@ class Feed:
     skipped = 0
 
     def __init__(self, work: Callable[[int], Work], numbers: Iterable[int]) -> None:
-        self.work, self._numbers = work, iter(numbers)
+        self.work = work
+        self._numbers = iter(numbers)
         self.ready: deque[int] = deque()
 
     def take(self) -> Work | None:
@@ -126,7 +129,10 @@ class ShopWorkload(Source):
     ) -> None:
         if not baskets:
             raise invalid_input("there is no order to place")
-        self.baskets, self.orders, self.run, self.matched = baskets, orders, run, returns
+        self.baskets = baskets
+        self.orders = orders
+        self.run = run
+        self.matched = returns
         self.round = len(baskets)
         self.demand = demand_of(baskets, orders)
         rounds, rest = divmod(orders, self.round)
@@ -149,7 +155,8 @@ class ShopWorkload(Source):
         return self._order(number) if number < self.orders else self._return(number - self.orders)
 
     def seed_inputs(self) -> list[dict[str, Any]]:
-        units, share = self.demand.units_by_sku, self._stock_share
+        units = self.demand.units_by_sku
+        share = self._stock_share
         if share is not None:
             # Stock at least one unit, so that a scarce SKU is out of stock rather than unknown.
             units = {sku: max(1, round(needed * share)) for sku, needed in units.items()}
@@ -173,8 +180,10 @@ class ShopWorkload(Source):
         return f"{self.run}-{self.baskets[position].invoice}-{repetition}"
 
     def _order(self, number: int) -> Work:
-        order_id, basket = self.order_id(number), self.baskets[number % self.round]
-        customer, country = basket.customer, basket.country
+        order_id = self.order_id(number)
+        basket = self.baskets[number % self.round]
+        customer = basket.customer
+        country = basket.country
         lines, amount = _lines(basket.lines)
         known = self._customers.get((customer, country))
         if known is None:
@@ -190,7 +199,8 @@ class ShopWorkload(Source):
 
     def _return(self, returned: int) -> Work:
         repetition, position = divmod(returned, len(self.matched))
-        item, order = self.matched[position], self.order_of(returned)
+        item = self.matched[position]
+        order = self.order_of(returned)
         return_id = f"{self.run}-{item.note}-{self.baskets[item.order].invoice}-{repetition}"
         lines, amount = _lines(item.lines)
         data = {
@@ -301,7 +311,9 @@ def _lines(lines: Sequence[Line]) -> tuple[list[dict[str, Any]], int]:
     amount = 0
     plain = []
     for line in lines:
-        sku, quantity, price = line.sku, line.quantity, line.unit_price_minor
+        sku = line.sku
+        quantity = line.quantity
+        price = line.unit_price_minor
         plain.append({"sku": sku, "quantity": quantity, "unit_price_minor": price})
         amount += quantity * price
     return plain, amount

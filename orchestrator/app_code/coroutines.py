@@ -91,7 +91,9 @@ class NoEventLoop:
     __slots__ = ("_limit", "_refuse", "seconds")
 
     def __init__(self, refuse: Callable[[str], NoReturn], limit: TimeLimit, seconds: float) -> None:
-        self._refuse, self._limit, self.seconds = refuse, limit, seconds
+        self._refuse = refuse
+        self._limit = limit
+        self.seconds = seconds
 
     def run(self, context: Context, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function in a context; raises `TookTooLongError` if it does not return in time."""

@@ -55,10 +55,14 @@ class CpuLimit(TimeLimit):
     """
 
     def __init__(self) -> None:
-        self.seconds, self._only_reads, self.is_overdue = inf, False, False
-        self._thread, self._cpu_s = threading.get_ident(), _cpu_clock()
+        self.seconds = inf
+        self._only_reads = False
+        self.is_overdue = False
+        self._thread = threading.get_ident()
+        self._cpu_s = _cpu_clock()
         self._call_soon = caller_in_this_thread()
-        self._is_running = self._is_checking = False
+        self._is_running = False
+        self._is_checking = False
         self._usage: _Usage | None = None
         self._interruption: Interruption | None = None
         self._tracer: Any = None
@@ -66,7 +70,9 @@ class CpuLimit(TimeLimit):
         self._runaways: WeakSet[CodeType] = WeakSet()
 
     def call(self, seconds: float, work: Callable[..., T], *arguments: Any) -> T:
-        self.seconds, self._tracer, self._is_running = seconds, sys.gettrace(), True
+        self._tracer = sys.gettrace()
+        self.seconds = seconds
+        self._is_running = True
         try:
             return work(*arguments)
         finally:
@@ -93,7 +99,8 @@ class CpuLimit(TimeLimit):
 
     def renew(self) -> None:
         if self._usage is not None and self._interruption is None:
-            self._usage.app_s = self._usage.app_checks = 0
+            self._usage.app_s = 0
+            self._usage.app_checks = 0
 
     def interrupt(self) -> None:
         if self._is_running:
@@ -166,7 +173,9 @@ class CpuLimit(TimeLimit):
         if self._usage is not None and self._usage.spare_frames:
             sys.setrecursionlimit(sys.getrecursionlimit() - self._usage.spare_frames)
         interruption = self._interruption
-        self._usage, self._interruption, self.is_overdue = None, None, False
+        self._usage = None
+        self._interruption = None
+        self.is_overdue = False
         if interruption is None:
             return
         interruption.end()
@@ -183,9 +192,13 @@ class _Usage:
     """The CPU time of one call since it was first seen: in total, and in the app's code."""
 
     def __init__(self, cpu_s: float) -> None:
-        self.total_s = self.app_s = 0.0
-        self.spare_frames = self.armed_checks = 0
-        self.checks, self.app_checks, self._cpu_s = 0, 0, cpu_s
+        self.total_s = 0.0
+        self.app_s = 0.0
+        self.spare_frames = 0
+        self.armed_checks = 0
+        self.checks = 0
+        self.app_checks = 0
+        self._cpu_s = cpu_s
         self._own_call: FrameType | None = None
 
     def add(self, cpu_s: float, stack: Stack) -> None:
@@ -193,8 +206,10 @@ class _Usage:
 
         Short calls count, because a loop that keeps calling raytx must be stopped too.
         """
-        used_s, self._cpu_s = cpu_s - self._cpu_s, cpu_s
-        before, self._own_call = self._own_call, _own_call(stack)
+        used_s = cpu_s - self._cpu_s
+        self._cpu_s = cpu_s
+        before = self._own_call
+        self._own_call = _own_call(stack)
         self.total_s += used_s
         is_own = before is not None and before is self._own_call
         if stack.app and not _is_excused(stack.frames):

@@ -24,7 +24,8 @@ class _Flows:
 @contextmanager
 def flows_muted() -> Iterator[None]:
     """Drop the lines of all flows in this process, which `raytx test` runs thousands of times."""
-    before, _Flows.are_muted = _Flows.are_muted, True
+    before = _Flows.are_muted
+    _Flows.are_muted = True
     try:
         yield
     finally:

@@ -74,10 +74,12 @@ class Interruption:
     def __init__(self, base: CodeType) -> None:
         self.stopped: CodeType | None = None
         self.where = ""
-        self._base, self._force = base, Force.AT_RAYTX
+        self._base = base
+        self._force = Force.AT_RAYTX
         self._stack = Stack((), base)
         self._calls = 0
-        self._stopped_cpu_s = self._stopped_s = 0.0
+        self._stopped_cpu_s = 0.0
+        self._stopped_s = 0.0
         # The frames that have one of this object's trace functions.
         self._traced: set[FrameType] = set()
         # The thread in which the garbage collector is running, or 0.
@@ -91,7 +93,8 @@ class Interruption:
 
     def apply(self, force: Force) -> None:
         """Raise `TookTooLongError` at the next place that the force allows."""
-        self._force, self._stack = force, Stack(frames_from(sys._getframe(1)), self._base)  # noqa: SLF001 - `inspect` is no more portable
+        self._stack = Stack(frames_from(sys._getframe(1)), self._base)  # noqa: SLF001 - `inspect` is no more portable
+        self._force = force
         for frame in self._stack.app if force >= Force.AT_LOOPS else ():
             self._traced.add(frame)
             if force is Force.AT_LOOPS and not isinstance(frame.f_trace, _LoopWatch):
@@ -118,12 +121,16 @@ class Interruption:
 
     def stop(self, frame: FrameType) -> NoReturn:
         if self.stopped is None:
-            self.stopped, self.where = frame.f_code, app_line(traceback.extract_stack(frame))
-            self._stopped_cpu_s, self._stopped_s = time.thread_time(), time.monotonic()
+            where = app_line(traceback.extract_stack(frame))
+            self.stopped = frame.f_code
+            self.where = where
+            self._stopped_cpu_s = time.thread_time()
+            self._stopped_s = time.monotonic()
         raise TookTooLongError(self.where)
 
     def end(self) -> None:
-        frames, self._stack = list(self._traced), Stack((), self._base)
+        frames = list(self._traced)
+        self._stack = Stack((), self._base)
         self._traced.clear()
         for frame in frames:
             frame.f_trace = None
@@ -182,12 +189,15 @@ class _LoopWatch:
     """A frame's trace function that raises when the frame jumps back to a line that it has run."""
 
     def __init__(self, interruption: Interruption) -> None:
-        self._interruption, self._last = interruption, -1
+        self._interruption = interruption
+        self._last = -1
         self._seen: set[int] = set()
 
     def __call__(self, frame: FrameType, event: str, _argument: Any) -> _LoopWatch:
         if _begins_line(frame, event):
-            offset, last, self._last = frame.f_lasti, self._last, frame.f_lasti
+            offset = frame.f_lasti
+            last = self._last
+            self._last = frame.f_lasti
             if offset <= last and offset in self._seen:
                 self._interruption.stop(frame)
             self._seen.add(offset)
@@ -202,7 +212,8 @@ class _Trap:
     """
 
     def __init__(self, trapped: set[FrameType], frame: FrameType) -> None:
-        self._trapped, self._frame = trapped, frame
+        self._trapped = trapped
+        self._frame = frame
 
     # This method is static, because the traceback would otherwise keep `self` alive.
     @staticmethod

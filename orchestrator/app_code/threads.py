@@ -40,7 +40,8 @@ if sys.version_info >= (3, 12):
         return partial(_call_when_monitored, threading.get_ident())
 
     def _call_when_monitored(thread: int, function: Function) -> None:
-        monitoring, events = sys.monitoring, sys.monitoring.events
+        monitoring = sys.monitoring
+        events = sys.monitoring.events
         wanted = events.LINE, events.JUMP, events.PY_START
 
         def on_event(*_: Any) -> None:

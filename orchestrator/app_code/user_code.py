@@ -81,9 +81,10 @@ _OWN_DECIMAL: ContextVar[decimal.Context | None] = ContextVar("app_decimal", def
 
 def use_decimal_context(context: decimal.Context) -> None:
     """Set the decimal context of the app's code in this process. Nobody may change it later."""
-    global _app_decimal, _is_customised
+    global _app_decimal, _is_customised  # noqa: PLW0603 - one context for the whole process
     # Compare the reprs, because contexts compare by identity.
-    _app_decimal, _is_customised = context, repr(context) != repr(decimal.DefaultContext)
+    _is_customised = repr(context) != repr(decimal.DefaultContext)
+    _app_decimal = context
 
 
 def use_decimal_context_here(context: decimal.Context) -> None:

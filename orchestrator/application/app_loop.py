@@ -125,7 +125,8 @@ def _app_loop() -> asyncio.AbstractEventLoop:
 @contextmanager
 def _as_current() -> Iterator[None]:
     """Make the app loop current, and afterwards restore the previous loop if there was one."""
-    before, loop = _current_loop(), _app_loop()
+    before = _current_loop()
+    loop = _app_loop()
     asyncio.set_event_loop(loop)
     try:
         yield

@@ -154,7 +154,8 @@ class Cron(NamedTuple):
 
     def _fixed(self, after_ms: int) -> Iterator[tuple[int, datetime]]:
         # Begin a minute early, which is before the gap if some ticks that met are still to come.
-        start, at_ms = self._local(after_ms - MINUTE_MS), None
+        start = self._local(after_ms - MINUTE_MS)
+        at_ms = None
         for tick in CronSim(self.expression, start.replace(tzinfo=None, fold=0)):
             moved = local = tick.replace(tzinfo=start.tzinfo)
             while moved != self._local(_in_ms(moved)):

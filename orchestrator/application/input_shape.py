@@ -65,7 +65,9 @@ class FieldCheck:
     """
 
     def __init__(self, saga: Saga, theirs: Shape) -> None:
-        self._saga, self._ours, self._theirs = saga, shape_of(saga), theirs
+        self._saga = saga
+        self._ours = shape_of(saga)
+        self._theirs = theirs
 
     def __bool__(self) -> bool:
         return bool(self._ours and self._theirs) and self._ours != self._theirs
@@ -86,7 +88,8 @@ class FieldCheck:
             for item in data:
                 self._check(item, path, ours, theirs)
         for key, value, is_given in _members(data):
-            here, there = _held(self._ours, ours, key), _held(self._theirs, theirs, key)
+            here = _held(self._ours, ours, key)
+            there = _held(self._theirs, theirs, key)
             if here is not None and there is not None:
                 self._check(value, (*path, key), here, there)
             elif is_given and (here is not None or there is not None):

@@ -198,12 +198,11 @@ def refuse_in_memory(services: Iterable[Participant]) -> None:
 
 
 def why_not_in_memory(service: Participant) -> str:
-    kind, command = (
-        service.raytx_kind.value,
-        "`raytx test MODULE:FLOW --postgres URL --schema FILE`",
-    )
+    kind = service.raytx_kind.value
+    command = "`raytx test MODULE:FLOW --postgres URL --schema FILE`"
     if getattr(service, "raytx_prepares_early", False):
-        kind, command = "WebService", "`raytx test MODULE:FLOW`"
+        kind = "WebService"
+        command = "`raytx test MODULE:FLOW`"
     elif service.raytx_kind is ServiceKind.DATABASE:
         command += " (`--mysql URL` for MySQL)"
     is_sql = service.raytx_kind is ServiceKind.SQL

@@ -52,7 +52,8 @@ def clauses_around(
             for branch in branches:
                 yield from clauses_around(branch, error, branches_of, outer)
             return
-        outer, awaitable = max(outer, _clause_in(awaitable, frame, error)), awaited
+        outer = max(outer, _clause_in(awaitable, frame, error))
+        awaitable = awaited
 
 
 def _state_of(one: Any) -> tuple[FrameType | None, Any]:
@@ -149,7 +150,9 @@ class _Handlers:
     """
 
     def __init__(self, code: CodeType, offset: int, error_name: str) -> None:
-        self.clause, self.managers, self._error_name = Clause.NONE, 0, error_name
+        self.clause = Clause.NONE
+        self.managers = 0
+        self._error_name = error_name
         self.expressions: list[Expression] = []
         bytecode: Any = dis.Bytecode(code)
         self._code: list[dis.Instruction] = [
@@ -165,7 +168,8 @@ class _Handlers:
                 self.clause = max(self.clause, self._read(offset))
 
     def _read(self, offset: int) -> Clause:
-        code, cleanup = self._between(offset + 1), self._targets[offset]
+        code = self._between(offset + 1)
+        cleanup = self._targets[offset]
         # The statements nested in a handler have another cleanup block.
         own = [pair for pair in pairwise(code) if self._targets.get(pair[0].offset) == cleanup]
         if code[0].opname == "WITH_EXCEPT_START":

@@ -33,7 +33,9 @@ def loop_of_clients(service: object) -> asyncio.AbstractEventLoop | None:
     """Return the one loop, other than the app loop, that the service's handlers need."""
     if not any(map(inspect.iscoroutinefunction, _functions_of(type(service)))):
         return None
-    loops, seen, queue = set(), {id(service)}, deque([service])
+    loops = set()
+    seen = {id(service)}
+    queue = deque([service])
     while queue and len(seen) < _OBJECTS_MAX:
         holder = queue.popleft()
         if type(holder) is FunctionType and _is_own(holder) and _drives_a_loop(holder):

@@ -10,7 +10,8 @@ class Attempt:
     """Collects the steps of an `async with` block, and gives them up if the block raises."""
 
     def __init__(self, asked: Asked, site: CallSite) -> None:
-        self._asked, self._site = asked, site
+        self._asked = asked
+        self._site = site
         self._in_generator: GeneratorAttempt | None = None
         self._steps: list[FlowStep] | None = None
 

@@ -115,7 +115,8 @@ class BatchingClient(Generic[Op, Result]):
     """Sends operations to one server, on one event loop."""
 
     def __init__(self, port: ActorPort, channel: Channel[Op, Result]) -> None:
-        self._port, self._channel = port, channel
+        self._port = port
+        self._channel = channel
         self._outstanding: dict[Hashable, Op] = {}
         self._unsent: dict[Hashable, Op] = {}
         self._calls: set[asyncio.Task[None]] = set()
@@ -150,7 +151,9 @@ class BatchingClient(Generic[Op, Result]):
         Operations that finish work are deferred, unless they are `urgent`.
         """
         self._urgent |= urgent
-        key_of, outstanding, unsent = self._channel.key, self._outstanding, self._unsent
+        key_of = self._channel.key
+        outstanding = self._outstanding
+        unsent = self._unsent
         for operation in operations:
             key = key_of(operation)
             outstanding[key] = unsent[key] = operation
@@ -284,7 +287,9 @@ class BatchingClient(Generic[Op, Result]):
                 self._tally = _Tally(session_id)
             self._tally.sent = max(self._tally.sent, sent)
             self._tally.received += len(results)
-        key_of, settles, outstanding = self._channel.key, self._channel.settles, self._outstanding
+        key_of = self._channel.key
+        settles = self._channel.settles
+        outstanding = self._outstanding
         for result in results:
             key = key_of(result)
             operation = outstanding.get(key)
@@ -304,7 +309,8 @@ class BatchingClient(Generic[Op, Result]):
 
     def _send_again(self, but: Iterable[Op] = ()) -> None:
         """Queue the outstanding operations again, in their original order."""
-        spared, unsent = set(map(id, but)), self._unsent
+        spared = set(map(id, but))
+        unsent = self._unsent
         self._unsent = {
             key: operation
             for key, operation in self._outstanding.items()
@@ -321,7 +327,8 @@ class BatchingClient(Generic[Op, Result]):
         """
         if self._broken:
             return
-        self._broken, self._session_id = True, ""
+        self._broken = True
+        self._session_id = ""
         self._channel.lost(error)
         delay = RECONNECT_S_MIN
         while True:
@@ -375,7 +382,8 @@ class BatchingServer(Generic[Result]):
         new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
     ) -> None:
         self.busy = False
-        self._size, self._new_id = size, new_id
+        self._size = size
+        self._new_id = new_id
         self._peers: dict[str, _Peer[Result]] = {}
         self._deadlines = Deadlines[list[Result]](_release)
 
@@ -406,7 +414,8 @@ class BatchingServer(Generic[Result]):
         self.open(peer_name)
         peer = self._peers[peer_name]
         peer.seen_s = loop.time()
-        fresh, peer.fresh = peer.fresh, False
+        fresh = peer.fresh
+        peer.fresh = False
         if peer.ready or (fresh and empty):
             return self._portion(peer)
         waiter: asyncio.Future[list[Result]] = loop.create_future()
@@ -445,7 +454,8 @@ class BatchingServer(Generic[Result]):
 
     def _portion(self, peer: _Peer[Result]) -> list[Result]:
         count = count_that_fits(peer.ready, self._size, BATCH_BYTES_MAX) if peer.ready else 0
-        portion, peer.ready = peer.ready[:count], peer.ready[count:]
+        portion = peer.ready[:count]
+        peer.ready = peer.ready[count:]
         peer.sent += count
         return portion
 

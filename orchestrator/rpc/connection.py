@@ -90,7 +90,9 @@ class SocketPort:
     """Calls one method over a socket or the fallback port, with the fallback port's timeout."""
 
     def __init__(self, connection: _ActorConnection, name: str, fallback: FallbackPort) -> None:
-        self._connection, self._name, self._fallback = connection, name, fallback
+        self._connection = connection
+        self._name = name
+        self._fallback = fallback
         # Calls use the fallback port until this time. The time is set when an answer is too long
         # for a frame.
         self._fallback_until_s = 0.0
@@ -127,7 +129,9 @@ class _ActorConnection:
     """The connection to one actor, which is opened again when it is needed."""
 
     def __init__(self, actor: str, endpoint: FallbackPort, refused: Counter[str]) -> None:
-        self.actor, self._endpoint, self._refused = actor, endpoint, refused
+        self.actor = actor
+        self._endpoint = endpoint
+        self._refused = refused
         self._session: Session | None = None
         self._connecting = SharedCall(self._connect)
         self._fallback_until_s = 0.0
@@ -180,7 +184,9 @@ class Session(asyncio.Protocol):
         frame_bytes_max: int = FRAME_BYTES_MAX,
         ended: Callable[[], None] = lambda: None,
     ) -> None:
-        self._actor, self._refused, self._ended = actor, refused, ended
+        self._actor = actor
+        self._refused = refused
+        self._ended = ended
         self._buffer = FrameBuffer(frame_bytes_max)
         self._numbers = itertools.count(1)
         self._waiting: dict[int, asyncio.Future[bytes]] = {}
@@ -221,7 +227,8 @@ class Session(asyncio.Protocol):
     def connection_lost(self, _error: Exception | None) -> None:
         """Fail the pending calls, which may or may not have been executed."""
         self.open = False
-        waiting, self._waiting = self._waiting, {}
+        waiting = self._waiting
+        self._waiting = {}
         for answer in waiting.values():
             if not answer.done():
                 answer.set_exception(_unreachable(self._actor, "the connection broke"))
@@ -320,7 +327,8 @@ async def open_session(address: ActorAddress, session: Session) -> None:
 def pinning_context() -> ssl.SSLContext:
     """Return a TLS context that leaves the server's identity to `check_fingerprint`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     return context
 
 

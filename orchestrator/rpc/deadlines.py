@@ -38,7 +38,8 @@ class Deadlines(Generic[T]):
     def _check(self, loop: asyncio.AbstractEventLoop) -> None:
         # A timer may fire slightly before its time.
         now_s = max(loop.time(), self._timer_due_s)
-        self._timer, self._timer_due_s = None, inf
+        self._timer = None
+        self._timer_due_s = inf
         for future in [future for future, due_s in self._due_s.items() if due_s <= now_s]:
             del self._due_s[future]
             if not future.done():

@@ -73,9 +73,13 @@ class Gateway:
         may_be_replaced: Callable[[], bool] = lambda: False,
         questions: Mapping[str, Callable[[bytes], object]] = {},
     ) -> None:
-        self._port, self._is_leading, self._may_be_replaced = port, leads, may_be_replaced
+        self._port = port
+        self._is_leading = leads
+        self._may_be_replaced = may_be_replaced
         self._clients_host = "" if for_any_host else this_host()
-        self._transport, self._ask_statuses, self._unused = transport, statuses, unused
+        self._transport = transport
+        self._ask_statuses = statuses
+        self._unused = unused
         self._scrape_agents = scrape
         self._methods: dict[tuple[str, str], ActorPort] = {}
         self._users: Counter[int] = Counter()

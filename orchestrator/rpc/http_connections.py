@@ -44,7 +44,8 @@ CONNECT_S_MAX = 5.0
 # 5 s, and a request sent at that moment would be lost.
 IDLE_S_MAX = 4.0
 # raytx ignores HTTP_PROXY and NO_PROXY, which are often set machine-wide for other programs.
-PROXY_VARIABLE, NO_PROXY_VARIABLE = "RAYTX_PROXY", "RAYTX_NO_PROXY"
+PROXY_VARIABLE = "RAYTX_PROXY"
+NO_PROXY_VARIABLE = "RAYTX_NO_PROXY"
 SECRET_PREFIX: Final = "whsec_"  # noqa: S105 - no secret
 SECRET_BYTES_MIN: Final = 24
 
@@ -118,7 +119,9 @@ class Connections:
     def __init__(
         self, url: str, call_s_max: float, transport: httpx2.AsyncBaseTransport | None
     ) -> None:
-        self._url, self._call_s_max, self._given = url, call_s_max, transport
+        self._url = url
+        self._call_s_max = call_s_max
+        self._given = transport
         self._headers = {"User-Agent": f"raytx/{VERSION}", "Accept-Encoding": "identity"}
         if login := re.fullmatch(r"(\w+://)([^/?#]*)@(.*)", url):
             # Remove the login from the URL, so that it cannot appear in a library's error messages.
@@ -172,7 +175,8 @@ class Connections:
 
     async def aclose(self) -> None:
         """Close the connections now, instead of when the event loop shuts down."""
-        opened, self._open = self._open, None
+        opened = self._open
+        self._open = None
         if opened is not None:
             await opened.senders.aclose()
 
@@ -271,7 +275,8 @@ class _Pool:
     def __init__(self, url: str) -> None:
         import httpx2  # noqa: PLC0415 - as above
 
-        parts, proxy = urlsplit(url), proxy_for(url)
+        parts = urlsplit(url)
+        proxy = proxy_for(url)
         # Loading the certificates is slow, and plain HTTP does not need them.
         is_secure = parts.scheme == "https"
         tls = httpx2.create_ssl_context() if is_secure else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

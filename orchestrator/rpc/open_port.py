@@ -77,7 +77,8 @@ class OpenPort:
 
     def serve(self, endpoint: Endpoint) -> ActorAddress:
         """Accept connections on the running loop, and return what a client needs to connect."""
-        self._endpoint, self._loop = endpoint, asyncio.get_running_loop()
+        self._loop = asyncio.get_running_loop()
+        self._endpoint = endpoint
         self._handshake = frame(Handshake(SCHEMA_VERSION, endpoint.incarnation, endpoint.token))
         self._accepting = self._loop.create_task(self._accept())
         host, port = self._advertised or self._listener.getsockname()[:2]
@@ -151,13 +152,16 @@ class OpenPort:
             self._loop.remove_reader(sock)
 
     async def _answer(self, request: bytes, *, is_safe: bool) -> bytes:
-        asked, bearer = _REQUEST.match(request), _BEARER.search(request)
+        asked = _REQUEST.match(request)
+        bearer = _BEARER.search(request)
         page = self._pages.get(asked[2].decode()) if asked else None
         token = bearer[1] if bearer and is_safe else b""
         if page is None:
-            status, text = HTTPStatus.NOT_FOUND, ""
+            status = HTTPStatus.NOT_FOUND
+            text = ""
         elif page.token and not hmac.compare_digest(token, page.token.encode()):
-            status, text = HTTPStatus.FORBIDDEN, ""
+            status = HTTPStatus.FORBIDDEN
+            text = ""
         else:
             is_well, text = await page.read()
             status = HTTPStatus.OK if is_well else HTTPStatus.SERVICE_UNAVAILABLE
@@ -176,9 +180,12 @@ class _Visitor(asyncio.Protocol):
     """
 
     def __init__(self, handshake: bytes, endpoint: Endpoint) -> None:
-        self._handshake, self._endpoint = handshake, endpoint
+        self._handshake = handshake
+        self._endpoint = endpoint
         self.request: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self.is_safe, self._data, self._is_gone = False, b"", asyncio.Event()
+        self.is_safe = False
+        self._data = b""
+        self._is_gone = asyncio.Event()
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -188,7 +195,8 @@ class _Visitor(asyncio.Protocol):
         if self.request.done():
             return
         self._data = data = self._data + data
-        start, size = data[:4], len(self._handshake)
+        start = data[:4]
+        size = len(self._handshake)
         if any(method.startswith(start) for method in _METHODS):
             if len(data) > REQUEST_BYTES_MAX:
                 self._refuse("oversized")
@@ -219,7 +227,8 @@ class _Visitor(asyncio.Protocol):
             self._transport.abort()
 
     def _admit(self) -> None:
-        transport, self._transport = self._transport, None
+        transport = self._transport
+        self._transport = None
         assert transport is not None
         self.request.set_result(b"")
         self._endpoint.adopt(transport, self._data)

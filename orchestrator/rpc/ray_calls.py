@@ -28,7 +28,9 @@ class RayPort:
     def __init__(
         self, namespace: str, actor: str, method: str, timeout_s: float | None = CALL_S_MAX
     ) -> None:
-        self._actor, self._method, self.timeout_s = actor, method, timeout_s
+        self._actor = actor
+        self._method = method
+        self.timeout_s = timeout_s
         self._bound: Any = None
         # Look the actor up in a thread, because `get_actor` blocks while it asks the cluster's
         # head.
@@ -70,7 +72,8 @@ class RelayTransport:
     """The ports of a gateway that carries all calls of its clients."""
 
     def __init__(self, namespace: str, transport: Transport) -> None:
-        self._frequent, self._rare = port_maker(namespace, transport), RayTransport(namespace)
+        self._frequent = port_maker(namespace, transport)
+        self._rare = RayTransport(namespace)
 
     def __call__(self, actor: str, method: str) -> ActorPort:
         is_frequent = method in ("exchange", "query", "position")

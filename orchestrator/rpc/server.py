@@ -66,9 +66,11 @@ class Endpoint:
         self._node_ip = node_ip or _node_ip
         self.frame_bytes_max = frame_bytes_max
         self.refused: Counter[str] = Counter()
-        self.incarnation, self.token = uuid.uuid4().hex, secrets.token_bytes(32)
+        self.incarnation = uuid.uuid4().hex
+        self.token = secrets.token_bytes(32)
         self._path = ""
-        self.unauthenticated, self.closed = 0, False
+        self.unauthenticated = 0
+        self.closed = False
         self.sessions: set[_Session] = set()
         # There is one server for callers on this host, and one for callers on other hosts.
         self._servers: dict[bool, asyncio.Task[asyncio.Server]] = {}

@@ -157,7 +157,9 @@ class RemoteLog:
         found: list[Any] | None = _LOADED.decode(await self._load.call(encode(request)))
         if found is not None:
             return found
-        keys, ids, replace = request.keys, request.transactions, msgspec.structs.replace
+        keys = request.keys
+        ids = request.transactions
+        replace = msgspec.structs.replace
         first = await self._load_in_parts(replace(request, keys=keys[::2], transactions=ids[1::2]))
         rest = await self._load_in_parts(replace(request, keys=keys[1::2], transactions=ids[::2]))
         return first + rest

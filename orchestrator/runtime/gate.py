@@ -9,7 +9,8 @@ class Gate:
 
     def __init__(self, opened: Callable[[], None] = lambda: None) -> None:
         self.is_closed = False
-        self._opened, self._is_open = opened, asyncio.Event()
+        self._opened = opened
+        self._is_open = asyncio.Event()
         self._lease: asyncio.TimerHandle | None = None
 
     def close(self) -> None:

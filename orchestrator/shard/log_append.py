@@ -82,7 +82,8 @@ class Appender:
         self._incarnation = incarnation
         self._epochs = epochs
         self._deliver = deliver
-        self.appended, self.took_ms = Histogram(), Histogram()
+        self.appended = Histogram()
+        self.took_ms = Histogram()
         self._sequence = 0
         self._queue: list[Record] = []
         # Whether somebody waits for a queued record.
@@ -133,7 +134,8 @@ class Appender:
 
     async def _append(self) -> None:
         count = _count_that_fits(self._queue)
-        batch, self._queue = self._queue[:count], self._queue[count:]
+        batch = self._queue[:count]
+        self._queue = self._queue[count:]
         self._is_urgent = bool(self._queue)
         records: list[EpochRecord] = []
         fenced: list[tuple[Record, AppendResult]] = []

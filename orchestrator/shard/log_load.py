@@ -47,7 +47,9 @@ class Loader:
         *,
         waiting_max: int = WAITING_MAX,
     ) -> None:
-        self._port, self._deliver, self._waiting_max = port, deliver, waiting_max
+        self._port = port
+        self._deliver = deliver
+        self._waiting_max = waiting_max
         self._waiting: list[Lookup] = []
         self._running: asyncio.Task[None] | None = None
 
@@ -70,7 +72,8 @@ class Loader:
         self._start()
 
     async def _load(self) -> None:
-        batch, self._waiting = self._waiting[:BATCH_MAX], self._waiting[BATCH_MAX:]
+        batch = self._waiting[:BATCH_MAX]
+        self._waiting = self._waiting[BATCH_MAX:]
         for is_brief in (False, True):
             if lookups := [lookup for lookup in batch if lookup.is_brief is is_brief]:
                 await self._load_alike(lookups, is_brief=is_brief)

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from raytx.orchestrator.shard.log_append import Appender
 
 SERIES_MAX = 512
-COMMITTED, ABORTED = "committed", "aborted"
+COMMITTED = "committed"
+ABORTED = "aborted"
 
 
 class Outstanding(Protocol):

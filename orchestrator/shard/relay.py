@@ -63,8 +63,11 @@ class Relay(Channel[RelayedRequest, OutcomeMessage]):
         handle: Callable[[ClientBatch], None],
         receive: Callable[[list[Reply]], None],
     ) -> None:
-        self.name, (self._index, self._shards) = name, shard
-        self._make_port, self._handle, self._receive = make_port, handle, receive
+        self.name = name
+        (self._index, self._shards) = shard
+        self._make_port = make_port
+        self._handle = handle
+        self._receive = receive
         self._clients: dict[int, BatchingClient[RelayedRequest, OutcomeMessage]] = {}
         self._counter = itertools.count(1)
         # A step keeps its number until it is answered, so an answer counts for the latest attempt.

@@ -57,14 +57,22 @@ class Scheduler:
         *,
         deployment: str,
     ) -> None:
-        self._schedule, self._saga, self._deployment = schedule, saga, deployment
-        self._log, self._relay, self._wall_ms = log, relay, wall_ms
+        self._schedule = schedule
+        self._saga = saga
+        self._deployment = deployment
+        self._log = log
+        self._relay = relay
+        self._wall_ms = wall_ms
         self.next_ms = 0
-        self.code = self.message = self.behind = ""
+        self.code = ""
+        self.message = ""
+        self.behind = ""
         # When the latest catch-up began. Ticks that become due during it are not missed ones.
         self._missed_until_ms = wall_ms()
         # The tick whose `input` failed, and when to try it again, by the event loop's clock.
-        self._failed_ms, self._input_retry_at_s, self._input_pause_s = 0, 0.0, 0.0
+        self._failed_ms = 0
+        self._input_retry_at_s = 0.0
+        self._input_pause_s = 0.0
 
     def report(self) -> dict[str, Any]:
         """Return the schedule's entry in the shard's status."""
@@ -121,7 +129,8 @@ class Scheduler:
 
     async def _catch_up(self, state: ScheduleState) -> bool:
         """Start or skip the ticks that are due; return False if that has to be tried again."""
-        schedule, wall_ms = self._schedule, self._wall_ms()
+        schedule = self._schedule
+        wall_ms = self._wall_ms()
         unconfirmed = self._due(max(state.through_ms, state.confirmed_ms), wall_ms)
         if doubt := self._doubt_about(unconfirmed, wall_ms):
             await self._hold(doubt)
@@ -144,7 +153,8 @@ class Scheduler:
                 await self._move(tick_ms, cause=SkipCause.OVERLAP)
             else:
                 self._note("", "")
-                self.next_ms, self.behind = tick_ms, previous
+                self.next_ms = tick_ms
+                self.behind = previous
                 return False
         return True
 
@@ -187,11 +197,13 @@ class Scheduler:
         return ""
 
     async def _start(self, tick_ms: int) -> bool:
-        schedule, self.next_ms = self._schedule, tick_ms
+        schedule = self._schedule
+        self.next_ms = tick_ms
         if (payload := self._input_of(tick_ms)) is None:
             return False
         identity = tick_identity(self._deployment, schedule.name, tick_ms)
-        key, origin = schedule.key_of(tick_ms), Tick(schedule.name, tick_ms, identity)
+        key = schedule.key_of(tick_ms)
+        origin = Tick(schedule.name, tick_ms, identity)
         answer = await self._relay.submit(
             SubmitRequest(0, key, self._saga.name, payload, 0, origin=origin)
         )
@@ -217,7 +229,8 @@ class Scheduler:
             payload = self._schedule.encode_input(self._saga, tick_ms)
         except DefiniteError as error:
             self._input_pause_s = max(2 * self._input_pause_s, INPUT_RETRY_S_MIN)
-            self._failed_ms, self._input_retry_at_s = tick_ms, now_s + self._input_pause_s
+            self._failed_ms = tick_ms
+            self._input_retry_at_s = now_s + self._input_pause_s
             self._note(error.code, error.message)
             return None
         return payload
@@ -253,4 +266,6 @@ class Scheduler:
         if code and code != self.code:
             name = self._schedule.name
             log_event("tick_failed", level=level, code=code, schedule=name, message=message)
-        self.code, self.message, self.behind = str(code), message, ""
+        self.code = str(code)
+        self.message = message
+        self.behind = ""

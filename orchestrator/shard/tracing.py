@@ -108,7 +108,9 @@ class _Traced:
     __slots__ = ("attempts", "begun", "recovered", "root", "steps", "under")
 
     def __init__(self, begun: Begun, under: TraceParent, *, recovered: bool) -> None:
-        self.begun, self.under, self.recovered = begun, under, recovered
+        self.begun = begun
+        self.under = under
+        self.recovered = recovered
         self.root = _Open(
             begun.began_ms * 1_000_000,
             {
@@ -189,7 +191,8 @@ class ShardSpans:
     """
 
     def __init__(self, tracer: Tracer, clock_ns: Callable[[], int] = time.time_ns) -> None:
-        self._tracer, self._clock_ns = tracer, clock_ns
+        self._tracer = tracer
+        self._clock_ns = clock_ns
         self.open: dict[str, _Traced] = {}
         self.broken = False
 
@@ -324,7 +327,8 @@ class ShardSpans:
         return msgspec.structs.replace(command, traceparent=str(place))
 
     def _answered(self, traced: _Traced, reply: Reply) -> None:
-        step, under_way = traced.steps.get(reply.step), traced.attempts.get(reply.step)
+        step = traced.steps.get(reply.step)
+        under_way = traced.attempts.get(reply.step)
         if step is None:
             return
         step.ended_ns = self._clock_ns()
@@ -391,16 +395,15 @@ class ShardSpans:
             self._write(traced, now_ns)
 
     def _write(self, traced: _Traced, now_ns: int) -> None:
-        root, transaction = traced.root, traced.begun.transaction
+        root = traced.root
+        transaction = traced.begun.transaction
         root.ended_ns = now_ns
         below = traced.under.under(span_id_of(transaction))
         for name, step in traced.steps.items():
             self._attempt_ended(traced, name, UNANSWERED, "")
             self._tracer.write(step.whole(name, below, span_id_of(transaction, name)))
-        whole, origin = (
-            root.whole(traced.begun.saga, traced.under, span_id_of(transaction)),
-            traced.begun.origin,
-        )
+        whole = root.whole(traced.begun.saga, traced.under, span_id_of(transaction))
+        origin = traced.begun.origin
         cause = parse(origin.traceparent) if isinstance(origin, Parent) else None
         self._tracer.write(whole._replace(cause=cause))
 

@@ -33,7 +33,8 @@ class WaitingSubmits:
 
     def freeze(self, freeze: Freeze) -> None:
         """Begin, change, renew or end the freeze."""
-        before, self._sagas = self._sagas, freeze.sagas
+        before = self._sagas
+        self._sagas = freeze.sagas
         self._gate.close_for(freeze.lease_ms)
         if freeze.sagas != before:
             self._release()
@@ -47,7 +48,8 @@ class WaitingSubmits:
             submit.key for submit in batch.submits if sagas is None or submit.saga in sagas
         )
         # A request about a waiting key must not overtake the submit, or the key would be unknown.
-        passed, waiting = self._part(batch, waits=False), self._part(batch, waits=True)
+        passed = self._part(batch, waits=False)
+        waiting = self._part(batch, waits=True)
         if not waiting.empty:
             self._waiting.append(waiting)
         self._handle(passed)
@@ -63,6 +65,8 @@ class WaitingSubmits:
         )
 
     def _release(self) -> None:
-        waiting, self._waiting, self._keys = self._waiting, [], set()
+        waiting = self._waiting
+        self._keys = set()
+        self._waiting = []
         for batch in waiting:
             self.add(batch)

@@ -110,10 +110,8 @@ class DataDirectory(Place):
     def load(
         self, snapshots: Mapping[str, StoreSnapshot], progress: Callable[[str], None]
     ) -> Manifest:
-        schemas, services = (
-            schemas_of(snapshots[LOG_KIND]),
-            filter(None, map(service_of, snapshots)),
-        )
+        schemas = schemas_of(snapshots[LOG_KIND])
+        services = filter(None, map(service_of, snapshots))
         manifest = self._create_stores(services, lambda _: None, schemas)
         for kind, snapshot in snapshots.items():
             progress(kind)
@@ -151,7 +149,8 @@ class DataDirectory(Place):
     def _create_stores(
         self, services: Iterable[str], progress: Callable[[str], None], schemas: StoreSchemas
     ) -> Manifest:
-        known, new_log = self.manifest(), partial(create_log, schema=schemas.log)
+        known = self.manifest()
+        new_log = partial(create_log, schema=schemas.log)
         log = self._create("log", self.log_path, known.log if known else "", new_log, progress)
         created = dict(known.services) if known else {}
         for name in services:

@@ -81,7 +81,9 @@ def erase_ledger_rows(
     until the service has rolled it back. If the service is no longer deployed, `can_finish` must be
     false, and the obstacle then says so.
     """
-    sql, rows, problem = tables.sql, [], ""
+    sql = tables.sql
+    rows = []
+    problem = ""
     yet = "yet" if can_finish else "and is not deployed: deploy it again"
     for (txn,) in sql.rows_in(f"SELECT txn FROM {sql.prefix}locks WHERE txn IN", transactions):
         problem = f"it has not released the locks of {txn} {yet}"
@@ -93,7 +95,8 @@ def erase_ledger_rows(
         elif state in OPEN_STATES:
             problem = f"it has not finished step {step!r} of {txn} {yet}"
         elif request != ERASED:
-            result, message = result and ERASED, message and ERASED_TEXT
+            result = result and ERASED
+            message = message and ERASED_TEXT
             content[5:9] = ERASED, result, code, message
             rows.append((ERASED, result, message, _row_crc(content), txn, step))
     if rows:

@@ -46,7 +46,8 @@ BUCKET_DIGITS = 10
 # Sorts after all hexadecimal digits: `x + AFTER_HEX` is above every id that begins with x.
 AFTER_HEX = "g"
 # The fixed terms of the time index. Sagas, codes and services add their own terms.
-COMMITTED, ABORTED = "committed", "aborted"
+COMMITTED = "committed"
+ABORTED = "aborted"
 # The values of the `kind` column of `flow_records`.
 FLOW_KINDS = {Staged: 0, Woken: 1, Signalled: 2, Sent: 4}
 # The `kind` of a stage that abandons steps.
@@ -69,7 +70,8 @@ HEADS = f"""SELECT {{}}, {{}}, t.txn, t.ended_ms, t.state, t.recoveries,
 (SELECT 1 FROM resolutions r WHERE r.txn = t.txn LIMIT 1) {_BEGUN_AND_DECIDED}"""
 FLOW_ROWS = """SELECT i.txn, i.sequence, {}
 FROM flow_records i JOIN records r USING (sequence) WHERE i.txn IN"""
-WHOLE_HEADS, WHOLE_FLOW_ROWS = HEADS.format("b.data", "d.data"), FLOW_ROWS.format("r.data")
+WHOLE_HEADS = HEADS.format("b.data", "d.data")
+WHOLE_FLOW_ROWS = FLOW_ROWS.format("r.data")
 _SIZES = f"SELECT t.txn, length(b.data) + COALESCE(length(d.data), 0) {_BEGUN_AND_DECIDED}"
 _FLOW_SIZES = FLOW_ROWS.format("length(r.data)")
 PAUSES = "SELECT data FROM pauses ORDER BY saga, service"
@@ -77,7 +79,8 @@ PAUSES = "SELECT data FROM pauses ORDER BY saga, service"
 LABEL_NAMES = "label_names"
 # The meta values of the change feed: the log's branches (see `transaction_log.positions`), and the
 # sequence of the latest COMMIT that has been purged.
-BRANCHES, EXPIRED_COMMIT = "branches", "expired_commit"
+BRANCHES = "branches"
+EXPIRED_COMMIT = "expired_commit"
 # The meta value with the pinned sagas, as msgpack.
 PINS = "pins"
 # The rows that link the children of subflows to their parents. An open parent keeps its children,
@@ -190,7 +193,8 @@ def complete_heads(
     resolved = records_of(sql, "resolutions", [txn for _, _, txn, *_, has_any in heads if has_any])
     found = []
     for data, decided, txn, ended_ms, state, recoveries, wake_ms, *_ in heads:
-        begun, history = _begun(data), parkings.get(txn, [])
+        begun = _begun(data)
+        history = parkings.get(txn, [])
         stored = StoredTransaction(
             begun,
             TransactionState(state),
@@ -410,7 +414,8 @@ class SqlLookups:
     """Implements `LogLookups` on a database snapshot, and closes the snapshot when done."""
 
     def __init__(self, snapshot: StoreSnapshot) -> None:
-        self._sql, self.last_record = snapshot, snapshot.meta["last_record"]
+        self._sql = snapshot
+        self.last_record = snapshot.meta["last_record"]
 
     def bound_to(self, keys: Sequence[str]) -> dict[str, str]:
         return bound_to(self._sql, keys)
@@ -455,7 +460,8 @@ class TimeIndex:
 
     def take_new(self) -> list[tuple[str, str]]:
         """The entries that were added since the last call, as (term, bucket)."""
-        fresh, self._fresh = self._fresh, []
+        fresh = self._fresh
+        self._fresh = []
         if len(self._known) > _KNOWN_MAX:
             self._known.clear()
         return fresh

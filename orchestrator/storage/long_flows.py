@@ -54,7 +54,8 @@ class LongFlows:
 
     def split(self, transactions: Sequence[str]) -> tuple[list[str], list[SqlQuery]]:
         """Return the transactions that are not cached, and queries for the others' new records."""
-        flows, ids = self._flows, dict.fromkeys(transactions)
+        flows = self._flows
+        ids = dict.fromkeys(transactions)
         cached = [(txn, flows[txn].last_sequence) for txn in ids if txn in flows]
         later = [SqlQuery(_LATER, (txn, last, last)) for txn, last in cached]
         return [txn for txn in ids if txn not in flows], later

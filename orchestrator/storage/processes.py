@@ -16,7 +16,8 @@ from raytx.orchestrator.storage.system import HAS_PROC, boot_id, pid_namespace, 
 
 # Python wraps these system calls only if it was built with recent kernel headers, and conda-forge's
 # builds were not. The numbers are the same on x86-64 and Arm.
-_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
+_PIDFD_SEND_SIGNAL = 424
+_PIDFD_OPEN = 434
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
 

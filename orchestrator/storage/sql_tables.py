@@ -170,7 +170,8 @@ class SqlLogTables(LogTables):
     _long_flows: LongFlows
 
     def recover(self) -> LogMemory:
-        sql, self._long_flows = self.sql, LongFlows()
+        sql = self.sql
+        self._long_flows = LongFlows()
         try:
             unended, awaited, owners, shards, stores, pauses, ((last_act,),) = sql.together(
                 SqlQuery(f"{_HELD} {self._OPEN_HINT} WHERE t.ended_sequence = 0"),
@@ -266,7 +267,8 @@ class SqlLogTables(LogTables):
         for name in _NUMBERS:
             if type(self.meta(name)) is not int:
                 raise self.damaged(f"it is damaged: its meta value {name!r} is {self.meta(name)!r}")
-        base, last = self.meta("base_sequence"), self.meta("last_record")
+        base = self.meta("base_sequence")
+        last = self.meta("last_record")
         first = max(base, last - TAIL_RECORDS + 1)
         with_gap = chain(self._newest_records(first), [(None, 0, b"")])
         for expected, (sequence, crc, data) in zip(
@@ -293,10 +295,12 @@ class SqlLogTables(LogTables):
             found[txn] = one = OpenTransaction(partition, max(at or 0 for at in sequences))
             one.decided = None if decided is None else as_decided(decided)
             one.parked = load_parked(self.sql, txn) if parked else {}
-            one.recoveries, one.taken_sequence = recoveries, taken
+            one.recoveries = recoveries
+            one.taken_sequence = taken
         for txn, records in records_of(self.sql, "resolutions", list(found)).items():
             found[txn].resolved = {record.step: record for record in records}
-        query, parents = "SELECT txn, sequence, kind FROM flow_records WHERE txn IN", set()
+        query = "SELECT txn, sequence, kind FROM flow_records WHERE txn IN"
+        parents = set()
         for txn, sequence, kind in self.sql.rows_in(query, list(found)):
             flow = found[txn]
             flow.last_sequence = max(flow.last_sequence, sequence)

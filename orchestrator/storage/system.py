@@ -71,7 +71,8 @@ def boot_id() -> str:
     """Return the kernel's id of this boot, or the host's name if the kernel has no such id."""
     if HAS_PROC:
         return _BOOT_ID.read_text(encoding="ascii").strip()
-    found, size = ctypes.create_string_buffer(64), ctypes.c_size_t(63)
+    found = ctypes.create_string_buffer(64)
+    size = ctypes.c_size_t(63)
     with suppress(AttributeError):
         read = ctypes.CDLL(None).sysctlbyname
         if read(b"kern.bootsessionuuid", found, ctypes.byref(size), None, ctypes.c_size_t(0)) == 0:

@@ -437,14 +437,17 @@ class OpenTransaction(msgspec.Struct, eq=False):
     @classmethod
     def of(cls, stored: StoredTransaction, last_sequence: int) -> OpenTransaction:
         found = cls(partition_of(stored.begun.transaction), last_sequence)
-        found.decided, found.recoveries = stored.decided, stored.recoveries
+        found.decided = stored.decided
+        found.recoveries = stored.recoveries
         found.parked = {parked.step: parked for parked in stored.parked}
         found.resolved = {resolution.step: resolution for resolution in stored.resolved} or None
         if stored.flow is not None:
-            found.stages, found.has_slept = len(stored.flow.stages), bool(stored.flow.wakes)
+            found.stages = len(stored.flow.stages)
+            found.has_slept = bool(stored.flow.wakes)
             found.sent = {sent.step for sent in stored.flow.sent} or None
         elif stored.woken_ms:
-            found.stages, found.has_slept = 1, True
+            found.stages = 1
+            found.has_slept = True
         found.stages += len(stored.replacements)
         return found
 
@@ -487,7 +490,8 @@ class LogTables(Tables):
     # These fields describe the last failover or restore that may have lost commits. `loss_epoch` is
     # higher than every epoch issued before the loss, and `loss_ms` is when the loss was noticed
     # (Unix ms).
-    loss_epoch = loss_ms = 0
+    loss_epoch = 0
+    loss_ms = 0
     # The history changes whenever the database may have lost commits. Sequence numbers can be
     # reused after such a change.
     history = ""

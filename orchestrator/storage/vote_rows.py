@@ -27,7 +27,8 @@ class StoredVotes(msgspec.Struct, frozen=True, array_like=True):
         return next((votes.rows for votes in self.entries if votes.service == service), [])
 
 
-_encode, _decode = msgspec.msgpack.Encoder().encode, msgspec.msgpack.Decoder(StoredVotes).decode
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(StoredVotes).decode
 
 
 def vote_row(votes: StoredVotes) -> Columns:

@@ -54,7 +54,9 @@ class Writer:
         self._failed = failed
         self.jobs = ProgressCounter()
         self._waiting: deque[Job] = deque()
-        self._busy = self._closed = self._on_loop = False
+        self._busy = False
+        self._closed = False
+        self._on_loop = False
         # By `Job.syncs`.
         self._quick_in_a_row = {True: 0, False: 0}
         self._hand_over = self._start_thread(name)
@@ -153,7 +155,8 @@ class Writer:
                 return job.work()
         finally:
             if job.writes:
-                limit_s, quick = QUICK_S if job.syncs else QUICK_UNSYNCED_S, self._quick_in_a_row
+                limit_s = QUICK_S if job.syncs else QUICK_UNSYNCED_S
+                quick = self._quick_in_a_row
                 is_quick = time.perf_counter() - began_s <= limit_s
                 quick[job.syncs] = quick[job.syncs] + 1 if is_quick else 0
 

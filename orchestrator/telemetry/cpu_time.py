@@ -24,7 +24,8 @@ def cpu_reading() -> dict[str, float]:
 
 def cpu_between(before: Mapping[str, Any], after: Mapping[str, Any]) -> CpuUse | None:
     """Compare two statuses. Return None unless the same process has answered both times."""
-    then, now = before.get("cpu"), after.get("cpu")
+    then = before.get("cpu")
+    now = after.get("cpu")
     is_same = all(before.get(name) == after.get(name) for name in ("node", "pid"))
     if not (then and now and is_same) or (seconds := now["at_s"] - then["at_s"]) <= 0:
         return None

@@ -60,7 +60,9 @@ class Exporter:
     """Exports the changes since the last export; runs on the actor's event loop."""
 
     def __init__(self, labels: Labels, gather: Callable[[], dict[str, Any]], sink: RaySink) -> None:
-        self._labels, self._gather, self._sink = labels, gather, sink
+        self._labels = labels
+        self._gather = gather
+        self._sink = sink
         # The total of each counter when it was last exported.
         self._exported: dict[tuple[str, ...], float] = {}
         # The gauges that name a transaction. Ray would keep their last values after it has ended.

@@ -11,7 +11,8 @@ RAY_PREFIX = "ray_"
 ACTOR = "actor"
 # Every series also has this label, which identifies the data directory across restarts.
 DEPLOYMENT = "deployment"
-BUCKET, BUCKET_LABEL = "bucket", "le"
+BUCKET = "bucket"
+BUCKET_LABEL = "le"
 HISTOGRAM_PARTS = (BUCKET, "sum", "count")
 
 # A prepared transaction of this age is a problem, because it blocks other programs.

@@ -198,11 +198,13 @@ def quantile(bounds: list[float], counts: list[int], share: float) -> float | No
     `counts` has one more entry than `bounds`; values in that last bucket count as the last bound.
     """
     rank = sum(counts) * share
-    below, lower = 0, 0.0
+    below = 0
+    lower = 0.0
     for bound, count in zip(bounds, counts, strict=False):
         if count and below + count >= rank:
             return round(lower + (bound - lower) * (rank - below) / count, 3)
-        below, lower = below + count, bound
+        below = below + count
+        lower = bound
     return bounds[-1] if rank else None
 
 

@@ -39,7 +39,8 @@ class _WholeLines:
     def write(self, text: str) -> None:
         self._text += text
         if text.endswith("\n") or len(self._text) > _UNFINISHED_CHARS_MAX:
-            whole, self._text = self._text.rstrip(), ""
+            whole = self._text.rstrip()
+            self._text = ""
             if whole:
                 relay_printed(whole)
 

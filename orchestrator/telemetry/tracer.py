@@ -161,7 +161,8 @@ class Tracer:
                 start_time=whole.began_ns,
             )
         finally:
-            self._ids.trace_id = self._ids.span_id = 0
+            self._ids.trace_id = 0
+            self._ids.span_id = 0
         for event in whole.events:
             span.add_event(event.name, dict(event.attributes), timestamp=event.at_ns)
         if whole.error:
@@ -178,11 +179,13 @@ class _ChosenIds:
         self.span_id = 0
 
     def generate_trace_id(self) -> int:
-        chosen, self.trace_id = self.trace_id, 0
+        chosen = self.trace_id
+        self.trace_id = 0
         return chosen or int(self._own.generate_trace_id())
 
     def generate_span_id(self) -> int:
-        chosen, self.span_id = self.span_id, 0
+        chosen = self.span_id
+        self.span_id = 0
         return chosen or int(self._own.generate_span_id())
 
     def __getattr__(self, name: str) -> Any:
@@ -193,7 +196,8 @@ class _DecidedRoots:
     """Samples every root span, because its sampling decision was made earlier and stored."""
 
     def __init__(self, own: Any, always: Any) -> None:
-        self._own, self._always = own, always
+        self._own = own
+        self._always = always
 
     def should_sample(self, parent_context: Context | None, *args: Any, **named: Any) -> Any:
         is_root = not trace.get_current_span(parent_context).get_span_context().is_valid

@@ -47,14 +47,17 @@ class Watchdog:
         end: Callable[[str, int, str], None] | None = None,
         guards_gil: bool = True,
     ) -> None:
-        self._stuck_after_ms, self._guards_gil = stuck_after_ms, guards_gil
+        self._stuck_after_ms = stuck_after_ms
+        self._guards_gil = guards_gil
         self._pause_s = stuck_after_ms / 1_000 / CHECKS
-        self._clock, self._end = clock, end or _end
+        self._clock = clock
+        self._end = end or _end
         self._loop = asyncio.get_running_loop()
         self._checked_s = clock()
         self._watched: list[_Watched] = []
         self._closed = threading.Event()
-        self._loop_thread, self._probe = threading.get_ident(), LoopProbe(self._loop)
+        self._loop_thread = threading.get_ident()
+        self._probe = LoopProbe(self._loop)
         self._watched_loop = _Watched("event loop", self._loop_progress, lambda: self._loop_thread)
 
     def watch(self, what: str, progress: Callable[[], object], thread: Callable[[], int]) -> None:
@@ -125,7 +128,8 @@ class LoopProbe:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._sent = self._answered = 0
+        self._sent = 0
+        self._answered = 0
 
     def progress(self) -> int | None:
         """Return the number of the callback that is still pending, or None."""
@@ -155,7 +159,8 @@ class _Watched:
         """Return the number of consecutive checks without progress, not counting late checks."""
         found = self.progress()
         if found is None or found != self.seen:
-            self.seen, self.checks = found, 0
+            self.seen = found
+            self.checks = 0
         elif counts:
             self.checks += 1
         return self.checks

@@ -90,7 +90,8 @@ class LogProcess(Process):
     """The process of the log, with its database."""
 
     def open_log(self, spec: LogSpec, retention_ms: int) -> LogStore:
-        place, store = place_at(spec.data_dir), None
+        place = place_at(spec.data_dir)
+        store = None
         try:
             run = self.current_run(spec.data_dir, spec.run) or spec.run
             store = LogStore(place.open_log(of_start(run)), run, retention_ms, branch=token_hex(4))
@@ -129,7 +130,8 @@ class LogProcess(Process):
             ids = sorted({*request.transactions, *log.bound_to(request.keys).values()} - {*asleep})
             if len(ids) > 1 and log.sizes(ids, brief=request.is_brief).total() > REPLY_BYTES_MAX:
                 return None
-            found, stamp = log.stored(ids, brief=request.is_brief), log.last_record
+            found = log.stored(ids, brief=request.is_brief)
+            stamp = log.last_record
         return [*(msgspec.structs.replace(stored, stamp=stamp) for stored in found), *asleep]
 
     def _note_restores(self, place: Place, store: LogStore) -> None:
@@ -191,7 +193,8 @@ class TransactionLog(Actor):
         # The eraser is created only if there is an erasure to complete.
         self._eraser: Eraser | None = None
         self._erasing: asyncio.Task[None]
-        self._appends, self._following = Gate(), asyncio.Lock()
+        self._appends = Gate()
+        self._following = asyncio.Lock()
         self._releasing: asyncio.Task[None] | None = None
         self._finished_erasure = 0
 
@@ -251,7 +254,8 @@ class TransactionLog(Actor):
                 self._appends.close_for(0)
                 if self._eraser is not None:
                     self._erasing.cancel()
-                    self._finished_erasure, self._eraser = self._eraser.progress.finished, None
+                    self._finished_erasure = self._eraser.progress.finished
+                    self._eraser = None
                     self._start_erasing()
         return b""
 
@@ -404,7 +408,8 @@ class TransactionLog(Actor):
         return metrics.plain()
 
     def _add_log_metrics(self, metrics: MetricsSnapshot) -> None:
-        store, writer = self._store, self._writer
+        store = self._store
+        writer = self._writer
         metrics.value("restarts", store.tables.restarts)
         metrics.value("epoch", store.tables.epoch)
         metrics.value("log_open", store.open_count)
@@ -430,7 +435,8 @@ class TransactionLog(Actor):
             metrics.value("parked_steps", count, code=code)
 
     def _add_storage_metrics(self, metrics: MetricsSnapshot) -> None:
-        tables, path = self._store.tables, place_at(self._spec.data_dir).path
+        tables = self._store.tables
+        path = place_at(self._spec.data_dir).path
         metrics.value("database_bytes", tables.size_bytes)
         if tables.is_remote:
             losses = [loss for loss in self._losses if loss.is_recent(self._process.wall_ms())]
@@ -444,7 +450,9 @@ class TransactionLog(Actor):
 
     def _start_erasing(self) -> None:
         if self._eraser is None:
-            spec, transport, run = self._spec, self._settings.transport, self._store.run
+            spec = self._spec
+            transport = self._settings.transport
+            run = self._store.run
             namespace = spec.deployment.removesuffix(spec.run) + run
             self._eraser = Eraser(
                 self._writer,
@@ -471,7 +479,8 @@ class TransactionLog(Actor):
             self._store, is_held = await self._open_with_retries(self._open)
             self._writer = LogWriter(self._store, self._failed, self._process)
         except DefiniteError as error:
-            self._state, self._detail = "refused", error.message
+            self._state = "refused"
+            self._detail = error.message
             self._opened.set()
             log_event("refused", level="ERROR", code=error.code, message=error.message)
         else:
@@ -506,7 +515,8 @@ class TransactionLog(Actor):
 
     def _open_store(self) -> tuple[LogStore, bool]:
         """Open the log, and then find out whether a reload relies on the predecessor's hold."""
-        spec, process = self._spec, self._process
+        spec = self._spec
+        process = self._process
         store = process.open_log(spec, self._settings.retention_ms)
         with suppress(IndefiniteError):
             if not process.is_switching(spec):
@@ -543,7 +553,8 @@ class TransactionLog(Actor):
         )
 
     def _load(self, request: LoadRequest) -> bytes:
-        found, loss = self._process.load(self._spec, request), self._store.last_loss()
+        found = self._process.load(self._spec, request)
+        loss = self._store.last_loss()
         return msgspec.msgpack.encode(
             found and [item if isinstance(item, str) else loss.looked_up(item) for item in found]
         )

@@ -152,15 +152,22 @@ class AppendBatch:
         loss: LastLoss,
         parents: Mapping[str, Doubt | None],
     ) -> None:
-        self._open, self._unsettled, self._owners = memory.open, memory.unsettled, memory.owners
+        self._open = memory.open
+        self._unsettled = memory.unsettled
+        self._owners = memory.owners
         self._last_act = memory.last_act
         self._bound, self._stored, self._acts = known
-        self._changes, self._index, self._schedules = changes, index, schedules
+        self._changes = changes
+        self._index = index
+        self._schedules = schedules
         self.last_record = last_record
-        self._now_ms, self._times, self._loss = now_ms, times, loss
+        self._now_ms = now_ms
+        self._times = times
+        self._loss = loss
         self.redriven: list[StoredTransaction] = []
         self._parents = parents
-        self._admitting, self._service_epochs = True, service_epochs
+        self._admitting = True
+        self._service_epochs = service_epochs
         self._new: dict[str, Begun] = {}
         # Transactions that ended or were settled in this batch, and when they ended.
         self._ended: dict[str, tuple[OpenTransaction, int]] = {}
@@ -204,7 +211,8 @@ class AppendBatch:
         New transactions may begin only if `admitting` is true.
         """
         self._admitting = admitting
-        owners, incarnation = self._owners, request.incarnation
+        owners = self._owners
+        incarnation = request.incarnation
         results = []
         for epoch, record in [(item.epoch, item.record) for item in request.records]:
             owner = owners.get(partition_of(record.transaction))
@@ -270,7 +278,8 @@ class AppendBatch:
 
     def _redrive(self, record: Begun, origin: Redrive, bound: str | None) -> AppendResult:
         """Move a key from an aborted attempt to a new one, unless it has moved already."""
-        txn, acts = origin.transaction, self._acts_on(origin.transaction)
+        txn = origin.transaction
+        acts = self._acts_on(origin.transaction)
         if attempt := successor(acts):
             newest = AppendResult(AppendStatus.BOUND, redriven_as=bound or attempt)
             return STORED if attempt == record.transaction else newest
@@ -295,7 +304,8 @@ class AppendBatch:
 
     def _late_cancel(self, record: Act) -> AppendResult:
         """Remember the cancel of an aborted transaction, unless a redrive has come first."""
-        txn, acts = record.transaction, self._acts_on(record.transaction)
+        txn = record.transaction
+        acts = self._acts_on(record.transaction)
         if attempt := successor(acts):
             return AppendResult(AppendStatus.REFUSED, redriven_as=attempt)
         decided = self._open[txn].decided if txn in self._open else self._ended_decision(txn)
@@ -481,7 +491,8 @@ class AppendBatch:
 
     def _defer(self, transaction: OpenTransaction, record: Parked) -> None:
         assert record.deferral is not None
-        txn, deferral = record.transaction, record.deferral
+        txn = record.transaction
+        deferral = record.deferral
         begun = self._new.get(txn) or self._stored[txn].begun
         before = self._deferrals[txn].deferral if txn in self._deferrals else None
         before = before or (self._stored[txn].deferral if txn in self._stored else None)
@@ -490,7 +501,8 @@ class AppendBatch:
             self._deferrals[txn] = record
         self._undefer(txn)
         self._deferred.add(txn)
-        queue, wake_ms = queue_of(begun.saga, deferral.lane), max(deferral.until_ms, WAKE_SIGNALLED)
+        queue = queue_of(begun.saga, deferral.lane)
+        wake_ms = max(deferral.until_ms, WAKE_SIGNALLED)
         place = DEFERRED_STAGE, transaction.last_sequence
         self._slept[txn] = txn, transaction.partition, queue, begun.version, *place, wake_ms
         self._flow_states[txn] = ASLEEP, begun.deadline_ms
@@ -582,7 +594,8 @@ class AppendBatch:
     def _stage(self, record: Staged) -> AppendResult:
         """Store a flow's next stage; a stage with a wait makes the flow a sleeper."""
         txn = record.transaction
-        transaction, flow = self._open.get(txn), self._flows.get(txn)
+        transaction = self._open.get(txn)
+        flow = self._flows.get(txn)
         if transaction is None:
             return self._not_open(txn)
         if record.number < transaction.stages:
@@ -600,7 +613,8 @@ class AppendBatch:
 
     def _sleep(self, transaction: OpenTransaction, record: Staged, wait: FlowWait) -> None:
         txn = record.transaction
-        begun, flow = self._new.get(txn) or self._stored[txn].begun, self._flows[txn]
+        begun = self._new.get(txn) or self._stored[txn].begun
+        flow = self._flows[txn]
         wake_ms = max(wait.until_ms, WAKE_SIGNALLED)
         if flow.awaited(wait) is not None:
             wake_ms = WAKE_SIGNALLED
@@ -614,7 +628,8 @@ class AppendBatch:
         txn = record.transaction
         if record.stage == DEFERRED_STAGE:
             return self._wake_deferred(txn)
-        transaction, flow = self._open.get(txn), self._flows.get(txn)
+        transaction = self._open.get(txn)
+        flow = self._flows.get(txn)
         if transaction is None or flow is None:
             return self._not_open(txn) if transaction is None else REFUSED
         if flow.wake_ms is None or flow.wait is None:
@@ -635,7 +650,8 @@ class AppendBatch:
 
     def _woken_result(self, record: Woken) -> AppendResult:
         txn = record.transaction
-        flow, stored = self._flows[txn], self._loss.woken(self._with_findings(txn), record.at_ms)
+        flow = self._flows[txn]
+        stored = self._loss.woken(self._with_findings(txn), record.at_ms)
         if record.known_events is not None:
             flow = FlowRecords([], flow.wakes[-1:], flow.events[record.known_events :])
         return AppendResult(AppendStatus.STORED, stored=stored.with_records(flow))
@@ -667,7 +683,8 @@ class AppendBatch:
 
     def _store_event(self, record: Signalled) -> AppendResult:
         txn = record.transaction
-        transaction, flow = self._open.get(txn), self._flows.get(txn)
+        transaction = self._open.get(txn)
+        flow = self._flows.get(txn)
         first = None if flow is None else flow.event(record.event, record.item)
         if first is not None and first.body != ERASED:
             is_repeat = record.origin is None and same_content(first.body, record.body)
@@ -688,7 +705,8 @@ class AppendBatch:
     def _make_due(self, txn: str, wake_ms: int) -> None:
         flow = self._flows[txn]
         if flow.wake_ms is not None:
-            self._flows[txn], self._due[txn] = replace(flow, wake_ms=wake_ms), wake_ms
+            self._flows[txn] = replace(flow, wake_ms=wake_ms)
+            self._due[txn] = wake_ms
 
     def _not_open(self, txn: str) -> AppendResult:
         decided = self._ended_decision(txn)
@@ -719,9 +737,11 @@ class AppendBatch:
         return self.last_record
 
     def _store_begun(self, record: Begun) -> None:
-        txn, partition = record.transaction, partition_of(record.transaction)
+        txn = record.transaction
+        partition = partition_of(record.transaction)
         sequence = self._store(record)
-        self._bound[record.key], self._new[txn] = txn, record
+        self._bound[record.key] = txn
+        self._new[txn] = record
         self._open[txn] = OpenTransaction(partition, sequence)
         if record.is_flow or record.start_ms:
             self._flows[txn] = FlowRecords()

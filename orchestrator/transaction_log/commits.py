@@ -83,11 +83,14 @@ def read_commits(
         until = log.meta["last_record"] if until is None else min(until, log.meta["last_record"])
         commits, end = _scan(log, positions, start.sequence, until, limit)
         if (count := _count_with_results(place, commits)) < len(commits):
-            commits, end = commits[:count], commits[count].position.sequence - 1
+            end = commits[count].position.sequence - 1
+            commits = commits[:count]
         has_more = end < until
         _add_results(place, commits)
         if (count := _count_ready(log, commits)) < len(commits):
-            commits, end, has_more = commits[:count], commits[count].position.sequence - 1, False
+            end = commits[count].position.sequence - 1
+            commits = commits[:count]
+            has_more = False
     return CommitPage(commits, positions.at(end), has_more, until)
 
 
@@ -113,13 +116,15 @@ def _scan(
     sizes = stored_sizes(log, older)
     count = count_that_fits(decisions, lambda entry: sizes[entry[1].transaction], PAGE_BYTES_MAX)
     if count < len(decisions):
-        decisions, end = decisions[:count], decisions[count][0] - 1
+        end = decisions[count][0] - 1
+        decisions = decisions[:count]
         older = [
             decided.transaction for _, decided in decisions if decided.transaction not in begun
         ]
     for stored in load_stored(log, older) if older else ():
         txn = stored.begun.transaction
-        begun[txn], stages[txn] = stored.begun, stored.flow.stages if stored.flow else []
+        begun[txn] = stored.begun
+        stages[txn] = stored.flow.stages if stored.flow else []
     if gone := [sequence for sequence, decided in decisions if decided.transaction not in begun]:
         # Only a purge by an earlier release leaves this to be found out here.
         raise expired_error(positions.at(after), positions.at(gone[-1]))
@@ -156,7 +161,8 @@ def _add_results(place: Place, commits: list[FeedCommit]) -> None:
     rows = _ledger_rows(place, commits, "txn, step, result")
     stored = {(txn, step): result for txn, step, result in rows if result}
     for commit in commits:
-        decided, txn = commit.decided, commit.decided.transaction
+        decided = commit.decided
+        txn = commit.decided.transaction
         if decided.flow is not None:
             commit.results = _logged_results(commit)
             continue

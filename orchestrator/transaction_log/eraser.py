@@ -38,7 +38,10 @@ class Eraser:
     def __init__(
         self, writer: LogWriter, place: Place, run: str, make_port: MakePort, finished: int
     ) -> None:
-        self._writer, self._place, self._run, self._make_port = writer, place, run, make_port
+        self._writer = writer
+        self._place = place
+        self._run = run
+        self._make_port = make_port
         self._wanted = asyncio.Event()
         self.progress = ErasureProgress(finished)
 
@@ -111,7 +114,8 @@ class Eraser:
 
     def _services(self) -> Mapping[str, bool]:
         """Return the services that have a store, and whether each has an actor."""
-        manifest, record = self._place.manifest(), self._place.record()
+        manifest = self._place.manifest()
+        record = self._place.record()
         assert manifest is not None
         return {name: record is None or name in record.services for name in manifest.services}
 

@@ -17,7 +17,9 @@ from raytx.orchestrator.wire.messages import ActKind
 from raytx.orchestrator.wire.records import Act
 
 # The numbers of the last erasure that was stored, that asked for compaction, and that finished.
-STORED, COMPACTING, FINISHED = "erasure", "compacting_erasure", "finished_erasure"
+STORED = "erasure"
+COMPACTING = "compacting_erasure"
+FINISHED = "finished_erasure"
 # The ledgers have been erased for all actions up to this number.
 ERASED_TO: Final = "erased_to"
 # The maximum number of transactions per write transaction, which limits how long appends wait.
@@ -54,11 +56,13 @@ class Erasures:
         self, request: ForgetRequest, unsettled: Collection[str], last_act: int, now_ms: int
     ) -> tuple[list[ForgetStatus], int]:
         """Erase transactions in the log; return their statuses and the last action's number."""
-        sql, ids = self.tables.sql, request.transactions
+        sql = self.tables.sql
+        ids = request.transactions
         query = "SELECT txn, ended_sequence FROM transactions WHERE txn IN"
         ended: dict[str, int] = dict(sql.rows_in(query, ids))
         acts = sql.rows_in("SELECT number, data FROM acts WHERE txn IN", ids)
-        done, needed = set(_forgotten(acts)), with_open_parent(sql, ids)
+        done = set(_forgotten(acts))
+        needed = with_open_parent(sql, ids)
         meta = {STORED: self.stored + 1}
         if request.compacts:
             meta[COMPACTING] = meta[STORED]

@@ -51,8 +51,10 @@ class LogWriter:
         failed: Callable[[BaseException], None],
         process: Process | None = None,
     ) -> None:
-        self._store, self._process = store, process or Process()
-        self.appended, self.records = 0, Histogram()
+        self._store = store
+        self._process = process or Process()
+        self.appended = 0
+        self.records = Histogram()
         self._loop = asyncio.get_running_loop()
         self._next = _Group()
         self._busy = False
@@ -95,7 +97,8 @@ class LogWriter:
 
     def _start_next(self) -> None:
         if not self._busy and (self._next.jobs or self._next.requests):
-            group, self._next = self._next, _Group()
+            group = self._next
+            self._next = _Group()
             self._busy = True
             # A write that may wait for a server must not block the event loop.
             short = group.short and not self._store.tables.is_remote

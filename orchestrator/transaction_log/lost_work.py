@@ -126,7 +126,8 @@ class LastLoss(NamedTuple):
 
     def doubt_of(self, parent: StoredTransaction) -> Doubt | None:
         """Return what a committed flow passes on, or None if its children are not in doubt."""
-        begun, decided = parent.begun, parent.decided
+        begun = parent.begun
+        decided = parent.decided
         assert decided is not None
         if self.may_have_run(parent):
             earliest_ms = min(self.earliest_ms(parent), decided.at_ms)
@@ -143,9 +144,11 @@ class LastLoss(NamedTuple):
         return self._earliest_before(self.at_ms, stored)
 
     def _earliest_before(self, loss_ms: int, stored: StoredTransaction) -> int:
-        begun, flow = stored.begun, stored.flow or FlowRecords()
+        begun = stored.begun
+        flow = stored.flow or FlowRecords()
         woken_ms = {wake.stage: wake.at_ms for wake in flow.wakes}
-        at_ms, delays_ms = begun.due_ms or max(begun.began_ms, begun.start_ms), 0
+        at_ms = begun.due_ms or max(begun.began_ms, begun.start_ms)
+        delays_ms = 0
         # Stage 0 of a delayed transaction is its delay, which `at_ms` includes.
         for stage in flow.stages[begun.start_ms > 0 :]:
             if (wait := stage.wait) and wait.since_ms < loss_ms and not begun.due_ms:

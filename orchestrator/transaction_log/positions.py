@@ -110,7 +110,8 @@ class OwnBranch:
     """The branch that the log's owner writes; it must be reloaded after a failed write."""
 
     def __init__(self, tables: LogTables, name: str) -> None:
-        self._tables, self._name = tables, name
+        self._tables = tables
+        self._name = name
         self._branches = _decode(tables.meta(BRANCHES), tables.damaged)
         self._is_saved = not name or any(
             branch.name.startswith(name) for branch in self._branches[-1:]
@@ -122,7 +123,8 @@ class OwnBranch:
             return
         # The times must rise even if the clock is set back.
         earliest_ms = _origin(self._branches[-1].name)[0] + 1 if self._branches else 0
-        began_ms, after = max(time.time_ns() // 1_000_000, earliest_ms), changes.records[0][0] - 1
+        began_ms = max(time.time_ns() // 1_000_000, earliest_ms)
+        after = changes.records[0][0] - 1
         branches = [*self._branches, Branch(after, f"{self._name}{began_ms:011x}{after:x}")]
         oldest = expired_commit(self._tables.meta)
         first = max(bisect_left([branch.after for branch in branches], oldest) - 1, 0)

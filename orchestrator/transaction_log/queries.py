@@ -96,7 +96,9 @@ _LABELLED = "SELECT txn FROM raytx_labels WHERE name = ? AND label = ? AND txn >
 # The number of candidates that are read from the index of labels at a time.
 _CANDIDATES = 100
 # The number of time buckets that one statement examines. It grows by the factor at each statement.
-_BUCKETS_MIN, _BUCKETS_FACTOR, _BUCKETS_MAX = 4, 8, 2_048
+_BUCKETS_MIN = 4
+_BUCKETS_FACTOR = 8
+_BUCKETS_MAX = 2_048
 _BUCKETS = "SELECT stretch FROM facets f WHERE facet = ? AND stretch >= ? AND stretch <= ?"
 # These are scalar subqueries, because a planner may turn EXISTS into a join that scans a table.
 _HAS_TERM = "(SELECT 1 FROM facets o WHERE o.facet = ? AND o.stretch = f.stretch) IS NOT NULL"
@@ -364,7 +366,8 @@ def backlog_of(sql: StoreSnapshot, now_ms: int) -> Backlog:
         for txn, history in parkings.items()
     }
     sleepers = queue_counts(sql)
-    overdue, unfinished_ms = 0, []
+    overdue = 0
+    unfinished_ms = []
     for txn, deadline_ms, decided_ms, is_parked in rows:
         if not is_parked and not decided_ms:
             # A shard may extend the deadline during a wait for a rate limit.
@@ -615,7 +618,8 @@ def _parts(sql: StoreSnapshot, query: TransactionQuery) -> list[Conditions]:
     """Return separate conditions for sleepers and other transactions, if indexes need that."""
     if not _is_unfinished(query):
         return [[] if query.sleeping is None else [(f"ended_sequence != {ASLEEP}", [])]]
-    awake, asleep = "ended_sequence = 0", _sleeper_condition(query)
+    awake = "ended_sequence = 0"
+    asleep = _sleeper_condition(query)
     texts = {None: (awake, asleep), False: (awake,), True: (asleep,)}[query.sleeping]
     if query.state == "committing" and not _has_deferred(sql, query.saga):
         return [[(awake, [])]] if awake in texts else []

@@ -106,7 +106,8 @@ class ScheduleStates:
             return
         ticks = Cron.of_rule(state.rule).ticks_after(state.through_ms)
         if skipped := list(islice(takewhile(through_ms.__ge__, ticks), COUNTED_MAX)):
-            count, last = len(skipped), tick_text(skipped[-1])
+            count = len(skipped)
+            last = tick_text(skipped[-1])
             self._undone.add(
                 [Undone(state.name, "", count, now_ms, last, cause, state.transaction)]
             )

@@ -49,7 +49,8 @@ class SleeperCounts:
     """
 
     def __init__(self, tables: LogTables) -> None:
-        self._tables, stored = tables, tables.meta(_NAME)
+        self._tables = tables
+        stored = tables.meta(_NAME)
         self.counts = _stored_or(stored, tables.count_sleepers)
         self._is_saved = stored is not None or not self.counts
         # No sleeper of a queue and version has a lower id than this. A search that starts here
@@ -77,7 +78,8 @@ class SleeperCounts:
                 counts[queues[txn], before[txn].begun.version] -= 1
             elif (one := before.get(txn)) and one.flow and one.flow.wake_ms is not None:
                 counts[one.begun.saga, one.begun.version] -= 1
-        self.counts, self._is_saved = dict(counts), False
+        self.counts = dict(counts)
+        self._is_saved = False
 
     def oldest_deferred(self, changes: LogChanges) -> str | None:
         """Return the lowest id that is deferred in the tables or by these unwritten changes."""

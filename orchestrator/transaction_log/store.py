@@ -144,10 +144,12 @@ class LogStore:
         clock: Callable[[], int] = boot_ms,
         branch: str = "",
     ) -> None:
-        self.tables, self._retention_ms = tables, retention_ms
+        self.tables = tables
+        self._retention_ms = retention_ms
         # The run whose shards may take partitions. A reload changes it.
         self.run = run
-        self._clock, self._branch_name = clock, branch
+        self._clock = clock
+        self._branch_name = branch
         self.erasures = Erasures(tables)
         self._memory: LogMemory
         self._watermark: Watermark
@@ -264,9 +266,11 @@ class LogStore:
 
     def last_loss(self) -> LastLoss:
         """Return the latest loss, unless it is closed; safe to call from any thread."""
-        epoch, at_ms = self.tables.loss_epoch, self.tables.loss_ms
+        epoch = self.tables.loss_epoch
+        at_ms = self.tables.loss_ms
         for restore in self._restores[-1:]:
-            epoch, at_ms = max(epoch, restore.epoch), max(at_ms, restore.at_ms)
+            epoch = max(epoch, restore.epoch)
+            at_ms = max(at_ms, restore.at_ms)
         closed = self.pauses.closed_losses
         losses = tuple(loss for loss in self.losses if loss.at_ms not in closed)
         if at_ms in closed and not losses:
@@ -370,7 +374,8 @@ class LogStore:
         """Durably erase the first few of these transactions in the log; see `Erasures`."""
         ids = request.transactions[:TRANSACTIONS_MAX]
         count = count_that_fits(ids, self.tables.sizes(ids).__getitem__, REPLY_BYTES_MAX)
-        part, last_act = replace(request, transactions=ids[:count]), self._memory.last_act
+        part = replace(request, transactions=ids[:count])
+        last_act = self._memory.last_act
         try:
             statuses, last_act = self.erasures.store(part, self._unsettled, last_act, now_ms)
         except StoreRejectedError as error:
@@ -600,7 +605,9 @@ class LogStore:
         closed = decode_closed_losses(self.tables.meta(CLOSED_LOSSES), self.tables.damaged)
         pauses = replace(memory.pauses, pins=pins, closed_losses=closed)
         self._memory = memory._replace(pauses=pauses)
-        self._open, self._unsettled, self._owners = memory.open, memory.unsettled, memory.owners
+        self._open = memory.open
+        self._unsettled = memory.unsettled
+        self._owners = memory.owners
         self.last_record = self.tables.meta("last_record")
         self._wake_queues = WakeQueues(self.tables)
         self._first_wake_ms = self._wake_queues.first_wake_ms()
@@ -630,7 +637,8 @@ class LogStore:
         self._load()
 
     def _close_loss(self, act: Act, now_ms: int) -> bool:
-        loss, before = self.last_loss(), self.pauses
+        loss = self.last_loss()
+        before = self.pauses
         # The operator has not seen a loss that happened after the request was made.
         if not 0 < loss.at_ms <= act.loss_ms:
             return False
@@ -661,7 +669,8 @@ class LogStore:
 
     def _change_pause(self, act: Act, now_ms: int) -> bool:
         paused = {(pause.saga, pause.service): pause for pause in self.pauses.paused}
-        key, version = (act.saga, act.service), self.pauses.version + 1
+        key = (act.saga, act.service)
+        version = self.pauses.version + 1
         with self._writing() as changes:
             if (key in paused) is (act.kind is ActKind.PAUSE):
                 return False
@@ -740,7 +749,9 @@ class LogStore:
     def _look_up(self, requests: list[AppendRequest]) -> tuple[list[AppendRequest], Known]:
         """Shorten the requests as needed, and read the data that the rules need (mostly keys)."""
         records = [item.record for request in requests for item in request.records]
-        keys, begun, named = [], set(), set[str]()
+        keys = []
+        begun = set()
+        named = set[str]()
         acted_on = {one.redrive_of for one in records if type(one) is Begun and one.origin} - {""}
         late = {one.transaction for one in records if self._may_be_late_event(one)}
         for record in records:
@@ -790,7 +801,8 @@ class LogStore:
         if run != request.deployment_run:
             takes = 0
         if incarnation != request.incarnation or not takes:
-            takes, last_sequence = takes + 1, 0
+            takes = takes + 1
+            last_sequence = 0
         progress = ShardProgress(request.deployment_run, request.incarnation, takes, last_sequence)
         self._memory.shards[request.shard] = progress
         changes.shards.append((request.shard, *progress))

@@ -23,7 +23,8 @@ def is_awaited(call: SubflowCall, parent: StoredTransaction) -> bool:
 
 def adopted(child: Begun, call: SubflowCall, parent: StoredTransaction, loss: LastLoss) -> Begun:
     """Return the record that the log stores for a child."""
-    begun, wakes = parent.begun, (parent.flow or FlowRecords()).wakes
+    begun = parent.begun
+    wakes = (parent.flow or FlowRecords()).wakes
     call = replace(
         call,
         identity=subflow_identity(begun.identity, call),

@@ -85,7 +85,8 @@ class UndoneWork:
 
     def take_back_abort(self, redriven: StoredTransaction) -> None:
         """Stop counting an abort, because its work runs again."""
-        begun, decided = redriven.begun, redriven.decided
+        begun = redriven.begun
+        decided = redriven.decided
         assert decided is not None
         # The entry has the log's time, and the decision has that of a shard.
         distances = {

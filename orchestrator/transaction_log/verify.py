@@ -83,7 +83,8 @@ class _Verification:
         # Maps the sequence of each Resolved record to the transaction and step that it resolves.
         self._resolved: dict[int, tuple[str, str]] = {}
         self._counts: Counter[type] = Counter()
-        self._sleepers = self._labels = 0
+        self._sleepers = 0
+        self._labels = 0
         self._deferred: set[str] = set()
         # For the flows of the current chunk: the kinds of their indexed records by sequence, and
         # each sleeper's (stage, sequence, wake_ms).
@@ -261,7 +262,8 @@ class _Verification:
 
 def _act_problems(sql: StoreSnapshot) -> list[str]:
     """Return a message for each gap in the numbers, wrong checksum or wrong index entry."""
-    found, expected = [], None
+    found = []
+    expected = None
     for number, txn, crc, data in sql.stream(
         "SELECT number, txn, crc, data FROM acts ORDER BY number"
     ):

@@ -23,7 +23,8 @@ from raytx.orchestrator.wire.records import WAKE_SIGNALLED, Begun
 PAGE_ROWS: Final = 64
 # A search continues at the next request after this many pages or bytes, because appends are
 # waiting.
-PAGES_MAX, BYTES_MAX = 64, 16 * 1024 * 1024
+PAGES_MAX = 64
+BYTES_MAX = 16 * 1024 * 1024
 # A search that would have to remember more sleepers begins again instead.
 REMEMBERED_MAX: Final = 8_192
 
@@ -65,7 +66,8 @@ class WakeOrder:
         self, request: DueRequest, saga: str, oldest: list[Sleeper], limit: int
     ) -> dict[Sleeper, int]:
         """Return up to `limit` sleepers of a saga, with rank 0 for the most urgent ones."""
-        key, starts_max = (saga, frozenset(request.partitions)), request.starts.get(saga)
+        key = (saga, frozenset(request.partitions))
+        starts_max = request.starts.get(saga)
         if starts_max is None or len(oldest) <= min(limit - 1, starts_max):
             self._searches.pop(key, None)
             return dict.fromkeys(oldest, 0)
@@ -93,7 +95,10 @@ class _Search:
         partitions: frozenset[int],
         test: Callable[[Begun, int], bool],
     ) -> None:
-        self._tables, self._saga, self._partitions, self._test = tables, saga, partitions, test
+        self._tables = tables
+        self._saga = saga
+        self._partitions = partitions
+        self._test = test
         self._queues = queues
         self._begin()
 

@@ -67,11 +67,15 @@ class Watermark:
         retention_ms: int,
         clock: Callable[[], int],
     ) -> None:
-        self._open, self._unsettled = memory.open, memory.unsettled
-        self._sleepers, self._retention_ms = sleepers, retention_ms
-        self._clock, self._read_at_ms = clock, clock()
+        self._open = memory.open
+        self._unsettled = memory.unsettled
+        self._sleepers = sleepers
+        self._retention_ms = retention_ms
+        self._clock = clock
+        self._read_at_ms = clock()
         self._due_ms = 0
-        self._has_risen = self._has_changed = False
+        self._has_risen = False
+        self._has_changed = False
         self.ms: int = tables.meta("watermark_ms")
         self._state = _load(tables) or _State(self.ms + retention_ms if self.ms else 0)
         self._oldest_deferred = sleepers.oldest_deferred(LogChanges())
@@ -84,7 +88,8 @@ class Watermark:
         """
         if self._due_ms - WATERMARK_EVERY_MS <= now_ms < self._due_ms:
             return
-        self._due_ms, self._has_changed = now_ms + WATERMARK_EVERY_MS, True
+        self._due_ms = now_ms + WATERMARK_EVERY_MS
+        self._has_changed = True
         candidate = self._lowest_time_ms(now_ms) - self._retention_ms
         holding = min(
             (txn for txn, other in self._open.items() if not (other.parked or other.has_slept)),
@@ -96,20 +101,23 @@ class Watermark:
             forced_ms = self.ms + (len(self._state.ended) > ENDED_EXEMPT_MAX)
             candidate = min(candidate, max(began_ms_of(holding), forced_ms))
         if candidate > self.ms:
-            self.ms, self._has_risen = candidate, True
+            self.ms = candidate
+            self._has_risen = True
 
     def save(self, changes: LogChanges) -> None:
         """Update the exempt list after a write's other changes, and add the state to be stored."""
         state = self._state
         if self._has_risen:
             changes.meta.append(("watermark_ms", self.ms))
-            state.ended, self._oldest_deferred = [], self._sleepers.oldest_deferred(changes)
+            self._oldest_deferred = self._sleepers.oldest_deferred(changes)
+            state.ended = []
         elif self.exempt:
             ended = [
                 txn for txn in self.exempt if txn not in self._open and txn not in self._unsettled
             ]
             if ended != state.ended:
-                state.ended, self._has_changed = ended, True
+                state.ended = ended
+                self._has_changed = True
         # A woken flow may be below the watermark. A new transaction may be below it too, if its
         # shard's clock is behind.
         opened = changes.begun + changes.woken
@@ -117,20 +125,26 @@ class Watermark:
             self.exempt = self._exempt_below()
         if self._has_changed:
             changes.meta.append((_STATE, msgspec.msgpack.encode(state)))
-        self._has_risen = self._has_changed = False
+        self._has_risen = False
+        self._has_changed = False
 
     def _lowest_time_ms(self, now_ms: int) -> int:
         """Record a wall clock reading; return the current time based on the lowest recent one."""
-        state, read_at_ms = self._state, self._clock()
-        elapsed_ms, self._read_at_ms = max(read_at_ms - self._read_at_ms, 0), read_at_ms
+        state = self._state
+        read_at_ms = self._clock()
+        elapsed_ms = max(read_at_ms - self._read_at_ms, 0)
+        self._read_at_ms = read_at_ms
         current_ms = now_ms
         if state.current_ms is not None:
             current_ms = min(now_ms, state.current_ms + elapsed_ms)
         state.period_ms += elapsed_ms
         if state.period_ms < self._retention_ms:
-            state.previous_ms, state.current_ms = state.previous_ms + elapsed_ms, current_ms
+            state.previous_ms = state.previous_ms + elapsed_ms
+            state.current_ms = current_ms
         else:
-            state.previous_ms, state.current_ms, state.period_ms = current_ms, now_ms, 0
+            state.previous_ms = current_ms
+            state.current_ms = now_ms
+            state.period_ms = 0
         return min(state.previous_ms, current_ms)
 
     def _exempt_below(self) -> list[str]:

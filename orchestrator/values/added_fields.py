@@ -74,7 +74,8 @@ def is_same_value(codec: Codec, one: bytes, other: bytes) -> bool:
 def differing_defaults(codec: Codec, new: bytes, old: bytes) -> list[str]:
     """Return the fields in which two payloads differ, if each has a varying default factory."""
     with suppress(Exception):
-        plain, names = decode_plain(new), []
+        plain = decode_plain(new)
+        names = []
         for record, (own, other) in [*records_with(codec.decode(new), plain, decode_plain(old))]:
             for name in _generated_fields(record):
                 if own and other and (key := key_in(own, record, name)) in other:
@@ -191,7 +192,8 @@ def _is_spare(record: Any, plain: dict[Any, Any], key: Any) -> bool:
         field = _fields(kind)[name]
         if field.is_required():
             return False
-        value, default = getattr(record, name), _default(record, field)
+        value = getattr(record, name)
+        default = _default(record, field)
         # A factory may return another value each time, and a validator may change a default. But a
         # mutable default also counts as unset after it was changed in place.
         is_unset = isinstance(record, BaseModel) and name not in record.model_fields_set
@@ -211,7 +213,8 @@ def _is_spare(record: Any, plain: dict[Any, Any], key: Any) -> bool:
 
 def _with_defaults(record: Any) -> Any:
     """Reset the fields that a record does not write under their own names."""
-    reset, written = copy(record), to_plain(record)
+    reset = copy(record)
+    written = to_plain(record)
     for name, field in _fields(type(record)).items():  # type: ignore[arg-type]
         if not field.is_required() and key_in(written, record, name) not in written:
             object.__setattr__(reset, name, _default(record, field))

@@ -67,7 +67,8 @@ class _Exactly:
     """A cache key for any annotation. Unlike `==`, it tells `int | str` from `str | int`."""
 
     def __init__(self, annotation: Any) -> None:
-        self.annotation, self._key = annotation, (repr(annotation), annotation)
+        self.annotation = annotation
+        self._key = (repr(annotation), annotation)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, _Exactly) and self._key == other._key

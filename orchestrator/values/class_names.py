@@ -91,7 +91,8 @@ def _classes_in(value: Any, seen: set[int]) -> set[type]:
 
 
 def _swapped(module: str, value: Any) -> Any:
-    kind, swap = type(value), partial(_swapped, module)
+    kind = type(value)
+    swap = partial(_swapped, module)
     if kind is dict:
         return {swap(key): swap(part) for key, part in value.items()}
     if kind in (list, tuple, set, frozenset):

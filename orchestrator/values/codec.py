@@ -121,9 +121,12 @@ class Codec:
         self._is_model = isinstance(annotation, type) and issubclass(annotation, BaseModel)
         root: Any = RootModel
         self.model: type[BaseModel] = annotation if self._is_model else root[annotation]
-        self.is_plain, self.is_open = is_plain(self.model), is_open(self.model)
-        self.classes, self.layouts = classes_in(self.model), layouts_of(self.model)
-        self._read_new, self._read_stored = encoded_reader(self.model), stored_reader(self.model)
+        self.is_plain = is_plain(self.model)
+        self.is_open = is_open(self.model)
+        self.classes = classes_in(self.model)
+        self.layouts = layouts_of(self.model)
+        self._read_new = encoded_reader(self.model)
+        self._read_stored = stored_reader(self.model)
         self.tells_members_apart = self.is_open and len(self.classes) > 1 and self._has("union")
         # The notes that a search has found for a plain model, by the model's unset fields and their
         # values. A model that leaves the same defaults in place needs the same notes.
@@ -164,7 +167,8 @@ class Codec:
     def _split_defaults(self, value: Any) -> tuple[bytes, bytes]:
         """Encode a plain model, and separately its unset fields; return b"" twice if that fails."""
         if self.is_plain and type(value) is self.model and self._is_model:
-            content, given = plain_fields(value), value.__pydantic_fields_set__
+            content = plain_fields(value)
+            given = value.__pydantic_fields_set__
             if (
                 type(content) is dict
                 and given < content.keys()
@@ -364,8 +368,11 @@ class _Search:
     """Searches for a payload that reads back as the value, trying the simplest payloads first."""
 
     def __init__(self, codec: Codec, value: Any, encode: Callable[[Any], bytes]) -> None:
-        self._codec, self._value, self.needs_serializers = codec, value, False
-        self._plain, self._notes = self._plain_form(encode), Notes(layouts=codec.layouts)
+        self._codec = codec
+        self._value = value
+        self.needs_serializers = False
+        self._plain = self._plain_form(encode)
+        self._notes = Notes(layouts=codec.layouts)
         # The (rank, reason) of each failed payload. Fewer differences rank first, and errors last.
         self._problems: list[tuple[int, str]] = []
         # The classes whose instances are stored with their names.
@@ -485,7 +492,9 @@ class _Reading:
     """Reads one payload with its notes."""
 
     def __init__(self, codec: Codec, validate: Callable[[Any], Any], *, is_new: bool) -> None:
-        self._codec, self._validate, self._is_new = codec, validate, is_new
+        self._codec = codec
+        self._validate = validate
+        self._is_new = is_new
         self._is_unchecked = False
         # Maps the id of each value built from an `Instance` to that value and instance.
         self._built: dict[int, tuple[Any, Instance]] = {}

@@ -35,7 +35,9 @@ class Difference(NamedTuple):
 
     def describe(self) -> str:
         """Name the field and the remedy, but not the value, which may be a secret."""
-        where, sent, read = field_name(self.path) or "the value", type(self.sent), type(self.read)
+        where = field_name(self.path) or "the value"
+        sent = type(self.sent)
+        read = type(self.read)
         if self.is_attribute:
             return (
                 f"{where}: it would arrive with another value, because only the fields of a "
@@ -71,7 +73,8 @@ class Comparison:
     def __init__(
         self, sent: Any, read: Any, has_class: Callable[[Any], bool] | None = None
     ) -> None:
-        self.read, self._has_class = read, has_class
+        self.read = read
+        self._has_class = has_class
         self._path: list[Any] = []
         self.differences: list[Difference] = []
         self.fields_set = self._compare(sent, read)
@@ -107,7 +110,8 @@ class Comparison:
         return is_kept(sent) or isinstance(sent, type(read))
 
     def _records(self, sent: Any, read: Any) -> FieldsSet:
-        ours, theirs = fields_of(sent), fields_of(read)
+        ours = fields_of(sent)
+        theirs = fields_of(read)
         if ours.keys() != theirs.keys():
             # A declared field that `model_construct` has left out may get its default.
             declared = field_names(type(sent)) or ()  # type: ignore[arg-type]
@@ -117,7 +121,8 @@ class Comparison:
                     self.differences.append(Difference((*self._path, name), *parts))
         found = self._parts((name, name, part, theirs[name]) for name, part in ours.items())
         if isinstance(sent, BaseModel):
-            was_set, is_set = sent.__pydantic_fields_set__, read.__pydantic_fields_set__
+            was_set = sent.__pydantic_fields_set__
+            is_set = read.__pydantic_fields_set__
             if was_set != is_set:
                 found[None] = [sorted(is_set - was_set), sorted((was_set - is_set) & ours.keys())]
         else:
@@ -149,7 +154,8 @@ class Comparison:
         if len(sent) != len(read):
             return self._differs(sent, read)
         if isinstance(sent, set | frozenset) or isinstance(read, set | frozenset):
-            sent, read = _sorted(sent), _sorted(read)
+            sent = _sorted(sent)
+            read = _sorted(read)
         positions = range(len(sent))
         return self._parts(zip(positions, positions, sent, read, strict=True))
 
@@ -266,7 +272,8 @@ def _is_computed(record: Any, name: str) -> bool:
 def _have_same_content(first: Any, second: Any) -> bool:
     if first is second:
         return True
-    first, second = _content(first), _content(second)
+    first = _content(first)
+    second = _content(second)
     # NaN equals itself only as text.
     return bool(first == second) or repr(first) == repr(second)
 

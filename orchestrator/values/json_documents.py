@@ -328,7 +328,8 @@ class _Text:
     """The characters of a stream, with only the current document kept in memory."""
 
     def __init__(self, stream: IO[bytes]) -> None:
-        self._stream, self._ended = stream, False
+        self._stream = stream
+        self._ended = False
         head = stream.read(_CHUNK_BYTES)
         if compression := compression_of(head):
             raise _invalid_json(1, f"not JSON: it is compressed with {compression}: unpack it")
@@ -338,7 +339,9 @@ class _Text:
         self._decoder = io.IncrementalNewlineDecoder(
             codecs.getincrementaldecoder(self._encoding)(), translate=True
         )
-        self._text, self._at, self.line = "", 0, 1
+        self._text = ""
+        self._at = 0
+        self.line = 1
         # The first value that the parser accepts but JSON forbids, with the reason.
         self._invalid: tuple[Any, str] | None = None
         self._scanner = json.JSONDecoder(
@@ -395,7 +398,8 @@ class _Text:
 
     def _read_more(self) -> bool:
         """Drop the consumed characters and read more; return False at the end of the stream."""
-        self._text, self._at = self._text[self._at :], 0
+        self._text = self._text[self._at :]
+        self._at = 0
         if len(self._text) > DOCUMENT_CHARS_MAX:
             raise _invalid_json(
                 self.line, f"a document has more than {DOCUMENT_CHARS_MAX} characters: split it"

@@ -62,7 +62,8 @@ NO_STYLES: Final = JsonStyles()
 def style_of(model: type[BaseModel] | None) -> Style:
     if model is None:
         return UNTYPED
-    schema, style = schema_of(model), {"": 0}
+    schema = schema_of(model)
+    style = {"": 0}
     unvisited = {node["ref"]: node for node in nodes(schema) if "ref" in node}
     for path, trait in _traits(schema, "", unvisited):
         style[path] = zlib.crc32(trait.encode(), style.get(path, 0))

@@ -162,7 +162,8 @@ def patched(plain: Any, patch: Any, build: Callable[[Instance], Any]) -> Any:
 
 def replaced(data: Any, replace: Callable[[Any], Any]) -> Any:
     """Copy data, passing each part through `replace`."""
-    new, kind = replace(data), type(data)
+    new = replace(data)
+    kind = type(data)
     if new is not data:
         return new
     if kind is dict:
@@ -196,7 +197,9 @@ class TypedForm:
         dumps_all: bool = True,
         omits_unset: bool = False,
     ) -> None:
-        self._instance_of, self._dumps_all, self._omits_unset = instance_of, dumps_all, omits_unset
+        self._instance_of = instance_of
+        self._dumps_all = dumps_all
+        self._omits_unset = omits_unset
 
     def of(self, value: Any) -> Any:
         """Convert a value by reading its fields, without using its model's serializers."""
@@ -238,7 +241,8 @@ class TypedForm:
         return dump
 
     def _merged_record(self, record: Any, dump: dict[str, Any]) -> dict[str, Any]:
-        own, kept = fields_of(record), self._kept(record, dump)
+        own = fields_of(record)
+        kept = self._kept(record, dump)
         merged = {name: self._merged(own.get(name), part) for name, part in kept.items()}
         if self._dumps_all or not isinstance(record, BaseModel):
             return merged

@@ -139,7 +139,8 @@ def field_name(path: Iterable[Any]) -> str:
 def differences(old: Any, new: Any, path: str = "") -> Iterator[tuple[str, Any]]:
     """Yield the path and new value of each difference in plain data, or `ABSENT` for a removal."""
     if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
-        old, new = dict(enumerate(old)), dict(enumerate(new))
+        old = dict(enumerate(old))
+        new = dict(enumerate(new))
     if isinstance(old, dict) and isinstance(new, dict):
         for key in old | new:
             yield from differences(old.get(key, ABSENT), new.get(key, ABSENT), f"{path}.{key}")

@@ -37,7 +37,8 @@ _STRICT_IN_PLAIN_DATA = frozenset(
 )
 _COLLECTIONS = frozenset({"list", "tuple", "set", "frozenset", "dict"})
 # Kinds of errors that `_read` ignores.
-_FLATTENED, _COMPUTED = "flattened", "computed"
+_FLATTENED = "flattened"
+_COMPUTED = "computed"
 
 
 @cache
@@ -107,7 +108,8 @@ def _overrides_validate(model: type[BaseModel]) -> bool:
 
 def _errors(error: ValidationError) -> Iterator[Any]:
     """Yield the errors one by one, because `error.errors()` allocates 700 bytes for every error."""
-    text, end = error.json(include_url=False, include_context=False, include_input=False), 0
+    text = error.json(include_url=False, include_context=False, include_input=False)
+    end = 0
     for _ in range(error.error_count()):
         item, end = json.JSONDecoder().raw_decode(text, end + 1)
         yield item

@@ -48,7 +48,8 @@ def _plain(payload: bytes, *, redacted: bool) -> Any:
 
 def _with_model(model: type[BaseModel], payload: bytes, *, redacted: bool) -> StoredJson | None:
     codec = codec_of(model)
-    value, partial = codec.decode(payload), None
+    value = codec.decode(payload)
+    partial = None
     for dumps in (False, True):
         form = redacted_form(value) if redacted else json_form(value, base64=True)
         stored = decode_plain(payload)

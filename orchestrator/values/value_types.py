@@ -30,7 +30,8 @@ from raytx.orchestrator.values.class_names import class_named
 Secret = (SecretStr, SecretBytes)
 
 # Codes of the extensions; they are on disk and must not change.
-_TEXT, _BYTES = 1, 2
+_TEXT = 1
+_BYTES = 2
 DATETIME: Final = 3
 _DATE, _TIME, _TIMEDELTA, _DECIMAL, _UUID, _INT, _BYTEARRAY = range(4, 11)
 # Only earlier releases wrote `_WHOLE`, which wraps a whole value whose parts keep their types.
@@ -38,10 +39,13 @@ _TUPLE, _SET, _FROZENSET, _MAP, _ENUM, _WHOLE, _NOTED, _INSTANCE = range(11, 19)
 # The first byte of an extension with a four-byte length, followed by the length, code and content.
 BEGINS_EXACT: Final = b"\xc9"
 # A `_NOTED` extension contains the plain form's length (four bytes), the plain form, and the notes.
-_CODE_AT, _CONTENT_AT, _LENGTH_BYTES = 5, 6, 4
+_CODE_AT = 5
+_CONTENT_AT = 6
+_LENGTH_BYTES = 4
 
 # The range of integers that msgpack can represent.
-INT_MIN, INT_MAX = -(2**63), 2**64 - 1
+INT_MIN = -(2**63)
+INT_MAX = 2**64 - 1
 _NATIVE = frozenset({type(None), bool, int, float, str, bytes, Ext})
 # These options make ormsgpack raise for subclasses, enums, times, UUIDs, tuples and dataclasses
 # instead of converting them.
@@ -55,7 +59,9 @@ NATIVE_ONLY: Final = (
 )
 
 # The msgpack type bytes for binary data of up to 255 bytes, up to 65,535 bytes, and more.
-_BIN_8, _BIN_16, _BIN_32 = 0xC4, 0xC5, 0xC6
+_BIN_8 = 0xC4
+_BIN_16 = 0xC5
+_BIN_32 = 0xC6
 
 
 class Instance(msgspec.Struct, frozen=True, eq=False):

@@ -17,7 +17,8 @@ from raytx.orchestrator.values.plain import without_offsets
 from raytx.orchestrator.values.value_types import BEGINS_EXACT
 
 PARTITIONS = 256
-ID_LENGTH, _TIME_LENGTH = 32, 12
+ID_LENGTH = 32
+_TIME_LENGTH = 12
 KEY_BYTES_MAX = 256
 # The epochs that a failover or restore has lost are unknown. However, epochs rise by less than one
 # per second, so the clock gives an upper bound. This margin allows for bursts, and for a few lost

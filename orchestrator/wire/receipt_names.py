@@ -37,7 +37,8 @@ class OrderName(NamedTuple):
         if begun.called_by is not None:
             name = begun.called_by.receipt_name
             return cls(name, name, begun.fingerprint[:16].hex())
-        origin, former = begun.origin, begun.receipt_identity
+        origin = begun.origin
+        former = begun.receipt_identity
         # A key that contains the parent's id changes if the parent begins again.
         is_unstable = isinstance(origin, Parent) and origin.transaction in begun.key
         name = former if is_unstable else receipt_prefix(begun.key)

@@ -22,7 +22,8 @@ class Replacement(Wire, frozen=True):
 
 def unused_name(name: str, replaced: Container[str]) -> str:
     """Return the name under which to send a step, given the names of the replaced steps."""
-    found, count = name, 0
+    found = name
+    count = 0
     while found in replaced:
         count += 1
         found = f"{name}.r{count}"

@@ -13,7 +13,8 @@ SUBFLOW_PREFIX: Final = "subflow-"
 PARENT_LABEL: Final = "raytx:parent"
 # These are labels and not fields, so that release 0.7.0 can open the data. Its own children lack
 # them, and run as submitted orders with their own deadlines.
-RUNS_AS_LABEL, KEYS_LABEL = "raytx:runs_as", "raytx:earlier_keys"
+RUNS_AS_LABEL = "raytx:runs_as"
+KEYS_LABEL = "raytx:earlier_keys"
 _CHILD_KEY: Final = re.compile(r"[0-9a-f]{32}-.+/(un)?do\.\d+")
 
 

@@ -47,7 +47,8 @@ def existing(data: Path) -> Place:
 
 def deployed_versions(place: Place) -> dict[str, list[int]]:
     """Return each saga's deployed versions, which may differ from those in the app's files."""
-    record, found = place.record(), dict[str, list[int]]()
+    record = place.record()
+    found = dict[str, list[int]]()
     for key in record.definitions.sagas if record and record.definitions else ():
         name, _, version = key.rpartition(" ")
         found.setdefault(name, []).append(int(version))

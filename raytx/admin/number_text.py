@@ -9,7 +9,8 @@ from zoneinfo import ZoneInfo
 UNKNOWN = "-"
 _SIZES = ((1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"), (1, "B"))
 _DURATIONS = ((86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"))
-_SECOND_MS, _MINUTE_MS = 1_000, 60_000
+_SECOND_MS = 1_000
+_MINUTE_MS = 60_000
 _WHOLE_FROM = 10
 _ZONE_LENGTH_MAX = 64
 _PREFIXES = ((1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k"))

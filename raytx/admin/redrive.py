@@ -79,7 +79,8 @@ def refuse_missing_filter(query: TransactionQuery) -> None:
 
 def newest_matches(log: LogReader, query: TransactionQuery) -> list[Selected]:
     """Return all matches that still have their key, oldest first, except subflows' children."""
-    matches, found = all_matches(log, replace(query, limit=LIMIT_MAX)), list[Selected]()
+    matches = all_matches(log, replace(query, limit=LIMIT_MAX))
+    found = list[Selected]()
     while page := list(islice(matches, BATCH)):
         bound = log.bound_to([match.key for match in page])
         found += [
@@ -95,7 +96,8 @@ def uncancelled_aborts(log: LogReader, query: TransactionQuery) -> list[str]:
     found = []
     for state in ("aborting", "aborted"):
         for match in newest_matches(log, replace(query, state=state)):
-            summary, acts = log.lookup(match.transaction), log.all_acts(match.transaction)
+            summary = log.lookup(match.transaction)
+            acts = log.all_acts(match.transaction)
             if summary and summary.code != ErrorCode.CANCELLED and not has_cancel(acts):
                 found.append(match.transaction)
     return found
@@ -125,8 +127,12 @@ class RedriveRun:
         include: Collection[str],
         dry_run: bool,
     ) -> None:
-        self._client, self._place, self._timeout_s = client, place, timeout_s
-        self._who, self._reason, self._dry_run = who, reason, dry_run
+        self._client = client
+        self._place = place
+        self._timeout_s = timeout_s
+        self._who = who
+        self._reason = reason
+        self._dry_run = dry_run
         self._include = tuple(sorted(set(include)))
 
     def run(self, selected: Sequence[Selected], progress: Progress) -> list[RedriveResult]:
@@ -166,7 +172,8 @@ class RedriveRun:
         with open_log(self._place) as log:
             children = log.children([txn for txn, one in answers.items() if not one.message])
             for child in filter(None, map(log.stored, children)):
-                call, end = child.begun.called_by, child.decided and child.decided.flow
+                call = child.begun.called_by
+                end = child.decided and child.decided.flow
                 if call and call.is_undo and end and end.performs:
                     parent = call.transaction
                     found[parent] = replace(answers[parent], message=UNDO_HAS_NOTIFIED)

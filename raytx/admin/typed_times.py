@@ -119,7 +119,8 @@ def utc_remark(option: str, text: str | None) -> str:
     """
     if text is None:
         return ""
-    moment, now_ms = parse_moment(option, text), time.time_ns() // 1_000_000
+    moment = parse_moment(option, text)
+    now_ms = time.time_ns() // 1_000_000
     is_local = time.localtime(max(moment.first_ms, 0) // 1_000).tm_gmtoff
     if not moment.without_zone or not (is_local or moment.first_ms > now_ms):
         return ""

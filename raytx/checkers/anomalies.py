@@ -60,7 +60,9 @@ class Found(NamedTuple):
 
 
 # The kinds of dependency. A lower value is stronger evidence of an anomaly.
-_WW, _WR, _RW = 0, 1, 2
+_WW = 0
+_WR = 1
+_RW = 2
 _KIND_NAMES = ("ww", "wr", "rw")
 Edges = dict[str, dict[str, Edge]]
 # A dependency consists of the earlier and the later transaction, its kind, and the key.

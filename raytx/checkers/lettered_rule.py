@@ -11,5 +11,6 @@ class LetteredRule(StrEnum):
 
     def __new__(cls, letter: str, meaning: str = "") -> Self:
         rule = str.__new__(cls, letter)
-        rule._value_, rule.meaning = letter, meaning
+        rule._value_ = letter
+        rule.meaning = meaning
         return rule

@@ -27,14 +27,16 @@ from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Context, Saga, Step
 from raytx.orchestrator.definitions.tx import Tx, WaitTimeout
 
-SAGA, FLOW = "append", "append_flow"
+SAGA = "append"
+FLOW = "append_flow"
 Side = Literal["left", "right"]
 SIDES: Final[tuple[Side, Side]] = ("left", "right")
 # A transaction visits each service twice, so that locks are taken in conflicting orders.
 ROUNDS: Final = 2
 # The number of keys in use at a time. A new key replaces the oldest every few transactions, which
 # keeps the lists short.
-KEYS, TRANSACTIONS_PER_KEY = 16, 8
+KEYS = 16
+TRANSACTIONS_PER_KEY = 8
 OPERATIONS_MAX: Final = 5
 REFUSED_ONE_IN: Final = 20
 
@@ -368,7 +370,8 @@ class _Lists:
         ]
 
     def _check_read(self, reader: Observed, key: str, values: Sequence[int]) -> Iterator[Found]:
-        plausible, order = self._plausible(key, values), self._orders[key]
+        plausible = self._plausible(key, values)
+        order = self._orders[key]
         if list(values) == order[: len(values)]:
             return
         text = f"{reader.name} read {key} as {list(values)}"

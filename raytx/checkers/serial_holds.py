@@ -65,8 +65,11 @@ class SerialState(OperationState):
         written: Collection[str],
     ) -> None:
         super().__init__(layer)
-        self._held, self._is_refused, self._own = held, is_refused, written
-        self.has_asked = self.was_told = False
+        self._held = held
+        self._is_refused = is_refused
+        self._own = written
+        self.has_asked = False
+        self.was_told = False
         self.deltas: dict[str, int] = {}
         self.floors: dict[str, float] = {}
 

@@ -189,7 +189,8 @@ class _Replay:
         snapshots: Iterable[TakenSnapshot],
     ) -> None:
         self.found = Replayed()
-        self._app, self._explained = app, refusing
+        self._app = app
+        self._explained = refusing
         self._states = {name: BatchState(lambda _: None, tuple) for name in services}
         self._queries = {name: _service(app, name).bound_queries for name in services}
         self._snapshots = sorted(snapshots, key=lambda snapshot: snapshot.sequence, reverse=True)
@@ -254,7 +255,8 @@ class _Replay:
                 logged.attempt.reads.update(*(attempt.reads for attempt in attempts))
 
     def _decide(self, logged: _Logged) -> None:
-        decided, transaction = logged.decided, logged.begun.transaction
+        decided = logged.decided
+        transaction = logged.begun.transaction
         if decided is None:
             self._hold(logged)
             self.found.counts["parts"] += 1
@@ -275,7 +277,8 @@ class _Replay:
 
     def _hold(self, logged: _Logged) -> None:
         records = FlowRecords().extended(logged.flow_records)
-        transaction, parts = logged.begun.transaction, records.parts
+        transaction = logged.begun.transaction
+        parts = records.parts
         # The replay may have matched parallel steps in another order than the one in which they
         # ran. The held changes must keep the real order, which the log has.
         names = [answered.step.name for part in parts for answered in part.steps]
@@ -303,7 +306,8 @@ class _Replay:
 
     def _matching(self, logged: _Logged) -> _Attempt:
         """Return the attempt that reproduces a part or a commit, or stop the replay."""
-        transaction, attempts = logged.begun.transaction, list(self._attempts(logged))
+        transaction = logged.begun.transaction
+        attempts = list(self._attempts(logged))
         matching = [attempt for attempt in attempts if attempt.matches]
         if any(attempt.lacks_rows for attempt in attempts):
             raise _StopError(f"a result of {transaction} is no longer in its ledger")
@@ -326,7 +330,8 @@ class _Replay:
         self._end_hold(logged.begun.transaction, attempt.changes)
         writes = attempt.writes()
         for place, removed in removed_by(attempt.changes).items():
-            value, floor = decode_value(writes[place] or b""), self._holds.floor(place)
+            value = decode_value(writes[place] or b"")
+            floor = self._holds.floor(place)
             if removed and value < floor:
                 self._differs("state", " ".join(place), f"it is {value}", f"at least {floor}")
         for (service, key), value in writes.items():
@@ -410,18 +415,24 @@ class _Attempt:
         logged: _Logged,
         choices: Sequence[int],
     ) -> None:
-        self._app, self._logged, self._ends_part = app, logged, logged.decided is None
+        self._app = app
+        self._logged = logged
+        self._ends_part = logged.decided is None
         # A part is compared like a commit.
         self._decided = logged.decided or Decided(logged.begun.transaction, Decision.COMMIT, 0)
         self._commits = self._decided.decision is Decision.COMMIT
-        self._committed, self._holds = states, holds
+        self._committed = states
+        self._holds = holds
         self._keep(holds.of(logged.begun.transaction))
         self._planned = iter(choices)
         self._flow_records = FlowRecords().extended(logged.flow_records)
         answers = [*logged_answers(self._flow_records), *(self._decided.flow or FlowEnd()).answers]
         self._recorded = {answer.step: answer for answer in answers}
         self._places = {name: place for place, name in enumerate(self._recorded)}
-        self.matches = self.lacks_rows = self.has_conflict = self.is_inexact = False
+        self.matches = False
+        self.lacks_rows = False
+        self.has_conflict = False
+        self.is_inexact = False
         self.problem = ""
         self.choices: list[tuple[int, int]] = []
         self.reads: set[_Key] = set()
@@ -517,7 +528,8 @@ class _Attempt:
 
     def _drive(self, flow: Flow, data: Any) -> Next:
         """Run a flow until it ends, ends a part, or proposes a stage that is not logged."""
-        begun, logged = self._logged.begun, self._flow_records
+        begun = self._logged.begun
+        logged = self._flow_records
         # The earlier parts have run at their own positions.
         earlier = logged.stages[:-1] if self._ends_part else logged.stages
         count = max(
@@ -548,7 +560,8 @@ class _Attempt:
             if not (wait and wait.number >= len(stages) and self._may_pass(wait)):
                 return following
             # Have the input decoded again, because the flow's function may have modified it.
-            stages, data = run.stages, None
+            stages = run.stages
+            data = None
 
     def _may_pass(self, stage: Staged | None) -> bool:
         return not (stage and stage.part) and self._is_logged(stage)
@@ -612,7 +625,8 @@ class _Attempt:
         return self.choices[-1][0]
 
     def _call(self, call: _Call) -> StepAnswer:
-        recorded, decided = self._recorded.get(call.step), self._decided
+        recorded = self._recorded.get(call.step)
+        decided = self._decided
         is_blamed = not self._commits and call.step == decided.step
         code = decided.code if is_blamed else recorded.code if recorded else ""
         answer = self._run_handlers(call)
@@ -646,7 +660,8 @@ class _Attempt:
         return answer
 
     def _run_handlers(self, call: _Call) -> StepAnswer:
-        transaction, holds = self._logged.begun.transaction, self._holds
+        transaction = self._logged.begun.transaction
+        holds = self._holds
 
         def held(key: str) -> tuple[int, int]:
             least = holds.taken_by_others(transaction, (call.service, key))
@@ -668,7 +683,8 @@ class _Attempt:
         self, call: _Call, held: Callable[[str], tuple[int, int]]
     ) -> tuple[StepAnswer, HeldChange, list[str]]:
         """Run a step's handlers, and return its answer, its change and the keys that it read."""
-        service, below = call.service, self._states[call.service]
+        service = call.service
+        below = self._states[call.service]
         operation = _service(self._app, service).bound[call.operation]
         reads: set[_Key] = set()
 
@@ -688,7 +704,8 @@ class _Attempt:
         written = {
             key for change in self.changes if change.service == service for key in change.writes
         }
-        state, context = SerialState(layer, held, self._blames_ended_hold, written), fresh_context()
+        state = SerialState(layer, held, self._blames_ended_hold, written)
+        context = fresh_context()
         request = context.run(operation.read_stored_request, call.request)
         change = HeldChange(call.step, service, {}, {}, {})
         try:
@@ -702,7 +719,8 @@ class _Attempt:
                 encoded, decoded = context.run(operation.encode_result, result)
                 if operation.commit is not None:
                     context.run(operation.commit, state, request, decoded)
-                answer, change = StepAnswer(call.step, encoded), state.change(call.step, service)
+                answer = StepAnswer(call.step, encoded)
+                change = state.change(call.step, service)
         except TooLittle as error:
             answer = StepAnswer(call.step, code=ErrorCode.TOO_LITTLE, message=str(error))
         finally:
@@ -774,7 +792,8 @@ def got_no_vote(answer: StepAnswer) -> bool:
 
 def _known_events(records: FlowRecords) -> int:
     """Return how many events a flow's shard has certainly seen."""
-    taken, events = records.taken(), enumerate(records.events, 1)
+    taken = records.taken()
+    events = enumerate(records.events, 1)
     return max((count for count, event in events if (event.event, event.item) in taken), default=0)
 
 

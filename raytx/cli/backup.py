@@ -53,7 +53,8 @@ def backup(
 
     Example: raytx backup /backups/orders-monday --data orders
     """
-    place, to = existing(data), parse_directory(text, "TO").expanduser().resolve()
+    place = existing(data)
+    to = parse_directory(text, "TO").expanduser().resolve()
     for path in unfinished_backups(to.parent):
         print_note(f"{path} was left behind by an interrupted backup: delete it")
     left_out = _left_out(place)

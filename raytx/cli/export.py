@@ -37,7 +37,8 @@ def export(
 
     Example: raytx export monday --data orders --service payment
     """
-    place, out = existing(data), parse_directory(text, "OUT").expanduser().resolve()
+    place = existing(data)
+    out = parse_directory(text, "OUT").expanduser().resolve()
     deployed = import_app(place, app_path(place, app, str(context.obj)))
     for path in unfinished_backups(out.parent):
         print_note(f"{path} was left behind by an interrupted export or backup: delete it")

@@ -35,7 +35,8 @@ def new(
 
     Example: raytx new shop
     """
-    root, source = parse_directory(folder, "FOLDER"), installed_from()
+    root = parse_directory(folder, "FOLDER")
+    source = installed_from()
     files = _files(_package_for(root), source, postgres=postgres)
     try:
         if taken := [str(name) for name in files if _is_taken(root, name)]:

@@ -109,7 +109,8 @@ def retry(
     """
     if served and not_served:
         raise invalid_input("--served and --not-served contradict each other: choose one")
-    selection, steps = selection_of(ids, filters, limit), [] if not_served else served or None
+    selection = selection_of(ids, filters, limit)
+    steps = [] if not_served else served or None
     results = _act_on(
         "retry", selection, acting, dry_run=dry_run, yes=yes, reason=reason, served=steps
     )
@@ -449,7 +450,8 @@ def _note_omitted_sleepers(operator: Operator, selection: Selection) -> None:
 def _exit_with(results: list[ActionResult], *, as_json: bool) -> NoReturn:
     table = make_table("transaction", "flow", "state before", "result", "code", "message")
     for action in results:
-        done, message = action.done.replace("_", " "), redact(action.message)
+        done = action.done.replace("_", " ")
+        message = redact(action.message)
         table.add_row(
             *map(Text, (action.transaction, action.saga, action.state, done, action.code, message))
         )

@@ -56,7 +56,8 @@ def parse_directory(text: str | Path, field: str) -> Path:
 
 
 def _note_data(context: typer.Context, data: Path) -> Path:
-    source, url = context.get_parameter_source("data"), find_url(data)
+    source = context.get_parameter_source("data")
+    url = find_url(data)
     is_typed = source is not None and source.name == "COMMANDLINE"
     Typed.data = (url.text if url else data) if is_typed else None
     DevFolder(data).share_variables()
@@ -193,7 +194,8 @@ def as_command(function: Callable[..., None]) -> Callable[..., None]:
     A parameter whose type is a dataclass, such as `Filters`, becomes one option per field.
     """
     signature = inspect.signature(function, eval_str=True)
-    groups, parameters = {}, list[inspect.Parameter]()
+    groups = {}
+    parameters = list[inspect.Parameter]()
     for name, parameter in signature.parameters.items():
         kind: Any = parameter.annotation
         if isinstance(kind, type) and is_dataclass(kind):

@@ -37,7 +37,9 @@ from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.values.redaction import redact
 
-EXIT_BAD, EXIT_WRONG_USE, EXIT_UNREACHABLE = 1, 2, 3
+EXIT_BAD = 1
+EXIT_WRONG_USE = 2
+EXIT_UNREACHABLE = 3
 # Matches a command in a message, unless the command already has --data or does not need it.
 _COMMAND = re.compile(r"`(raytx (?!test\b)[a-z]+(?:(?! --data)[^`])*)`")
 # Output to a pipe is wrapped only at this width, which exceeds that of any terminal.
@@ -49,7 +51,8 @@ ID_CHARS = 14
 
 _RUN_FIELDS = ("state", "namespace", "run", "address", "dashboard", "own_head", "keeper")
 _APP_FIELDS = ("app", "shards", "services", "warnings")
-_STDOUT, _STDERR = 1, 2
+_STDOUT = 1
+_STDERR = 2
 _INDENT = 4
 _GAP = "  "
 STATE_STYLES = {
@@ -274,7 +277,8 @@ def state_name(status: str) -> str:
 
 
 def outcome_lines(outcomes: Sequence[Mapping[str, Any]]) -> ReasonLines:
-    rows, details = [], []
+    rows = []
+    details = []
     for outcome in outcomes:
         rows.append(
             (state_name(outcome["status"]), outcome["transaction"] or "-", outcome["key"] or "-")

@@ -66,7 +66,8 @@ def parse_json(text: str, argument: str) -> Any:
 
 def _parse_queries(words: list[str]) -> dict[str, tuple[str, str, Any]]:
     """Split the arguments into queries, labelled SERVICE.NAME, SERVICE.NAME.2 and so on."""
-    queries, counts = {}, Counter[str]()
+    queries = {}
+    counts = Counter[str]()
     while words:
         service, name, *words = words
         request: Any = {}

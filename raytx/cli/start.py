@@ -48,7 +48,8 @@ def start(
 
     Example: raytx start orders.json --flow place_order
     """
-    counts, failures = dict.fromkeys(_EXIT_CODES, 0), list[dict[str, Any]]()
+    counts = dict.fromkeys(_EXIT_CODES, 0)
+    failures = list[dict[str, Any]]()
     with open_twice(file) as stream, open_client(data) as client:
         _, submissions = check_file(stream, file, client, saga, _check)
         for submission, error in _start_all(client, submissions, timeout):

@@ -46,7 +46,8 @@ from raytx.orchestrator.values.redaction import redact
 
 _STYLES = {Severity.BAD: "bold red", Severity.WARN: "yellow"}
 FALLBACK = "# read from the actors: Ray's metrics agent has none of their metrics"
-GRAFANA, ALERTS = "grafana.json", "alerts.yaml"
+GRAFANA = "grafana.json"
+ALERTS = "alerts.yaml"
 
 Check = Annotated[
     bool, typer.Option("--check", help="Exit 1 if the deployment is unhealthy, for monitoring.")
@@ -66,7 +67,8 @@ def status(
 
     Example: raytx status --data orders
     """
-    actors, place = _statuses(data, timeout), place_at(data)
+    actors = _statuses(data, timeout)
+    place = place_at(data)
     record = place.record()
     assert record is not None
     observed = observe(place, record, actors)
@@ -275,7 +277,8 @@ def shipped(name: str) -> str:
 
 
 def tables(metrics_of: dict[str, Any]) -> RenderableType:
-    keys, shares = ("metric", "actor", "labels"), ("p50", "p90", "p99", "max")
+    keys = ("metric", "actor", "labels")
+    shares = ("p50", "p90", "p99", "max")
     values = output.make_table(*keys, "value", numbers=["value"])
     histograms = output.make_table(*keys, "count", *shares, numbers=["count", *shares])
     for name, metric in METRICS.items():

@@ -232,7 +232,8 @@ def _progress(
 
 
 def _described(client: Client, saga: str, found: Outcome | Waiting) -> dict[str, Any]:
-    app, stored = client.deployment.app, None
+    app = client.deployment.app
+    stored = None
     styles = client.deployment.record.json_styles
     if needs_log(app, saga, found, styles):
         with open_log(client.deployment.place) as log:
@@ -250,7 +251,8 @@ def _collect(
     found: Iterator[dict[str, Any]], count: int, outcomes: Outcomes, progress: Progress
 ) -> tuple[int, str]:
     """Collect outcomes until Ctrl-C or an error; return how many are missing, and why."""
-    done, why = 0, "the file was truncated while it was being read"
+    done = 0
+    why = "the file was truncated while it was being read"
     try:
         for outcome in found:
             outcomes.add(outcome)

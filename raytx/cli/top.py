@@ -32,7 +32,8 @@ from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import MetricsWindow, Status
 from raytx.orchestrator.values.redaction import redact
 
-LOG, ORCHESTRATOR = "log", "orchestrator"
+LOG = "log"
+ORCHESTRATOR = "orchestrator"
 _BREAKER_STYLES = {"open": "bold red", "half_open": "yellow"}
 _CODES_MAX = 4
 # The columns of each table, as a header and the frame field that it shows.
@@ -122,7 +123,8 @@ def top(
     """
     console = output.console()
     with closing(StatusReader(data, timeout)) as reader:
-        heading, frames = f"raytx top  {reader.place.data}", reader.frames(every)
+        heading = f"raytx top  {reader.place.data}"
+        frames = reader.frames(every)
         if as_json or once or not console.is_terminal:
             found, remarks = next(frames)
             text = view(found, heading, remarks, console.width)
@@ -138,7 +140,8 @@ class StatusReader:
     """Reads a deployment's statuses repeatedly, even across restarts of the deployment."""
 
     def __init__(self, data: Path, timeout_s: float | None) -> None:
-        self.place, self._timeout_s = place_at(data), timeout_s
+        self.place = place_at(data)
+        self._timeout_s = timeout_s
         self._deployment = attach(self.place.path)
 
     def frames(self, every_s: float) -> Iterator[tuple[dict[str, Any], list[str]]]:
@@ -174,7 +177,8 @@ def frame(
 ) -> dict[str, Any]:
     """Compute the output of `top --json`; rates are per second, and unknown values are None."""
     window = MetricsWindow.between(before, after)
-    shards, breakers = window.shards, breakers_of(after)
+    shards = window.shards
+    breakers = breakers_of(after)
     sagas = shards.by("saga", sorted(shards.totals("transactions", "saga")))
     limit = find_bottleneck(before, after)
     return {
@@ -228,7 +232,9 @@ def _saga(name: str, own: MetricsWindow) -> dict[str, Any]:
 
 
 def _service(status: Status, window: MetricsWindow) -> dict[str, Any]:
-    name, own, shards = status["role"], window.of(status["name"]), window.shards
+    name = status["role"]
+    own = window.of(status["name"])
+    shards = window.shards
     return {
         **_process(status),
         "service": name,

@@ -80,7 +80,8 @@ def list_transactions(
         page = msgspec.structs.replace(query, after=after and log.identify(after, "--after"))
         found = find_orders(log, page) if fold else log.find(page)
         children = subflow_children(log, found) if fold else {}
-        values, redriven = returned_values(log, found), redriven_attempts(log, found)
+        values = returned_values(log, found)
+        redriven = redriven_attempts(log, found)
         if not found:
             print_note(unknown_code_hint(query.code, log))
             print_note(unknown_label(query, log, lambda: deployed_app(place), is_hint=True))

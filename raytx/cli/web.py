@@ -160,7 +160,8 @@ def console(
         closing(succession.ReleaseWatch(place)) as watch,
     ):
         server = WebServer(host, served, certificate, private_key)
-        login, new_token = login or new_token, new_token and not before
+        login = login or new_token
+        new_token = new_token and not before
         access = _access(place, server, allow_host or [], login=login, new_token=new_token)
         if before:
             access = replace(access, secret=before.secret, ended_s=before.ended_s)
@@ -169,7 +170,8 @@ def console(
             _print_token(access, place)
             if open_browser:
                 webbrowser.open(server.url)
-        path, points = app_path(place, app, str(context.obj)), before.points if before else []
+        path = app_path(place, app, str(context.obj))
+        points = before.points if before else []
         points = _run_console(place, path, access, server, points, until=watch.changed.is_set)
         if watch.changed.is_set():
             succession.pass_on(
@@ -234,7 +236,8 @@ def _run_console(
     from raytx.console.queries import Queries  # noqa: PLC0415
     from raytx.console.site import build_site  # noqa: PLC0415
 
-    queries, connection = Queries(place, app), ConsoleConnection(place, points)
+    queries = Queries(place, app)
+    connection = ConsoleConnection(place, points)
     # Import the app in the main thread, before the connection can import it.
     queries.deployed()
     site = build_site(queries, connection, access)
@@ -291,7 +294,8 @@ def serve(
     from raytx.serve.app import create_app  # noqa: PLC0415
     from raytx.serve.tokens import read_tokens  # noqa: PLC0415
 
-    place, limited = place_at(data), None if tokens is None else read_tokens(tokens)
+    place = place_at(data)
+    limited = None if tokens is None else read_tokens(tokens)
     if place.running():
         prefer_deployed_code(place)
     path = app_path(place, app, str(context.obj))
@@ -391,7 +395,8 @@ def _by_saga(option: str, kind: str, given: list[str]) -> dict[str, str]:
         saga, equals, value = text.partition("=")
         # The equals sign may belong to the value instead of following a saga name.
         if not equals or not saga.isidentifier():
-            saga, value = "*", text
+            saga = "*"
+            value = text
         if saga in values:
             raise config_error(
                 f"{option}: there are two {kind} for {'all flows' if saga == '*' else saga}"

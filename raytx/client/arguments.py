@@ -70,7 +70,8 @@ def checked_timeout(timeout_s: float) -> float:
 
 
 def checked_item_and_sender(item: str, sender: str) -> tuple[str, str]:
-    item, sender = plain(item), plain(sender)
+    item = plain(item)
+    sender = plain(sender)
     if problem := check_item(item):
         raise invalid_input(problem, "item")
     if not isinstance(sender, str) or not is_encodable(sender):

@@ -115,13 +115,17 @@ class Changes:
     def __init__(
         self, place: Place, after: object, *, follow: bool, closed: threading.Event | None = None
     ) -> None:
-        self._place, self._follows, self._closed = place, follow, closed or threading.Event()
+        self._place = place
+        self._follows = follow
+        self._closed = closed or threading.Event()
         self._read_to = self._position = start_of(place, after)
         self._commits: deque[FeedCommit] = deque()
-        self._has_more, self._is_failing = True, False
+        self._has_more = True
+        self._is_failing = False
         # The last sequence of a feed that does not follow, once it has begun.
         self._until: int | None = None
-        self._idle_polls, self._has_ended = 0, False
+        self._idle_polls = 0
+        self._has_ended = False
 
     def __iter__(self) -> Self:
         return self
@@ -172,16 +176,20 @@ class Changes:
     def _add(self, page: CommitPage | IndefiniteError) -> None:
         if isinstance(page, CommitPage):
             self._commits.extend(page.commits)
-            self._read_to, self._has_more, self._is_failing = page.position, page.has_more, False
+            self._read_to = page.position
+            self._has_more = page.has_more
+            self._is_failing = False
             if not self._follows:
                 self._approach_end(page)
             return
         if not self._is_failing:
             tell_program(logging.WARNING, "the change feed waits for its database: %s", page)
-        self._has_more, self._is_failing = False, True
+        self._has_more = False
+        self._is_failing = True
 
     def _approach_end(self, page: CommitPage) -> None:
-        self._until, self._has_ended = page.until, page.position.sequence >= page.until
+        self._has_ended = page.position.sequence >= page.until
+        self._until = page.until
         self._idle_polls = 0 if page.commits or page.has_more else self._idle_polls + 1
         if not self._has_ended and self._idle_polls > RESULT_POLLS_MAX:
             self._has_ended = True

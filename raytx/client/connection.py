@@ -69,7 +69,8 @@ WAITING_MAX = 100_000
 FULL_RETRY_MS = 100
 # A backlog is sent in parts, this often. A shard judges a whole batch at once, so a single batch
 # could take the room of all other sagas. This many parts would fill the shard.
-BACKLOG_PAUSE_S, BACKLOG_PARTS = 0.025, 16
+BACKLOG_PAUSE_S = 0.025
+BACKLOG_PARTS = 16
 # How long to wait for cancelled tasks. A task started by a user's callback may never finish.
 CANCEL_S_MAX = 2.0
 # How long requests may be collected into one batch. A call to a shard stays open until some
@@ -92,7 +93,9 @@ _NUMBER = attrgetter("number")
 # parent's descriptors.
 _KEPT: list[object] = []
 # These members are cached, because they are compared for every outcome.
-_RETRY, _REJECTED, _WAITING = OutcomeStatus.RETRY, OutcomeStatus.REJECTED, OutcomeStatus.WAITING
+_RETRY = OutcomeStatus.RETRY
+_REJECTED = OutcomeStatus.REJECTED
+_WAITING = OutcomeStatus.WAITING
 _OUTCOME_STATUSES = (OutcomeStatus.COMMITTED, OutcomeStatus.ABORTED, OutcomeStatus.ACTED)
 # Refusals that do not say when to retry, but that a repair or a deploy can end.
 _MAY_PASS = (ErrorCode.DISK_FULL, ErrorCode.UNKNOWN_SAGA, ErrorCode.INVALID_INPUT)
@@ -234,7 +237,8 @@ class Connection:
         self._queue: list[Request] = []
         self._lock = threading.Lock()
         self._woken = False
-        self._closed, self._failure = False, ""
+        self._closed = False
+        self._failure = ""
         self._loop = loop or uvloop.new_event_loop()
         # Prefer `time.monotonic`, because uvloop's own clock advances only between callbacks.
         self._now_s = time.monotonic if loop is None else loop.time
@@ -293,7 +297,8 @@ class Connection:
             )
         if not (self._full_until_s or self._down_until_s or self._admission.backlogs):
             return None
-        shard, now_s = partition_of_key(key) % self._shards, self._now_s()
+        shard = partition_of_key(key) % self._shards
+        now_s = self._now_s()
         # Submits that wait for their turn count towards the limit, but not for other sagas.
         if (shard, saga) in self._admission.backlogs and self.waiting >= self._waiting_max:
             why = f"this client already has {self.waiting} unanswered requests"
@@ -328,11 +333,13 @@ class Connection:
         with self._lock:
             if self._closed or self._failure:
                 raise unreachable_error(self._failure or "this client is closed")
-            self._handles[number], self._requests[number] = handle, request
+            self._handles[number] = handle
+            self._requests[number] = request
             if wait_ms and isinstance(request, SubmitRequest):
                 self._admission_ends_s[number] = self._now_s() + wait_ms / 1000
             self._queue.append(request)
-            wake, self._woken = not self._woken, True
+            wake = not self._woken
+            self._woken = True
         if wake:
             self._loop.call_soon_threadsafe(self._flush)
         return handle
@@ -348,7 +355,8 @@ class Connection:
         _check_sendable(request := make(next(self._numbers)))
         with self._lock:
             self._queue.append(request)
-            wake, self._woken = not self._woken, True
+            wake = not self._woken
+            self._woken = True
         if wake:
             self._loop.call_soon(self._flush)
         return request.number
@@ -413,7 +421,9 @@ class Connection:
         # being closed.
         if self._closed:
             return
-        before, self._shards, self._waiting_max = self._clients, shards, waiting_max
+        before = self._clients
+        self._shards = shards
+        self._waiting_max = waiting_max
         operations = [operation for caller in before for operation in caller.operations]
         self._clients = [self._make_client(shard) for shard in range(shards)]
         self._full_until_s.clear()
@@ -475,7 +485,8 @@ class Connection:
 
     def _flush(self) -> None:
         with self._lock:
-            queue, self._queue = self._queue, []
+            queue = self._queue
+            self._queue = []
             self._woken = False
         if self._admission_ends_s:
             queue = self._queue_for_admission(queue)
@@ -639,7 +650,8 @@ class AdmissionQueue:
     def __init__(
         self, full_until_s: Mapping[Slot, float], shard_of: Callable[[SubmitRequest], int]
     ) -> None:
-        self._full_until_s, self._shard_of = full_until_s, shard_of
+        self._full_until_s = full_until_s
+        self._shard_of = shard_of
         self._queues: dict[Slot, deque[SubmitRequest]] = {}
         # Requests by number. A request stays here until it is settled, because a request that has
         # been sent may be refused and have to wait again.
@@ -747,7 +759,8 @@ class _ShardChannel(Channel[Request, OutcomeMessage]):
     key = _NUMBER
 
     def __init__(self, connection: Connection, shard: int) -> None:
-        self._connection, self._shard = connection, shard
+        self._connection = connection
+        self._shard = shard
 
     def encode(self, operations: list[Request]) -> bytes:
         name = self._connection._name
@@ -810,7 +823,8 @@ class InheritedConnection:
         self, parent: Connection | InheritedConnection, reopen: Callable[[], Connection]
     ) -> None:
         _KEPT.append(parent)
-        self._reopen, self._lock = reopen, threading.Lock()
+        self._reopen = reopen
+        self._lock = threading.Lock()
         self._own: Connection | None = None
         self._closed = False
 

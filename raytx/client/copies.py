@@ -31,8 +31,11 @@ class ClientCopy(Client):
     """
 
     def __init__(self, data: str) -> None:
-        self._data, self._used, self._outbox = data, {}, Outbox()
-        self._hands_over, self._closed = True, threading.Event()
+        self._data = data
+        self._used = {}
+        self._outbox = Outbox()
+        self._hands_over = True
+        self._closed = threading.Event()
         CLIENTS.add(self)
 
     def __getattr__(self, name: str) -> Any:
@@ -50,7 +53,8 @@ class ClientCopy(Client):
         self._report()
 
     def leave_to_parent(self) -> None:
-        self._outbox, self._closed = Outbox(), threading.Event()
+        self._outbox = Outbox()
+        self._closed = threading.Event()
 
     def _opened(self) -> Connection | None:
         shared = _SHARED.clients.get(self._data)

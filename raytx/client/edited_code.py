@@ -24,7 +24,8 @@ def follow_edits(deployment: Deployment, *, may_deploy: bool) -> None:
     Raises:
         DefiniteError: E_CONFIG if the deploy check refuses the new code.
     """
-    record, place = deployment.record, deployment.place
+    record = deployment.record
+    place = deployment.place
     if deployment.owned and not record.in_process:
         _STARTED[record.owner] = deployment.app
         return
@@ -57,7 +58,8 @@ def follow_edits(deployment: Deployment, *, may_deploy: bool) -> None:
 def _not_reloaded(code: DeployedCode) -> list[str]:
     """Return the files that have changed since an earlier deployment ran the very same modules."""
     hashes = {Path(file.source).resolve(): file.sha256 for file in code.files.values()}
-    names, edited = tuple({path.name for path in hashes}), []
+    names = tuple({path.name for path in hashes})
+    edited = []
     for module in list(sys.modules.values()):
         spec = getattr(module, "__dict__", {}).get("__spec__")
         origin = getattr(spec, "origin", None)

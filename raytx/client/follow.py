@@ -39,9 +39,11 @@ from raytx.orchestrator.wire.messages import (
     Until,
 )
 
-POLL_S_MIN, POLL_S_MAX = 0.25, 5.0
+POLL_S_MIN = 0.25
+POLL_S_MAX = 5.0
 # Retries start quickly, because a flow wakes or a submit becomes durable within milliseconds.
-RETRY_S_MIN, RETRY_S_MAX = 0.02, 1.0
+RETRY_S_MIN = 0.02
+RETRY_S_MAX = 1.0
 # The limit on requests in flight, so that polling many handles leaves capacity for submits. A shard
 # may keep a request open while the transaction is running. Such a request stops counting towards
 # the limit after `HELD_S`.
@@ -137,7 +139,8 @@ class Follower:
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, shards: Shards) -> None:
-        self._loop, self._shards = loop, shards
+        self._loop = loop
+        self._shards = shards
         self._lock = threading.Lock()
         self._failure = ""
         # The handles to fail when the connection closes.
@@ -192,7 +195,8 @@ class Follower:
 
     def on_asleep(self, handle: Handle, message: OutcomeMessage) -> None:
         """Start polling for a handle whose request a shard has answered with WAITING."""
-        handle._id, handle._waiting = message.transaction, waiting_of(message)
+        handle._waiting = waiting_of(message)
+        handle._id = message.transaction
         goal = _Goal(message.transaction, handle.key, handle._value_type, needs_applied=False)
         self._poll_on_demand(handle, goal)
 
@@ -222,7 +226,8 @@ class Follower:
     def leave_to_parent(self, error: RaytxError) -> None:
         # Use a new lock, because a thread of the parent may have held the old lock at the time of
         # the fork.
-        self._lock, self._failure = threading.Lock(), error.message
+        self._lock = threading.Lock()
+        self._failure = error.message
         for handle in list(self._open):
             handle.leave_to_parent(error)
 
@@ -270,7 +275,8 @@ class Follower:
                 raise handle._error or _abandoned()
             message, _ = await self._ask(partial(_until_accepted, request), handle.number)
             if message is not None and message.status is OutcomeStatus.ACCEPTED:
-                handle._id, handle._has_no_caller = message.transaction, message.has_no_caller
+                handle._has_no_caller = message.has_no_caller
+                handle._id = message.transaction
             elif message is not None:
                 await self._wait(self._loop.create_future(), next(delays), handle.number)
         return handle.transaction
@@ -280,7 +286,8 @@ class Follower:
             # The shard answers the handle's own request when the flow sleeps or is decided.
             await self._wait(self._loop.create_future(), None, handle.number)
         elif handle._waiting is not None and not handle._done:
-            transaction, delays = handle._waiting.transaction, backoff(RETRY_S_MIN, RETRY_S_MAX)
+            transaction = handle._waiting.transaction
+            delays = backoff(RETRY_S_MIN, RETRY_S_MAX)
             while (message := await self._look_up(transaction)) is None:  # noqa: ASYNC110 - a retry
                 await asyncio.sleep(next(delays))
             _deliver(handle, _Goal(transaction, handle.key, handle._value_type, False), message)
@@ -304,8 +311,10 @@ class Follower:
         )
 
     async def _signal(self, make: Callable[[int], SignalRequest], wait_ms: int) -> str:
-        until_s, delays = self._loop.time() + wait_ms / 1000, backoff(RETRY_S_MIN, RETRY_S_MAX)
-        is_in_doubt, key = False, make(0).key
+        until_s = self._loop.time() + wait_ms / 1000
+        delays = backoff(RETRY_S_MIN, RETRY_S_MAX)
+        is_in_doubt = False
+        key = make(0).key
         while True:
             # The event overtakes a submit that waits for its turn.
             is_early = self._shards.awaits_admission(key)
@@ -348,7 +357,8 @@ class Follower:
 
     async def _poll(self, transaction: str, poll: _Poll, delay_s: float) -> None:
         """Poll a transaction at increasing intervals while any of its handles is awaited."""
-        delays, last = backoff(POLL_S_MIN, POLL_S_MAX), None
+        delays = backoff(POLL_S_MIN, POLL_S_MAX)
+        last = None
         while True:
             if delay_s and not poll.is_hurried:
                 poll.pause = self._loop.create_future()
@@ -359,7 +369,8 @@ class Follower:
             message = await self._look_up(transaction)
             # Reset the backoff whenever the transaction makes progress.
             if (state := message and (message.status, message.wait)) != last or not delay_s:
-                last, delays = state, backoff(POLL_S_MIN if message else RETRY_S_MIN, POLL_S_MAX)
+                last = state
+                delays = backoff(POLL_S_MIN if message else RETRY_S_MIN, POLL_S_MAX)
             delay_s = next(delays)
             if message is not None:
                 for handle, goal in list(poll.goals.items()):

@@ -250,7 +250,8 @@ class Pending(Generic[T]):
         self._value: T | None = None
         self._error: RaytxError | None = None
         self._callbacks: list[Callable[[Any], object]] | None = None
-        self._done = self._asked = False
+        self._done = False
+        self._asked = False
         # This callback is set if the value must be polled. The callback runs when a caller starts
         # to wait.
         self._demand: Callable[[Any], None] | None = None
@@ -294,8 +295,11 @@ class Pending(Generic[T]):
         with _LOCK:
             if self._done:
                 return
-            self._value, self._error, self._demand = value, error, None
-            callbacks, self._callbacks = self._callbacks, None
+            self._value = value
+            self._error = error
+            self._demand = None
+            callbacks = self._callbacks
+            self._callbacks = None
             name = error and not self._is_stored() and self._unread_as
             if error and name and self._outbox is not None:
                 self._outbox.failed(name, error)
@@ -314,10 +318,13 @@ class Pending(Generic[T]):
         Only the parent process receives the answer, so the copy would otherwise wait forever.
         """
         if not self._done:
-            self._error, self._callbacks, self._done = error, None, True
+            self._error = error
+            self._callbacks = None
+            self._done = True
 
     def _report_to(self, outbox: Failures, name: str) -> None:
-        self._outbox, self._unread_as = outbox, name
+        self._outbox = outbox
+        self._unread_as = name
         if self._error is not None:
             outbox.failed(name, self._error)
 
@@ -326,7 +333,8 @@ class Pending(Generic[T]):
         return False
 
     def _mark_read(self) -> None:
-        name, self._unread_as = self._unread_as, ""
+        name = self._unread_as
+        self._unread_as = ""
         if name and self._error is not None and self._outbox is not None:
             # `settle` may be about to report the error.
             with _LOCK:
@@ -340,7 +348,8 @@ class Pending(Generic[T]):
 
     def _take_interest(self) -> bool:
         """Return whether a caller is waiting for the value, or has asked for it since last time."""
-        asked, self._asked = self._asked, False
+        asked = self._asked
+        self._asked = False
         return self._demand is not None and (asked or bool(self._callbacks))
 
     def _remove_callback(self, callback: Callable[[Any], object]) -> None:
@@ -466,8 +475,11 @@ class Handle(Pending[Outcome[ValueT]]):
     ) -> None:
         # A direct call is faster than `super()`, and this constructor runs for every transaction.
         Pending.__init__(self)
-        self.key, self.number = key, number
-        self._cancel, self._progress, self._value_type = cancel, progress, value_type
+        self.key = key
+        self.number = number
+        self._cancel = cancel
+        self._progress = progress
+        self._value_type = value_type
         self._id: str | None = None
         self._has_no_caller = False
         # The last wait that a shard has reported.
@@ -573,7 +585,8 @@ class Handle(Pending[Outcome[ValueT]]):
         If this handle fails, the new handle fails too. Otherwise `proceed` settles the new handle.
         """
         answer: AnswerHandle[T] = AnswerHandle()
-        answer._source, answer._why_waiting = self, self._reason  # noqa: SLF001 - a class of this module
+        answer._source = self  # noqa: SLF001 - a class of this module
+        answer._why_waiting = self._reason  # noqa: SLF001 - a class of this module
 
         def finish(_: object) -> None:
             if self._value is None:
@@ -618,7 +631,8 @@ def snapshot_of(
     encoded = {label: answer for label, answer in answers.items() if isinstance(answer, bytes)}
     decoded = {label: _read_answer(models.get(label), answer) for label, answer in encoded.items()}
     snapshot = Snapshot({**answers, **decoded})
-    snapshot.position, snapshot._encoded = position, encoded  # noqa: SLF001 - a class of this module
+    snapshot.position = position
+    snapshot._encoded = encoded  # noqa: SLF001 - a class of this module
     return snapshot
 
 

@@ -92,7 +92,9 @@ def json_commit(app: App, commit: FeedCommit, styles: JsonStyles = NO_STYLES) ->
     Only values of a secret type are redacted. A plain value under a secret name, or text that looks
     like a token, is written as it is.
     """
-    begun, decided, is_erased = commit.begun, commit.decided, commit.is_erased
+    begun = commit.begun
+    decided = commit.decided
+    is_erased = commit.is_erased
     records = FlowRecords(list(commit.stages)) if begun.is_flow else None
     stored = StoredTransaction(begun, TransactionState.COMMITTED, decided, flow=records)
     values = _Values(app, begun.saga, begun.transaction, stored, styles, redacted=False)
@@ -160,12 +162,14 @@ def json_snapshot(
 
     Refusals are listed separately, because an ordinary answer can look like a refusal.
     """
-    answers, refused = {}, {}
+    answers = {}
+    refused = {}
     for label, (service, name, _) in queries.items():
         if isinstance(one := found[label], Refused):
             refused[label] = {"code": one.code, "message": redact(one.message)}
         else:
-            models, payload = _answer_models(app, service, name), encoded_answers(found)[label]
+            models = _answer_models(app, service, name)
+            payload = encoded_answers(found)[label]
             answers[label] = json_value(models, payload, redacted=redacted)
     return {"position": found.position, "answers": answers, "refused": refused}
 
@@ -234,9 +238,13 @@ class _Values:
         *,
         redacted: bool,
     ) -> None:
-        self._app, self._styles, self._redacted = app, styles, redacted
-        self._transaction, self._begun = transaction, stored.begun if stored else None
-        self._sagas, self._steps = _candidates(app, saga, stored), _logged_steps(stored)
+        self._app = app
+        self._styles = styles
+        self._redacted = redacted
+        self._transaction = transaction
+        self._begun = stored.begun if stored else None
+        self._sagas = _candidates(app, saga, stored)
+        self._steps = _logged_steps(stored)
         self._reformatted: list[str] = []
 
     def input(self, payload: bytes) -> Any:
@@ -279,7 +287,8 @@ def _read_exactly(what: str, model: type[BaseModel], document: Any) -> Any:
     # The client treats None as an empty object, so a JSON null must be passed as a model.
     if document is not None and not has_exact_numbers(document):
         return document
-    read, run = encoded_reader(model), fresh_context().run
+    read = encoded_reader(model)
+    run = fresh_context().run
     try:
         return run(read, run(exact_input, model, document, read))
     except ValidationError as error:

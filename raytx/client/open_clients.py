@@ -78,7 +78,9 @@ class OpenClients:
         leave_sessions_to_parent()
         for client in {*self._reachable, *self._dropped}:
             client.leave_to_parent()
-        self._dropped, self._keepers, self._lock = set(), {}, threading.Lock()
+        self._dropped = set()
+        self._keepers = {}
+        self._lock = threading.Lock()
 
     def _close_last(self) -> None:
         """Close the clients after the threads that keep the process alive, which may use them."""
@@ -99,7 +101,8 @@ class OpenClients:
             with self._lock:
                 keeper = self._keepers.setdefault(deployment.data_dir, client)
                 if keeper._connection.has_failed:
-                    self._keepers[deployment.data_dir], client = client, keeper
+                    self._keepers[deployment.data_dir] = client
+                    client = keeper
                 elif keeper is client:
                     return
         self.discard(client)

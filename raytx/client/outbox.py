@@ -86,7 +86,8 @@ class Outbox:
             why = connection.why_waiting()
             error = unreachable_error(f"{text} ({why})" if why else text)
             for handle in self._unconfirmed(connection):
-                name, handle._unread_as = handle._unread_as, ""
+                name = handle._unread_as
+                handle._unread_as = ""
                 if name:
                     self.failed(name, error)
 
@@ -109,7 +110,8 @@ class Outbox:
     def take_error(self, rules: HazardRules = NO_EDITION) -> IndefiniteError | None:
         """Log the permanent refusals since the last call, and describe the other failures."""
         self._log_refusals(rules)
-        failures, self._failures = self._failures.copy(), {}
+        failures = self._failures.copy()
+        self._failures = {}
         if not failures:
             return None
         count = f"{'at least ' * (len(failures) == FAILURES_MAX)}{len(failures):,}"
@@ -123,7 +125,8 @@ class Outbox:
 
     def _log_refusals(self, rules: HazardRules) -> None:
         """Log one line for each code, so that a harmless refusal cannot hide a serious one."""
-        refusals, self._refusals = self._refusals.copy(), {}
+        refusals = self._refusals.copy()
+        self._refusals = {}
         by_code: defaultdict[str, list[str]] = defaultdict(list)
         for name, (code, _) in refusals.items():
             by_code[code].append(name)
@@ -145,7 +148,8 @@ class Outbox:
         ]
 
     def _wait(self, connection: Connection, timeout_s: float | None) -> None:
-        patience, began_s = Patience(HAND_OVER_S), time.monotonic()
+        patience = Patience(HAND_OVER_S)
+        began_s = time.monotonic()
         present_s = began_s
 
         def is_over() -> bool:

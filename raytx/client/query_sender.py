@@ -84,7 +84,8 @@ class QuerySender:
     """Retries each query until it is answered or times out; callable from any thread."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, port: Callable[[str], ActorPort]) -> None:
-        self._loop, self._port = loop, port
+        self._loop = loop
+        self._port = port
         self._numbers = itertools.count(1)
         self._waiting: dict[int, _Waiting] = {}
         self._queue: list[QueryRequest] = []
@@ -113,7 +114,8 @@ class QuerySender:
             else:
                 self._waiting[number] = _Waiting(handle, query.service, timeout_s)
                 self._queue.append(query.numbered(number))
-                wake, self._woken = not self._woken, True
+                wake = not self._woken
+                self._woken = True
         if is_full:
             text = f"this client already has {WAITING_MAX} unanswered queries"
             handle.settle(None, OverloadedError(text, RETRY_AFTER_MS))
@@ -124,7 +126,8 @@ class QuerySender:
     def fail(self, text: str) -> None:
         with self._lock:
             self._failure = text
-            waiting, self._waiting = self._waiting, {}
+            waiting = self._waiting
+            self._waiting = {}
         for pending in waiting.values():
             pending.handle.settle(None, unreachable_error(text))
 
@@ -141,7 +144,8 @@ class QuerySender:
 
     def _flush(self) -> None:
         with self._lock:
-            queue, self._queue = self._queue, []
+            queue = self._queue
+            self._queue = []
             self._woken = False
         by_service: dict[str, list[QueryRequest]] = {}
         for query in queue:
@@ -198,11 +202,13 @@ class SnapshotReader:
     """Runs queries at several services at one position of the log, on the event loop."""
 
     def __init__(self, position_port: ActorPort, port: Callable[[str], ActorPort]) -> None:
-        self._position_port, self._port = position_port, cache(port)
+        self._position_port = position_port
+        self._port = cache(port)
 
     async def read(self, queries: Mapping[str, SnapshotQuery], timeout_s: float) -> Snapshot:
         """Read a snapshot, retrying at a new log position until every service can answer at it."""
-        problem, attempt = "the transaction log or a service is not responding", _Attempt()
+        problem = "the transaction log or a service is not responding"
+        attempt = _Attempt()
         # A service starts its undo log only at the first snapshot request, so a second attempt is
         # routine and needs no delay.
         delays = itertools.chain([0.0], backoff(RETRY_S_MIN, RETRY_S_MAX))
@@ -214,7 +220,8 @@ class SnapshotReader:
                     except IndefiniteError as error:
                         if attempt.is_migrating and timeout_s is QUERY_S_DEFAULT:
                             timeout.reschedule(asyncio.get_running_loop().time() + timeout_s)
-                        problem, attempt = error.message, _Attempt()
+                        problem = error.message
+                        attempt = _Attempt()
                     await asyncio.sleep(next(delays))
         if attempt.replies and not attempt.silent:
             raise DefiniteError(
@@ -289,7 +296,8 @@ class _QueryChannel(Channel[QueryRequest, QueryReply]):
     key = _NUMBER
 
     def __init__(self, sender: QuerySender, service: str) -> None:
-        self._sender, self._service = sender, service
+        self._sender = sender
+        self._service = service
 
     def encode(self, operations: list[QueryRequest]) -> bytes:
         return encode(QueryBatch(SCHEMA_VERSION, operations))

@@ -22,7 +22,8 @@ async def cancel_series(
 ) -> Outcome:
     """Cancel a transaction or, if it has committed, its successors; return the last outcome."""
     first = await asyncio.to_thread(_stored, place, key, transaction)
-    series, outcomes = [first.begun.transaction], []
+    series = [first.begun.transaction]
+    outcomes = []
     # The list grows during the loop.
     for member in series:
         try:

@@ -82,7 +82,8 @@ def hint(error: ValidationError, data: dict[str, Any]) -> Typo | None:
     """Suggest a fix for a misspelt required member, or for a whole number written as 2.0."""
     for problem in error.errors(include_url=False, include_input=False):
         *path, name = problem["loc"] or ("",)
-        beside, value = _at(data, path), _at(data, [*path, name])
+        beside = _at(data, path)
+        value = _at(data, [*path, name])
         member = field_name(problem["loc"])
         if problem["type"] == "int_type" and isinstance(value, float) and value.is_integer():
             advice = f"expected a whole number, write {int(value)} instead of {value}"
@@ -125,7 +126,8 @@ def _dropped(value: Any, given: Any, path: Location, records: Records) -> Iterat
 def _dropped_by_model(
     value: BaseModel, given: dict[str, Any], path: Location, records: Records
 ) -> Iterator[Typo]:
-    model, unset = type(value), []
+    model = type(value)
+    unset = []
     for name, field in model.model_fields.items():
         spellings = _spellings(name, field)
         if written := next((spelling for spelling in spellings if spelling in given), None):

@@ -26,7 +26,8 @@ class Standby:
     """
 
     def __init__(self, joined: Deployment, settings: Settings | None) -> None:
-        self._joined, self._settings = joined, settings
+        self._joined = joined
+        self._settings = settings
         self._thread: threading.Thread | None = None
         self._share: Deployment | None = None
         self._is_closed = False

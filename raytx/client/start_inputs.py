@@ -46,7 +46,10 @@ class StartInput:
         self, deployment: Deployment, saga: Saga, data: Any, encode: Callable[[Any], bytes]
     ) -> None:
         self.name = str.__str__(saga.name)
-        self._deployment, self._saga, self._data, self._encode = deployment, saga, data, encode
+        self._deployment = deployment
+        self._saga = saga
+        self._data = data
+        self._encode = encode
         self._payload = b""
         # The input as plain data, once the deployment must be asked about it.
         self._question = b""

@@ -28,18 +28,21 @@ class StartQueue:
     def __init__(self, waiting_max: int) -> None:
         self.in_flight_max = max(1, min(waiting_max // 4, IN_FLIGHT_MAX))
         self.turns: defaultdict[str, Room] = defaultdict(partial(Room, self.in_flight_max))
-        self._reading, self._wait_reason = asyncio.Lock(), WaitReason()
+        self._reading = asyncio.Lock()
+        self._wait_reason = WaitReason()
         self._asked: set[str] = set()
         # The answers of the read that will cover `_asked`.
         self._answers: dict[str, bool] = {}
 
     async def has_no_caller(self, place: Place, transaction: str) -> bool:
         """Look a transaction up in the log. One read answers all who have asked meanwhile."""
-        asked, answers = self._asked, self._answers
+        asked = self._asked
+        answers = self._answers
         asked.add(transaction)
         async with self._reading:
             if asked is self._asked:
-                self._asked, self._answers = set(), {}
+                self._asked = set()
+                self._answers = {}
             if transaction not in answers:
                 answers |= await self._read(place, asked)
         return answers[transaction]

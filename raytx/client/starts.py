@@ -35,7 +35,10 @@ class Start:
         given: StartInput,
         submit: Callable[[], Handle[Any]],
     ) -> None:
-        self._connection, self._place, self._given, self._submit = connection, place, given, submit
+        self._connection = connection
+        self._place = place
+        self._given = given
+        self._submit = submit
         self._obstacle = ""
         # If there is room, submit at once, so that a later request for the key cannot overtake it.
         self._handle = submit() if connection.waiting < connection.starts.in_flight_max else None
@@ -87,7 +90,8 @@ class Start:
 
     def _withdraw(self) -> None:
         """Stop sending the submit, which would otherwise stay open until its transaction ends."""
-        handle, self._handle = self._handle, None
+        handle = self._handle
+        self._handle = None
         if handle is not None and self._connection.unanswered(handle.number) is not None:
             self._connection.abandon(handle.number)
 

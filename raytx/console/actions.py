@@ -96,12 +96,15 @@ class ActionPages:
 
     def ask(self, request: Request) -> Response:
         query = request.query_params
-        name, ids, more = query.get("act", ""), query.getlist("id"), False
+        name = query.get("act", "")
+        ids = query.getlist("id")
+        more = False
         if name in BULK_ACTIONS and not ids and query.get("matching"):
             found = self._site.queries.matching(
                 name, action_filters_of(query), TRANSACTIONS_MAX + 1
             )
-            more, ids = len(found) > TRANSACTIONS_MAX, found[:TRANSACTIONS_MAX]
+            more = len(found) > TRANSACTIONS_MAX
+            ids = found[:TRANSACTIONS_MAX]
         return self._confirmation(request, _action_of(query, ids), more=more)
 
     def act(self, request: Request) -> Response:
@@ -139,7 +142,8 @@ class ActionPages:
         return self._site.render(request, "login.html", status, problem=problem, next=target)
 
     def login(self, request: Request) -> Response:
-        form, token = request.state.form, self._site.access.token
+        form = request.state.form
+        token = self._site.access.token
         try:
             name = checked_name(form.get("who", ""))
         except DefiniteError as error:

@@ -33,8 +33,12 @@ _CHARTS = {
 }
 
 # The size of a chart.
-WIDTH, HEIGHT = 640, 180
-LEFT, RIGHT, TOP, BOTTOM = 52, 8, 10, 24
+WIDTH = 640
+HEIGHT = 180
+LEFT = 52
+RIGHT = 8
+TOP = 10
+BOTTOM = 24
 # The width of a timeline.
 TIMELINE_WIDTH = 1000
 _VALUE_TICKS = 4
@@ -213,7 +217,8 @@ def picture(found: Timeline, now_ms: int, failed: Sequence[Traceback]) -> Pictur
     own = DrawnTrack("transaction", "log", whole, [], ", ".join(bar.title for bar in whole))
     rows = [_with_failures(own, scale, by_step[""], found.began_ms)]
     for track in drawn:
-        row, attempts = _drawn_track(scale, track, found.began_ms), by_step[track.step]
+        row = _drawn_track(scale, track, found.began_ms)
+        attempts = by_step[track.step]
         rows.append(row if track.wait else _with_failures(row, scale, attempts, found.began_ms))
     present = {bar.kind.split()[0] for row in rows for bar in (*row.bars, *row.marks)}
     return Picture(
@@ -250,7 +255,8 @@ def _with_failures(
 
 
 def _bar(scale: Scale, from_ms: int, to_ms: int, kind: str, *, going: bool) -> Bar:
-    x, end = scale.column(from_ms), scale.column(to_ms)
+    x = scale.column(from_ms)
+    end = scale.column(to_ms)
     title = f"{kind} {format_duration(max(to_ms - from_ms, 0))}{' so far' if going else ''}"
     return Bar(x, max(end - x, _BAR_MIN), f"{kind} going" if going else str(kind), title)
 
@@ -271,7 +277,8 @@ def _y(value: float, top: float) -> float:
 
 
 def _path(series: Series, begin_ms: int, end_ms: int, top: float) -> str:
-    parts, command = [], "M"
+    parts = []
+    command = "M"
     for at_ms, value in series.points:
         if value is None or at_ms < begin_ms:
             command = "M"

@@ -89,14 +89,17 @@ class Field(NamedTuple):
 def event_page(site: Site, request: Request) -> Response:
     """Show the form, or send the event and redirect so that a reload does not resend it."""
     stored = site.queries.stored(request.path_params["transaction"])
-    event, records = _event_of(site, stored, request.path_params["event"]), stored.flow
+    event = _event_of(site, stored, request.path_params["event"])
+    records = stored.flow
     assert records is not None
     is_sent = request.method == "POST"
     values = request.state.form if is_sent else {}
     stage = _stage_of(records, event, values.get("stage", "") if is_sent else None)
     wait = None if stage is None else records.stages[stage].wait
     schema = _schema_of(event.body_model)
-    fields, status, errors = _inputs(event, schema), 200, dict[str, str]()
+    fields = _inputs(event, schema)
+    status = 200
+    errors = dict[str, str]()
     if is_sent:
         status, errors = _send(site, request, event, fields, wait)
         if not errors:
@@ -216,7 +219,8 @@ def _document(fields: list[Field] | None, form: Mapping[str, str]) -> Any:
 
 
 def _errors_by_field(error: ValidationError, fields: list[Field]) -> dict[str, str]:
-    names, errors = {field.name for field in fields}, dict[str, str]()
+    names = {field.name for field in fields}
+    errors = dict[str, str]()
     for item in error.errors():
         if not item["loc"] or item["loc"][0] not in names:
             return {WHOLE: redact(describe(error))}
@@ -255,7 +259,8 @@ def _field(name: str, part: Schema, options: list[Schema], *, is_required: bool)
     is_flat = all(option.get("type") in _SCALARS or _choices(option) for option in typed)
     if not typed or not is_flat or (choices and not all(map(_choices, typed))):
         return None
-    types, form = {option.get("type") for option in typed}, typed[0].get("format", "")
+    types = {option.get("type") for option in typed}
+    form = typed[0].get("format", "")
     # A Decimal may be a number or a string, but only a string preserves all its digits.
     kind = "choice" if choices else "text" if "string" in types else "number"
     if kind == "text" and (form == "password" or is_secret_name(name)):
@@ -268,7 +273,8 @@ def _field(name: str, part: Schema, options: list[Schema], *, is_required: bool)
     if choices and is_nullable and not is_required and "default" not in part:
         # An empty choice selects the default from the field's factory, so None must be offered as
         # an explicit choice.
-        choices, is_nullable = choices | {"null": "None"}, False
+        choices = choices | {"null": "None"}
+        is_nullable = False
     return Field(
         name=name,
         label=part.get("title") or name.replace("_", " ").title(),

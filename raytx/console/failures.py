@@ -116,8 +116,10 @@ def _failures_of(txn: TransactionSummary) -> Iterator[tuple[Cause, Failure]]:
     reasons += [(step, step.at_ms, True) for step in txn.parked_steps]
     for reason, at_ms, is_parked in reasons:
         if code := reason.code:
-            kind, raised = abort_kind(code, reason.message), raised_in(code, reason.message)
-            key, message = txn.business_key or txn.key, raised.text or reason.message
+            kind = abort_kind(code, reason.message)
+            raised = raised_in(code, reason.message)
+            key = txn.business_key or txn.key
+            message = raised.text or reason.message
             yield (
                 Cause(kind, is_parked, txn.saga, code, reason.service, raised.type, raised.place),
                 Failure(at_ms, txn.transaction, key, reason.step, message),
@@ -125,5 +127,6 @@ def _failures_of(txn: TransactionSummary) -> Iterator[tuple[Cause, Failure]]:
 
 
 def _urgency(group: FailureGroup) -> tuple[bool, bool, bool, int]:
-    kind, is_parked = group.cause.kind, group.cause.is_parked
+    kind = group.cause.kind
+    is_parked = group.cause.is_parked
     return kind is not AbortKind.BUG, not is_parked, kind is AbortKind.BUSINESS, -group.newest.at_ms

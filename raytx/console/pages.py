@@ -85,7 +85,9 @@ class Site:
     """The state that all pages share."""
 
     def __init__(self, queries: Queries, connection: ConsoleConnection, access: Access) -> None:
-        self.queries, self.connection, self.access = queries, connection, access
+        self.queries = queries
+        self.connection = connection
+        self.access = access
         self.first_seen = FirstSeen()
 
     @property
@@ -108,7 +110,8 @@ class Site:
         self, request: Request, template: str, status_code: int = 200, **context: Any
     ) -> Response:
         """Render a page, or only its live part if the request comes from the page's script."""
-        now_ms, zone_name = self.now_ms(), self.zone_name(request)
+        now_ms = self.now_ms()
+        zone_name = self.zone_name(request)
         zone = zone_of(zone_name)
         values = {
             "path": request.url.path,
@@ -132,14 +135,18 @@ class Site:
 
 
 def overview(site: Site, request: Request) -> Response:
-    statuses, window = site.statuses, site.connection.window()
-    observed, since_start = site.queries.observed(statuses), MetricsWindow.between([], statuses)
+    statuses = site.statuses
+    window = site.connection.window()
+    observed = site.queries.observed(statuses)
+    since_start = MetricsWindow.between([], statuses)
     found = alerts_of(site.connection.status, observed, site.queries.place.data)
     alerts = site.first_seen.dated(found, site.now_ms())
     failures = [] if observed.unreadable else site.queries.failures()
-    headline, verdict = _headline(alerts), alerts[0].severity if alerts else "ok"
+    headline = _headline(alerts)
+    verdict = alerts[0].severity if alerts else "ok"
     if verdict in ("ok", "info") and (bugs := fresh_bugs(failures, site.now_ms())):
-        headline, verdict = number_text.plural(bugs, "recent bug"), "warn"
+        headline = number_text.plural(bugs, "recent bug")
+        verdict = "warn"
     return site.render(
         request,
         "overview.html",
@@ -261,7 +268,8 @@ def _place_below_order(one: TransactionSummary) -> tuple[str, bool]:
 
 
 def services(site: Site, request: Request) -> Response:
-    deployed, window = site.queries.deployed(), site.connection.window()
+    deployed = site.queries.deployed()
+    window = site.connection.window()
     has_locks = bool(window.services.totals("lock_waiters", "service"))
     return site.render(
         request,
@@ -298,7 +306,8 @@ def shards(site: Site, request: Request) -> Response:
 
 def operator_actions(site: Site, request: Request) -> Response:
     with open_log(site.queries.place) as log:
-        found, pauses = log.acts(limit=LIMIT_MAX), log.pauses().paused
+        found = log.acts(limit=LIMIT_MAX)
+        pauses = log.pauses().paused
     return site.render(request, "acts.html", found=found, shown=LIMIT_MAX, pauses=pauses)
 
 
@@ -318,7 +327,8 @@ ROUTES: dict[str, Callable[[Site, Request], Response]] = {
 def _overview_metrics(window: MetricsWindow) -> dict[str, tuple[str, str]]:
     """Return the value and the unit of each tile."""
     shards = window.shards
-    decided, aborted = shards.rate("transactions"), shards.rate("transactions", outcome="aborted")
+    decided = shards.rate("transactions")
+    aborted = shards.rate("transactions", outcome="aborted")
     return {
         "Decided": (number(decided), "/s"),
         "Aborted": (number(100 * (aborted or 0) / decided if decided else None), "%"),
@@ -337,7 +347,8 @@ def saga_metrics(
     The sagas in `sagas` are listed even if they have no transactions.
     """
     names = sorted({*sagas, *since_start.totals("transactions", "saga")})
-    rows, recents = {}, recent.shards.by("saga", names)
+    rows = {}
+    recents = recent.shards.by("saga", names)
     for name, whole in since_start.by("saga", names).items():
         outcomes = whole.totals("transactions", "outcome")
         codes = whole.totals("transactions", "code", outcome="aborted")
@@ -355,7 +366,8 @@ def saga_metrics(
 
 
 def _service_metrics(window: MetricsWindow, name: str, *, has_locks: bool) -> dict[str, str]:
-    shards, own = window.shards, window.of(f"service-{name}")
+    shards = window.shards
+    own = window.of(f"service-{name}")
     prepare = {"service": name, "phase": "prepare"}
     return {
         "Waiting": number(shards.total("waiting", service=name)),
@@ -450,7 +462,8 @@ def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> It
         yield Alert("no statuses", "info" if is_new else "warn", problem, remedy)
     advice = diagnosis.apply_rules(observed)
     for one in incidents(one for one in advice if observed.actors or one.rule in _RULES_WHILE_DOWN):
-        cause, aborted = one.cause, urlencode(one.cause.aborted)
+        cause = one.cause
+        aborted = urlencode(one.cause.aborted)
         yield Alert(
             f"{cause.rule} {_NUMBERS.sub('#', cause.brief or cause.what)}",
             one.severity.value,

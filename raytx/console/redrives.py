@@ -32,7 +32,8 @@ class RedriveForm(NamedTuple):
 
     @classmethod
     def read(cls, fields: QueryParams) -> "RedriveForm":
-        ids, include = fields.getlist("id"), fields.getlist("include")
+        ids = fields.getlist("id")
+        include = fields.getlist("include")
         if (problem := check_include(include)) is not None:
             raise invalid_input(problem, "include")
         if not ids:

@@ -47,7 +47,9 @@ class RequestRefused(Exception):  # noqa: N818 - an answer to a request, not a f
 
     def __init__(self, status: int, problem: str, remedy: str) -> None:
         super().__init__(problem)
-        self.status, self.problem, self.remedy = status, problem, remedy
+        self.status = status
+        self.problem = problem
+        self.remedy = remedy
 
 
 class AccessToken:
@@ -126,7 +128,8 @@ class Guard:
         access: Access,
         refusal_page: Callable[[Request, RequestRefused], Response],
     ) -> None:
-        self._pages, self._access = pages, access
+        self._pages = pages
+        self._access = access
         self._refusal_page = refusal_page
         self._ended_s = access.ended_s
         self._with_session = SessionMiddleware(

@@ -34,7 +34,8 @@ _STATUS_OF: dict[str, int] = {
 
 def build_site(queries: Queries, connection: ConsoleConnection, access: Access) -> ASGIApp:
     site = Site(queries, connection, access)
-    actions, redrives = ActionPages(site), RedrivePages(site)
+    actions = ActionPages(site)
+    redrives = RedrivePages(site)
 
     def ask(request: Request) -> Response:
         return (redrives if request.query_params.get("act") == "redrive" else actions).ask(request)

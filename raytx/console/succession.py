@@ -36,8 +36,10 @@ class ReleaseWatch:
     """Sets `changed` once the deployment has served other code than when the watch was created."""
 
     def __init__(self, place: Place) -> None:
-        self._place, self._closing = place, threading.Event()
-        self._first, self.changed = self._release(), threading.Event()
+        self._place = place
+        self._closing = threading.Event()
+        self._first = self._release()
+        self.changed = threading.Event()
         threading.Thread(target=self._run, name="console-release", daemon=True).start()
 
     def close(self) -> None:

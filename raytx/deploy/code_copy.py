@@ -200,7 +200,8 @@ def prefer_deployed_code(place: Place, app_path: str = "") -> None:
     """
     if (record := place.record()) is None:
         return
-    served, module = record.definitions or record, (app_path or record.app).partition(":")[0]
+    served = record.definitions or record
+    module = (app_path or record.app).partition(":")[0]
     if module != served.app.partition(":")[0] or module.partition(".")[0] in sys.modules:
         return
     if (code := fetch_code(place, served.code)) is None:
@@ -263,7 +264,8 @@ class CodeCopier:
 
     def wait(self) -> DeployedCode:
         """Return the manifest once the copy is complete, or raise the child's `DefiniteError`."""
-        digest, code = read_result(self._answer), self._process.wait()
+        digest = read_result(self._answer)
+        code = self._process.wait()
         if digest is None:
             raise config_error(
                 f"app: the process that imports the app exited with code {code}: see above"
@@ -326,7 +328,9 @@ class _Project:
     """
 
     def __init__(self, top: Path, place: str, data_dir: Path) -> None:
-        self.top, self.place, self._data_dir = top, place, data_dir
+        self.top = top
+        self.place = place
+        self._data_dir = data_dir
         self.entries: dict[Path, str] = {}
         self.copied: dict[Path, None] = {}
         self.folders: dict[Path, None] = {top: None}
@@ -485,14 +489,16 @@ def _whole_folder(top: Path, data_dir: Path) -> _Project:
 
     Hidden files are left out because they may contain passwords.
     """
-    project, total = _Project(top, "app", data_dir), 0
+    project = _Project(top, "app", data_dir)
+    total = 0
     project.entries[top] = project.place
     for folder, folders, names in os.walk(top, followlinks=True):
         inner = (Path(folder, name) for name in sorted(folders))
         folders[:] = [path.name for path in inner if not _is_foreign(path) and path != data_dir]
         for path in (Path(folder, name) for name in sorted(names) if not name.startswith(".")):
             if path.is_file():
-                project.copied[path], total = None, total + path.stat().st_size
+                total = total + path.stat().st_size
+                project.copied[path] = None
         if total > BYTES_MAX:
             break
     if not 0 < total <= BYTES_MAX:
@@ -543,7 +549,10 @@ def _read(
     contents: dict[str, _Content] = {}
     sources = [(tree, path, path.stat().st_size) for tree in projects for path in tree.copied]
     sources.sort(key=lambda entry: (entry[1].suffix not in _CODE, entry[2]))
-    files, links, left_out, total = dict[str, CopiedFile](), dict[str, str](), list[Path](), 0
+    files = dict[str, CopiedFile]()
+    links = dict[str, str]()
+    left_out = list[Path]()
+    total = 0
     for tree, path, size in sources:
         total += size
         if total > BYTES_MAX:
@@ -594,7 +603,8 @@ def _warnings(left_out: Sequence[Path]) -> list[str]:
 
 def _read_file(source: Path) -> tuple[CopiedFile, _Content]:
     with source.open("rb") as file:
-        found, data = os.fstat(file.fileno()), file.read()
+        found = os.fstat(file.fileno())
+        data = file.read()
     copied = CopiedFile(str(source), hashlib.sha256(data).hexdigest(), len(data), found.st_mtime_ns)
     return copied, _Content(data, 0o700 if found.st_mode & 0o100 else 0o600)
 
@@ -640,7 +650,8 @@ def _main(
     reporter: Reporter, data: str, app_path: str, search_path: str, working_dir: str | None = None
 ) -> None:
     try:
-        app, entries = load_app(app_path), split_paths(search_path)
+        app = load_app(app_path)
+        entries = split_paths(search_path)
         reporter.result(copy_code(Path(data), app, working_dir, search_path=entries).digest)
     except RaytxError as error:
         reporter.error(error)

@@ -85,7 +85,8 @@ def _wait(deployment: Deployment, timeout_s: float, progress: Callable[[str], No
     while True:
         held = _renew_leases(deployment, LEASE_MS)
         with closing(LogReader(place.read_log())) as log:
-            left, parked = log.find(_AWAKE(parked=False)), log.find(_AWAKE(parked=True))
+            left = log.find(_AWAKE(parked=False))
+            parked = log.find(_AWAKE(parked=True))
             # If the shards and the log count different numbers of open transactions, a
             # transaction's beginning or end has not reached the log yet.
             at_rest = not left and held == log.open_count()

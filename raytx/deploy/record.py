@@ -42,7 +42,8 @@ class RecordWatch:
     """
 
     def __init__(self, place: Place, record: DeploymentRecord, wait_s: float) -> None:
-        self._place, self._wait_s = place, wait_s
+        self._place = place
+        self._wait_s = wait_s
         self._known: DeploymentRecord | None = record
         self._reader: threading.Thread | None = None
         self.problem = ""
@@ -61,7 +62,8 @@ class RecordWatch:
 
     def _read(self) -> None:
         try:
-            self._known, self.problem = self._place.running(), ""
+            self._known = self._place.running()
+            self.problem = ""
         except RaytxError as error:
             self.problem = error.message
 
@@ -170,7 +172,8 @@ def marked(record: DeploymentRecord, mark: Callable[[str], str]) -> DeploymentRe
 
 def with_definitions(record: DeploymentRecord, new: Definitions) -> DeploymentRecord:
     """Return the record of a run that begins to serve, remembering the code that it replaces."""
-    before, previous = record.definitions, record.previous_code
+    before = record.definitions
+    previous = record.previous_code
     if before is not None and (before.app, before.code) != (new.app, new.code):
         previous = before.code if before.app == new.app else ""
     now_ms = time.time_ns() // 1_000_000

@@ -266,7 +266,8 @@ def _await_serving(supervisor: Child, pipe: BinaryIO, progress: Callable[[str], 
 
 def _early_exit(supervisor: Child, place: Place, *, quotes_log: bool) -> str:
     """Wait for a supervisor that has failed to start, keep Ray's logs, and describe the failure."""
-    status, why = supervisor.wait(), _end_of_log(place) if quotes_log else ""
+    status = supervisor.wait()
+    why = _end_of_log(place) if quotes_log else ""
     # Ray ends every connected process when its raylet fails.
     if (left := place.record()) and left.temp_dir and place.running() is None:
         why += keep_logs(Path(left.temp_dir), place.path)

@@ -26,7 +26,8 @@ HEALTH_CHECKS = {
     "health_check_failure_threshold": 3,
 }
 # The recommended interval at which every node checks that it is still registered with the head.
-SELF_CHECK, SELF_CHECK_MS = "raylet_liveness_self_check_interval_ms", 2_000
+SELF_CHECK = "raylet_liveness_self_check_interval_ms"
+SELF_CHECK_MS = 2_000
 RAY_DEFAULTS = {
     SELF_CHECK: 60_000,
     "health_check_period_ms": 3_000,
@@ -107,7 +108,8 @@ def _nodes(place: Place) -> Diagnosis:
         settings = make_settings(**place.settings())
     except RaytxError as error:
         return Diagnosis("nodes", Health.BAD, "not checked without the database", error.message)
-    stores, shards = nodes_with(settings.store_resource), nodes_with(settings.shard_resource)
+    stores = nodes_with(settings.store_resource)
+    shards = nodes_with(settings.shard_resource)
     found = f"{len(stores)} for log and services, {len(shards)} for shards"
     nodes = nodes_with(settings.store_resource, settings.shard_resource)
     if text := describe_problems(node_problems(place.data, "", nodes, stores, ANSWER_S_MAX)):

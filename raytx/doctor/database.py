@@ -11,7 +11,8 @@ from raytx.orchestrator.storage.postgres.url import find_url
 
 Facts = Mapping[str, Any]
 
-LAG_S_MAX, LAG_BYTES_MAX = 1.0, 16 << 20
+LAG_S_MAX = 1.0
+LAG_BYTES_MAX = 16 << 20
 # Once a snapshot has been open for this many commits, updating a hot row takes ten times as long.
 SNAPSHOT_AGE_MAX = 20_000
 DEAD_ROWS_MAX = 100_000
@@ -48,7 +49,8 @@ def _version(facts: Facts) -> Diagnosis:
 
 
 def _rights(facts: Facts) -> Diagnosis:
-    role, schema = facts["role"], facts["schema"]
+    role = facts["role"]
+    schema = facts["schema"]
     if facts["foreign_tables"]:
         found = f"{facts['foreign_tables']} tables in schema {schema} belong to another role"
         return Diagnosis(
@@ -66,21 +68,25 @@ def _rights(facts: Facts) -> Diagnosis:
 
 
 def _standby(facts: Facts) -> Diagnosis:
-    health, count = Health.WARN, facts["standbys"]
+    health = Health.WARN
+    count = facts["standbys"]
     if facts["is_standby"]:
-        found, do = (
-            "this server is a standby",
-            "fine for an audit; name the primary to run a deployment",
-        )
+        found = "this server is a standby"
+        do = "fine for an audit; name the primary to run a deployment"
     elif not facts["standby_names"]:
         found = f"{count} asynchronous: a failover loses the latest outcomes" if count else "none"
         do = "name a standby in synchronous_standby_names, unless the storage itself is replicated"
     elif facts["synchronous"]:
-        health, found, do = Health.OK, f"{facts['synchronous']} of {count} synchronous", ""
+        health = Health.OK
+        found = f"{facts['synchronous']} of {count} synchronous"
+        do = ""
     elif count and not facts["may_monitor"]:
-        health, found, do = Health.OK, f"{count}; commits wait for {facts['standby_names']}", ""
+        health = Health.OK
+        found = f"{count}; commits wait for {facts['standby_names']}"
+        do = ""
     else:
-        health, found = Health.BAD, "no synchronous standby is connected: every commit waits"
+        health = Health.BAD
+        found = "no synchronous standby is connected: every commit waits"
         do = "start the standby, or change synchronous_standby_names"
     return Diagnosis("standby", health, found, do)
 

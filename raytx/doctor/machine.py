@@ -35,7 +35,8 @@ from raytx.orchestrator.storage.system import processor_count, require_ray_suppo
 
 PYTHON_MIN = (3, 11)
 # The versions that pyproject.toml allows.
-RAY_MIN, RAY_BELOW = (2, 52), (2, 62)
+RAY_MIN = (2, 52)
+RAY_BELOW = (2, 62)
 # This version has json_each built in, and supports partial indexes and WITHOUT ROWID tables.
 SQLITE_MIN = (3, 38, 0)
 # The minimum free space. It covers the 24 MiB reserve of each database, the write-ahead logs and
@@ -117,7 +118,8 @@ def uvloop(machine: Machine) -> Diagnosis:
 
 def file_system(machine: Machine) -> Diagnosis:
     """Check that the disk is local, as locks and write-ahead logs require."""
-    found, report = machine.file_system(), partial(Diagnosis, "file system")
+    found = machine.file_system()
+    report = partial(Diagnosis, "file system")
     if is_unsafe(found):
         do = (
             f"{REMEDY}; raytx refuses a new data directory here, and opens an existing one with a "
@@ -151,7 +153,8 @@ def fsync(machine: Machine) -> Diagnosis:
     except OSError as error:
         do = "use another disk: this one cannot make writes durable"
         return report(Health.BAD, f"refused: {error}", do)
-    median, most = taken[len(taken) // 2], taken[-1]
+    median = taken[len(taken) // 2]
+    most = taken[-1]
     found = f"median {median:.2f} ms, longest {most:.1f} ms"
     if median > FSYNC_MS_BAD:
         do = (
@@ -182,7 +185,9 @@ def locks(machine: Machine) -> Diagnosis:
 
 def permissions(machine: Machine) -> Diagnosis:
     """Check who can read the data directory, which contains raw inputs and Ray's token."""
-    mode, data, report = machine.mode(), machine.data, partial(Diagnosis, "data directory")
+    mode = machine.mode()
+    data = machine.data
+    report = partial(Diagnosis, "data directory")
     if not machine.is_directory():
         return report(Health.BAD, f"{data} is a file", "name a directory")
     if foreign := machine.not_mine():
@@ -202,7 +207,8 @@ def permissions(machine: Machine) -> Diagnosis:
 def clock(machine: Machine) -> Diagnosis:
     """Check the clock, which deadlines and retention depend on."""
     stepped_ms, passed_ms = machine.clock()
-    newest_ms, report = machine.newest_ms(), partial(Diagnosis, "clock")
+    newest_ms = machine.newest_ms()
+    report = partial(Diagnosis, "clock")
     if passed_ms <= 0:
         do = "repair the machine's clock source"
         return report(Health.BAD, "the monotonic clock does not advance", do)
@@ -274,7 +280,8 @@ def sockets(machine: Machine) -> Diagnosis:
 
 def authentication(machine: Machine) -> Diagnosis:
     """Check that Ray requires a token. Otherwise anyone who can connect can run code."""
-    address, mode = machine.variable("RAY_ADDRESS"), machine.variable("RAY_AUTH_MODE")
+    address = machine.variable("RAY_ADDRESS")
+    mode = machine.variable("RAY_AUTH_MODE")
     if mode == "token" or not address:
         found = "by token" if mode else "a private head always asks for a token"
         return Diagnosis("authentication", Health.OK, found)
@@ -417,9 +424,11 @@ class Machine:
 
     def clock(self) -> tuple[float, float]:
         """Return how many ms the wall clock gained on the monotonic clock, and the ms elapsed."""
-        wall_ns, mono_ns = time.time_ns(), time.monotonic_ns()
+        wall_ns = time.time_ns()
+        mono_ns = time.monotonic_ns()
         time.sleep(self._watch_s)
-        wall, mono = time.time_ns() - wall_ns, time.monotonic_ns() - mono_ns
+        wall = time.time_ns() - wall_ns
+        mono = time.monotonic_ns() - mono_ns
         return (wall - mono) / 1e6, mono / 1e6
 
     def now_ms(self) -> int:

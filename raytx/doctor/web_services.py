@@ -11,7 +11,8 @@ def examine_web_services(app: App) -> list[Diagnosis]:
 
     findings = []
     for name, service in app.web_services.items():
-        check, rules = f"web service {name}", rules_of(app, name)
+        check = f"web service {name}"
+        rules = rules_of(app, name)
         mistakes = [
             Diagnosis(check, Health.BAD, *mistake)
             for mistake in setup_check.mistakes_of(service, rules)

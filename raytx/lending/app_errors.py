@@ -44,7 +44,8 @@ def whole_stack() -> traceback.StackSummary:
 
 def quick_stack() -> QuickStack:
     """Note the stack in a few microseconds, for a message that is unlikely to be needed."""
-    found, greenlet = QuickStack(), sys.modules.get("greenlet")
+    found = QuickStack()
+    greenlet = sys.modules.get("greenlet")
     parent = greenlet and greenlet.getcurrent().parent
     for first in (sys._getframe(1), parent.gr_frame if parent else None):  # noqa: SLF001 - it is fast
         if first is not None:

@@ -56,7 +56,8 @@ def watch_other_connections() -> None:
     def execute(cursor: Any, sql: object, params: Any, *values: Any, **options: Any) -> Any:
         if listener := LISTENER.get():
             listener(text_of(sql))
-        loan, used = WATCHED.get(), cursor.db.connection
+        loan = WATCHED.get()
+        used = cursor.db.connection
         if not loan or used is loan.link.driver or hasattr(used, "borrower"):
             return own(cursor, sql, params, *values, **options)
         if judge := loan.lender.judge_outside:
@@ -74,7 +75,8 @@ def watch_other_connections() -> None:
 
 def _check(loan: Loan, alias: str, text: str) -> bool:
     """Refuse a write or warn of it, and return whether a read must be checked too."""
-    effects, is_confined = loan.effects_of(text), loan.lender.confines_handler
+    effects = loan.effects_of(text)
+    is_confined = loan.lender.confines_handler
     writes = Effect.WRITES in effects and Effect.NESTS not in effects
     if writes and loan.is_abandoned:
         refuse_abandoned_work()
@@ -104,7 +106,9 @@ def _is_lent(loan: Loan, alias: str) -> bool:
 
 
 def _read(loan: Loan, cursor: Any, execute: Any, sql: Any, *values: Any) -> Any:
-    result, used, alias = execute(sql, *values), cursor.db.connection, cursor.db.alias
+    result = execute(sql, *values)
+    used = cursor.db.connection
+    alias = cursor.db.alias
     text = sql.as_string(used) if hasattr(sql, "as_string") else text_of(sql)
     if not _must_stay_inside(loan):
         check_read(loan, used, text, values[0])

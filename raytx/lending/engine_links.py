@@ -86,13 +86,19 @@ class EngineLink(Link):
         is_named: bool,
     ) -> None:
         super().__init__()
-        self._loop, self._describe = loop, describe
-        self.engine, self.is_named, self.is_async = engine, is_named, engine.dialect.is_async
-        self.engines, self._pools = [engine], dict[Engine, NullPool]()
+        self._loop = loop
+        self._describe = describe
+        self.engine = engine
+        self.is_named = is_named
+        self.is_async = engine.dialect.is_async
+        self.engines = [engine]
+        self._pools = dict[Engine, NullPool]()
         pool = NullPool(engine.pool._creator, dialect=engine.dialect, reset_on_return=None)
         opened: Any = pool.connect()
-        self.real, self._native = opened.dbapi_connection, opened.driver_connection
-        self._record, self._tasks = opened._connection_record, asyncio.Lock()
+        self.real = opened.dbapi_connection
+        self._native = opened.driver_connection
+        self._record = opened._connection_record
+        self._tasks = asyncio.Lock()
         opened.detach()
         self._record.dbapi_connection = self.real
         self._take_over()
@@ -139,7 +145,8 @@ class EngineLink(Link):
 
     def _take_over(self) -> None:
         self.real.commit()
-        self._autocommits, self.real.autocommit = bool(self.real.autocommit), True
+        self._autocommits = bool(self.real.autocommit)
+        self.real.autocommit = True
 
     def _run_listeners(self, note: Note) -> str:
         listeners: Any = self.engine.pool.dispatch
@@ -205,14 +212,16 @@ class _LibpqLink(EngineLink):
         if self.engine.dialect.driver == "psycopg2":
             self._plain: Link = Psycopg2Link(native)
         else:
-            driver, native.prepare_threshold = native, None
+            driver = native
+            native.prepare_threshold = None
             follow_psycopg(native, activity := Activity())
             if self.is_async:
                 driver = sys.modules["psycopg"].Connection(native.pgconn)
                 driver.autocommit = True
                 follow_psycopg(driver, activity)
             self._plain = PsycopgLink(driver)
-        self.pid, self.driver = self._plain.pid, self._plain.driver
+        self.pid = self._plain.pid
+        self.driver = self._plain.driver
         self.activity = self._plain.activity
 
     def rows(self, statements: str) -> list[list[str]]:
@@ -235,7 +244,8 @@ class _LibpqLink(EngineLink):
 
 class _AsyncpgLink(EngineLink):
     def _adopt(self) -> None:
-        native, self.pid = self._native, self._native.get_server_pid()
+        native = self._native
+        self.pid = self._native.get_server_pid()
         self.activity = LoopActivity(self._loop, self._tasks.locked)
         # Behind a pooler, a prepared statement may be gone after any transaction.
         self._caches = native._stmt_cache_enabled

@@ -160,7 +160,8 @@ def _has_written(connection: Any) -> bool:
 
 
 def _report(loan: Loan, connection: Any) -> None:
-    is_confined, is_named = loan.lender.confines_handler, getattr(loan.link, "is_named", False)
+    is_confined = loan.lender.confines_handler
+    is_named = getattr(loan.link, "is_named", False)
     # No app can allow these, because they were refused before there were editions.
     is_refused = not loan.has_ended if is_confined else is_named and LOAN.get() is loan
     is_strict = loan.lender.rules.refuses(Hazard.OUTSIDE_WRITE) and not loan.has_ended

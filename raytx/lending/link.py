@@ -104,7 +104,9 @@ class PsycopgLink(Link):
         import psycopg  # noqa: PLC0415 - the app may have another driver
 
         super().__init__()
-        self.driver, self.pid, self._psycopg = driver, driver.pgconn.backend_pid, psycopg
+        self.driver = driver
+        self.pid = driver.pgconn.backend_pid
+        self._psycopg = psycopg
         self.activity = activity_of(driver)
 
     def rows(self, statements: str) -> list[list[str]]:
@@ -155,7 +157,8 @@ class Psycopg2Link(Link):
     def __init__(self, real: Any) -> None:
         super().__init__()
         let_psycopg2_take_proxies()
-        self._real, self.pid = real, real.get_backend_pid()
+        self._real = real
+        self.pid = real.get_backend_pid()
         self._plain = import_module("psycopg2.extensions").cursor
         self.activity = Activity(
             lambda: not real.closed and real.info.transaction_status == TransactionStatus.ACTIVE

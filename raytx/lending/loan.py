@@ -154,7 +154,8 @@ class Loan:
 
     def run(self, handler: Callable[[], T], keeps: Callable[[T], bool]) -> T:
         """Call the handler. Afterwards, the caller must keep or undo the step."""
-        token, is_strict = LOAN.set(self), self.lender.refuses_caught_errors
+        token = LOAN.set(self)
+        is_strict = self.lender.refuses_caught_errors
         try:
             result = handler()
             if self.orm and not self.failure and keeps(result):
@@ -182,7 +183,8 @@ class Loan:
     def abandon(self, failure: Exception | None = None) -> None:
         """End the loan without a result, although the handler's threads may still be running."""
         self.abandoned_until_s = time.monotonic() + ABANDONED_S_MAX
-        self.failure, self.has_ended = self.failure or failure, True
+        self.failure = self.failure or failure
+        self.has_ended = True
 
     def current(self) -> SharedSavepoints:
         if self.is_abandoned:
@@ -203,7 +205,8 @@ class Loan:
         rules = self.lender.rules
         if rules.refuses(hazard) and not self.has_ended:
             error = HazardError(text, stack)
-            error.ending, self.failure = rules.how_to_allow(hazard), self.failure or error
+            error.ending = rules.how_to_allow(hazard)
+            self.failure = self.failure or error
             raise error
         if self.warn and hazard not in rules.allowed:
             self.warn(tagged(hazard, text + self.lender.locate(stack or whole_stack())))
@@ -230,7 +233,9 @@ class Loan:
 
     def use(self, borrower: Borrower, effects: Effect = Effect.QUERIES) -> None:
         """Give the connection to a borrower, for statements with these effects."""
-        savepoints, settings, self.is_used = self.current(), self.settings, True
+        savepoints = self.current()
+        settings = self.settings
+        self.is_used = True
         while self.closed:
             if (closed := self.closed.pop(0)) and settings:
                 settings.close(closed)
@@ -246,7 +251,8 @@ class Loan:
     ) -> T:
         """Call a cursor's method that sends one of the app's statements."""
         statement = values[0] if values else options.get("query")
-        text, parameters = text_of(statement), values[1:]
+        text = text_of(statement)
+        parameters = values[1:]
         effects = self.mentioned.note(statement, parameters)
         if Effect.PREPARES in effects:
             self.refuse_two_phase()
@@ -318,7 +324,8 @@ class Loan:
     @contextmanager
     def for_orm(self) -> Iterator[None]:
         """Leave the transactions on the psycopg connection to an ORM."""
-        plain, self.plain = self.plain, None
+        plain = self.plain
+        self.plain = None
         try:
             yield
         finally:
@@ -366,7 +373,8 @@ class Loan:
                 self._warn(text)
 
     def _needs_key_check(self, borrower: Borrower) -> bool:
-        policy, queries = self.lender.key_checks, borrower.queries
+        policy = self.lender.key_checks
+        queries = borrower.queries
         if policy is KeyChecks.AFTER_WRITES and self.deferrables.has_deferred_keys:
             return queries is None or not self.mentioned.only_reads(self.link, queries)
         return policy is not KeyChecks.NONE

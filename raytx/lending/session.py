@@ -40,7 +40,9 @@ class LentSession:
     """Methods may raise `psycopg.Error`. The owner keeps `deferrables` up to date."""
 
     def __init__(self, link: Link, lender: Lender, warn: Callable[[str], None] | None) -> None:
-        self.link, self.lender, self._warn = link, lender, warn
+        self.link = link
+        self.lender = lender
+        self._warn = warn
         self.deferrables = Deferrables()
         ((pid, isolation),) = link.rows(
             "SELECT pg_backend_pid(), current_setting('default_transaction_isolation')"
@@ -56,7 +58,9 @@ class LentSession:
         self._usual_settings: Settings | None = None
         self._usual_prepared: list[list[str]] = []
         # The SQL that restores the session as it was opened, and that for the two layers above it.
-        self._restore = self._own_settings = self._app_settings = ""
+        self._restore = ""
+        self._own_settings = ""
+        self._app_settings = ""
         # The callbacks of the steps that have a savepoint, by position.
         self._steps: dict[int, list[Callable[[], object]]] = {}
         self._marks_table = ""
@@ -72,7 +76,8 @@ class LentSession:
         self._set_up()
         if self.deferrables.has_triggers and not self._marks_table:
             self._marks_table = marks_table(self.link)
-        self._own_settings, self._isolation = own_settings, isolation or self._default_isolation
+        self._own_settings = own_settings
+        self._isolation = isolation or self._default_isolation
         return self._opening(f"ISOLATION LEVEL {self._isolation}")
 
     def enter(self, position: int) -> None:
@@ -101,15 +106,20 @@ class LentSession:
 
     def new_loan(self, *, is_query: bool = False) -> Loan:
         """Return the loan for the latest step's handler."""
-        link, position = self.link, max(self._steps)
+        link = self.link
+        position = max(self._steps)
         savepoints = SharedSavepoints(link, len(self._steps.keys() | {0}) + 1, f"raytx_{position}")
         loan = Loan(
             self.lender, link, savepoints, self._mentions, self.deferrables, self._isolation
         )
-        loan.is_pooled, loan.warn, loan.is_query = self._is_pooled, self._warn, is_query
-        loan.callbacks, loan.only_reads = self._steps[position], is_query
+        loan.is_pooled = self._is_pooled
+        loan.warn = self._warn
+        loan.is_query = is_query
+        loan.callbacks = self._steps[position]
+        loan.only_reads = is_query
         if loan.settings and self.deferrables.has_triggers and not is_query:
-            loan.settings.mark, loan.early_check = self._mark, partial(self._early_check, loan)
+            loan.settings.mark = self._mark
+            loan.early_check = partial(self._early_check, loan)
         return loan
 
     def prepare(self, gid: str, receipt: str) -> None:
@@ -139,12 +149,14 @@ class LentSession:
         """Let the app set the connection up once, and turn its settings into those of each step."""
         if self._usual_settings is not None:
             return
-        link, mentions = self.link, self._usual_mentions
+        link = self.link
+        mentions = self._usual_mentions
         mentions.note_schema(link)
         opened = settings = mentions.settings_of(link)
         self._restore = f"{RESET}; {statement_for(opened, is_local=False)}"
         if isolation := link.set_up(mentions.note):
-            self._default_isolation, settings = isolation, mentions.settings_of(link)
+            settings = mentions.settings_of(link)
+            self._default_isolation = isolation
             added = {name: value for name, value in settings.items() if opened.get(name) != value}
             # The service finds its sessions by their names.
             added.pop("application_name", None)
@@ -175,7 +187,8 @@ class LentSession:
 
     def _opening(self, mode: str) -> str:
         """Forget the previous transaction, and return the statements that begin the next one."""
-        self._steps, self._mentions = {}, copy(self._usual_mentions)
+        self._mentions = copy(self._usual_mentions)
+        self._steps = {}
         self.triggers = TriggerSettings(self.link, self._usual_settings or {}, self._marks_table)
         return (
             f"BEGIN {mode}; {'' if self._is_pooled else _READ_ONLY_OUTSIDE}; {self._own_settings}; "

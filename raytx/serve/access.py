@@ -80,7 +80,8 @@ class HttpAccess:
 
     def _check_origin(self, request: Request) -> None:
         """Refuse requests that a web site sends through a browser on this machine."""
-        host, origin = request.headers.get("host", ""), request.headers.get("origin")
+        host = request.headers.get("host", "")
+        origin = request.headers.get("origin")
         # Check the Host header, because DNS rebinding can make another site's host name resolve to
         # this server.
         if not self._any_host and not self._is_own(host):

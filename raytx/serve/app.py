@@ -191,7 +191,8 @@ def ray_serve_app(
     # Pass a URL on unchanged, because a replica may run on another machine, where the local
     # directory for that URL does not exist.
     location = str(data if is_url(data) else named_directory(data))
-    hosts, origins = list(allowed_hosts), list(allowed_origins)
+    hosts = list(allowed_hosts)
+    origins = list(allowed_origins)
     limited = None if tokens is None else list(tokens)
 
     def build() -> ASGIApp:
@@ -231,9 +232,12 @@ class HttpApi:
     def __init__(
         self, client: Client, access: HttpAccess, webhooks: Webhooks | None, path_prefix: str
     ) -> None:
-        self._client, self._access, self._webhooks = client, access, webhooks
+        self._client = client
+        self._access = access
+        self._webhooks = webhooks
         self._waits: set[asyncio.Timeout] = set()
-        self._ending, self._next_warning_s = False, 0.0
+        self._ending = False
+        self._next_warning_s = 0.0
         pages = ApiPages(client.deployment.app)
         self.app = Starlette(
             routes=[
@@ -303,14 +307,16 @@ class HttpApi:
 
     async def _submit(self, request: Request, caller: Caller) -> Response:
         caller.require("submit", request.path_params["saga"])
-        name, key = request.path_params["saga"], requests.key_of(request)
-        wait_s, deadline_ms = (
-            requests.wait_of(request, requests.WAIT_S),
-            requests.deadline_of(request),
-        )
-        until_applied, body = requests.wants_applied(request), await requests.body_of(request)
-        saga, traceparent = self._client.deployment.app.saga(name), self._traceparent_of(request)
-        data, at = await requests.parsed(partial(_input_of, saga), body), requests.start_of(request)
+        name = request.path_params["saga"]
+        key = requests.key_of(request)
+        wait_s = requests.wait_of(request, requests.WAIT_S)
+        deadline_ms = requests.deadline_of(request)
+        until_applied = requests.wants_applied(request)
+        body = await requests.body_of(request)
+        saga = self._client.deployment.app.saga(name)
+        traceparent = self._traceparent_of(request)
+        data = await requests.parsed(partial(_input_of, saga), body)
+        at = requests.start_of(request)
         may_sleep = isinstance(saga, Flow) or at is not None
 
         async def submit(data: Any) -> Transaction:
@@ -326,12 +332,14 @@ class HttpApi:
 
     async def _start(self, request: Request, caller: Caller) -> Response:
         caller.require("submit", request.path_params["saga"])
-        name, key = request.path_params["saga"], requests.key_of(request)
+        name = request.path_params["saga"]
+        key = requests.key_of(request)
         requests.refuse_parameters_except(request, "at")
         with blaming_the_code(applies=is_only_deployed(self._client.deployment, name)):
             saga = self._client.deployment.app.saga(name)
         data = await requests.parsed(partial(_input_of, saga), await requests.body_of(request))
-        at, trace = requests.start_of(request), self._traceparent_of(request)
+        at = requests.start_of(request)
+        trace = self._traceparent_of(request)
         async with self._key_errors(caller, key):
             transaction = await self._client.start(
                 name, data, key=key, at=at, traceparent=trace, timeout_s=ANSWER_S_MAX
@@ -351,7 +359,8 @@ class HttpApi:
 
     async def _look_up(self, request: Request, caller: Caller) -> Response:
         await self._require_for_transaction(request, caller, "look_up")
-        identity, wait_s = requests.identity_of(request), requests.wait_of(request, 0)
+        identity = requests.identity_of(request)
+        wait_s = requests.wait_of(request, 0)
         wait = _Wait(
             wait_s, partial(_find, identity), until_applied=requests.wants_applied(request)
         )
@@ -368,7 +377,8 @@ class HttpApi:
         return _data_response(as_page(found, query.limit, values))
 
     def _values_of(self, listed: list[TransactionSummary], log: LogReader) -> dict[str, Any]:
-        app, styles = self._client.deployment.app, self._client.deployment.record.json_styles
+        app = self._client.deployment.app
+        styles = self._client.deployment.record.json_styles
         return {
             one.begun.transaction: json_forms.json_returned(app, one, styles)
             for one in log.with_values(listed)
@@ -382,7 +392,8 @@ class HttpApi:
 
     async def _cancel(self, request: Request, caller: Caller) -> Response:
         await self._require_for_transaction(request, caller, "cancel")
-        identity, wait_s = requests.identity_of(request), requests.wait_of(request, requests.WAIT_S)
+        identity = requests.identity_of(request)
+        wait_s = requests.wait_of(request, requests.WAIT_S)
         handle = self._client.cancel(**identity)
         # The client keeps sending the cancel after this request has returned OPEN.
         found = await self._outcome(handle, _Wait(wait_s, partial(_find, identity)), gives_up=False)
@@ -398,12 +409,12 @@ class HttpApi:
 
     async def _signal(self, request: Request, caller: Caller) -> Response:
         caller.require("events", request.path_params["event"])
-        event, identity = (
-            request.path_params["event"],
-            requests.identity_of(request, requests.EVENT_PARAMETERS),
-        )
-        item, wait_ms = requests.item_of(request), round(requests.wait_of(request, 0) * 1000)
-        app, body = self._client.deployment.app, await requests.document_of(request)
+        event = request.path_params["event"]
+        identity = requests.identity_of(request, requests.EVENT_PARAMETERS)
+        item = requests.item_of(request)
+        wait_ms = round(requests.wait_of(request, 0) * 1000)
+        app = self._client.deployment.app
+        body = await requests.document_of(request)
         try:
             models = json_forms.event_models(app, event, None)
             if len(models) > 1:
@@ -432,9 +443,11 @@ class HttpApi:
         return _answer(request, accepted, HTTPStatus.ACCEPTED)
 
     async def _query(self, request: Request, caller: Caller) -> Response:
-        service, name = request.path_params["service"], request.path_params["query"]
+        service = request.path_params["service"]
+        name = request.path_params["query"]
         self._require_query(caller, service, name)
-        app, document = self._client.deployment.app, await requests.document_of(request)
+        app = self._client.deployment.app
+        document = await requests.document_of(request)
         try:
             data = json_forms.exact_request(app, service, name, document)
             handle = self._client.query(service, name, data, timeout_s=ANSWER_S_MAX)
@@ -447,10 +460,8 @@ class HttpApi:
 
     async def _snapshot(self, request: Request, caller: Caller) -> Response:
         caller.require_any("queries")
-        app, given = (
-            self._client.deployment.app,
-            requests.queries_of(await requests.document_of(request)),
-        )
+        app = self._client.deployment.app
+        given = requests.queries_of(await requests.document_of(request))
         for service, name, _ in given.values():
             self._require_query(caller, service, name)
         try:
@@ -564,14 +575,17 @@ class HttpApi:
 
     def _open_document(self, stored: StoredTransaction) -> Transaction:
         """Return the document of a durable transaction that continues after this request."""
-        begun, wait = stored.begun, waiting_in(stored)
+        begun = stored.begun
+        wait = waiting_in(stored)
         if wait is None:
             return Transaction(transaction=begun.transaction, status=OPEN, key=begun.key)
-        app, styles = self._client.deployment.app, self._client.deployment.record.json_styles
+        app = self._client.deployment.app
+        styles = self._client.deployment.record.json_styles
         return as_document(wait, begun.key, app, begun.saga, stored, styles=styles)
 
     async def _document(self, found: Outcome | Waiting, key: str, saga: str) -> Transaction:
-        app, stored = self._client.deployment.app, None
+        app = self._client.deployment.app
+        stored = None
         styles = self._client.deployment.record.json_styles
         if json_forms.needs_log(app, saga, found, styles):
             stored = await self._read_log(partial(_find, {"transaction": found.transaction}))
@@ -652,7 +666,8 @@ def _finder(saga: Saga, key: str, data: Any) -> Find:
             return None
         # Ignore a transaction that has the same key but a different input, because this request is
         # then about to be refused.
-        payload, begun = saga.encode_input(data), stored.begun
+        payload = saga.encode_input(data)
+        begun = stored.begun
         is_same = input_fingerprint(saga.name, payload) == begun.fingerprint or (
             begun.saga == saga.name and is_same_value(codec_of(saga.input), payload, begun.input)
         )

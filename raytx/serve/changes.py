@@ -23,7 +23,8 @@ async def change_page(
     after, limit = requests.changes_of(request)
     until_s = time.monotonic() + requests.wait_of(request, 0)
     position = await asyncio.to_thread(start_of, deployment.place, after)
-    app, styles = deployment.app, deployment.record.json_styles
+    app = deployment.app
+    styles = deployment.record.json_styles
 
     def read(start: FeedPosition | None) -> tuple[list[ChangeDocument], FeedPosition, bool]:
         page = read_page(deployment.place, start, limit)

@@ -350,7 +350,8 @@ class RequestError(DefiniteError):
         self, status: int, message: str, field: str = "", code: str = ErrorCode.INVALID_INPUT
     ) -> None:
         super().__init__(code, message)
-        self.status, self.field = status, field
+        self.status = status
+        self.field = field
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self.status, self.message, self.field, self.code), self.__dict__
@@ -373,7 +374,8 @@ async def error_response(request: Request, error: RaytxError) -> Response:  # no
 
 
 def answer_to(error: RaytxError) -> Response:
-    field, status = error.field, _status_of(error)
+    field = error.field
+    status = _status_of(error)
     retry_after_ms = 0
     if isinstance(error, RefusedForNowError):
         retry_after_ms = error.retry_after_ms

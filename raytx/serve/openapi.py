@@ -105,7 +105,8 @@ def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
 
     The document's paths are relative to the server's base path.
     """
-    events, queries = _events(app.sagas if app else sagas.values()), _queries(app)
+    events = _events(app.sagas if app else sagas.values())
+    queries = _queries(app)
     models, schemas = _model_schemas(
         [
             *(saga.input for saga in sagas.values()),
@@ -177,7 +178,8 @@ def _transaction_paths(events: Mapping[str, list[type[BaseModel]]], models: Sche
         if parameters is by_id:
             cancel["responses"] |= _responses("Problem", {"409": "It has been redriven."})
         look_up = _operation(f"Look up a transaction {how}", [*parameters, _until()], 0)
-        paths[path], paths[f"{path}/cancel"] = {"get": look_up}, {"post": cancel}
+        paths[path] = {"get": look_up}
+        paths[f"{path}/cancel"] = {"post": cancel}
         for name, found in events.items():
             schemas = [models[model, _IN] for model in found]
             schema = schemas[0] if len(schemas) == 1 else {"anyOf": schemas}
@@ -263,10 +265,13 @@ def _signal(summary: str, parameters: list[Json], schema: Json) -> Json:
 
 
 def _query_paths(queries: Mapping[tuple[str, str], Query], models: Schemas) -> Json:
-    paths, choices = {}, []
+    paths = {}
+    choices = []
     for (service, name), query in queries.items():
-        request, wrong = models[query.request, _IN], "The request is wrong, or the query refused."
-        summary, note = f"Query {name} at {service}", "Reads the committed state and the holds."
+        request = models[query.request, _IN]
+        wrong = "The request is wrong, or the query refused."
+        summary = f"Query {name} at {service}"
+        note = "Reads the committed state and the holds."
         operation = _read(summary, note, request, models[query.answer, _OUT], wrong)
         paths[f"/v1/services/{service}/queries/{name}"] = {"post": operation}
         names = {"service": {"const": service}, "query": {"const": name}}

@@ -115,12 +115,14 @@ class Webhooks:
             if saga != ALL_SAGAS:
                 client.deployment.app.saga(saga)
         configured_proxy()
-        self._client, signers = client, _signers(client.deployment.app, urls, secret)
+        self._client = client
+        signers = _signers(client.deployment.app, urls, secret)
         by_url = {url: _Receiver(url, signers) for url in urls.values()}
         self._receivers = {saga: by_url[url] for saga, url in urls.items()}
         self._place = client.deployment.place
         self._path = self._place.webhooks_path
-        self._log, self._position = "", ReadPosition(0, 0)
+        self._log = ""
+        self._position = ReadPosition(0, 0)
         self._behind: dict[str, int] = {}
         # Transactions whose outcomes the previous run did not deliver. They stay here until they
         # move to `_waiting`.
@@ -196,7 +198,8 @@ class Webhooks:
             self._position = log.end
             if stored is not None and stored.log == log.uuid:
                 self._position = log.resume(ReadPosition(stored.history, stored.sequence))
-                self._left_over, self._behind = stored.waiting, stored.behind
+                self._left_over = stored.waiting
+                self._behind = stored.behind
             self._log = log.uuid
 
     def _save(self, state: WebhookState) -> None:
@@ -225,7 +228,8 @@ class Webhooks:
                 if last < head:
                     behind[saga] = last
             for record in islice(log.records_after(head), READ_MAX):
-                head, one = record.sequence, _decided(log, record)
+                head = record.sequence
+                one = _decided(log, record)
                 if one is None or one.saga in behind or self._receiver_of(one) is None:
                     continue
                 if waiting[one.saga] < WAITING_MAX:
@@ -251,7 +255,8 @@ class Webhooks:
             self._waiting[found.transaction] = _Delivery(found.saga, task)
 
     async def _send(self, receiver: _Receiver, found: TransactionSummary) -> None:
-        attempt, problem = 0, "not sent"
+        attempt = 0
+        problem = "not sent"
         while problem:
             attempt += 1
             try:
@@ -278,7 +283,8 @@ class Webhooks:
         del self._waiting[found.transaction]
 
     async def _body(self, found: TransactionSummary, outcome: Outcome) -> bytes:
-        app, stored = self._client.deployment.app, None
+        app = self._client.deployment.app
+        stored = None
         styles = self._client.deployment.record.json_styles
         if needs_log(app, found.saga, outcome, styles):
             stored = await asyncio.to_thread(self._stored, found.transaction)
@@ -299,7 +305,8 @@ class _Receiver:
     """One URL, which several sagas may share."""
 
     def __init__(self, url: str, signers: Mapping[str, Signer]) -> None:
-        self.connections, self._signers = Connections(url, ANSWER_S_MAX, None), signers
+        self.connections = Connections(url, ANSWER_S_MAX, None)
+        self._signers = signers
         self._turns = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(SENDING_MAX))
         # The time, on the event loop's clock, until which requests to this URL are paused. After a
         # 410 response, the pause never ends.

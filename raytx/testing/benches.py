@@ -171,7 +171,8 @@ class ServiceBench:
             DefiniteError: E_CONFIG if a migration fails; E_INVALID_INPUT if `applied` is out of
                 range.
         """
-        name, migrations = self.service.name, self.service.state_migrations
+        name = self.service.name
+        migrations = self.service.state_migrations
         if type(applied) is not int or not 0 <= applied < len(migrations):
             raise invalid_input(
                 f"applied: must be below {len(migrations)}, the number of the service's "
@@ -214,7 +215,8 @@ class ServiceBench:
         return loop_of_clients(self.service)
 
     def _start(self, operation: Operation, command: Command, state: str) -> Any:
-        request, answer = _read_request(operation, command.request), None
+        request = _read_request(operation, command.request)
+        answer = None
         if operation.asks:
             answer = run_on_app_loop(call_outside(operation, command, None), self._client_loop)
         result, encoded, _ = run_handler(operation, command, self._new_state(), request, answer)
@@ -229,7 +231,9 @@ class ServiceBench:
                 f"{operation.name} is not a perform operation: use `prepare` and `commit`, or "
                 "`done`"
             )
-        transaction, locks, committed = command.transaction, self._locks, self.state.layer()
+        transaction = command.transaction
+        locks = self._locks
+        committed = self.state.layer()
         locks.committed = committed.value
         entry = locks.entries.get(transaction) or Entry(
             transaction, 0, transaction, (0, "", transaction), "", Caution.ALONE, 0
@@ -246,7 +250,8 @@ class ServiceBench:
             # step waits for that transaction and runs again.
             if not used.is_speculative:
                 raise
-            result, encoded = None, None
+            result = None
+            encoded = None
         needs = used.needs()
         if waits := self._blocked(entry, needs):
             return waits
@@ -288,10 +293,12 @@ class ServiceBench:
     def _finish_locking(self, transaction: str, name: str, state: str) -> None:
         if (was := self.rows[transaction, name].state) not in ("PREPARED", state):
             raise KeyError(f"{name} of {transaction} is {was}, not PREPARED")
-        entry, hold = self._locks.entries.get(transaction), self._holds.get(transaction)
+        entry = self._locks.entries.get(transaction)
+        hold = self._holds.get(transaction)
         rows = entry.current_rows() if entry else [hold] if hold else []
         if state == "COMMITTED" and rows:
-            layer, changes = self.state.layer(), entry.granted if entry else LockSet.of(rows[0])
+            layer = self.state.layer()
+            changes = entry.granted if entry else LockSet.of(rows[0])
             layer.writes.update(applied(changes, layer.value))
         for lock in steps_of(rows):
             if (row := self.rows.get((transaction, lock.row.step))) is not None:
@@ -299,7 +306,9 @@ class ServiceBench:
         self._release(transaction)
 
     def _add_row(self, command: Command, state: str, result: Any, encoded: bytes) -> None:
-        transaction, name, refused = command.transaction, command.step, isinstance(result, Refused)
+        transaction = command.transaction
+        name = command.step
+        refused = isinstance(result, Refused)
         self._payloads[transaction, name] = command.request, encoded
         self.rows[transaction, name] = LedgerRow(
             transaction=transaction,
@@ -332,7 +341,8 @@ class ServiceBench:
             if refused is not None:
                 return refused
         else:
-            request, result = operation.read_stored_request(sent), operation.read_result(returned)
+            request = operation.read_stored_request(sent)
+            result = operation.read_result(returned)
             scratch = self._new_state()
             fresh_context().run(operation.finish, command, scratch, request, result)
             scratch.merge()
@@ -360,7 +370,8 @@ class PlainState(OperationState):
 
     def restore(self, values: dict[str, bytes]) -> None:
         """Restore the state from a snapshot."""
-        self._writes, self._index = dict(values), None
+        self._writes = dict(values)
+        self._index = None
 
     def read_only(self, holds: Holds | None = None) -> State:
         """Return the state as a query sees it."""

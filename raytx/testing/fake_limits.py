@@ -47,8 +47,10 @@ class _Guard:
     """Watches one run of a flow's function."""
 
     def __init__(self, limits: FakeLimits, tx: Tx) -> None:
-        self._limits, self._asked = limits, tx._asked
-        self._run_step, self._sleep = tx._run_step, tx._sleep
+        self._limits = limits
+        self._asked = tx._asked
+        self._run_step = tx._run_step
+        self._sleep = tx._sleep
         self._first_sql_step: FlowStep | None = None
         self._writes: dict[str, FlowStep] = {}
 

@@ -56,7 +56,8 @@ class _Kept:
             self._stack.close()
 
     def _servers(self, app: App, arguments: DatabaseArguments) -> Servers:
-        url, has_mysql = arguments.postgres, bool(arguments.mysql)
+        url = arguments.postgres
+        has_mysql = bool(arguments.mysql)
         own = {name: one for name, one in app.databases.items() if name not in app.web_services}
         if not own:
             raise config_error("schema: the app has no DatabaseService: omit the argument")

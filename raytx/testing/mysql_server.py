@@ -45,7 +45,8 @@ class MysqlServer:
                 "conda-forge's package mysql-server"
             )
         self.directory = Path(tempfile.mkdtemp(prefix="raytx-my-", dir=scratch or None))
-        self.socket, self._log = self.directory / "socket", self.directory / "log"
+        self.socket = self.directory / "socket"
+        self._log = self.directory / "log"
         self.url = f"mysql://root@/test?unix_socket={self.socket}"
         self._process: subprocess.Popen[bytes] | None = None
         # The server looks for its plugins relative to its own path.
@@ -75,7 +76,8 @@ class MysqlServer:
 
     def start(self) -> None:
         """Start the server, and wait until it accepts connections."""
-        process, end_s = self._launch(*self._options), time.monotonic() + START_S_MAX
+        process = self._launch(*self._options)
+        end_s = time.monotonic() + START_S_MAX
         while process.poll() is None and time.monotonic() < end_s:
             with (
                 suppress(OSError, pymysql.OperationalError),

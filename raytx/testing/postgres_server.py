@@ -61,7 +61,8 @@ class PostgresServer:
                 "no PostgreSQL server is installed: install the package postgresql, or put its "
                 "initdb on the PATH (apt install postgresql, or brew install postgresql)"
             )
-        self._programs, self._empty = programs, empty
+        self._programs = programs
+        self._empty = empty
         self._environment = environment or {}
         self._held: list[psutil.Process] = []
         self.directory = self._make_directory(scratch)

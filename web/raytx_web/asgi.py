@@ -43,12 +43,17 @@ class AsgiEndpoint:
         whole_app: bool | None,
         outer_names: Callable[[Any], list[str]],
     ) -> None:
-        self._app, self._reception, self._participant = app, reception, participant
-        self._database, self._is_django = database, is_django
+        self._app = app
+        self._reception = reception
+        self._participant = participant
+        self._database = database
+        self._is_django = is_django
         # Its attribute `shared` has the loop of this thread, once that has served an envelope.
         self._thread = threading.local()
-        self._whole_app, self._outer_names = whole_app, outer_names
-        self._is_placed, self._outer = False, OuterCode()
+        self._whole_app = whole_app
+        self._outer_names = outer_names
+        self._is_placed = False
+        self._outer = OuterCode()
         self._front: _Front | None = None
         # Names the middlewares that a flow's requests skip, unless the app has chosen that.
         self._skipped = ""
@@ -114,7 +119,8 @@ class AsgiEndpoint:
 
         async def received() -> Message:
             nonlocal is_supported
-            is_supported, message = True, await receive()
+            message = await receive()
+            is_supported = True
             if message["type"] == "lifespan.shutdown":
                 await asyncio.wrap_future(_NewThread().submit(self._participant.close))
             return message
@@ -135,8 +141,10 @@ class AsgiEndpoint:
             inner_scopes.append(inner)
             return app(inner, receive, send)
 
-        shared, inner_scopes = self._shared_loop(), list[Message]()
-        loop, run = shared.loop, partial(self._run, enter, scope)
+        shared = self._shared_loop()
+        inner_scopes = list[Message]()
+        loop = shared.loop
+        run = partial(self._run, enter, scope)
         if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
             loop.set_task_factory(_TaskFactory(factory or plain_task))
         answer = partial(self._participant.answer, envelope)
@@ -154,7 +162,8 @@ class AsgiEndpoint:
             return work.result()
 
         inherited = sessions_among([*scope.get("state", {}).values(), *copy_context().values()])
-        left, pause = LeftSessions(self._outer, envelope, inherited), LoopPause(shared)
+        left = LeftSessions(self._outer, envelope, inherited)
+        pause = LoopPause(shared)
         checked = partial(without_outer_changes, inherited, partial(left.checked, call))
         answered = _NewThread().submit(
             copy_context().run, answer, Server(checked, emit, loop, pause.begin)
@@ -175,7 +184,8 @@ class AsgiEndpoint:
         return response
 
     def _shared_loop(self) -> SharedLoop:
-        loop, shared = asyncio.get_running_loop(), getattr(self._thread, "shared", None)
+        loop = asyncio.get_running_loop()
+        shared = getattr(self._thread, "shared", None)
         if shared is None or shared.loop is not loop:
             hook_into_executor(loop)
             shared = self._thread.shared = SharedLoop(loop, lambda: self._database.blocks_loop)
@@ -190,7 +200,9 @@ class _Reply:
     """The response to an envelope, which may come in several parts."""
 
     def __init__(self, send: Send) -> None:
-        self._send, self._loop, self._has_started = send, asyncio.get_running_loop(), False
+        self._send = send
+        self._loop = asyncio.get_running_loop()
+        self._has_started = False
 
     async def write(self, part: Response, *, has_more: bool = False) -> None:
         if not self._has_started:
@@ -207,7 +219,8 @@ class _Front:
     """Precedes all middlewares of a Starlette app, so that `route` gets each call first."""
 
     def __init__(self, app: AsgiApp, route: Callable[..., Awaitable[None]]) -> None:
-        self.app, self._route = app, route
+        self.app = app
+        self._route = route
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         await self._route(self.app, scope, receive, send)
@@ -260,7 +273,8 @@ def _is_envelope(scope: Message) -> bool:
 
 
 async def _read(receive: Receive, bytes_max: int) -> bytes:
-    body, has_more = bytearray(), True
+    body = bytearray()
+    has_more = True
     while has_more and len(body) < bytes_max:
         message = await receive()
         body += message.get("body", b"")

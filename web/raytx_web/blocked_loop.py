@@ -27,7 +27,8 @@ STALL_S_MAX = 0.1
 PREPARE_S_MAX = 1.0
 ALONE_S = 30.0
 # How long a lone envelope waits for running requests, and how long new ones at first wait for it.
-DRAIN_S_MAX, HOLD_S_MIN = 0.25, 1.0
+DRAIN_S_MAX = 0.25
+HOLD_S_MIN = 1.0
 BLOCKED: Final = (
     "a request has blocked the event loop while a flow held a lock that others were waiting for: "
     "declare endpoints that use a synchronous Session with `def` instead of `async def`"
@@ -50,9 +51,12 @@ class SharedLoop:
     """`may_block` says whether the app has used a synchronous driver on an event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, may_block: Callable[[], bool]) -> None:
-        self.loop, self.may_block = loop, may_block
-        self._alone_until_s, self._queue = 0.0, asyncio.Lock()
-        self._hold_s, self._began_s = HOLD_S_MIN, 0.0
+        self.loop = loop
+        self.may_block = may_block
+        self._alone_until_s = 0.0
+        self._queue = asyncio.Lock()
+        self._hold_s = HOLD_S_MIN
+        self._began_s = 0.0
         # The ends of the envelope that runs alone, and of the ordinary requests since its start.
         self._envelope: asyncio.Future[None] | None = None
         self._requests: set[asyncio.Future[None]] = set()
@@ -63,12 +67,14 @@ class SharedLoop:
 
     def wait_for(self, work: Future[Any], link: Link, loan: Loan | None = None) -> bool:
         """Wait in an envelope's thread. Return False if the link was closed to free the loop."""
-        has_turned, asked_s = None, 0.0
+        has_turned = None
+        asked_s = 0.0
         while not wait([work], _TICK_S).done:
             if not self.may_block():
                 continue
             if has_turned is None or has_turned.is_set():
-                has_turned, asked_s = threading.Event(), time.monotonic()
+                has_turned = threading.Event()
+                asked_s = time.monotonic()
                 self.loop.call_soon_threadsafe(has_turned.set)
             elif time.monotonic() - asked_s > STALL_S_MAX:
                 with link.turn():
@@ -90,7 +96,8 @@ class SharedLoop:
         self._began_s = time.monotonic()
         try:
             # A long request, such as a stream, delays only one envelope.
-            earlier, self._requests = self._requests, set()
+            earlier = self._requests
+            self._requests = set()
             if earlier:
                 await asyncio.wait(earlier, timeout=DRAIN_S_MAX)
             yield True
@@ -135,7 +142,9 @@ class LoopPause:
     """Stops the loop while one envelope prepares its transaction."""
 
     def __init__(self, shared: SharedLoop) -> None:
-        self._shared, self._is_due, self._has_begun = shared, asyncio.Event(), Future[None]()
+        self._shared = shared
+        self._is_due = asyncio.Event()
+        self._has_begun = Future[None]()
 
     def begin(self, link: Link) -> None:
         """Return, in the envelope's thread, once the loop is waiting for the envelope."""
@@ -155,7 +164,8 @@ class LoopPause:
 
 def gevent_warning(link: Link) -> str:
     """No rule can help on gevent, where the envelope has no real thread of its own."""
-    monkey, driver = sys.modules.get("gevent.monkey"), sys.modules.get("psycopg2.extensions")
+    monkey = sys.modules.get("gevent.monkey")
+    driver = sys.modules.get("psycopg2.extensions")
     if not (monkey and driver and isinstance(getattr(link, "real", None), driver.connection)):
         return ""
     is_blocking = monkey.is_module_patched("socket") and driver.get_wait_callback() is None

@@ -53,7 +53,9 @@ class Database(Protocol):
 
 class Connection(LentSession):
     def __init__(self, database: Database, loop: Loop, warnings: Warnings) -> None:
-        self.loop, self.opened_s, self.warnings = loop, time.monotonic(), warnings
+        self.loop = loop
+        self.opened_s = time.monotonic()
+        self.warnings = warnings
         self.ready: Ready = None
         lender = Lender(
             app_line,
@@ -110,7 +112,8 @@ class Connections:
     """A pool without a limit, so that no envelope waits for ordinary requests, or they for it."""
 
     def __init__(self, database: Database) -> None:
-        self._database, self._pid = database, os.getpid()
+        self._database = database
+        self._pid = os.getpid()
         self._idle: list[Connection] = []
         self.warnings = Warnings()
 
@@ -145,7 +148,8 @@ class Connections:
     def _take_idle(self, loop: Loop) -> Connection | None:
         if self._pid != os.getpid():
             # These belong to the process that has forked this one.
-            self._idle, self._pid = [], os.getpid()
+            self._pid = os.getpid()
+            self._idle = []
         with suppress(IndexError):
             while True:
                 found = self._idle.pop()

@@ -36,7 +36,8 @@ class Undecided:
 
 class Decisions:
     def __init__(self, database: Database, connections: Connections) -> None:
-        self._database, self._connections = database, connections
+        self._database = database
+        self._connections = connections
         self._threads: set[threading.Thread] = set()
         # All threads together use one connection.
         self._asking = threading.Lock()

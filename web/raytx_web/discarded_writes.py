@@ -28,20 +28,23 @@ class DiscardedWrites:
 
     def observe(self, loan: Loan, statement: SentStatement, send: Callable[[], Any]) -> Any:
         if self._before is None and _may_write(loan, statement):
-            self._before, self._stack = table_counts(loan.link), whole_stack()
+            self._before = table_counts(loan.link)
+            self._stack = whole_stack()
         return send()
 
     def report(self, request: Request, loan: Loan, warnings: Warnings) -> None:
         if self._before is None or loan.link.status() is not TransactionStatus.INTRANS:
             return
         if written := tables_changed(self._before.writes, table_counts(loan.link).writes):
-            tables, line = ", ".join(sorted(written)), app_line(self._stack)
+            tables = ", ".join(sorted(written))
+            line = app_line(self._stack)
             text = _DISCARDED.format(request, tables, line)
             warnings.add_hazard(Hazard.WRITE_IN_GET, tables + line, text)
 
 
 def _may_write(loan: Loan, statement: SentStatement) -> bool:
-    link, effects = loan.link, statement.effects
+    link = loan.link
+    effects = statement.effects
     if Effect.QUERIES not in effects or link.status() is not TransactionStatus.INTRANS:
         return False
     return Effect.WRITES in effects or not loan.mentioned.only_reads(link, {statement.text})

@@ -92,14 +92,17 @@ class DjangoAlias:
 class _AliasLink(Link):
     def __init__(self, wrapper: Any, aliases: list[str]) -> None:
         super().__init__()
-        self.aliases, self.name = aliases, wrapper.settings_dict["NAME"]
-        self.real, self.level = wrapper.connection, wrapper.isolation_level
+        self.aliases = aliases
+        self.name = wrapper.settings_dict["NAME"]
+        self.real = wrapper.connection
+        self.level = wrapper.isolation_level
         self._has_level = wrapper.settings_dict["OPTIONS"].get("isolation_level") is not None
         kind = Psycopg2Link if wrapper.Database.__name__ == "psycopg2" else PsycopgLink
         if kind is PsycopgLink:
             follow_psycopg(self.real, Activity())
         self._plain: Link = kind(self.real)
-        self.pid, self.driver = self._plain.pid, self._plain.driver
+        self.pid = self._plain.pid
+        self.driver = self._plain.driver
         self.activity = self._plain.activity
         self._ensure_timezone = wrapper.ensure_timezone
 
@@ -128,7 +131,8 @@ class _AliasLink(Link):
 def _lent_to(alias: str, loan: Loan) -> Iterator[None]:
     link = loan.link
     assert isinstance(link, _AliasLink)
-    before, wrapper = connections[alias], _without_pool(alias)
+    before = connections[alias]
+    wrapper = _without_pool(alias)
     is_other = alias != link.aliases[0] and wrapper.settings_dict["NAME"] != link.name
     vars(wrapper).update(
         isolation_level=link.level,
@@ -164,7 +168,8 @@ def _on_commit(wrapper: Any, func: Callable[[], object], robust: bool = False) -
 
 def _hold_hooks(wrapper: Any) -> None:
     """Keep the callbacks of one block together, because a failed one stops the others."""
-    hooks, wrapper.run_on_commit = wrapper.run_on_commit, []
+    hooks = wrapper.run_on_commit
+    wrapper.run_on_commit = []
 
     def run() -> None:
         wrapper.run_on_commit = hooks

@@ -42,7 +42,8 @@ class Budget:
 
     def __init__(self, bytes_max: int, duration_ms: int) -> None:
         self._bytes_max = self._bytes_left = bytes_max
-        self._duration_ms, self._end_s = duration_ms, time.monotonic() + duration_ms / 1_000
+        self._duration_ms = duration_ms
+        self._end_s = time.monotonic() + duration_ms / 1_000
 
     @property
     def left_s(self) -> float:
@@ -73,7 +74,9 @@ class Budget:
 
 class _Buffer:
     def __init__(self, request: Request, budget: Budget) -> None:
-        self._request, self._budget, self._body = request, budget, bytearray()
+        self._request = request
+        self._budget = budget
+        self._body = bytearray()
         self.head: tuple[int, Headers] | None = None
 
     def write(self, part: bytes) -> None:
@@ -118,7 +121,8 @@ def call_wsgi(app: WsgiApp, outer: dict[str, Any], request: Request, budget: Bud
 
 async def call_asgi(app: AsgiApp, outer: Message, request: Request, budget: Budget) -> Response:
     """`outer` is the scope of the envelope, as the server has made it."""
-    buffer, completion = _Buffer(request, budget), asyncio.get_running_loop().create_future()
+    buffer = _Buffer(request, budget)
+    completion = asyncio.get_running_loop().create_future()
     unread = [{"type": "http.request", "body": request.body, "more_body": False}]
 
     async def receive() -> Message:
@@ -157,7 +161,8 @@ def _environ(outer: dict[str, Any], request: Request) -> dict[str, Any]:
         # WSGI could not tell such a name from one with a hyphen, so servers drop it.
         if "_" not in name:
             prefix = "" if name in ("content-type", "content-length") else "HTTP_"
-            key, comma = prefix + name.upper().replace("-", "_"), "; " if name == "cookie" else ","
+            key = prefix + name.upper().replace("-", "_")
+            comma = "; " if name == "cookie" else ","
             environ[key] = environ[key] + comma + value if key in environ else value
     path, _, query = request.target.partition("?")
     uri = quote(outer.get("SCRIPT_NAME", ""), encoding="latin-1") + request.target

@@ -69,7 +69,8 @@ class Join:
                 raise ValueError(f"Join: `{name}` must be a positive integer, not {value!r}")
         if not isinstance(whole_app, bool | None):
             raise TypeError(f"Join: `whole_app` must be True or False, not {whole_app!r}")
-        self._app, self._reception = app, Reception(Secrets(secret), bytes_max)
+        self._app = app
+        self._reception = Reception(Secrets(secret), bytes_max)
         database = _database(app, engine, alias)
         self._participant = Participant(database, self._reception, duration_ms_max)
         self._wsgi = partial(serve_wsgi, app, self._reception, self._participant, outer=OuterCode())

@@ -37,8 +37,12 @@ class Mailbox:
         secrets: Secrets,
         end_s: float,
     ) -> None:
-        self._connection, self._outside, self._owner = connection, outside, owner
-        self._secrets, self._end_s, self._cipher = secrets, end_s, _cipher()
+        self._connection = connection
+        self._outside = outside
+        self._owner = owner
+        self._secrets = secrets
+        self._end_s = end_s
+        self._cipher = _cipher()
 
     def after(self, last: Envelope, beat: Callable[[], None]) -> bytes | None:
         """Wait for the next envelope, on the transaction's own connection.
@@ -74,7 +78,8 @@ class Mailbox:
         return None
 
     def _awaited(self, name: str, claim: int, left_ms: int) -> list[list[str]]:
-        link, owner = self._connection.link, self._owner
+        link = self._connection.link
+        owner = self._owner
         wait = (
             "SAVEPOINT raytx_mail; SET LOCAL statement_timeout = 0; "
             f"SET LOCAL lock_timeout = {left_ms:d}; SELECT pg_advisory_xact_lock_shared({claim:d})"

@@ -48,13 +48,15 @@ class MissedWork:
     """The requests of one transaction. It costs nothing unless some work is being postponed."""
 
     def __init__(self, connection: Connection) -> None:
-        self._connection, self._warnings = connection, connection.warnings
+        self._connection = connection
+        self._warnings = connection.warnings
         self._later: list[_LaterRequest] = []
 
     @contextmanager
     def checking(self, request: Request) -> Iterator[None]:
         """Surround a request that is not the transaction's first."""
-        connection, link = self._connection, self._connection.link
+        connection = self._connection
+        link = self._connection.link
         callbacks = len(connection.callbacks)
         triggers = link.rows(_PENDING) if connection.postpones_triggers else []
         before = table_counts(link) if callbacks or triggers else None

@@ -71,7 +71,8 @@ def without_outer_changes(
 
 def note_attachment(session: Any, _instance: object) -> None:
     """Listen to the event `before_attach`, to find the outer sessions that were not passed in."""
-    before, loan = _BEFORE.get(), LOAN.get()
+    before = _BEFORE.get()
+    loan = LOAN.get()
     if (
         before is None
         or loan is None

@@ -64,13 +64,15 @@ class OutsideEffects:
             self._found |= dict.fromkeys(recording.effects())
 
     def take(self) -> list[OutsideEffect]:
-        found, self._found = list(self._found), {}
+        found = list(self._found)
+        self._found = {}
         return found[:EFFECTS_MAX]
 
 
 class _Recording:
     def __init__(self, request: str) -> None:
-        self._request, self._others = request, dict[OutsideEffect, None]()
+        self._request = request
+        self._others = dict[OutsideEffect, None]()
         # What each path was before the request, and the place that first touched it.
         self._files: dict[str, tuple[str, str]] = {}
 

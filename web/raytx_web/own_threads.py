@@ -61,7 +61,8 @@ def _run_in_executor(
 ) -> Any:
     if executor is not None or not (LOAN.get() and (spare := _SPARE.get())):
         return own(executor, func, *values)
-    outcome, is_taken = Future[Any](), threading.Lock()
+    outcome = Future[Any]()
+    is_taken = threading.Lock()
 
     def run_once() -> None:
         if is_taken.acquire(blocking=False) and outcome.set_running_or_notify_cancel():

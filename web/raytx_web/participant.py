@@ -71,9 +71,11 @@ class Participant:
     """Its methods block, and may be called from several threads, but not from the event loop."""
 
     def __init__(self, database: Database, reception: Reception, duration_ms_max: int) -> None:
-        self._database, self._connections = database, Connections(database)
+        self._database = database
+        self._connections = Connections(database)
         self._decisions = Decisions(database, self._connections)
-        self._reception, self._duration_ms_max = reception, duration_ms_max
+        self._reception = reception
+        self._duration_ms_max = duration_ms_max
 
     def answer(self, envelope: Envelope, server: Server) -> Response:
         """Return the response, or the rest of it."""
@@ -133,7 +135,8 @@ class Participant:
     def _serve(
         self, connection: Connection, envelope: Envelope, server: Server, budget: Budget
     ) -> Answer:
-        outside, mailbox = partial(self._outside, server.loop), None
+        outside = partial(self._outside, server.loop)
+        mailbox = None
         if envelope.open and envelope.prepare:
             end_s = time.monotonic() + min(envelope.open.timeout_ms, self._duration_ms_max) / 1_000
             mailbox = Mailbox(connection, outside, envelope.prepare, self._reception.secrets, end_s)
@@ -148,7 +151,8 @@ class Participant:
             if (body := mailbox.after(envelope, partial(server.emit, HEARTBEAT))) is None:
                 return Answer(Outcome.UNCLAIMED, "raytx has given the transaction up")
             envelope, refusal = self._reception.admit_later(body)
-            server.claim, budget = envelope.claim, self._budget(envelope)
+            budget = self._budget(envelope)
+            server.claim = envelope.claim
             transaction.keep_only(envelope.kept)
             answer = refusal or self._run_later(transaction, envelope, budget)
         if envelope.prepare is None or answer.outcome is not Outcome.OPEN:

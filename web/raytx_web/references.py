@@ -23,7 +23,9 @@ def resolved(
     `documents` keeps the parsed responses for later requests.
     """
     path, mark, query = request.target.partition("?")
-    segments, values, documents = path.split("/"), {}, {} if documents is None else documents
+    segments = path.split("/")
+    values = {}
+    documents = {} if documents is None else documents
     for reference in request.references:
         value = _value(request, reference, responses, documents)
         if not isinstance(reference.into, int):

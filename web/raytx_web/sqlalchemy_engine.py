@@ -37,7 +37,9 @@ class SqlAlchemyEngine:
     isolation_advice = 'create the engine with isolation_level="{}"'
 
     def __init__(self, given: Sequence[Any], *, is_asgi: bool) -> None:
-        self._given, self._is_asgi, self.blocks_loop = given, is_asgi, False
+        self._given = given
+        self._is_asgi = is_asgi
+        self.blocks_loop = False
         # The primary and its replicas, from the first envelope on.
         self._engines: list[Engine] = []
         self._finding = threading.Lock()

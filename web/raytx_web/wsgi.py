@@ -64,7 +64,8 @@ def serve_wsgi(
 
 
 def _read(environ: dict[str, Any], bytes_max: int) -> bytes:
-    length, body = environ.get("CONTENT_LENGTH") or "", bytearray()
+    length = environ.get("CONTENT_LENGTH") or ""
+    body = bytearray()
     if length.isdecimal():
         bytes_max = min(bytes_max, int(length))
     elif not environ.get("wsgi.input_terminated"):

@@ -32,7 +32,8 @@ class ServiceBatch:
         self.state = BatchState(
             store.value, store.sorted_keys, store.tables.key_length_max, store.scan
         )
-        self.now_ms, self.new_context = now_ms, context_maker()
+        self.now_ms = now_ms
+        self.new_context = context_maker()
 
     def before(self, store: Store) -> Before:
         """Return the rows and values that this batch is about to overwrite."""

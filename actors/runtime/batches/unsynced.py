@@ -31,7 +31,8 @@ from raytx.orchestrator.wire.messages import (
 
 # A larger batch is synced at once, because repeating its messages would cost more than the sync.
 UNSYNCED_MESSAGES_MAX: Final = 16
-_PREPARE, _ROLLBACK = Kind.PREPARE, Kind.ROLLBACK
+_PREPARE = Kind.PREPARE
+_ROLLBACK = Kind.ROLLBACK
 
 
 class Ending(Enum):

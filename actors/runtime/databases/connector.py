@@ -28,7 +28,9 @@ class Connector:
     """
 
     def __init__(self, service: Any) -> None:
-        self.service, self.name, self.unused = service, "", ""
+        self.service = service
+        self.name = ""
+        self.unused = ""
         self._open: Callable[[str], ServerConnection] | None = None
         self._choosing = threading.Lock()
 

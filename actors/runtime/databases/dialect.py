@@ -10,7 +10,8 @@ from raytx.actors.runtime.databases.port import Dialect
 from raytx.orchestrator.extras import from_extra
 
 # The folders of the dialects, which are also the names of their extras.
-POSTGRES, MYSQL = "postgres", "mysql"
+POSTGRES = "postgres"
+MYSQL = "mysql"
 # The key in a service's connection options that names its dialect, unless that is PostgreSQL.
 DIALECT: Final = "dialect"
 OF_VENDOR: Final = {"postgresql": POSTGRES, "mysql": MYSQL}

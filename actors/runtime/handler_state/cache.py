@@ -60,7 +60,8 @@ class LruCache(Generic[K, V]):
 
     def put(self, key: K, value: V) -> None:
         if len(self.young) >= self._half and key not in self.young:
-            self._old, self.young = self.young, {}
+            self._old = self.young
+            self.young = {}
         if self._old:
             self._old.pop(key, None)
         self.young[key] = value
@@ -71,7 +72,8 @@ class LruCache(Generic[K, V]):
                 for key, value in values.items():
                     self.put(key, value)
                 return
-            self._old, self.young = self.young, {}
+            self._old = self.young
+            self.young = {}
         # The old generation may still have these keys, but the young generation is checked first.
         self.young.update(values)
 
@@ -108,7 +110,8 @@ class RecentIds:
         return identity > self._limit and identity not in self._old
 
     def stored(self, identities: Collection[str]) -> None:
-        limit, middle = self._limit, self._middle
+        limit = self._limit
+        middle = self._middle
         self._young.update([identity for identity in identities if identity > middle])
         self._old.update([identity for identity in identities if limit < identity <= middle])
         if len(self) > 2 * self._half or len(self._young) > self._half:
@@ -116,8 +119,10 @@ class RecentIds:
 
     def _raise_limit(self) -> None:
         highest = max(self._young, default=self._middle)
-        self._limit, self._middle = self._middle, highest
-        self._old, self._young = self._young, set()
+        self._limit = self._middle
+        self._middle = highest
+        self._old = self._young
+        self._young = set()
 
 
 class KeyGuesser:

@@ -51,7 +51,10 @@ class TooLittle(Exception):  # noqa: N818 - `except TooLittle` reads as the reas
 
     def __init__(self, key: str, needed: int, value: int, held: int = 0) -> None:
         super().__init__(key, needed)
-        self.key, self.needed, self._value, self.held = key, needed, value, held
+        self.key = key
+        self.needed = needed
+        self._value = value
+        self.held = held
         self._lock: Callable[[], None] | None = None
         self._shows_value = False
 

@@ -38,7 +38,8 @@ _UNREAD: Final = b"\xc1"
 # Up to this many new keys are inserted into a sorted list one by one.
 _INSERTS_MAX = 64
 # A scan without a limit begins with a short page, because the caller may stop early.
-_PAGE_MIN, _PAGE_MAX = 16, 1_024
+_PAGE_MIN = 16
+_PAGE_MAX = 1_024
 
 # Keys with their encoded values, in key order or its reverse.
 Items = Iterator[tuple[str, bytes]]
@@ -199,7 +200,8 @@ def paged(read: Callable[..., list[tuple[str, bytes]]]) -> Scan:
             yield from page
             if len(page) < size:
                 return
-            after, size = page[-1][0], min(4 * size, _PAGE_MAX)
+            after = page[-1][0]
+            size = min(4 * size, _PAGE_MAX)
 
     return scan
 
@@ -282,7 +284,9 @@ class BatchState:
         key_length_max: int = ANY_LENGTH,
         stored_scan: Scan | None = None,
     ) -> None:
-        self.stored, self._stored_keys, self._stored_scan = stored, stored_keys, stored_scan
+        self.stored = stored
+        self._stored_keys = stored_keys
+        self._stored_scan = stored_scan
         self.key_length_max = key_length_max
         self.writes: dict[str, bytes | None] = {}
         self._index: list[str] = []
@@ -310,7 +314,8 @@ class BatchState:
         `index` caches the sorted keys of `writes`. It must be empty or belong to the same `writes`.
         """
         above = BatchState(self.value, self.keys, self.key_length_max, self.scan)
-        above.writes, above._index = writes, index
+        above.writes = writes
+        above._index = index
         return above
 
     def _written(
@@ -381,7 +386,8 @@ class QueryState(State):
         scan: Scan | None = None,
         holds: Holds | None = None,
     ) -> None:
-        self._stored, self._holds = BatchState(read, keys, ANY_LENGTH, scan), holds
+        self._stored = BatchState(read, keys, ANY_LENGTH, scan)
+        self._holds = holds
 
     def take(self, key: str, amount: int, *, floor: int | None = 0) -> None:  # noqa: ARG002 - see `State`
         _refuse_write(key)
@@ -435,7 +441,9 @@ class OperationState(State):
     __slots__ = ("_batch", "_index", "_stored", "_writes", "_written")
 
     def __init__(self, batch: Layer) -> None:
-        self._batch, self._written, self._stored = batch, batch.writes, batch.stored
+        self._batch = batch
+        self._written = batch.writes
+        self._stored = batch.stored
         self._writes: dict[str, bytes | None] = {}
         self._index: list[str] | None = None
 

@@ -24,7 +24,9 @@ from raytx.orchestrator.values.plain import parts_of
 from raytx.orchestrator.values.value_types import packed_natively
 
 # How many calls of a handler are watched, and how many copies and parts of values in each call.
-CALLS_MAX, COPIES_MAX, PARTS_MAX = 1_000, 100, 1_000
+CALLS_MAX = 1_000
+COPIES_MAX = 100
+PARTS_MAX = 1_000
 _CONTAINERS: Final = (dict, list, set, tuple, bytearray)
 _OWN_MODULES: Final = (__name__, State.__module__, Mapping.__module__)
 
@@ -39,7 +41,8 @@ def reporting_lost_changes(
 
 
 def _watching(handler: Callable[..., Any], report: Callable[[str], None]) -> Callable[..., Any]:
-    calls, reported = count(), set[str]()
+    calls = count()
+    reported = set[str]()
 
     @wraps(handler)
     def call(state: State, *arguments: Any) -> Any:

@@ -62,7 +62,8 @@ class CrashMarks:
 
     def __init__(self, path: Path, run: str) -> None:
         header = run.encode()[:_SLOT_BYTES].ljust(_SLOT_BYTES, b"\0")
-        self._path, self.found = path, _read(path, header)
+        self._path = path
+        self.found = _read(path, header)
         # Replace the file instead of overwriting it. If the previous process is merely suspended,
         # it then keeps writing to the old file.
         path.unlink(missing_ok=True)
@@ -186,7 +187,9 @@ class _MarkedCoroutine(Coroutine[Any, Any, Any]):
     """Wraps a coroutine to keep a mark set from each resumption until its next `await`."""
 
     def __init__(self, inner: Any, quarantine: Quarantine, mark: Mark) -> None:
-        self._inner, self._quarantine, self._mark = inner, quarantine, mark
+        self._inner = inner
+        self._quarantine = quarantine
+        self._mark = mark
 
     def send(self, value: Any) -> Any:
         return self._quarantine.run(MarkSlot.CALLS, self._mark, self._inner.send, value)

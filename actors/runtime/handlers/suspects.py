@@ -65,7 +65,10 @@ class Suspects:
     def __init__(
         self, service: str, run: str, stored: dict[Key, Suspect], save: Callable[[bytes], None]
     ) -> None:
-        self._service, self._run, self._suspects, self.save = service, run, stored, save
+        self._service = service
+        self._run = run
+        self._suspects = stored
+        self.save = save
 
     @property
     def is_empty(self) -> bool:
@@ -166,7 +169,8 @@ def stored_suspects(store: Store, run: str) -> dict[Key, Suspect]:
     # If the data is damaged, only crash counts are lost, and further crashes will restore them.
     with suppress(msgspec.DecodeError):
         stored = msgspec.msgpack.decode(store.tables.meta(SUSPECTS, b"\x90"), type=list[Suspect])
-    retention, found = store.retention, {}
+    retention = store.retention
+    found = {}
     kept_ms = kept_from_ms(retention.watermark_ms, retention.exempt)
     for suspect in stored:
         transaction = suspect.mark.transaction

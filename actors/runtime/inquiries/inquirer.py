@@ -52,8 +52,13 @@ class Inquirer:
         now_ms: Callable[[], int],
         wake: Callable[[], None],
     ) -> None:
-        self._parts, self._store, self._runner, self._in_doubt = parts, store, runner, in_doubt
-        self._calling, self._now_ms, self._wake = calling, now_ms, wake
+        self._parts = parts
+        self._store = store
+        self._runner = runner
+        self._in_doubt = in_doubt
+        self._calling = calling
+        self._now_ms = now_ms
+        self._wake = wake
         self._compensates = not isinstance(runner, SerializableRunner)
         self._inquiry: asyncio.Task[None] | None = None
 

@@ -18,9 +18,11 @@ class WoundSender:
     """Sends each new wound once, and repeats the wounds while steps wait for locks."""
 
     def __init__(self, parts: ServiceParts, runner: SerializableRunner) -> None:
-        self._parts, self._runner = parts, runner
+        self._parts = parts
+        self._runner = runner
         self._unsent: list[Inquiry] = []
-        self._is_sending = self._is_repeating = False
+        self._is_sending = False
+        self._is_repeating = False
         # The steps that were waiting when the wounds were last resent.
         self._waits: list[dict[str, Any]] = []
 
@@ -45,7 +47,8 @@ class WoundSender:
     async def _send_unsent(self) -> None:
         """Send the unsent wounds, one call at a time. If a shard hangs, `repeat` still works."""
         while self._unsent:
-            wounds, self._unsent = self._unsent, []
+            wounds = self._unsent
+            self._unsent = []
             await self._ask_holders(wounds)
         self._is_sending = False
 

@@ -21,7 +21,8 @@ class StoredHolds:
     """Keeps the rows of holds in the store, and their keys in the lock table's index."""
 
     def __init__(self, locks: LockTable, store: Store) -> None:
-        self._locks, self._store = locks, store
+        self._locks = locks
+        self._store = store
         self._changed: dict[Key, LockRow | None] = {}
         # The rows of the holds that this batch has used, as the batch will leave them.
         self._rows: dict[str, list[LockRow]] = {}
@@ -67,7 +68,9 @@ class StoredHolds:
 
     def take_changed(self) -> dict[Key, LockRow | None]:
         """Return the rows to store with the batch. None deletes a row."""
-        changed, self._changed, self._rows = self._changed, {}, {}
+        changed = self._changed
+        self._changed = {}
+        self._rows = {}
         return changed
 
     def _replace(self, transaction: str, rows: list[LockRow]) -> LockRow | None:

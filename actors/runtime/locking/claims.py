@@ -28,7 +28,8 @@ class Claims:
     """The claims of the waiters that one pass, oldest first, has visited so far."""
 
     def __init__(self, locks: LockTable, now_ms: int) -> None:
-        self._locks, self._now_ms = locks, now_ms
+        self._locks = locks
+        self._now_ms = now_ms
         self._shared: dict[str, Entry] = {}
         self._exclusive: dict[str, Entry] = {}
         self._quantities: dict[str, Entry] = {}
@@ -43,7 +44,9 @@ class Claims:
         A claim does not count if it conflicts with a key or range that the entry already holds,
         because the claiming waiter is waiting for this entry.
         """
-        shared, exclusive, quantities = self._shared, self._exclusive, self._quantities
+        shared = self._shared
+        exclusive = self._exclusive
+        quantities = self._quantities
         granted = entry.granted
         sides: tuple[tuple[Mapping[str, Any], dict[str, Entry]], ...] = (
             (needs.exclusive, exclusive),
@@ -69,7 +72,8 @@ class Claims:
 
     def add(self, entry: Entry, needs: LockSet, blocker: Blocker) -> None:
         """Add the claims of a waiter."""
-        other, key = blocker.entry, blocker.key
+        other = blocker.entry
+        key = blocker.key
         may_take_long = (
             entry.caution
             or other.caution
@@ -102,7 +106,8 @@ class Claims:
                 self._scanners.append((entry, needs))
 
     def _range_blocker(self, entry: Entry, needs: LockSet) -> Blocker | None:
-        changed_in, changed_by = self._locks.changed_in, self._locks.changed_by
+        changed_in = self._locks.changed_in
+        changed_by = self._locks.changed_by
         added_in = self._locks.added_in
         for other, theirs in self._scanners:
             key = changed_in(theirs.ranges, needs.writes)

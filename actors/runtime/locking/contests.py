@@ -26,7 +26,8 @@ class Contests:
         """Wound the younger holders of the key that blocks a waiter."""
         for holder in self._younger_holders(waiter, blocker):
             if not holder.is_wounded:
-                holder.is_wounded, self._unsent[holder] = True, blocker.key
+                self._unsent[holder] = blocker.key
+                holder.is_wounded = True
 
     def await_rivals(self, waiter: Entry, blocker: Blocker) -> None:
         """Follow a wait for the amounts of other entries, and wound the younger of them.
@@ -44,7 +45,8 @@ class Contests:
 
     def new_wounds(self, epochs: Mapping[int, int]) -> list[Inquiry]:
         """Return the wounds that were dealt since the last call."""
-        wounds, self._unsent = self._unsent, {}
+        wounds = self._unsent
+        self._unsent = {}
         return [
             self.inquiry(holder, epochs, key=key, wounds=True)
             for holder, key in wounds.items()
@@ -118,7 +120,8 @@ class Contests:
                 entry for entry in waiter.rivals or () if entry.rows and entry.age > waiter.age
             )
             return
-        key, needs = blocker.key, waiter.needs or NOTHING
+        key = blocker.key
+        needs = waiter.needs or NOTHING
         for holder in (blocker.entry, *self._locks.holders(key)):
             conflicts = (
                 holder is blocker.entry
@@ -133,7 +136,8 @@ class Contests:
 
 def _key_between(first: Entry, second: Entry) -> str:
     """Return a key on which two entries of a chain conflict, or "" if they conflict on a range."""
-    mine, theirs = first.granted, second.granted
+    mine = first.granted
+    theirs = second.granted
     for key in (*theirs.exclusive, *theirs.shared):
         if key in mine.exclusive or (key in mine.shared and key in theirs.exclusive):
             return key

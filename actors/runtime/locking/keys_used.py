@@ -117,8 +117,12 @@ class KeysUsed:
     def __init__(
         self, committed: BatchState, locks: LockTable, entry: Entry, own: LockSet, limit: CpuLimit
     ) -> None:
-        self._committed, self._locks, self._entry, self._own = committed, locks, entry, own
-        self._limit, self.key_length_max = limit, committed.key_length_max
+        self._committed = committed
+        self._locks = locks
+        self._entry = entry
+        self._own = own
+        self._limit = limit
+        self.key_length_max = committed.key_length_max
         self.reads: dict[str, int] = {}
         self.writes: Writes = {}
         self.own_reads: dict[str, None] = {}
@@ -126,21 +130,28 @@ class KeysUsed:
         self._deltas: Amounts = {}
         self._least: Amounts = {}
         self._below: Amounts = {}
-        self._escrow, self.is_ample = locks.escrow, True
+        self._escrow = locks.escrow
+        self.is_ample = True
         # The key at which another flow's hold has stopped the handler, and the step's refusal.
         self._held: tuple[str, Refused] | None = None
         self.holder: LockWait | None = None
         self._holds = locks.holds
-        self._has_ended = self._has_run_away = self.is_speculative = self.is_stopped = False
+        self._has_ended = False
+        self._has_run_away = False
+        self.is_speculative = False
+        self.is_stopped = False
 
     def speculate(self) -> None:
-        self.is_speculative, self._limit.seconds = True, SPECULATION_S_MAX
+        self.is_speculative = True
+        self._limit.seconds = SPECULATION_S_MAX
 
     def run(
         self, operation: Operation, command: Command, request: BaseModel, answer: Any
     ) -> tuple[Any, bytes | None, BaseModel | None]:
         """See `run_handler`. Encoding the result may also read keys from the state."""
-        state, self._operation, self._step = LockingState(self), operation.name, command.step
+        state = LockingState(self)
+        self._operation = operation.name
+        self._step = command.step
         try:
             outcome = run_handler(operation, command, state, request, answer)
             if self._holds.executions:
@@ -157,8 +168,12 @@ class KeysUsed:
                 raise TookTooLongError
         if self._held is not None:
             self.reads.pop(self._held[0], None)
-            outcome, self.writes, self._ranges = (self._held[1], None, None), {}, []
-            self._deltas, self._least, self._below = {}, {}, {}
+            outcome = (self._held[1], None, None)
+            self.writes = {}
+            self._ranges = []
+            self._deltas = {}
+            self._least = {}
+            self._below = {}
         elif outcome[1] is None:
             self._drop_deltas(list(self._deltas))
         return outcome
@@ -168,7 +183,8 @@ class KeysUsed:
             refuse_late_use()
         if self.is_speculative:
             self._stop_if_running_away()
-        own, locks = self._own, self._locks
+        own = self._own
+        locks = self._locks
         if key in own.writes:
             self.own_reads[key] = None
             return own.writes[key]
@@ -196,18 +212,18 @@ class KeysUsed:
         """
         if (value := self._quantity(key)) is None:
             return False
-        escrow, least = self._escrow, self._least
+        escrow = self._escrow
+        least = self._least
         delta = self._deltas.get(key, 0) - amount
         net = self._own.deltas.get(key, 0) + delta
         if delta <= UNBOUNDED or net <= UNBOUNDED:
             return False
         if floor is None or not amount:
-            self.is_ample, self._deltas[key] = False, delta
+            self.is_ample = False
+            self._deltas[key] = delta
             return True
-        need, spoken_for = (
-            floor - delta,
-            escrow.reserved.get(key, 0) + self._holds.taken.get(key, 0),
-        )
+        need = floor - delta
+        spoken_for = escrow.reserved.get(key, 0) + self._holds.taken.get(key, 0)
         if floor or value + net < spoken_for or key in escrow.floors:
             if abs(need) > AMOUNT_MAX:
                 return False
@@ -256,8 +272,12 @@ class KeysUsed:
 
     def needs(self) -> LockSet:
         """Return the locks that the step needs, or raise `RefusedRequest` if it needs too many."""
-        reads, writes, ranges = self.reads, self.writes, tuple(self._ranges)
-        deltas, least, below = self._deltas, self._least, self._below
+        reads = self.reads
+        writes = self.writes
+        ranges = tuple(self._ranges)
+        deltas = self._deltas
+        least = self._least
+        below = self._below
         if len(reads) + len(writes) > LOCK_KEYS_MAX:
             self._check_count({**reads, **writes})
         if deltas and not deltas.keys().isdisjoint(writes):
@@ -286,7 +306,8 @@ class KeysUsed:
 
         `need` must have been available when the step began. `value` is what a read would return.
         """
-        own, self.is_ample = self._own.deltas.get(key, 0), False
+        own = self._own.deltas.get(key, 0)
+        self.is_ample = False
         if self._escrow.low(key, self._entry) + own >= need:
             return
         if self._escrow.high(key, self._entry) + own >= need:
@@ -319,7 +340,8 @@ class KeysUsed:
 
     def _own_values(self) -> Writes:
         """Return the values of the keys that the transaction has changed, without locking them."""
-        keys, committed = (*self._own.deltas, *self._deltas), self._committed.value
+        keys = (*self._own.deltas, *self._deltas)
+        committed = self._committed.value
         return {key: self._with_deltas(key, committed(key)) for key in keys} | self._own.writes
 
     def _see_changers(self, key: str) -> None:
@@ -375,7 +397,8 @@ class KeysUsed:
         self, items: Items, whole: KeyRange, pending: Writes, *, reverse: bool = False
     ) -> Items:
         """Yield the items of a range, and lock only the part of it that the handler has reached."""
-        (start, end), index = whole, len(self._ranges)
+        (start, end) = whole
+        index = len(self._ranges)
         first_pending = (max if reverse else min)(pending, default=None)
         held = self._holds.written_in(start, end, reverse=reverse) if self._holds.writers else ()
         first_held = next((k for k in held if self._is_waiting(self._holds.writers[k])), None)
@@ -444,7 +467,8 @@ def check_size(lock: LockRow) -> None:
     size = len(_encode(lock))
     if size <= LOCK_ROW_BYTES_MAX:
         return
-    row, written = lock.row, {key: len(value or b"") for key, value in lock.writes.items()}
+    row = lock.row
+    written = {key: len(value or b"") for key, value in lock.writes.items()}
     keys = [*lock.modes, *written, *lock.least, *lock.below, *lock.deltas]
     parts = {
         "its request": len(row.request),

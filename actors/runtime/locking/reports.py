@@ -30,7 +30,8 @@ def carried_locks(locks: LockTable) -> list[dict[str, Any]]:
     own = (lock for lock in rows if lock.is_carried and lock.row.operation not in BUILT_IN)
     found = []
     for lock in islice(own, ROWS_SHOWN_MAX):
-        row, modes = lock.row, lock_modes(lock)
+        row = lock.row
+        modes = lock_modes(lock)
         first = islice(modes.items(), KEYS_SHOWN_MAX)
         found.append(
             {
@@ -69,7 +70,8 @@ class HeldRefusals:
             k: refusal for k, refusal in self._recent.items() if now_ms - refusal[0] < REFUSALS_MS
         }
         for hold, count in Counter(wait for _, wait in self._recent.values()).most_common():
-            key, holder = repr(hold.key), hold.holder
+            key = repr(hold.key)
+            holder = hold.holder
             if holder in holds.executions:
                 return {"steps": count, "within_ms": REFUSALS_MS, "key": key, "holder": holder}
         return None

@@ -49,7 +49,8 @@ class HeldValues:
 
     def migrate(self, migrate: Migrate) -> None:
         """Migrate the held values, once all committed entries have passed `check`."""
-        committed, self._committed = self._committed, {}
+        committed = self._committed
+        self._committed = {}
         for key, deltas in self._deltas.items():
             # The committed value alone proves little, since a new unit leaves 0 unchanged.
             for delta in deltas:

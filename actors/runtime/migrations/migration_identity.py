@@ -93,7 +93,8 @@ class _Describer:
     """Describes objects by their contents, without addresses, hashes or positions in a file."""
 
     def __init__(self, *, is_whole: bool) -> None:
-        self._is_whole, self._visits = is_whole, 0
+        self._is_whole = is_whole
+        self._visits = 0
 
     def describe(self, value: Any, within: tuple[int, ...] = ()) -> str:
         """Describe a value inside the objects whose ids are `within`."""
@@ -160,7 +161,8 @@ def _instructions(code: CodeType) -> list[str | CodeType]:
 
 def _captured(function: FunctionType) -> list[Any]:
     """List the values in a function's closure, except for variables that it assigns."""
-    code, found = function.__code__, []
+    code = function.__code__
+    found = []
     assigned = {
         instruction.argval
         for instruction in dis.get_instructions(code)

@@ -75,8 +75,12 @@ class Migrator:
         owner: RemoteOwners,
         report: Callable[[str], None],
     ) -> None:
-        self._service, self._store, self._writer, self._owner = service, store, writer, owner
-        self._report, self._log_due_s = report, 0.0
+        self._service = service
+        self._store = store
+        self._writer = writer
+        self._owner = owner
+        self._report = report
+        self._log_due_s = 0.0
 
     async def migrate(self, pending: Sequence[StateMigration], now_ms: int) -> Store:
         """Apply the migrations, and return a new `Store` whose caches have no old values.
@@ -108,7 +112,8 @@ class Migrator:
         """Return the stored rows of the holds that may commit. The others await their rollback."""
         stored = await self._writer.result(partial(self._store.stored_lock_rows, None))
         rows = [lock for lock in stored if lock.row.operation == HOLD]
-        ids, aborted = [lock.row.transaction for lock in rows if lock.is_hold], set[str]()
+        ids = [lock.row.transaction for lock in rows if lock.is_hold]
+        aborted = set[str]()
         for start in range(0, len(ids), HOLDERS_PER_CALL):
             ask = partial(self._owner.aborted, ids[start : start + HOLDERS_PER_CALL])
             aborted.update(await call_until_answered(ask))
@@ -191,7 +196,9 @@ class Migrator:
         return await self._owner.ask(current)
 
     def _replace_state(self, pending: Sequence[StateMigration], held: HeldValues) -> None:
-        store, tables, name = self._store, self._store.tables, self._service.name
+        store = self._store
+        tables = self._store.tables
+        name = self._service.name
         meta = (
             STATE_MIGRATIONS,
             migration_record(self._service, tables.meta(STATE_MIGRATIONS)) or "[]",

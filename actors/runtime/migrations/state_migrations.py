@@ -70,7 +70,8 @@ def backward_compatible(migration: MigrationT) -> MigrationT:
 
 def check_migrations(service: Any) -> None:
     """Raise E_SERVICE_DEFINITION unless `state_migrations` is a list of suitable functions."""
-    cls, migrations = type(service), service.state_migrations
+    cls = type(service)
+    migrations = service.state_migrations
     form = "`def migrate(key, value)`, which returns the entries that replace the given one"
     if not isinstance(migrations, list | tuple):
         raise definition_error(cls, "state_migrations", f"must be a list of functions like {form}")
@@ -96,7 +97,8 @@ def pending_migrations(
             place. A renamed function cannot be told from a new one, which would never run.
     """
     migrations: Sequence[StateMigration] = service.state_migrations
-    applied, listed = decode_identities(stored), identities_of(migrations)
+    applied = decode_identities(stored)
+    listed = identities_of(migrations)
     if lacking := [
         migration for migration in applied[len(listed) :] if not migration.is_compatible
     ]:
@@ -123,7 +125,8 @@ def _mismatch(
     Digests are comparable only within one version of Python. A deploy that changes both Python and
     the list may therefore miss a lambda or `partial` that was edited or moved.
     """
-    before, now = applied[position], listed[position]
+    before = applied[position]
+    now = listed[position]
     rule = "keep the order and the names, and append new migrations at the end"
     stand_in = f"applied_{position}"
     if now.name not in (before.name, stand_in):
@@ -184,8 +187,11 @@ class _Pass:
     def __init__(
         self, service: str, migration: StateMigration, key_length_max: int, held: HeldValues
     ) -> None:
-        self._service, self._migration, self._key_length_max = service, migration, key_length_max
-        self._name, self._held = name_of(migration), held
+        self._service = service
+        self._migration = migration
+        self._key_length_max = key_length_max
+        self._name = name_of(migration)
+        self._held = held
         self.written = 0
 
     def rows(self, items: Iterable[tuple[str, bytes]], progress: Progress) -> Iterator[Columns]:
@@ -195,7 +201,8 @@ class _Pass:
             raise self._refusal(str(error)) from None
 
     def _rows(self, items: Iterable[tuple[str, bytes]], progress: Progress) -> Iterator[Columns]:
-        migrate, held = partial(self._migrate, user_code.context_maker()), self._held
+        migrate = partial(self._migrate, user_code.context_maker())
+        held = self._held
         for count, (source, stored) in enumerate(items):
             if count % PROGRESS_EVERY == 0:
                 progress(f"{self._name} has read {count:,} keys")

@@ -64,7 +64,8 @@ RESPONSE_S_MAX = 0.2
 # How long `close` waits for the thread.
 CLOSE_S_MAX = 2.0
 # How much of that time cancelled calls may take to clean up, and how often they are checked.
-CLEANUP_S_MAX, CLEANUP_POLL_S = 1.0, 0.005
+CLEANUP_S_MAX = 1.0
+CLEANUP_POLL_S = 0.005
 
 
 class AsyncCalls:
@@ -96,9 +97,14 @@ class AsyncCalls:
         confirm: Callable[[], Awaitable[None]] | None = None,
         rate_limit: RateLimit | None = None,
     ) -> None:
-        self._service, self._operations = service, operations
-        self._resume, self._reply, self._crashed = resume, reply, failed
-        self._thread, self._provider, self._confirm = thread, provider, confirm
+        self._service = service
+        self._operations = operations
+        self._resume = resume
+        self._reply = reply
+        self._crashed = failed
+        self._thread = thread
+        self._provider = provider
+        self._confirm = confirm
         slots = Slots(
             at_once_max,
             has_finishers=any(operation.is_async for operation in operations.values()),
@@ -106,7 +112,8 @@ class AsyncCalls:
         )
         self._turns = Turns(rate_limit, slots)
         self._rejections = Rejections(self._turns, has_limit=rate_limit is not None)
-        self._shared_limit, self._has_declared_limit = SharedLimit(), rate_limit is not None
+        self._shared_limit = SharedLimit()
+        self._has_declared_limit = rate_limit is not None
         self._calls = OutsideCalls()
         self._running: dict[Key, asyncio.Task[None]] = {}
         # The second call of a step whose first call may hang, or the timer that starts it.
@@ -220,7 +227,8 @@ class AsyncCalls:
         self._resume(self._calls.answered(key, NOT_CALLED))
 
     async def _call(self, pending: RunningCall, *, is_second: bool = False) -> None:
-        key, command = pending.key, pending.command
+        key = pending.key
+        command = pending.command
         try:
             if undoes_unknown(command, pending.result):
                 found = await self._undo_unknown(pending)
@@ -268,7 +276,8 @@ class AsyncCalls:
     async def _take_turn(self, command: Command) -> tuple[Claim, bool]:
         """Wait until a call may start; return its claim, and whether it had to wait."""
         pending = self._calls.pending[command.transaction, command.step]
-        claim, wait_s = self._claim_of(pending), self._rejections.wait_s(pending.key)
+        claim = self._claim_of(pending)
+        wait_s = self._rejections.wait_s(pending.key)
         pending.is_set_aside |= wait_s > 0 or claim.group is Group.DOUBTFUL
         if wait_s:
             await asyncio.sleep(wait_s)
@@ -379,13 +388,15 @@ class AsyncCalls:
         self._cancel(key)
         wait_ms = max(self._shared_limit.paused_ms, PAUSE_MS_DEFAULT)
         more = {"retry_after_ms": wait_ms, "is_set_aside": True, "is_excused": True}
-        code, waiting = ErrorCode.OVERLOADED, self._calls.dropped(key)
+        code = ErrorCode.OVERLOADED
+        waiting = self._calls.dropped(key)
         self._reply(
             [Handled(w, call_failed(w.command, code, AWAITS_TURN, **more)) for w in waiting]
         )
 
     def _failed(self, pending: RunningCall, error: BaseException) -> None:
-        key, command = pending.key, pending.command
+        key = pending.key
+        command = pending.command
         known = _expected_message(error)
         code = error.code if isinstance(error, RaytxError) else str(ErrorCode.SERVICE_ERROR)
         message = known or user_code.describe_failure(error)
@@ -503,7 +514,8 @@ class CallThread:
             stop_after_cleanup(self._loop)
             # Limit the wait, because a library may block the thread forever.
             self._thread.join(CLOSE_S_MAX)
-            self._loop = self._thread = None
+            self._loop = None
+            self._thread = None
 
     def _start(self) -> asyncio.AbstractEventLoop:
         loop = self._loop = take_app_loop()

@@ -106,8 +106,10 @@ class OutsideCalls:
         elif is_new:
             # Keep the messages that waited for the prepare. After the rollback, they are answered
             # from the step's ledger row.
-            before, pending = pending, RunningCall(command, work.result)
-            pending.waiting, pending.since_ms = before.waiting, before.since_ms
+            before = pending
+            pending = RunningCall(command, work.result)
+            pending.waiting = before.waiting
+            pending.since_ms = before.since_ms
             pending.reported = before.reported
             self.pending[key] = pending
         pending.waiting.append(work)
@@ -177,9 +179,11 @@ class OutsideCalls:
         if due == len(pending.waiting):
             self._unreported.pop(key, None)
         if (is_limited or pending.is_set_aside) and not pending.begun:
-            code, why = str(ErrorCode.OVERLOADED), AWAITS_TURN
+            code = str(ErrorCode.OVERLOADED)
+            why = AWAITS_TURN
         else:
-            code, why = ErrorCode.ABANDONED if pending.is_undone else "", ""
+            code = ErrorCode.ABANDONED if pending.is_undone else ""
+            why = ""
         calls = 1 if pending.is_undone else max(pending.begun, 1)
         return working(new, calls, code, why, is_set_aside=pending.is_set_aside)
 

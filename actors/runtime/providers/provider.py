@@ -36,11 +36,14 @@ class Provider:
     def __init__(
         self, service: str, policy: BreakerPolicy, monotonic_s: Callable[[], float] = time.monotonic
     ) -> None:
-        self._service, self._monotonic_s = service, monotonic_s
-        self._policy, self._breaker = policy, Breaker(policy, self._log_change)
+        self._service = service
+        self._monotonic_s = monotonic_s
+        self._policy = policy
+        self._breaker = Breaker(policy, self._log_change)
         # The number of consecutive transactions whose first failure happened while the breaker was
         # open, and the time of the latest such failure.
-        self._failed_probes = self._probe_failed_ms = 0
+        self._failed_probes = 0
+        self._probe_failed_ms = 0
         self._answers = 0
         # For each transaction, the value of `_answers` at its first failure.
         self._first_failures: LruCache[str, int] = LruCache(FAILING_MAX)

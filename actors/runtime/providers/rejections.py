@@ -38,7 +38,8 @@ class Rejections:
     """
 
     def __init__(self, turns: Turns, *, has_limit: bool) -> None:
-        self._turns, self._has_limit = turns, has_limit
+        self._turns = turns
+        self._has_limit = has_limit
         self._steps: LruCache[Key, _Rejected] = LruCache(STEPS_MAX)
         self._answers = 0
         self._latest: Key | None = None
@@ -54,7 +55,8 @@ class Rejections:
         times, answers, _ = self._steps.get(key, _Rejected(0, self._answers, 0))
         # Under a limit for all calls, a step may be rejected twice too, but so are others between.
         is_repeat = key == self._latest or times >= REJECTIONS_MAX
-        is_singled_out, self._latest = is_repeat and answers < self._answers, key
+        is_singled_out = is_repeat and answers < self._answers
+        self._latest = key
         if (delay.is_for_all or self._has_limit) and not is_singled_out:
             self._turns.pause(delay.ms)
             # Other calls go first after the pause, to show whether only this step is limited.

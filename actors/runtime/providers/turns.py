@@ -20,7 +20,9 @@ HEADROOM: Final = 1.05
 CATCH_UP_S: Final = 0.01
 # After a pause, the rate starts low and grows by a factor each second. If all waiting calls began
 # at once, the provider would reject most of them again.
-RAMP_CALLS_PER_S, RAMP_FACTOR, RAMP_S = 10.0, 4.0, 5.0
+RAMP_CALLS_PER_S = 10.0
+RAMP_FACTOR = 4.0
+RAMP_S = 5.0
 # After this many orders have overtaken the background groups, one of those gets a turn.
 OVERTAKES_MAX: Final = 9
 # Background work leaves one in this many slots to orders, and as many to commits and rollbacks.
@@ -97,10 +99,12 @@ class Turns:
     """Gives each external call of a service its turn; used from one event loop."""
 
     def __init__(self, limit: RateLimit | None, slots: Slots) -> None:
-        self._limit, self._slots = limit, slots
+        self._limit = limit
+        self._slots = slots
         self._queues = {group: _Backlogs() for group in Group}
         self._background = deque(group for group in Group if group > Group.AWAITED)
-        self._waiting = self._overtakes = 0
+        self._waiting = 0
+        self._overtakes = 0
         # These are times on the loop's clock.
         self._next_s = self._paused_until_s = -math.inf
         self._timer: asyncio.TimerHandle | None = None
@@ -123,7 +127,8 @@ class Turns:
             self._slots.count(claim, 1)
             self._next_s = since_s + self._gap_s(since_s)
             return False
-        queue, turn = self._queues[claim.group], loop.create_future()
+        queue = self._queues[claim.group]
+        turn = loop.create_future()
         queue.add(turn, claim)
         self._waiting += 1
         self._set_timer()
@@ -162,7 +167,8 @@ class Turns:
     def _give_turns(self, due_s: float) -> None:
         loop = asyncio.get_running_loop()
         # A timer may fire early by the resolution of the clock.
-        self._timer, now_s = None, max(loop.time(), due_s)
+        now_s = max(loop.time(), due_s)
+        self._timer = None
         while (group := self._next_group()) is not None:
             if self._next_s > now_s:
                 self._timer = loop.call_at(self._next_s, self._give_turns, self._next_s)

@@ -131,7 +131,8 @@ def bind_queries(service: object) -> Queries:
     cls: type = type(service)
     for name in binding.names_after(cls, "query_"):
         try:
-            models, run = _models(cls, name), getattr(service, f"query_{name}")
+            models = _models(cls, name)
+            run = getattr(service, f"query_{name}")
             run = _without_request(run) if models[0] is NoRequest else run
             queries[name] = Query(
                 name, *models, adapted(run, models[1]) if has_box(*models) else run

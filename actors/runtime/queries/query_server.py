@@ -83,8 +83,12 @@ class QueryServer:
         *,
         holds: Callable[[], Holds | None] = lambda: None,
     ) -> None:
-        self._service, self._queries, self._holds = service, queries, holds
-        self._store, self._writer, self._quarantine = store, writer, quarantine
+        self._service = service
+        self._queries = queries
+        self._holds = holds
+        self._store = store
+        self._writer = writer
+        self._quarantine = quarantine
         self._calls: deque[_Call] = deque()
         # The views of snapshots whose remaining parts have not been requested yet, each with its
         # expiry timer. The key is (history, sequence).
@@ -100,7 +104,8 @@ class QueryServer:
         if snapshot is None:
             return await self._queue(_Call(queries, None, loop.create_future()))
         key = (snapshot.position.history, snapshot.position.sequence)
-        part, until_s = queries[:PART_QUERIES_MAX], loop.time() + PART_S_MAX
+        part = queries[:PART_QUERIES_MAX]
+        until_s = loop.time() + PART_S_MAX
         call = _Call(part, snapshot, loop.create_future(), until_s)
         if key in self._kept:
             call.view = self._kept[key][0]

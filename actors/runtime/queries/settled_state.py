@@ -53,12 +53,14 @@ def settle_copy(
     _apply(copy, decided_writes(completed(filter(None, locks)), committing, _layer(copy).value))
     for rows in carried:
         _apply(copy, decided_writes(rows, committing, _layer(copy).value))
-    new_context, operations = context_maker(), service.bound
+    new_context = context_maker()
+    operations = service.bound
     for kind, order in _ORDERS.items():
         for (data,) in copy.stream(
             f"SELECT data FROM holds WHERE kind = {kind:d} ORDER BY {order}"
         ):
-            row, layer = msgspec.msgpack.decode(data, type=Row), _layer(copy)
+            row = msgspec.msgpack.decode(data, type=Row)
+            layer = _layer(copy)
             command = Command(row.transaction, row.step, kind, 0, 0, row.operation)
             new_context().run(finish_hold, operations, layer, command, row)
             _apply(copy, layer.writes)

@@ -53,7 +53,9 @@ class UndoLog:
     """
 
     def __init__(self, history: str, floor: int) -> None:
-        self.history, self.floor, self.stamp = history, floor, floor
+        self.history = history
+        self.floor = floor
+        self.stamp = floor
         self.is_valid = True
         # Each batch's stamp, time in Unix ms, and undo data. Stamps never decrease.
         self._batches: deque[tuple[int, int, Before]] = deque()
@@ -94,7 +96,8 @@ class Stamps:
     def __init__(
         self, position: Callable[[], Awaitable[Position]], monotonic_s: Callable[[], float]
     ) -> None:
-        self._position, self._monotonic_s = position, monotonic_s
+        self._position = position
+        self._monotonic_s = monotonic_s
         self.undo: UndoLog | None = None
         self.highest = 0
         self._used_s = 0.0
@@ -141,7 +144,8 @@ class Stamps:
     def _stop(self) -> None:
         if self.undo is not None:
             # Invalidate the undo log, because a queued snapshot may still refer to it.
-            self.undo.is_valid, self.undo = False, None
+            self.undo.is_valid = False
+            self.undo = None
 
 
 class View:
@@ -166,7 +170,9 @@ class View:
     ) -> None:
         if undo is None or not undo.reaches(position):
             raise _expired(service)
-        self._service, self._operations, self._undo = service, operations, undo
+        self._service = service
+        self._operations = operations
+        self._undo = undo
         self._committing = {commit.transaction: commit for commit in position.committing}
         before = undo.back_to(position)
         self._scratch = BatchState(
@@ -218,7 +224,8 @@ class View:
             for step, lock in locks.rows_of(transaction).items()
         }
         rows.update(before.locks)
-        found, scratch = filter(None, rows.values()), self._scratch
+        found = filter(None, rows.values())
+        scratch = self._scratch
         scratch.writes.update(decided_writes(found, self._committing, scratch.value))
 
     def _finish_holds(self, quarantine: Quarantine | None) -> None:
@@ -257,7 +264,8 @@ def finish_hold(
     operations: Mapping[str, Operation], scratch: BatchState, command: Command, row: Row
 ) -> None:
     """Run a hold's commit or rollback on a scratch state, or raise `DefiniteError`."""
-    operation, state = operations.get(row.operation), OperationState(scratch)
+    operation = operations.get(row.operation)
+    state = OperationState(scratch)
     try:
         if operation is None or not operation.prepares:
             raise LookupError(  # noqa: TRY301 - reported like a handler's error

@@ -61,11 +61,13 @@ class SqlBatchRunner(BatchRunner):
         provider: Provider | None = None,
     ) -> None:
         super().__init__(service.name, operations, store, provider)
-        self.batch_max, self._state_of = service.batch_max, self._new_savepoint
+        self.batch_max = service.batch_max
+        self._state_of = self._new_savepoint
         self._tables = cast("AppTables", store.tables)
         self._usual = Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
         # The batch's start, and the period in which steps do not wait for locks, in Unix ms.
-        self._now_ms, self._no_wait_ms = 0, range(0)
+        self._now_ms = 0
+        self._no_wait_ms = range(0)
         self._savepoint: Savepoint | None = None
         # These two attributes count how often the database transaction was lost during each step of
         # this batch, and list the steps that are skipped as a result.
@@ -76,8 +78,11 @@ class SqlBatchRunner(BatchRunner):
         self, works: Iterable[Work], retention: Retention, now_ms: int, *, admitting: bool = True
     ) -> list[Handled]:
         """See `BatchRunner`. If the database transaction is lost, the batch runs again."""
-        works, pause_s = list(works), 0.0
-        self._now_ms, self._losses, self._left_out = now_ms, Counter(), {}
+        works = list(works)
+        pause_s = 0.0
+        self._losses = Counter()
+        self._now_ms = now_ms
+        self._left_out = {}
         while True:
             blamed = self._losses.total()
             try:
@@ -192,12 +197,14 @@ class Savepoint(OperationState):
         timeouts_after: Callable[[float], Timeouts],
     ) -> None:
         super().__init__(batch)
-        self._transaction, self._timeouts_after = transaction, timeouts_after
+        self._transaction = transaction
+        self._timeouts_after = timeouts_after
         self.unsettled: AppTransaction | None = None
         self.began_s = 0.0
 
     def call(self, handler: Callable[..., Any], *arguments: Any) -> Any:
-        self.unsettled, self.began_s = self._transaction(), time.monotonic()
+        self.unsettled = self._transaction()
+        self.began_s = time.monotonic()
         return self.unsettled.call(handler, *arguments)
 
     def merge(self) -> None:

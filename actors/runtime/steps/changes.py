@@ -65,7 +65,8 @@ def changes_without(
 def bounds_without(steps: Iterable[LockRow], undone: Collection[str]) -> Amounts:
     """Return what must be available for the takes that stay, but have counted on an undone add."""
     least: Amounts = {}
-    kept, lost = Counter[str](), Counter[str]()
+    kept = Counter[str]()
+    lost = Counter[str]()
     for lock in steps:
         if lock.row.step in undone:
             lost.update(lock.deltas)

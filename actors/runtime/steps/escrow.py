@@ -92,7 +92,8 @@ class Escrow(Generic[E]):
     """
 
     def __init__(self, holds: Holds, value: Callable[[str], int]) -> None:
-        self._holds, self._value = holds, value
+        self._holds = holds
+        self._value = value
         self.changers: dict[str, dict[E, int]] = {}
         self.reserved: Amounts = {}
         self.floors: dict[str, dict[E, int]] = {}
@@ -102,24 +103,29 @@ class Escrow(Generic[E]):
         self._returners: dict[str, dict[E, int]] = {}
 
     def enter(self, entry: E, stake: Stake) -> None:
-        changers, reserved, least = self.changers, self.reserved, stake.least
+        changers = self.changers
+        reserved = self.reserved
+        least = stake.least
         has_hold = entry.transaction in self._holds.executions
         is_ordinary = not (has_hold or stake.below) and len(least) == len(stake.lowest)
         for key, lowest in stake.lowest.items():
             amount = -lowest
             if not (is_ordinary and lowest < 0 and least.get(key) == amount):
-                is_ordinary, amount = False, self._beyond_hold(entry, stake, key)
+                is_ordinary = False
+                amount = self._beyond_hold(entry, stake, key)
             if key in changers:
                 changers[key][entry] = amount
                 reserved[key] += amount
             else:
-                changers[key], reserved[key] = {entry: amount}, amount
+                changers[key] = {entry: amount}
+                reserved[key] = amount
         if not is_ordinary or stake.highest is not stake.lowest:
             for key in stake.all_keys:
                 self._enter_bounds(entry, stake, key)
 
     def leave(self, entry: E, stake: Stake) -> None:
-        changers, reserved = self.changers, self.reserved
+        changers = self.changers
+        reserved = self.reserved
         for key in stake.lowest:
             if len(changers[key]) == 1:
                 del changers[key], reserved[key]
@@ -176,7 +182,8 @@ class Escrow(Generic[E]):
                 yield key, Use.REFUSAL
 
     def _enter_bounds(self, entry: E, stake: Stake, key: str) -> None:
-        held, added = self._held(entry, key), max(stake.highest.get(key, 0), 0)
+        held = self._held(entry, key)
+        added = max(stake.highest.get(key, 0), 0)
         if added:
             self._adders.setdefault(key, {})[entry] = added
         if held and (returned := held + min(stake.highest.get(key, -held), 0)) > 0:
@@ -189,7 +196,8 @@ class Escrow(Generic[E]):
             self.floors.setdefault(key, {})[entry] = floor
 
     def _breaks_floor(self, entry: E, stake: Stake, key: str) -> bool:
-        changers, floors = self.changers.get(key, {}), self.floors.get(key, {})
+        changers = self.changers.get(key, {})
+        floors = self.floors.get(key, {})
         if (amount := self._beyond_hold(entry, stake, key)) <= changers.get(entry, 0):
             return False
         left = self.low(key, entry) - self._held(entry, key) - amount

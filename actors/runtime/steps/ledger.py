@@ -119,11 +119,18 @@ TABLE: Final[dict[tuple[RowState | None, Kind], Action]] = {
 }
 
 # Every message uses these members, and an enum lookup costs as much as a function call.
-_COMMIT, _ROLLBACK = Kind.COMMIT, Kind.ROLLBACK
-_PREPARED, _REFUSED, _ASKED = RowState.PREPARED, RowState.REFUSED, RowState.ASKED
-_COMMITTED, _ROLLED_BACK = RowState.COMMITTED, RowState.ROLLED_BACK
-_STORED_VOTE, _ASK_AGAIN = Action.STORED_VOTE, Action.ASK_AGAIN
-_YES, _NO, _ACK = Status.YES, Status.NO, Status.ACK
+_COMMIT = Kind.COMMIT
+_ROLLBACK = Kind.ROLLBACK
+_PREPARED = RowState.PREPARED
+_REFUSED = RowState.REFUSED
+_ASKED = RowState.ASKED
+_COMMITTED = RowState.COMMITTED
+_ROLLED_BACK = RowState.ROLLED_BACK
+_STORED_VOTE = Action.STORED_VOTE
+_ASK_AGAIN = Action.ASK_AGAIN
+_YES = Status.YES
+_NO = Status.NO
+_ACK = Status.ACK
 
 # The actions for a transaction that is older than the watermark. Such a transaction has ended, and
 # its rows may have been purged.
@@ -374,5 +381,6 @@ class Fence:
 
     def take_raised(self) -> dict[int, int]:
         """Return the epochs raised since the last call."""
-        raised, self._raised = self._raised, {}
+        raised = self._raised
+        self._raised = {}
         return raised

@@ -138,7 +138,8 @@ class LockSet(msgspec.Struct, frozen=True, gc=False):
         ranges = (ALL_KEYS,) if lock.modes.get(KEY_SET, 0) & SHARED else lock.ranges
         shared = {key: mode for key, mode in modes.items() if mode == SHARED}
         exclusive = {key: mode for key, mode in modes.items() if mode != SHARED} | lock.writes
-        lowest, deltas = lock.lowest, lock.deltas
+        lowest = lock.lowest
+        deltas = lock.deltas
         highest = dict.fromkeys(lowest, 0) | deltas if lowest else deltas
         stake = Stake(lowest or deltas, highest, lock.least, lock.below)
         return cls(shared, exclusive, lock.writes, ranges, stake, deltas, bool(lock.undone), lowest)
@@ -147,7 +148,8 @@ class LockSet(msgspec.Struct, frozen=True, gc=False):
         """Add the locks of one later step."""
         if self is NOTHING:
             return later
-        writes, deltas = later.writes, later.deltas
+        writes = later.writes
+        deltas = later.deltas
         if not later.is_undo:
             writes = {**self.writes, **writes}
             if self.deltas:
@@ -335,11 +337,13 @@ class LockTable:
                 self.add_hold(locks.pop(0))
             if not locks:
                 continue
-            age, first = age_of(transaction, locks[-1].shard), locks[0]
+            age = age_of(transaction, locks[-1].shard)
+            first = locks[0]
             entry = Entry(
                 transaction, first.execution, age[2], age, peer="", caution=Caution.ALONE, ticket=0
             )
-            self.entries[transaction], entry.is_carried = entry, first.is_carried
+            entry.is_carried = first.is_carried
+            self.entries[transaction] = entry
             lock_sets = [LockSet.of(lock) for lock in locks]
             ahead = self.conflicts(entry, reduce(LockSet.joined, lock_sets))
             for lock, needs in zip(locks, lock_sets, strict=True):
@@ -367,7 +371,8 @@ class LockTable:
 
     def quantity_blocker(self, entry: Entry, needs: LockSet) -> Blocker | None:
         """Return a conflict between a take or an add, and a read, a write or a scan."""
-        escrow, stake = self.escrow, needs.stake
+        escrow = self.escrow
+        stake = needs.stake
         if not (escrow.floors or escrow.ceilings):
             if stake is NO_STAKE and not escrow.changers:
                 return None
@@ -382,7 +387,8 @@ class LockTable:
         return self._find_quantity_blocker(entry, needs)
 
     def _find_quantity_blocker(self, entry: Entry, needs: LockSet) -> Blocker | None:
-        escrow, stake = self.escrow, needs.stake
+        escrow = self.escrow
+        stake = needs.stake
         sides: tuple[tuple[Mapping[str, Any], Mapping[str, Iterable[Entry]]], ...] = (
             (needs.shared, escrow.changers),
             (needs.exclusive, escrow.changers),
@@ -422,7 +428,8 @@ class LockTable:
         since that writer.
         """
         found: dict[Entry, str] = {}
-        writers, readers = self.writers, self._readers
+        writers = self.writers
+        readers = self._readers
         for key in needs.shared:
             if key in writers:
                 found[writers[key][-1]] = key
@@ -439,7 +446,8 @@ class LockTable:
 
     def blocker(self, entry: Entry, conflicts: Mapping[Entry, str]) -> Blocker | None:
         """Return a conflict that keeps an entry from joining the chains, if there is one."""
-        length_max, writers = CHAIN_MAX >> 2 * entry.reruns, self.writers
+        length_max = CHAIN_MAX >> 2 * entry.reruns
+        writers = self.writers
         for other, key in conflicts.items():
             is_full = len(writers.get(key, ())) >= length_max
             if (is_full or not entry.may_follow(other)) and other not in entry.ahead:
@@ -480,11 +488,14 @@ class LockTable:
 
     def grant(self, entry: Entry, lock: LockRow, needs: LockSet, ahead: Iterable[Entry]) -> None:
         """Give an entry's next step its locks, behind the entries that the step conflicts with."""
-        step, writers, readers = lock.row.step, self.writers, self._readers
+        step = lock.row.step
+        writers = self.writers
+        readers = self._readers
         self.changed.setdefault((entry.transaction, step), entry.rows.get(step))
         self.has_changed_stored |= not entry.is_carried
         before = entry.granted
-        entry.rows[step], entry.granted = lock, needs if before is NOTHING else before.joined(needs)
+        entry.granted = needs if before is NOTHING else before.joined(needs)
+        entry.rows[step] = lock
         entry.placed += 1
         if needs.stake is not NO_STAKE:
             if before.stake is not NO_STAKE:
@@ -504,15 +515,20 @@ class LockTable:
         if needs.ranges:
             self._scanners[entry] = None
         for other in ahead:
-            entry.ahead[other] = other.behind[entry] = None
+            entry.ahead[other] = None
+            other.behind[entry] = None
 
     def supersede(self, entry: Entry, execution: int) -> None:
         """Begin a new execution that keeps the entry's locks, but does not see its writes."""
         self.void(entry.behind)
         self.has_changed_stored = True
-        entry.execution, entry.ticket = execution, next(self.tickets)
-        entry.works, entry.placed, entry.unanswered = [], 0, {}
-        entry.is_wounded, entry.is_superseded = False, True
+        entry.ticket = next(self.tickets)
+        entry.execution = execution
+        entry.works = []
+        entry.placed = 0
+        entry.unanswered = {}
+        entry.is_wounded = False
+        entry.is_superseded = True
         entry.replaced_lowest = entry.granted.stake.lowest
         entry.granted = replace(entry.granted, writes={}, deltas={})
         # The rows lose their writes too, or `load` would find conflicts with later scans.
@@ -530,7 +546,9 @@ class LockTable:
         self.waiters.pop(entry.transaction, None)
         behind = self._release(entry)
         # Break the reference cycles between entries. An entry without rows holds nothing.
-        entry.rows, entry.blocker, entry.rivals = {}, None, None
+        entry.rows = {}
+        entry.blocker = None
+        entry.rivals = None
         entry.ahead = entry.behind = _NO_LINKS
         return behind
 
@@ -545,12 +563,21 @@ class LockTable:
             entry = stack.pop()
             if not entry.rows:
                 continue
-            entry.needs, entry.blocker, entry.voided_rows = entry.granted, None, entry.rows
+            entry.needs = entry.granted
+            entry.blocker = None
+            entry.voided_rows = entry.rows
             stack += self._release(entry)
-            entry.rows, entry.granted, entry.ahead, entry.behind = {}, NOTHING, {}, {}
-            entry.placed, entry.is_wounded = 0, False
-            entry.replaced_writes, entry.replaced_lowest, entry.is_superseded = None, None, False
-            entry.ticket, entry.reruns = next(self.tickets), entry.reruns + 1
+            entry.rows = {}
+            entry.granted = NOTHING
+            entry.ahead = {}
+            entry.behind = {}
+            entry.placed = 0
+            entry.is_wounded = False
+            entry.replaced_writes = None
+            entry.replaced_lowest = None
+            entry.is_superseded = False
+            entry.ticket = next(self.tickets)
+            entry.reruns = entry.reruns + 1
             entry.unanswered = dict.fromkeys(range(len(entry.works)))
             self.waiters[entry.transaction] = entry
             self.voided.append(entry)
@@ -562,7 +589,8 @@ class LockTable:
 
     def settle(self) -> None:
         """Clear the record of changes, once the changes are durable."""
-        self.changed, self.has_changed_stored = {}, False
+        self.changed = {}
+        self.has_changed_stored = False
 
     def _quantity(self, key: str) -> int:
         stored = self.committed(key)
@@ -578,7 +606,9 @@ class LockTable:
                 yield other, key
 
     def _release(self, entry: Entry) -> Collection[Entry]:
-        writers, readers, behind = self.writers, self._readers, entry.behind
+        writers = self.writers
+        readers = self._readers
+        behind = entry.behind
         for key in entry.granted.exclusive:
             if len(writers[key]) == 1:
                 del writers[key]

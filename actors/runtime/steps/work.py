@@ -13,7 +13,8 @@ from raytx.actors.runtime.steps.locks import LockRow
 from raytx.orchestrator.wire.messages import Command, Kind, Reply
 
 # These members are cached, because looking up an enum member costs as much as a function call.
-_PREPARE, _PERFORM = Kind.PREPARE, Kind.PERFORM
+_PREPARE = Kind.PREPARE
+_PERFORM = Kind.PERFORM
 # A placeholder for the answer until `ask_x` has been called and has returned.
 UNASKED: Final = object()
 # The answer for the rollback of a prepare whose external call never began.

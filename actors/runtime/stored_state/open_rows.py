@@ -27,7 +27,8 @@ class OpenRows:
 
     def change(self, rows: Mapping[Key, Row], was: Mapping[Key, Row]) -> int:
         """Return the change in the count when these rows replace the stored ones."""
-        last, change = self.counted_to, 0
+        last = self.counted_to
+        change = 0
         for key, row in rows.items():
             if last is None or key <= last:
                 change += row.is_open - (key in was and was[key].is_open)

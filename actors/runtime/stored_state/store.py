@@ -45,7 +45,8 @@ KEYS_PAGE = 1_000
 # the values until the batch uses them.
 READ_AHEAD_MAX = 12_000
 # These members are cached, because looking them up for every row would be slower.
-_ASKED, _PREPARED = RowState.ASKED, RowState.PREPARED
+_ASKED = RowState.ASKED
+_PREPARED = RowState.PREPARED
 # This sentinel cannot be an encoded value, because msgpack never uses this byte.
 _MISS: Final = b"\xc1"
 
@@ -156,7 +157,8 @@ class Store:
 
     def rollback(self) -> None:
         """Roll back the open transaction, if any, and restore the stored retention."""
-        self.retention, self._locks = self._stored_retention, {}
+        self.retention = self._stored_retention
+        self._locks = {}
         self.tables.rollback()
 
     def expect(self, requests: Iterable[bytes]) -> None:
@@ -237,7 +239,8 @@ class Store:
         # Binary values are passed as bytearrays. For bytes, Python's sqlite3 looks for an adapter
         # first, which takes much longer than the copy.
         new = [_columns(row) for key, row in rows.items() if key not in was]
-        changed, voted = [], []
+        changed = []
+        voted = []
         for key in filter(was.__contains__, rows):
             if was[key].state is _ASKED:
                 voted.append(_columns(rows[key]))

@@ -47,7 +47,8 @@ class StoreReader:
     def __init__(
         self, snapshot: StoreSnapshot, audit: Callable[..., ServiceAudit] | None = None
     ) -> None:
-        self._sql, self._audit = snapshot, audit
+        self._sql = snapshot
+        self._audit = audit
         self._select = f"SELECT {LEDGER_COLUMNS} FROM {snapshot.prefix}ledger"
 
     def rows(self, transaction: str | None = None) -> Iterator[LedgerRow]:
@@ -248,7 +249,8 @@ def lock_modes(lock: LockRow) -> dict[str | None, str]:
 
 
 def _locked_step(lock: LockRow) -> LockedStep:
-    row, modes = _plain_row(lock.row), lock_modes(lock)
+    row = _plain_row(lock.row)
+    modes = lock_modes(lock)
     return LockedStep(row, lock.execution, lock.position, modes, list(lock.writes), lock.deltas)
 
 

@@ -46,7 +46,8 @@ class ShardCalls(CallsOnSameLoop, Channel[ChildRequest, OutcomeMessage]):
         super().__init__()
         self.began_s: LruCache[str, float] = LruCache(PAUSES_MAX)
         ports = (make_port(shard_actor(index), "exchange") for index in range(shards))
-        self._name, self._numbers = SUBFLOW_PREFIX + incarnation, count(1)
+        self._name = SUBFLOW_PREFIX + incarnation
+        self._numbers = count(1)
         self._shards = [BatchingClient(port, self) for port in ports]
         self._answers: dict[int, asyncio.Future[OutcomeMessage]] = {}
 

@@ -72,7 +72,8 @@ def outside_call(address: object) -> OutsideCall:
 
 class _Blocked:
     def __init__(self, thread: int, advice: str = "") -> None:
-        self._thread, self._advice = thread, advice
+        self._thread = thread
+        self._advice = advice
 
     def __enter__(self) -> None:
         _install()

@@ -121,7 +121,8 @@ class FaultyService:
         opening: int,
         die: Callable[[], None] = _DIE,
     ) -> None:
-        self._draws, self._die = Draws(settings, opening), die
+        self._draws = Draws(settings, opening)
+        self._die = die
         self.bound: Mapping[str, Operation] = {
             name: self._wrap(operation) for name, operation in bound.items()
         }

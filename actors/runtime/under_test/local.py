@@ -74,7 +74,8 @@ class LocalService:
     ) -> None:
         self.tables = open_tables(journal)
         self.store = Store(self.tables)
-        self._operations, self._queries = operations_of(service), queries_of(service, self.tables)
+        self._operations = operations_of(service)
+        self._queries = queries_of(service, self.tables)
         # The descriptions of changes that watched handlers did not store.
         self.lost_changes = set[str]()
         if watch is not None:
@@ -119,8 +120,10 @@ class LocalService:
         self._pending.extend([Work(command, peer) for command in batch.commands])
 
     def turn(self, wall_ms: int, now_ms: int) -> list[Mail]:
-        works, self._pending = self._pending, []
-        outcomes, self._failed = self._failed, []
+        works = self._pending
+        self._pending = []
+        outcomes = self._failed
+        self._failed = []
         if works:
             outcomes.extend(self._runner.run(works, self._retention, wall_ms))
         return self._mail(outcomes, now_ms)
@@ -148,7 +151,8 @@ class LocalService:
     def _mail(self, outcomes: list[Handled], now_ms: int) -> list[Mail]:
         by_peer: dict[str, list[Reply]] = {}
         for outcome in outcomes:
-            work, reply = outcome.work, outcome.reply
+            work = outcome.work
+            reply = outcome.reply
             if reply is None:
                 self._calls.join(work, now_ms)
                 continue

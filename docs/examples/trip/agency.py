@@ -24,5 +24,7 @@ class Bookings(SerializableService):
         return f"{self.name} {item}"
 
 
-hotel, airline, rail = Bookings("hotel"), Bookings("airline"), Bookings("rail")
+hotel = Bookings("hotel")
+airline = Bookings("airline")
+rail = Bookings("rail")
 approval = Event("approval", bool)

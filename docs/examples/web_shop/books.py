@@ -6,11 +6,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from checkout import Order
 from servers import WebServer
 
-PRICE, STOCK, BALANCE = 10, 1_000, 10_000
+PRICE = 10
+STOCK = 1_000
+BALANCE = 10_000
 
 
 def problems(servers: Mapping[str, WebServer], committed: Sequence[Order]) -> Iterator[str]:
-    sold, spent = Counter[str](), Counter[str]()
+    sold = Counter[str]()
+    spent = Counter[str]()
     for order in committed:
         sold[order.sku] += order.count
         spent[order.customer] += order.count * PRICE
@@ -34,6 +37,7 @@ def problems(servers: Mapping[str, WebServer], committed: Sequence[Order]) -> It
         ("shipping", "SELECT gid FROM pg_prepared_xacts"): [],
     }
     for (service, query), rows in expected.items():
-        found, wanted = Counter(servers[service].sql(query)), Counter(rows)
+        found = Counter(servers[service].sql(query))
+        wanted = Counter(rows)
         if found != wanted:
             yield f"{query}: has {list(found - wanted)[:3]}, lacks {list(wanted - found)[:3]}"

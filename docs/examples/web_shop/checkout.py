@@ -20,7 +20,8 @@ class Charge(BaseModel):
 
 
 class Inventory(WebService):
-    name, refusals = "inventory", {409: "OUT_OF_STOCK"}
+    name = "inventory"
+    refusals = {409: "OUT_OF_STOCK"}
 
     def transact_take(self, web: Web, order: Order) -> int:
         move = {"reference": order.reference, "count": order.count}
@@ -28,16 +29,19 @@ class Inventory(WebService):
 
 
 class Payment(WebService):
-    name, refusals = "payment", {402: "NO_FUNDS"}
+    name = "payment"
+    refusals = {402: "NO_FUNDS"}
 
     def transact_charge(self, web: Web, charge: Charge) -> int:
         return int(web.post("/charges", json=charge.model_dump()).json()["id"])
 
 
 class Shipping(WebService):
-    name, refusals = "shipping", {422: "NO_CARRIER"}
+    name = "shipping"
+    refusals = {422: "NO_CARRIER"}
     # A flow calls this service twice, and occupies one of its 16 threads in between.
-    stays_open, connections_max = True, 6
+    stays_open = True
+    connections_max = 6
 
     def transact_book(self, web: Web, order: Order) -> int:
         shipment = {"reference": order.reference, "country": order.country}
@@ -69,7 +73,10 @@ def example(n: int) -> Order:
     )
 
 
-inventory, payment, shipping, notifications = Inventory(), Payment(), Shipping(), Notifications()
+inventory = Inventory()
+payment = Payment()
+shipping = Shipping()
+notifications = Notifications()
 
 
 @Flow.define(services=[inventory, payment, shipping, notifications], example=example)

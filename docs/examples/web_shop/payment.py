@@ -27,7 +27,8 @@ class Account(models.Model):
     balance = models.IntegerField()
 
     class Meta:
-        app_label, db_table = "payment", "accounts"
+        app_label = "payment"
+        db_table = "accounts"
 
 
 class Charge(models.Model):
@@ -36,7 +37,8 @@ class Charge(models.Model):
     amount = models.IntegerField()
 
     class Meta:
-        app_label, db_table = "payment", "charges"
+        app_label = "payment"
+        db_table = "charges"
 
 
 @require_POST

@@ -28,7 +28,9 @@ class WebServer:
     """One service: its database, the two roles that use it, and its processes."""
 
     def __init__(self, name: str, postgres: PostgresServer, listener: socket.socket) -> None:
-        self.name, self.postgres, self.listener = name, postgres, listener
+        self.name = name
+        self.postgres = postgres
+        self.listener = listener
         self.base_url = f"http://127.0.0.1:{listener.getsockname()[1]}"
         self.secret = f"whsec_{base64.b64encode(secrets.token_bytes(32)).decode()}"
         self.replicas: list[subprocess.Popen[bytes]] = []

@@ -27,7 +27,9 @@ class Attempts:
     def __init__(
         self, call: CoreCall, delivery: Delivery, open_transactions: OpenTransactions
     ) -> None:
-        self._call, self._delivery, self._open = call, delivery, open_transactions
+        self._call = call
+        self._delivery = delivery
+        self._open = open_transactions
         self._service_limits = delivery.service_limits
 
     def note_transient(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:

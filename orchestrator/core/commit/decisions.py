@@ -86,7 +86,8 @@ class Decisions:
         # the decision.
         if txn.deciding is not None:
             awake_ms = self._call.wall_ms - (txn.woken_ms or txn.begun.began_ms)
-            counts, saga = self._finishing.counts, txn.begun.saga
+            counts = self._finishing.counts
+            saga = txn.begun.saga
             counts.decide(saga, decided.code, awake_ms)
             counts.recent[saga].append((decided.at_ms, decided.code, decided.transaction))
         txn.apply_decision(decided, self._call.now_ms + self._finishing.apply_wait_ms)
@@ -109,7 +110,8 @@ class Decisions:
     def _append(self, txn: Transaction, decided: Decided) -> None:
         if txn.databases and txn.driver.delegate(txn, decided):
             return
-        execution, chains = txn.execution, self._executions.chains
+        execution = txn.execution
+        chains = self._executions.chains
         if execution is None or not execution.is_concluding:
             self._call.append(decided)
             return

@@ -29,7 +29,8 @@ from raytx.orchestrator.wire.messages import SEAL
 # How often a delayed seal checks whether it may be sent.
 SEAL_CHECK_MS = 100
 # Enum members are bound to globals for speed; see `two_phase_commit`.
-_SEND_PREPARE, _NEW = StepEvent.SEND_PREPARE, RunState.NEW
+_SEND_PREPARE = StepEvent.SEND_PREPARE
+_NEW = RunState.NEW
 
 
 @dataclass(eq=False)
@@ -106,7 +107,8 @@ class Prepares:
 
     def _fail_builder(self, txn: Transaction, progress: StepProgress, error: BuilderError) -> None:
         message = self._attempts.log_builder_error(txn, progress, error)
-        order, step = order_facts(txn, self._call), step_facts(txn, progress)
+        order = order_facts(txn, self._call)
+        step = step_facts(txn, progress)
         self._call.enforce(txn, failures.on_fault(order, ErrorCode.BUILDER_FAILED, message, step))
 
 

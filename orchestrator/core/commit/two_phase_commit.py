@@ -42,9 +42,11 @@ from raytx.orchestrator.wire.records import TransactionState
 
 # Every message needs these enum members, and looking one up costs as much as a function call. They
 # are therefore bound to globals, here and in other modules of the core.
-_SENT, _FINISHING = Phase.SENT, Phase.FINISHING
+_SENT = Phase.SENT
+_FINISHING = Phase.FINISHING
 _NEW = RunState.NEW
-_FENCED, _PREPARE = Status.FENCED, Kind.PREPARE
+_FENCED = Status.FENCED
+_PREPARE = Kind.PREPARE
 _timers_of = attrgetter("due_ms", "timeout_ms")
 
 
@@ -62,7 +64,8 @@ class TwoPhaseCommit:
         quarantine_after: int,
         receipts: ReceiptChecks,
     ) -> None:
-        self.call, self.delivery = call, delivery
+        self.call = call
+        self.delivery = delivery
         self.service_limits = delivery.service_limits
         shared = call, delivery, open_transactions
         self.executions = executions = Executions(*shared, serializable)

@@ -26,8 +26,10 @@ from raytx.orchestrator.wire.messages import RESUME, Reply, Status
 from raytx.orchestrator.wire.records import StepAnswer, TransactionState
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
-_PREPARING, _VOTE_YES = TransactionState.PREPARING, StepEvent.VOTE_YES
-_YES, REFUSALS = Status.YES, (Status.NO, Status.VIOLATION)
+_PREPARING = TransactionState.PREPARING
+_VOTE_YES = StepEvent.VOTE_YES
+_YES = Status.YES
+REFUSALS = (Status.NO, Status.VIOLATION)
 
 
 @dataclass(eq=False)
@@ -124,7 +126,8 @@ class Votes:
         return self._executions.give_way_if_stalled(txn)
 
     def _retry(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
-        is_poll, has_locks = reply.status is Status.NOT_YET, False
+        is_poll = reply.status is Status.NOT_YET
+        has_locks = False
         progress.note_error("" if is_poll else reply.code, reply.message)
         self._delivery.log_step(txn, "retry", progress, reply)
         if progress.execution:
@@ -133,7 +136,8 @@ class Votes:
             has_locks = any(other.has_voted for other in execution.sent)
         if is_poll and txn.is_subflow(progress.step.service):
             self._note_report(txn, progress)
-        order, step = order_facts(txn, self._call), step_facts(txn, progress)
+        order = order_facts(txn, self._call)
+        step = step_facts(txn, progress)
         verdict = bugs.on_error(order, step) or failures.on_error(
             order, step, is_poll=is_poll, has_locks=has_locks, asked_ms=reply.retry_after_ms
         )
@@ -141,7 +145,8 @@ class Votes:
 
     def _note_report(self, txn: Transaction, progress: StepProgress) -> None:
         """Give a parent more time, and find out once whether it would rather not wait."""
-        step, wait = step_facts(txn, progress), txn.waits[progress.step.name]
+        step = step_facts(txn, progress)
+        wait = txn.waits[progress.step.name]
         self._call.enforce(txn, subflows.after_report(order_facts(txn, self._call), step))
         code = subflows.FALLBACK_CODES.get(step.child)
         if code is not None and code not in wait.catches:

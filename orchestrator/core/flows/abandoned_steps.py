@@ -43,12 +43,14 @@ def has_pending_undo(txn: Transaction, flow: FlowProgress) -> bool:
 def given_up_by(following: Next, flow: FlowProgress) -> list[tuple[StagedStep, bool]]:
     """Return the steps that a new stage or COMMIT abandons, and whether each one was refused."""
     if isinstance(following, Commit):
-        finished, answers = {*following.commits, *flow.records.abandoned()}, following.end.answers
+        finished = {*following.commits, *flow.records.abandoned()}
+        answers = following.end.answers
         names = {step.name for step in flow.logged_steps()} - finished
     elif isinstance(following, Fail) or not (following.record and following.record.abandoned):
         return []
     else:
-        names, answers = set(following.record.abandoned), following.record.answers
+        names = set(following.record.abandoned)
+        answers = following.record.answers
     refused = {
         answer.step for answer in answers if answer.code and not answer.code.startswith("E_")
     }
@@ -96,7 +98,8 @@ def must_wait(txn: Transaction, flow: FlowProgress, service: str) -> bool:
 
 def with_released(flow: FlowProgress, record: Staged) -> Staged:
     """Add the acknowledged rollbacks to a stage that is about to be logged."""
-    released, flow.released = flow.released, []
+    released = flow.released
+    flow.released = []
     return replace(record, released=released)
 
 

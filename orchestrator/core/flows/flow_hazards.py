@@ -47,7 +47,8 @@ class FlowHazards:
 
     def note_caught(self, txn: Transaction, answers: Iterable[StepAnswer]) -> None:
         """Warn once if a flow that has ended otherwise had received such a mistake."""
-        name, caught = txn.begun.saga, self._counts.caught_mistakes
+        name = txn.begun.saga
+        caught = self._counts.caught_mistakes
         for answer in answers:
             is_new = answer.code == _MISTAKE and name not in caught
             if is_new and self._rules_of(txn).warns_of(Hazard.CAUGHT_MISTAKE):
@@ -56,7 +57,9 @@ class FlowHazards:
 
     def on_returned_refusal(self, txn: Transaction) -> Fail | None:
         """Return the fault with which the flow ends, or else let it commit."""
-        rules, name, latest = self._rules_of(txn), txn.begun.saga, self._counts.returned_refused
+        rules = self._rules_of(txn)
+        name = txn.begun.saga
+        latest = self._counts.returned_refused
         if rules.warns_of(Hazard.RETURNED_REFUSAL):
             if name not in latest:
                 text = tagged(
@@ -68,7 +71,8 @@ class FlowHazards:
 
     def note_returned_not_yet(self, txn: Transaction) -> None:
         """Warn once. No released edition refuses this."""
-        name, latest = txn.begun.saga, self._counts.returned_not_yet
+        name = txn.begun.saga
+        latest = self._counts.returned_not_yet
         if name not in latest:
             text = f"flow {name} {RETURNED_NOT_YET}; {WAIT_INSTEAD}"
             self._delivery.log(txn, "returned_not_yet", "WARNING", message=text)

@@ -71,7 +71,8 @@ class Inbox:
         return self._take(event)
 
     def _oldest(self, names: Iterable[str]) -> Signalled | None:
-        events, firsts = self._events, []
+        events = self._events
+        firsts = []
         for name in names:
             queue = self._queues.get(name)
             while queue and (name, events[queue[0]].item) in self.taken:

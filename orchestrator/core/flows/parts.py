@@ -69,7 +69,9 @@ class Parts:
     ) -> None:
         self._databases = databases
         self.steps: list[FlowStep] = []
-        self.has_called, self.last_stage, self.left_out = False, -1, left_out
+        self.has_called = False
+        self.last_stage = -1
+        self.left_out = left_out
         self.logged: dict[str, AnsweredStep] = {}
         self._services: dict[str, None] = {}
         self._undone: dict[str, None] = {}
@@ -175,7 +177,9 @@ class Parts:
 
     def end(self, stage: int, revocable: Iterable[FlowStep]) -> Part | None:
         """End the running part, if it has steps, and return its record without the execution."""
-        steps, self.steps, self.has_called = self.steps, [], False
+        steps = self.steps
+        self.steps = []
+        self.has_called = False
         if not steps:
             return None
         undone = [

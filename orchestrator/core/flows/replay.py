@@ -65,7 +65,8 @@ class ReplayCursor:
         return has_open_call(self.stages[: self._position], self.replaced)
 
     def _pass_stage(self) -> None:
-        self._passed, self._position = self._position, self._position + 1
+        self._passed = self._position
+        self._position = self._position + 1
         self._skip_replaced()
 
     def _skip_replaced(self) -> None:

@@ -22,7 +22,8 @@ class RewindPlan(NamedTuple):
 
 def plan_rewind(records: FlowRecords) -> RewindPlan | None:
     """Return the rewind that frees all that a flow has held since its latest wait, if any does."""
-    replaced, start = records.replaced(), count_to_wait(records.stages)
+    replaced = records.replaced()
+    start = count_to_wait(records.stages)
     stages = _not_replaced(records.stages[start:], replaced)
     held = _held_steps(FlowRecords(stages))
     earlier = FlowRecords(_not_replaced(records.stages[:start], replaced))

@@ -59,7 +59,8 @@ class Signals:
     """
 
     def __init__(self, call: CoreCall, sagas: Mapping[tuple[str, int], Saga]) -> None:
-        self._call, self._sagas = call, sagas
+        self._call = call
+        self._sagas = sagas
         # The senders of each record that is held or on its way to the log.
         self._senders: dict[Signalled, list[_Sender]] = {}
         self.held: dict[str, list[tuple[Signalled, int]]] = {}
@@ -156,7 +157,8 @@ class Signals:
         Raises:
             DefiniteError: the event cannot be stored; the message says why.
         """
-        begun, records = stored.begun, stored.flow
+        begun = stored.begun
+        records = stored.flow
         if records is None or not begun.is_flow:
             raise _not_a_flow(begun)
         if problem := check_item(request.item):

@@ -14,7 +14,8 @@ _SHARD_IS_FULL: Final = "the shard has reached its limit of open transactions"
 
 # Each limit is one in this many parts of the shard's slots. The steps that wait for one service,
 # or for the external calls of one operation, must leave room for other transactions.
-SERVICE_PARTS, OPERATION_PARTS = 2, 4
+SERVICE_PARTS = 2
+OPERATION_PARTS = 4
 # A saga may have this many children or ticks even if a backlog has filled their bulkheads.
 STARTED_PARTS = 64
 
@@ -30,7 +31,9 @@ class Capacity:
         self, call: CoreCall, transactions: OpenTransactions, limits: ServiceLimits, open_max: int
     ) -> None:
         self.needs: dict[str, Needs] = {}
-        self._call, self._open, self._limits = call, transactions, limits
+        self._call = call
+        self._open = transactions
+        self._limits = limits
         self._open_max = open_max
         self._waiting_max = max(1, open_max // SERVICE_PARTS)
         self._outside_max = max(1, open_max // OPERATION_PARTS)
@@ -43,7 +46,8 @@ class Capacity:
 
     def overload_for(self, request: SubmitRequest) -> Overload | None:
         """Return the overload that keeps a submit of the current batch out, if there is one."""
-        saga, slots = request.saga, len(self._open)
+        saga = request.saga
+        slots = len(self._open)
         if request.origin is not None and len(self._open.unattended) >= self._waiting_max:
             return Overload("", "transactions without a caller have filled half of the shard")
         if type(request.origin) is Parent:

@@ -57,7 +57,8 @@ class Breaker:
     """
 
     def __init__(self, policy: BreakerPolicy, on_change: Callable[[Breaker, str], None]) -> None:
-        self._policy, self._on_change = policy, on_change
+        self._policy = policy
+        self._on_change = on_change
         self.state = BreakerState.CLOSED
         self.has_failures = False
         # Why the breaker last opened.
@@ -68,7 +69,8 @@ class Breaker:
         # The start of the current counting window.
         self._window_ms = 0
         # Replies to prepares and performs in the current window.
-        self._errors = self._good = 0
+        self._errors = 0
+        self._good = 0
         # The transactions that got a "not serving" reply, and the transactions that timed out. Each
         # set holds at most `policy.failures` ids.
         self._failing: set[str] = set()
@@ -79,9 +81,11 @@ class Breaker:
         self._blocked_ms = 0
         self._finish_blocked_ms = LONG_AGO_MS
         # The start of the current probe interval, and the number of probes left in it.
-        self._probes_since_ms = self._probes_left = 0
+        self._probes_since_ms = 0
+        self._probes_left = 0
         # The interval and remaining allowance for new transactions that act as probes.
-        self._new_since_ms = self._new_left = 0
+        self._new_since_ms = 0
+        self._new_left = 0
         self._good_in_row = 0
 
     def on_good_answer(self, now_ms: int) -> None:
@@ -118,7 +122,8 @@ class Breaker:
         self.last_error = error
         self._good_in_row = 0
         if self.state is not BreakerState.CLOSED:
-            self.cause, self.state = Cause.FAILING, BreakerState.OPEN
+            self.cause = Cause.FAILING
+            self.state = BreakerState.OPEN
             return
         self._errors += 1
         if len(self._failing) < self._policy.failures:
@@ -164,7 +169,8 @@ class Breaker:
         if self.state is BreakerState.CLOSED or (finishing and self.cause is Cause.FAILING):
             return True
         if now_ms - self._probes_since_ms >= self._policy.probe_ms:
-            self._probes_since_ms, self._probes_left = now_ms, PROBES
+            self._probes_since_ms = now_ms
+            self._probes_left = PROBES
         # New work may act as a probe only if no commit or rollback was held back recently.
         quiet_ms = QUIET_PROBES * self._policy.probe_ms
         if self._probes_left and (finishing or now_ms - self._finish_blocked_ms >= quiet_ms):
@@ -187,23 +193,28 @@ class Breaker:
         if now_ms - self._blocked_ms < QUIET_PROBES * self._policy.probe_ms:
             return False
         if now_ms - self._new_since_ms >= self._policy.probe_ms:
-            self._new_since_ms, self._new_left = now_ms, PROBES
+            self._new_since_ms = now_ms
+            self._new_left = PROBES
         if not self._new_left:
             return False
         self._new_left -= 1
         return True
 
     def _open(self, cause: Cause, why: str, now_ms: int) -> None:
-        self.state, self.cause, self.since_ms = BreakerState.OPEN, cause, now_ms
+        self.state = BreakerState.OPEN
+        self.cause = cause
+        self.since_ms = now_ms
         # The first probe is sent after `probe_ms`.
         self._probes_since_ms = self._blocked_ms = now_ms
-        self._probes_left = self._good_in_row = 0
+        self._probes_left = 0
+        self._good_in_row = 0
         self._finish_blocked_ms = LONG_AGO_MS
         self._on_change(self, why)
 
     def _close(self, now_ms: int) -> None:
         open_ms = now_ms - self.since_ms
-        self.state, self.since_ms = BreakerState.CLOSED, now_ms
+        self.state = BreakerState.CLOSED
+        self.since_ms = now_ms
         self._reset(now_ms)
         self._on_change(
             self, f"the service is answering again; the breaker was open for {open_ms} ms"
@@ -217,10 +228,14 @@ class Breaker:
             # Keep the timeouts, because a service may stay silent for longer than one window.
             silent = self._silent
             self._reset(now_ms)
-            self._silent, self.has_failures = silent, True
+            self._silent = silent
+            self.has_failures = True
 
     def _reset(self, now_ms: int) -> None:
         self.has_failures = False
         self._window_ms = now_ms
-        self._good = self._errors = self._good_in_row = 0
-        self._failing, self._silent = set(), set()
+        self._good = 0
+        self._errors = 0
+        self._good_in_row = 0
+        self._failing = set()
+        self._silent = set()

@@ -40,7 +40,8 @@ from raytx.orchestrator.wire.sends import OWN_SERVICE
 # A step that has failed sleeps for one in this many parts of the time since its commit, so that its
 # retries thin out during a long outage, but always within the limits below.
 BACKOFF_PARTS = 2
-BACKOFF_MS_MIN, BACKOFF_MS_MAX = 1_000, 60_000
+BACKOFF_MS_MIN = 1_000
+BACKOFF_MS_MAX = 60_000
 
 
 class Deferrals:
@@ -53,8 +54,11 @@ class Deferrals:
         open_transactions: OpenTransactions,
         finishing: Finishing,
     ) -> None:
-        self._call, self._delivery, self._open = call, delivery, open_transactions
-        self._finishing, self._outlets = finishing, delivery.outlets
+        self._call = call
+        self._delivery = delivery
+        self._open = open_transactions
+        self._finishing = finishing
+        self._outlets = delivery.outlets
 
     def note_reply(self, txn: Transaction, reply: Reply) -> None:
         """Count the success or failure of a perform."""
@@ -106,7 +110,8 @@ class Deferrals:
         return outlet.calling if is_calling else outlet.resting
 
     def _has_room(self, txn: Transaction, progress: StepProgress) -> bool:
-        outlet, members = self._outlets.get(outlet_of(progress.step)), self._members(txn, progress)
+        outlet = self._outlets.get(outlet_of(progress.step))
+        members = self._members(txn, progress)
         if txn.id in members:
             return True
         if not progress.attempt and self._outlets.delays(txn.id, progress.step):
@@ -123,7 +128,8 @@ class Deferrals:
         done = _done_steps(txn)
         if sum(len(answer.result) for answer in done) > FLOW_BYTES_MAX:
             return False
-        first, wall_ms = left[0], self._call.wall_ms
+        first = left[0]
+        wall_ms = self._call.wall_ms
         until_ms = wall_ms + min(self._backoff_ms(txn, other) for other in left)
         deferral = Deferral(first.step.name, outlet_of(first.step), until_ms, done)
         why = first.error_message or first.error_code or "earlier calls are still waiting"

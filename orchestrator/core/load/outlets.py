@@ -13,12 +13,14 @@ from raytx.orchestrator.core.state.step_progress import AnyStep
 # How many deferred transactions of an outlet may wake each second without any of them ending, while
 # the outlet is up and while it is down. Each one that ends lets more wake, so that
 # a backlog speeds up as long as it succeeds.
-WAKES_PER_S, PROBES_PER_S = 100, 8
+WAKES_PER_S = 100
+PROBES_PER_S = 8
 CREDIT_PER_END = 2
 TOP_UP_EVERY_MS = 1_000
 # An outlet's calling and resting transactions may take one in this many parts of the slots. The
 # resting ones get fewer, because they make no progress.
-CALLING_PARTS, RESTING_PARTS = 8, 64
+CALLING_PARTS = 8
+RESTING_PARTS = 64
 # Even a tiny shard keeps a few transactions per outlet.
 SIZE_MIN = 4
 
@@ -39,7 +41,9 @@ class Outlet:
     def __init__(self) -> None:
         self.calling: set[str] = set()
         self.resting: set[str] = set()
-        self.failures = self.credit = self.top_up_ms = 0
+        self.failures = 0
+        self.credit = 0
+        self.top_up_ms = 0
 
 
 class Outlets:

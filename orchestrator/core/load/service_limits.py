@@ -76,7 +76,8 @@ class ServiceLimits:
     def __init__(self, policy: ServiceLimitsPolicy, log: Callable[[LogEvent], None]) -> None:
         # The number of breakers that are open or half open.
         self.open_breakers = 0
-        self._policy, self._log = policy, log
+        self._policy = policy
+        self._log = log
         self._services: dict[str, ServiceLoad] = {}
         # When each bulkhead was first found full since its last answer, by service and operation.
         # The operation is "" for the steps that wait for the service itself.
@@ -100,7 +101,8 @@ class ServiceLimits:
         """
         load = progress.load or self._load_of(progress)
         load.budget.firsts += not progress.attempt
-        timeout_ms, slow_ms = policy.attempt_timeout_ms, load.answer_ms * SLOW_FACTOR
+        timeout_ms = policy.attempt_timeout_ms
+        slow_ms = load.answer_ms * SLOW_FACTOR
         if progress.parked:
             timeout_ms = policy.backoff_ms_max
         elif slow_ms > timeout_ms:
@@ -259,7 +261,8 @@ class ServiceLimits:
     def check(self, steps: Iterable[StepProgress]) -> None:
         """Raise `InvariantViolation` unless the bulkheads count exactly the steps that wait."""
         waiting: Counter[str] = Counter()
-        outside = unattended = 0
+        outside = 0
+        unattended = 0
         for progress in steps:
             waiting[progress.step.service] += progress.awaits_service
             outside += progress.awaits_outside

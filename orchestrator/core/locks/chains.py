@@ -39,7 +39,8 @@ class Chains:
 
     def __init__(self, delivery: Delivery, open_transactions: OpenTransactions) -> None:
         self.chained = 0
-        self._delivery, self._by_id = delivery, open_transactions.by_id
+        self._delivery = delivery
+        self._by_id = open_transactions.by_id
         self._due: deque[Transaction] = deque()
         self._is_advancing = False
 
@@ -48,7 +49,8 @@ class Chains:
 
         A new ticket voids the votes that the entry's steps have given under an older one.
         """
-        execution, service = txn.execution, progress.step.service
+        execution = txn.execution
+        service = progress.step.service
         assert execution is not None
         known = execution.tickets.get(service, 0)
         if ticket > known:
@@ -60,7 +62,8 @@ class Chains:
         """Watch the transactions that a vote's conditions name."""
         execution = txn.execution
         assert execution is not None
-        unmet, wait_ms = {}, progress.step.prepare_retry.attempt_timeout_ms
+        unmet = {}
+        wait_ms = progress.step.prepare_retry.attempt_timeout_ms
         for identity, ticket in reply.after:
             other = self._by_id.get(identity)
             theirs = None if other is None else other.execution
@@ -118,7 +121,8 @@ class Chains:
         caches the answers.
         """
         path: list[str] = []
-        found, current = False, txn
+        found = False
+        current = txn
         while current.id not in known:
             path.append(current.id)
             known[current.id] = False

@@ -28,8 +28,10 @@ class Heirs:
         executions: Executions,
         holders: Holders,
     ) -> None:
-        self._call, self._open = call, transactions
-        self._executions, self._holders = executions, holders
+        self._call = call
+        self._open = transactions
+        self._executions = executions
+        self._holders = holders
         self._victims: dict[Transaction, None] = {}
 
     def __bool__(self) -> bool:
@@ -57,7 +59,8 @@ class Heirs:
         txn.set_heir_wait(None)
         if (record := heir_wait.record) is not None:
             self._executions.release(txn, heir_wait.execution, heir=heir_wait.heir.transaction)
-            budget, has_rewound = txn.call_budget, record.is_rewind
+            budget = txn.call_budget
+            has_rewound = record.is_rewind
             verdict = yielding.after_deadlock(txn.standing, budget, has_rewound=has_rewound)
             self._call.enforce(txn, verdict)
         elif txn.execution is heir_wait.execution:

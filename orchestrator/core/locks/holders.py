@@ -19,7 +19,8 @@ class Holders:
     def __init__(
         self, transactions: OpenTransactions, wait_of: Callable[[Transaction], HolderWait | None]
     ) -> None:
-        self._open, self._wait_of = transactions, wait_of
+        self._open = transactions
+        self._wait_of = wait_of
         self._foreign: dict[str, Holder] = {}
         self._needed: dict[str, None] = {}
 
@@ -32,7 +33,8 @@ class Holders:
         if txn is None or txn.decided is not None or txn.heir_wait is not None:
             return Holder(transaction)
         is_parked = txn.fault is not None or txn.is_parked
-        wait, waiters = self._wait_of(txn), txn.execution.waiters if txn.execution else {}
+        wait = self._wait_of(txn)
+        waiters = txn.execution.waiters if txn.execution else {}
         is_blocked = not all(waiter.is_hold for waiter in waiters.values())
         may_take_long = (txn.wakes > 0 and not _is_leaving(txn)) or any(failing_prepares(txn))
         return Holder(transaction, txn.held.execution, is_parked, wait, is_blocked, may_take_long)
@@ -48,7 +50,8 @@ class Holders:
         while wait is not None and wait.held and wait.holder not in path:
             if (holder := self.find(wait.holder)).held != wait.held:
                 break
-            path[wait.holder], wait = holder, holder.wait
+            path[wait.holder] = holder
+            wait = holder.wait
         return list(path.values())
 
     def describe(self, transactions: Iterable[str]) -> list[Holder]:
@@ -69,12 +72,14 @@ class Holders:
         transaction = stored.begun.transaction
         held = stored.flow.held_part.execution if stored.flow and not stored.decided else 0
         if self.find(transaction).held != held:
-            is_parked, wakes = bool(parked_code(stored)), stored.flow and stored.flow.wakes
+            is_parked = bool(parked_code(stored))
+            wakes = stored.flow and stored.flow.wakes
             self.note([Holder(transaction, held, is_parked, may_take_long=bool(wakes))])
 
     def take_needed(self) -> list[str]:
         """Return the foreign holders that were needed since the last call, and forget the rest."""
-        needed, self._needed = self._needed, {}
+        needed = self._needed
+        self._needed = {}
         self._foreign = {name: self._foreign[name] for name in needed if name in self._foreign}
         return list(needed)
 

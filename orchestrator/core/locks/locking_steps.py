@@ -95,7 +95,9 @@ class Executions:
         self.chains = Chains(delivery, open_transactions)
         self.waits: Counter[str] = Counter()
         self.restarts: Counter[str] = Counter()
-        self._call, self._delivery, self._open = call, delivery, open_transactions
+        self._call = call
+        self._delivery = delivery
+        self._open = open_transactions
         self._wounded: dict[Transaction, None] = {}
 
     def add_step(self, txn: Transaction, progress: StepProgress) -> None:
@@ -135,7 +137,8 @@ class Executions:
 
         The service votes once the lock is granted.
         """
-        execution, step = execution_of(txn), progress.step
+        execution = execution_of(txn)
+        step = progress.step
         progress.note_answer()
         progress.vote.is_out_of_turn = lock is None
         self._delivery.service_limits.on_lock_wait(progress, self._call.now_ms)
@@ -208,7 +211,8 @@ class Executions:
         execution.note_stall()
         if not self._may_give_way(txn):
             return False
-        order, step = order_facts(txn, self._call), step_facts(txn, stalled)
+        order = order_facts(txn, self._call)
+        step = step_facts(txn, stalled)
         verdict = locks.on_stall(order, lock_facts(txn), step, txn.call_budget)
         self._call.enforce(txn, verdict, stalled)
         return verdict is not None
@@ -393,7 +397,8 @@ def lock_waits(transactions: Iterable[Transaction], clock_step_ms: int) -> list[
         for progress in txn.steps.values():
             if (lock := txn.lock_wait_of(progress)) is None:
                 continue
-            step, waiter = progress.step, execution_of(txn).waiters.get(progress.step.name)
+            step = progress.step
+            waiter = execution_of(txn).waiters.get(progress.step.name)
             since_ms = waiter.since_ms if waiter else progress.first_sent_ms + clock_step_ms
             where = txn.id, txn.begun.saga, step.name, step.service
             found.append(LockWaitReport(*where, lock.key, lock.holder, since_ms))

@@ -29,8 +29,10 @@ from raytx.orchestrator.wire.messages import Reply, Status
 from raytx.orchestrator.wire.records import Decided
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
-_YES, _ERROR = Status.YES, Status.ERROR
-_VOTED, _VOTE_YES = Phase.YES, StepEvent.VOTE_YES
+_YES = Status.YES
+_ERROR = Status.ERROR
+_VOTED = Phase.YES
+_VOTE_YES = StepEvent.VOTE_YES
 
 
 @dataclass(eq=False)
@@ -47,7 +49,8 @@ class LockingVotes:
 
     def on_reply(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         """Handle a reply to the prepare of a locking step, which may have voted before."""
-        execution, status = txn.execution, reply.status
+        execution = txn.execution
+        status = reply.status
         if execution is None or execution.number != reply.execution:
             return
         if execution.is_frozen or not txn.is_undecided:
@@ -122,7 +125,8 @@ class LockingVotes:
             return
         progress.note_answer()
         self._delivery.retry_at(txn, progress, 0)
-        order, step = order_facts(txn, self._call), step_facts(txn, progress)
+        order = order_facts(txn, self._call)
+        step = step_facts(txn, progress)
         self._call.enforce(txn, locks.pause_for_database(order, step, budget), progress)
 
     def _on_transient(

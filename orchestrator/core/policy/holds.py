@@ -117,7 +117,8 @@ class CaughtRefusal(NamedTuple):
 
 def limits_of(order: OrderFacts, locks: LockFacts, timeout_ms: int) -> WaitLimits:
     """Set the time limits of a step that meets a hold for the first time."""
-    now_ms, has_caller = order.now_ms, order.standing.has_caller
+    now_ms = order.now_ms
+    has_caller = order.standing.has_caller
     gives_up = order.standing.gives_up_on_holders
     left_ms = order.deadline_ms - now_ms if has_caller else order.duration_ms
     fallback_ms = _percent(FALLBACK_PERCENT, min(left_ms, order.first_duration_ms))

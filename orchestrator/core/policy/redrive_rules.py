@@ -50,7 +50,8 @@ def obstacle(
 
 
 def _cautions(old: StoredTransaction, acts: Collection[Act], times: LogTimes) -> dict[str, str]:
-    begun, decided = old.begun, old.decided
+    begun = old.begun
+    decided = old.decided
     assert decided is not None
     is_cancelled = decided.code == ErrorCode.CANCELLED or has_cancel(acts)
     has_late_event = any(act.kind is ActKind.LATE_EVENT for act in acts)

@@ -27,7 +27,8 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.records import Parked, ParkedKind, StoredTransaction
 
 # The longest time for which an undecided suspect is tried alone, and how often it is looked at.
-TRIAL_MS, CHECK_MS = 2_000, 20
+TRIAL_MS = 2_000
+CHECK_MS = 20
 
 
 class SuspectTransaction(NamedTuple):
@@ -51,8 +52,11 @@ class Trials:
         parking: Parking,
         quarantine_after: int,
     ) -> None:
-        self._call, self._delivery, self._open = call, delivery, open_transactions
-        self._parking, self._quarantine_after = parking, quarantine_after
+        self._call = call
+        self._delivery = delivery
+        self._open = open_transactions
+        self._parking = parking
+        self._quarantine_after = quarantine_after
         # The suspects by id, in the order of their trials.
         self._suspects: dict[str, SuspectTransaction] = {}
         # The suspect on trial, and the time at which the trial ends. That time is 0 until the
@@ -101,7 +105,8 @@ class Trials:
         """Call the next suspect if the current trial is over."""
         if self._trial is None:
             return
-        txn, now_ms = self._trial.txn, self._call.now_ms
+        txn = self._trial.txn
+        now_ms = self._call.now_ms
         is_over = self._ends_ms and (
             txn.decided is not None
             or txn.run_state is RunState.PARKED
@@ -120,7 +125,8 @@ class Trials:
         # If the transaction was parked during its trial, that record has replaced the trial's.
         if self._open.has(txn) and txn.run_state is not RunState.PARKED:
             self._parking.clear_record(txn)
-        self._trial, self._ends_ms = None, 0
+        self._trial = None
+        self._ends_ms = 0
         self._call_next()
 
     def is_on_trial(self, txn: Transaction) -> bool:

@@ -93,9 +93,15 @@ class Recovery:
         drivers: Drivers[Transaction],
         external: Collection[tuple[str, str]],
     ) -> None:
-        self._call, self._delivery, self._open = call, delivery, open_transactions
-        self._protocol, self._parking, self._trials = protocol, protocol.parking, protocol.trials
-        self._sagas, self._drivers, self._external = sagas, drivers, external
+        self._call = call
+        self._delivery = delivery
+        self._open = open_transactions
+        self._protocol = protocol
+        self._parking = protocol.parking
+        self._trials = protocol.trials
+        self._sagas = sagas
+        self._drivers = drivers
+        self._external = external
         self._newest = admission.newest(sagas.values())
         self._queue = RecoveryQueue()
 
@@ -184,7 +190,8 @@ class Recovery:
             # An earlier release stored this input, and did not record the classes of its union
             # members.
             return True
-        txn, saga = self._open.by_id.get(begun.transaction), self._newest.get(begun.saga)
+        txn = self._open.by_id.get(begun.transaction)
+        saga = self._newest.get(begun.saga)
         if saga is None or (txn is not None and txn.trust is not Trust.TRUSTED):
             return False
         if subscriber.fits(input_fingerprint(saga.name, saga.encode_again(begun.input))):
@@ -225,7 +232,8 @@ class Recovery:
 
     def restore(self, stored: StoredTransaction) -> PendingRecovery:
         """Open a stored transaction, and park it or call it to trial if necessary."""
-        begun, epoch = stored.begun, self._open.epochs[partition_of(stored.begun.transaction)]
+        begun = stored.begun
+        epoch = self._open.epochs[partition_of(stored.begun.transaction)]
         txn = self._drivers.of(begun).open(begun, self._definition_of(stored), epoch, stored)
         evidence = self.evidence(stored)
         deadline_ms = self._call.now_ms + _time_left_ms(txn, stored, self._call.wall_ms)
@@ -283,7 +291,8 @@ class Recovery:
 
     def permitted(self, sleeper: StoredTransaction, callers: list[Subscriber]) -> list[Subscriber]:
         """Refuse the cancels that could undo a sleeper's lost run, and return the other callers."""
-        evidence, found = self.evidence(sleeper), []
+        evidence = self.evidence(sleeper)
+        found = []
         for subscriber in callers:
             action = (
                 Permission.OPERATOR_CANCEL if subscriber.is_operator else Permission.CALLER_CANCEL
@@ -311,7 +320,8 @@ class Recovery:
 
     def _accept(self, subscriber: Subscriber, begun: Begun, decided: Decided | None) -> None:
         """Confirm that a transaction is durable, unless a `Tx.start` has found it aborted."""
-        parent, starter = subscriber.origin, begun.origin
+        parent = subscriber.origin
+        starter = begun.origin
         is_aborted = decided is not None and decided.decision is Decision.ABORT
         if decided and is_aborted and isinstance(parent, Parent) and not parent.is_same(starter):
             why = f"the key belongs to transaction {begun.transaction}, which has aborted"
@@ -356,7 +366,8 @@ class Recovery:
             self._resume_undecided(txn)
 
     def _resume_undecided(self, txn: Transaction) -> None:
-        order, enforce = order_facts(txn, self._call), self._call.enforce
+        order = order_facts(txn, self._call)
+        enforce = self._call.enforce
         enforce(txn, deadlines.after_restart(order))
         if txn.trust is Trust.QUARANTINED:
             enforce(txn, failures.on_quarantine(order, is_cancelled=txn.cancelled))

@@ -67,8 +67,12 @@ class Redrives:
         refusal: Callable[[ReplyTo, str], OutcomeMessage | None],
         begin: Callable[[SubmitRequest], tuple[Saga, Begun]],
     ) -> None:
-        self._call, self._open, self._sleepers = call, open_transactions, sleepers
-        self._sagas, self._refusal, self._begin = sagas, refusal, begin
+        self._call = call
+        self._open = open_transactions
+        self._sleepers = sleepers
+        self._sagas = sagas
+        self._refusal = refusal
+        self._begin = begin
         # The operator who waits for each proposed attempt.
         self._operators: dict[str, ReplyTo] = {}
         # The answers that wait for a late cancel's record, by transaction.

@@ -52,8 +52,11 @@ from raytx.orchestrator.wire.records import (
 from raytx.orchestrator.wire.replacements import plain_name
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
-_WAITING, _YES, _DONE = Phase.WAITING, Phase.YES, Phase.DONE
-_COMMIT, _COMMITTED = Decision.COMMIT, OutcomeStatus.COMMITTED
+_WAITING = Phase.WAITING
+_YES = Phase.YES
+_DONE = Phase.DONE
+_COMMIT = Decision.COMMIT
+_COMMITTED = OutcomeStatus.COMMITTED
 _ALL_AT_ONCE = FinishPlan()
 
 
@@ -61,9 +64,12 @@ class SagaDriver(Driver[Transaction]):
     """Prepares each step once its predecessors have voted yes. `services` are the deployed ones."""
 
     def __init__(self, protocol: TwoPhaseCommit, services: Collection[str]) -> None:
-        self._call, self._delivery = protocol.call, protocol.delivery
-        self._prepares, self._decisions = protocol.prepares, protocol.decisions
-        self._executions, self._services = protocol.executions, services
+        self._call = protocol.call
+        self._delivery = protocol.delivery
+        self._prepares = protocol.prepares
+        self._decisions = protocol.decisions
+        self._executions = protocol.executions
+        self._services = services
         self._replacements = SagaReplacements(protocol)
         self._plans: dict[Saga, LockPlan] = {}
 
@@ -135,7 +141,8 @@ class SagaDriver(Driver[Transaction]):
         self._call.enforce(txn, isolation.CHANGED_VOTE)
 
     def on_vote(self, txn: Transaction, progress: StepProgress) -> None:
-        saga, execution = txn.saga, txn.execution
+        saga = txn.saga
+        execution = txn.execution
         assert saga is not None
         if execution is None and not txn.counts.votes_missing:
             self._commit(txn)
@@ -149,7 +156,8 @@ class SagaDriver(Driver[Transaction]):
             self.proceed(txn)
 
     def on_failure(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
-        step, gated = step_facts(txn, progress), self._plan_of(_saga_of(txn)).gated
+        step = step_facts(txn, progress)
+        gated = self._plan_of(_saga_of(txn)).gated
         is_stale = code == ErrorCode.FINGERPRINT and step.name in gated
         if is_stale and calls.may_replace_saga_step(txn.standing):
             replaced = txn.replacements()
@@ -228,7 +236,8 @@ class SagaDriver(Driver[Transaction]):
     def _prepare_ready(self, txn: Transaction, steps: Iterable[Step]) -> None:
         if txn.replaced is not None and self._replacements.must_wait(txn):
             return
-        execution, by_name = txn.execution, txn.steps
+        execution = txn.execution
+        by_name = txn.steps
         for step in steps:
             # A builder may have failed, or made the transaction start over.
             now = txn.execution
@@ -251,7 +260,8 @@ class SagaDriver(Driver[Transaction]):
         A compensating step that follows a locking step waits until all locking steps have voted yes
         without conditions, so that a restart never has to undo the compensating step.
         """
-        saga, execution = _saga_of(txn), execution_of(txn)
+        saga = _saga_of(txn)
+        execution = execution_of(txn)
         locking, gated = self._plan_of(saga)
         has_all_locks = not execution.unsettled and all(
             txn.steps[name].phase is _YES for name in locking

@@ -30,7 +30,9 @@ class SagaReplacements:
 
         `gated` names the steps whose requests a rerun may change.
         """
-        saga, replaced, name = txn.saga, txn.replacements(), stale.step.name
+        saga = txn.saga
+        replaced = txn.replacements()
+        name = stale.step.name
         assert saga is not None
         names = [n for layer in saga.layers for n in layer if name in (n, *saga.ancestors[n])]
         earlier = {plain_name(n) for stage in replaced.stages for n in stage.abandoned}
@@ -50,7 +52,8 @@ class SagaReplacements:
     def propose(self, txn: Transaction, record: Staged) -> None:
         """Stop the transaction, and log a replacement."""
         replaced = txn.replacements()
-        replaced.awaits_stage, replaced.has_reached_limit = True, False
+        replaced.awaits_stage = True
+        replaced.has_reached_limit = False
         for progress in txn.steps.values():
             self._protocol.delivery.withdraw(txn, progress)
         self._protocol.executions.release_idle(txn)

@@ -102,13 +102,15 @@ class Execution(msgspec.Struct, eq=False):
     def successor(self, caution: Caution, stalled: StepProgress | None) -> Execution:
         """Return the execution that restarts this one, or that waits for a `stalled` step."""
         state = ExecutionState.SUSPENDED if stalled else ExecutionState.RUNNING
-        number, restarts = self.number + 1, self.restarts + (stalled is None)
+        number = self.number + 1
+        restarts = self.restarts + (stalled is None)
         return Execution(self.transaction, number, state, caution, restarts, stalled, self.failed)
 
     def resume(self) -> StepProgress:
         """End the suspension, and return the step that was stalled."""
         self._move(ExecutionEvent.RESUME)
-        stalled, self.stalled = self.stalled, None
+        stalled = self.stalled
+        self.stalled = None
         assert stalled is not None
         self.end_waits(stalled.step.name)
         return stalled
@@ -159,14 +161,16 @@ class Execution(msgspec.Struct, eq=False):
 
     def renew_ticket(self, service: str, ticket: int) -> list[StepProgress]:
         """Store an entry's newer ticket, and return the steps whose votes are now void."""
-        is_known, self.tickets[service] = service in self.tickets, ticket
+        is_known = service in self.tickets
+        self.tickets[service] = ticket
         voided = (
             [progress for progress in self.entries[service] if progress.has_voted]
             if is_known
             else []
         )
         for progress in voided:
-            progress.vote.after, self.unsettled[progress] = {}, None
+            progress.vote.after = {}
+            self.unsettled[progress] = None
         return voided
 
     def note_vote(
@@ -184,7 +188,8 @@ class Execution(msgspec.Struct, eq=False):
         elif refusal != vote.refusal or reply.result != (progress.result or b""):
             self.has_changed = True
         progress.note_locking_vote(refusal, has_locks=reply.has_locks)
-        vote.ticket, vote.is_read_only = reply.ticket, reply.is_read_only
+        vote.ticket = reply.ticket
+        vote.is_read_only = reply.is_read_only
         if (carried := reply.carried) is not None:
             self.carried_bytes += (len(carried) or CARRIED_BYTES_MAX + 1) - len(vote.carried or b"")
             vote.carried = carried
@@ -215,7 +220,8 @@ class Execution(msgspec.Struct, eq=False):
 
         An abort passes only the entries without writes, because their rollback voids nothing.
         """
-        self.passed, freed = self.tickets if commits else dict(self._read_only_tickets()), []
+        self.passed = self.tickets if commits else dict(self._read_only_tickets())
+        freed = []
         for behind, progress in self.watchers:
             ticket = progress.vote.after.get(self.transaction)
             if ticket is not None and ticket == self.passed.get(progress.step.service):
@@ -230,15 +236,18 @@ class Execution(msgspec.Struct, eq=False):
         # An earlier conclusion has priority, because later steps may rest on a refused one.
         self.conclusion = conclusion = self.conclusion or conclusion
         if self._is_conclusive():
-            self.conclusion, self.is_concluding = None, True
+            self.conclusion = None
+            self.is_concluding = True
             conclusion()
             self.is_concluding = False
 
     def begin_replay(self) -> None:
-        self.has_changed, self.conclusion = False, None
+        self.has_changed = False
+        self.conclusion = None
 
     def on_decided(self, execution: int) -> None:
-        self.is_durable, self.conclusion = execution == self.number, None
+        self.is_durable = execution == self.number
+        self.conclusion = None
         self.relies_on.clear()
         self.watchers.clear()
 
@@ -260,7 +269,8 @@ class Execution(msgspec.Struct, eq=False):
     def _move(self, event: ExecutionEvent) -> None:
         if (following := EXECUTION_TRANSITIONS.get((self.state, event))) is None:
             raise InvariantViolation(f"{self.transaction} cannot {event} while {self.state.name}")
-        self.state, self.is_frozen = following, following is _FROZEN
+        self.state = following
+        self.is_frozen = following is _FROZEN
 
 
 def _may_be_voided(entry: list[StepProgress]) -> bool:

@@ -65,7 +65,8 @@ class HoldWait(msgspec.Struct, eq=False):
 
     def take_back_ruling(self) -> None:
         """Let the step wait on, without another offer of a fallback."""
-        self.ruling, self.limits = None, self.limits._replace(fallback_ms=NEVER_MS)
+        self.limits = self.limits._replace(fallback_ms=NEVER_MS)
+        self.ruling = None
 
     def runs_out(self, execution: Execution | None, now_ms: int) -> bool:
         """Rule on a step that has run again and waits for a lock; return False if it has time."""

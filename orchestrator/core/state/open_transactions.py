@@ -46,7 +46,8 @@ class OpenTransactions:
         self.unattended: set[str] = set()
         self.started: dict[str, set[str]] = {}
         self.on_slot_update: Callable[[str], None] = lambda _: None
-        self.parent_count = self.reserved = 0
+        self.parent_count = 0
+        self.reserved = 0
         self._reserved_max = reserved_max
         # The ids of parked and waiting transactions.
         self._idle: set[str] = set()
@@ -87,7 +88,8 @@ class OpenTransactions:
     def update_slot(self, txn: Transaction) -> None:
         """Recompute whether a transaction takes a whole slot or is idle."""
         self.on_slot_update(txn.id)
-        is_open, saga = txn.id in self.by_id, txn.begun.saga
+        is_open = txn.id in self.by_id
+        saga = txn.begun.saga
         is_parent = is_open and _waits_to_send(txn)
         is_waiting = is_open and not is_parent and (txn.is_waiting or _waits_for_retry(txn))
         if is_parent or is_waiting or (is_open and (txn.is_parked or txn.id in self._lagging)):

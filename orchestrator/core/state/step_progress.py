@@ -156,9 +156,15 @@ class StepProgress(msgspec.Struct, eq=False):
 
     def begin_finish(self, kind: Kind, request: bytes = b"", execution: int = 0) -> None:
         """Begin the commit, rollback or perform, whose attempts are counted from the start."""
-        self.kind, self.request, self.execution = kind, request, execution
-        self.attempt = self.answered_attempt = self.polls = self.excused_attempt = 0
-        self.outside_calls = self.earlier_tries = 0
+        self.kind = kind
+        self.request = request
+        self.execution = execution
+        self.attempt = 0
+        self.answered_attempt = 0
+        self.polls = 0
+        self.excused_attempt = 0
+        self.outside_calls = 0
+        self.earlier_tries = 0
 
     def note_applied(self) -> None:
         """Record the answer APPLIED. The repeat is no retry, so its attempts start afresh."""
@@ -167,15 +173,18 @@ class StepProgress(msgspec.Struct, eq=False):
 
     def join_entry(self, execution: int, position: int = 0) -> None:
         """Make this a locking step of the given execution."""
-        self.execution, self.vote = execution, LockingVote(position)
+        self.vote = LockingVote(position)
+        self.execution = execution
 
     def note_send(self, load: ServiceLoad, now_ms: int, due_ms: int) -> None:
         """Begin the next attempt, which is retried at `due_ms`."""
         if not self.attempt:
             self.first_sent_ms = now_ms
         self.attempt += 1
-        self.load, self.due_ms = load, due_ms
-        self.working = self.is_rejected = False
+        self.load = load
+        self.due_ms = due_ms
+        self.working = False
+        self.is_rejected = False
         if not (self.awaits_service or self.awaits_outside or self.waits or self.parked):
             self.awaits_service = True
             load.waiting += 1
@@ -185,10 +194,13 @@ class StepProgress(msgspec.Struct, eq=False):
     @contextmanager
     def same_attempt(self) -> Iterator[None]:
         """Let a message sent in this block repeat the current attempt, which is then unanswered."""
-        first_sent_ms, attempt = self.first_sent_ms, self.attempt
+        first_sent_ms = self.first_sent_ms
+        attempt = self.attempt
         self.answered_attempt = self.attempt = attempt - 1
         yield
-        self.first_sent_ms, self.attempt, self.vote.is_out_of_turn = first_sent_ms, attempt, False
+        self.first_sent_ms = first_sent_ms
+        self.attempt = attempt
+        self.vote.is_out_of_turn = False
 
     def note_answer(self) -> None:
         """Record that the current attempt is answered, so that its timer is no timeout."""
@@ -198,32 +210,43 @@ class StepProgress(msgspec.Struct, eq=False):
         if refusal is None or has_locks:
             # The flow may commit on this answer, and a timeout would then release its locks.
             self.timeout_ms = NEVER_MS
-        self.vote.has_locks, self.vote.is_out_of_turn = has_locks, False
-        self.vote.refusal, self.answered_attempt, self.error_code = refusal, self.attempt, ""
+        self.vote.has_locks = has_locks
+        self.vote.is_out_of_turn = False
+        self.vote.refusal = refusal
+        self.answered_attempt = self.attempt
+        self.error_code = ""
 
     def note_working(self, outside_calls: int) -> None:
-        self.answered_attempt, self.working, self.outside_calls = self.attempt, True, outside_calls
+        self.answered_attempt = self.attempt
+        self.working = True
+        self.outside_calls = outside_calls
 
     def excuse_attempt(self) -> None:
         """Do not count the current attempt, as when the next one will wait for the same call."""
         if self.excused_attempt != self.attempt and self.failures:
-            self.excused_attempt, self.polls = self.attempt, self.polls + 1
+            self.excused_attempt = self.attempt
+            self.polls = self.polls + 1
 
     def note_transient(self, *, is_rejected: bool = False) -> None:
         self.is_rejected = is_rejected
         if self.excused_attempt == self.attempt > 0:
-            self.excused_attempt, self.polls = 0, self.polls - 1
-        self.answered_attempt, self.earlier_tries, self.outside_calls = self.attempt, self.tries, 0
+            self.excused_attempt = 0
+            self.polls = self.polls - 1
+        self.answered_attempt = self.attempt
+        self.earlier_tries = self.tries
+        self.outside_calls = 0
 
     def note_error(self, code: str, message: str = "") -> None:
         """Record why the step is not advancing; an empty code means that nothing is wrong."""
-        self.error_code, self.error_message = code, message
+        self.error_code = code
+        self.error_message = message
 
     def note_turned_away(self) -> None:
         self.is_turned_away = True
 
     def note_poll(self) -> None:
-        self.waits, self.polls = True, self.polls + 1
+        self.waits = True
+        self.polls = self.polls + 1
 
     def set_waiting(self, *, waits: bool) -> None:
         self.waits = waits
@@ -239,8 +262,10 @@ class StepProgress(msgspec.Struct, eq=False):
         if (before.step.service, before.step.operation) != (self.step.service, self.step.operation):
             return
         self.attempt = self.answered_attempt = before.attempt
-        self.polls, self.first_sent_ms = before.polls, before.first_sent_ms
-        self.error_code, self.error_message = before.error_code, before.error_message
+        self.polls = before.polls
+        self.first_sent_ms = before.first_sent_ms
+        self.error_code = before.error_code
+        self.error_message = before.error_message
         if self.timeout_ms < NEVER_MS:
             self.timeout_ms = min(self.timeout_ms, before.timeout_ms)
 
@@ -260,7 +285,8 @@ class StepProgress(msgspec.Struct, eq=False):
         self.parked = parked
 
     def resolve(self) -> None:
-        self.resolved = self.parked = True
+        self.resolved = True
+        self.parked = True
 
     def set_unattended(self, *, is_unattended: bool) -> None:
         self._count_unattended(is_unattended - self.is_unattended)
@@ -270,7 +296,8 @@ class StepProgress(msgspec.Struct, eq=False):
         """Count the step as waiting for an external call or a lock instead of for its service."""
         if self.awaits_service and self.load is not None:
             self._count_unattended(-self.is_unattended)
-            self.awaits_service, self.awaits_outside = False, True
+            self.awaits_service = False
+            self.awaits_outside = True
             self._count_unattended(self.is_unattended)
             self.load.waiting -= 1
             self.load.awaiting_outside[self.step.operation] += 1
@@ -310,7 +337,8 @@ class ServiceLoad:
         self.has_locks = False
         # Moving average of the time to answer a first attempt.
         self.answer_ms = 0.0
-        self.budget, self.poll_budget = budget, poll_budget
+        self.budget = budget
+        self.poll_budget = poll_budget
         # When the last of the postponed polls without a caller will look for a token.
         self.last_look_ms = 0.0
         self.breaker = breaker

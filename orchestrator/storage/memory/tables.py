@@ -40,7 +40,8 @@ class Contents(ABC):
 
     @classmethod
     def of(cls, journal: Journal) -> Self:
-        contents, beginning = cls(), journal.beginning
+        contents = cls()
+        beginning = journal.beginning
         if beginning:
             for name, table in vars(cls._of_beginning(beginning)).items():
                 setattr(contents, name, table.copy())
@@ -115,7 +116,8 @@ class MemoryTables(Tables, Generic[C]):
         turn = Turn(self._purged, self._changes)
         self._journal.commit(turn, sync=sync)
         self.contents.apply(turn)
-        self._length, self._is_synced = len(self._journal.entries), sync
+        self._length = len(self._journal.entries)
+        self._is_synced = sync
         self.rollback()
 
     def sync(self) -> None:
@@ -129,7 +131,8 @@ class MemoryTables(Tables, Generic[C]):
         return self._is_synced
 
     def rollback(self) -> None:
-        self._purged, self._changes = (), None
+        self._purged = ()
+        self._changes = None
 
     def confirm(self) -> None:
         if self._journal.owner != self.epoch:

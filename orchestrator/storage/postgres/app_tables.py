@@ -78,7 +78,8 @@ class AppTables(PostgresServiceTables):
 
     def rollback(self) -> None:
         super().rollback()
-        transaction, self._transaction = self._transaction, None
+        transaction = self._transaction
+        self._transaction = None
         if transaction is not None:
             self._take_back(transaction)
 
@@ -94,7 +95,8 @@ class AppTables(PostgresServiceTables):
         self._is_lent = transaction.connection.driver.closed
 
     def _send_turn(self, days: Sequence[int], decisions: int, arguments: Sequence[Any]) -> None:
-        transaction, self._transaction = self._transaction, None
+        transaction = self._transaction
+        self._transaction = None
         if transaction is None:
             super()._send_turn(days, decisions, arguments)
             return

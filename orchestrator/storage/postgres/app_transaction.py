@@ -75,12 +75,16 @@ class AppTransaction:
         mode: str = _READ_WRITE,
         first: str = "",
     ) -> None:
-        self.connection, self.timeouts, self._settings = connection, timeouts, settings
+        self.connection = connection
+        self.timeouts = timeouts
+        self._settings = settings
         # Two comma-separated SQL lists. The first names the deferrable constraints that are
         # initially immediate. The second has the ids of initially immediate constraint triggers
         # that cannot be addressed by name.
-        self._immediate = self._unnamed = None
-        begin, rest = BEGIN.format(mode=mode), f"{first}; {self._new_session()}; {_SAVEPOINT}"
+        self._immediate = None
+        self._unnamed = None
+        begin = BEGIN.format(mode=mode)
+        rest = f"{first}; {self._new_session()}; {_SAVEPOINT}"
         if mode == _READ_WRITE:
             script = f"{begin}; {INITIALLY_IMMEDIATE}; {rest}"
             self._immediate, self._unnamed = connection.first_row(script)
@@ -216,8 +220,10 @@ def guarded(driver: psycopg.Connection[Any]) -> Iterator[psycopg.Connection[Any]
     The borrower gets copies of the adapters and the lists of callbacks, and every attribute is
     restored afterwards. psycopg has no public way to unregister an adapter.
     """
-    adapters, attributes = AdaptersMap(driver.adapters), vars(driver)
-    before, limits = attributes.copy(), (driver.prepare_threshold, driver.prepared_max)
+    adapters = AdaptersMap(driver.adapters)
+    attributes = vars(driver)
+    before = attributes.copy()
+    limits = (driver.prepare_threshold, driver.prepared_max)
     try:
         attributes.update(
             {name: value.copy() for name, value in before.items() if type(value) is list}

@@ -131,7 +131,8 @@ class PostgresConnection(PostgresSql):
         self.driver.close()
 
     def _pipeline(self, queries: Sequence[SqlQuery]) -> list[Rows]:
-        cursors, errors = [self._new_cursor() for _ in queries], []
+        cursors = [self._new_cursor() for _ in queries]
+        errors = []
         # Keep only the first error. If that left the block, psycopg would log the later ones.
         try:
             with self.driver.pipeline():

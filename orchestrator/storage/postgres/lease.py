@@ -135,14 +135,16 @@ class RenewalWatch:
     def __init__(self) -> None:
         self.saw_renewal = False
         self._seen: tuple[int, int] | None = None
-        self._seen_s = self._looked_s = 0.0
+        self._seen_s = 0.0
+        self._looked_s = 0.0
 
     def has_expired(self, seen: tuple[int, int]) -> bool:
         """Note a freshly read term and count of renewals."""
         now_s = time.monotonic()
         self.saw_renewal |= self._seen not in (None, seen)
         if seen != self._seen or now_s - self._looked_s > 2 * RENEW_S:
-            self._seen, self._seen_s = seen, now_s
+            self._seen = seen
+            self._seen_s = now_s
         self._looked_s = now_s
         return now_s - self._seen_s >= LEASE_S
 
@@ -156,15 +158,22 @@ class Lease:
     """
 
     def __init__(self, url: DatabaseUrl, must_stop: Callable[[], None] = lambda: None) -> None:
-        self._url, self._must_stop = url, must_stop
-        self.request, self.is_lost = "", False
-        self._term, self._holder = 0, _json(this_process())
-        self._record = self._run = self._answered = ""
+        self._url = url
+        self._must_stop = must_stop
+        self.request = ""
+        self.is_lost = False
+        self._term = 0
+        self._holder = _json(this_process())
+        self._record = ""
+        self._run = ""
+        self._answered = ""
         # How often these values have changed, and how many of those changes the database has
         # stored.
-        self._changes = self._written = 0
+        self._changes = 0
+        self._written = 0
         self._renewed_s = 0.0
-        self._watch, self._notes_replication = RenewalWatch(), False
+        self._watch = RenewalWatch()
+        self._notes_replication = False
         self._changed = threading.Condition()
 
     def try_take(self, state: LeaseState) -> bool:
@@ -181,7 +190,8 @@ class Lease:
 
     def take(self, state: LeaseState) -> bool:
         """Take the lease, unless it has been taken or renewed since `state` was read."""
-        now_s, seen = time.monotonic(), (state.term, state.renewals)
+        now_s = time.monotonic()
+        seen = (state.term, state.renewals)
         is_open = state.record is not None and state.record.on_cluster
         with borrowed(self._url) as connection:
             taken = connection.rows(
@@ -191,7 +201,8 @@ class Lease:
                 [self._holder, is_open, *seen],
             )
         if taken:
-            (self._term, self.request), self._renewed_s = taken[0], now_s
+            (self._term, self.request) = taken[0]
+            self._renewed_s = now_s
             threading.Thread(target=self._keep, name="raytx-lease", daemon=True).start()
         return bool(taken)
 
@@ -231,7 +242,8 @@ class Lease:
             if record:
                 self._record = _json(record)
                 self._notes_replication = bool(record.later_settings.get(SETTING))
-            self._run, self._answered = run or self._run, answered
+            self._run = run or self._run
+            self._answered = answered
             self._changes += 1
             self._changed.notify_all()
             self._changed.wait_for(lambda: self.is_lost or self._written == self._changes, wait_s)
@@ -248,10 +260,12 @@ class Lease:
                 self.write(wait_s, answered=self._answered)
 
     def _keep(self) -> None:
-        is_last = has_called = False
+        is_last = False
+        has_called = False
         while not (is_last or self.is_lost):
             with self._changed:
-                changes, is_last = self._changes, not self._holder
+                changes = self._changes
+                is_last = not self._holder
                 values = [self._term, self._holder, self._record, self._run, self._answered]
             # Ignore errors and keep trying, because the database may be unavailable for any length
             # of time.
@@ -275,7 +289,9 @@ class Lease:
         rows = run_repeatable(self._url, renew)
         with self._changed:
             if rows:
-                self.request, self._written, self._renewed_s = rows[0][0], changes, began_s
+                self.request = rows[0][0]
+                self._written = changes
+                self._renewed_s = began_s
             self.is_lost = not rows
             self._changed.notify_all()
 

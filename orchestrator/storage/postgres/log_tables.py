@@ -26,7 +26,8 @@ from raytx.orchestrator.storage.tables import CUTS, LogChanges, LookedUp, SqlQue
 CUTS_MAX = 1_000
 # `look_up` reads records before it knows their sizes, so it limits their length and number.
 # If it reaches either limit, it discards what it has read.
-RECORD_BYTES_MAX, FLOW_ROWS_MAX = 8_192, 8_192
+RECORD_BYTES_MAX = 8_192
+FLOW_ROWS_MAX = 8_192
 
 
 class PostgresLogTables(PostgresTables, SqlLogTables):

@@ -52,15 +52,18 @@ class Presence:
     """
 
     def __init__(self, url: DatabaseUrl, process: ProcessId, address: str) -> None:
-        self._url, self._address = url, address
+        self._url = url
+        self._address = address
         self._holder = msgspec.json.encode(process).decode()
-        self.role, self.changed = ReplicaRole.STARTING, threading.Event()
+        self.role = ReplicaRole.STARTING
+        self.changed = threading.Event()
         self.seen: tuple[int, int] = (0, 0)
         self.abandoned: tuple[int, int] | None = None
         self._connection: PostgresConnection | None = None
         self._answered_s = float("-inf")
         # When the server started, and why it last failed to answer, if it has not answered since.
-        self._started, self._problem = "", ""
+        self._started = ""
+        self._problem = ""
 
     @property
     def has_database(self) -> bool:
@@ -84,15 +87,20 @@ class Presence:
         self._report_outage(problem)
 
     def close(self) -> None:
-        connection, self._connection, self.abandoned = self._connection, None, None
+        connection = self._connection
+        self._connection = None
+        self.abandoned = None
         if connection is not None:
             connection.close()
 
     def _connect(self) -> PostgresConnection:
         self._connection = PostgresConnection(self._url, "replica")
-        self._has_lock, self._name = False, ""
+        self._has_lock = False
+        self._name = ""
         # A restart of the server ends every lock, and says nothing about their holders.
-        self._renewals, self._locked_term, self._missed = RenewalWatch(), -1, 0
+        self._renewals = RenewalWatch()
+        self._locked_term = -1
+        self._missed = 0
         self._report_return(self._connection.value("SELECT pg_postmaster_start_time()::text"))
         return self._connection
 
@@ -111,7 +119,8 @@ class Presence:
             log_event("store_restarted", level="WARNING", message=message)
         elif self._problem:
             log_event("store_available", message=f"{self._url.text} answers again")
-        self._started, self._problem = started, ""
+        self._started = started
+        self._problem = ""
 
     def _announce(self, connection: PostgresConnection) -> None:
         if not self._has_lock:
@@ -132,7 +141,8 @@ class Presence:
             abandoned = seen if self._renewals.has_expired(seen) or has_left else None
             self._answered_s = time.monotonic()
             if (seen, abandoned) != (self.seen, self.abandoned):
-                self.seen, self.abandoned = seen, abandoned
+                self.seen = seen
+                self.abandoned = abandoned
                 self.changed.set()
 
 

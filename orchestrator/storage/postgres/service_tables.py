@@ -32,7 +32,8 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
     # An index entry holds at most 2,700 bytes, and a character takes up to four.
     key_length_max = 600
     _STATEMENTS = statements_of(ServiceChanges)
-    _watermark_ms = _purged_ms = 0
+    _watermark_ms = 0
+    _purged_ms = 0
     _exempt: Collection[str] = ()
 
     def values(self, keys: Sequence[object]) -> list[Columns]:
@@ -48,7 +49,8 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
         meta: tuple[str, str],
         locks: Sequence[Columns] = (),
     ) -> None:
-        table, types = f"{self.prefix}state", ("text", "bytea", "bigint")
+        table = f"{self.prefix}state"
+        types = ("text", "bytea", "bigint")
         insert = f"INSERT INTO {table} SELECT * FROM unnest(?::text[], ?::bytea[], ?::bigint[])"
         update = (
             f"UPDATE {self.prefix}locks old SET data = new.data, crc = new.crc FROM unnest("
@@ -74,7 +76,8 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
             raise DefiniteError(ErrorCode.DATA_DIR, message) from error
 
     def purge(self, watermark_ms: int, exempt: Collection[str]) -> bool:
-        self._watermark_ms, self._exempt = watermark_ms, exempt
+        self._watermark_ms = watermark_ms
+        self._exempt = exempt
         return False
 
     def commit(self, *, sync: bool = True) -> None:

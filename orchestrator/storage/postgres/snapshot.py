@@ -45,7 +45,9 @@ class PostgresSnapshot(PostgresSql, StoreSnapshot):
     """
 
     def __init__(self, url: DatabaseUrl, kind: str, moment: str = "") -> None:
-        self._url, self._kind, self._moment = url, kind, moment
+        self._url = url
+        self._kind = kind
+        self._moment = moment
         self._connection: Reader | None = None
         self._cursors = count()
         self.renew()
@@ -86,7 +88,8 @@ class PostgresSnapshot(PostgresSql, StoreSnapshot):
         return damaged(f"{self._url.text} ({self._kind})", reason)
 
     def close(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             give_back(connection)
 
@@ -109,7 +112,8 @@ class PostgresSnapshot(PostgresSql, StoreSnapshot):
             reader.driver.rollback()
             self._begin(reader)
             return
-        self.meta, self.prefix = {**meta_in(meta), "uuid": store.uuid}, store.prefix
+        self.meta = {**meta_in(meta), "uuid": store.uuid}
+        self.prefix = store.prefix
         self._note_missing(store.missing_tables)
 
 

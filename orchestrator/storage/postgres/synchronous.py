@@ -60,5 +60,6 @@ def withdraw_assurance(sql: Sql) -> None:
 
 def _differ_only_in_timeline(before: str, lineage: str) -> bool:
     """On a server that hides its identity, a promotion cannot be told from a restored dump."""
-    (server, *timeline, tables), old = lineage.split("/"), before.split("/")
+    (server, *timeline, tables) = lineage.split("/")
+    old = before.split("/")
     return bool(timeline) and [server, tables] == old[::2]

@@ -107,9 +107,11 @@ def split_url(text: str) -> tuple[DatabaseUrl, dict[str, str]]:
         raise _invalid_url(
             "a URL must begin with postgresql:// and be passed as text, not as a Path"
         )
-    user, secrets = "", {}
+    user = ""
+    secrets = {}
     if login := _USER.match(rest):
-        user, rest = f"{login[1]}@", rest[login.end() :]
+        user = f"{login[1]}@"
+        rest = rest[login.end() :]
         secrets = {"password": unquote(login[2])} if login[2] else {}
     address, _, query = rest.partition("?")
     if (
@@ -121,7 +123,8 @@ def split_url(text: str) -> tuple[DatabaseUrl, dict[str, str]]:
             "the URL must have the form postgresql://USER@HOST:PORT/DATABASE; in a password, "
             "write %2F for /, %3F for ? and %26 for &"
         )
-    schema, options = DEFAULT_SCHEMA, []
+    schema = DEFAULT_SCHEMA
+    options = []
     for option in filter(None, query.split("&")):
         name, _, value = map(unquote, option.partition("="))
         if name in _SECRETS:

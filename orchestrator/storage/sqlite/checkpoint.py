@@ -38,8 +38,11 @@ READERS_MS_MAX: Final = 100
 _BUSY_TIMEOUT: Final = "PRAGMA busy_timeout"
 # The log's header and each frame's header hold the same salts, which change whenever the log
 # restarts from its beginning. See https://sqlite.org/fileformat2.html#the_write_ahead_log.
-_HEADER_BYTES, _FRAME_BYTES, _SALTS_BYTES = 32, 24, 8
-_SALTS_OF_HEADER, _SALTS_OF_FRAME = 16, 8
+_HEADER_BYTES = 32
+_FRAME_BYTES = 24
+_SALTS_BYTES = 8
+_SALTS_OF_HEADER = 16
+_SALTS_OF_FRAME = 8
 # The bytes of the write-ahead log's index that readers lock.
 _READ_LOCKS: Final = range(123, 128)
 
@@ -52,12 +55,14 @@ class WriteAheadLog:
     """
 
     def __init__(self, connection: sqlite3.Connection, path: Path, files: Files) -> None:
-        self._connection, self._path = connection, path
+        self._connection = connection
+        self._path = path
         (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
         self._stride = _FRAME_BYTES + page_bytes
         self._file = files.open(path.with_name(path.name + "-wal"))
         self._salts = b""
-        self._copied = self.pinned_bytes = 0
+        self._copied = 0
+        self.pinned_bytes = 0
         self.limit(files.wal_pages)
 
     def limit(self, pages: int) -> None:

@@ -38,7 +38,8 @@ Connection = sqlite3.Connection
 
 def sqlite_error(code: int, name: str, message: str) -> Exception:
     error = _ERRORS.get(code & 0xFF, sqlite3.OperationalError)(message)
-    error.sqlite_errorcode, error.sqlite_errorname = code, name
+    error.sqlite_errorcode = code
+    error.sqlite_errorname = name
     return error
 
 

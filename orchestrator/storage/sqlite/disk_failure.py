@@ -179,7 +179,8 @@ class ReservedSpace:
     """
 
     def __init__(self, files: Files, path: Path, size: int) -> None:
-        self._files, self._size = files, 0 if is_in_development(path.parent.parent) else size
+        self._files = files
+        self._size = 0 if is_in_development(path.parent.parent) else size
         self._path = path.with_name(path.name + ".ballast")
         self._due_ms = 0
         self.held = self._reserve()
@@ -207,7 +208,8 @@ class ReservedSpace:
         """
         if self.held or self._due_ms - REFILL_EVERY_MS <= now_ms < self._due_ms:
             return False
-        first, self._due_ms = not self._due_ms, now_ms + REFILL_EVERY_MS
+        first = not self._due_ms
+        self._due_ms = now_ms + REFILL_EVERY_MS
         return not first
 
     def refill(self) -> bool:
@@ -257,7 +259,8 @@ def name_cause(files: Files, path: Path, error: BaseException) -> bool:
     except OSError as found:
         if found.errno in _NO_ROOM:
             assert isinstance(error, sqlite3.Error)
-            error.sqlite_errorcode, error.sqlite_errorname = sqlite3.SQLITE_FULL, "SQLITE_FULL"
+            error.sqlite_errorcode = sqlite3.SQLITE_FULL
+            error.sqlite_errorname = "SQLITE_FULL"
             error.args = (f"database or disk is full: {os.strerror(found.errno)}",)
         return True
     return False

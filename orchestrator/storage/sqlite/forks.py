@@ -32,7 +32,8 @@ class ForkGate:
         # The number of jobs by thread ident.
         self._jobs: Counter[int] = Counter()
         self._is_closed = False
-        self._one_fork, self._forked = threading.RLock(), threading.Event()
+        self._one_fork = threading.RLock()
+        self._forked = threading.Event()
 
     def __enter__(self) -> None:
         with self._changed:
@@ -56,14 +57,16 @@ class ForkGate:
 
     def before_fork(self) -> None:
         self._one_fork.acquire()
-        self._forked, self._is_child_safe = threading.Event(), False
+        self._forked = threading.Event()
+        self._is_child_safe = False
         # Pause the loops first, because a loop that waits at the closed gate could not be paused.
         others = [
             pair for pair in self.loops.copy().items() if pair[0] != threading.current_thread()
         ]
         are_paused = all(self._pause(*pair) for pair in others)
         with self._changed:
-            self._is_closed, own = True, {threading.get_ident()}
+            own = {threading.get_ident()}
+            self._is_closed = True
             is_idle = self._changed.wait_for(lambda: self._jobs.keys() <= own, WAIT_S_MAX)
         self._is_child_safe = self._is_safe and are_paused and is_idle
 

@@ -35,7 +35,8 @@ class HighWaterMark:
     def write(self, sequence: int) -> None:
         other = self._newest ^ 1
         self._file.write(_encode(self.uuid, sequence), other * _SLOT_STRIDE)
-        self._newest, self.sequence = other, sequence
+        self._newest = other
+        self.sequence = sequence
 
     def sync(self) -> None:
         self._file.sync()
@@ -83,7 +84,8 @@ def _encode(uuid: str, sequence: int) -> bytes:
 
 
 def _newest_slot(file: DataFile) -> tuple[str, int, int]:
-    content, found = file.read(_FILE_BYTES, 0), []
+    content = file.read(_FILE_BYTES, 0)
+    found = []
     for index in (0, 1):
         slot = content[index * _SLOT_STRIDE :][: _SLOT.size]
         if len(slot) == _SLOT.size:

@@ -27,7 +27,8 @@ class SqliteSnapshot(SqliteSql, StoreSnapshot):
     def __init__(
         self, path: Path, files: Files = REAL_FILES, *, opened: sqlite3.Connection | None = None
     ) -> None:
-        self._path, self._files = path, files
+        self._path = path
+        self._files = files
         self._open(opened)
 
     def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:

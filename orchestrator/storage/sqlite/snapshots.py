@@ -32,7 +32,8 @@ class QuerySnapshot:
     """A renewable snapshot of a database; raises E_STORE_REFUSED if it cannot be read."""
 
     def __init__(self, path: Path, files: Files = REAL_FILES) -> None:
-        self.path, self._files = path, files
+        self.path = path
+        self._files = files
         self._identity = files.identity(path)
         with ExitStack() as undo:
             self._snapshot = open_reader(path, files)

@@ -301,8 +301,10 @@ class _Audit:
         self.report = AuditReport(by_saga={saga.name: SagaCounts() for saga in app.sagas})
         self.judged = 0
         self._first_saga = app.sagas[0].name if app.sagas else ""
-        self._earlier, self._later = earlier, later
-        before, now = earlier.resolved(), later.resolved()
+        self._earlier = earlier
+        self._later = later
+        before = earlier.resolved()
+        now = later.resolved()
         self._list_resolved(now)
         self._votes = {votes.transaction: votes for votes in earlier.votes()}
         # A ledger may have caught up between the two readings of the log, so use the resolved steps
@@ -400,7 +402,8 @@ class _Audit:
     def finish(self) -> AuditReport:
         report = self.report
         first = report.by_saga.get(self._first_saga, SagaCounts())
-        report.committed, report.aborted = first.committed, first.aborted
+        report.committed = first.committed
+        report.aborted = first.aborted
         report.left_out += self._left_out()
         return report
 

@@ -39,7 +39,8 @@ class BarrierAudit:
         self._excused = 0
 
     def judge(self, stored: StoredTransaction) -> Iterator[Violation]:
-        transaction, decided = stored.begun.transaction, stored.decided
+        transaction = stored.begun.transaction
+        decided = stored.decided
         barriers = {one.contents.step: one for one in self._take(transaction)}
         if decided and decided.decision is Decision.COMMIT and decided.is_resolved:
             self._repeated.add(OrderName.of(stored.begun).name)
@@ -93,7 +94,8 @@ class BarrierAudit:
         return is_lost or began_ms >= self._later.watermark_ms or barrier.stage is Stage.APPLIED
 
     def _problem_of(self, barrier: Barrier, stored: StoredTransaction) -> str:
-        name, decided = barrier.contents.step, stored.decided
+        name = barrier.contents.step
+        decided = stored.decided
         assert stored.flow is not None
         commits = decided is not None and name in (decided.commits or ())
         if barrier.stage is Stage.APPLIED:

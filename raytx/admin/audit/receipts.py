@@ -50,8 +50,10 @@ class ReceiptAudit:
     def __init__(
         self, service: str, database: DatabaseSnapshot, earlier: LogReader, later: LogReader
     ) -> None:
-        self.service, self._database = service, database
-        self._earlier, self._later = earlier, later
+        self.service = service
+        self._database = database
+        self._earlier = earlier
+        self._later = later
         self._subject = f"the database of {service}"
         self._head = next(database.receipts, None)
         self._unknown: list[Receipt] = []
@@ -61,7 +63,8 @@ class ReceiptAudit:
         self._deciding = 0
 
     def judge(self, stored: StoredTransaction) -> Iterator[Violation]:
-        transaction, decided = stored.begun.transaction, stored.decided
+        transaction = stored.begun.transaction
+        decided = stored.decided
         receipt = self._take(transaction)
         if decided and self.service in decided.sealed:
             if receipt is None or receipt.execution != decided.execution:
@@ -137,7 +140,8 @@ class ReceiptAudit:
         return None
 
     def _judge_missing(self, decided: Decided) -> Iterator[Violation]:
-        transaction, database = decided.transaction, self._database
+        transaction = decided.transaction
+        database = self._database
         is_purged = began_ms_of(transaction) < max(self._later.watermark_ms, database.purged_ms)
         if is_purged or Vote(transaction, decided.execution) in database.votes:
             return

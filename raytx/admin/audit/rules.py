@@ -123,7 +123,8 @@ class ExpectedRows:
         steps: Sequence[Step] | Mapping[str, Planned],
         serializable: Collection[str] = (),
     ) -> None:
-        self.saga, self.serializable = saga, serializable
+        self.saga = saga
+        self.serializable = serializable
         self.is_flow = isinstance(steps, Mapping)
         self.steps = (
             steps if isinstance(steps, Mapping) else {step.name: _planned(step) for step in steps}
@@ -258,7 +259,8 @@ def plan_of(
     `voted` must be the records from before the ledgers were opened. Only the votes in those records
     are certain to have rows.
     """
-    begun, serializable = stored.begun, app.serializable
+    begun = stored.begun
+    serializable = app.serializable
     saga = next(
         (saga for saga in app.sagas if (saga.name, saga.version) == (begun.saga, begun.version)),
         None,
@@ -350,7 +352,8 @@ def judge(
     if not suspects:
         return Verdict(violations)
     between = states_between(earlier(), state)
-    moved, stale_locks = False, 0
+    moved = False
+    stale_locks = 0
     for case in suspects:
         if any(map(case.fits, between)):
             moved = moved or case.step not in resolved

@@ -53,7 +53,8 @@ def sends_of(stored: StoredTransaction) -> dict[str, LoggedStep]:
 
 def broken_links(stored: StoredTransaction, find: FindTransaction, oldest: str) -> Iterator[str]:
     """Describe what is wrong with a transaction's links. Ids below `oldest` may be purged."""
-    sends, records = sends_of(stored), stored.flow
+    sends = sends_of(stored)
+    records = stored.flow
     sent = {send.step: send for send in records.sent} if records else {}
     if stored.state is TransactionState.COMMITTED:
         for name in sorted(

@@ -153,7 +153,8 @@ def _copy_files(
 def _take_moment(directory: DataDirectory, draft: Path) -> _Moment:
     """Take snapshots of all databases, and copy the code that was deployed at that moment."""
     while True:
-        manifest, record = directory.manifest(), directory.record()
+        manifest = directory.manifest()
+        record = directory.record()
         if manifest is None:
             raise DefiniteError(
                 ErrorCode.DATA_DIR, f"{directory.path}: no deployment has ever run there"
@@ -164,7 +165,8 @@ def _take_moment(directory: DataDirectory, draft: Path) -> _Moment:
         paths = [directory.log_path, *map(directory.service_path, manifest.services)]
         snapshots = take_snapshots(paths)
         taken_ms = time.time_ns() // 1_000_000
-        now_manifest, now_record = directory.manifest(), directory.record()
+        now_manifest = directory.manifest()
+        now_record = directory.record()
         # The snapshots are usable only if no service was added and no code was deployed in the
         # meantime.
         if (now_manifest, now_record.code if now_record else "") == (manifest, code):
@@ -181,7 +183,8 @@ def _copy_databases(
 ) -> int:
     """Copy all databases, and return their total size in bytes."""
     sizes = [snapshot.size for snapshot in snapshots]
-    total, done = sum(sizes), 0
+    total = sum(sizes)
+    done = 0
     _check_room(directory, draft, total)
     for snapshot, size in zip(snapshots, sizes, strict=True):
         place = draft / snapshot.path.relative_to(directory.path)
@@ -326,7 +329,8 @@ def loaded(source: Place, target: Place, progress: Callable[[str], None]) -> Ite
     """Fill an empty data location from another, and empty it again if the `with` block fails."""
     # Read the webhook positions before the log. Otherwise the positions could count an outcome as
     # sent although its transaction is still undecided in the copy.
-    webhooks, backup = source.read_note(WEBHOOKS), source.read_note(BACKUP_NOTE)
+    webhooks = source.read_note(WEBHOOKS)
+    backup = source.read_note(BACKUP_NOTE)
     with source.read_all() as snapshots:
         # Copy the code first, because a reload could replace and delete the code while the rows are
         # being copied.
@@ -360,7 +364,8 @@ def _same_tables(source: Place, target: Place) -> bool:
 
     This is the case if the two URLs differ only in `schema`.
     """
-    one, other = find_url(source.data), find_url(target.data)
+    one = find_url(source.data)
+    other = find_url(target.data)
     return one is not None and other is not None and one.conninfo == other.conninfo
 
 
@@ -423,7 +428,8 @@ def draft_of(
     source: Path, target: Path, what: str, *, has_databases: bool = True
 ) -> Iterator[Path]:
     """Create a draft directory, which becomes the target on success and is removed on failure."""
-    target, draft = target.expanduser().resolve(), None
+    target = target.expanduser().resolve()
+    draft = None
     try:
         problem = _problem_of(source.resolve(), target, what, has_databases=has_databases)
     except OSError as error:

@@ -98,9 +98,11 @@ def export(
         draft_of(place.path, target, "export", has_databases=False) as draft,
         place.read_at_one_moment() as stores,
     ):
-        taken, log = iso(time.time_ns() // 1_000_000), stores[LOG_KIND]
+        taken = iso(time.time_ns() // 1_000_000)
+        log = stores[LOG_KIND]
         chosen, left_out = _choose(app, stores, services)
-        committing, position = _committing(log), log.meta["last_record"]
+        committing = _committing(log)
+        position = log.meta["last_record"]
         votes = read_votes(load_vote_rows(log), log.damaged)
         changes_after = str(Positions(log).at(position))
         # A snapshot makes its database's write-ahead log grow, so release each one early.

@@ -87,7 +87,8 @@ def notes_on_links(log: LogReader, selected: list[str]) -> dict[str, str]:
     Such a transaction is not erased too, because it may concern another person. The notes also
     name the services' own databases, which an erasure does not reach.
     """
-    notes, known = {}, set(selected)
+    notes = {}
+    known = set(selected)
     for start in range(0, len(selected), _LOADED_AT_ONCE):
         for stored in log.load([], selected[start : start + _LOADED_AT_ONCE]):
             parts = [
@@ -139,7 +140,9 @@ class Erasure:
     def __init__(
         self, call: Callable[[str, bytes], bytes], timeout_s: float, progress: Progress
     ) -> None:
-        self._call, self._timeout_s, self._progress = call, timeout_s, progress
+        self._call = call
+        self._timeout_s = timeout_s
+        self._progress = progress
         self._number = 0
 
     def store(self, request: ForgetRequest) -> list[ForgetStatus]:

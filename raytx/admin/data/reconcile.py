@@ -85,7 +85,8 @@ def reconciliation(
     place: Place, app: App | None, now_ms: int, retention_ms: int = 0
 ) -> Reconciliation:
     """Read what must be compared. Without the app, the services of most work are unknown."""
-    losses, providers = place.open_losses(), _Providers(app)
+    losses = place.open_losses()
+    providers = _Providers(app)
     retention_ms = retention_ms or make_settings(**place.settings()).retention_ms
     with open_log(place) as log:
         finder = _Finder(
@@ -95,9 +96,12 @@ def reconciliation(
             sorted(found, key=_order) for found in (finder.parked(), finder.sleeping())
         )
         listed = {work.transaction for work in (*parked, *sleeping)}
-        problems, retried = [], finder.under_way(listed)
-        subflows, has_subflows = [], bool(losses and providers.subflows)
-        direct, has_direct = [], bool(losses and providers.has_direct_steps)
+        problems = []
+        retried = finder.under_way(listed)
+        subflows = []
+        has_subflows = bool(losses and providers.subflows)
+        direct = []
+        has_direct = bool(losses and providers.has_direct_steps)
         if app is not None and (parked or sleeping or has_subflows or has_direct):
             with ServiceDatabases(place, app) as databases:
                 if has_subflows:
@@ -186,7 +190,8 @@ class _Providers:
         # A rerun of these sagas may replace a step, and so pay under another name.
         self.gated: set[tuple[str, int]] = set()
         for saga in sagas:
-            key, used = (saga.name, saga.version), saga.operations()
+            key = (saga.name, saga.version)
+            used = saga.operations()
             if app and lock_plan(saga, app.serializable).gated:
                 self.gated.add(key)
             names = {
@@ -217,8 +222,11 @@ class _Finder:
         *,
         retention_ms: int,
     ) -> None:
-        self._log, self._providers, self._open_calls = log, providers, open_calls
-        losses, self._all_losses = place.open_losses(), place.losses()
+        self._log = log
+        self._providers = providers
+        self._open_calls = open_calls
+        losses = place.open_losses()
+        self._all_losses = place.losses()
         self._loss = LastLoss(at_ms=losses[-1].at_ms if losses else 0, losses=tuple(losses))
         self._now_ms = now_ms
         self._may_lack_receipts = any(loss.at_ms - loss.kept_ms > retention_ms for loss in losses)
@@ -265,7 +273,8 @@ class _Finder:
     def _work(
         self, summary: TransactionSummary, stored: StoredTransaction, step: str, service: str
     ) -> DoubtfulWork:
-        begun, providers = stored.begun, self._providers
+        begun = stored.begun
+        providers = self._providers
         saga = begun.saga, begun.version
         services = [service] if step else providers.by_saga.get(saga, [])
         due_ms = stored.decided.at_ms if stored.decided else self._loss.earliest_ms(stored)
@@ -308,7 +317,8 @@ class _Finder:
 
     def _subflow_keys(self, stored: StoredTransaction) -> dict[str, str]:
         """The lost run may have reached any subflow, and have made any number of tries."""
-        begun, stages = stored.begun, stored.flow.stages if stored.flow else ()
+        begun = stored.begun
+        stages = stored.flow.stages if stored.flow else ()
         children = self._log.load([], self._log.children([begun.transaction]))
         calls = [call for child in children if (call := child.begun.called_by)]
         for service, undo in self._providers.undo_flows.get(
@@ -344,7 +354,8 @@ class _Finder:
 
 def _open_calls(place: Place, providers: _Providers) -> dict[str, list[OpenCall]]:
     """Return the steps whose rollback may reach a provider, by transaction."""
-    manifest, found = place.manifest(), dict[str, list[OpenCall]]()
+    manifest = place.manifest()
+    found = dict[str, list[OpenCall]]()
     for service in manifest.services if manifest else ():
         with closing(place.read_service(service)) as store:
             query = f"SELECT txn, step, operation FROM {store.prefix}ledger"  # noqa: S608 - constants

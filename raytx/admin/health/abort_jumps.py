@@ -30,7 +30,8 @@ SAMPLE_MAX: Final = 200
 # A jump needs this many aborts after the deploy, and this many decisions before it.
 COUNT_MIN: Final = 5
 # The share must rise by this much, and by more standard errors than chance would explain.
-RISE_MIN, STANDARD_ERRORS_MIN = 0.1, 3.0
+RISE_MIN = 0.1
+STANDARD_ERRORS_MIN = 3.0
 _ABORTED: Final = ("aborted", "aborting")
 _DECIDED: Final = (*_ABORTED, "committed", "committing")
 
@@ -82,7 +83,8 @@ def _all_jumps(
         if now_ms - release.deployed_ms < SHOWN_MS
     ]
     for saga in log.names("saga") if deploys else ():
-        decisions, lasting = _Decisions(log, saga), set[str]()
+        decisions = _Decisions(log, saga)
+        lasting = set[str]()
         for good, deployed_ms, end_ms in deploys[-DEPLOYS_MAX:]:
             jump = _jump(decisions, good, deployed_ms, end_ms, releases[-1].deployed_ms)
             if jump is None or jump.example.code in lasting:
@@ -157,7 +159,9 @@ class _Decisions:
     """The decided transactions of one flow. Successive deploys ask for the same periods."""
 
     def __init__(self, log: LogReader, saga: str) -> None:
-        self.log, self.saga, self._find = log, saga, cache(log.find)
+        self.log = log
+        self.saga = saga
+        self._find = cache(log.find)
 
     def between(self, since_ms: int, until_ms: int, states: Sequence[str] = _DECIDED) -> Sample:
         """Sample the decisions of a period, newest first. An `until_ms` of 0 leaves it open."""

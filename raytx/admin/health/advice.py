@@ -35,7 +35,8 @@ class Advice(NamedTuple):
         return {name: getattr(self, name) for name in ("severity", "what", "do", "since_ms")}
 
 
-problem, warning = partial(Advice, Severity.BAD), partial(Advice, Severity.WARN)
+problem = partial(Advice, Severity.BAD)
+warning = partial(Advice, Severity.WARN)
 
 
 class Incident(NamedTuple):
@@ -79,7 +80,8 @@ def urgency(severity: Severity) -> int:
 
 def incidents(advice: Iterable[Advice]) -> list[Incident]:
     """Group problems by cause, the worst first. A part's first disruption explains the others."""
-    found, first = list(advice), dict[str, int]()
+    found = list(advice)
+    first = dict[str, int]()
     for index, one in enumerate(found):
         first = dict.fromkeys(one.disrupts, index) | first
     causes = [_cause_of(index, found, first) for index in range(len(found))]

@@ -43,11 +43,17 @@ def find_bottleneck(
     name = max(uses, key=lambda actor: uses[actor].cores, default="")
     if not name or uses[name].cores < IDLE_CORES:
         return None
-    (cores, machine), (setting, remedy) = uses[name], _remedy(name, after)
+    (cores, machine) = uses[name]
+    (setting, remedy) = _remedy(name, after)
     if len({(status.get("node"), status["pid"]) for status in after}) == 1:
-        name, setting, remedy = "the deployment's one process", "", f"{_NEITHER}: run it on Ray"
+        name = "the deployment's one process"
+        setting = ""
+        remedy = f"{_NEITHER}: run it on Ray"
     elif generator_cores > cores:
-        name, cores, setting, remedy = GENERATOR, generator_cores, "", "raise --processes"
+        name = GENERATOR
+        cores = generator_cores
+        setting = ""
+        remedy = "raise --processes"
     use = f"{name} uses {cores:.0%} of a core"
     if machine >= FULL_MACHINE:
         setting = ""

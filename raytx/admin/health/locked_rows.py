@@ -13,10 +13,12 @@ def locked_rows(place: Place) -> list[str]:
     noted = noted_votes(place)
     if not (doubted := [name for name in deployed if noted.get(name) != []]):
         return []
-    found, problems = {}, {}
+    found = {}
+    problems = {}
     if (app := deployed_app(place)) is not None:
         with ServiceDatabases(place, app) as databases:
-            found, problems = open_votes(databases), databases.problems
+            found = open_votes(databases)
+            problems = databases.problems
     unknown = (
         f"{deployed[name]} may have prepared transactions, but "
         + problems.get(name, "the app cannot be imported here")

@@ -82,11 +82,13 @@ class Observed:
 def observe(
     place: Place, record: DeploymentRecord, actors: Sequence[Mapping[str, Any]]
 ) -> Observed:
-    now_ms, guardian = time.time_ns() // 1_000_000, record.guardian
+    now_ms = time.time_ns() // 1_000_000
+    guardian = record.guardian
     releases = record.definitions.releases if record.definitions else []
     try:
         with open_log(place) as log:
-            backlog, pauses = log.backlog(now_ms), log.pauses()
+            backlog = log.backlog(now_ms)
+            pauses = log.pauses()
             reports = filter(None, (actor.get("held_refusals") for actor in actors))
             holders = list(filter(None, (log.stored(report["holder"]) for report in reports)))
             sagas = [
@@ -96,7 +98,8 @@ def observe(
                 for saga in failing_sagas(actors, now_ms)
             ]
             jumps = list(abort_jumps(log, releases, now_ms))
-        losses, deploying = place.losses(), reload_in_progress(place, record)
+        losses = place.losses()
+        deploying = reload_in_progress(place, record)
         replicas = place.replicas() if record.has_replicas else None
         previous = fetch_code(place, record.previous_code) if sagas or jumps else None
     except IndefiniteError as error:

@@ -73,7 +73,8 @@ _SCHEDULE_REMEDIES: dict[str, str] = {
 
 def jumps(observed: Observed) -> Iterator[Advice]:
     for jump in observed.abort_jumps:
-        saga, example = jump.saga, jump.example
+        saga = jump.saga
+        example = jump.example
         aborted = {"saga": jump.orders[0], "code": jump.orders[1], "since": iso(jump.since_ms)}
         aborted |= {"until": iso(jump.until_ms)} if jump.until_ms else {}
         deploy = "a deploy that has since been replaced" if jump.until_ms else "a deploy"
@@ -322,7 +323,9 @@ def schedules(observed: Observed) -> Iterator[Advice]:
 def undone(observed: Observed) -> Iterator[Advice]:
     groups = undone_groups(observed.actors)
     for entries, (what, do) in zip(groups, undone_work(observed.actors), strict=True):
-        name, code, count = entries[0].name, entries[0].code, sum(one.count for one in entries)
+        name = entries[0].name
+        code = entries[0].code
+        count = sum(one.count for one in entries)
         is_recent = observed.now_ms - entries[-1].at_ms < RECENT_MINUTES * 60_000
         causes = delays(observed) if is_recent and abort_kind(code) is AbortKind.OUTAGE else []
         yield warning(

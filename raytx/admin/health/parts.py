@@ -9,7 +9,9 @@ from raytx.deploy.databases.open_votes import database_reports
 
 SERVICE_ACTOR_PREFIX = "service-"
 # The parts on which every transaction depends. The others are services, flows and databases.
-STORAGE, ACTORS, LOSS = "storage", "actors", "loss"
+STORAGE = "storage"
+ACTORS = "actors"
+LOSS = "loss"
 
 
 def outages(observed: Observed) -> list[str]:

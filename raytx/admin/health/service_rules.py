@@ -61,7 +61,8 @@ def rate_limits(observed: Observed) -> Iterator[Advice]:
         report = actor.get("rate_limit")
         if not report or report["waited_ms"] + report["paused_ms"] < TURN_WAIT_MS_MAX:
             continue
-        rate, paused_s = report["calls_per_s"], -(-report["paused_ms"] // 1_000)
+        rate = report["calls_per_s"]
+        paused_s = -(-report["paused_ms"] // 1_000)
         what = f"{actor['role']} has {plural(report['waiting'], 'call')} waiting for a rate limit"
         what += f" of {rate:g} per second" if rate else ""
         what += f"; its provider has asked for a pause of another {paused_s} s" if paused_s else ""
@@ -113,7 +114,8 @@ def in_doubt(observed: Observed) -> Iterator[Advice]:
 def lock_waits(observed: Observed) -> Iterator[Advice]:
     waiters = lock_waiters(observed.actors)
     longest = {blocked.service: blocked for blocked in reversed(waiters)}
-    counts, holders = Counter(one.service for one in waiters), {one.holder for one in waiters}
+    counts = Counter(one.service for one in waiters)
+    holders = {one.holder for one in waiters}
     failures = [one for one in failing_in(observed.actors) if one.transaction in holders]
     causes = [*(service_part(one.service) for one in failures), *outages(observed)]
     for service, waiter in sorted(longest.items()):
@@ -136,7 +138,8 @@ def held_keys(observed: Observed) -> Iterator[Advice]:
     for actor in observed.actors:
         if not (found := actor.get("held_refusals")):
             continue
-        holder, about = found["holder"], ""
+        holder = found["holder"]
+        about = ""
         if (stored := holders.get(holder)) is not None:
             if not (wait := stored.flow and stored.flow.wait):
                 # Steps wait for a holder that is awake, and `lock_waits` reports them.

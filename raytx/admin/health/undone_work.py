@@ -41,7 +41,8 @@ def undone_groups(statuses: Sequence[Mapping[str, Any]]) -> list[list[Undone]]:
 
 
 def _aborted(entries: Sequence[Undone]) -> tuple[str, str]:
-    last, count = entries[-1], sum(undone.count for undone in entries)
+    last = entries[-1]
+    count = sum(undone.count for undone in entries)
     what = (
         f"{plural(count, 'started or scheduled transaction')} of {last.name} aborted with "
         f"{last.code} in the last {KEPT_DAYS} days, the latest at {iso(last.at_ms)}"
@@ -54,7 +55,8 @@ def _aborted(entries: Sequence[Undone]) -> tuple[str, str]:
 
 
 def _skipped(entries: Sequence[Undone]) -> tuple[str, str]:
-    last, count = entries[-1], sum(undone.count for undone in entries)
+    last = entries[-1]
+    count = sum(undone.count for undone in entries)
     at_least = "at least " if count >= COUNTED_MAX else ""
     what = (
         f"schedule {last.name} skipped {at_least}{plural(count, 'tick')} in the last {KEPT_DAYS} "

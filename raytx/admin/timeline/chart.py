@@ -64,7 +64,8 @@ class TimelineTrack(msgspec.Struct, frozen=True):
 def tracks(view: Timeline, now_ms: int) -> list[TimelineTrack]:
     """Return the spans of every step. Spans that have not ended extend to `now_ms`."""
     by_name = {step.step: step for step in view.steps}
-    found, untimed = [], _without_start(view)
+    found = []
+    untimed = _without_start(view)
     for step in view.steps:
         before = [by_name[name] for name in step.after if name in by_name]
         spans = list((_perform_spans if step.is_performed else _spans)(step, before, view, now_ms))
@@ -80,9 +81,11 @@ def tracks(view: Timeline, now_ms: int) -> list[TimelineTrack]:
     for stage in reversed(view.flow.stages if view.flow else []):
         if stage.wait is not None:
             later = (at for at, step in enumerate(view.steps) if _follows(step, stage))
-            name, phase = stage.wait.event or "timer", TrackPhase.SLEEP
+            name = stage.wait.event or "timer"
+            phase = TrackPhase.SLEEP
             if view.is_delay(stage):
-                name, phase = "start", TrackPhase.QUEUED
+                name = "start"
+                phase = TrackPhase.QUEUED
             span = _span(phase, stage.at_ms, stage.woken_ms, view.decided_ms, now_ms)
             track = TimelineTrack(name, "wait", [span], [], stage)
             found.insert(next(later, len(view.steps)), track)
@@ -102,7 +105,8 @@ def times_of(view: Timeline, drawn: Sequence[TimelineTrack]) -> set[int]:
 
 def _without_start(view: Timeline) -> set[str]:
     """Name a flow's locking steps whose `started_ms` may precede the end of an untimed step."""
-    found, known_ms = set(), 0.0
+    found = set()
+    known_ms = 0.0
     for step in view.steps if view.flow else ():
         if step.is_performed:
             continue

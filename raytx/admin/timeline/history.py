@@ -312,8 +312,10 @@ def join_timeline(
         for event in log_events(record, is_delayed=is_delayed)
     ]
     events += [event for service, row in rows for event in _row_events(service, row)]
-    begun, decided = stored.begun, stored.decided or Decided(transaction, Decision.ABORT, 0)
-    place, steps = parse(begun.traceparent), step_views(app, stored, rows, locks)
+    begun = stored.begun
+    decided = stored.decided or Decided(transaction, Decision.ABORT, 0)
+    place = parse(begun.traceparent)
+    steps = step_views(app, stored, rows, locks)
     children = children_of(log, transaction) if stored.flow else []
     return Timeline(
         transaction=transaction,
@@ -444,7 +446,8 @@ def _logged_locks(log: LogReader, transaction: str) -> list[tuple[str, LockedSte
 
 def _request_events(view: Timeline, logs: Path) -> Iterator[TimelineEvent]:
     for sent in web_requests(logs, view.transaction, view.began_ms):
-        at_ms, outcome = int(sent.time.timestamp() * 1_000), sent.status.replace("_", " ")
+        at_ms = int(sent.time.timestamp() * 1_000)
+        outcome = sent.status.replace("_", " ")
         for request in sent.requests:
             what = f"{request} ({outcome})"
             yield TimelineEvent(at_ms, sent.service, what, sent.step, sent.service, sent.attempt)
@@ -559,7 +562,8 @@ def _row_events(service: str, row: LedgerRow) -> Iterator[Ranked]:
     """
 
     def event(at_ms: int, state: str) -> TimelineEvent:
-        what, message = f"{row.operation}: {state}", redact(row.message)
+        what = f"{row.operation}: {state}"
+        message = redact(row.message)
         return TimelineEvent(
             at_ms, service, what, row.step, service, row.attempts, row.code, message
         )

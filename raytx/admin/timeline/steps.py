@@ -177,7 +177,8 @@ def step_views(
         )
     for service, lock in locks:
         views[lock.row.step, service] = _with_locks(views[lock.row.step, service], lock)
-    found, end = list(views.values()), stored.decided.flow if stored.decided else None
+    found = list(views.values())
+    end = stored.decided.flow if stored.decided else None
     return _in_flow_order(found, stored.flow, begun.began_ms, end) if stored.flow else found
 
 
@@ -257,7 +258,8 @@ def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> 
     The log still has the steps after their ledger rows have been purged.
     """
     end = (decided and decided.flow) or FlowEnd()
-    view, sent = _step_viewer(records, end), {sent.step: sent for sent in records.sent}
+    view = _step_viewer(records, end)
+    sent = {sent.step: sent for sent in records.sent}
     left_out = [answered for stage in records.stages for answered in stage.left_out]
     parts = [(stage, stage.part) for stage in records.stages if stage.part is not None]
     abandoned = {*records.abandoned(), *(name for _, part in parts for name in part.undone)}
@@ -327,7 +329,8 @@ def _in_flow_order(
             ),
         )
     )
-    bases, merged = _bases(records, end), []
+    bases = _bases(records, end)
+    merged = []
     borders = [stage.number for stage in records.stages if stage.wait or stage.part]
     for call in (step for step in steps if step.stage is not None):
         part = bisect_left(borders, position_in_flow(call))

@@ -106,7 +106,9 @@ def children_of_all(log: LogReader, parents: Sequence[str]) -> list[ChildView]:
 
 def descendants_of(log: LogReader, root: str, children: Sequence[ChildView]) -> Descendants:
     """Continue from the `children_of` a root. One that several steps have joined counts once."""
-    found, generations, unread = list[ChildView](), {root: 0}, deque[str]()
+    found = list[ChildView]()
+    generations = {root: 0}
+    unread = deque[str]()
 
     def add(batch: Iterable[ChildView]) -> None:
         new = []
@@ -158,7 +160,8 @@ def _listed(root: str, found: Sequence[ChildView]) -> Iterator[ChildView]:
     """Choose from the parked, open and aborted ones in turn, so that no kind hides another."""
     kinds = (filter(attrgetter(kind), found) for kind in ("parked", "is_open", "is_aborted"))
     urgent = [*dict.fromkeys(filter(None, chain(*zip_longest(*kinds), found)))]
-    chosen, by_parent = set(urgent[:LISTED_MAX]), defaultdict[str, list[ChildView]](list)
+    chosen = set(urgent[:LISTED_MAX])
+    by_parent = defaultdict[str, list[ChildView]](list)
     for one in reversed(found):
         by_parent[one.parent].append(one)
     stack = by_parent[root]

@@ -31,10 +31,12 @@ def unknown_label(
     found = app()
     if found is None or isinstance(found, AppOutline):
         # A log without labels has nothing that another spelling would find.
-        known, is_complete = set(stored), bool(stored)
+        known = set(stored)
+        is_complete = bool(stored)
     else:
         shown = [_names_of_example(saga) for saga in found.sagas if saga.labels is not None]
-        known, is_complete = set(stored).union(*shown), is_hint or all(shown)
+        known = set(stored).union(*shown)
+        is_complete = is_hint or all(shown)
     for name in missing:
         if name not in known and ((hint := did_you_mean(name, known)) or is_complete):
             problem = f"no stored transaction or example has a label named {name!r}"

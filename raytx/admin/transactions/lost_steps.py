@@ -40,7 +40,8 @@ def has_undone_step(databases: ServiceDatabases, order: StoredTransaction) -> bo
     """Whether a lost run has aborted an undecided flow, and has finished one of its steps."""
     abandoned = order.flow.abandoned() if order.flow else {}
     for step in order.direct_steps:
-        name, row = OrderName.of_step(order.begun, step.name), None
+        name = OrderName.of_step(order.begun, step.name)
+        row = None
         if step.service in databases.reached and step.name not in abandoned:
             with databases.trying(step.service):
                 row = databases.reached[step.service].receipt_of(name.encode())

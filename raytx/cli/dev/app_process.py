@@ -66,7 +66,8 @@ class DevRun:
 def run_app(run: DevRun, *, is_fresh: bool) -> None:
     """Serve until SIGTERM, or return after saying why the app cannot run."""
     logger = logging.getLogger("raytx")
-    logger.handlers, logger.propagate = [WarningLines()], False
+    logger.handlers = [WarningLines()]
+    logger.propagate = False
     try:
         _run(run, is_fresh=is_fresh)
     except UnfitCodeError as error:
@@ -95,7 +96,8 @@ def _run(run: DevRun, *, is_fresh: bool) -> None:
     if app.databases:
         databases.append(f"In production, {need_for_votes(app)}.")
     _introduce(run, app, databases)
-    orders, settings = OrderLines(folder.place), Settings(fail_fast=True)
+    orders = OrderLines(folder.place)
+    settings = Settings(fail_fast=True)
     # The deploy check would run a copy of the previous code, and stop at its breakpoints.
     with connect_in_process(folder.path, path, settings, copies_code=False) as client:
         orders.start()
@@ -193,7 +195,8 @@ def _open(folder: DevFolder, client: Client) -> None:
 
 
 def _serve(run: DevRun, client: Client, path: str) -> None:
-    place, failures = run.folder.place, list[str]()
+    place = run.folder.place
+    failures = list[str]()
     api = create_app(client, token=token_in_environment())
     cookie = f"raytx_console_{run.server.listener.getsockname()[1]}"
     connection = ConsoleConnection(place)

@@ -27,7 +27,8 @@ _NAMED_MAX: Final = 10
 # This puts a child below the name of its order's flow.
 _INDENT: Final = " " * 23
 # A longer traceback loses its middle, which is usually inside a library.
-_FIRST_LINES, _LAST_LINES = 9, 9
+_FIRST_LINES = 9
+_LAST_LINES = 9
 _COLOURS: Final = {"committed": "green", "aborted": "red", "parked": "yellow"}
 # An order's own line says more than these events.
 _LEFT_OUT: Final = re.compile(r"\S+ (parked|in_doubt) ")
@@ -67,7 +68,8 @@ class OrderLines(threading.Thread):
 
     def __init__(self, place: Place) -> None:
         super().__init__(name="raytx-order-lines", daemon=True)
-        self._place, self._sequence = place, 0
+        self._place = place
+        self._sequence = 0
         self._shown: dict[str, tuple[str, str]] = {}
         self._shown_children = set[ChildView]()
         if place.manifest():

@@ -110,7 +110,8 @@ def definition_of(app: App, saga: Saga) -> SagaDefinition:
 
 def named_tuples_of(app: App, saga: Saga) -> Layouts:
     """Return the named tuples in a saga's input, events, requests and results."""
-    models, steps = [saga.input], [step for step in saga.steps if step.service in app.by_service]
+    models = [saga.input]
+    steps = [step for step in saga.steps if step.service in app.by_service]
     operations = [operation_of(app, step.service, step.operation) for step in steps]
     if isinstance(saga, Flow):
         models += [event.body_model for event in saga.events]

@@ -169,9 +169,11 @@ class Checker(ReleaseCheck):
         progress: Callable[[str], None] = lambda _: None,
     ) -> None:
         super().__init__(place, progress, DeployClock())
-        self._new, self._old = _Child(place, release, entries), None
+        self._new = _Child(place, release, entries)
+        self._old = None
         # The transactions on which the previous code hangs or crashes, and those on which both do.
-        self._crashes_before, self._unchecked = set[str](), set[str]()
+        self._crashes_before = set[str]()
+        self._unchecked = set[str]()
         before = stored_definitions(place)
         if before and before.code != release.digest and (code := fetch_code(place, before.code)):
             self._old = _Child(place, release_of(place.path, before.app, code), entries)
@@ -228,7 +230,8 @@ class Checker(ReleaseCheck):
 
     def warnings(self) -> list[str]:
         """Describe the risks of deploying a release that has no obstacles."""
-        decode, old = msgspec.json.Decoder(CallerSchemas).decode, None
+        decode = msgspec.json.Decoder(CallerSchemas).decode
+        old = None
         with suppress(DefiniteError):
             old = self._old.ask(_Task(_Job.CALLER_SCHEMAS), self._progress) if self._old else None
         record = self._place.record()
@@ -339,7 +342,8 @@ class _Child:
 
     def close(self) -> None:
         if self._running is not None:
-            (process, pipe), self._running = self._running, None
+            (process, pipe) = self._running
+            self._running = None
             with suppress(BrokenPipeError), process, pipe:
                 process.kill()
 
@@ -348,7 +352,8 @@ def _run(
     child: _Child, task: _Task, progress: Callable[[str], None]
 ) -> tuple[list[Obstacle], list[str]]:
     """Run a task; return its obstacles, and the transactions on which the child hung or crashed."""
-    found, crashed = list[Obstacle](), list[str]()
+    found = list[Obstacle]()
+    crashed = list[str]()
     for _ in range(SKIPPED_MAX):
         # The child reports each transaction that it starts on, and each obstacle.
         lines: list[str] = []
@@ -375,7 +380,8 @@ class _Worker:
     """The child's side."""
 
     def __init__(self, reporter: Reporter, data: str, app_path: str, digest: str) -> None:
-        self._reporter, self._place = reporter, place_at(data)
+        self._reporter = reporter
+        self._place = place_at(data)
         _limit_time(START_S_MAX)
         self._app = load_app(app_path)
         _limit_time(0)
@@ -383,7 +389,8 @@ class _Worker:
         self._trials = MigrationTrials(self._place, self._app, reporter.progress)
 
     def answer(self, task: _Task) -> object:
-        place, app = self._place, self._app
+        place = self._place
+        app = self._app
         match task.job:
             case _Job.NEXT_REQUESTS:
                 self._write_requests(task)
@@ -407,7 +414,8 @@ class _Worker:
         return None
 
     def _outline(self, *, checks_settings: bool) -> Outline:
-        app, running = self._app, self._place.running()
+        app = self._app
+        running = self._place.running()
         if not self._place.is_shared:
             refuse_own_tables(app.services, NOT_ON_A_DIRECTORY)
         if running is not None:

@@ -130,7 +130,8 @@ def obstacles_of(
     yield from of_versions
     # Replaying the transactions of a changed version would only repeat its obstacle.
     refused = {txn for obstacle in of_versions for txn in obstacle.transactions}
-    remaining, last = iter(previous), NextRequests("", {})
+    remaining = iter(previous)
+    last = NextRequests("", {})
     for replay in _replays(place, app, only, after, starting):
         # Both sequences are sorted by id.
         while last.transaction < replay.id:
@@ -325,7 +326,8 @@ def _replays(
     """Yield the unfinished transactions whose version the app has, by id."""
     if only is not None and not only:
         return
-    before, manifest = stored_definitions(place), place.manifest()
+    before = stored_definitions(place)
+    manifest = place.manifest()
     sagas = {(saga.name, saga.version): saga for saga in app.sagas}
     with ExitStack() as stack:
         # Open the log before the ledgers, so that the ledgers contain every vote on which the

@@ -36,7 +36,8 @@ WITH RECURSIVE related (key) AS (
 
 def applied_migrations(place: Place) -> dict[str, list[str]]:
     """Return the labels of the migrations that each store has had, if it has had any."""
-    manifest, found = place.manifest(), {}
+    manifest = place.manifest()
+    found = {}
     for name in manifest.services if manifest else ():
         with closing(place.read_service(name)) as store:
             if applied := decode_identities(store.meta.get(STATE_MIGRATIONS)):
@@ -61,7 +62,8 @@ def migration_obstacles(
 
 def one_way_warnings(place: Place, app: App) -> Iterator[str]:
     """Describe the new migrations after which the deployed code cannot start again."""
-    applied, record = applied_migrations(place), place.record()
+    applied = applied_migrations(place)
+    record = place.record()
     for service in (
         service for service in app.services if record and service.name in record.services
     ):
@@ -83,7 +85,9 @@ class MigrationTrials:
     """
 
     def __init__(self, place: Place, app: App, progress: Callable[[str], None]) -> None:
-        self._place, self._services, self._progress = place, app.services, progress
+        self._place = place
+        self._services = app.services
+        self._progress = progress
         before = stored_definitions(place)
         self._deployed = before.state_migrations if before else {}
         # For each service with new migrations: the checksums of the entries that have `passed`, and
@@ -140,7 +144,8 @@ class _Trial(NamedTuple):
     report: Callable[[str], None]
 
     def migrated(self, items: Iterable[tuple[str, bytes]]) -> AbstractContextManager[ScratchStore]:
-        name, held = self.service.name, HeldValues(self.changes.holds)
+        name = self.service.name
+        held = HeldValues(self.changes.holds)
         return migrated_copy(name, self.pending, items, self.key_length_max, self.report, held=held)
 
     def items(self) -> Iterator[tuple[str, bytes]]:
@@ -213,7 +218,8 @@ def _occasionally(progress: Callable[[str], None], topic: str) -> Callable[[str]
 
 
 def _audit(trial: _Trial, progress: Callable[[str], None]) -> None:
-    service, changes = trial.service, trial.changes
+    service = trial.service
+    changes = trial.changes
     if not (changes.writes or changes.holds or SnapshotState(trial.store)):
         return
     with trial.migrated(trial.items()) as new:

@@ -28,7 +28,9 @@ class ReleaseCheck(ABC):
     """Checks one release as often as needed. A subclass runs the release's code."""
 
     def __init__(self, place: Place, progress: Callable[[str], None], clock: DeployClock) -> None:
-        self._place, self._progress, self._clock = place, progress, clock
+        self._place = place
+        self._progress = progress
+        self._clock = clock
         # The transactions that have passed the check, with their progress at that time.
         self._passed: dict[str, tuple[int, int]] = {}
 

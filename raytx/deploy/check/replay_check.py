@@ -60,7 +60,8 @@ from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep, decode_send
 
 _NEW_VERSION = "keep version {version} as it was, and make the change in a new version beside it"
 _NEW_MODEL = "give new fields a default and keep the old ones, or use the new model in a new "
-_NEW_INPUT, _NEW_OPERATION = f"{_NEW_MODEL}version", f"{_NEW_MODEL}operation"
+_NEW_INPUT = f"{_NEW_MODEL}version"
+_NEW_OPERATION = f"{_NEW_MODEL}operation"
 _NEW_FUNCTION = f"change only the code after the point that the flow has reached, or {_NEW_VERSION}"
 _SAME_REQUEST = f"keep the request's fields and their defaults, and {_NEW_FUNCTION}"
 # The after-abort requests of an undecided transaction are built with this abort reason, because any
@@ -149,10 +150,15 @@ class Replay:
         rows: list[tuple[str, Row]],
         definition: SagaDefinition | None,
     ) -> None:
-        self.id, self.saga = stored.begun.transaction, saga.name
-        self._app, self._saga, self._stored = app, saga, stored
-        self._definition, self._is_defined = definition, definition is not None
-        self._service_rows, self._rows = rows, {row.step: row for _, row in rows}
+        self.id = stored.begun.transaction
+        self.saga = saga.name
+        self._app = app
+        self._saga = saga
+        self._stored = stored
+        self._definition = definition
+        self._is_defined = definition is not None
+        self._service_rows = rows
+        self._rows = {row.step: row for _, row in rows}
         self._refusal = partial(version_refusal, stored.begun)
         self._decision = stored.decided.decision if stored.decided else None
         self._parked = {parked.step for parked in stored.parked} | {
@@ -234,7 +240,8 @@ class Replay:
         A context has only the results that are known so far. They may be all that the builder
         needs.
         """
-        data, abort = self._read_input(), _CANCELLED
+        data = self._read_input()
+        abort = _CANCELLED
         if (decided := self._stored.decided) is not None:
             abort = AbortReason(
                 decided.code, decided.message, decided.service, plain_name(decided.step)
@@ -286,11 +293,13 @@ class Replay:
         """
         if not self._has_all_results(step, context) or self._may_be_outdated(step):
             return
-        old, new = row.request, self._build(step, context)
+        old = row.request
+        new = self._build(step, context)
         if self._repeats(step, new, row) or not self._is_pure(step, context):
             return
         if self._decision is not None:
-            old, new = self._as_read(step, old), self._as_read(step, new)
+            old = self._as_read(step, old)
+            new = self._as_read(step, new)
         if self._decision is None or decode_plain(old) != decode_plain(new):
             raise self._other_request(step, "the one that was sent", old, new)
 

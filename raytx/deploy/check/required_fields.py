@@ -64,7 +64,8 @@ def _caller_models(app: App) -> Iterator[tuple[str, type[BaseModel]]]:
 
 def _newly_required(before: Schema, after: Schema) -> Iterator[str]:
     """Yield the paths of such fields. A model that callers could not send before has none."""
-    waiting, seen = [("", before, after)], set[tuple[int, int]]()
+    waiting = [("", before, after)]
+    seen = set[tuple[int, int]]()
     while waiting:
         path, old_value, new_value = waiting.pop(0)
         olds = list(_models(old_value, dict(before.get("$defs", {}))))

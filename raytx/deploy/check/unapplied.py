@@ -101,7 +101,8 @@ def _logged_entries(
     for start in range(0, len(ids), CHUNK_SIZE):
         chunk = load_stored(log, ids[start : start + CHUNK_SIZE])
         for stored in sorted(chunk, key=lambda txn: begin_order(txn.begun.transaction)):
-            decided, held = stored.decided, stored.flow.held_part if stored.flow else NO_PART
+            decided = stored.decided
+            held = stored.flow.held_part if stored.flow else NO_PART
             committed = decided.execution if decided and decided.decision is Decision.COMMIT else 0
             if rows := entries.get((stored.begun.transaction, committed or held.execution)):
                 yield rows, None if committed else held

@@ -41,7 +41,8 @@ def services_with_data(place: Place, app: App) -> dict[str, Participant]:
 
 class _ServiceOutline(Service):
     def __init__(self, name: str) -> None:
-        self.name, self._bound = name, {}
+        self.name = name
+        self._bound = {}
 
     @property
     def bound_queries(self) -> NoReturn:

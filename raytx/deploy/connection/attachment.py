@@ -94,8 +94,12 @@ class Deployment:
         owned: bool = False,
         used: bool = False,
     ) -> None:
-        self.data_dir, self.app, self.app_path, self.owned = place.path, app, record.app, owned
-        self.place, self.used = place, used or owned
+        self.data_dir = place.path
+        self.app = app
+        self.app_path = record.app
+        self.owned = owned
+        self.place = place
+        self.used = used or owned
         self._joined = False
         self.input_shapes: dict[str, Shape] | None = None
         self.wait_reason = WaitReason()
@@ -107,8 +111,11 @@ class Deployment:
 
     def update(self, record: DeploymentRecord) -> None:
         self.record = record
-        self.namespace, self.address, self.run = record.namespace, record.address, record.run
-        self.dashboard, self.warnings = record.dashboard, record.warnings
+        self.namespace = record.namespace
+        self.address = record.address
+        self.run = record.run
+        self.warnings = record.warnings
+        self.dashboard = record.dashboard
         self.settings = Settings.model_validate(record.all_settings)
         self._watch = RecordWatch(self.place, record, _ANSWER_S)
 
@@ -264,7 +271,8 @@ def attach_or_start(
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
         IndefiniteError: E_UNREACHABLE.
     """
-    place, refused = place_at(data_dir), 0
+    place = place_at(data_dir)
+    refused = 0
     while True:
         try:
             return _find(place, app_path) or _start(place, app_path, app, settings, address)
@@ -362,7 +370,8 @@ def _name_clash(place: Place, record: DeploymentRecord) -> str:
     """Describe a module of this program that has the name of the app's, but other contents."""
     name = record.app.partition(":")[0].partition(".")[0]
     with contextlib.suppress(RaytxError, OSError, ImportError, ValueError):
-        spec, code = importlib.util.find_spec(name), fetch_code(place, record.code)
+        spec = importlib.util.find_spec(name)
+        code = fetch_code(place, record.code)
         if not (spec and spec.origin and code and code.files):
             return ""
         digest = hashlib.sha256(Path(spec.origin).read_bytes()).hexdigest()

@@ -36,7 +36,8 @@ class AwaitedDeployment(Deployment):
                     f"nothing was sent, because {self.wait_reason.text}. To have requests wait "
                     "instead, pass app= to connect"
                 )
-            app, self.app_path = app_of(self.place, self.record), self.record.app
+            app = app_of(self.place, self.record)
+            self.app_path = self.record.app
             use_decimal_context(decimal_context_of(app, self.app_path))
             self._given = app
         return self._given

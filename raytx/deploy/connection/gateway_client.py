@@ -96,9 +96,14 @@ class GatewayTransport:
         host_left: Callable[[], None] | None = None,
         objection: Callable[[DeploymentRecord], str] = lambda _: "",
     ) -> None:
-        self._place, self._record, self._began, self._ended = place, record, began, ended
-        self._stays, self._watch = stays, RecordWatch(place, record, RECORD_S_MAX)
-        self._tell_connected, self._host_left = connected, host_left
+        self._place = place
+        self._record = record
+        self._began = began
+        self._ended = ended
+        self._stays = stays
+        self._watch = RecordWatch(place, record, RECORD_S_MAX)
+        self._tell_connected = connected
+        self._host_left = host_left
         self._objection = objection
         self._session: Session | None = None
         self._connecting = SharedCall(self._connect)
@@ -107,7 +112,8 @@ class GatewayTransport:
         self._following: asyncio.Task[None] | None = None
         self._pinging: asyncio.Task[None] | None = None
         self.wait_reason = WaitReason(ABSENT_S)
-        self._is_absent = self._closed = False
+        self._is_absent = False
+        self._closed = False
 
     def __call__(self, actor: str, method: str) -> GatewayPort:
         return GatewayPort(self, actor, method)
@@ -196,7 +202,9 @@ class GatewayTransport:
         if not record.gateway.path:
             self._ping(record.gateway, session)
         restarted = record.run != self._record.run
-        self._record, self._session, self._is_absent = record, session, False
+        self._record = record
+        self._session = session
+        self._is_absent = False
         if restarted:
             self._began(record)
         self._tell_connected(record)
@@ -399,7 +407,9 @@ def ask(
 
 class GatewayPort:
     def __init__(self, transport: GatewayTransport, actor: str, method: str) -> None:
-        self._transport, self._actor, self._method = transport, actor, method
+        self._transport = transport
+        self._actor = actor
+        self._method = method
         self.timeout_s: float | None = CALL_S_MAX
 
     def __repr__(self) -> str:
@@ -418,7 +428,8 @@ class GatewayPort:
 
 
 def _read(sock: socket.socket, count: int, answers: dict[int, bytes], until_s: float) -> None:
-    buffer, left = FrameBuffer(FRAME_BYTES_MAX), count
+    buffer = FrameBuffer(FRAME_BYTES_MAX)
+    left = count
     while left and (left_s := until_s - time.monotonic()) > 0:
         sock.settimeout(left_s)
         data = sock.recv(_READ_BYTES)

@@ -21,7 +21,9 @@ class WaitReason:
 
     def __init__(self, quiet_s: float = QUIET_S) -> None:
         self._quiet_s = quiet_s
-        self.text, self._since_s, self._text_since_s = "", 0.0, 0.0
+        self.text = ""
+        self._since_s = 0.0
+        self._text_since_s = 0.0
         self._logged: set[str] = set()
 
     def note(self, text: str) -> None:
@@ -29,7 +31,8 @@ class WaitReason:
         if not self.text:
             self._since_s = now_s
         if text != self.text:
-            self.text, self._text_since_s = text, now_s
+            self.text = text
+            self._text_since_s = now_s
         is_lasting = min(now_s - self._since_s, 2 * (now_s - self._text_since_s)) > self._quiet_s
         if is_lasting and text not in self._logged:
             self._logged.add(text)

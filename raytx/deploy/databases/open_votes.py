@@ -119,7 +119,8 @@ def note_votes(place: Place, transactions: Mapping[str, list[str]]) -> None:
 
 
 def noted_votes(place: Place) -> dict[str, list[str]]:
-    note, record = place.read_note(_NOTE), place.record()
+    note = place.read_note(_NOTE)
+    record = place.record()
     return note["services"] if note and record and note["run"] == record.run else {}
 
 
@@ -136,7 +137,8 @@ def _stop_sealing(record: DeploymentRecord) -> bool:
 
 def _release_unsealed(record: DeploymentRecord, services: Iterable[str]) -> bool:
     """Free the rows of the flows that have called a web service, and wait for running requests."""
-    patience, actors = Patience(VOTES_S_MAX), list(map(service_actor, services))
+    patience = Patience(VOTES_S_MAX)
+    actors = list(map(service_actor, services))
     while any(call_actors(record, actors, "release_unsealed", b"")):
         if patience.is_over():
             return False

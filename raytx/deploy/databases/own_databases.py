@@ -61,7 +61,8 @@ class ServiceDatabases(ExitStack):
         super().__init__()
         self.reached: dict[str, DatabaseAccess] = {}
         self.problems: dict[str, str] = {}
-        self._place, deployed = place, deployed_databases(place)
+        self._place = place
+        deployed = deployed_databases(place)
         for name in filter(place.has_service, app.databases):
             with self.trying(name):
                 database = open_database(place, app.databases[name])

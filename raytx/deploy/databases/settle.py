@@ -198,7 +198,8 @@ def databases_without_code(place: Place) -> App:
 
 class _BareDatabase(DatabaseService):
     def __init__(self, name: str) -> None:
-        self.name, self._bound = name, {}
+        self.name = name
+        self._bound = {}
 
 
 def _refuse_copy(place: Place, app: App) -> None:
@@ -275,7 +276,9 @@ class _Judge:
         if deployed := deployed_databases(place):
             # The deploy check lets a decider go only once its flows are decided.
             self._known_deciders = [one for one in log.deciders() if one.service in deployed]
-        self._log, self._databases, self._is_running = log, databases, is_running
+        self._log = log
+        self._databases = databases
+        self._is_running = is_running
         self._is_backup = is_unstarted_backup(place)
         self._loss_ms = max((loss.at_ms for loss in place.losses()), default=0)
         self._is_loss_open = bool(place.open_losses())
@@ -330,7 +333,8 @@ class _Judge:
         may_be_repeat = self._databases.problems and self._is_loss_open
         if stored.sleeper or stored.parked or may_be_repeat:
             return _Ruling(Fate.ROLL_BACK, "it is undecided, and continues at the next start")
-        transaction, code = stored.begun.transaction, ErrorCode.CANCELLED.value
+        transaction = stored.begun.transaction
+        code = ErrorCode.CANCELLED.value
         abort = Decided(transaction, Decision.ABORT, _now_ms(), code, _ABORTED, flow=FlowEnd())
         return _Ruling(Fate.ROLL_BACK, "it was undecided, so it aborts", [abort])
 

@@ -30,7 +30,8 @@ class ActorWriter(Writer):
     """A writer whose jobs run in the actor's context, and only until the actor has ended."""
 
     def __init__(self, name: str, failed: Callable[[BaseException], None], owner: Lifetime) -> None:
-        self._owner, self._context = owner, copy_context()
+        self._owner = owner
+        self._context = copy_context()
         # Both are kept by `Job.syncs`.
         self._waits = {True: 0, False: 0}
         self._thread_jobs_left = {True: QUICK_JOBS, False: QUICK_JOBS}
@@ -56,11 +57,13 @@ class ActorWriter(Writer):
     def _timed(self, job: Job) -> Any:
         if self._owner.is_over:
             raise ActorEnded
-        began_s, began_cpu_s = time.perf_counter(), time.thread_time()
+        began_s = time.perf_counter()
+        began_cpu_s = time.thread_time()
         # A fork pauses the loop itself.
         with nullcontext() if self._on_loop else FORK_GATE, self.jobs:
             value = job.work()
-        took_s, kind = time.perf_counter() - began_s, job.syncs
+        took_s = time.perf_counter() - began_s
+        kind = job.syncs
         if not self._on_loop:
             self._thread_jobs_left[kind] -= 1
         elif took_s > QUICK_S and took_s - (time.thread_time() - began_cpu_s) > QUICK_S:
@@ -68,7 +71,8 @@ class ActorWriter(Writer):
         elif job.writes:
             self._waits[kind] = max(self._waits[kind] - 1, 0)
         if self._waits[kind] >= WAITS_MAX or (took_s > SLOW_S and job.short):
-            self._waits[kind], self._thread_jobs_left[kind] = 0, THREAD_JOBS
+            self._waits[kind] = 0
+            self._thread_jobs_left[kind] = THREAD_JOBS
         return value
 
     def _finish(self, job: Job, value: Any) -> None:

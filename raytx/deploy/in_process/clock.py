@@ -53,7 +53,8 @@ class DebuggerClock:
         self._advance(is_paused=False, is_last=True)
 
     def _advance(self, *, is_paused: bool, is_last: bool = False) -> None:
-        (stops_s, paused_s), now_s = self._state, _real_s()
+        (stops_s, paused_s) = self._state
+        now_s = _real_s()
         if is_paused:
             # Stop slightly in the future, so that no concurrent reader sees the clock go back.
             self._state = (min(stops_s, now_s + LOOK_S / 10), paused_s)

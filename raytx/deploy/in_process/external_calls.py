@@ -41,7 +41,9 @@ class AppLoopThread(CallThread):
             self._thread.join(CLOSE_S_MAX)
             if self._thread.is_alive():
                 interrupt_thread(self.ident, SystemExit)
-            self._loop = self._thread = self._probe = None
+            self._loop = None
+            self._thread = None
+            self._probe = None
             if self._adopted is None:
                 return_app_loop()
 
@@ -56,7 +58,8 @@ class AppLoopThread(CallThread):
                     target=_run, args=(loop,), name=self._name, daemon=True
                 )
                 self._thread.start()
-                self._loop, self._probe = loop, LoopProbe(loop)
+                self._probe = LoopProbe(loop)
+                self._loop = loop
             return self._loop
 
 

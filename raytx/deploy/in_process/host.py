@@ -69,13 +69,17 @@ class Host:
     """
 
     def __init__(self, place: Place, app: App, app_path: str) -> None:
-        self.place, self.app, self.app_path, self.failure = place, app, app_path, ""
+        self.place = place
+        self.app = app
+        self.app_path = app_path
+        self.failure = ""
         self.record: DeploymentRecord
         self._listeners: list[Callable[[str], None]] = []
         self._group: ActorGroup | None = None
         self._lock: DirectoryLock | None = None
         # `_serving` is closed before the actors are stopped, and `_resources` afterwards.
-        self._serving, self._resources = ExitStack(), ExitStack()
+        self._serving = ExitStack()
+        self._resources = ExitStack()
         self._stopping = threading.Lock()
         self._logging = Context()
 
@@ -147,7 +151,8 @@ class Host:
                 self._note_stop()
                 _in_background(partial(self._stop_after, self._group))
                 return False
-            self._group = self._lock = None
+            self._group = None
+            self._lock = None
             self._resources.close()
             return True
 
@@ -160,7 +165,8 @@ class Host:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self))
 
     def _start(self, settings: Settings | None, *, copies_code: bool) -> None:
-        place, app = self.place, self.app
+        place = self.place
+        app = self.app
         check_settings(app, settings)
         warnings = [*prepare_place(place, app), *decider_notices(place, app.deciders)]
         self._lock = place.lock()

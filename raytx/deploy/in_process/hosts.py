@@ -142,7 +142,9 @@ class _Hosts:
     def leave_to_parent(self) -> None:
         for host in self.by_path.values():
             host.leave_to_parent()
-        self.lock, self.by_path, self.shares = threading.RLock(), {}, {}
+        self.lock = threading.RLock()
+        self.by_path = {}
+        self.shares = {}
 
 
 _HOSTS = _Hosts()

@@ -64,7 +64,8 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
 
     def __init__(self, name: str, around: Surroundings) -> None:
         Lifetime.__init__(self)
-        self.name, self._around = name, around
+        self.name = name
+        self._around = around
         self.monotonic_s = around.clock.now_s
         self.actor: Actor | None = None
         self.has_served = False
@@ -131,7 +132,8 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
     def end(self, error: BaseException) -> NoReturn:
         """End the actor from any of its threads, and have it replaced."""
         if not self.is_over:
-            self.is_over, loop = True, self._around.loop
+            self.is_over = True
+            loop = self._around.loop
             if threading.current_thread() is loop.thread:
                 # Halt at once, so that no waiting call is answered from inconsistent memory.
                 self.halt()
@@ -187,7 +189,8 @@ class _SharedCalls(CallThread):
 
     def __init__(self, shared: CallThread, blame: Callable[[BaseException], None]) -> None:
         super().__init__("")
-        self._shared, self._blame = shared, blame
+        self._shared = shared
+        self._blame = blame
 
     @property
     def ident(self) -> int:

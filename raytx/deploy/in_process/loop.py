@@ -133,7 +133,10 @@ class _Timer:
     __slots__ = ("_arguments", "_callback", "_due_s", "_loop", "handle")
 
     def __init__(self, loop: SharedLoop, due_s: float, callback: Any, arguments: Any) -> None:
-        self._loop, self._due_s, self._callback, self._arguments = loop, due_s, callback, arguments
+        self._loop = loop
+        self._due_s = due_s
+        self._callback = callback
+        self._arguments = arguments
         self.handle: Any = None
 
     def fire(self) -> None:

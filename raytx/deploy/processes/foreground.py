@@ -19,7 +19,8 @@ class Foreground:
     """
 
     def __init__(self, *, logs_json: bool = False) -> None:
-        self.must_stop, self.output = False, OutputRelay(as_json=logs_json)
+        self.must_stop = False
+        self.output = OutputRelay(as_json=logs_json)
         self._supervisor: Child | None = None
         signal.signal(signal.SIGTERM, self._stop)
 

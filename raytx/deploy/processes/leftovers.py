@@ -97,7 +97,8 @@ def processes_of_head(temp_dir: Path) -> list[ProcessId]:
     sign, because workers overwrite their command line and environment. Drivers that are merely
     connected to the head are left out, and so are programs that read its logs.
     """
-    found, prefix = [], f"{temp_dir.resolve()}/"
+    found = []
+    prefix = f"{temp_dir.resolve()}/"
     for process in psutil.process_iter():
         mine = _written_files(process.pid, prefix)
         if mine and not any(_DRIVER_LOG in name for name in mine) and process.pid != os.getpid():

@@ -38,10 +38,13 @@ class OutputRelay:
     """
 
     def __init__(self, *, as_json: bool, output: int = _STDERR, listens: bool = True) -> None:
-        self._as_json, self._output = as_json, output
+        self._as_json = as_json
+        self._output = output
         self._lines: deque[bytes] = deque()
-        self._queued_bytes = self._dropped = 0
-        self._changed, self._is_closing = threading.Condition(), False
+        self._queued_bytes = 0
+        self._dropped = 0
+        self._changed = threading.Condition()
+        self._is_closing = False
         self._printed, self.pipe = os.pipe()
         self._unfinished = b""
         self.variables: dict[str, str] = {}
@@ -120,7 +123,8 @@ class OutputRelay:
         data = self._unfinished + os.read(pipe, PACKET_BYTES_MAX)
         lines, _, self._unfinished = data.rpartition(b"\n")
         if len(self._unfinished) > PACKET_BYTES_MAX:
-            lines, self._unfinished = data, b""
+            lines = data
+            self._unfinished = b""
         if lines.strip():
             self.write_text(lines.rstrip().decode(errors="backslashreplace"))
 

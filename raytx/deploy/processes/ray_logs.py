@@ -33,7 +33,8 @@ _OF_PROCESS = re.compile(
 
 def keep_logs(temp_dir: Path, data_dir: Path) -> str:
     """Copy the logs to `logs/ray`, and return the cause and that folder for an error message."""
-    logs, folder = session_of(temp_dir) / "logs", data_dir / "logs" / "ray"
+    logs = session_of(temp_dir) / "logs"
+    folder = data_dir / "logs" / "ray"
     if logs.is_dir():
         with suppress(OSError):
             shutil.rmtree(folder, ignore_errors=True)

@@ -38,7 +38,8 @@ def choose_folder(record: DeploymentRecord, code: DeployedCode | None, named: st
 
     Raises E_CONFIG if the app's module is not there.
     """
-    module, own = record.app.partition(":")[0], named_import_path()
+    module = record.app.partition(":")[0]
+    own = named_import_path()
     known = _remembered(record, code)
     was = _first_with(code.folders, module, code) if code else ""
     if named:
@@ -52,7 +53,8 @@ def choose_folder(record: DeploymentRecord, code: DeployedCode | None, named: st
                 f"{record.app} can be imported"
             )
         return AppFolder(path := found or named_path(named), _moved(known, was, path))
-    before, here = _first_with(known, module), _first_with(own, module)
+    before = _first_with(known, module)
+    here = _first_with(own, module)
     if code is None:
         return AppFolder(before or here, [*known, *own])
     # The app's module is installed.
@@ -105,10 +107,12 @@ def _remembered(record: DeploymentRecord, code: DeployedCode | None) -> list[str
 
 def _moved(entries: Sequence[str], was: str, now: str) -> list[str]:
     """Return the import path of an app that has moved. The other folders of its release follow."""
-    old, new = Path(was), Path(now)
+    old = Path(was)
+    new = Path(now)
     # From `releases/1/src` to `releases/2/src`, the release's folder is the parent.
     while old.name and old.name == new.name:
-        old, new = old.parent, new.parent
+        old = old.parent
+        new = new.parent
     found = [now]
     for entry in entries:
         real = Path(entry).resolve()

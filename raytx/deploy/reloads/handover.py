@@ -86,7 +86,8 @@ class OutgoingRun(ABC):
     """Holds a run still, so that other code can be checked against its transactions."""
 
     def __init__(self, place: Place, clock: DeployClock) -> None:
-        self._place, self._clock = place, clock
+        self._place = place
+        self._clock = clock
         self._old_shards = _Shards(self._freeze_old_shards, clock)
 
     def _hold(self, keep_frozen: Callable[[], None]) -> bytes:
@@ -261,13 +262,16 @@ class _Shards:
     """Makes the shards of one run hold submits."""
 
     def __init__(self, send: Callable[[bytes], None], clock: DeployClock) -> None:
-        self._send, self._clock = send, clock
+        self._send = send
+        self._clock = clock
         self._sagas: list[str] | None = []
-        self._renew_s, self._delays_seals = 0.0, False
+        self._renew_s = 0.0
+        self._delays_seals = False
 
     def freeze(self, sagas: list[str] | None, *, delays_seals: bool = False) -> None:
         """Hold the submits of these sagas and no others; None stands for all sagas."""
-        self._sagas, self._renew_s = sagas, self._clock.monotonic_s() + RENEW_S
+        self._renew_s = self._clock.monotonic_s() + RENEW_S
+        self._sagas = sagas
         self._delays_seals = delays_seals
         self._send(
             msgspec.msgpack.encode(Freeze(0 if sagas == [] else LEASE_MS, sagas, delays_seals))

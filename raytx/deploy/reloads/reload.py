@@ -115,12 +115,16 @@ class _Command:
     def __init__(
         self, place: Place, progress: Report, warn: Report, working_dir: str, *, previous: bool
     ) -> None:
-        self._place, self._progress, self._warn = place, progress, warn
-        self._working_dir, self._previous = working_dir, previous
+        self._place = place
+        self._progress = progress
+        self._warn = warn
+        self._working_dir = working_dir
+        self._previous = previous
         self.requested = ""
 
     def deploy(self) -> Reload:
-        place, first = self._place, wait_for_deployment(self._place)
+        place = self._place
+        first = wait_for_deployment(self._place)
         _refuse_unless_reloadable(place, first)
         while True:
             with reload_turn(place, self._progress):
@@ -283,7 +287,8 @@ def _check(place: Place, checker: Checker, warn: Report) -> None:
 def _await_here(place: Place, before: DeploymentRecord) -> DeploymentRecord:
     patience = Patience(RELOAD_S_MAX)
     while not patience.is_over() and is_alive(before.owner):
-        is_answered, record = not wanted_code(place.path), place.running()
+        is_answered = not wanted_code(place.path)
+        record = place.running()
         if is_answered and record is not None and record.state == "serving":
             return record
         time.sleep(POLL_S)

@@ -21,11 +21,15 @@ class Fitness:
     """
 
     def __init__(self, place: Place, release: Release, own: Definitions) -> None:
-        self._place, self._release, self._own = place, release, own
+        self._place = place
+        self._release = release
+        self._own = own
         self._deployed: Definitions | None = None
         self._checker: Checker | None = None
-        self.problem, self.is_replaced = "", False
-        self._was_deployed, self._due_s = False, 0.0
+        self.problem = ""
+        self.is_replaced = False
+        self._was_deployed = False
+        self._due_s = 0.0
         self._is_audited = False
 
     @property
@@ -39,7 +43,9 @@ class Fitness:
         is_same = is_unchanged(deployed, self._own)
         checker = None if is_same else Checker(self._place, self._release, import_path())
         self.close()
-        self._checker, self._deployed, self._due_s = checker, deployed, 0.0
+        self._checker = checker
+        self._deployed = deployed
+        self._due_s = 0.0
         self._is_audited = False
         self._was_deployed |= is_same
         self.is_replaced = self._was_deployed and not is_same

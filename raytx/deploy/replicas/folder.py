@@ -25,7 +25,8 @@ class ReplicaFolder:
     """
 
     def __init__(self, directory: Path) -> None:
-        self._directory, parent = directory, directory / "replicas"
+        self._directory = directory
+        parent = directory / "replicas"
         with directory_errors(directory):
             parent.mkdir(mode=0o700, exist_ok=True)
             for number in count():

@@ -27,7 +27,8 @@ def readiness(role: ReplicaRole, *, has_database: bool, why: str = "") -> tuple[
 
 class SilentActors:
     def __init__(self, place: Place) -> None:
-        self._place, self._missed = place, Counter[str]()
+        self._place = place
+        self._missed = Counter[str]()
 
     def reason_to_exit(self, statuses: Iterable[Mapping[str, Any]], *, has_lease: bool) -> str:
         """Count one look at the actors. The active replica gives up only if a standby is ready."""

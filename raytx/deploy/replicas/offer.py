@@ -38,7 +38,9 @@ class LeaseOffer(OutgoingRun):
         inside: DeploymentRecord | None = None,
     ) -> None:
         super().__init__(place, clock)
-        self._url, self._lease, self._record = place.url, lease, record
+        self._url = place.url
+        self._lease = lease
+        self._record = record
         self._inside = inside or record
 
     def run(self) -> bool:

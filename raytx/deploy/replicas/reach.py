@@ -25,7 +25,8 @@ from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.telemetry.event_log import log_event
 
 # Each look opens a connection to every database, and sends an empty envelope to every web service.
-LOOK_EVERY_S, LOOK_AGAIN_S = 5.0, 1.0
+LOOK_EVERY_S = 5.0
+LOOK_AGAIN_S = 1.0
 # The gateway's method that calls `Reach.expects` in the active replica.
 EXPECTS: Final = "expects"
 # Long enough for the active replica's own attempt to time out.
@@ -55,8 +56,11 @@ class Reach:
         app: App = _NO_APP,
         has_session: Callable[[], bool] = lambda: True,
     ) -> None:
-        self._place, self._app, self._has_session = place, app, has_session
-        self.is_known, self.missing = not app.databases, list[str]()
+        self._place = place
+        self._app = app
+        self._has_session = has_session
+        self.is_known = not app.databases
+        self.missing = list[str]()
         self.login_problem = ""
         self._unreached: dict[str, _Unreached] = {}
         self._suspects: set[str] = set()
@@ -76,7 +80,8 @@ class Reach:
 
     def look(self, active: DeploymentRecord | None) -> None:
         """Try a new session too, since the existing ones outlive a change of the password."""
-        had_session, refusal = self._has_session(), login_problem(self._place.url)
+        had_session = self._has_session()
+        refusal = login_problem(self._place.url)
         is_refused = bool(refusal) and had_session and self._has_session()
         if is_refused and not self.login_problem:
             message = f"this replica cannot open a new session: {refusal}"
@@ -84,7 +89,8 @@ class Reach:
         self.login_problem = refusal if is_refused else ""
         if refusal:
             return
-        before, self._unreached = self._unreached, self._try_services()
+        before = self._unreached
+        self._unreached = self._try_services()
         for name in sorted(self._unreached.keys() - before.keys()):
             why = self._unreached[name].why
             log_event("unreached", level="WARNING", service=name, message=why)
@@ -92,7 +98,8 @@ class Reach:
 
     def look_again(self) -> None:
         """After a takeover, forget the missing services that this replica reaches by now."""
-        self.login_problem, self._unreached = "", self._try_services()
+        self._unreached = self._try_services()
+        self.login_problem = ""
         self.missing = [name for name in self.missing if name in self._unreached]
 
     def expects(self, name: str) -> bool:
@@ -116,7 +123,8 @@ class Reach:
         """Return the unreached services that count against this replica, each with the reason."""
         if not self._unreached or active is None:
             return {}
-        reports, found = live_reports(active), {}
+        reports = live_reports(active)
+        found = {}
         for name in self._unreached.keys() & active.services:
             is_expected = _is_expected(active, reports.get(name), name, self._unreached[name])
             if is_expected:
@@ -128,7 +136,8 @@ class Reach:
 
     def _judge(self, suspects: dict[str, str]) -> None:
         """Count only what two looks have found, since replicas notice an outage at other times."""
-        missing, self._suspects = sorted(suspects.keys() & self._suspects), set(suspects)
+        missing = sorted(suspects.keys() & self._suspects)
+        self._suspects = set(suspects)
         for name in set(missing) - set(self.missing):
             message = (
                 f"this replica is not ready, because the active replica {suspects[name]}: "

@@ -125,7 +125,8 @@ def _run(options: argparse.Namespace, reporter: Reporter) -> int:
 
 
 def _replicate(place: Place, options: argparse.Namespace, reporter: Reporter) -> NoReturn:
-    folder, settings = ReplicaFolder(place.path), Settings.model_validate_json(options.settings)
+    folder = ReplicaFolder(place.path)
+    settings = Settings.model_validate_json(options.settings)
     configure_logging(SUPERVISOR, options.data, settings.log_level)
     reporter.progress("importing Ray and the app")
     code = _deployed_code(options, place.path)
@@ -157,7 +158,8 @@ def _supervise(
     # A stop or restart has ended any earlier reload. The signal of a new request may have been
     # ignored, so the first look for one does not wait for a signal.
     note_answered(place.path)
-    unused, reload = os.eventfd(0) if options.embedded else None, os.eventfd(1)
+    unused = os.eventfd(0) if options.embedded else None
+    reload = os.eventfd(1)
     signal.signal(RELOAD_SIGNAL, lambda *_: os.eventfd_write(reload, 1))
     with ExitStack() as stack:
         try:
@@ -193,7 +195,8 @@ def _supervise(
         log_event("head_lost", level="ERROR", message=f"{crash}: restarting the deployment")
         failures = 1 if time.monotonic() - began_s > STABLE_S else options.failures + 1
         deployment.abandon(crash)
-    options.crash, options.users = crash, " ".join(map(str, deployment.users()))
+    options.users = " ".join(map(str, deployment.users()))
+    options.crash = crash
     _restart(options, lock_fd, deployment.record.code, failures=failures)
 
 
@@ -242,7 +245,9 @@ class _Reloads:
     """
 
     def __init__(self, deployment: HostedDeployment, place: Place, asked: int) -> None:
-        self._deployment, self._folder, self._asked = deployment, place.path, asked
+        self._deployment = deployment
+        self._folder = place.path
+        self._asked = asked
         self._is_closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="raytx-reload", daemon=True)
         self._thread.start()

@@ -65,10 +65,13 @@ class ServingDeployment:
     """The record and the gateway of the run that a supervisor serves; thread-safe."""
 
     def __init__(self, launcher: Launcher, supervision: Supervision = _IN_THIS_PROGRAM) -> None:
-        self.launcher, self.place, self.record = launcher, launcher.place, launcher.record
+        self.launcher = launcher
+        self.place = launcher.place
+        self.record = launcher.record
         self._supervision = supervision
         self._gateway: Gateway | None = None
-        self._writing, self._is_over = threading.RLock(), False
+        self._writing = threading.RLock()
+        self._is_over = False
 
     def serve(self) -> None:
         self._gateway = self._open_gateway(self.record)
@@ -116,8 +119,10 @@ class ServingDeployment:
                 if self.place.is_shared or self.place.record() != new:
                     gateway.close()
                     raise
-            old, self._gateway = self._gateway, gateway
-            self.launcher, self.record = launcher, new
+            old = self._gateway
+            self._gateway = gateway
+            self.launcher = launcher
+            self.record = new
         if old is not None:
             old.close()
 
@@ -161,7 +166,8 @@ class HostedDeployment(ServingDeployment):
         if self._lock is None:
             return
         atexit.unregister(self.stop)
-        lock, self._lock = self._lock, None
+        lock = self._lock
+        self._lock = None
         try:
             # A full disk must not keep the actors running.
             with self._writing:
@@ -278,7 +284,8 @@ def _clean_up_last_run(
     place: Place, undo: contextlib.ExitStack
 ) -> tuple[DeploymentRecord | None, contextlib.ExitStack]:
     """Return a killed run's record, and the part of `undo` to drop once its actors are removed."""
-    last, until_removed = clean_up(place), undo.enter_context(contextlib.ExitStack())
+    last = clean_up(place)
+    until_removed = undo.enter_context(contextlib.ExitStack())
     if last is not None and may_have_left_actors(last) and not place.is_shared:
         # Only that record names the actors, so a start that fails must put it back.
         until_removed.callback(place.write_record, last)
@@ -338,7 +345,8 @@ def open_own_head(
     *,
     dashboard: bool,
 ) -> Head:
-    entries, preload = [*code_path(), *record.app_path], _modules(app, record.app)
+    entries = [*code_path(), *record.app_path]
+    preload = _modules(app, record.app)
     return open_head(
         token_path,
         entries,

@@ -17,7 +17,8 @@ import sys
 import time
 from pathlib import Path
 
-RESTART, DETACH = "restart", "detach"
+RESTART = "restart"
+DETACH = "detach"
 # A supervisor sends this signal to its guardian when it begins to serve.
 SERVING_SIGNAL = signal.SIGUSR2
 BACKOFF_S_MAX = 30.0
@@ -33,7 +34,8 @@ def backoff_s(failures: int) -> float:
 
 class Guardian:
     def __init__(self, mode: str, command: list[str]) -> None:
-        self._mode, self._command = mode, [*command, "--guardian", str(os.getpid())]
+        self._mode = mode
+        self._command = [*command, "--guardian", str(os.getpid())]
         self._supervisor: subprocess.Popen[bytes] | None = None
         self._serving_since_s: float | None = None
         self._must_stop = False
@@ -44,14 +46,17 @@ class Guardian:
         for number in _STOP_SIGNALS:
             signal.signal(number, self._stop)
         status = self._supervise(["--report-fd", str(report_fd)], report_fd)
-        failures, crash = 0, ""
+        failures = 0
+        crash = ""
         while status and -status not in _STOP_SIGNALS and not self._must_stop:
             if self._serving_since_s is not None:
                 is_stable = time.monotonic() - self._serving_since_s > STABLE_S
-                failures, crash = 0 if is_stable else failures, _describe(status)
+                failures = 0 if is_stable else failures
+                crash = _describe(status)
             if not crash:
                 break
-            failures, self._serving_since_s = failures + 1, None
+            failures = failures + 1
+            self._serving_since_s = None
             status = self._supervise(["--failures", str(failures), "--crash", crash])
             # A supervisor waits before it starts, unless it cannot even be imported.
             if status == 1 and self._serving_since_s is None:

@@ -84,8 +84,10 @@ class _HandoverOnRay(Handover[Checker]):
         self, deployment: ServingDeployment, code: DeployedCode, is_cancelled: Callable[[], bool]
     ) -> None:
         super().__init__(deployment.place, DeployClock())
-        self._deployment, self._old = deployment, deployment.record
-        self._code, self._is_cancelled = code, is_cancelled
+        self._deployment = deployment
+        self._old = deployment.record
+        self._code = code
+        self._is_cancelled = is_cancelled
         self._log = find_actor(self._old.namespace, LOG_ACTOR)
         self._old_shard_actors = _shards_of(self._old)
         self._new_shard_actors: list[Any] = []
@@ -127,7 +129,8 @@ class _HandoverOnRay(Handover[Checker]):
         launcher.create_standbys()
 
     def _record_of(self, outline: Outline) -> DeploymentRecord:
-        old, suffix = self._old, uuid.uuid4().hex[:8]
+        old = self._old
+        suffix = uuid.uuid4().hex[:8]
         before = fetch_code(self._place, old.code)
         others = [
             warning

@@ -71,7 +71,8 @@ Node = dict[str, Any]
 
 
 def statuses_of(record: DeploymentRecord, timeout_s: float) -> list[dict[str, Any]]:
-    names, handles = actor_names(record), {}
+    names = actor_names(record)
+    handles = {}
     for name in names:
         with contextlib.suppress(IndefiniteError):
             handles[name] = find_actor(record.namespace, name)
@@ -120,7 +121,8 @@ def run_on_nodes(
         ).remote()
         for node in nodes
     }
-    end_s, found = time.monotonic() + stretched(timeout_s), dict[str, _T | RayError]()
+    end_s = time.monotonic() + stretched(timeout_s)
+    found = dict[str, _T | RayError]()
     for node, answer in asked.items():
         try:
             found[node] = ray.get(answer, timeout=max(end_s - time.monotonic(), 0))
@@ -142,15 +144,20 @@ class Launcher:
         *,
         code: Sequence[str] | None = None,
     ) -> None:
-        self.place, self.record, self._app, self.head = place, record, app, head
-        self.definitions, self._code = definitions, code_path() if code is None else code
+        self.place = place
+        self.record = record
+        self._app = app
+        self.head = head
+        self.definitions = definitions
+        self._code = code_path() if code is None else code
         self.settings = Settings.model_validate(record.all_settings)
         self._handles: dict[str, Any] = {}
         self._report_due_s = 0.0
 
     def check_nodes(self, progress: Callable[[str], None]) -> None:
         """Raise E_CONFIG or E_DATA_DIR if an actor could be placed on a node that cannot run it."""
-        stores, shards = self.settings.store_resource, self.settings.shard_resource
+        stores = self.settings.store_resource
+        shards = self.settings.shard_resource
         if self.head.own:
             return
         if not self.place.is_shared:
@@ -229,7 +236,9 @@ class Launcher:
         self.create(LOG_ACTOR)
 
     def _await(self, state: str, progress: Callable[[str], None], polled: Polled) -> None:
-        patience, waiting, answer = Patience(START_S_MAX), dict(self._handles), None
+        patience = Patience(START_S_MAX)
+        waiting = dict(self._handles)
+        answer = None
         with contextlib.ExitStack() as stack:
             while True:
                 count = len(waiting)

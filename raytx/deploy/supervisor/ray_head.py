@@ -186,7 +186,9 @@ def leave() -> None:
 def abandon() -> None:
     """Kill a private head without `ray.shutdown`, which would wait for a lost server."""
     with _Connection.lock:
-        _Connection.head, _Connection.servers, _Connection.ours = None, None, False
+        _Connection.head = None
+        _Connection.servers = None
+        _Connection.ours = False
         _Connection.undo.close()
 
 
@@ -251,7 +253,9 @@ def _start(
         | {"RAY_preload_python_modules": ",".join(modules), PRELOADED_APP: app_path}
         | _authentication(token_path)
     )
-    undo, ports, targets = _Connection.undo, ReservedPorts(), token_path.with_name(TARGETS)
+    undo = _Connection.undo
+    ports = ReservedPorts()
+    targets = token_path.with_name(TARGETS)
     undo.callback(token_path.unlink, missing_ok=True)
     undo.callback(targets.unlink, missing_ok=True)
     undo.callback(ports.release)
@@ -419,7 +423,8 @@ def kill_other_runs(namespace: str) -> None:
         for actor in (
             ray.util.list_named_actors(all_namespaces=True) if ray.is_initialized() else []
         ):
-            name, found = actor["name"], actor["namespace"]
+            name = actor["name"]
+            found = actor["namespace"]
             if of_start(found) == of_start(namespace) and found != namespace_of(name, namespace):
                 kill_actors(found, [name])
 

@@ -85,7 +85,8 @@ class RayServers(Node):  # type: ignore[misc]  # Ray is untyped
         dashboard_port: int,
         raylet_started: Callable[[int], None],
     ) -> None:
-        self._ports, self._raylet_started = ports, raylet_started
+        self._ports = ports
+        self._raylet_started = raylet_started
         parameters = RayParams(
             # The CPU count also limits how many workers start at once.
             num_cpus=min(max(os.cpu_count() or 1, 2), 4),

@@ -37,7 +37,8 @@ class InProcessActors:
         self._record = replace(record, in_one_process=True, workers={}, warnings=opening.warnings)
         self._failure = ""
         self._has_failed = threading.Event()
-        self._is_opened = self._is_serving = False
+        self._is_opened = False
+        self._is_serving = False
         app = opening.app
         launches = launches_of(place, self._record, app)
         decimals = decimal_context_of(app, record.app)

@@ -13,7 +13,8 @@ from pathlib import Path
 
 # The environment variable with the id of an actor's run.
 RUN = "RAYTX_RUN"
-_CONTEXT, _LANGUAGE = "--serialized-runtime-env-context=", "--language="
+_CONTEXT = "--serialized-runtime-env-context="
+_LANGUAGE = "--language="
 
 
 def main(arguments: list[str]) -> None:

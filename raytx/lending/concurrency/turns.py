@@ -24,7 +24,8 @@ from .app_tasks import Lineage, is_awaiting, lineage, stack_of, unfinished_tasks
 from .greenlets import await_only
 
 # How long the connection may be idle before a turn is given up, without and with a lock.
-IDLE_S_MAX, LOCKED_IDLE_S_MAX = 1.0, 5.0
+IDLE_S_MAX = 1.0
+LOCKED_IDLE_S_MAX = 5.0
 STRAGGLER_S_MAX = 1.0
 # How much idle time the waiting transactions may be expected to add, before writers are overtaken.
 QUEUE_S_MAX = 10.0
@@ -70,18 +71,24 @@ class _Claim:
 
 class TransactionTurns:
     def __init__(self, loan: Loan) -> None:
-        self._loan, self._is_async = loan, getattr(loan.link, "is_async", False)
+        self._loan = loan
+        self._is_async = getattr(loan.link, "is_async", False)
         self._has_tasks = self._is_async or bool(loan.line)
         self._open: dict[Borrower, _Claim] = {}
         self._waiting: list[_Claim] = []
         # The tasks that have used the database.
         self._users: set[Any] = set()
         # The garbage collector may end a transaction at any moment.
-        self._lock, self._timer = threading.RLock(), False
-        self._idle_s, self._ticked_s, self._is_patient = 0.0, 0.0, True
+        self._lock = threading.RLock()
+        self._timer = False
+        self._idle_s = 0.0
+        self._ticked_s = 0.0
+        self._is_patient = True
         # Unlike `_idle_s`, this adds up over all turns.
-        self._all_idle_s, self._ended = 0.0, 0
-        self._is_queue_long = self.has_overtaken = False
+        self._all_idle_s = 0.0
+        self._ended = 0
+        self._is_queue_long = False
+        self.has_overtaken = False
 
     def take(self, borrower: Borrower, *, locks: bool = False) -> None:
         """Wait until a borrower may send a statement. `locks` says that it takes a lock."""
@@ -102,7 +109,8 @@ class TransactionTurns:
                 return
             claim.wake = asyncio.Event() if self._is_async else threading.Event()
             if not self._waiting:
-                self._idle_s, self._ticked_s = 0.0, time.monotonic()
+                self._ticked_s = time.monotonic()
+                self._idle_s = 0.0
             self._waiting.append(claim)
         self._wait(claim)
         self._loan.current()
@@ -112,7 +120,8 @@ class TransactionTurns:
     def end(self, borrower: Borrower) -> None:
         with self._lock:
             if self._open.pop(borrower, None):
-                self._idle_s, self._ended = 0.0, self._ended + 1
+                self._idle_s = 0.0
+                self._ended = self._ended + 1
                 self._admit()
 
     def forget(self, borrower: Borrower) -> None:
@@ -162,7 +171,8 @@ class TransactionTurns:
 
     def _tick(self) -> None:
         with self._lock:
-            before_s, self._ticked_s = self._ticked_s, time.monotonic()
+            before_s = self._ticked_s
+            self._ticked_s = time.monotonic()
             if not self._loan.is_sending:
                 # A busy machine does not use up the time.
                 passed_s = min(self._ticked_s - before_s, 2 * _TICK_S)
@@ -193,7 +203,9 @@ class TransactionTurns:
             if loan.lender.overlaps_writers and not claim.locks:
                 # `_pass_readers` lets the others go without any condition.
                 if claim.borrower.queries is None or loan.isolation != "read committed":
-                    claim.gives_way = claim.borrower.is_overtaken = self.has_overtaken = True
+                    claim.gives_way = True
+                    claim.borrower.is_overtaken = True
+                    self.has_overtaken = True
             elif loan.warn and self._has_tasks:
                 loan.warn(_LONG_QUEUE.format(loan.lender.locate(stack_of(claim.line[0]))))
 
@@ -214,7 +226,8 @@ class TransactionTurns:
             return False
         if earlier := self._open.get(claim.borrower):
             claim.locks |= earlier.locks
-        self._open[claim.borrower], claim.is_granted = claim, True
+        self._open[claim.borrower] = claim
+        claim.is_granted = True
         return True
 
     def _blocks(self, held: _Claim, claim: _Claim) -> bool:

@@ -28,8 +28,10 @@ class DriverBlock:
         force_rollback: bool = False,  # noqa: FBT001, FBT002 - psycopg's signature
         **properties: Any,
     ) -> None:
-        self.connection, self.savepoint_name = lent, savepoint_name
-        self.force_rollback, self._properties = force_rollback, properties
+        self.connection = lent
+        self.savepoint_name = savepoint_name
+        self.force_rollback = force_rollback
+        self._properties = properties
         self._nested: str | None = None
 
     def __enter__(self) -> Self:
@@ -63,7 +65,8 @@ class AsyncDriver(Proxy):
     """The `driver_connection` of an asynchronous engine, whose statements SQLAlchemy never sees."""
 
     def __getattr__(self, name: str) -> Any:
-        lent, found = self.lent, getattr(self._real, name)
+        lent = self.lent
+        found = getattr(self._real, name)
         is_psycopg = lent.loan.link.driver is not None
         if name == "transaction":
             return partial(DriverBlock, lent)

@@ -83,7 +83,8 @@ def _give_back(session: Session, *_: object) -> None:
 def let_sessions_take_over() -> None:
     kind: Any = Session
     # Both checks of an object's owner come before any public event.
-    own, own_validate = kind._before_attach, kind._validate_persistent  # noqa: SLF001
+    own = kind._before_attach  # noqa: SLF001
+    own_validate = kind._validate_persistent  # noqa: SLF001
 
     @wraps(own)
     def before_attach(session: Session, state: Any, instance: object) -> Any:
@@ -96,5 +97,6 @@ def let_sessions_take_over() -> None:
         _give_back(session)
         own_validate(session, state)
 
-    kind._before_attach, kind._validate_persistent = before_attach, validate  # noqa: SLF001
+    kind._before_attach = before_attach  # noqa: SLF001
+    kind._validate_persistent = validate  # noqa: SLF001
     event.listen(Session, "after_transaction_create", _give_back)

@@ -138,13 +138,15 @@ class LentConnection(Proxy):
             if nested:
                 self.loan.current().begin_nested(self.borrower, nested)
             else:
-                self.borrower.is_open, self.borrower.is_read_only = True, readonly
+                self.borrower.is_open = True
+                self.borrower.is_read_only = readonly
             self.loan.use(self.borrower)
         vars(self)["_blocks"] += 1
 
     def end_block(self, nested: str | None, *, keeps: bool) -> None:
         vars(self)["_blocks"] -= 1
-        loan, borrower = self.loan, self.borrower
+        loan = self.loan
+        borrower = self.borrower
         if nested is None:
             with loan.link.turn():
                 # PostgreSQL's COMMIT rolls a failed transaction back.
@@ -156,7 +158,9 @@ class LentConnection(Proxy):
 
     def bypass(self) -> None:
         """Prepare for statements that do not pass through `send`, without waiting."""
-        loan, self.borrower.queries, self.borrower.statements = self.loan, None, None
+        loan = self.loan
+        self.borrower.queries = None
+        self.borrower.statements = None
         self.borrower.is_unobserved = True
         can_send = loan.link.driver is not None and not loan.is_sending
         (loan.use if can_send else loan.current().bypass)(self.borrower)
@@ -180,7 +184,8 @@ class LentConnection(Proxy):
         *values: Any,
         **options: Any,
     ) -> Any:
-        loan, borrower = self.loan, self.borrower
+        loan = self.loan
+        borrower = self.borrower
         text = text_of(values[0] if values else None)
         effects = loan.effects_of(text)
         if self._only_reads and Effect.WRITES in effects and Effect.NESTS not in effects:
@@ -243,7 +248,8 @@ class _ServerCursor(CursorProxy):
         return partial(self._fetch, name) if name.startswith("fetch") or name == "close" else found
 
     def send(self, method: Callable[..., Any], /, *values: Any, **options: Any) -> Any:
-        lent, cursor = self.connection, self._real
+        lent = self.connection
+        cursor = self._real
         if lent.loan.link.driver is None and getattr(cursor, "name", None):
             # psycopg2 does not know of the transaction, so it allows only a cursor WITH HOLD. Such
             # a cursor cannot lock rows.

@@ -58,7 +58,8 @@ def cursor_for(read: OutsideRead, cursor: Any, advice: str, *, has_same_driver: 
 def _means_the_same(read: OutsideRead) -> bool:
     """Whether the lent connection would give the rows that a plain request could have read."""
     ((is_standby, keeps_snapshot),) = read.rows(_STATE)
-    loan, place = read.loan, _CLUSTER if is_standby else _SERVER
+    loan = read.loan
+    place = _CLUSTER if is_standby else _SERVER
     is_same_database = read.in_flow(partial(loan.link.rows, place)) == read.rows(place)
     if not is_same_database or (keeps_snapshot and not read.connection.autocommit):
         return False
@@ -72,7 +73,8 @@ def _repeat(read: OutsideRead, own: Any) -> Any:
     """Return a cursor of the lent connection with the query's rows, or None."""
     link = read.loan.link
     context = _CONTEXT.format(bool(re.search(rf"(?i:{_OF_ROLE})|\bUSER\b", str(read.plan))))
-    their_settings, their_context = dict(read.rows(_SETTINGS)), read.rows(context)
+    their_settings = dict(read.rows(_SETTINGS))
+    their_context = read.rows(context)
 
     def execute(lent: Any) -> Any:
         if changes := difference(dict(link.rows(_SETTINGS)), their_settings):
@@ -89,7 +91,8 @@ def _repeat(read: OutsideRead, own: Any) -> Any:
 
 def _is_uncommitted(read: OutsideRead) -> bool:
     """Whether an open transaction of the app may have written to the tables of a query."""
-    loan, texts = read.loan, set[str]()
+    loan = read.loan
+    texts = set[str]()
     for writer in loan.savepoints.open_writers():
         if writer.statements is None:
             return True

@@ -110,7 +110,8 @@ class OutsideRead:
         """Whether the loan's connection gives the same rows; None if it cannot run the query."""
         # A write may change nothing but the order of the rows.
         seed = "row_number() OVER ()" if _ORDER_BY.search(self.text) else "0"
-        digest, loan = _DIGEST.format(seed=seed, query=self.text.rstrip("; \n")), self.loan
+        digest = _DIGEST.format(seed=seed, query=self.text.rstrip("; \n"))
+        loan = self.loan
         if loan.effects_of(self.text) & (Effect.WRITES | Effect.LOCKS):
             return None
         if self.in_flow(lambda: only_reads(loan.link, {self.text})) is False:
@@ -135,7 +136,8 @@ class OutsideRead:
 
     def try_on_lent(self, query: Callable[[Any], T]) -> T | None:
         """Within `in_flow`, run a query that may fail, and leave the transaction as it was."""
-        loan, link = self.loan, self.loan.link
+        loan = self.loan
+        link = self.loan.link
         link.rows("SAVEPOINT raytx_repeat; SET TRANSACTION READ ONLY")
         # The statement is raytx's own, and belongs to no borrower.
         loan.is_sending = True
@@ -212,7 +214,9 @@ class _ReadBesideHandler(_ReadOfHandler):
     has_same_rows = None
 
     def in_flow(self, ask: Callable[[], T]) -> T | None:
-        loan, answer, has_begun = self.loan, Future[T | None](), threading.Event()
+        loan = self.loan
+        answer = Future[T | None]()
+        has_begun = threading.Event()
         # Without an edition, only one step on each connection is delayed.
         owner = loan if self.may_be_refused else loan.link
         in_turn = super().in_flow

@@ -80,10 +80,17 @@ class Borrower:
             self.statements = None
 
     def end(self) -> None:
-        self.is_open = self.is_read_only = self.has_snapshot = self.has_sound_keys = False
-        self.queries, self.only_inserts, self.is_overtaken = set(), True, False
-        self.statements, self.first_write = set(), 0
-        self.is_unobserved = self.has_locked = False
+        self.is_open = False
+        self.is_read_only = False
+        self.has_snapshot = False
+        self.has_sound_keys = False
+        self.queries = set()
+        self.only_inserts = True
+        self.is_overtaken = False
+        self.statements = set()
+        self.first_write = 0
+        self.is_unobserved = False
+        self.has_locked = False
 
 
 @dataclass(slots=True)
@@ -113,7 +120,9 @@ class SharedSavepoints:
     """
 
     def __init__(self, link: Link, levels: int = 2, step: str = "") -> None:
-        self._link, self._levels, self._step = link, levels, step
+        self._link = link
+        self._levels = levels
+        self._step = step
         self._stack: list[_Savepoint] = []
         self._abandoned: list[Borrower] = []
         self.conflict: UnsupportedCodeError | None = None
@@ -140,7 +149,9 @@ class SharedSavepoints:
     def inside(self, savepoint: str) -> Iterator[None]:
         """Keep all borrowers within a savepoint that the driver has just set, and will end."""
         before = self._stack, self._levels, self._step
-        self._stack, self._levels, self._step = [], self._depth() + 1, savepoint
+        self._levels = self._depth() + 1
+        self._stack = []
+        self._step = savepoint
         try:
             yield
         finally:
@@ -223,7 +234,8 @@ class SharedSavepoints:
 
     def rollback(self, borrower: Borrower, name: str | None = None) -> None:
         """End a borrower's transaction, or the nested one with this name, and undo its writes."""
-        since, borrower.has_failed = _end_nested(borrower, name), False
+        since = _end_nested(borrower, name)
+        borrower.has_failed = False
         if borrower.first_write > since:
             borrower.first_write = 0
         queries = borrower.queries
@@ -286,7 +298,8 @@ class SharedSavepoints:
     def _undo(self, count: int) -> None:
         first = self._stack[-count]
         self._link.rows(f"ROLLBACK TO {first}; {'' if first.of_step else f'RELEASE {first}'}")
-        self._step, self.undos = first.of_step, self.undos + 1
+        self._step = first.of_step
+        self.undos = self.undos + 1
         del self._stack[-count:]
 
     def _set_failure_aside(self, borrower: Borrower) -> None:

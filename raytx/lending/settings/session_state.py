@@ -76,7 +76,8 @@ class Mentions:
 
     def __init__(self) -> None:
         self.names: frozenset[str] = frozenset()
-        self.has_locks = self.sets_constraints = False
+        self.has_locks = False
+        self.sets_constraints = False
         # The effects of the stored functions that have any.
         self._functions: dict[str, Effect] = {}
         self._fired_by: dict[str, set[str]] = {}
@@ -116,7 +117,8 @@ class Mentions:
                 found[name] = found.get(name, Effect.NONE) | effects
             if name and (names := fired_names(source)):
                 fired.setdefault(name, set()).update(names)
-        self._functions, self._fired_by = found, fired
+        self._functions = found
+        self._fired_by = fired
 
     def only_reads(self, link: Link, queries: set[str]) -> bool:
         """Like the function, but misses a writing function that is newer than the connection."""

@@ -55,7 +55,9 @@ class SharedSettings:
         *,
         outlast_commits: bool | None,
     ) -> None:
-        self._link, self._savepoints, self._mentions = link, savepoints, mentions
+        self._link = link
+        self._savepoints = savepoints
+        self._mentions = mentions
         self._outlast_commits = outlast_commits
         # The values that a commit of `db` has ended, although the service has chosen no rule.
         self._ended: dict[str, str | None] = {}
@@ -96,11 +98,13 @@ class SharedSettings:
             self.note_undo(borrower)
         if not (effects & Effect.SETS and self._is_usable()):
             return
-        before, words = self._present, set(re.findall(r"[\w.]+", f"{text} {parameters}".lower()))
+        before = self._present
+        words = set(re.findall(r"[\w.]+", f"{text} {parameters}".lower()))
         self._read()
         # A statement may repeat the value that another connection has set.
         named = {name: value for name, value in self._present.items() if name.lower() in words}
-        lasting, within = session_names(text), tuple(borrower.nested.values())
+        lasting = session_names(text)
+        within = tuple(borrower.nested.values())
         for name, value in (difference(before, self._present) | named).items():
             is_local = bool(effects & Effect.SETS_LOCAL) and name.lower() not in lasting
             self._own[borrower].changes.append(_Change(name, value, is_local, within))
@@ -182,7 +186,8 @@ class SharedSettings:
         return {name: value for name, value in wanted.items() if value is not None}
 
     def _read(self) -> None:
-        self._present, self._undos = self._mentions.settings_of(self._link), self._savepoints.undos
+        self._present = self._mentions.settings_of(self._link)
+        self._undos = self._savepoints.undos
         if self._base is None:
             self._base = self._present
 

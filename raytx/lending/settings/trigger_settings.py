@@ -102,12 +102,15 @@ class TriggerSettings:
     """
 
     def __init__(self, link: Link, usual: Settings, table: str) -> None:
-        self._link, self._usual, self._table = link, usual, table
+        self._link = link
+        self._usual = usual
+        self._table = table
         self._marks: list[_Mark] = []
         # The positions of the steps that have fired triggers themselves.
         self.firing: set[int] = set()
         # Whether some triggers could not get their own settings, so that `fires_early` may help.
-        self.are_mixed = self.fires_early = False
+        self.are_mixed = False
+        self.fires_early = False
 
     @property
     def has_marks(self) -> bool:
@@ -130,7 +133,8 @@ class TriggerSettings:
 
     def mark(self, position: int, settings: Settings, *, ends_step: bool) -> None:
         """Give these settings to the triggers of the writes since the previous mark."""
-        changes, row = difference(self._usual, without_own(settings)), ""
+        changes = difference(self._usual, without_own(settings))
+        row = ""
         if ends_step and not (changes or self._marks):
             return
         if table := self._table:
@@ -211,7 +215,8 @@ class TriggerSettings:
         """Return the statements to run before the triggers fire, and the settings that change."""
         last = _Mark(0, difference(self._usual, without_own(settings)), ends_step=True, row="")
         views = self._views([*marks.values(), last])
-        first, names = statement_for(views[0], is_local=True), list(views[0])
+        first = statement_for(views[0], is_local=True)
+        names = list(views[0])
         if all(view == views[0] for view in views):
             return first, names
         if self._table:
@@ -232,7 +237,8 @@ class TriggerSettings:
 
     def _take_marks(self) -> dict[int, _Mark]:
         """Delete the rows, and return the marks that no rollback has removed, by their numbers."""
-        rows, left = ", ".join(literal(mark.row) for mark in self._marks if mark.row), []
+        rows = ", ".join(literal(mark.row) for mark in self._marks if mark.row)
+        left = []
         if rows:
             # At SERIALIZABLE, a scan of the whole table would conflict with every other flow.
             left = self._link.rows(

@@ -77,7 +77,8 @@ class DirectUndos:
     def _apply(self, order: DirectOrder) -> list[_Done]:
         done = []
         for step in (step for step in order.steps if step.service == self._service.name):
-            transaction, before = next(self._ids), self._read()
+            transaction = next(self._ids)
+            before = self._read()
             answer = self._harness.answer(transaction, step)
             self._harness.finish(transaction, commits=not answer.code)
             if answer.code:
@@ -89,7 +90,8 @@ class DirectUndos:
 
     def _undo(self, applied: Applied) -> Changes | None:
         """Return None if the rollback has failed, which the other examples may have caused."""
-        transaction, before = next(self._ids), self._read()
+        transaction = next(self._ids)
+        before = self._read()
         is_done = self._harness.run_finisher(transaction, applied, Kind.ROLLBACK, _CANCELLED)
         self._harness.finish(transaction, commits=is_done)
         return changes_between(before, self._read()) if is_done else None

@@ -102,7 +102,8 @@ class _HandlerChecks:
 
     def watch(self, call: HandlerCall, run: Callable[[], Any], sent: Sequence[str]) -> Any:
         """Call a handler, and check its side effects."""
-        handler, given = f"{call.part}_{call.operation}", _encoded(call)
+        handler = f"{call.part}_{call.operation}"
+        given = _encoded(call)
 
         def expect(rule: Rule, problem: str, request: Any = call.request) -> None:
             self.verdicts.expect(
@@ -155,9 +156,11 @@ class ContractHarness:
         entries: Iterable[Any] = (),
         checks: _HandlerChecks | None = None,
     ) -> None:
-        self.service, self._setup = service, setup
+        self.service = service
+        self._setup = setup
         self._checks = checks or _HandlerChecks(service, setup)
-        self.verdicts, self.locks = self._checks.verdicts, service.raytx_kind.locks
+        self.verdicts = self._checks.verdicts
+        self.locks = service.raytx_kind.locks
         self.lost_changes = self._checks.lost_changes
         self.journal = Journal(service.name, entries)
         self.sent: list[str] = []
@@ -336,7 +339,8 @@ class ContractHarness:
     def _turn(self) -> list[Reply]:
         mails = self._participant.turn(BEGAN_MS, 0)
         if self._database is not None and self._is_stale:
-            self._cells, self._is_stale = self._database.cells(self._ignored), False
+            self._cells = self._database.cells(self._ignored)
+            self._is_stale = False
         return [reply for mail in mails for reply in _REPLIES.decode(mail.payload).replies]
 
 

@@ -17,7 +17,9 @@ class Rerun:
     """The `Services` of such runs. `live` has only that service, and its findings are ignored."""
 
     def __init__(self, app: App, service: str, live: CleanRun) -> None:
-        self._app, self._service, self._live = app, service, live
+        self._app = app
+        self._service = service
+        self._live = live
         self._answers: dict[str, StepAnswer] = {}
         # If this is false when the flow returns, its transaction is rolled back.
         self.may_commit = True

@@ -111,7 +111,8 @@ def _opened_again(
 ) -> Iterator[tuple[Any, Rerun, Callable[[], Cells]]]:
     """Run the opening on a new scratch database, and yield the means to change and to read it."""
     with database.new_scratch() as scratch:
-        service, rules = app.by_service[name], rules_of(app, name)
+        service = app.by_service[name]
+        rules = rules_of(app, name)
         with closing(type(database)(service, scratch, database.new_scratch, rules)) as harness:
             # An undo's statements may run only here.
             harness.statements = database.statements

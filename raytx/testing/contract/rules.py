@@ -24,9 +24,13 @@ from raytx.orchestrator.wire.messages import Kind, Reply, Status
 from raytx.testing.contract.harness import ContractHarness, Sample, StepMessage, number_of
 from raytx.testing.contract.report import Rule, differences, differing
 
-PREPARE, COMMIT, ROLLBACK, PERFORM = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK, Kind.PERFORM
+PREPARE = Kind.PREPARE
+COMMIT = Kind.COMMIT
+ROLLBACK = Kind.ROLLBACK
+PERFORM = Kind.PERFORM
 REPEATS = 3
-_A, _B = 1, 2
+_A = 1
+_B = 2
 
 # After each of these sequences, A is rolled back, and the state must be as if only B had run.
 _ORDERS: Final = (
@@ -174,7 +178,8 @@ def commutes(
     differ.
     """
     ends = [(COMMIT, _A, sample), (COMMIT if other.prepares else PERFORM, _B, other)]
-    first, second = harness.fork(), harness.fork()
+    first = harness.fork()
+    second = harness.fork()
     for fork, order in ((first, ends), (second, ends[::-1])):
         votes = [
             fork.send(PREPARE, number, sample) for _, number, sample in ends if sample.prepares
@@ -183,7 +188,8 @@ def commutes(
             return
         for end in order:
             fork.send(*end)
-    keys, problem = differing(first.state(), second.state()), ""
+    keys = differing(first.state(), second.state())
+    problem = ""
     for name, requests in queries.items() if keys else ():
         harness.verdicts.unordered.setdefault(sample.operation, keys)
         for request in [*requests, *_queries_about(harness, name, [sample, other])]:
@@ -250,13 +256,15 @@ def _together(
 
 def empty(harness: ContractHarness, sample: Sample) -> None:
     """Roll back a step that was never prepared, then send its prepare."""
-    fork, kinds = harness.fork(), (ROLLBACK, PREPARE, ROLLBACK)
+    fork = harness.fork()
+    kinds = (ROLLBACK, PREPARE, ROLLBACK)
     _expect_no_change(fork, sample, fork.state(), kinds, "a rollback without a prepare")
 
 
 def rolled_back_refusal(harness: ContractHarness, sample: Sample) -> None:
     """Roll back a refused step, then send its prepare again."""
-    fork, kinds = harness.fork(), (ROLLBACK, PREPARE)
+    fork = harness.fork()
+    kinds = (ROLLBACK, PREPARE)
     before = fork.state()
     if fork.send(PREPARE, _A, sample).status is Status.NO:
         _expect_no_change(fork, sample, before, kinds, "the rollback of a refused step")
@@ -283,7 +291,8 @@ def replays(harness: ContractHarness, sample: Sample, earlier: Sample | None = N
     The messages start from the initial state, or from the state after an earlier commit.
     """
     for kinds in sample.lifecycles if earlier is None else [(PREPARE, COMMIT)]:
-        one, first = _after(harness, earlier), []
+        one = _after(harness, earlier)
+        first = []
         if one is None:
             return
         for kind in kinds:
@@ -297,7 +306,8 @@ def replays(harness: ContractHarness, sample: Sample, earlier: Sample | None = N
         if two is None:
             return
         for kind, (reply, state) in zip(kinds, first, strict=False):
-            again, what = two.send(kind, _A, sample), f"the same {kind.name.lower()}"
+            again = two.send(kind, _A, sample)
+            what = f"the same {kind.name.lower()}"
             answers = f"{_describe(reply)}, but in another process {_describe(again)}"
             two.expect(Rule.REPLAYS, _same(reply, again), sample, f"{what} was answered {answers}")
             problem = f"{what} wrote something else in another process"
@@ -372,7 +382,8 @@ def check_query(
     for fork in _situations(harness, samples) if requests else ():
         for request in requests:
             sample = Sample(f"query_{name}", False, request)
-            first, again = fork.query(name, request), fork.query(name, request)
+            first = fork.query(name, request)
+            again = fork.query(name, request)
             failed = isinstance(first, DefiniteError) and first.code == ErrorCode.SERVICE_ERROR
             fork.expect(Rule.QUERIES, not failed, sample, f"it raised: {_shown(first)}")
             problem = (
@@ -443,7 +454,8 @@ def run_random_case(harness: ContractHarness, conflicting: ConflictingRequests, 
         number: _Plan(number, sample, rng.choice(_ENDS) if sample.prepares else PERFORM)
         for number, sample in enumerate(conflicting.drawn(rng, rng.randint(*TRANSACTIONS)), 1)
     }
-    fork, every = harness.fork(), list(plans.values())
+    fork = harness.fork()
+    every = list(plans.values())
     for _ in range(rng.randint(*BATCHES)):
         batch = [rng.choice(every).next(rng) for _ in range(rng.randint(1, BATCH_MAX))]
         _send_batch(fork, plans, batch)
@@ -500,7 +512,9 @@ def _check_rollbacks(
             continue
         shorter, still = _compare(harness, fewer, plans, gone)
         if still:
-            ran, trace, left = fewer, shorter, still
+            ran = fewer
+            trace = shorter
+            left = still
     wrong = next(number for part, number in ran if part == "rollback")
     problem = (
         "after the rollbacks, the state differs from the state that the remaining transactions "
@@ -513,7 +527,8 @@ def _compare(
     harness: ContractHarness, ran: Sequence[_Ran], plans: Mapping[int, _Plan], gone: Collection[int]
 ) -> tuple[ContractHarness, list[str]]:
     """Compare the states that result with and without the rolled-back transactions."""
-    every, rest = harness.fork(), harness.fork()
+    every = harness.fork()
+    rest = harness.fork()
     votes = _replay(every, ran, plans)
     others = _replay(rest, [key for key in ran if key[1] not in gone], plans)
     for number, vote in others.items():

@@ -96,12 +96,14 @@ class HiddenStateCheck:
     """Detects changes to the attributes of an object and its classes, except `ignored` ones."""
 
     def __init__(self, owner: object, ignored: Collection[str] = ()) -> None:
-        self._owner, self._ignored = owner, frozenset(ignored)
+        self._owner = owner
+        self._ignored = frozenset(ignored)
         self._seen = self._shapes()
 
     def changed(self) -> list[str]:
         now = self._shapes()
-        before, self._seen = self._seen, now
+        before = self._seen
+        self._seen = now
         return sorted(
             name for name in now.keys() | before.keys() if now.get(name) != before.get(name)
         )
@@ -203,7 +205,8 @@ class NondeterminismCheck:
 
     def first_use(self) -> str:
         """Return the first nondeterministic call since this method was last called, or ""."""
-        first, self._first = self._first, ""
+        first = self._first
+        self._first = ""
         return first
 
     def _note(self, frame: FrameType, event: str, called: Any) -> None:
@@ -235,7 +238,8 @@ def _app_frame(innermost: FrameType) -> FrameType:
 
 
 def _source(called: Any, frame: FrameType) -> str:
-    name, module = called.__name__, getattr(called, "__module__", None)
+    name = called.__name__
+    module = getattr(called, "__module__", None)
     owner = getattr(called, "__self__", None)
     if (module == "time" and name in _CLOCKS) or (
         name in _DATES and isinstance(owner, type) and issubclass(owner, dt.date)

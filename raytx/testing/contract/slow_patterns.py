@@ -42,7 +42,8 @@ class SlowPatterns:
 
     def begin(self, saga: str, number: int) -> None:
         """Attribute the following steps to an example of a saga."""
-        self._saga, self._example = saga, (saga, number)
+        self._saga = saga
+        self._example = (saga, number)
 
     def prepared(self, step: PreparedStep, earlier: Sequence[PreparedStep]) -> None:
         """Note a step that has run while the `earlier` steps had their locks."""

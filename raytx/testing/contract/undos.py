@@ -35,7 +35,8 @@ def check_undos(
 ) -> Iterator[Suspicion]:
     """Compare a service's contents before and after each `do` and `undo`."""
     # Another order with the same id may already have been undone, so one change is enough.
-    idle, effective = list[Undone](), set[str]()
+    idle = list[Undone]()
+    effective = set[str]()
     for pair, payload, changes in _commit_all(app, orders, rerun, read):
         before = read()
         if not (rerun.repeat(pair.undo, payload) and changes):
@@ -53,7 +54,8 @@ def check_undos(
 
 def overwritten_cells(service: str, changes: Changes, undone: Changes) -> Iterator[str]:
     for key in sorted(changes.keys() & undone.keys()):
-        (old, own), (found, left) = changes[key], undone[key]
+        (old, own) = changes[key]
+        (found, left) = undone[key]
         if found not in (old, own) and (left == old or (old is None and left in _EMPTY)):
             yield (
                 f"this undo writes the old value of {key} at {service} back over a later "

@@ -27,14 +27,16 @@ from raytx.orchestrator.rpc.http_connections import Signer
 
 # How long a write may follow its request, and still be noticed.
 ESCAPE_S_MAX = 1.0
-TRIALS, _POLL_S = 3, 0.02
+TRIALS = 3
+_POLL_S = 0.02
 _NOWHERE: Final = WebRequest("POST", "/_raytx/nowhere")
 _NEXT_ID: Final = "BEGIN; SELECT pg_current_xact_id()"
 
 
 def protocol_checks(probe: Probe, requests: Sequence[WebRequest]) -> Iterator[tuple[str, str]]:
     """Yield each case with what was wrong, or with "". Every case is rolled back."""
-    new, send = probe.envelope, partial(_in_turn, probe)
+    new = probe.envelope
+    send = partial(_in_turn, probe)
     lost = replace(_NOWHERE, references=[Reference(0, ("no such field",), segment=0)])
     # An app may redirect every unknown path to its login.
     failing = replace(new([*requests, _NOWHERE]), redirects_succeed=False)
@@ -54,7 +56,8 @@ def protocol_checks(probe: Probe, requests: Sequence[WebRequest]) -> Iterator[tu
     if not requests:
         del cases["a reference to nothing"]
     for case, (act, outcomes) in cases.items():
-        expected, found = (outcomes, outcomes.count("prepared")), (act(), probe.roll_back())
+        expected = (outcomes, outcomes.count("prepared"))
+        found = (act(), probe.roll_back())
         problem = "expected {} with {} prepared under raytx's role, but got {} with {}"
         yield case, "" if found == expected else problem.format(*expected, *found)
 

@@ -27,7 +27,8 @@ class EffectList:
     """`tell` prints some lines at once, so that the user can stop the test."""
 
     def __init__(self, service: str, tell: Callable[[str], None]) -> None:
-        self._service, self._tell = service, tell
+        self._service = service
+        self._tell = tell
         self._lines: dict[tuple[str, ...], str] = {}
         # How many lines have been told; -1 before the first report.
         self._told = -1
@@ -47,7 +48,8 @@ class EffectList:
         """Call this after each run of a flow."""
         if self._is_supported is None or self._told == len(self._lines):
             return
-        new, self._told = list(self._lines.values())[max(self._told, 0) :], len(self._lines)
+        new = list(self._lines.values())[max(self._told, 0) :]
+        self._told = len(self._lines)
         if not self._is_supported:
             self._tell(_UNKNOWN.format(self._service))
             return

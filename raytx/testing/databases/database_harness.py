@@ -110,7 +110,8 @@ class DatabaseHarness(LaneHarness):
         new_scratch: Callable[[], AbstractContextManager[Scratch]],
         rules: HazardRules = NO_EDITION,
     ) -> None:
-        self.new_scratch, self.statements = new_scratch, set[str]()
+        self.new_scratch = new_scratch
+        self.statements = set[str]()
         joined = JoinedSteps(service.bound)
         operations = {
             name: replace(operation, run=partial(self._confined, name, operation.run))
@@ -119,7 +120,8 @@ class DatabaseHarness(LaneHarness):
         scratch.check()
         # The tables before the current flow.
         self._digests: dict[str, str] | None = None
-        self._scratch, self._isolation = scratch, ""
+        self._scratch = scratch
+        self._isolation = ""
         shared = Shared(scratch.settings, scratch.name, operations, rules)
         super().__init__(service, shared, DatabaseCore(service.name, 1, 1, 0), joined)
 
@@ -166,7 +168,8 @@ class DatabaseHarness(LaneHarness):
         """Call a handler without the network. Its `on_commit` callbacks would use real systems."""
         loan = WATCHED.get()
         assert loan is not None
-        loan.callbacks, self._isolation = [], self._isolation or loan.isolation
+        loan.callbacks = []
+        self._isolation = self._isolation or loan.isolation
         observing = self._scratch.observing(loan, self.statements.add)
         with blocked_in_process(_AFTER_COMMIT), observing, dropped_writes() as dropped:
             result = handler(db, request)

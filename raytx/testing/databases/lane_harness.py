@@ -45,8 +45,11 @@ class LaneHarness:
         # Whether the current flow has made a direct step here, and its first `transact_` step.
         self._is_direct = False
         self._first_locking: FlowStep | None = None
-        self._service, self._shared, self._core = service, shared, core
-        self.verdicts, self._is_invalid = Verdicts(0), False
+        self._service = service
+        self._shared = shared
+        self._core = core
+        self.verdicts = Verdicts(0)
+        self._is_invalid = False
         self._lanes: dict[int, DatabaseLane] = defaultdict(partial(DatabaseLane, shared))
         # The operations that the current flow has called, and all that have accepted a request.
         self._called: dict[str, None] = {}
@@ -66,7 +69,8 @@ class LaneHarness:
 
     def answer(self, transaction: str, step: FlowStep) -> StepAnswer:
         """Run one of the app's steps, an undo or the seal."""
-        entry, request = self._core.entries.get(transaction), step.request
+        entry = self._core.entries.get(transaction)
+        request = step.request
         if step.operation == SEAL and self._commits_plainly:
             # The handlers of direct steps follow, and a prepared transaction may not allow theirs.
             return StepAnswer(step.name, NO_FIELDS)
@@ -97,7 +101,8 @@ class LaneHarness:
 
     def undo_locking_steps(self, transaction: str) -> None:
         """Let the rollbacks of direct steps find what an abort leaves them."""
-        entry, first = self._core.entries.get(transaction), self._first_locking
+        entry = self._core.entries.get(transaction)
+        first = self._first_locking
         if entry and first and self._joined.applied and first.name in entry.kept:
             kept = list(entry.kept)
             names = encode_plain(kept[kept.index(first.name) :])
@@ -143,7 +148,8 @@ class LaneHarness:
         elif entry:
             kind = Kind.COMMIT if commits else Kind.ROLLBACK
             self._send(Command(transaction, "", kind, 1, 1, "", execution=1))
-        self._called, self._undone = {}, ""
+        self._called = {}
+        self._undone = ""
         self._is_direct = False
         self._first_locking = None
         self._joined.applied = []
@@ -226,5 +232,6 @@ class LaneHarness:
             result = self._do(lane, job)
             self._is_invalid = getattr(result, "cause", None) is jobs.FailureCause.INVALID
             then(result)
-        handled, core.reruns = core.take_effects().replies + core.reruns, []
+        handled = core.take_effects().replies + core.reruns
+        core.reruns = []
         return [outcome.reply for outcome in handled if outcome.reply]

@@ -54,7 +54,9 @@ class MysqlScratch:
     """See `Scratch`."""
 
     def __init__(self, service: Any, options: Mapping[str, Any], link: MysqlLink) -> None:
-        self.name, self.settings, self._link = options["dbname"], copy(service), link
+        self.name = options["dbname"]
+        self.settings = copy(service)
+        self._link = link
         own = {**options, **_settings_of(service)}
         vars(self.settings).update(url="scratch", connection_options=lambda: own)
 
@@ -96,7 +98,8 @@ def mysql_scratch(service: Any, url: str, schema: Path) -> Iterator[MysqlScratch
     """Create a database on the server of `--mysql`, run the schema file in it, and drop it."""
     # mysqldump writes binary values as they are, including those in raytx's own receipts.
     script = read_script(schema, is_binary=True)
-    name, server = PREFIX + secrets.token_hex(8), server_at(url)
+    name = PREFIX + secrets.token_hex(8)
+    server = server_at(url)
     if found := _ELSEWHERE.search(re.sub(NOT_CODE, " ", script)):
         problem = f"it has the statement {found[1].upper()}, which would reach beyond the scratch "
         advice = "database: run mysqldump with --set-gtid-purged=OFF, and without --databases"

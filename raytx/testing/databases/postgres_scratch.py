@@ -33,7 +33,8 @@ class PostgresScratch:
     """See `Scratch`."""
 
     def __init__(self, service: Any, options: Mapping[str, Any]) -> None:
-        self._options, self.name = _with_own_settings(service, options), options["dbname"]
+        self._options = _with_own_settings(service, options)
+        self.name = options["dbname"]
         self.settings = _with_scratch_database(service, self._options)
         self._observer = link_to(self._options)
 

@@ -101,7 +101,8 @@ class _Race:
         *first, rivals = self._case.crowd
         crowd = (*first, *in_a_row(_serial_order(rivals, raced.decisions)))
         serial = self._run(crowd)
-        commits, serial_commits = _commits(raced), _commits(serial)
+        commits = _commits(raced)
+        serial_commits = _commits(serial)
         if serial.violation or serial_commits - commits:
             return ""
         if refused := commits - serial_commits:
@@ -151,7 +152,9 @@ def _serial_order(orders: Sequence[Order], decisions: Mapping[str, Decided]) -> 
     Another order's reservation may have caused such a refusal, and then have been undone.
     """
     by_key = {order.key: order for order in orders}
-    refused, committed, aborted = [], [], []
+    refused = []
+    committed = []
+    aborted = []
     for key, decided in decisions.items():
         if key not in by_key:
             continue
@@ -200,7 +203,8 @@ def _order_of(commit: SqlCommit) -> str:
 
 def _gives(database: RealDatabase, commits: list[SqlCommit], rows: Contents) -> bool:
     """Whether these transactions in a row give the same answers and rows, unless generated."""
-    changed, serial = _repeat(database, commits), database.contents()
+    changed = _repeat(database, commits)
+    serial = database.contents()
     if not changed and not differing_columns(rows, serial):
         return True
     _let_a_second_pass(time.monotonic())

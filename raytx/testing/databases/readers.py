@@ -34,7 +34,8 @@ class Readers:
 
     def of_kind(self, kind: type | None) -> Any:
         """See `FinalState.database`."""
-        driver, wanted = self._control.reader(), _sqlalchemy_names(kind or self._usual_kind())
+        driver = self._control.reader()
+        wanted = _sqlalchemy_names(kind or self._usual_kind())
         if kind is None:
             wanted = {name.removeprefix("Async") for name in wanted}
         if "Session" in wanted:

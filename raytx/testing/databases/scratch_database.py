@@ -139,7 +139,8 @@ def scratch_database(server: DatabaseUrl, schema: Path) -> Iterator[ScratchDatab
 @contextmanager
 def filled_database(server: DatabaseUrl, schema: Path) -> Iterator[str]:
     """Like `scratch_database`, but yield only the database's name."""
-    script, name = read_script(schema), PREFIX + secrets.token_hex(8)
+    script = read_script(schema)
+    name = PREFIX + secrets.token_hex(8)
     try:
         with _created(server, name):
             with closing(PostgresConnection(server, "test", dbname=name)) as connection:
@@ -161,8 +162,11 @@ class ScratchDatabase(PostgresConnection):
     """
 
     def __init__(self, url: DatabaseUrl) -> None:
-        self.url, self.handler, self.case = url, "a handler", 0
-        self._in_batch = self._misused = False
+        self.url = url
+        self.handler = "a handler"
+        self.case = 0
+        self._in_batch = False
+        self._misused = False
         super().__init__(url, "test", dbname=url.schema)
         allow(self.driver)
 
@@ -174,9 +178,11 @@ class ScratchDatabase(PostgresConnection):
             self._in_batch = True
         elif statements.startswith(ROLLBACK):
             undo = f"ROLLBACK TO {_SAVEPOINT}; RELEASE {_SAVEPOINT}" if self._in_batch else ""
-            statements, self._in_batch = undo + statements.removeprefix(ROLLBACK), False
+            statements = undo + statements.removeprefix(ROLLBACK)
+            self._in_batch = False
         elif statements == "COMMIT" and self._in_batch:
-            statements, self._in_batch = f"RELEASE {_SAVEPOINT}", False
+            statements = f"RELEASE {_SAVEPOINT}"
+            self._in_batch = False
         super().script(statements)
 
     def close(self) -> None:
@@ -294,7 +300,8 @@ class _LedgerInMemory(MemoryServiceTables):
 
     def __init__(self, journal: Journal, database: ScratchDatabase) -> None:
         super().__init__(journal)
-        self._database, self.read = database, database.read
+        self._database = database
+        self.read = database.read
 
     def transaction(self, timeouts: Timeouts) -> AppTransaction:
         if self._transaction is None:
@@ -302,14 +309,16 @@ class _LedgerInMemory(MemoryServiceTables):
         return self._transaction
 
     def commit(self, *, sync: bool = True) -> None:
-        transaction, self._transaction = self._transaction, None
+        transaction = self._transaction
+        self._transaction = None
         if transaction is not None:
             transaction.finish(IDLE_TIMEOUT)
             self._database.script("COMMIT")
         super().commit(sync=sync)
 
     def rollback(self) -> None:
-        transaction, self._transaction = self._transaction, None
+        transaction = self._transaction
+        self._transaction = None
         if transaction is not None:
             transaction.rollback()
         super().rollback()

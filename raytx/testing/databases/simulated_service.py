@@ -89,7 +89,8 @@ class RealDatabaseProcess(SimulatedService):
             self._lanes.die()
 
     def seal_ms(self, seal: jobs.Seal) -> int:
-        transaction, log = owner_of(seal.receipt), self.cluster.served_log()
+        transaction = owner_of(seal.receipt)
+        log = self.cluster.served_log()
         stored = log.transactions.get(transaction) if log else None
         call = stored and stored.begun.called_by
         order = call.transaction if call else transaction
@@ -151,7 +152,8 @@ class _Lanes:
         self._threads = {}
 
     def _begin(self, lane: int) -> None:
-        job, cluster = self._queues[lane][0][0], self._process.cluster
+        job = self._queues[lane][0][0]
+        cluster = self._process.cluster
         assert isinstance(cluster, SimulatedCluster)
         fault = "" if isinstance(job, _WATCHING) else cluster.database_fault(self.name)
         if fault:
@@ -170,7 +172,8 @@ class _Lanes:
 
     def _start(self, lane: int, part: jobs.Job, then: Callable[[Any], None]) -> None:
         thread = self._thread(lane)
-        is_running, has_timed_out = True, False
+        is_running = True
+        has_timed_out = False
 
         def end(result: Any) -> None:
             nonlocal is_running
@@ -239,7 +242,8 @@ class _ObservedOperation(Operation):
             Operation.finish(self, command, state, request, result)
 
     def _observing(self, command: Command) -> AbstractContextManager[Any]:
-        database, loan = self.process.database, WATCHED.get()
+        database = self.process.database
+        loan = WATCHED.get()
         assert loan is not None
         # At this level, the database itself prevents races.
         if database.history is None or loan.isolation == "serializable":

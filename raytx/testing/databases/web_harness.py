@@ -76,7 +76,9 @@ class WebHarness(LaneHarness):
     """Its transactions belong to the probe's store, so that the probe can roll them back."""
 
     def __init__(self, service: Any, probe: Probe, tell: Callable[[str], None]) -> None:
-        self._probe, self._operation, self._effects = probe, "", EffectList(service.name, tell)
+        self._probe = probe
+        self._operation = ""
+        self._effects = EffectList(service.name, tell)
         # For each operation, the first requests that have written, or else some that were prepared.
         self._writes: dict[str, list[WebRequest]] = {}
         # The operations that have written.
@@ -91,7 +93,8 @@ class WebHarness(LaneHarness):
 
     def answer(self, transaction: str, step: FlowStep) -> StepAnswer:
         self._operation = step.operation
-        run, answers = partial(super().answer, transaction, step), list[StepAnswer]()
+        run = partial(super().answer, transaction, step)
+        answers = list[StepAnswer]()
         seen = self._watched.get(step.operation, [])
         is_known = len(seen) == TRIALS or not all(seen)
         if not self._service.stays_open or step.operation in BUILT_IN or is_known:
@@ -137,7 +140,8 @@ class WebHarness(LaneHarness):
                 yield operation, sent, commits_outside(self._probe, requests)
 
     def _recording(self, endpoint: WebEndpoint) -> WebEndpoint:
-        replies, store = endpoint.replies, literal(self._probe.store)
+        replies = endpoint.replies
+        store = literal(self._probe.store)
         writers = f"SELECT xmin::text, xmax::text FROM raytx_receipts WHERE store = {store}"  # noqa: S608 - a quoted literal
 
         def record(envelope: WebEnvelope, traceparent: str = "") -> Replies:

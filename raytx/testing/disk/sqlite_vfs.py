@@ -115,7 +115,8 @@ class _SimulatedFile:
     """A `DataFile`, or a `Lock`."""
 
     def __init__(self, disk: Device, handle: FileHandle) -> None:
-        self._disk, self._handle = disk, handle
+        self._disk = disk
+        self._handle = handle
 
     def read(self, size: int, offset: int) -> bytes:
         if not self._handle.alive:
@@ -148,10 +149,12 @@ class SimulatedConnection:
     """A simulated process's connection. Once the process is killed, every call raises `Crashed`."""
 
     def __init__(self, disk: Device, path: str, *, other_process: bool = False) -> None:
-        self.path, self.other_process = path, other_process
+        self.path = path
+        self.other_process = other_process
         self.text_factory: object = str
         self._disk = disk
-        self._alive, self._busy = True, False
+        self._alive = True
+        self._busy = False
         name = f"/{_name_of(disk)}{_OTHER_PROCESS if other_process else ''}{path}"
         self._connection = self._call(
             lambda: apsw.Connection(
@@ -184,7 +187,8 @@ class SimulatedConnection:
 
     def close(self) -> None:
         """Close the connection; a dead process writes nothing more."""
-        alive, self._busy = self._alive, True
+        alive = self._alive
+        self._busy = True
         # Unregister the connection from the disk only afterwards, because closing writes data and
         # may crash the process.
         self._close()
@@ -252,7 +256,9 @@ class _File:
     """A file that SQLite has open."""
 
     def __init__(self, disk: Device, handle: FileHandle, *, syncs_name: bool) -> None:
-        self._disk, self._handle, self._syncs_name = disk, handle, syncs_name
+        self._disk = disk
+        self._handle = handle
+        self._syncs_name = syncs_name
 
     def xRead(self, amount: int, offset: int) -> bytes:
         return bytes(self._contents()[offset : offset + amount])

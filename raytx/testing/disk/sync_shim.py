@@ -51,7 +51,8 @@ class SyncShim:
             )
         self.directory = directory = directory.resolve()
         self._library = directory / "sync_shim.so"
-        self._notes, self._record = directory / "unsynced", directory / "syncs"
+        self._notes = directory / "unsynced"
+        self._record = directory / "syncs"
         command = ["cc", "-O2", "-shared", "-fPIC", "-o", str(self._library), str(_SOURCE), "-ldl"]
         built = subprocess.run(command, capture_output=True, text=True, check=False)  # noqa: S603 - a fixed command
         if built.returncode:

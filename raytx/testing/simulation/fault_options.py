@@ -266,7 +266,8 @@ def _number(rng: SeededRandom, name: str, *values: int) -> int:
 
 
 def _draw_each(rng: SeededRandom) -> Options:
-    maybe, number = partial(_maybe, rng), partial(_number, rng)
+    maybe = partial(_maybe, rng)
+    number = partial(_number, rng)
     return Options(
         shards=number("shards", 1, 1, 1, 1, 1, 2, 3),
         transactions=number("transactions", *(1,) * 12, 2, 3),

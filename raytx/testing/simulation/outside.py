@@ -302,7 +302,8 @@ class Outside:
                     continue
                 due = HoldState.CAPTURED if decision is Decision.COMMIT else HoldState.RELEASED
                 effect = Effect(service, hold.transaction, hold.step)
-                rules, advice = rules_of(service), ""
+                rules = rules_of(service)
+                advice = ""
                 if commits and hold.state is HoldState.HELD:
                     if Hazard.UNCAPTURED_HOLD in rules.allowed:
                         continue

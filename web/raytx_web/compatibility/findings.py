@@ -27,8 +27,10 @@ class Findings:
     """Keeps only digests. `own_tables` names the tables that the flow has already written."""
 
     def __init__(self, own_tables: set[str]) -> None:
-        self._own_tables, self._counter = own_tables, WriteCounter()
-        self._answers, self._asked = dict[str, str](), Counter[str]()
+        self._own_tables = own_tables
+        self._counter = WriteCounter()
+        self._answers = dict[str, str]()
+        self._asked = Counter[str]()
         self._is_complete = True
 
     def __str__(self) -> str:

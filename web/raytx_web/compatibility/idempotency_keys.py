@@ -42,7 +42,9 @@ class KeyedWrites:
     def __init__(
         self, link: Link, prepare: Prepare, outside: Callable[[str], list[list[str]]]
     ) -> None:
-        self._link, self._prepare, self._outside = link, prepare, outside
+        self._link = link
+        self._prepare = prepare
+        self._outside = outside
         # The position of each key's write, and the identity of its row.
         self._own: dict[str, tuple[int, str]] = {}
 
@@ -54,7 +56,8 @@ class KeyedWrites:
         if not keys or request.is_read:
             return run()
         loan.observers.append((findings := Findings(tables_written(self._link))).observe)
-        before, response = rows_written(self._link), run()
+        before = rows_written(self._link)
+        response = run()
         name = digest(f"{request} {keys}".encode())
         if response.is_success and name not in self._own:
             # Some clients send one key with different requests, which are then no repeats.

@@ -47,11 +47,14 @@ class LeftSessions:
     """
 
     def __init__(self, outer: OuterCode, envelope: Envelope, inherited: Iterable[Any]) -> None:
-        self.outer, self.is_committed, self.is_held = outer, False, False
+        self.outer = outer
+        self.is_committed = False
+        self.is_held = False
         self._is_streamed = envelope.open is not None
         # `_WATCHED` refers to this object, which must not keep its keys alive.
         self._inherited = WeakSet(inherited)
-        self._left, self._begun = WeakSet[Any](), WeakSet[Any]()
+        self._left = WeakSet[Any]()
+        self._begun = WeakSet[Any]()
 
     def checked(
         self, call: Callable[..., Response], request: Request, budget: Budget, loan: Loan
@@ -123,7 +126,8 @@ def refuse_late_commit(session: Any) -> None:
     if not session.in_nested_transaction() and (
         left := _WATCHED.pop(session.get_transaction(), None)
     ):
-        left.is_committed = left.outer.commits_late = True
+        left.is_committed = True
+        left.outer.commits_late = True
         if not left.is_held:
             # No loan would notice a session that is still in this transaction at the next envelope.
             with suppress(RuntimeError):

@@ -46,7 +46,8 @@ class WriteCounter:
 
     def settle(self, loan: Loan) -> None:
         """Count the rows of a COPY, or of a write in a pipeline, now that it has run."""
-        pending, self._pending = self._pending, None
+        pending = self._pending
+        self._pending = None
         if pending and loan.link.status() not in _WITHOUT_TRANSACTION:
             borrower, before = pending
             if borrower.is_open and rows_written(loan.link) != before:
@@ -56,7 +57,9 @@ class WriteCounter:
         self, loan: Loan, statement: SentStatement, send: Callable[[], Any]
     ) -> tuple[Any, bool | None]:
         """Return the result, and whether any row was written; None if that is unknown."""
-        link, text, may_write = loan.link, statement.text, Effect.WRITES in statement.effects
+        link = loan.link
+        text = statement.text
+        may_write = Effect.WRITES in statement.effects
         if _runs_later(loan):
             return send(), (may_write and "stdout" not in text.lower()) or None
         if (

@@ -53,7 +53,8 @@ class CallbackBlock:
     """
 
     def __init__(self, call_back: Callable[[Callable[[], object]], None]) -> None:
-        self._call_back, self._is_stopped = call_back, False
+        self._call_back = call_back
+        self._is_stopped = False
 
     def run(self, callback: Callable[[], object], *, is_robust: bool) -> None:
         if not self._is_stopped:

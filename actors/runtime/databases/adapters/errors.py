@@ -53,7 +53,8 @@ def _strip(error: Any) -> None:
     if hasattr(error, "hide_parameters"):
         error.hide_parameters = True
     if package_of(error) == "asyncpg":
-        error.detail = error.hint = None
+        error.detail = None
+        error.hint = None
     is_copy = package_of(error) in OTHER_DRIVERS or error.__cause__ is not None
     if is_copy and (found := diagnosis_in(error)):
         error.args = (found.text,)

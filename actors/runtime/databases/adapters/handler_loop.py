@@ -29,7 +29,8 @@ def handler_loop() -> asyncio.AbstractEventLoop:
 
 async def with_time_limit(query: Awaitable[T]) -> T:
     """Await a query. The limit of the thread that waits for it does not reach this loop."""
-    seconds, where = cpu_limit.WAIT_S_MAX, ""
+    seconds = cpu_limit.WAIT_S_MAX
+    where = ""
     try:
         async with asyncio.timeout(seconds) as limit:
             return await _interruptible(query.__await__(), seconds)

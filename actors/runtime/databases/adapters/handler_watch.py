@@ -21,7 +21,8 @@ from raytx.orchestrator.values.redaction import redact
 
 class HandlerWatch:
     def __init__(self, rules: HazardRules, warn: Callable[[str], None] | None) -> None:
-        self._lender, self._warn = replace(SQL_SERVICE, rules=rules), warn
+        self._lender = replace(SQL_SERVICE, rules=rules)
+        self._warn = warn
 
     def watched(self, handler: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap a handler of a `SqlService`."""

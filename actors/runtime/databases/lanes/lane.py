@@ -135,7 +135,8 @@ class Shared:
     firing_early: deque[str] = field(default_factory=lambda: deque(maxlen=FIRING_EARLY_MAX))
 
     def __post_init__(self) -> None:
-        self.connector, self.lock = Connector(self.service), threading.Lock()
+        self.connector = Connector(self.service)
+        self.lock = threading.Lock()
         for text in ignored_attributes(self.service):
             self.warn(tagged(Hazard.IGNORED_SETTING, text))
         for text in self.service._raytx_ignored_variables():  # noqa: SLF001
@@ -181,9 +182,12 @@ class DatabaseLane:
     """
 
     def __init__(self, shared: Shared, *, is_common: bool = False) -> None:
-        self._shared, self._service, self._is_common = shared, shared.service, is_common
+        self._shared = shared
+        self._service = shared.service
+        self._is_common = is_common
         self._session: LaneSession | None = None
-        self._is_open = self._is_handling = False
+        self._is_open = False
+        self._is_handling = False
         self._identity = ""
 
     @property
@@ -202,10 +206,8 @@ class DatabaseLane:
             misuse = str(error) if isinstance(error, TransactionMisusedError) else ""
         except Exception as error:
             found = diagnose_or_raise(error)
-            text, misuse = (
-                found.text,
-                MUST_NOT_END if found.case is SpecialCase.NO_SAVEPOINT else "",
-            )
+            text = found.text
+            misuse = MUST_NOT_END if found.case is SpecialCase.NO_SAVEPOINT else ""
         self.close()
         if misuse:
             message = f"a handler of service {self._service.name!r} {misuse}"
@@ -238,7 +240,9 @@ class DatabaseLane:
         return found
 
     def close(self) -> None:
-        session, self._session, self._is_open = self._session, None, False
+        session = self._session
+        self._session = None
+        self._is_open = False
         if session is not None:
             session.close()
 
@@ -272,7 +276,8 @@ class DatabaseLane:
 
     def _do_alone(self, session: LaneSession, job: jobs.Job) -> Any:
         """Run a job that needs no open transaction, and so can be repeated on a new connection."""
-        connection, service = session.connection, self._service
+        connection = session.connection
+        service = self._service
         match job:
             case jobs.Begin():
                 return self._begin(session, job)
@@ -283,7 +288,8 @@ class DatabaseLane:
                 connection.announce()
                 _create_receipts(connection)
                 self._shared.deferrables = Deferrables(*connection.deferrables())
-                votes, tickets = connection.votes(), connection.tickets()
+                votes = connection.votes()
+                tickets = connection.tickets()
                 may_interrupt = not service.raytx_prepares_early or connection.may_signal()
                 return jobs.Surveyed(
                     votes, tickets, connection.top(), votes_max, connection.waits(), may_interrupt
@@ -303,11 +309,14 @@ class DatabaseLane:
         return None
 
     def _begin(self, session: LaneSession, begin: jobs.Begin) -> jobs.Began:
-        service, identity = self._service, begin.identity
-        self._is_open, session.deferrables = True, self._shared.deferrables
+        service = self._service
+        identity = begin.identity
+        session.deferrables = self._shared.deferrables
+        self._is_open = True
         timeouts = Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
         isolation = isolation_of(service) or service.isolation_level()
-        began, self._identity = session.begin(begin.ticket, identity, timeouts, isolation), identity
+        began = session.begin(begin.ticket, identity, timeouts, isolation)
+        self._identity = identity
         if begin.suspended:
             cast("MovableSession", session).resume(begin.suspended)
         with self._shared.lock:
@@ -330,7 +339,8 @@ class DatabaseLane:
         return result
 
     def _attempt(self, run: jobs.Run) -> Attempted:
-        session, command = self._current(), run.command
+        session = self._current()
+        command = run.command
         session.deferrables = self._shared.deferrables
         session.enter_step(run)
         self._is_handling = True

@@ -94,11 +94,16 @@ class WorkerPool:
         spawn: Spawn,
         stretched: Callable[[float], float],
     ) -> None:
-        self._local, self._owner, self._spawn, self._stretched = local, owner, spawn, stretched
-        self._loop, self._numbers = asyncio.get_running_loop(), count(1)
+        self._local = local
+        self._owner = owner
+        self._spawn = spawn
+        self._stretched = stretched
+        self._loop = asyncio.get_running_loop()
+        self._numbers = count(1)
         self._links = {name: _Link(name, port, self._generation()) for name, port in ports.items()}
         self._placed: dict[int, _Placed] = {}
-        self._shortages, self._is_closed = 0, False
+        self._shortages = 0
+        self._is_closed = False
         for name in ports:
             spawn(self._watch(name))
 
@@ -169,7 +174,8 @@ class WorkerPool:
             self._settle(placed, result := decode_result(job, answer))
             if problem := why_unreachable(result):
                 # A worker that fails at once looks idle, so it would get every new transaction.
-                link.problem, self._shortages = problem, self._shortages + 1
+                link.problem = problem
+                self._shortages = self._shortages + 1
 
     def _settle(self, placed: _Placed, result: object) -> None:
         placed.is_awaited = False
@@ -200,7 +206,9 @@ class WorkerPool:
         failure = lost(f"{link.name} does not answer")._replace(cause=jobs.FailureCause.WORKER_LOST)
         if link.is_up:
             log_event("worker_lost", level="WARNING", service=link.name, message=failure.message)
-        link.is_up, link.is_lost, link.problem = False, True, "it does not answer its service"
+        link.is_up = False
+        link.is_lost = True
+        link.problem = "it does not answer its service"
         for placed in self._placed.values():
             if placed.link is link and placed.is_awaited:
                 self._settle(placed, failure)
@@ -211,7 +219,9 @@ class WorkerPool:
             await asyncio.sleep(PING_S if link.is_up else RECONNECT_S)
             if link.is_lost:
                 new = self._links[name] = _Link(name, link.port, self._generation())
-                new.problem, new.report, new.restarts = link.problem, link.report, link.restarts
+                new.problem = link.problem
+                new.report = link.report
+                new.restarts = link.restarts
 
     def _generation(self) -> Generation:
         return Generation(self._owner.epoch, next(self._numbers), self._owner.process)
@@ -230,9 +240,12 @@ class WorkerPool:
             silence.cancel()
         if answer == REFUSED:
             return
-        report, before = REPORTS.decode(answer), self._usable()
+        report = REPORTS.decode(answer)
+        before = self._usable()
         link.restarts += link.report.process not in ("", report.process)
-        link.is_up, link.report, link.problem = True, report, report.problem
+        link.problem = report.problem
+        link.is_up = True
+        link.report = report
         if usable := self._usable():
             self._local.spare(0)
         if len(usable) > len(before):

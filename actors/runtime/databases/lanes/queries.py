@@ -25,7 +25,9 @@ from raytx.orchestrator.wire.messages import QueryReply, QueryRequest
 
 class QueryPool:
     def __init__(self, service: Any, queries: Mapping[str, Query]) -> None:
-        self._service, self._queries, self._waiting = service.name, queries, 0
+        self._service = service.name
+        self._queries = queries
+        self._waiting = 0
         self._threads = ThreadPoolExecutor(queries_max_of(service), f"queries-{service.name}")
         self._share = queries_max_of(service)
 
@@ -33,7 +35,9 @@ class QueryPool:
         if self._waiting + len(queries) > WAITING_MAX:
             message = f"{self._waiting} queries are already waiting for service {self._service!r}"
             return refuse_all(queries, ErrorCode.OVERLOADED, message, RETRY_AFTER_MS)
-        replies, pending, size = refuse_all(queries, *FULL), enumerate(queries), 0
+        replies = refuse_all(queries, *FULL)
+        pending = enumerate(queries)
+        size = 0
 
         async def work() -> None:
             nonlocal size

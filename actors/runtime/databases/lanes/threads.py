@@ -26,10 +26,13 @@ class ThreadedDatabase:
     def __init__(
         self, shared: Shared, watchdog: Watchdog, failed: Callable[[BaseException], None]
     ) -> None:
-        self._shared, self._watchdog, self._failed = shared, watchdog, failed
+        self._shared = shared
+        self._watchdog = watchdog
+        self._failed = failed
         self._loop = asyncio.get_running_loop()
         self._queues: dict[int, _Queue] = {}
-        self._is_closed, self.shortages = False, 0
+        self._is_closed = False
+        self.shortages = 0
         # The lanes for queries that are not in use.
         self._readers: list[DatabaseLane] = []
         self._marks: tuple[CrashMarks, range] | None = None
@@ -96,10 +99,8 @@ class ThreadedDatabase:
 
     def _start(self, number: int) -> _Queue:
         queue = self._queues[number] = _Queue()
-        lane, busy = (
-            DatabaseLane(self._shared, is_common=number == jobs.FINISH_LANE),
-            ProgressCounter(),
-        )
+        lane = DatabaseLane(self._shared, is_common=number == jobs.FINISH_LANE)
+        busy = ProgressCounter()
         name = f"database-{self._shared.service.name}-{number}"
         arguments = self._work, number, lane, queue, busy
         thread = threading.Thread(target=copy_context().run, args=arguments, name=name, daemon=True)
@@ -123,7 +124,8 @@ class ThreadedDatabase:
                 with busy:
                     result = self._do(number, lane, job)
             except BaseException as error:  # noqa: BLE001 - the actor must not go on without it
-                done, result = self._failed, error
+                done = self._failed
+                result = error
             # The loop may be closed when a job returns after the deployment was stopped.
             with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._deliver, done, result)

@@ -54,15 +54,20 @@ class Worker:
     """
 
     def __init__(self, process: str, database: Database) -> None:
-        self._process, self._database = process, database
+        self._process = process
+        self._database = database
         self.generation: Generation | None = None
         self.slots: set[int] = set()
-        self.steps, self.restarts, self.problem = 0, 0, ""
+        self.steps = 0
+        self.restarts = 0
+        self.problem = ""
         # The latest transaction on each of the service's lanes.
         self._transactions: dict[int, _Transaction] = {}
         # The votes that were sealed here, but that another process has to finish.
         self._orphans: list[Vote] = []
-        self._share = self._shortages = self._silent_ticks = 0
+        self._share = 0
+        self._shortages = 0
+        self._silent_ticks = 0
         self._is_checking = False
 
     def ping(self, ping: Ping) -> bytes:
@@ -71,7 +76,9 @@ class Worker:
         if ping.generation != self.generation:
             self._switch_to(ping.generation)
         self._database.spare(ping.share if ping.shortages == self._shortages else 0)
-        self._share, self._shortages, self._silent_ticks = ping.share, ping.shortages, 0
+        self._share = ping.share
+        self._shortages = ping.shortages
+        self._silent_ticks = 0
         self.restarts = max(self.restarts, ping.restarts)
         report = WorkerReport(self._process, self.problem, **self._database.report())
         return msgspec.msgpack.encode(report)
@@ -89,7 +96,9 @@ class Worker:
             # The service is gone, so nobody else would release these transactions' rows.
             self._switch_to(None)
         if (self._orphans or self.problem) and not self._is_checking:
-            votes, self._orphans, self._is_checking = tuple(self._orphans), [], True
+            votes = tuple(self._orphans)
+            self._orphans = []
+            self._is_checking = True
             slot = self._take_slot()
             self._database.run(slot, jobs.CallBack(votes), partial(self._on_checked, votes))
             self._start(_Transaction(0, slot), _ROLLBACK)
@@ -98,12 +107,15 @@ class Worker:
         for transaction in self._transactions.values():
             if transaction.is_open:
                 self._start(transaction, _ROLLBACK)
-        self.generation, self._transactions, self._share = generation, {}, 0
+        self.generation = generation
+        self._transactions = {}
+        self._share = 0
         self._database.spare(0)
 
     def _accept(self, assignment: Assignment) -> asyncio.Future[object] | None:
         """Start a job unless it has run before. Return None if its transaction is not here."""
-        job, found = assignment.job, self._transactions.get(assignment.lane)
+        job = assignment.job
+        found = self._transactions.get(assignment.lane)
         if job is None or (found is not None and assignment.number <= found.number):
             return found.result if found and found.number == assignment.number else None
         if isinstance(job, jobs.Begin):
@@ -113,7 +125,8 @@ class Worker:
             self._transactions[assignment.lane] = found
         if found is None or found.ticket != assignment.ticket or not found.is_open:
             return None
-        found.number, self._database.deferrables = assignment.number, assignment.deferrables
+        found.number = assignment.number
+        self._database.deferrables = assignment.deferrables
         self._start(found, job)
         return found.result
 
@@ -146,5 +159,6 @@ class Worker:
             self._orphans.append(vote)
 
     def _on_checked(self, votes: tuple[Vote, ...], prepared: list[Vote] | Failure) -> None:
-        self._is_checking, self.problem = False, why_unreachable(prepared)
+        self.problem = why_unreachable(prepared)
+        self._is_checking = False
         self._orphans += votes if isinstance(prepared, Failure) else prepared

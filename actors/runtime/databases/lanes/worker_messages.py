@@ -13,7 +13,8 @@ PING_S: Final = 1.0
 # A service gives up on a worker's transactions if a ping has no answer after this time.
 SILENT_S: Final = 5.0
 # A worker's answers to an unknown generation or ticket, and to a job that is still running.
-REFUSED, PENDING = b"", b"?"
+REFUSED = b""
+PENDING = b"?"
 
 
 class Generation(NamedTuple):

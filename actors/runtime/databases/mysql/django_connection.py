@@ -50,7 +50,9 @@ def lend_to_django(service: Any, db: MysqlDriver, handler: Handler) -> Any:
 
 @contextmanager
 def _attached(alias: str, db: MysqlDriver) -> Iterator[Any]:
-    loan, before, wrapper = db.current(), connections[alias], connections.create_connection(alias)
+    loan = db.current()
+    before = connections[alias]
+    wrapper = connections.create_connection(alias)
 
     def close() -> None:
         if len(wrapper.atomic_blocks) > 1 and not loan.has_ended:
@@ -75,7 +77,8 @@ def _attached(alias: str, db: MysqlDriver) -> Iterator[Any]:
             connection_created.send(type(wrapper), connection=wrapper)
             yield wrapper
     finally:
-        connections[alias], wrapper.connection = before, None
+        connections[alias] = before
+        wrapper.connection = None
         for name in (*_ENDING, "cursor", "escape"):
             vars(db).pop(name, None)
 
@@ -124,7 +127,8 @@ def _on_commit(
 
 def _call(service: Any, callback: Callable[[], object]) -> None:
     """Let a callback use the service's database, which need not be that of its alias."""
-    before, wrapper = connections[service.alias], connections.create_connection(service.alias)
+    before = connections[service.alias]
+    wrapper = connections.create_connection(service.alias)
     wrapper.get_new_connection = partial(_connect, service, wrapper)
     connections[service.alias] = wrapper
     try:

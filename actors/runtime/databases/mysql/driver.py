@@ -69,7 +69,8 @@ class BareDriver(pymysql.Connection):
         """PyMySQL would load the system's certificates even when it verifies nothing."""
         if not sslp:
             sslp = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            sslp.check_hostname, sslp.verify_mode = False, ssl.CERT_NONE
+            sslp.check_hostname = False
+            sslp.verify_mode = ssl.CERT_NONE
         return super()._create_ssl_ctx(sslp)  # type: ignore[misc]
 
 
@@ -95,16 +96,21 @@ class MysqlDriver(BareDriver):
         self.loan: Loan | None = None
         self.doom: errors.MysqlError | None = None
         self.kept: dict[str, Any] = {}
-        self.mark, self._is_set_up, self.packet_max = "", False, sys.maxsize
+        self.mark = ""
+        self._is_set_up = False
+        self.packet_max = sys.maxsize
         self.writes = 0
-        self.is_orms = self.has_changes = self.is_waiting = False
+        self.is_orms = False
+        self.has_changes = False
+        self.is_waiting = False
         super().__init__(**options)
         self._is_set_up = True
 
     def query(self, sql: Any, unbuffered: bool = False) -> Any:  # noqa: FBT001, FBT002 - PyMySQL's signature
         if not self._is_set_up:
             return self.send(sql)
-        loan, text = self.current(), sql if isinstance(sql, str) else bytes(sql).decode("latin-1")
+        loan = self.current()
+        text = sql if isinstance(sql, str) else bytes(sql).decode("latin-1")
         statements = _checked_statements(loan, text)
         if len(statements) == 1 and _SETS_NEXT_LEVEL.fullmatch(statements[0]):
             # The step has this level already, but MySQL refuses the statement in a transaction.
@@ -140,7 +146,9 @@ class MysqlDriver(BareDriver):
             raise pymysql.InterfaceError(0, "")
         self.drain()
         bodies = (bytes([kind]) + text.encode(self.encoding) for kind, text in commands)
-        results, failures, self.is_waiting = list[Any](), [], True
+        results = list[Any]()
+        failures = []
+        self.is_waiting = True
         try:
             own._write_bytes(b"".join(len(one).to_bytes(4, "little") + one for one in bodies))  # noqa: SLF001 - PyMySQL waits for each answer
             while self.open and len(results) < len(commands):
@@ -178,7 +186,8 @@ class MysqlDriver(BareDriver):
     def commit(self) -> None:
         mark = "raytx_orm_commit" if self.is_orms else "raytx_commit"
         self.query(f"SAVEPOINT {mark}")
-        self.mark, self.has_changes = mark, False
+        self.mark = mark
+        self.has_changes = False
 
     def begin(self) -> None:
         """As in MySQL, this commits the earlier statements."""
@@ -236,11 +245,13 @@ class MysqlDriver(BareDriver):
 
     def _note_write(self, count: int, *, is_call: bool = False) -> None:
         if self.loan and (is_call or (count and self.result.description is None)):
-            self.writes, self.has_changes = self.writes + 1, True
+            self.writes = self.writes + 1
+            self.has_changes = True
 
     def _note_error(self, loan: Loan, error: pymysql.Error) -> None:
         """Fail the step after an error that the handler must not get over by catching it."""
-        found, number = errors.classified(error), errors.number_of(error)
+        found = errors.classified(error)
+        number = errors.number_of(error)
         if isinstance(found, errors.RolledBack):
             loan.failure = self.doom = self.doom or found
         elif number == errors.INTERRUPTED:

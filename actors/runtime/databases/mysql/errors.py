@@ -13,8 +13,11 @@ from raytx.actors.runtime.databases.port import Diagnosis, SpecialCase
 from raytx.actors.runtime.databases.protocol.jobs import FailureCause
 from raytx.lending.drivers.driver_errors import chain_of, package_of
 
-INTERRUPTED, NOT_IN_XA, TEMPORARY_TABLE = 1317, 1399, 4091
-LATE_SET_TRANSACTION, READ_ONLY = 1568, 1792
+INTERRUPTED = 1317
+NOT_IN_XA = 1399
+TEMPORARY_TABLE = 4091
+LATE_SET_TRANSACTION = 1568
+READ_ONLY = 1792
 # The server is closing the session, or has become a replica, which only a new connection can leave.
 ENDS_SESSION: Final = (1053, 1152, 1290, 1836, 3032, 3169, 4031)
 _INTERVENTIONS: Final = (*range(1154, 1162), 1180, NOT_IN_XA, 1401, 1412, 1598, 1615, 3100)
@@ -22,7 +25,9 @@ _SHORTAGES: Final = (1021, 1030, 1037, 1038, 1040, 1041, 1114, 1129, 1135, 1203,
 _DENIALS: Final = (1044, 1045, 1095, 1130, 1142, 1143, 1227, 1251, 1370, 1820, 1862, 3118, 3159)
 _MISTAKES: Final = (1052, 1136, 1153, 1197, 1264, 1406, LATE_SET_TRANSACTION, TEMPORARY_TABLE)
 _ROLLBACKS: Final = (1206, 1213, 1402, 1440, 1613, 1614, 3058, 3101)
-_DUPLICATES, _NO_TLS, _OF_CLIENT = (1062, 1586), 2026, range(2000, 3000)
+_DUPLICATES = (1062, 1586)
+_NO_TLS = 2026
+_OF_CLIENT = range(2000, 3000)
 _NAMES: Final = {number: name for name, number in vars(ER).items() if isinstance(number, int)}
 _LEFT_OUT: Final = "its text is left out, since it may quote a value"
 _KIND_OF: Final[dict[int, type["MysqlError"]]] = {}
@@ -32,7 +37,8 @@ class MysqlError(Exception):
     """An error whose text quotes no values. Its attributes are those of its `Diagnosis`."""
 
     raytx_dialect = MYSQL
-    cause, may_pass = FailureCause.INVALID, False
+    cause = FailureCause.INVALID
+    may_pass = False
     case: SpecialCase | None = None
 
 
@@ -72,7 +78,8 @@ UnfitServer, _Untrusted, _BadCall = map(_kind, ("UnfitServer", "UntrustedCertifi
 def diagnose(error: BaseException) -> Diagnosis | None:
     if not isinstance(error, MysqlError):
         return None
-    text, cause = str(error), error.cause
+    text = str(error)
+    cause = error.cause
     is_second = cause is FailureCause.CONSTRAINT and "raytx_receipts" in text
     case = SpecialCase.SECOND_RECEIPT if is_second else error.case
     return Diagnosis(error, cause, error.may_pass, text, text.strip().partition("\n")[0], case)
@@ -83,7 +90,8 @@ def number_of(error: pymysql.Error) -> int:
 
 
 def classified(error: pymysql.Error) -> MysqlError:
-    number, text = number_of(error), str(error.args[1] if len(error.args) > 1 else "")
+    number = number_of(error)
+    text = str(error.args[1] if len(error.args) > 1 else "")
     if isinstance(getattr(error, "original_exception", 0), ssl.SSLCertVerificationError):
         return _Untrusted(text)
     if not number and isinstance(error, pymysql.ProgrammingError):
@@ -93,9 +101,11 @@ def classified(error: pymysql.Error) -> MysqlError:
     if not number or number in _OF_CLIENT:
         return (kind or Unavailable)(text or "the connection to MySQL is closed")
     if number in _DUPLICATES:
-        kind, text = Duplicate, f"duplicate entry for key{text.rpartition(' for key')[2]}"
+        kind = Duplicate
+        text = f"duplicate entry for key{text.rpartition(' for key')[2]}"
     elif kind is None:
-        kind, text = _Mistake, f"{_NAMES[number]}; {_LEFT_OUT}" if number in _NAMES else _LEFT_OUT
+        kind = _Mistake
+        text = f"{_NAMES[number]}; {_LEFT_OUT}" if number in _NAMES else _LEFT_OUT
     elif number == READ_ONLY:
         text = "cannot write in a read-only transaction"
     elif number == NOT_IN_XA and "ROLLBACK ONLY" in text:

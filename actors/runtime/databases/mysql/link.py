@@ -41,7 +41,8 @@ class MysqlLink(Link):
         renewed: Callable[[], Mapping[str, Any]] | None = None,
     ) -> None:
         super().__init__()
-        self.warnings, arguments = 0, driver_options(options)
+        self.warnings = 0
+        arguments = driver_options(options)
         init_command = arguments.pop("init_command", "")
         with classifying():
             self.real = MysqlDriver(**arguments, read_timeout=read_s_max)
@@ -97,7 +98,8 @@ class MysqlLink(Link):
         """Roll back anything that is not prepared, and drop all variables and named locks."""
         real = self.real
         self.limit_reads(IDLE_MS_MAX / 1_000)
-        real.doom, real.writes = None, 0
+        real.doom = None
+        real.writes = 0
         vars(real).update(self._encoding)
         with classifying():
             *_, roles = real.send_together([*self.state.commands, (COMMAND.COM_QUERY, _ROLES)])
@@ -127,7 +129,8 @@ class MysqlLink(Link):
         watch.identify(login)
         if (own := Login.of(login)).is_standby:
             self._leave_replica()
-        self.pid, self.real.packet_max = own.pid, int(packet_max)
+        self.pid = own.pid
+        self.real.packet_max = int(packet_max)
         self.state = SessionState(self.real, init_command)
         self._roles = self.rows(_ROLES)
         self.database: str = self.state.database

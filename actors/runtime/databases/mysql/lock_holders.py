@@ -27,7 +27,8 @@ class LockHolders:
     def of(self, waits: list[list[str]]) -> Iterator[tuple[str, str]]:
         """Yield the threads of waiter and holder for the rows of `WAITS`. A vote's thread is ""."""
         votes = {transaction for transaction, _ in self._rows(VOTES)}
-        known, self._threads = self._threads, {}
+        known = self._threads
+        self._threads = {}
         for waiter, transaction, named in waits:
             key = transaction, named
             if transaction in votes:

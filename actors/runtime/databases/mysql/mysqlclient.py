@@ -35,7 +35,8 @@ def imitate_mysqlclient(db: Any, driver: Any, *, has_binary_prefix: bool) -> Non
         return _imitation_of(cursor_class_for(cursorclass or db.cursorclass), driver)(db)
 
     db.decoders = {kind: read for kind, read in db.decoders.items() if kind not in _TEXTS}
-    db.cursor, db.escape = cursor, partial(_literal, db, has_binary_prefix=has_binary_prefix)
+    db.escape = partial(_literal, db, has_binary_prefix=has_binary_prefix)
+    db.cursor = cursor
 
 
 def is_hidden() -> bool:

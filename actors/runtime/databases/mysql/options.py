@@ -111,7 +111,8 @@ def _parts_of(url: str) -> dict[str, Any]:
     escape = f"{_FORM}; write / ? # [ ] in a password as %2F %3F %23 %5B %5D"
     try:
         parts = urlsplit(url)
-        host, port = unquote(parts.hostname or ""), parts.port
+        host = unquote(parts.hostname or "")
+        port = parts.port
     except ValueError:
         raise InvalidOptionError(escape) from None
     query = dict(parse_qsl(parts.query, keep_blank_values=True))
@@ -132,7 +133,8 @@ def _parts_of(url: str) -> dict[str, Any]:
 
 def normalized(given: Mapping[str, Any], known: tuple[str, ...]) -> dict[str, Any]:
     """Give each option one spelling and type, or raise `InvalidOptionError`."""
-    options, ignored = dict[str, Any](), []
+    options = dict[str, Any]()
+    ignored = []
     for spelling, value in given.items():
         name = _SYNONYMS.get(plain := spelling.lower().replace("-", "_"), plain)
         if name in _UNSUPPORTED and _TRUTHS.get(str(value).lower(), True):
@@ -165,7 +167,8 @@ def _drop_unknown_flags(options: dict[str, Any]) -> list[str]:
         return []
     if not str(given).isdecimal():
         return ["the option `client_flag` is ignored, because it must be a number"]
-    options["client_flag"], others = int(given) & _CLIENT_FLAGS, int(given) & ~_CLIENT_FLAGS
+    options["client_flag"] = int(given) & _CLIENT_FLAGS
+    others = int(given) & ~_CLIENT_FLAGS
     return [f"the bits {others} of the option `client_flag` are ignored"] * bool(others)
 
 
@@ -199,7 +202,8 @@ def _tls_mode(options: Mapping[str, Any], flags: Mapping[str, bool]) -> str:
 
 
 def _versions_of_files(options: Mapping[str, Any]) -> tuple[object, ...]:
-    system, versions = ssl.get_default_verify_paths(), []
+    system = ssl.get_default_verify_paths()
+    versions = []
     for path in filter(None, [*map(options.get, _FILES), system.cafile, system.capath]):
         with suppress(OSError):
             found = Path(path).stat()
@@ -210,7 +214,9 @@ def _versions_of_files(options: Mapping[str, Any]) -> tuple[object, ...]:
 @lru_cache(maxsize=32)
 def _tls_context(_versions: object, **options: Any) -> ssl.SSLContext:
     """Parsing a bundle of certificates takes longer than an order, so only new files are read."""
-    mode, ca, folder = options["ssl_mode"], options.get("ssl_ca"), options.get("ssl_capath")
+    mode = options["ssl_mode"]
+    ca = options.get("ssl_ca")
+    folder = options.get("ssl_capath")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = mode == "VERIFY_IDENTITY"
     try:

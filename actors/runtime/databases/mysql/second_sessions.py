@@ -24,7 +24,8 @@ _CURRENT: Final = ContextVar["SecondSessions | None"]("raytx_second_sessions", d
 class SecondSessions:
     def __init__(self, db: MysqlDriver, own: Session | Connection) -> None:
         self.has_undone_commit = False
-        self._db, self._own = db, own
+        self._db = db
+        self._own = own
         # Whether the app has last asked for the connection, rather than for the engine.
         self._means_to_share = False
         self._writes_before: dict[Session, int] = {}
@@ -75,7 +76,8 @@ class SecondSessions:
 
     def _connection(self, *values: Any, **options: Any) -> Any:
         own: Any = self._own
-        found, self._means_to_share = type(own).connection(own, *values, **options), True
+        found = type(own).connection(own, *values, **options)
+        self._means_to_share = True
         return found
 
 

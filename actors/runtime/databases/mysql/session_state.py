@@ -48,7 +48,8 @@ class SessionState:
     """
 
     def __init__(self, db: MysqlDriver, init_command: str) -> None:
-        self._db, self.ignored = db, list[str]()
+        self._db = db
+        self.ignored = list[str]()
         database, init_connect = self._values("DATABASE()", "@@init_connect")
         login = _set(*self._assignments(*_OF_LOGIN))
         self.commands = [_RESET, login, *[(COMMAND.COM_INIT_DB, database)] * bool(database)]

@@ -21,7 +21,8 @@ _ENDED: Final = (
 
 
 def lend_to_sqlalchemy(kind: Any, db: MysqlDriver, handler: Handler) -> Any:
-    mark, had_changes = db.mark, db.has_changes
+    mark = db.mark
+    had_changes = db.has_changes
     try:
         with _engine_of(db).connect() as connection:
             is_plain = issubclass(kind, Connection)
@@ -43,7 +44,9 @@ def lend_to_sqlalchemy(kind: Any, db: MysqlDriver, handler: Handler) -> Any:
             db.current().refuse(_ENDED)
         raise
     finally:
-        db.mark, db.has_changes, db.is_orms = mark, had_changes, False
+        db.mark = mark
+        db.has_changes = had_changes
+        db.is_orms = False
 
 
 def _engine_of(db: MysqlDriver) -> Engine:

@@ -25,7 +25,9 @@ class OutermostBlocks(list[Any]):
 
     def __init__(self, wrapper: Any, loan: Loan, on_end: Callable[[], None]) -> None:
         super().__init__(wrapper.atomic_blocks)
-        self._wrapper, self._loan, self._on_end = wrapper, loan, on_end
+        self._wrapper = wrapper
+        self._loan = loan
+        self._on_end = on_end
         # As in Django's own tests, a durable block may then run inside this one.
         self[0]._from_testcase = True  # noqa: SLF001
         self._outside = loan.unmanaged = loan.add_db(Borrower())
@@ -80,7 +82,8 @@ class OutermostBlocks(list[Any]):
             self._unchecked = None
 
     def _end(self) -> None:
-        loan, block = self._loan, self._loan.unmanaged
+        loan = self._loan
+        block = self._loan.unmanaged
         if loan.has_ended or not (block and loan.settings):
             return
         if loan.link.status() is TransactionStatus.INTRANS:

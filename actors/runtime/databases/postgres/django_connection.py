@@ -74,7 +74,9 @@ class _Callbacks:
     """Notes the tenant of each `on_commit` callback when plain Django would run it."""
 
     def __init__(self, service: Any, wrapper: Any, loan: Loan) -> None:
-        self._service, self._wrapper, self._loan = service, wrapper, loan
+        self._service = service
+        self._wrapper = wrapper
+        self._loan = loan
         # A rollback rebuilds the entries of `run_on_commit`, but each keeps its set of savepoints.
         # The id of that set is the key, and stays unique while the entry is kept here.
         self._due: dict[int, tuple[object, Callable[[], None]]] = {}
@@ -138,7 +140,8 @@ def _caller_as_of_now(service: Any, wrapper: Any, loan: Loan) -> Callable[..., N
             wrapper.connection.execute(settings)
 
     def call_back(callback: Callable[[], object]) -> None:
-        before, connections[wrapper.alias] = connections[wrapper.alias], wrapper
+        before = connections[wrapper.alias]
+        connections[wrapper.alias] = wrapper
         vars(wrapper).update(backend, connect=connect)
         # The backend forgets what it had set on the step's connection.
         wrapper.close()
@@ -169,7 +172,8 @@ def _attached(
             db.execute(statement_for(missing, is_local=False))
         return db
 
-    before, wrapper = connections[alias], connections.create_connection(alias)
+    before = connections[alias]
+    wrapper = connections.create_connection(alias)
     # The transaction has its isolation level already, and its connection comes from no pool.
     options = dict(wrapper.settings_dict["OPTIONS"], pool=None)
     options.pop("isolation_level", None)
@@ -191,7 +195,8 @@ def _attached(
         with atomic(alias, savepoint=False):
             yield wrapper
     finally:
-        connections[alias], wrapper.connection = before, None
+        connections[alias] = before
+        wrapper.connection = None
         for name in (*disabled, "create_cursor", "close_if_unusable_or_obsolete"):
             vars(wrapper).pop(name, None)
         # The backend forgets what it has set on the connection.

@@ -105,7 +105,8 @@ def engine_of(service: Any) -> Any:
     except Exception as error:  # noqa: BLE001 - its text may contain the password
         problem = f"function raised {type(error).__name__}{location_of(given)}"
     else:
-        engine, module = getattr(engine, "sync_engine", engine), sys.modules.get("sqlalchemy")
+        engine = getattr(engine, "sync_engine", engine)
+        module = sys.modules.get("sqlalchemy")
         if module is None or not isinstance(engine, module.engine.Engine):
             problem = f"must be a SQLAlchemy Engine or AsyncEngine, not a {type(engine).__name__}"
         elif engine.dialect.name != "postgresql":

@@ -24,9 +24,11 @@ class PlainConnection:
     """The methods that a psycopg connection has in place of its own while a handler runs."""
 
     def __init__(self, loan: Loan, driver: psycopg.Connection[Any]) -> None:
-        self._loan, self._driver = loan, driver
+        self._loan = loan
+        self._driver = driver
         # Whether the app's code believes that no transaction is open, and how many blocks are.
-        self._is_idle, self._blocks = True, 0
+        self._is_idle = True
+        self._blocks = 0
 
     def lend(self, handler: Callable[[Any], T]) -> T:
         self._loan.plain = self._loan.add_db(Borrower())
@@ -86,9 +88,11 @@ class PlainConnection:
 
     def _start_query(self) -> Any:
         """Every cursor calls this before a statement, even one that the app has built itself."""
-        loan, driver = self._loan, self._driver
+        loan = self._loan
+        driver = self._driver
         if loan.plain and not (loan.is_sending or loan.has_ended or driver.pgconn.pipeline_status):
-            borrower, loan.postponed = loan.postponed or loan.plain, None
+            borrower = loan.postponed or loan.plain
+            loan.postponed = None
             borrower.queries = None
             loan.use(borrower)
         return type(driver)._start_query(driver)  # noqa: SLF001 - psycopg has no public hook

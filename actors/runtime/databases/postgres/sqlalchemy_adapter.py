@@ -57,7 +57,8 @@ def call_with(kind: type, db: Any, handler: Callable[[Any], Any]) -> Any:
             return loan.link.call(partial(loan.orm.call, kind, handler))
     loan = Loan(SQL_SERVICE, link := PsycopgLink(db), SharedSavepoints(link))
     if (watched := WATCHED.get()) and watched.link.driver is db:
-        loan.lender, loan.warn = watched.lender, watched.warn
+        loan.lender = watched.lender
+        loan.warn = watched.warn
     try:
         with without_values():
             return loan.run(partial(call_with, kind, db, handler), _is_kept)
@@ -145,8 +146,10 @@ class StepSessions(JoinedSessions):
         """Report discarded writes, because the code may expect `db` to commit them."""
         if (session := weak()) is None:
             return
-        loan, borrower = self._loan, self._busy.get(session)
-        has_written = has_changes = False
+        loan = self._loan
+        borrower = self._busy.get(session)
+        has_written = False
+        has_changes = False
         if borrower and not (loan.has_ended or sys.exception()):
             with loan.link.turn():
                 has_written = loan.savepoints.has_written(borrower)

@@ -97,16 +97,24 @@ class DatabaseCore:
         *,
         prepares_early: bool = False,
     ) -> None:
-        self.prepares_early, self.is_stopping, self.may_interrupt = prepares_early, False, True
+        self.prepares_early = prepares_early
+        self.is_stopping = False
+        self.may_interrupt = True
         self.suspends_readers = True
         self._suspects = suspects or Suspects(service, "", {}, lambda _: None)
-        self.service, self.now_ms, self.retention = service, 0, Retention()
+        self.service = service
+        self.now_ms = 0
+        self.retention = Retention()
         self.effects = DatabaseEffects([], [], [])
         self.entries: dict[str, SqlEntry] = {}
         self.votes: dict[Vote, int] = {}
         self.ended: set[Vote] = set()
-        self.mark, self.has_lost, self.lost = mark, False, LostPeriod()
-        self.outage, self.knows_votes, self.has_receipts = "it has not answered yet", False, False
+        self.mark = mark
+        self.has_lost = False
+        self.lost = LostPeriod()
+        self.outage = "it has not answered yet"
+        self.knows_votes = False
+        self.has_receipts = False
         self.reruns: list[Handled] = []
         # The entry on each lane that is in use. It may have been dropped or suspended.
         self.by_lane: dict[int, SqlEntry] = {}
@@ -121,7 +129,8 @@ class DatabaseCore:
         self._last_commits = LastCommits(self)
 
     def take_effects(self) -> DatabaseEffects:
-        effects, self.effects = self.effects, DatabaseEffects([], [], [])
+        effects = self.effects
+        self.effects = DatabaseEffects([], [], [])
         return effects
 
     def handle(self, work: Work) -> None:
@@ -199,7 +208,8 @@ class DatabaseCore:
 
     def end_wait(self, entry: SqlEntry) -> None:
         """Tell the shard that a step has its lock, so that a wound does not restart its flow."""
-        lock, entry.lock = entry.lock, None
+        lock = entry.lock
+        entry.lock = None
         if lock and (work := entry.next_work):
             self._tell(entry, work)
 
@@ -269,7 +279,8 @@ class DatabaseCore:
             self._end(earlier, end)
 
     def new_entry(self, work: Work, execution: int) -> SqlEntry:
-        command, ticket = work.command, self.next_ticket
+        command = work.command
+        ticket = self.next_ticket
         self.next_ticket += 1
         age = age_of(command.transaction, work.peer.partition("/")[0])
         return SqlEntry(command.transaction, execution, ticket, command.epoch, self.now_ms, age)
@@ -328,19 +339,23 @@ class DatabaseCore:
 
     def _suspend(self, entry: SqlEntry) -> None:
         assert entry.lane is not None
-        entry.idle_ms, entry.busy_ms = None, self.now_ms
+        entry.idle_ms = None
+        entry.busy_ms = self.now_ms
         self.effects.jobs.append((entry.lane, jobs.Suspend(), partial(self._on_suspended, entry)))
 
     def _on_suspended(self, entry: SqlEntry, suspended: bytes | Failure | None) -> None:
         """Free the lane of a flow that has only read. Its next step queues for another one."""
-        entry.busy_ms, entry.is_reported = None, False
+        entry.busy_ms = None
+        entry.is_reported = False
         if suspended is None or entry.next_work or not self.is_live(entry):
             self._advance(entry)
         elif isinstance(suspended, Failure):
             self.drop(entry)
         else:
             assert entry.lane is not None
-            lane, entry.lane, entry.suspended = entry.lane, None, suspended
+            lane = entry.lane
+            entry.lane = None
+            entry.suspended = suspended
             end = jobs.Finish(entry.transaction)
             self.effects.jobs.append((lane, end, lambda _: self._free_lane(lane)))
 
@@ -352,12 +367,14 @@ class DatabaseCore:
     def _grant_lanes(self) -> None:
         while entry := self.queue.take(self.now_ms):
             self.end_wait(entry)
-            entry.lane, entry.lane_ms = self._free.pop(), self.now_ms
+            entry.lane = self._free.pop()
+            entry.lane_ms = self.now_ms
             self.by_lane[entry.lane] = entry
             if entry.call is not None:
                 entry.call.begin()
                 continue
-            command, is_suspect = entry.works[len(entry.answers)].command, entry.crashes > 0
+            command = entry.works[len(entry.answers)].command
+            is_suspect = entry.crashes > 0
             # A suspect first finds out whether its worker is alive, or it might be blamed again.
             first = (
                 None if is_suspect or self.problem() or command.operation in BUILT_IN else command
@@ -441,7 +458,8 @@ class DatabaseCore:
         if entry.past is not None and not entry.repeats_past():
             self._refuse_second_commit(entry, "different steps")
             return
-        order, number = OrderName.decode(command.identity), self.next_number()
+        order = OrderName.decode(command.identity)
+        number = self.next_number()
         # A lost run of release 0.3.0 may still have this order prepared.
         former = order.former if self.lost.until_ms and entry.receipt is None else ""
         decision = command.request if command.has_decision else b""
@@ -478,7 +496,9 @@ class DatabaseCore:
     def _on_result(
         self, entry: SqlEntry, job: jobs.Job, then: Callable[[SqlEntry, Any], None], result: Any
     ) -> None:
-        entry.busy_ms, entry.lock, entry.is_reported = None, None, False
+        entry.busy_ms = None
+        entry.lock = None
+        entry.is_reported = False
         entry.idle_ms = self.now_ms
         is_crash = isinstance(result, Failure) and result.cause is FailureCause.WORKER_LOST
         if is_crash and (step := jobs.step_of(job)):
@@ -509,8 +529,10 @@ class DatabaseCore:
             return
         if failure.cause is FailureCause.EXPIRED:
             failure = self._after_expiry(entry, failure)
-        (cause, code, message, retry_after_ms), work = failure, entry.works[len(entry.answers)]
-        command, is_seal = work.command, work.command.operation == SEAL
+        (cause, code, message, retry_after_ms) = failure
+        work = entry.works[len(entry.answers)]
+        command = work.command
+        is_seal = work.command.operation == SEAL
         may_wait = cause is FailureCause.LOCKED and not entry.is_surplus
         if may_wait and rules.repeats_after_lock_timeout(command):
             # `_advance` repeats the step in this transaction.
@@ -556,7 +578,8 @@ class DatabaseCore:
 
     def _finish(self, work: Work) -> None:
         command = work.command
-        transaction, commits = command.transaction, command.kind is Kind.COMMIT
+        transaction = command.transaction
+        commits = command.kind is Kind.COMMIT
         if not self._suspects.is_empty and (commits or command.execution == ALL_EXECUTIONS):
             self._suspects.forget(transaction)
         end = self._end_of(transaction, command.execution, commits=commits)

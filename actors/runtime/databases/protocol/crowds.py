@@ -75,7 +75,8 @@ class Crowds:
 
 def _holder_of(entry: SqlEntry) -> str:
     """Name the holder of the row for which a step is waiting. A seal is never interrupted."""
-    lock, work = entry.lock, entry.next_work
+    lock = entry.lock
+    work = entry.next_work
     return (
         lock.holder
         if lock and lock.key == A_ROW and work and work.command.operation != SEAL

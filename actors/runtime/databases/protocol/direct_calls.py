@@ -172,7 +172,8 @@ class DirectCall:
 
     def begin(self) -> None:
         """Open the transaction. A first prepare runs and commits within the same job."""
-        core, entry = self._core, self._entry
+        core = self._core
+        entry = self._entry
         is_suspect = entry.crashes > 0
         job = jobs.Begin(entry.ticket, self._terms.identity, mark=core.mark, is_suspect=is_suspect)
         seal = self._seal_of(self._blank)
@@ -233,7 +234,8 @@ class DirectCall:
 
     def _is_of_this_order(self, row: Receipt) -> bool:
         """A row of an expired key does not count, nor does a lost run that has left no changes."""
-        core, owner = self._core, owner_of(row)
+        core = self._core
+        owner = owner_of(row)
         if owner == self._entry.transaction:
             return True
         if is_barrier(row) and row.execution in (Stage.REFUSED, Stage.UNDONE):
@@ -268,7 +270,8 @@ class DirectCall:
             self._store(found._replace(owner=own).answered(found.contents.answer))
 
     def _finish(self, found: Barrier | None) -> None:
-        command, goal = self._command, self._goal()
+        command = self._command
+        goal = self._goal()
         if found is None and self._terms.is_applied and not command.resolved:
             self._contradict("has no record of it, so it was restored or replaced")
         elif found is None:

@@ -110,8 +110,10 @@ class SqlEntry:
 
     def note_queued(self, command: Command, crashes: int) -> None:
         self.crashes = crashes
-        self.kind, self.has_no_caller = self.kind or command.operation, command.has_no_caller
-        self.has_called, self.lost_calls = command.has_called, command.lost_calls
+        self.kind = self.kind or command.operation
+        self.has_no_caller = command.has_no_caller
+        self.has_called = command.has_called
+        self.lost_calls = command.lost_calls
 
     def note_answer(self, answer: Answer) -> Work:
         """Record the answer to the next step, and return that step's message."""

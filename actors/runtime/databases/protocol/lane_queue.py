@@ -23,7 +23,8 @@ from raytx.actors.runtime.handlers.suspects import CRASHES_MAX
 
 # After this many lost calls, a flow runs alone among those with the same first operation, and then
 # among all. The first rerun keeps nobody out, or rare conflicts would slow a busy service down.
-ALONE_IN_KIND, ALONE = 2, 3
+ALONE_IN_KIND = 2
+ALONE = 3
 # A flow that has had its lane for this long keeps nobody out, because its call may hang.
 ALONE_MS_MAX: Final = 5_000
 
@@ -36,7 +37,9 @@ class LaneQueue:
     def __init__(
         self, lanes: int, running: Collection[SqlEntry], is_live: Callable[[SqlEntry], bool]
     ) -> None:
-        self.crowds, self._running, self._is_live = Crowds(lanes), running, is_live
+        self.crowds = Crowds(lanes)
+        self._running = running
+        self._is_live = is_live
         self._lanes = self._lanes_max = lanes
         self._first: _Heap = []
         self._last: _Heap = []
@@ -83,7 +86,8 @@ class LaneQueue:
 
     def _next(self, heap: _Heap, rivals: _Rivals) -> SqlEntry | None:
         """Remove the oldest entry that may begin. One that waits to be alone becomes a rival."""
-        found, passed_over = None, []
+        found = None
+        passed_over = []
         while heap and found is None:
             entry = (queued := heappop(heap))[2]
             if not self._is_live(entry):

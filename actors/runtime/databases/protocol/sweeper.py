@@ -45,8 +45,10 @@ class Sweeper:
         self._frees_rows = frees_rows
         # The transactions for whose rows other programs were waiting at the last sweep.
         self._blocking: list[str] = []
-        self._core, self._step = core, seal_name(core.service)
-        self._is_finding_waits = self.is_surveying = False
+        self._core = core
+        self._step = seal_name(core.service)
+        self._is_finding_waits = False
+        self.is_surveying = False
         self._survey_ms = 0
         # The tickets of the sessions that had no entry at the last sweep.
         self._strays: set[int] = set()
@@ -153,12 +155,14 @@ class Sweeper:
         lock = LockWait(A_CONNECTION, holders[0].transaction)
         for entry in queued:
             # The holders change often, and the shard hears of that only when it asks again.
-            is_new, entry.lock = entry.lock is None, lock
+            is_new = entry.lock is None
+            entry.lock = lock
             if is_new:
                 self._core.report(entry)
 
     def _on_waits(self, running: dict[SqlEntry, int | None], waits: Waits | Failure) -> None:
-        self._is_finding_waits, core = False, self._core
+        self._is_finding_waits = False
+        core = self._core
         core.interrupt(tuple(entry.ticket for entry in running if not core.is_live(entry)))
         if isinstance(waits, Failure):
             return
@@ -204,11 +208,15 @@ class Sweeper:
     def _on_survey(
         self, mark: int, known: set[Vote], sealed: list[SqlEntry], found: jobs.Surveyed | Failure
     ) -> None:
-        self.is_surveying, core = False, self._core
+        self.is_surveying = False
+        core = self._core
         if isinstance(found, Failure):
-            core.outage, self._blocking = found.message, []
+            core.outage = found.message
+            self._blocking = []
             return
-        core.outage, core.knows_votes, core.may_interrupt = "", True, found.may_interrupt
+        core.outage = ""
+        core.knows_votes = True
+        core.may_interrupt = found.may_interrupt
         self._note_programs(found.waits or {})
         core.note_top(found.top, mark)
         core.queue.limit(found.votes_max)
@@ -252,7 +260,8 @@ class Sweeper:
 
     def _end_strays(self, tickets: list[int]) -> None:
         """End the sessions of predecessors, of broken connections, and of handlers that hang."""
-        core, before = self._core, self._strays
+        core = self._core
+        before = self._strays
         live = {entry.ticket for entry in core.by_lane.values() if core.is_live(entry)}
         # A higher ticket belongs to a successor.
         self._strays = {ticket for ticket in tickets if ticket < core.next_ticket} - live

@@ -32,11 +32,13 @@ def ignored_variables(service: Any) -> Iterator[str]:
 
 
 def _sites(service: Any, given: str) -> tuple[str, str]:
-    used, wanted = base_url_of(service).rstrip("/"), given.rstrip("/")
+    used = base_url_of(service).rstrip("/")
+    wanted = given.rstrip("/")
     # The class may have appended a path to the variable's value.
     return used, used if used.startswith(f"{wanted}/") else wanted
 
 
 def _databases(service: Any, given: str) -> tuple[str, str]:
-    used, wanted = service.connection_options(), options_of(service.name, given)
+    used = service.connection_options()
+    wanted = options_of(service.name, given)
     return name_of({"port": 5432, **used}), name_of({"port": 5432, **wanted})

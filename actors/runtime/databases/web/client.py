@@ -93,7 +93,8 @@ class Web(httpx2.Client):
         self, base_url: str, exchange: Exchange, *, redirects_succeed: bool = False
     ) -> None:
         self._redirects_succeed = redirects_succeed
-        self._exchange, self._mount = exchange, httpx2.URL(f"{base_url}/")
+        self._exchange = exchange
+        self._mount = httpx2.URL(f"{base_url}/")
         transport = httpx2.MockTransport(lambda request: self._send_together([request])[0])
         super().__init__(
             base_url=self._mount, headers=_HEADERS, transport=transport, trust_env=False
@@ -189,7 +190,8 @@ class Web(httpx2.Client):
     def _checked(self, response: httpx2.Response) -> httpx2.Response:
         if is_success(response.status_code, redirects_succeed=self._redirects_succeed):
             return response
-        request, status = response.request, f"{response.status_code} {response.reason_phrase}"
+        request = response.request
+        status = f"{response.status_code} {response.reason_phrase}"
         message = f"{request.method} {request.url.path} answered {status.strip()}"
         raise StatusError(message + _redirection(response), request=request, response=response)
 
@@ -202,7 +204,8 @@ class Web(httpx2.Client):
         return list(map(_unpacked, responses, requests))
 
     def _packed(self, position: int, request: httpx2.Request) -> WebRequest:
-        url, mount = request.url, self._mount
+        url = request.url
+        mount = self._mount
         is_same_server = (url.scheme, url.netloc) == (mount.scheme, mount.netloc)
         if not (is_same_server and url.raw_path.startswith(mount.raw_path)):
             raise _misuse(f"`web` can only call {mount}, and not {url.host}{url.path}")
@@ -255,7 +258,8 @@ def _redirection(response: httpx2.Response) -> str:
     if not response.has_redirect_location:
         return ""
     try:
-        target, own = urlsplit(response.headers["location"]), urlsplit(str(response.request.url))
+        target = urlsplit(response.headers["location"])
+        own = urlsplit(str(response.request.url))
     except ValueError:
         return ""
     is_local = not target.netloc or target[:2] == own[:2]

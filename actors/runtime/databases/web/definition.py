@@ -126,7 +126,8 @@ def _check_refusals(cls: type, refusals: object) -> None:
 
 def _setting(service: Any, name: str, example: str) -> str:
     """Return an attribute or else its environment variable. No error quotes the value."""
-    given, variable = getattr(service, name), f"RAYTX_{service.name}_{name}".upper()
+    given = getattr(service, name)
+    variable = f"RAYTX_{service.name}_{name}".upper()
     subject = f"service {service.name!r}"
     try:
         value = os.environ.get(variable) if given is None else value_of(given)

@@ -33,7 +33,8 @@ class EarlyVote:
     """
 
     def __init__(self, service: str, advice: str = "") -> None:
-        self._service, self._advice = service, advice or _ADVICE
+        self._service = service
+        self._advice = advice or _ADVICE
         self._write: EarlyWrite | None = None
 
     @property

@@ -23,7 +23,8 @@ READS: Final = ("GET", "HEAD")
 # With these redirects, an app says that it has carried a request out.
 AFTER_A_FORM: Final = (302, 303)
 # A middleware names these optional fields of the envelope in `knows`, if it follows them.
-REDIRECTS, EFFECTS = "redirects_succeed", "lists_effects"
+REDIRECTS = "redirects_succeed"
+EFFECTS = "lists_effects"
 REPLY_BYTES_MAX: Final = 32 << 20
 # The middleware stops at the envelope's time limit, and needs a moment to say so.
 GRACE_MS: Final = 1_000
@@ -182,7 +183,8 @@ class EndpointError(Exception):
 
     def __init__(self, message: str, status: int = 0, retry_after_ms: int = 0) -> None:
         super().__init__(message)
-        self.status, self.retry_after_ms = status, retry_after_ms
+        self.status = status
+        self.retry_after_ms = retry_after_ms
 
 
 class CannotConnectError(EndpointError):
@@ -219,7 +221,9 @@ class WebEndpoint:
         self, base_url: str, signer: Signer, timeout_ms: int, tls: ssl.SSLContext | None = None
     ) -> None:
         self.tls = tls
-        self.base_url, self.signer, self.timeout_ms = base_url.rstrip("/"), signer, timeout_ms
+        self.base_url = base_url.rstrip("/")
+        self.signer = signer
+        self.timeout_ms = timeout_ms
         self._url = httpx2.URL(self.base_url + PATH)
         self._limit_s = limit_s = (timeout_ms + GRACE_MS) / 1_000
         self._timeout = httpx2.Timeout(limit_s, connect=min(limit_s, CONNECT_S_MAX)).as_dict()
@@ -236,11 +240,13 @@ class WebEndpoint:
 
     def replies(self, envelope: WebEnvelope, traceparent: str = "") -> Replies:
         """Like `post`, but go on to yield the replies to an open transaction's later envelopes."""
-        body, claim = msgspec.json.encode(envelope), str(envelope.claim)
+        body = msgspec.json.encode(envelope)
+        claim = str(envelope.claim)
         headers = {"content-type": "application/json", "user-agent": "raytx"}
         headers |= self.signer.headers(claim, int(time.time()), body)
         headers |= {"traceparent": traceparent} if traceparent else {}
-        content, until_s = bytearray(), time.monotonic() + self._limit_s
+        content = bytearray()
+        until_s = time.monotonic() + self._limit_s
         with self._exchange(headers, body) as response:
             is_stream = response.headers.get("content-type", "").startswith("text/event-stream")
             for part in response.iter_bytes():

@@ -48,7 +48,8 @@ OLD_MIDDLEWARE: Final = (
 )
 # Proxies cut a response that has been silent for some time, which is rarely less than 10 s.
 HEARTBEAT_MS: Final = 4_000
-_KEY_BYTES, _NONCE_BYTES = 32, 12
+_KEY_BYTES = 32
+_NONCE_BYTES = 12
 # After a crash of the server, the open transaction is gone too.
 _UNFLUSHED: Final = "SET LOCAL synchronous_commit = off"
 _WAITERS: Final = """
@@ -72,8 +73,12 @@ class OpenWebTransaction:
         replies: Replies,
     ) -> None:
         assert first.prepare is not None
-        self._connection, self._settings, self._signer = connection, settings, signer
-        self._last, self._transaction, self._replies = first, first.prepare.receipt[2], replies
+        self._connection = connection
+        self._settings = settings
+        self._signer = signer
+        self._last = first
+        self._transaction = first.prepare.receipt[2]
+        self._replies = replies
         self._loss: Failure | None = None
         self.kept: list[int] = []
 
@@ -107,9 +112,13 @@ class OpenWebTransaction:
         self._replies.close()
 
     def _deposit(self, envelope: WebEnvelope) -> None:
-        connection, last, self._last = self._connection, self._last, envelope
+        connection = self._connection
+        last = self._last
+        self._last = envelope
         assert last.open is not None
-        name, body, claim = f"(next) {last.claim:d}", msgspec.json.encode(envelope), envelope.claim
+        name = f"(next) {last.claim:d}"
+        body = msgspec.json.encode(envelope)
+        claim = envelope.claim
         signed = self._signer.headers(name, 0, body)["webhook-signature"].encode() + b"\n" + body
         nonce = secrets.token_bytes(_NONCE_BYTES)
         hidden = nonce + _cipher()(bytes.fromhex(last.open.key)).encrypt(nonce, signed, None)

@@ -34,7 +34,8 @@ from raytx.orchestrator.values.redaction import redact
 # These statuses say nothing about the request itself, so a later attempt may succeed.
 _RETRIED: Final = (401, 403, 408, 425, 429)
 _REQUEST_CHARS_MAX: Final = 200
-_LOCK_NOT_AVAILABLE, _SERIALIZATION_FAILURE = "55P03", "40001"
+_LOCK_NOT_AVAILABLE = "55P03"
+_SERIALIZATION_FAILURE = "40001"
 _CODES: Final[Mapping[str | None, str]] = {
     WebReason.TOO_LARGE: ErrorCode.TOO_LARGE,
     WebReason.MALFORMED: ErrorCode.INVALID_INPUT,

@@ -41,8 +41,10 @@ class Probe:
     """Acts as raytx, but never commits. Methods may raise `psycopg.Error` and `EndpointError`."""
 
     def __init__(self, service: Any, rules: HazardRules = NO_EDITION) -> None:
-        self.rules, self._options = rules, options_of(service, rules)
-        self.store, self.endpoint = f"{_STORE}{secrets.token_hex(8)}", service.endpoint()
+        self.rules = rules
+        self._options = options_of(service, rules)
+        self.store = f"{_STORE}{secrets.token_hex(8)}"
+        self.endpoint = service.endpoint()
         self.connection = cast("DatabaseConnection", Connector(service).connect(self.store))
         ((self.role, self.schema),) = self.connection.rows(_LOGIN)
 
@@ -62,7 +64,8 @@ class Probe:
         """`name` tells the prepared transactions apart, and `order` their receipts."""
         receipt = self.store, order, order, "1", "1"
         prepare = Prepare(f"raytx:{self.store}:{name}:1", self.role, self.schema, receipt)
-        claim, session = secrets.randbits(CLAIM_BITS), f"raytx:{self.store}"
+        claim = secrets.randbits(CLAIM_BITS)
+        session = f"raytx:{self.store}"
         timeouts = _LOCK_MS, self.endpoint.timeout_ms
         return WebEnvelope(claim, session, *timeouts, prepare, list(requests), **self._options)
 
@@ -81,7 +84,8 @@ class Probe:
 
     def hurry(self, timeout_ms: int) -> None:
         """Wait at most this long for an answer from now on."""
-        own, timeout_ms = self.endpoint, min(self.endpoint.timeout_ms, timeout_ms)
+        own = self.endpoint
+        timeout_ms = min(self.endpoint.timeout_ms, timeout_ms)
         self.endpoint = WebEndpoint(own.base_url, own.signer, timeout_ms, own.tls)
         own.close()
 

@@ -103,14 +103,17 @@ class WebSession(LaneSession):
         warn: Callable[[str], None] | None = None,
         rules: HazardRules = NO_EDITION,
     ) -> None:
-        self._warn, self._hazards = warn, WebHazards(rules, warn)
+        self._warn = warn
+        self._hazards = WebHazards(rules, warn)
         self._watch = HandlerWatch(rules, warn)
         checks_keys = rules.warns_of(Hazard.IDEMPOTENCY_KEY)
         self._options = options_of(service, rules) | {"checks_keys": checks_keys}
-        self.connection, self._service = connection, service
+        self.connection = connection
+        self._service = service
         # A pooler announces a made-up process id.
         self._is_pooled = connection.rows("SELECT pg_backend_pid()") != [[str(connection.link.pid)]]
-        self._stays_open, self._sending = service.stays_open is True, threading.Lock()
+        self._stays_open = service.stays_open is True
+        self._sending = threading.Lock()
         self._vote = EarlyVote(service.name, OLD_MIDDLEWARE if self._stays_open else "")
         # This stays set until its first write is undone or sealed, even if the app has lost it.
         self._open: OpenWebTransaction | None = None
@@ -119,7 +122,9 @@ class WebSession(LaneSession):
         self._endpoint: WebEndpoint | None = None
         # raytx's role, and the schema of its receipts.
         self._owner: list[str] = []
-        self._ticket, self._timeouts, self._began = 0, Timeouts(0, 0), Began(None, 0)
+        self._ticket = 0
+        self._timeouts = Timeouts(0, 0)
+        self._began = Began(None, 0)
         # What has ended the running step, whether or not its handler has caught it.
         self._error: Exception | None = None
         # Whether one of the step's calls has written before it failed.
@@ -130,7 +135,9 @@ class WebSession(LaneSession):
     def begin(self, ticket: int, identity: str, timeouts: Timeouts, _isolation: str) -> Began:
         if not self._is_pooled:
             self.connection.plan_look_up()
-        self._ticket, self._timeouts, self._cookies = ticket, timeouts, {}
+        self._ticket = ticket
+        self._timeouts = timeouts
+        self._cookies = {}
         self._began = Began(*self.connection.look_up(identity))
         return self._began
 
@@ -138,7 +145,10 @@ class WebSession(LaneSession):
         raise TypeError("a WebService has no queries")
 
     def enter_step(self, run: Run) -> None:
-        self._run, self._error, self._has_written, self._unused = run, None, False, ""
+        self._run = run
+        self._error = None
+        self._has_written = False
+        self._unused = ""
         self._hazards.enter_step()
 
     def call(self, handler: Callable[[Any], T]) -> T | Refused:
@@ -199,7 +209,8 @@ class WebSession(LaneSession):
 
     def seal(self, seal: Seal) -> list[Callable[[], object]]:
         """Store the answers of a write or, without one, occupy its name against stray copies."""
-        connection, receipt = self.connection, seal.receipt
+        connection = self.connection
+        receipt = seal.receipt
         if self._open:
             self._seal_open(self._open, receipt)
             return []
@@ -234,7 +245,8 @@ class WebSession(LaneSession):
             envelope, opened.send(envelope), is_prepared=True, waited_ms=0
         ):
             raise StepFailedError(failed)
-        insert, self._open = self.connection.insertion(answers_row(receipt)), None
+        insert = self.connection.insertion(answers_row(receipt))
+        self._open = None
         with closing(opened):
             if not self._proof(f"{_FLUSHED}; {insert}; COMMIT"):
                 raise TransactionLostError("lost its prepared transaction")
@@ -322,7 +334,9 @@ class WebSession(LaneSession):
         return settings
 
     def _prepare(self) -> Prepare:
-        connection, command, old = self.connection, self._run.command, self._began.receipt
+        connection = self.connection
+        command = self._run.command
+        old = self._began.receipt
         if old is not None:
             connection.retire(old)
             self._began = self._began._replace(receipt=None)
@@ -346,7 +360,9 @@ class WebSession(LaneSession):
 
     def _first(self, envelope: WebEnvelope, traceparent: str) -> WebReply:
         """Send an envelope that begins a transaction."""
-        connection, endpoint, settings = self.connection, self._endpoint, self._claim(envelope)
+        connection = self.connection
+        endpoint = self._endpoint
+        settings = self._claim(envelope)
         assert endpoint is not None
         replies = endpoint.replies(envelope, traceparent)
         try:
@@ -391,7 +407,8 @@ class WebSession(LaneSession):
         return f"SET LOCAL application_name = {self.connection.session_name(self._ticket)}"
 
     def _forget_endpoint(self) -> None:
-        endpoint, self._endpoint = self._endpoint, None
+        endpoint = self._endpoint
+        self._endpoint = None
         if endpoint is not None:
             endpoint.close()
 

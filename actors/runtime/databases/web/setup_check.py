@@ -30,7 +30,8 @@ from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.postgres.connection import describe
 from raytx.orchestrator.values.redaction import redact
 
-_NO_PRIVILEGE, _NO_TABLE = "42501", "42P01"
+_NO_PRIVILEGE = "42501"
+_NO_TABLE = "42P01"
 # Since PostgreSQL 16, a member of a role may lack the right to assume it.
 _HAS_SET_OPTION: Final = "SELECT current_setting('server_version_num')::int >= 160000"
 _SEE_THE_GUIDE: Final = "see docs/how-to/web-services.md"
@@ -118,7 +119,8 @@ def _of_settings(service: Any) -> Iterator[Mistake]:
 
 
 def _of_database(probe: Probe, service: Any) -> list[Mistake]:
-    found, connection = [], probe.connection
+    found = []
+    connection = probe.connection
     if not connection.votes_max():
         setting = f"max_prepared_transactions = {service.connections_max}"
         remedy = f"run ALTER SYSTEM SET {setting}; and restart the standbys, then the primary"

@@ -33,7 +33,8 @@ class WebHazards:
     """Its checks raise `StepFailedError`, or else warn."""
 
     def __init__(self, rules: HazardRules, warn: Callable[[str], None] | None) -> None:
-        self._rules, self._warn = rules, warn
+        self._rules = rules
+        self._warn = warn
         # Describes a redirect that has rolled back some writes of the running step.
         self._redirect = ""
 

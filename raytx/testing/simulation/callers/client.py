@@ -52,7 +52,9 @@ class SimulatedClient(SimulatedProcess):
     """One process with several callers."""
 
     # Callers that have no answer yet, and those among them that follow a submit's progress.
-    waiting = following = acting = 0
+    waiting = 0
+    following = 0
+    acting = 0
 
     def boot(self) -> None:
         # By request number, how many more copies of a submit were sent than were answered.
@@ -123,7 +125,8 @@ class SimulatedClient(SimulatedProcess):
         served: tuple[str, ...] | None = None,
         include: tuple[str, ...] = (),
     ) -> None:
-        at_ms, self.acting = self.wall_ms(), self.acting + 1
+        at_ms = self.wall_ms()
+        self.acting = self.acting + 1
         self._begin(
             lambda number: ActRequest(
                 number, kind, transaction, who, reason, at_ms, step, served, include
@@ -181,7 +184,8 @@ class SimulatedClient(SimulatedProcess):
         self.cluster.signals.append((signal, code))
 
     async def _snapshot(self, queries: Sequence[SnapshotQuery]) -> None:
-        cluster, began = self.cluster, len(self.cluster.trace)
+        cluster = self.cluster
+        began = len(self.cluster.trace)
         asked = {f"{number}: {query.service}": query for number, query in enumerate(queries)}
         try:
             found = await self.connection.snapshot(asked, SNAPSHOT_TIMEOUT_S)
@@ -231,12 +235,14 @@ class SimulatedClient(SimulatedProcess):
         self.loop.run(self._ask, make)
 
     def _ask(self, make: Callable[[int], Request]) -> None:
-        cluster, request = self.cluster, make(0)
+        cluster = self.cluster
+        request = make(0)
         if isinstance(request, SubmitRequest):
             cluster.submits.append(
                 Submit(request.key, request.saga, request.input, len(cluster.trace))
             )
-        wait_ms, known = cluster.options.wait_ms, self._logged(request)
+        wait_ms = cluster.options.wait_ms
+        known = self._logged(request)
         handle = self.connection.request("", make, lambda handle: handle, wait_ms=wait_ms)
         if (
             isinstance(request, SubmitRequest)

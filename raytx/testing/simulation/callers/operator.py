@@ -15,7 +15,8 @@ from raytx.testing.simulation.callers.redrives import RedrivingOperator
 from raytx.testing.simulation.checks.guarantees import Guarantee
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 
-WHO, WHY = "operator", "because"
+WHO = "operator"
+WHY = "because"
 # This delay exceeds the maximum delay of any message.
 LATER_MS = 15_000
 _ACTIONS = (ActKind.RETRY, ActKind.RETRY, ActKind.RESOLVE, ActKind.CANCEL, ActKind.PAUSE)
@@ -54,7 +55,8 @@ class SimulatedOperator:
                 self._erase_at_once(record.transaction)
 
     def _parked(self, record: Parked) -> None:
-        cluster, step = self._cluster, (record.transaction, record.step)
+        cluster = self._cluster
+        step = (record.transaction, record.step)
         if not record.code:
             self._resolved.discard(step)
         elif step not in self._resolved:
@@ -101,7 +103,8 @@ class SimulatedOperator:
         if not stored:
             return
         target = cluster.rng.pick("acted on", stored)
-        chosen, stages = target.begun, target.flow.stages if target.flow else []
+        chosen = target.begun
+        stages = target.flow.stages if target.flow else []
         steps: list[Step | LoggedStep] = [*cluster.sagas[chosen.saga, chosen.version].steps]
         steps += [step for stage in stages for step in stage.steps]
         step = cluster.rng.pick(
@@ -117,7 +120,8 @@ class SimulatedOperator:
 
     def _erase(self) -> None:
         """Ask to erase about half of the transactions. The log must refuse the open ones."""
-        cluster, rng = self._cluster, self._cluster.rng
+        cluster = self._cluster
+        rng = self._cluster.rng
         chosen = [
             txn for txn in cluster.stores.read_log().transactions if rng.between("gone", 0, 1)
         ]

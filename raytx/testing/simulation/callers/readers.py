@@ -33,7 +33,9 @@ def plan_readers(cluster: SimulatedCluster) -> None:
     """Plan the reads that the options ask for, and their checks."""
     if not (cluster.options.feed_reads or cluster.options.exports):
         return
-    options, rng, exporter = cluster.options, cluster.rng, Exporter(cluster)
+    options = cluster.options
+    rng = cluster.rng
+    exporter = Exporter(cluster)
     follower = Follower(cluster, exporter)
 
     def stored(records: Iterable[tuple[Record, AppendResult]]) -> None:
@@ -87,7 +89,8 @@ class Follower:
     """Follows the feed as the manual advises, and must see each commit once and in order."""
 
     def __init__(self, cluster: SimulatedCluster, exporter: Exporter) -> None:
-        self._cluster, self._exporter = cluster, exporter
+        self._cluster = cluster
+        self._exporter = exporter
         # The position of the export that the follower has started from, and the changes since then.
         self._start = 0
         self._seen: list[Change] = []
@@ -114,7 +117,8 @@ class Follower:
 
     def _read(self, limit: int | None) -> bool:
         """Take changes until the feed is idle. Return False if it has refused the position."""
-        cluster, before = self._cluster, self._feed.position
+        cluster = self._cluster
+        before = self._feed.position
         self._pause.is_over = True
         try:
             with suppress(_IdleError):
@@ -135,7 +139,8 @@ class Follower:
         return True
 
     def _take(self, change: Change) -> None:
-        cluster, txn = self._cluster, change.transaction
+        cluster = self._cluster
+        txn = change.transaction
         cluster.note("change", txn)
         if self._seen and change.position <= self._seen[-1].position:
             self._wrong(f"repeats {txn}, or shows it out of order")
@@ -148,7 +153,8 @@ class Follower:
                 self._wrong(f"lacks results of {txn}, which has not expired")
 
     def _start_from_export(self) -> None:
-        log, position = self._cluster.stores.read_log(), _sequence(self._feed.position)
+        log = self._cluster.stores.read_log()
+        position = _sequence(self._feed.position)
         later = (txn for sequence, txn in self._commits() if sequence > position)
         if all(began_ms_of(txn) >= log.watermark_ms for txn in later):
             self._wrong(f"says that a commit after {position} has expired, but none has")
@@ -156,7 +162,9 @@ class Follower:
         count = len(self._exporter.taken)
         self._exporter.export()
         for taken in self._exporter.taken[count:]:
-            self._start, self._durable, self._seen = taken.position, taken.position, []
+            self._start = taken.position
+            self._durable = taken.position
+            self._seen = []
             self._open(taken.changes_after)
 
     def _go_back(self, surviving: str) -> None:
@@ -173,7 +181,8 @@ class Follower:
         seen = [(_sequence(change.position), change.transaction) for change in changes]
         due = [commit for commit in self._commits() if self._start < commit[0] <= end]
         if seen != due:
-            missing, extra = sorted({*due} - {*seen}), sorted({*seen} - {*due})
+            missing = sorted({*due} - {*seen})
+            extra = sorted({*seen} - {*due})
             self._wrong(f"has left out the commits {missing}, and invented {extra}")
         self._check_contents(
             {change.transaction: change for change in changes if not change.erased}

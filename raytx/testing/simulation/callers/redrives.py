@@ -41,7 +41,9 @@ class RedrivingOperator:
         cluster.on_stored.append(self._stored)
 
     def consider(self, begun: Begun, decided: Decided) -> None:
-        cluster, rng, txn = self._cluster, self._cluster.rng, begun.transaction
+        cluster = self._cluster
+        rng = self._cluster.rng
+        txn = begun.transaction
         # The flow's bug is never fixed, so it would park the new attempt for ever.
         has_bug = decided.code == ErrorCode.FLOW_FAILED
         if txn in self._seen or decided.decision is Decision.COMMIT or has_bug:

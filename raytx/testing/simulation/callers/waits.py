@@ -83,12 +83,14 @@ class EventSender:
                 self._send(cluster.rng.pick("early", (0, 5, 30)), begun.transaction, event.name, "")
 
     def _sleeps(self, txn: str, stage: int, wait: FlowWait) -> None:
-        cluster, rng = self._cluster, self._cluster.rng
+        cluster = self._cluster
+        rng = self._cluster.rng
         if not rng.hits("event", cluster.options.signal):
             return
         reaction = rng.pick("reaction", _REACTIONS)
         soon_ms = rng.pick("event after", (0, 3, 200, 2_500))
-        left_ms, name = wait.until_ms - cluster.wall_ms, self._event_for(wait)
+        left_ms = wait.until_ms - cluster.wall_ms
+        name = self._event_for(wait)
         if reaction == "cancel":
             key = self._flows[txn][0].key
             near_ms = max(left_ms, 0) if left_ms <= TIMER_MS_MAX else soon_ms
@@ -116,7 +118,8 @@ class EventSender:
         return rng.pick("received", wait.any_of), str(rng.between("item", 1, 9))
 
     def _send(self, after_ms: int, txn: str, event: str, item: str, *, other: bool = False) -> None:
-        cluster, (_, flow) = self._cluster, self._flows[txn]
+        cluster = self._cluster
+        (_, flow) = self._flows[txn]
         if event and isinstance(flow, Flow) and (bodies := sample_bodies(flow.by_event[event])):
             signal = Signal(txn, event, item, bodies[-1 if other else 0])
             cluster.plan(after_ms, partial(self._signal, signal))
@@ -191,7 +194,8 @@ class _Waits:
         return ""
 
     def _signalled(self, record: Signalled) -> str:
-        name, wait = (record.event, record.item), self._wait
+        name = (record.event, record.item)
+        wait = self._wait
         is_closed = name in self._closed and not (wait and record.event in wait.any_of)
         if name in self._bodies or is_closed or self._decided:
             return f"accepted {name} again, after its timeout, or after the decision"
@@ -200,15 +204,18 @@ class _Waits:
         is_awaited = wait and not wait.any_of and (wait.event, wait.item) == name
         if wait and is_awaited and record.at_ms > wait.until_ms:
             return f"accepted {name} {record.at_ms - wait.until_ms} ms after its timeout"
-        self._bodies[name], self._untaken[name] = record.body, record.at_ms
+        self._bodies[name] = record.body
+        self._untaken[name] = record.at_ms
         return ""
 
     def _staged(self, record: Staged) -> str:
         if self._decided or self._wait or record.number != self._stages:
             return f"has stage {record.number} out of order, while asleep, or after the decision"
-        self._stages, self._wait = self._stages + 1, record.wait
+        self._stages = self._stages + 1
+        self._wait = record.wait
         if record.wait:
-            self._has_slept, self._drained = True, ()
+            self._has_slept = True
+            self._drained = ()
             if not record.wait.any_of:
                 self._closed.discard((record.wait.event, record.wait.item))
         self._taken.append({name: self._untaken.get(name, 0) for name in record.taken})
@@ -235,11 +242,13 @@ class _Waits:
             return f"was woken {'by' if record.by_event else 'without'} an event; next is {oldest}"
         if oldest is not None and is_in_time:
             return self._take([oldest])
-        early_ms, self._drained = wait.until_ms - record.at_ms, wait.any_of
+        early_ms = wait.until_ms - record.at_ms
+        self._drained = wait.any_of
         return f"was woken {early_ms} ms early" if early_ms > 0 else ""
 
     def _woken(self, record: Woken) -> str:
-        wait, self._wait = self._wait, None
+        wait = self._wait
+        self._wait = None
         if wait is None or record.stage != self._stages - 1:
             return f"was woken from stage {record.stage}, in which it does not sleep"
         if self._decided:

@@ -39,7 +39,8 @@ _SHOWN_VALUES_MAX: Final = 8
 
 
 def wrong_amounts(cluster: SimulatedCluster, log: LogContents) -> Iterator[str]:
-    invariants, databases = invariants_of(cluster.app), _readable(cluster)
+    invariants = invariants_of(cluster.app)
+    databases = _readable(cluster)
     if not (invariants or databases) or _is_excused(cluster, log):
         return
     for database in databases:
@@ -124,7 +125,8 @@ class _Observed(FinalState):
 
 
 def _problem_of(invariant: Invariant, cluster: SimulatedCluster) -> str:
-    ended, subject = _Observed(cluster), f"the invariant {name_of(invariant)}"
+    ended = _Observed(cluster)
+    subject = f"the invariant {name_of(invariant)}"
     try:
         returned = fresh_context().run(invariant, ended)
     except AbsentServiceError:

@@ -31,7 +31,8 @@ def lost_work(world: World, records: Sequence[StoredRecord]) -> Iterator[str]:
     # A flow that has logged a step's refusal has caught it, and chooses whether to abort later.
     caught: set[tuple[str, str]] = set()
     for stored in records:
-        record, txn = stored.record, stored.record.transaction
+        record = stored.record
+        txn = stored.record.transaction
         if isinstance(record, Staged) and record.part:
             caught.update((txn, answered.step.name) for answered in record.part.steps)
         if isinstance(record, Begun) and record.has_no_caller:

@@ -11,14 +11,17 @@ from raytx.actors.runtime.providers.rate_limits import RateLimit
 
 Step = tuple[str, str]
 # The longest gap between two calls just after a pause, and the tolerance of any gap.
-RAMP_GAP_MS, SLACK = 100, 1.1
+RAMP_GAP_MS = 100
+SLACK = 1.1
 # Work without a caller gets about every tenth turn while orders with a caller wait too.
-SHARE_MIN, SHARE_MAX = 5, 20
+SHARE_MIN = 5
+SHARE_MAX = 20
 # How often a step may pause a service whose other calls partly succeed, and partly are rejected.
 PAUSES_MAX = 3
 # While this many steps are being rejected, a service may pause without having declared a limit. Its
 # calls are then slowed down for a while longer.
-SEVERAL_STEPS, SLOW_START_MS = 3, 5_000
+SEVERAL_STEPS = 3
+SLOW_START_MS = 5_000
 
 
 class CallRates:
@@ -36,7 +39,9 @@ class CallRates:
         self.gap_ms = SLACK * max(self._window_ms / self._calls_max, RAMP_GAP_MS)
         self._starts_ms: deque[int] = deque(maxlen=self._calls_max)
         self._pauses_ms: list[tuple[int, int]] = []
-        self.paused_until_ms = self.suspected_until_ms = self._answers = 0
+        self.paused_until_ms = 0
+        self.suspected_until_ms = 0
+        self._answers = 0
         self._latest: Step | None = None
         # For each rejected step: its rejections, the answers before the first, and its delay's end.
         self._rejected: dict[Step, tuple[int, int, int]] = {}
@@ -52,7 +57,8 @@ class CallRates:
         if len(self._rejected) >= SEVERAL_STEPS and not (is_for_all or self._is_declared):
             until_ms = now_ms + delay_ms + SLOW_START_MS
             self.suspected_until_ms = max(self.suspected_until_ms, until_ms)
-        is_among_others, self._latest = step != self._latest and times < PAUSES_MAX, step
+        is_among_others = step != self._latest and times < PAUSES_MAX
+        self._latest = step
         if (is_for_all or self._is_declared) and (is_among_others or answers == self._answers):
             self._pauses_ms.append((now_ms, now_ms + delay_ms))
             self.paused_until_ms = max(self.paused_until_ms, now_ms + delay_ms)
@@ -88,7 +94,8 @@ class ServedCalls:
         # The turns of prepares and performs, by whether they have a caller.
         self._turns: Counter[bool] = Counter()
         # When the latest turn was given, and when calls last may have lacked a slot.
-        self._turn_ms = self._crowded_ms = -1
+        self._turn_ms = -1
+        self._crowded_ms = -1
 
     def note_rejection(self, step: Step) -> None:
         self._rejected.add(step)
@@ -108,7 +115,8 @@ class ServedCalls:
         waiter = self._waiters.pop(step, None)
         if wrong or waiter is None or self._is_excused(waiter):
             return wrong
-        name, turns = " ".join(step), self._turns - waiter.turns
+        name = " ".join(step)
+        turns = self._turns - waiter.turns
         if waiter.has_caller and turns[False] > 1 + turns[True] // SHARE_MIN:
             return f"let {name}, whose caller waits, queue behind {turns[False]} calls without one"
         if not waiter.has_caller and turns[True] > SHARE_MAX * (1 + turns[False]):

@@ -62,7 +62,9 @@ class CalmPhase:
         self, now_ms: Callable[[], int], report: Callable[[str], None], *, locks: bool = False
     ) -> None:
         self.disturbed = False
-        self._now_ms, self._report, self._locks = now_ms, report, locks
+        self._now_ms = now_ms
+        self._report = report
+        self._locks = locks
         self._sent: Counter[Hashable] = Counter()
         self._keys: set[str] = set()
         # The number of requests that reuse a key. Each may make a shard send a commit again in
@@ -91,7 +93,8 @@ class CalmPhase:
         self._progress_ms = now_ms()
         # When the coordinator last queued a command for each step.
         self._queued_ms: dict[Step, int] = {}
-        self._messages = self._polls = 0
+        self._messages = 0
+        self._polls = 0
         self._checks = {
             "exchange": self._requests,
             "outcomes": self._outcomes,
@@ -200,7 +203,8 @@ class CalmPhase:
 
     def _replies(self, body: bytes) -> None:
         for reply in REPLIES.decode(body).replies:
-            step, status = (reply.transaction, reply.step), reply.status
+            step = (reply.transaction, reply.step)
+            status = reply.status
             self._messages += 1
             if status in _FAILURES or (status is Status.NO and reply.kind is not Kind.PREPARE):
                 self.disturbed = True
@@ -228,7 +232,8 @@ class CalmPhase:
 
     def _progress(self, what: str) -> None:
         now_ms = self._now_ms()
-        silent_ms, self._progress_ms = now_ms - self._progress_ms, now_ms
+        silent_ms = now_ms - self._progress_ms
+        self._progress_ms = now_ms
         awaits_sync = self._applied and not self._callers
         allowed_ms = SILENCE_MS_MAX + (SYNC_EVERY_MS if awaits_sync else 0)
         allowed_ms += VICTIM_PAUSE_MS if self._held else 0

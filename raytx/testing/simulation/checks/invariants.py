@@ -198,10 +198,8 @@ def _purged(cluster: SimulatedCluster, log: LogContents, histories: Histories) -
 def _unwritten_rollbacks(stored: StoredTransaction) -> dict[tuple[str, str], Found]:
     """An inquiry can roll back an expired sleeper's hold, for which a service writes no rows."""
     parts = stored.flow.parts if stored.flow and stored.state is TransactionState.ABORTED else ()
-    txn, held = (
-        stored.begun.transaction,
-        (answered.step for part in parts for answered in part.steps),
-    )
+    txn = stored.begun.transaction
+    held = (answered.step for part in parts for answered in part.steps)
     return {
         (step.service, step.name): Found(
             step.service, StepState(txn, step.name, step.operation, "ROLLED_BACK")
@@ -287,7 +285,8 @@ def _answers(cluster: SimulatedCluster, log: LogContents) -> Iterator[Finding]:
         if outcome.status is OutcomeStatus.ABORTED and outcome.transaction in redriven:
             continue
         before = first_answers.setdefault(answer.key, answer)
-        first, then = before.outcome.transaction, outcome.transaction
+        first = before.outcome.transaction
+        then = outcome.transaction
         # Ignore purged transactions. After the retention period a key begins a new transaction,
         # while the outcome of the old transaction may still be on its way to a caller.
         if first != then and first in log.transactions and then in log.transactions:

@@ -89,7 +89,8 @@ def differences_of_export(world: World, stores: Stores, taken: TakenExport) -> I
     A rollback may leave traces, so a compensating service is judged by its queries. A service whose
     values change when they are converted to JSON is left out.
     """
-    app, as_json = taken.app, JsonValues(reveal_secrets=True).of
+    app = taken.app
+    as_json = JsonValues(reveal_secrets=True).of
     records = [stored for stored in stores.whole_log() if stored.sequence <= taken.position]
     services = {
         service.name
@@ -193,7 +194,8 @@ def _observed(world: World, submits: Sequence[Submit], number: int, *, is_purged
     name unique, because one key may be submitted with two inputs at the same moment.
     """
     first = submits[0]
-    name, data = f"{first.key} (input {number})", decode_plain(first.input)
+    name = f"{first.key} (input {number})"
+    data = decode_plain(first.input)
     answers = [answer for answer in world.answers if answer.input == first.input]
     committed = next(
         (answer for answer in answers if answer.outcome.status is OutcomeStatus.COMMITTED), None

@@ -105,7 +105,8 @@ class WaitCheck:
                 own.writes.add(key)
 
     def replied(self, work: Work, reply: Reply) -> None:
-        command, txn = work.command, work.command.transaction
+        command = work.command
+        txn = work.command.transaction
         self._waiting.pop(txn, None)
         # The locks of an earlier execution stay until a rollback names that execution.
         running = self._running.get(txn)
@@ -129,7 +130,8 @@ class WaitCheck:
                 yield txn, why
 
     def _prepared(self, work: Work, reply: Reply) -> None:
-        command, chain = work.command, "" if work.command.caution else work.peer
+        command = work.command
+        chain = "" if work.command.caution else work.peer
         running = self._running.setdefault(command.transaction, _Running(chain=chain))
         running.execution = max(running.execution, command.execution)
         running.has_restarted |= command.restarts > 0
@@ -146,7 +148,9 @@ class WaitCheck:
             del self._running[transaction]
 
     def _judge(self, waiter: str, committed: Committed, held: HeldAmounts) -> NeedlessWait | None:
-        own, why, contested = self._footprints[waiter], NeedlessWait.NO_CONFLICT, set()
+        own = self._footprints[waiter]
+        why = NeedlessWait.NO_CONFLICT
+        contested = set()
         for txn in self._running.keys() - {waiter}:
             other = self._footprints[txn]
             if own.sees(other.quantities) or other.sees(own.quantities):
@@ -163,7 +167,8 @@ class WaitCheck:
         return next(iter(verdicts), why) if all(verdicts) else None
 
     def _may_follow(self, waiter: str, holder: str) -> bool:
-        own, other = self._running[waiter], self._running[holder]
+        own = self._running[waiter]
+        other = self._running[holder]
         # Reruns shorten the chains that a step may join, and two of them can go unseen.
         has_rerun = any(count > 1 for count in self._footprints[waiter].runs.values())
         has_room = len(self._running) <= locks.CHAIN_MAX // 16

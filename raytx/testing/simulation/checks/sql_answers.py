@@ -33,7 +33,8 @@ class SqlAnswers:
     def stale(self, decisions: Iterable[Decided], databases: Collection[str]) -> Iterator[str]:
         for decided in decisions:
             # A restored cluster has not seen the votes of the commits in its backup.
-            given, end = self._given.get(decided.transaction), decided.flow
+            given = self._given.get(decided.transaction)
+            end = decided.flow
             if not (given and end and decided.decision is Decision.COMMIT):
                 continue
             names = {step.name for step in end.locking if step.service in databases}

@@ -48,7 +48,9 @@ class StepChecks:
         report: Callable[[Guarantee, str], None],
         footprints: dict[str, Footprint],
     ) -> None:
-        self._world, self._runner, self._report = world, runner, report
+        self._world = world
+        self._runner = runner
+        self._report = report
         self._watched: _WatchedState | None = None
         # Whether the latest handler began without a time limit.
         self._is_trusted = False
@@ -66,7 +68,8 @@ class StepChecks:
         return self._watched
 
     def handle(self, handle: Handle, work: Work, batch: ServiceBatch, runs: Runs) -> Reply | None:
-        command, self._watched = work.command, None
+        command = work.command
+        self._watched = None
         reply = handle(work, batch, runs)
         if command.kind is Kind.PREPARE:
             self._ran[command.transaction, command.step] = watched = self._watched
@@ -109,7 +112,8 @@ class StepChecks:
 
     def _recover_waits(self) -> None:
         """Start from the recovered votes and holds, after a restart or a failed batch."""
-        runner, self._locks = self._runner, self._runner.locks
+        runner = self._runner
+        self._locks = self._runner.locks
         votes = runner.still_open(runner.open_keys(ALL_ROWS)).values() if self._locks else ()
         voted = {inquiry.transaction: inquiry.execution for inquiry in votes}
         holders = self._locks.holds.executions if self._locks else ()
@@ -117,7 +121,8 @@ class StepChecks:
 
     def _note_holds(self, locks: LockTable, works: list[Work]) -> None:
         """Record the holds for the serial replay, which computes them independently."""
-        holds, service = locks.holds, self._service
+        holds = locks.holds
+        service = self._service
         for txn in holds.executions.keys() & (work.command.transaction for work in works):
             amounts = {
                 hold.key: hold.amount for hold in holds.listed("") if hold.transaction == txn
@@ -158,7 +163,8 @@ class StepChecks:
 
     def _check_stamp(self, command: Command) -> None:
         """Check that a snapshot positioned before a decision can undo that decision's batch."""
-        undo, position = self._runner.undo, self._world.undecided_at.get(command.transaction)
+        undo = self._runner.undo
+        position = self._world.undecided_at.get(command.transaction)
         if undo is not None and undo.is_valid and position is not None and undo.stamp <= position:
             self._report(
                 Guarantee.SERIALIZABLE,
@@ -168,7 +174,8 @@ class StepChecks:
 
 
 def _is_behind(entry: Entry, other: Entry) -> bool:
-    seen, stack = {entry}, [entry]
+    seen = {entry}
+    stack = [entry]
     while stack:
         ahead = stack.pop().ahead.keys() - seen
         seen |= ahead
@@ -180,7 +187,9 @@ class _WatchedState(State):
     """Records the ranges that a handler lists, and the keys that it reads before writing them."""
 
     def __init__(self, state: State, footprint: Footprint) -> None:
-        self.takes, self.adds, self._footprint = Counter[str](), Counter[str](), footprint
+        self.takes = Counter[str]()
+        self.adds = Counter[str]()
+        self._footprint = footprint
         self.reads: set[str] = set()
         self._state = state
         self._written: set[str] = set()

@@ -29,13 +29,16 @@ def wrong_undos(
     without_undo: Container[str] = (),
 ) -> Iterator[str]:
     """Compare each step with its children. An operator has finished the steps in `by_hand`."""
-    dos, undos = _commits(history, is_undo=False), _commits(history, is_undo=True)
+    dos = _commits(history, is_undo=False)
+    undos = _commits(history, is_undo=True)
     for txn, parent in history.items():
-        stages, decided = parent.flow.stages if parent.flow else (), parent.decided
+        stages = parent.flow.stages if parent.flow else ()
+        decided = parent.decided
         steps = (step for stage in stages for step in stage.steps if step.service in subflows)
         for step, service in ((one.name, one.service) for one in steps):
             is_kept = decided is not None and step in (decided.commits or ())
-            is_done, count = dos[txn, step] > 0, undos[txn, step]
+            is_done = dos[txn, step] > 0
+            count = undos[txn, step]
             is_excused = (txn, step) in by_hand or (decided is not None and decided.is_resolved)
             is_due = is_done and not is_kept and service not in without_undo
             if is_kept and not is_done:
@@ -76,7 +79,8 @@ def _calls_of(
     child: StoredTransaction, providers: Container[tuple[str, str]]
 ) -> Iterator[tuple[str, bool]]:
     """Yield the name of each logged call to a provider, and whether that has answered it."""
-    stages, end = child.flow.stages if child.flow else [], child.decided and child.decided.flow
+    stages = child.flow.stages if child.flow else []
+    end = child.decided and child.decided.flow
     answers = chain(*(stage.answers for stage in stages), end.answers if end else ())
     answered = {answer.step for answer in answers if not answer.code.startswith("E_")}
     for step in (step for stage in stages for step in stage.steps):
@@ -88,7 +92,8 @@ def _commits(history: History, *, is_undo: bool) -> Counter[tuple[str, str]]:
     """Count the tries that have committed, or whose work an operator has done instead."""
     found = Counter[tuple[str, str]]()
     for stored in history.values():
-        call, decided = stored.begun.called_by, stored.decided
+        call = stored.begun.called_by
+        decided = stored.decided
         if call and decided and call.is_undo is is_undo:
             is_done = decided.decision is Decision.COMMIT or decided.is_resolved
             found[call.transaction, call.step] += is_done

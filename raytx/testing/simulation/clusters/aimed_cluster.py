@@ -150,7 +150,9 @@ class AimedCluster(SimulatedCluster):
         super()._transmit(message)
 
     def _is_late(self, kind: str, message: NetworkMessage) -> bool:
-        caller, name, chance = message.call.caller, f"late {kind}", self.options.delays
+        caller = message.call.caller
+        name = f"late {kind}"
+        chance = self.options.delays
         # A process recovers only once, so its work is rare however often others have recovered.
         if not caller.serving and caller.role != "client" and work_in(content_of(message)):
             return self.rng.hits(name, chance)
@@ -205,7 +207,8 @@ class AimedCluster(SimulatedCluster):
 
     def _strike(self, event: str, process: SimulatedProcess | None) -> None:
         """Harm the event's process, another one, or both, and possibly interfere as well."""
-        rng, choice = self.rng, f"strike {event}"
+        rng = self.rng
+        choice = f"strike {event}"
         others = [
             other
             for other in self.roles.values()
@@ -249,7 +252,8 @@ class AimedCluster(SimulatedCluster):
 
     def _isolate(self, process: SimulatedProcess) -> None:
         """Lose the messages to or from a process for a while."""
-        is_deaf, role = self.rng.between("deaf", 0, 1), process.role
+        is_deaf = self.rng.between("deaf", 0, 1)
+        role = process.role
         cuts = {(peer, role) if is_deaf else (role, peer) for peer in self.roles}
         self.note("cut", f"everything {'to' if is_deaf else 'from'} {role}")
         self.cuts |= cuts

@@ -248,7 +248,8 @@ class ScriptedCluster(SimulatedCluster):
         """Run the alarms that are due, and skip ahead at most to the next alarm or wake."""
         if number != self._ticks:
             return
-        due_ms, wake_ms = self._alarms[0][0], self._next_wake_ms()
+        due_ms = self._alarms[0][0]
+        wake_ms = self._next_wake_ms()
         if wake_ms > self.wall_ms:
             self.idle_ms += passed_ms
             if due_ms - self.wall_ms >= _SKIP_MS_MIN:

@@ -33,8 +33,10 @@ class SeededRandom:
     def __init__(
         self, seed: int, without: Collection[Draw] = (), only: Collection[Draw] | None = None
     ) -> None:
-        self.seed, self._salt = seed, seed * _SEED_FACTOR
-        self._without, self._only = frozenset(without), only
+        self.seed = seed
+        self._salt = seed * _SEED_FACTOR
+        self._without = frozenset(without)
+        self._only = only
         self._count: dict[str, int] = {}
         self._ranks: dict[str, int] = {}
         self.fired: list[Draw] = []

@@ -47,7 +47,8 @@ class ViolationError(Exception):
 
     def __init__(self, guarantee: str, text: str) -> None:
         super().__init__(f"{guarantee}: {text}")
-        self.guarantee, self.text = guarantee, text
+        self.guarantee = guarantee
+        self.text = text
 
 
 class World(ABC):
@@ -56,7 +57,8 @@ class World(ABC):
     The subclass `Network` adds the processes.
     """
 
-    now_ms = jumped_ms = 0
+    now_ms = 0
+    jumped_ms = 0
     # How far faults have set the wall clock back.
     set_back_ms = 0
     # The run's id, which changes whenever the whole deployment is restarted.
@@ -81,7 +83,9 @@ class World(ABC):
     def __init__(
         self, app: App, options: Options, rng: SeededRandom, decisions: Mapping[str, Decided]
     ) -> None:
-        self.app, self.options, self.rng = app, options, rng
+        self.app = app
+        self.options = options
+        self.rng = rng
         self.sagas: Mapping[tuple[str, int], Saga] = {
             (saga.name, saga.version): saga for saga in app.sagas
         }

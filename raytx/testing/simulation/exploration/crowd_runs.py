@@ -84,7 +84,8 @@ def flows_with_examples(workload: Workload) -> list[str]:
 
 def shortest(failed: TrialResult, run: Callable[[Trial], TrialResult]) -> TrialResult:
     """Leave out as many orders as possible, and let them overlap only if the violation needs it."""
-    case, runs = failed.trial.case, 0
+    case = failed.trial.case
+    runs = 0
 
     def fails_with(crowd: Crowd) -> bool:
         nonlocal failed, runs
@@ -99,7 +100,8 @@ def shortest(failed: TrialResult, run: Callable[[Trial], TrialResult]) -> TrialR
 
     if case.crowd is None or fails_with(()):
         return failed
-    crowd, size = case.crowd, len(orders_of(case.crowd)) // 2
+    crowd = case.crowd
+    size = len(orders_of(case.crowd)) // 2
     while size:
         # The last orders go first, since they cannot have caused an earlier mistake.
         for end in range(len(orders := orders_of(crowd)), 0, -size):

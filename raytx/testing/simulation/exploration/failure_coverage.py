@@ -57,7 +57,9 @@ class FailureCoverage:
     ) -> None:
         self.marks = Marks()
         self.fire = self.marks.fire
-        self._decisions, self._answers, self._log = decisions, answers, log
+        self._decisions = decisions
+        self._answers = answers
+        self._log = log
         # The number of consecutive crashes during recovery, by shard.
         self._nested: dict[str, int] = {}
         # The sequence number of the newest message that has arrived, by sender and receiver.
@@ -214,7 +216,8 @@ class FailureCoverage:
         now_ms: int,
     ) -> None:
         for record, result in results:
-            decided, txn = result.decided, held.get(record.transaction)
+            decided = result.decided
+            txn = held.get(record.transaction)
             if (
                 isinstance(record, Decided)
                 and decided is not None
@@ -241,7 +244,8 @@ class FailureCoverage:
                 self._replied.pop((command.transaction, command.step), None)
 
     def replied(self, service: str, reply: Reply, *, to_zombie: bool) -> None:
-        kind, status = reply.kind, reply.status
+        kind = reply.kind
+        status = reply.status
         if status is Status.FENCED:
             if to_zombie:
                 self.fire("zombie_shard")
@@ -256,7 +260,8 @@ class FailureCoverage:
             self._durable(service, reply)
 
     def _durable(self, service: str, reply: Reply) -> None:
-        answer, held = (reply.kind, reply.status), self._held.setdefault(service, set())
+        answer = (reply.kind, reply.status)
+        held = self._held.setdefault(service, set())
         key = (reply.transaction, reply.step)
         if self._replied.get(key) == answer:
             self._repeated(reply, held)

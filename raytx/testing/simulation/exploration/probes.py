@@ -90,7 +90,8 @@ class Probes:
                 self._cluster.reach(situation)
 
     def _message(self, receiver: SimulatedProcess, message: NetworkMessage) -> _Tests:
-        content, sender = content_of(message), message.source
+        content = content_of(message)
+        sender = message.source
         if isinstance(content, CommandBatch):
             for command in content.commands if receiver.serving else ():
                 yield from self._command(receiver, sender, command)
@@ -129,7 +130,8 @@ class Probes:
     def _command(
         self, service: SimulatedProcess, shard: SimulatedProcess, command: Command
     ) -> _Tests:
-        txn, kind = command.transaction, command.kind
+        txn = command.transaction
+        kind = command.kind
         yield Situation.COMMAND_EXPIRED, service.actor._store.retention.has_expired(txn)
         yield Situation.INQUIRY_COMMITS, kind is Kind.COMMIT and not command.attempt
         yield Situation.HOLD_ROLLED_BACK, command.held and command.execution == ALL_EXECUTIONS
@@ -152,8 +154,10 @@ class Probes:
         if txn and txn.execution and not txn.databases.isdisjoint(txn.execution.entries):
             self._with_sql.add(transaction)
         if txn and txn.flow and txn.flow.run:
-            now, key = txn.flow.run.left_out, (shard.name, transaction)
-            before, self._left_out[key] = self._left_out.get(key, set()), set(now)
+            now = txn.flow.run.left_out
+            key = (shard.name, transaction)
+            before = self._left_out.get(key, set())
+            self._left_out[key] = set(now)
             codes = {now[step].code for step in now.keys() - before}
             yield Situation.LEFT_OUT, codes
             yield Situation.SIBLING_LEFT_OUT, UNANSWERED in codes
@@ -174,7 +178,8 @@ class Probes:
             yield Situation.WAITS_TWICE, is_void
 
     def _inquiry(self, service: SimulatedProcess, inquiry: Inquiry) -> _Tests:
-        txn, log = inquiry.transaction, self._cluster.served_log()
+        txn = inquiry.transaction
+        log = self._cluster.served_log()
         yield Situation.INQUIRY_UNKNOWN, log and txn not in log.transactions
         yield Situation.VOTE_ORPHANED, txn in self._cluster.ended and _entry(service, txn)
         if inquiry.wound:

@@ -113,7 +113,9 @@ class SampledSweep:
         self.report = SweepReport()
         self.tracebacks: Tracebacks = {}
         self.run_s = 0.0
-        self.singles = self.pairs = self.failed_run = 0
+        self.singles = 0
+        self.pairs = 0
+        self.failed_run = 0
         self.first_round: set[Trial] = set()
         self.notes: list[str] = []
         self._waiting: Iterator[tuple[int, NamedTrial]] = iter(())
@@ -121,14 +123,16 @@ class SampledSweep:
         self._planned: list[NamedTrial] = []
         self._done: set[Trial] = set()
         self._faultless = 0
-        self._is_listed = self._has_paths = False
+        self._is_listed = False
+        self._has_paths = False
 
     def find_paths(self, workload: Workload, books: InitialState, pairs_max: int | None) -> None:
         """Do all runs without faults, however long they take, and plan the other runs."""
         has_checks = checks_amounts_of_crowds(workload.app)
         before = flows_needed_first(workload, books) if has_checks or self.is_local else ()
         run = partial(run_trial, workload, books)
-        paths, began_s = list[Sweep](), time.monotonic()
+        paths = list[Sweep]()
+        began_s = time.monotonic()
         for path in paths_of(workload, books, before=before):
             paths.append(path)
             if not self._add_faultless(workload, UNDISTURBED, path.base):
@@ -149,7 +153,8 @@ class SampledSweep:
             raise config_error(f"--sweep-run: this code has no run {number}: omit the option")
         self._waiting = iter(kept)
         self._planned = []
-        self.singles = self.pairs = 0
+        self.singles = 0
+        self.pairs = 0
 
     def leave_out(self, kind: str) -> None:
         """Drop the runs of one kind. The others keep their numbers."""
@@ -163,7 +168,8 @@ class SampledSweep:
         """Keep only the first runs, which take a few seconds."""
         self._planned = [one for one in self._planned if one[0] in (CROWDS, REDRIVES)]
         self._waiting = islice(self._waiting, len(self._planned))
-        self.singles = self.pairs = 0
+        self.singles = 0
+        self.pairs = 0
 
     @property
     def has_tried_every_kind(self) -> bool:
@@ -218,7 +224,8 @@ class SampledSweep:
         self.first_round = {trial for _, trial in first}
         self.singles = len(first) + len(later)
         cases = [path.base.trial.case for path in paths]
-        crowds, varied = list[Case](), list[Case]()
+        crowds = list[Case]()
+        varied = list[Case]()
         if checks_amounts_of_crowds(workload.app):
             crowds += further_crowds(workload, cases[0].before)
             varied += dict.fromkeys(varied_crowds(workload, cases))

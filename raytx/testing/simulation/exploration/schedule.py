@@ -133,7 +133,8 @@ def run_schedule(
 ) -> Run:
     options = options or workload.draw(rng)
     cluster = AimedCluster(initial, options, rng)
-    violation, lead_up = None, []
+    violation = None
+    lead_up = []
     try:
         with limits_of(options, rng):
             _run(cluster, workload)
@@ -142,7 +143,8 @@ def run_schedule(
         cluster.dismantle()
         raise
     except ViolationError as error:
-        violation, lead_up = cluster.verdict(error), cluster.lead_up(error.guarantee)
+        violation = cluster.verdict(error)
+        lead_up = cluster.lead_up(error.guarantee)
     cluster.stores.close()
     statuses = [answer.outcome.status for answer in cluster.answers]
     run = Run(
@@ -179,7 +181,8 @@ def _run(cluster: AimedCluster, workload: Workload) -> None:
 def _run_phases(cluster: AimedCluster, workload: Workload) -> None:
     _plan_faults(cluster, workload)
     _plan_interferences(cluster, workload)
-    operator, backup = SimulatedOperator(cluster), BackupAndRestore(cluster, workload)
+    operator = SimulatedOperator(cluster)
+    backup = BackupAndRestore(cluster, workload)
     cancel_endless_flows(cluster)
     if cluster.options.signal:
         EventSender(cluster)
@@ -206,7 +209,8 @@ def _run_phases(cluster: AimedCluster, workload: Workload) -> None:
 
 def _run_restored(workload: Workload, cluster: SimulatedCluster) -> None:
     """Finish the work that is open in a backup. The faults begin with the first start."""
-    cluster.faulty, cluster.watched = True, cluster.options.crash > 0
+    cluster.faulty = True
+    cluster.watched = cluster.options.crash > 0
     cluster.start_all()
     cancel_endless_flows(cluster)
     _plan_faults(cluster, workload)
@@ -232,7 +236,8 @@ def _run_overtime(cluster: SimulatedCluster) -> None:
 
 def heal(cluster: SimulatedCluster) -> None:
     """End all faults: resume stopped processes, repair connections and restart missing roles."""
-    cluster.faulty = cluster.watched = False
+    cluster.faulty = False
+    cluster.watched = False
     cluster.cuts.clear()
     for role in cluster.stores.names:
         cluster.stores.make_room(role)
@@ -263,14 +268,17 @@ def rest(cluster: SimulatedCluster) -> None:
 
 
 def _run_until_rest(cluster: SimulatedCluster) -> None:
-    end_ms, asleep_ms = cluster.now_ms - cluster.idle_ms + HEAL_MS, 0
-    pause_ms = unlucky_ms = 0
+    end_ms = cluster.now_ms - cluster.idle_ms + HEAL_MS
+    asleep_ms = 0
+    pause_ms = 0
+    unlucky_ms = 0
     while not at_rest(cluster):
         asleep_ms = asleep_ms + SLICE_MS if _only_sleepers(cluster) else 0
         if asleep_ms > SLICE_MS + cluster.options.linger_ms:
             _check_asleep(cluster)
             _skip(cluster)
-            end_ms, asleep_ms = end_ms + asleep_ms, 0
+            end_ms = end_ms + asleep_ms
+            asleep_ms = 0
             if cluster.horizon.end_ms < NEVER_MS:
                 # A run for a stated time always ends, however many wakes that time includes.
                 end_ms = cluster.now_ms - cluster.idle_ms + HEAL_MS
@@ -317,7 +325,8 @@ def _pauses_after_injected_failure(cluster: SimulatedCluster) -> bool:
 
 def at_rest(cluster: SimulatedCluster) -> bool:
     """Return whether every caller is answered and every transaction has ended."""
-    log, client = cluster.log, cluster.client
+    log = cluster.log
+    client = cluster.client
     cluster.horizon.behind_sleepers = set()
     if log is None or not log.serving or client is None or cluster.planned:
         return False
@@ -367,7 +376,8 @@ def _attend_parked(cluster: SimulatedCluster) -> None:
 
 def _is_outrun(stored: StoredTransaction, message: str) -> bool:
     """Whether serialization failures have used up a flow's calls, whichever limit it met last."""
-    reasons, budget = reasons_in(message), budget_of(stored.flow.stages if stored.flow else ())
+    reasons = reasons_in(message)
+    budget = budget_of(stored.flow.stages if stored.flow else ())
     is_spent = Reason.TOO_MANY_CALLS in reasons and len(budget.stale_at) > LOST_CALLS_MAX
     return is_spent or Reason.CHANGING_ROWS in reasons
 
@@ -409,7 +419,8 @@ def _check_asleep(cluster: SimulatedCluster) -> None:
     """Check that sleeping flows use no memory and have no reason to wake before their timeouts."""
     in_memory = {txn.id for txn in _awake(cluster)}
     for stored in _held(cluster):
-        txn, flow = stored.begun.transaction, stored.flow
+        txn = stored.begun.transaction
+        flow = stored.flow
         assert flow is not None
         assert flow.wait is not None
         if stored.decided or flow.awaited(flow.wait):
@@ -430,7 +441,8 @@ def _skip(cluster: SimulatedCluster) -> None:
 
 def _let_clock_catch_up(cluster: SimulatedCluster) -> None:
     """Skip the time by which a clock that was set back has prolonged the deferrals."""
-    held, asleep = _held(cluster), _log(cluster).sleepers
+    held = _held(cluster)
+    asleep = _log(cluster).sleepers
     if any(stored.deferral for stored in held) and all(
         stored.begun.transaction in asleep for stored in held
     ):
@@ -488,7 +500,8 @@ def _has_missed_outcomes(cluster: SimulatedCluster) -> bool:
     for index, caller in enumerate(client.connection._clients):  # noqa: SLF001 - only read
         shard = cluster.roles.get(f"shard-{index}")
         if isinstance(shard, SimulatedShard):
-            server, tally = shard.actor._clients, caller._tally  # noqa: SLF001
+            server = shard.actor._clients  # noqa: SLF001
+            tally = caller._tally  # noqa: SLF001
             is_same = tally.session_id == server.session_id(client.name)
             peer = server._peers.get(client.name)  # noqa: SLF001
             if peer and peer.sent + len(peer.ready) > (tally.received if is_same else 0):
@@ -497,7 +510,8 @@ def _has_missed_outcomes(cluster: SimulatedCluster) -> bool:
 
 
 def _plan_load(cluster: SimulatedCluster, workload: Workload) -> None:
-    rng, options = cluster.rng, cluster.options
+    rng = cluster.rng
+    options = cluster.options
     numbers = [
         number
         for number in range(options.transactions)
@@ -512,7 +526,8 @@ def _plan_load(cluster: SimulatedCluster, workload: Workload) -> None:
 
 def _plan_bystanders(cluster: SimulatedCluster, workload: Workload) -> None:
     """Schedule snapshots and extra submits, many of which occur while a commit is applied."""
-    rng, options = cluster.rng, cluster.options
+    rng = cluster.rng
+    options = cluster.options
     has_snapshots = bool(options.snapshots and queries_for_snapshots(cluster.app))
     # Start after the input numbers that the first transactions and the calm phase use.
     followers = [options.transactions + options.calm + 1 + n for n in range(options.followers)]
@@ -572,11 +587,13 @@ def _plan_interferences(cluster: AimedCluster, workload: Workload) -> None:
 
 def _plan_key(cluster: SimulatedCluster, workload: Workload, number: int, at_ms: int) -> bool:
     """Schedule a submit and other requests with its key; return False if shrinking omits them."""
-    rng, options = cluster.rng, cluster.options
+    rng = cluster.rng
+    options = cluster.options
     # An omitted transaction still makes its draws, so that the other transactions stay the same.
     is_kept = rng.planned(_TRANSACTION)
     plan = cluster.plan if is_kept else lambda _ms, _action: None
-    key, saga = f"{rng.seed}-{number}", workload.draw_saga(rng, options.mix)
+    key = f"{rng.seed}-{number}"
+    saga = workload.draw_saga(rng, options.mix)
     plan(at_ms, _submit(cluster, workload, saga, key, number))
     if rng.hits("repeat", options.repeat):
         for _ in range(rng.between("repeats", 1, 4)):
@@ -612,7 +629,8 @@ def _driver_dies(cluster: SimulatedCluster, workload: Workload, numbers: list[in
 
 
 def _plan_faults(cluster: SimulatedCluster, workload: Workload) -> None:
-    options, deploys = cluster.options, Deploys(cluster, workload)
+    options = cluster.options
+    deploys = Deploys(cluster, workload)
     for kind, count, fault in (
         ("kill", options.kills, _kill),
         ("freeze", options.freezes, _freeze),
@@ -659,7 +677,8 @@ def _zombie(cluster: SimulatedCluster) -> None:
 def _cut(cluster: SimulatedCluster) -> None:
     """Cut the connection between two roles, in one direction or both."""
     roles = ["client", *cluster.stores.names, *cluster.shard_roles]
-    one, other = cluster.rng.pick("cut from", roles), cluster.rng.pick("cut to", roles)
+    one = cluster.rng.pick("cut from", roles)
+    other = cluster.rng.pick("cut to", roles)
     cut = {(one, other)} | ({(other, one)} if cluster.rng.between("both ways", 0, 1) else set())
     cluster.note("cut", f"{one} to {other}, {len(cut)} ways")
     cluster.cuts |= cut

@@ -88,7 +88,8 @@ def run_cases(
     each_s_max: float = inf,
 ) -> Batch:
     """Begin schedules until the time is up, and drop any that takes longer than `each_s_max`."""
-    batch, began_s = Batch(), time.process_time()
+    batch = Batch()
+    began_s = time.process_time()
     for case in cases:
         if not left_s():
             break
@@ -130,12 +131,17 @@ class Search:
     def __init__(
         self, run: Callable[[list[Case]], Batch], first: Case, names: Iterable[str] = ()
     ) -> None:
-        self.run, self._next, self._names = run, first, set(names)
+        self.run = run
+        self._next = first
+        self._names = set(names)
         self.explored = Explored()
         self.findings: dict[tuple[str, ...], Run] = {}
         self.tracebacks: Tracebacks = {}
         self.dropped: list[Case] = []
-        self.failures = self.started = self._batches = self._learned = 0
+        self.failures = 0
+        self.started = 0
+        self._batches = 0
+        self._learned = 0
         self._random = random.Random(first.seed)
         self._unlearned: deque[list[_Example]] = deque()
         # For each kind of event, the schedules that reached it or were varied because of it.
@@ -156,7 +162,8 @@ class Search:
     def next_cases(self, count: int) -> list[Case]:
         while self._learned < self._needed:
             self._learn(self._unlearned.popleft())
-        self._batches, self.started = self._batches + 1, self.started + count
+        self._batches = self._batches + 1
+        self.started = self.started + count
         return [
             self._varied() if self._effort and self._random.random() < VARIED_SHARE else self._new()
             for _ in range(count)
@@ -184,7 +191,8 @@ class Search:
                     kept.remove(max(kept[:3], key=self._price))
 
     def _new(self) -> Case:
-        case, self._next = self._next, Case(self._next.seed + 1)
+        case = self._next
+        self._next = Case(self._next.seed + 1)
         return case
 
     def _varied(self) -> Case:
@@ -230,7 +238,8 @@ def run_searches(
 ) -> Iterator[Work]:
     """Do a number of runs for each turn, and yield its search once they have finished."""
     running: deque[tuple[Work, Callable[[], Any]]] = deque()
-    pool, started = None, 0
+    pool = None
+    started = 0
 
     def finish() -> Work:
         search, result = running.popleft()
@@ -244,7 +253,8 @@ def run_searches(
                 pool = stack.enter_context(_worker_pool(workers))
             while not search.is_ready:
                 yield finish()
-            job, started = partial(search.run, search.next_cases(count)), started + count
+            job = partial(search.run, search.next_cases(count))
+            started = started + count
             result = pool.submit(_Worker.run, job).result if pool and is_shared else job
             running.append((search, result))
             if pool is None or len(running) > 2 * workers:
@@ -276,7 +286,8 @@ def _worker_pool(workers: int) -> Iterator[ProcessPoolExecutor]:
 class _Worker:
     """The state of a worker process. An interrupted batch unwinds, to drop its scratch schema."""
 
-    is_busy = is_interrupted = False
+    is_busy = False
+    is_interrupted = False
 
     @classmethod
     def run(cls, job: Callable[[], Any]) -> Any:

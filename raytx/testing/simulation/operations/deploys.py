@@ -53,7 +53,8 @@ class Deploys:
     """Runs one deploy at a time, and deploys a fix if a service cannot migrate its state."""
 
     def __init__(self, cluster: SimulatedCluster, workload: Workload) -> None:
-        self._cluster, self._workload = cluster, workload
+        self._cluster = cluster
+        self._workload = workload
         self._is_busy = False
 
     def deploy(self, *, migrates: bool = False, defect: str = "") -> None:
@@ -66,7 +67,8 @@ class Deploys:
         if self._is_busy:
             cluster.after(POLL_MS, None, partial(self._begin, migrates=migrates, defect=defect))
             return
-        self._is_busy, app = True, cluster.app
+        app = cluster.app
+        self._is_busy = True
         if migrates:
             cluster.migrations += 1
             cluster.note("migration", f"number {cluster.migrations}")
@@ -74,7 +76,8 @@ class Deploys:
         self._install(SimulatedRelease(app, defect or cluster.bad_release))
 
     def _migrated(self, flaw: str) -> App:
-        first, later = self._workload.app, self._workload.migrated(self._cluster.migrations)
+        first = self._workload.app
+        later = self._workload.migrated(self._cluster.migrations)
         names = [name for name in later.by_service if migrations_of(later, name)]
         if not flaw or not names:
             return with_flaw(first, later)
@@ -104,8 +107,10 @@ class Deploys:
         self._watch()
 
     def _reload(self, release: SimulatedRelease) -> None:
-        cluster, supervisor = self._cluster, SimulatedSupervisor(self._cluster)
-        old, run = SimulatedRelease(cluster.app, cluster.bad_release), cluster.run
+        cluster = self._cluster
+        supervisor = SimulatedSupervisor(self._cluster)
+        old = SimulatedRelease(cluster.app, cluster.bad_release)
+        run = cluster.run
         try:
             result = deploy_or_return(
                 lambda: SimulatedHandover(supervisor, release).attempt(),

@@ -49,10 +49,13 @@ class SimulatedHandover(Handover[SimulatedCheck]):
     """One attempt to deploy a release."""
 
     def __init__(self, supervisor: SimulatedSupervisor, release: SimulatedRelease) -> None:
-        self._supervisor, self._cluster = supervisor, (cluster := supervisor.cluster)
+        self._cluster = (cluster := supervisor.cluster)
+        self._supervisor = supervisor
         super().__init__(SimulatedPlace(cluster.stores), supervisor)
-        self._old, self._new = SimulatedRelease(cluster.app, cluster.bad_release), release
-        self._old_run, self._new_run = cluster.run, of_reload(cluster.run, str(len(cluster.trace)))
+        self._old = SimulatedRelease(cluster.app, cluster.bad_release)
+        self._new = release
+        self._old_run = cluster.run
+        self._new_run = of_reload(cluster.run, str(len(cluster.trace)))
         self._roles = [*cluster.app.by_service, *cluster.worker_roles, *cluster.shard_roles]
         self._standbys: dict[str, SimulatedProcess] = {}
 
@@ -143,7 +146,9 @@ class SimulatedHandover(Handover[SimulatedCheck]):
             cluster.after(delay_ms, None, partial(cluster.crash, process, "removed"))
 
     def _wake_standbys(self, polled: Callable[[Collection[str]], None]) -> None:
-        cluster, supervisor, waiting = self._cluster, self._supervisor, self._roles
+        cluster = self._cluster
+        supervisor = self._supervisor
+        waiting = self._roles
         supervisor.ask(self._current(waiting), 0, "read_record")
         until_s = supervisor.monotonic_s() + START_S_MAX
         while waiting:

@@ -97,7 +97,9 @@ class Payments:
 
     def apply(self, request: ProviderRequest) -> str:
         """Carry a request out, and return the harm that it does, or ""."""
-        kind, call, work = request.kind, request.call, request.work
+        kind = request.kind
+        call = request.call
+        work = request.work
         is_repeat = call.request_key in self._keys or self.recognizes(request)
         self._keys.add(call.request_key)
         if is_repeat:

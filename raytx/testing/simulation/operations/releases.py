@@ -16,7 +16,8 @@ from raytx.testing.simulation.processes.event_loop import SimulatedLoop
 from raytx.testing.simulation.workload import released
 
 # The values of `Options.bad_migration`.
-ON_SOME_ENTRIES, IN_THE_SERVICE = "entries", "service"
+ON_SOME_ENTRIES = "entries"
+IN_THE_SERVICE = "service"
 # `ON_SOME_ENTRIES` fails on one entry in this many, so that a trial may pass and the next one fail.
 _ENTRIES_PER_FAILURE = 4
 
@@ -41,7 +42,8 @@ def with_flaw(first: App, later: App, flawed_service: str = "", flaw: str = "") 
     """Return a later release of an app, in which the new migrations of one service have a flaw."""
     services = []
     for service in later.services:
-        known, listed = len(migrations_of(first, service.name)), migrations_of(later, service.name)
+        known = len(migrations_of(first, service.name))
+        listed = migrations_of(later, service.name)
         own = flaw if service.name == flawed_service else ""
         changed: Any = copy(service)
         changed.state_migrations = listed[:known] + [

@@ -64,7 +64,8 @@ class BackupAndRestore:
     """Takes one backup soon after a random append, so that it finds work in progress."""
 
     def __init__(self, cluster: SimulatedCluster, workload: Workload) -> None:
-        self._lost, self._workload = cluster, workload
+        self._lost = cluster
+        self._workload = workload
         self._backup: _Backup | None = None
         self._requests: list[ProviderRequest] = []
         appends = cluster.rng.pick("backup", (2, 2, 5)) * cluster.options.transactions
@@ -78,7 +79,8 @@ class BackupAndRestore:
         """Start a cluster from the backup, if there is one, and let `run` take it to its end."""
         if (backup := self._backup) is None:
             return
-        lost, count = self._lost, len(self._requests)
+        lost = self._lost
+        count = len(self._requests)
         early = lost.rng.between("disaster", backup.requests, count)
         moment = lost.rng.pick("last vote", backup.moments)
         count = moment.requests if lost.databases else lost.rng.pick("disaster", (early, count))
@@ -111,7 +113,8 @@ class BackupAndRestore:
             app = with_flaw(first, self._workload.migrated(cluster.migrations))
         history = {name: getattr(cluster, name).copy() for name in _HISTORY}
         history |= {"outside": cluster.outside.copy(), "erasures": cluster.erasures.copy()}
-        model, now = cluster.database_model, Moment(cluster.wall_ms, len(self._requests))
+        model = cluster.database_model
+        now = Moment(cluster.wall_ms, len(self._requests))
         state = InitialState(app, cluster.stores.save(), dict(cluster.decisions), 0, model)
         records = cluster.stores.whole_log()
         moments = model.moments_from_now(cluster, self._requests) if model else [now]
@@ -154,7 +157,8 @@ class _RestoredCluster(AimedCluster):
 
     def resubmit(self, begun: Begun) -> None:
         """Submit a lost order again. A deploy may have added a field to its input."""
-        self.repeated[begun.key], payload = begun.transaction, begun.input
+        payload = begun.input
+        self.repeated[begun.key] = begun.transaction
         if self.rng.between("new field", 0, 2) == 0:
             payload = encode_plain(decode_plain(payload) | {"note": ""})
         self.client.submit(begun.saga, begun.key, payload, 0)
@@ -175,8 +179,10 @@ class _Reconciler:
     """An operator who looks parked work up at the provider, and runs the advised command."""
 
     def __init__(self, cluster: _RestoredCluster, payments: Payments) -> None:
-        self._cluster, self._payments = cluster, payments
-        self._retries, self._decided_before = Counter[str](), set(cluster.decisions)
+        self._cluster = cluster
+        self._payments = payments
+        self._retries = Counter[str]()
+        self._decided_before = set(cluster.decisions)
         cluster.final_checks.append(self._check_paid_orders)
         self._checks_sleepers = cluster.rng.between("checks sleepers", 0, 1) == 0
         cluster.outside.on_request = self._check_request
@@ -187,7 +193,8 @@ class _Reconciler:
 
     def _close_loss(self) -> None:
         """Close the loss once nothing is listed, and no served work can begin again."""
-        cluster, place = self._cluster, SimulatedPlace(self._cluster.stores)
+        cluster = self._cluster
+        place = SimulatedPlace(self._cluster.stores)
         if place.losses() and not place.open_losses():
             return
         cluster.after(CLOSE_EVERY_MS, None, self._close_loss)
@@ -225,7 +232,8 @@ class _Reconciler:
         cluster = self._cluster
         paid = [request for request in self._payments.served_before if request.kind is Kind.COMMIT]
         for txn in sorted(cluster.decisions.keys() - self._decided_before) if paid else ():
-            decided, order = cluster.decisions[txn], lineage_of(cluster, txn)
+            decided = cluster.decisions[txn]
+            order = lineage_of(cluster, txn)
             for step in (request.call.step for request in paid if request.order == order):
                 is_kept = decided.commits is None or step in decided.commits
                 if not (decided.is_resolved or (decided.decision is Decision.COMMIT and is_kept)):
@@ -237,7 +245,8 @@ class _Reconciler:
         cluster.after(LOOK_EVERY_MS, None, self._look)
         if not self._has_work():
             return
-        place, retention_ms = SimulatedPlace(cluster.stores), cluster.options.retention_ms
+        place = SimulatedPlace(cluster.stores)
+        retention_ms = cluster.options.retention_ms
         found = reconciliation(place, cluster.app, cluster.wall_ms, retention_ms)
         unresolved = {work.transaction for work in found.parked if self._served_steps(work)}
         for work in found.parked:
@@ -251,7 +260,8 @@ class _Reconciler:
 
     def _has_work(self) -> bool:
         """Whether work is parked, and the earlier commands and parkings have reached the log."""
-        cluster, log = self._cluster, self._cluster.served_log()
+        cluster = self._cluster
+        log = self._cluster.served_log()
         if log is None or cluster.client.acting:
             return False
         for shard in map(cluster.roles.get, cluster.shard_roles):
@@ -278,7 +288,8 @@ class _Reconciler:
             has_failed = self._retries[work.transaction] > RETRIES_MAX
             is_served = self._payments.served_steps(lost)
             return work.if_served if is_served or has_failed else work.otherwise
-        steps, same = self._served_steps(work), work.if_same_request
+        steps = self._served_steps(work)
+        same = work.if_same_request
         if same and same.command.split()[-1] in self._payments.confirmations(
             work.provider_key or ""
         ):
@@ -286,7 +297,8 @@ class _Reconciler:
             return same
         is_voided = not work.step and self._payments.has_voided(work.provider_key or "?")
         if steps or self._is_in_tables(work):
-            advice, named = work.if_served, work.if_steps_known
+            advice = work.if_served
+            named = work.if_steps_known
             if is_voided:
                 advice = AdvisedCommand(f"raytx resolve {work.transaction}", "")
             elif named and self._cluster.rng.between("names steps", 0, 3):

@@ -33,7 +33,8 @@ from raytx.testing.simulation.stores.place import SimulatedPlace
 # The faults cannot end during a reload, so a supervisor that takes longer than this is killed.
 FAULTY_MS_MAX = 2 * LEASE_MS
 # The probabilities, for each step of a handover, of a kill and of a check that outlasts the leases.
-KILLED, STALLED = 0.015, 0.015
+KILLED = 0.015
+STALLED = 0.015
 _POLL_MS_MAX = 50
 
 
@@ -42,7 +43,9 @@ class SimulatedSupervisor(DeployClock):
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self.cluster = cluster
-        self._start, self._began_ms, self._is_killed = of_start(cluster.run), cluster.now_ms, False
+        self._start = of_start(cluster.run)
+        self._began_ms = cluster.now_ms
+        self._is_killed = False
         self._step_ms_max = cluster.rng.pick("supervisor's pace", (2, 20, 20, 200))
 
     def monotonic_s(self) -> float:
@@ -90,7 +93,8 @@ class SimulatedSupervisor(DeployClock):
 
         for process in processes:
             process.after(1, partial(process.loop.run, arrive, process))
-        until_s, poll_ms = self.monotonic_s() + timeout_s, 0
+        until_s = self.monotonic_s() + timeout_s
+        poll_ms = 0
         while self.monotonic_s() < until_s and any(p.alive and p not in answers for p in processes):
             poll_ms = min(poll_ms + 1, _POLL_MS_MAX)
             self.sleep(poll_ms / 1_000)
@@ -109,12 +113,10 @@ class SimulatedCheck(ReleaseCheck):
     ) -> None:
         place = SimulatedPlace(supervisor.cluster.stores, _definitions(old.code))
         super().__init__(place, progress, supervisor)
-        self._supervisor, self._cluster, self._old, self._new = (
-            supervisor,
-            supervisor.cluster,
-            old,
-            new,
-        )
+        self._supervisor = supervisor
+        self._cluster = supervisor.cluster
+        self._old = old
+        self._new = new
         self.definitions = replace(_definitions(new.code), code="new")
         # The trials report their progress by the real clock, so `_take_time` reports instead.
         self._trials = MigrationTrials(place, new.code, lambda _: None)

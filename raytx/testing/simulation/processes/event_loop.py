@@ -43,14 +43,16 @@ class _Handle(asyncio.TimerHandle):
         self, callback: Callable[..., Any], arguments: tuple[Any, ...], context: Context | None
     ) -> None:
         self.callback: Callable[..., Any] | None = callback
-        self.arguments, self.context = arguments, context
+        self.arguments = arguments
+        self.context = context
         self.at_s = 0.0
 
     def __repr__(self) -> str:
         return f"_Handle({self.callback})"
 
     def cancel(self) -> None:
-        self.callback, self.arguments = None, ()
+        self.callback = None
+        self.arguments = ()
 
     def cancelled(self) -> bool:
         return self.callback is None
@@ -89,13 +91,15 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
             with as_running(None):
                 self._run_ready(handle)
             return
-        ready, count = self._ready, 0
+        ready = self._ready
+        count = 0
         ready.append(handle)
         events._set_running_loop(self)  # noqa: SLF001
         try:
             while ready:
                 handle = ready.popleft()
-                callback, context = handle.callback, handle.context
+                callback = handle.callback
+                context = handle.context
                 if callback is None:
                     continue
                 if (count := count + 1) > CALLBACKS_MAX:
@@ -157,7 +161,8 @@ class SimulatedLoop(asyncio.AbstractEventLoop):
 
     def cancel_all(self) -> None:
         """Unwind the tasks of a dead process, without running its other callbacks."""
-        tasks, self.tasks = self.tasks, set()
+        tasks = self.tasks
+        self.tasks = set()
         for task in tasks:
             if not task.done():
                 # The app's code may raise anything in a `finally`.

@@ -88,7 +88,8 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         return self.cluster.log_epoch == self._store.tables.epoch
 
     def read_log(self, _spec: LogSpec) -> LogLookups:
-        cluster, tables = self.cluster, self._store.tables
+        cluster = self.cluster
+        tables = self._store.tables
         if self.owns_store:
             return cluster.stores.log_lookups(tables)
         # Note the stored decisions first, because the reply may include decisions of a successor
@@ -141,7 +142,8 @@ class SimulatedLog(SimulatedProcess, LogProcess):
 
     def answering(self, request: NetworkMessage, answer: bytes) -> str:
         if request.method == "append":
-            append, reply = APPEND.decode(request.body), APPENDED.decode(answer)
+            append = APPEND.decode(request.body)
+            reply = APPENDED.decode(answer)
             from_zombie = self.cluster.is_zombie(append.incarnation)
             self.cluster.coverage.appended(append, reply, from_zombie=from_zombie)
             if not reply.dropped:
@@ -188,7 +190,8 @@ class SimulatedLog(SimulatedProcess, LogProcess):
 
     def _forget(self, forget: Callable[..., T], request: ForgetRequest, now_ms: int) -> T:
         """Copy the content of the ended transactions before it is erased."""
-        stores, kept = self.cluster.stores, self.cluster.erasures
+        stores = self.cluster.stores
+        kept = self.cluster.erasures
         new = (self.cluster.ended.keys() & request.transactions) - kept.rows.keys()
         for name in self.cluster.app.by_service:
             with closing(stores.read_service(name)) as reader:

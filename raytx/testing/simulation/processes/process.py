@@ -106,7 +106,8 @@ class Network(World):
 
     def __init__(self, initial: InitialState, options: Options, rng: SeededRandom) -> None:
         super().__init__(initial.app, options, rng, initial.decisions)
-        self.initial, self.shards = initial, options.shards
+        self.initial = initial
+        self.shards = options.shards
         self.outside.books.update(deepcopy(initial.books))
         self.service_faults = self._choose_service_faults()
         # The current process of each role, and any predecessor that is still alive.
@@ -154,23 +155,28 @@ class Network(World):
 
     def start(self, role: str) -> None:
         """Start a process in a role. A process that still runs in that role becomes a zombie."""
-        process, previous = self._add_process(role), self.roles.get(role)
+        process = self._add_process(role)
+        previous = self.roles.get(role)
         if previous is not None and previous.alive:
-            self.zombies[role], previous.is_superseded = previous, True
+            self.zombies[role] = previous
+            previous.is_superseded = True
         self.roles[role] = process
         self.run_as(process, process.loop.run, process.boot)
 
     def start_standby(self, role: str, run: str, app: App, bad_release: str) -> SimulatedProcess:
         """Start a process of a reload's run, which gets its role in `replace_run`."""
         process = self._add_process(role)
-        process.run, process.app, process.bad_release = run, app, bad_release
+        process.run = run
+        process.app = app
+        process.bad_release = bad_release
         self.run_as(process, process.loop.run, process.boot)
         return process
 
     def replace_run(self, run: str, standbys: Mapping[str, SimulatedProcess]) -> None:
         """Give roles to a reload's processes. The old ones still reach each other and the log."""
         old = {role: self.roles.pop(role) for role in standbys if role in self.roles}
-        self.replaced_runs[self.run], self.run = old, run
+        self.replaced_runs[self.run] = old
+        self.run = run
         for process in old.values():
             process.is_superseded = True
         for role, process in standbys.items():
@@ -182,8 +188,12 @@ class Network(World):
 
     def succeed(self, lost: Network, wall_ms: int) -> None:
         """Continue the trace, the time and the process names of a cluster that was destroyed."""
-        self.run, self.trace, self.now_ms = "restored", lost.trace, lost.now_ms
-        self.horizon, self.migrations, self._numbers = lost.horizon, lost.migrations, lost._numbers
+        self.run = "restored"
+        self.trace = lost.trace
+        self.now_ms = lost.now_ms
+        self.horizon = lost.horizon
+        self.migrations = lost.migrations
+        self._numbers = lost._numbers
         self.reached = lost.reached
         self.is_restored = True
         self.jumped_ms += wall_ms - self.wall_ms
@@ -202,7 +212,8 @@ class Network(World):
             return
         self.note(why, process.name)
         self.calm = None
-        when, self._crashed_when = self._crashed_when, ""
+        when = self._crashed_when
+        self._crashed_when = ""
         if why == "superseded":
             self.coverage.superseded(process.role)
         else:
@@ -225,7 +236,8 @@ class Network(World):
         self, process: SimulatedProcess | None, action: Callable[..., None], *arguments: Any
     ) -> None:
         """Run an action as one process, and crash the process if the action raises `Crashed`."""
-        before, self._running = self._running, process
+        before = self._running
+        self._running = process
         try:
             action(*arguments)
         except Crashed:
@@ -268,8 +280,10 @@ class Network(World):
         if not process.frozen:
             return
         self.note("continued", process.name)
-        process.frozen, process.continued_ms = False, self.now_ms
-        held, process.held = process.held, []
+        process.frozen = False
+        process.continued_ms = self.now_ms
+        held = process.held
+        process.held = []
         if self.faulty:
             held = self.rng.shuffled("thaw", held)
         for action in held:
@@ -303,7 +317,8 @@ class Network(World):
             self._run_events(end_ms)
 
     def _run_events(self, end_ms: int) -> None:
-        events, count = self._events, 0
+        events = self._events
+        count = 0
         while events and events[0][0] <= end_ms:
             at_ms, order, process, action = heapq.heappop(events)
             count = count + 1 if at_ms == self.now_ms else 0
@@ -339,7 +354,9 @@ class Network(World):
         if not self.faulty:
             self._deliver_after(1, message)
             return
-        options, rng, target = self.options, self.rng, message.target_role
+        options = self.options
+        rng = self.rng
+        target = message.target_role
         if self.cuts and (message.source.role, target) in self.cuts:
             self.note("cut", f"{message.method} to {target}")
             if (target, message.source.role) not in self.cuts:
@@ -366,7 +383,8 @@ class Network(World):
         message.call.caller.fail_after(delay_ms, message.call)
 
     def _delay_ms(self) -> int:
-        options, rng = self.options, self.rng
+        options = self.options
+        rng = self.rng
         if options.late and rng.hits("late", options.late):
             return options.late_ms
         return 1 if options.delay_ms <= 1 else rng.between("delay", 1, options.delay_ms)
@@ -465,7 +483,8 @@ class Network(World):
         if scope == "server":
             self.stores.crash_server()
             return
-        before, self.power_fails = self.power_fails, True
+        before = self.power_fails
+        self.power_fails = True
         for process in list(self.processes.values()):
             if process.role == service or (scope == "machine" and process.role != "client"):
                 self.crash(process, "lost power")
@@ -501,9 +520,13 @@ class SimulatedProcess(Process):
         self.cluster = cluster
         self.role = role
         self.name = f"{role}/{number}"
-        self.run, self.app, self.bad_release = cluster.run, cluster.app, cluster.bad_release
+        self.run = cluster.run
+        self.bad_release = cluster.bad_release
+        self.app = cluster.app
         self.alive = True
-        self.frozen = self.serving = self.is_superseded = False
+        self.frozen = False
+        self.serving = False
+        self.is_superseded = False
         # The time at which the process was last resumed.
         self.continued_ms = 0
         # Events that became due while the process was stopped.
@@ -541,7 +564,8 @@ class SimulatedProcess(Process):
         self.cluster.after(delay_ms, self, action)
 
     def commit_ms(self) -> int:
-        cluster, slow_ms = self.cluster, self.cluster.options.slow_disk_ms
+        cluster = self.cluster
+        slow_ms = self.cluster.options.slow_disk_ms
         is_slow = cluster.faulty and slow_ms and self.role in cluster.stores.names
         return cluster.rng.between("slow", 1, slow_ms) if is_slow else 1
 
@@ -608,7 +632,8 @@ class SimulatedProcess(Process):
     def _served(self, request: NetworkMessage, task: asyncio.Task[bytes]) -> None:
         if task.cancelled():
             return
-        call, error = request.call, task.exception()
+        call = request.call
+        error = task.exception()
         if isinstance(error, IndefiniteError):
             self.cluster.send(NetworkMessage(self, call.caller, "answer", call, error))
         else:

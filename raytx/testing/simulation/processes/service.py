@@ -123,7 +123,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         return operations
 
     def load_rate_limit(self, service: Participant) -> RateLimit | None:
-        declared, rate = super().load_rate_limit(service), self.cluster.options.calls_per_s
+        declared = super().load_rate_limit(service)
+        rate = self.cluster.options.calls_per_s
         if declared is not None:
             rate = max(declared.calls_per_s, CALLS_PER_S_MIN)
         limit = RateLimit(rate) if rate else None
@@ -169,7 +170,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             self._held = {
                 key: ms for key, ms in self._held.items() if partition_of(key[0]) != payload
             }
-        began_ms, answer = self.cluster.now_ms, b""
+        began_ms = self.cluster.now_ms
+        answer = b""
         asked = self._check_addressee(payload) if method == "inquire" else ()
         try:
             answer = await super().call(role, method, payload)
@@ -216,7 +218,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         self._held = {key: ms + now_ms - max(ms, since_ms) for key, ms in self._held.items()}
 
     def start_serving(self) -> None:
-        self.serving, self._serving_ms = True, self.cluster.now_ms
+        self.serving = True
+        self._serving_ms = self.cluster.now_ms
         self._held = dict.fromkeys(self.actor._store.open_keys(), self._serving_ms)  # noqa: SLF001
         runner = self.actor._runner  # noqa: SLF001
         footprints = self.cluster.footprints.setdefault((self.role, self._migrations), {})
@@ -239,7 +242,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
 
     def _check_redone(self) -> None:
         """Check that queries will see every commit that a predecessor has reported as applied."""
-        stores, retention = self.cluster.stores, self.actor._store.retention  # noqa: SLF001
+        stores = self.cluster.stores
+        retention = self.actor._store.retention  # noqa: SLF001
         try:
             self.actor._store.tables.confirm()  # noqa: SLF001
         except SupersededError:
@@ -263,7 +267,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         if not (self.serving and log and log.votes and self.role in self.cluster.app.serializable):
             return
         store = self.actor._store  # noqa: SLF001
-        own, told = store.retention, self.cluster.retentions.items()
+        own = store.retention
+        told = self.cluster.retentions.items()
         possible = [own, *(own.joined(ms, exempt) for ms, exempt in told if ms > own.watermark_ms)]
         for txn in log.votes:
             may_expire = any(retention.has_expired(txn) for retention in possible)
@@ -364,7 +369,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
 
     def _check_begun(self, prepare: Command) -> None:
         """Check that Begun is durable before a service is asked to store a vote."""
-        cluster, txn = self.cluster, prepare.transaction
+        cluster = self.cluster
+        txn = prepare.transaction
         is_stored = prepare.stores_vote or self.role not in cluster.app.serializable
         # A prepare without an operation is the reply to an inquiry.
         if not (is_stored and prepare.operation) or txn in cluster.decisions:
@@ -415,7 +421,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
 
     def _arrived(self, sender: _Sender, command: Command) -> None:
         """Check that the service neither ignored a command nor held a step without an inquiry."""
-        now_ms, key = self.cluster.now_ms, (command.transaction, command.step)
+        now_ms = self.cluster.now_ms
+        key = (command.transaction, command.step)
         name = f"{command.kind.name} of {command.transaction} {command.step}"
         before = sender.unanswered.get((*key, command.kind))
         if before and command.kind is Kind.PREPARE and before.command.execution < command.execution:
@@ -492,7 +499,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         self, put: Callable[[str, list[Reply]], None], peer: str, replies: list[Reply]
     ) -> None:
         """Check replies at the moment when the actor makes them ready."""
-        cluster, sender = self.cluster, self._senders[peer]
+        cluster = self.cluster
+        sender = self._senders[peer]
         cluster.worked.add(self.role)
         target = cluster.processes.get(sender.name)
         for reply in replies:
@@ -532,7 +540,9 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
 
     def _check_durability(self, reply: Reply) -> None:
         """Check that APPLIED follows a ledger row, and that an ACK follows a sync."""
-        cluster, txn, key = self.cluster, reply.transaction, (self.role, reply.step)
+        cluster = self.cluster
+        txn = reply.transaction
+        key = (self.role, reply.step)
         if reply.status is Status.APPLIED:
             if reply.kind is Kind.COMMIT and not self._has_row(txn, reply.step):
                 text = f"{self.role} reports {txn} {reply.step} as applied, but has no row"
@@ -581,7 +591,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         self._held.pop(key, None)
         if self.cluster.calm is not None:
             self.loop.call_soon(self.cluster.calm.calls_provider, key)
-        served, has_caller = self.served_calls, None
+        served = self.served_calls
+        has_caller = None
         works = self.actor._async_calls._calls.waiting(key)  # noqa: SLF001
         if not any(work.command.kind in _FINISHERS for work in works):
             served.note_wait(key, self.now_ms, has_caller=(has_caller := self._has_caller(command)))
@@ -608,7 +619,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
     @contextmanager
     def external_call(self, command: Command) -> Iterator[None]:
         """Observe an external call."""
-        cluster, task = self.cluster, asyncio.current_task()
+        cluster = self.cluster
+        task = asyncio.current_task()
         assert task is not None
         key = self._external_calls[task] = (command.transaction, command.step)
         if wrong := cluster.outside.called(self.role, command):
@@ -723,7 +735,8 @@ class _Request:
         result: BaseModel | None,
     ) -> None:
         self.answer: asyncio.Future[Any] = service.loop.create_future()
-        self._service, self._command = service, command
+        self._service = service
+        self._command = command
         self._call = partial(operation.call_external, command, request, result)
         # The handler calls from the request's first arrival. They are reused for a duplicate, which
         # has the same keys.
@@ -732,7 +745,8 @@ class _Request:
         cluster.outside.sent(service.role, command, cluster.now_ms, operation.call_ms_max)
         fault, again_ms = cluster.provider_fault(service.role, operation.call_ms_max)
         if _is_of_limited_tenant(cluster, command):
-            fault, again_ms = "limited", cluster.rng.pick("retry after", (1_000, 3_000))
+            fault = "limited"
+            again_ms = cluster.rng.pick("retry after", (1_000, 3_000))
         self._is_answered = fault not in ("late", "lost")
         soon_ms = cluster.rng.between("ask", 1, min(900, operation.call_ms_max))
         self._copies = 2 if fault == "overlap" else 1
@@ -744,7 +758,9 @@ class _Request:
             cluster.after(soon_ms + again_ms, None, self._arrive)
 
     def _arrive(self) -> None:
-        service, error, returned = self._service, None, None
+        service = self._service
+        error = None
+        returned = None
         books = service.cluster.outside.books[service.role]
         service.handled = []
         try:
@@ -784,7 +800,8 @@ class _Request:
         self.answer.set_exception(error)
 
     def _note_rejection(self, delay_ms: int, *, is_for_all: bool) -> None:
-        service, step = self._service, (self._command.transaction, self._command.step)
+        service = self._service
+        step = (self._command.transaction, self._command.step)
         service.call_rates.note_rejection(step, service.now_ms, delay_ms, is_for_all=is_for_all)
         service.served_calls.note_rejection(step)
 

@@ -44,7 +44,9 @@ class _RandomInterruptions(TimeLimit):
     """Also interrupts correct code, but never twice in one millisecond, which would be a fault."""
 
     def __init__(self, shard: SimulatedShard, real: TimeLimit) -> None:
-        self._cluster, self._real, self._last_ms = shard.cluster, real, -1
+        self._cluster = shard.cluster
+        self._real = real
+        self._last_ms = -1
 
     def call(self, seconds: float, work: Callable[..., T], *arguments: Any) -> T:
         cluster = self._cluster
@@ -69,7 +71,8 @@ class SimulatedShard(SimulatedProcess):
     _due_ms: float = inf
 
     def boot(self) -> None:
-        cluster, index = self.cluster, int(self.role.removeprefix("shard-"))
+        cluster = self.cluster
+        index = int(self.role.removeprefix("shard-"))
         self.partitions = range(index, PARTITIONS, cluster.shards)
         # Records whose append is not answered yet.
         self.appending: list[Record] = []
@@ -99,7 +102,8 @@ class SimulatedShard(SimulatedProcess):
         return [*self.appending, *self.actor._appender._queue] if self.serving else ()
 
     async def call(self, role: str, method: str, payload: Any) -> bytes:
-        coverage, is_retry = self.cluster.coverage, bool(self.appending)
+        coverage = self.cluster.coverage
+        is_retry = bool(self.appending)
         if method == "append":
             self.appending = [item.record for item in APPEND.decode(payload).records]
         answer = await super().call(role, method, payload)
@@ -152,7 +156,8 @@ class SimulatedShard(SimulatedProcess):
         log = self.cluster.served_log()
         if log is None or not self.serving or not self.core.epochs:
             return False
-        index, incarnation = self.actor._spec.index, self.actor._incarnation
+        index = self.actor._spec.index
+        incarnation = self.actor._incarnation
         return all(
             log.owners.get(partition) == (partition, index, epoch, incarnation)
             for partition, epoch in self.core.epochs.items()
@@ -185,7 +190,8 @@ class SimulatedShard(SimulatedProcess):
         return "outcomes" if OUTCOMES.decode(answer).outcomes else "nothing"
 
     def _send_own(self, send: Callable[[Iterable[Command]], None], own: Iterable[Command]) -> None:
-        held, limited = self.core._open.by_id, self.cluster.horizon.limited
+        held = self.core._open.by_id
+        limited = self.cluster.horizon.limited
         send(
             [
                 limited(held[command.transaction].begun, command)

@@ -31,7 +31,8 @@ class SimulatedWriter(Writer):
     def __init__(
         self, name: str, failed: Callable[[BaseException], None], world: World, process: Writing
     ) -> None:
-        self._world, self._process = world, process
+        self._world = world
+        self._process = process
         self._queued: deque[Callable[[], Any]] = deque()
         super().__init__(name, failed)
 

@@ -30,7 +30,8 @@ class JournalSql(SqliteSql, StoreSnapshot):
     """
 
     def __init__(self, journal: Journal) -> None:
-        self._journal, self._is_log = journal, journal.name == "log"
+        self._journal = journal
+        self._is_log = journal.name == "log"
         self._create()
 
     def stream(self, query: str, values: Sequence[Any] = ()) -> Iterator[Columns]:

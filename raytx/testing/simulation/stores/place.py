@@ -21,7 +21,8 @@ class SimulatedPlace(Place):
 
     def __init__(self, stores: Stores, deployed: Definitions | None = None) -> None:
         super().__init__("/simulated")
-        self._stores, self._deployed = stores, deployed
+        self._stores = stores
+        self._deployed = deployed
         self._services = [name for name in stores.names if name != "log"]
 
     def exists(self) -> bool:

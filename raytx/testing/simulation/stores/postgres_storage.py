@@ -121,7 +121,8 @@ class PostgresStores(SqlStores):
 
     def __init__(self, schema: Schema, world: World) -> None:
         super().__init__(world)
-        self.schema, connection = schema, schema.connection
+        self.schema = schema
+        connection = schema.connection
         self.outage: psycopg.Error | None = None
         self._database = connection if isinstance(connection, ScratchDatabase) else None
         if self._database is None:
@@ -177,7 +178,8 @@ class _SimulatedTables(PostgresTables):
     """A store's owner that uses the schedule's shared connection."""
 
     def __init__(self, stores: PostgresStores, role: str, run: str) -> None:
-        self._stores, self._role = stores, role
+        self._stores = stores
+        self._role = role
         super().__init__(stores.schema.url, stores.schema.catalog[role].kind, run)
         # Never measure the store's size, which the simulation does not use.
         self._size_due_s = math.inf
@@ -205,7 +207,8 @@ class _SimulatedTables(PostgresTables):
         raise error
 
     def _connect(self) -> PostgresConnection:
-        self._connection, self._warnings = self._stores.schema.connection, []
+        self._connection = self._stores.schema.connection
+        self._warnings = []
         return self._connection
 
     def _disconnect(self) -> None:
@@ -238,7 +241,9 @@ class _Snapshot(PostgresSql, StoreSnapshot):
     """Reads on the schedule's connection, while no process runs."""
 
     def __init__(self, connection: PostgresConnection, store: StoreEntry) -> None:
-        self._connection, self._store, self.prefix = connection, store, store.prefix
+        self._connection = connection
+        self._store = store
+        self.prefix = store.prefix
         self.renew()
 
     def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:

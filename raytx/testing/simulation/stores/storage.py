@@ -247,7 +247,8 @@ class JournalStores(Stores):
             sql.connection.close()
 
     def died(self, role: str) -> None:
-        world, journal = self._world, self.journals[role]
+        world = self._world
+        journal = self.journals[role]
         if self._loses_power():
             kept = world.rng.between("kept", 0, len(journal.entries) - journal.synced)
             world.coverage.power_failed(journal, journal.lose_unsynced(kept))
@@ -306,7 +307,8 @@ class SqlStores(Stores):
             return [*self._written, *log.records_after(self.last_durable)]
 
     def inherit_log(self, records: list[StoredRecord]) -> None:
-        self._written, self.last_durable = records, records[-1].sequence if records else 0
+        self.last_durable = records[-1].sequence if records else 0
+        self._written = records
 
     def read_log(self, owner: LogTables | None = None) -> LogContents:  # noqa: ARG002
         contents = LogContents()
