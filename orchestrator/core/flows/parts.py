@@ -170,7 +170,9 @@ class Parts:
         answer = step.answer
         if not (answer and answer.is_left_out and answer.code == UNANSWERED and step in self.steps):
             return False
-        del self.left_out[self.left_out_key(step)]
+        # A trial run is given the answers of the real run, but cannot send the step.
+        if self.left_out.pop(self.left_out_key(step), None) is None:
+            return False
         self.steps.remove(step)
         step.answer = None
         return True

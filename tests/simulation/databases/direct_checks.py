@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from raytx.actors.runtime.databases.protocol.barriers import Barrier, Stage
 from raytx.actors.runtime.databases.protocol.jobs import Vote
 from raytx.orchestrator.core.flows.progress import answers_of
 from raytx.orchestrator.wire.direct_steps import Direct
@@ -131,7 +132,9 @@ class DirectChecks:
             if self._is_lost(server, lost) and Kind.ROLLBACK not in kinds:
                 owners.add(lost)
         # An heir that has aborted has ended the lost run's step, and its key may since be reused.
-        heirs = {one.transaction for one in effects if min(owners) < one.transaction < txn}
+        others = {one.transaction for one in effects}
+        others |= _keepers(server, key_of(self._cluster, txn), step)
+        heirs = {other for other in others if min(owners) < other < txn}
         return [one for one in effects if one.transaction in ({txn} if heirs else owners)]
 
     def _is_lost(self, server: Server, txn: str) -> bool:
@@ -154,6 +157,17 @@ class DirectChecks:
     def _report(self, server: Server, findings: Findings) -> None:
         for guarantee, text in findings:
             self._cluster.violation(guarantee, f"the database of {server.name} {text}")
+
+
+def _keepers(server: Server, key: str, step: str) -> set[str]:
+    """Return the transactions that have aborted with a step that has no undo, and so no effect."""
+    barriers = [Barrier.of(commit.receipt) for commit in server.contents.direct]
+    return {
+        barrier.owner
+        for barrier in barriers
+        if barrier.stage is Stage.KEPT
+        and (barrier.contents.key, barrier.contents.step) == (key, step)
+    }
 
 
 def _without_expired_undo(effects: list[Effect]) -> list[Effect]:

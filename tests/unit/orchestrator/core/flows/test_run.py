@@ -429,3 +429,14 @@ def test_a_part_lists_its_steps_in_the_order_in_which_they_were_sent():
     run.close()
     # The service would take any step before the first unsettled one as final.
     assert (sent, send.record.part.unsettled) == (["add.2", "add"], ("add.2",))
+
+
+def test_a_trial_run_fails_if_it_needs_a_step_that_the_real_run_has_left_out():
+    async def function(tx, _):
+        await tx.gather(add(tx, 1), add(tx, 2))
+
+    run = run_of(function)
+    first, second = run.start(NOW_MS).steps
+    result = StepAnswer(first.name, encode_plain({"n": 1}))
+    left_out = StepAnswer(second.name, code=UNANSWERED, is_left_out=True)
+    assert isinstance(run.answer([result, left_out], NOW_MS), Fail)
