@@ -33,12 +33,6 @@ THROUGHPUT = (
 )
 OTHERS = (*FLOWS, System.PLAIN_RAY, *sorted(ON_DBOS))
 FEW_IN_FLIGHT = 16
-# The concurrency levels that SmallBank tries. For raytx they count transactions in flight, and for
-# PostgreSQL they count connections.
-IN_FLIGHT_TRIED = (64, 256, 1_024)
-CONNECTIONS_TRIED = (2, 4, 8, 16, 32)
-# A rate below this fraction of the best rate counts as a real drop rather than noise.
-_FALLEN = 0.85
 _USUAL = Plan()
 _OTHER_ORDERS = {"recovery": 10_000, "steps": 20}
 _SHOP_ACTORS = (LOG_ACTOR, shard_actor(0), *map(service_actor, shop.app.by_service))
@@ -95,9 +89,9 @@ class BenchmarkOptions:
         float | None,
         Option(min=0, max=1_000, help="Add this time to every sync; systems, latency: count them."),
     ] = None
-    only: Annotated[
-        list[System] | None, Option(help="systems, smallbank: compare raytx only with these.")
-    ] = None
+    only: Annotated[list[System] | None, Option(help="systems: compare raytx only with these.")] = (
+        None
+    )
     other_orders: Annotated[
         int, Option(min=1, help="systems: number of orders for the slower systems.")
     ] = 3_000
@@ -113,14 +107,6 @@ class BenchmarkOptions:
     rate: Annotated[
         float, Option(min=0, help="latency: half the capacity, in orders/s; 0: measure it first.")
     ] = 0.0
-    customers: Annotated[int, Option(min=2, help="smallbank: how many.")] = _USUAL.customers
-    zipf: Annotated[
-        float, Option(min=0, max=2, help="smallbank: skew of the customers; 0: uniform.")
-    ] = 0.0
-    in_flight: Annotated[
-        list[int] | None,
-        Option(min=1, help="smallbank: numbers in flight to try for each system; repeatable."),
-    ] = None
     sleepers: Annotated[int, Option(min=1, help="sleepers: number of sleeping flows.")] = 100_000
     on_postgres: Annotated[
         bool, Option("--postgres", help="sleepers: store the data in PostgreSQL.")
@@ -140,8 +126,6 @@ class BenchmarkOptions:
             settings=self.setting or [],
             scratch=self.scratch,
             sync_delay_ms=self.sync_delay_ms,
-            customers=self.customers,
-            zipf=self.zipf,
         )
 
 
@@ -227,20 +211,6 @@ def recovery(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
     return Comparison({"raytx": replace(asked.plan, kill=True)}, "", shown)
 
 
-def smallbank(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
-    """Compare two serializable services with one PostgreSQL server at SERIALIZABLE."""
-    plan = replace(asked.plan, scenario=LoadKind.SMALLBANK)
-    others = _others(asked, (System.POSTGRES, System.POSTGRES_FUNCTIONS))
-    sides = {"raytx": _fastest(plan, asked.in_flight or IN_FLIGHT_TRIED)}
-    for system in others:
-        sides[system.value] = _fastest(
-            replace(plan, system=system), asked.in_flight or CONNECTIONS_TRIED
-        )
-    shown = ("in_flight", "business_aborts", "conflict_aborts")
-    locks = ("lock_waits_per_order", "lock_restarts_per_order")
-    return Comparison(sides, "raytx", ("commits_per_s", *THROUGHPUT, *shown, *locks))
-
-
 def steps(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
     """Compare a flow of 1,000 steps with a flow of 100 steps."""
     alone = replace(asked.plan, scenario=LoadKind.STEPS, concurrency=1)
@@ -268,7 +238,7 @@ def sleepers(asked: BenchmarkOptions, undo: ExitStack) -> Comparison:
     )
 
 
-_ALL = systems, floor, history, shards, latency, memory, recovery, smallbank, steps, sleepers
+_ALL = systems, floor, history, shards, latency, memory, recovery, steps, sleepers
 BENCHMARKS: Mapping[str, Callable[[BenchmarkOptions, ExitStack], Comparison]] = {
     benchmark.__name__: benchmark for benchmark in _ALL
 }
@@ -299,18 +269,6 @@ def _others(asked: BenchmarkOptions, known: Sequence[System]) -> list[System]:
     for system in filter(missing, chosen):
         progress(f"{system} is left out: {missing(system)}")
     return [system for system in chosen if not missing(system)]
-
-
-def _fastest(plan: Plan, tried: Sequence[int]) -> Plan:
-    """Find the best concurrency level, by raising it in short runs until the commit rate falls."""
-    short = replace(plan, orders=-(-plan.orders // 4), warm_up=plan.warm_up // 4)
-    rates = {min(tried): 0.0}
-    for count in sorted(tried) if len(tried) > 1 else ():
-        rates[count] = _valid_run(replace(short, concurrency=count)).value("commits_per_s")
-        progress(f"{plan.system}, {count:,} in flight: {rates[count]:,.0f} commits/s")
-        if rates[count] < _FALLEN * max(rates.values()):
-            break
-    return replace(plan, concurrency=max(rates, key=rates.__getitem__))
 
 
 def _valid_run(plan: Plan) -> Measured:

@@ -1,4 +1,4 @@
-"""The Flask app of `benchmarks.subflows`, which keeps a restaurant's tickets."""
+"""The Flask app of `food_orders.py`, which keeps a restaurant's tickets."""
 
 import os
 from typing import Any, Final

@@ -35,11 +35,8 @@ Rounds = dict[str, list[Measured]]
 _RUNNERS: dict[System | LoadKind, str] = {
     System.PLAIN_RAY: "systems.plain_ray",
     System.FLOOR: "systems.floor",
-    System.POSTGRES: "smallbank.on_postgres",
-    System.POSTGRES_FUNCTIONS: "smallbank.on_postgres",
     **dict.fromkeys(ON_DBOS, "systems.dbos_workflow"),
     LoadKind.SHOP: "systems.raytx",
-    LoadKind.SMALLBANK: "smallbank.on_raytx",
     LoadKind.STEPS: "long_flows",
     LoadKind.FALL_ASLEEP: "sleepers",
     LoadKind.BESIDE_SLEEPERS: "sleepers",

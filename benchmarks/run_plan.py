@@ -11,7 +11,6 @@ import msgspec
 
 class LoadKind(StrEnum):
     SHOP = "shop"
-    SMALLBANK = "smallbank"
     STEPS = "steps"
     # These kinds of run share one data location. They place sleeping flows, put load on the shop,
     # and approve the sleeping flows, respectively.
@@ -30,8 +29,6 @@ class System(StrEnum):
     DBOS_SQLITE_THREADS = "dbos-sqlite-threads"
     DBOS_POSTGRES = "dbos-postgres"
     DBOS_POSTGRES_THREADS = "dbos-postgres-threads"
-    POSTGRES = "postgres"
-    POSTGRES_FUNCTIONS = "postgres-functions"
 
 
 FLOWS = (System.FLOW, System.SERIALIZABLE_FLOW)
@@ -70,10 +67,6 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     scratch: str = ""
     sync_delay_ms: float | None = None
     scenario: LoadKind = LoadKind.SHOP
-    # These fields are for SmallBank. `zipf` is the skew of the customers' popularity, and 0 means
-    # uniform.
-    customers: int = 100_000
-    zipf: float = 0.0
     # The number of steps per flow, and the number of sleeping flows in `history`.
     steps: int = 0
     sleepers: int = 0

@@ -20,13 +20,13 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from benchmarks.engines import ORDERS_WINDOW
 from benchmarks.paired_runs import Figures, compare, parser_for
 from raytx.orchestrator.storage.engines import place_at
 from raytx.testing.disk.sync_shim import Sync, temporary_shim
 from raytx.testing.postgres_server import PostgresServer
 
 THIS = Path(sys.executable).with_name("raytx")
+ORDERS_WINDOW = "SELECT min(began_ms), max(ended_ms) FROM transactions WHERE saga = 'place_order'"
 
 
 def run_load(program: Path, setup: argparse.Namespace) -> Figures:

@@ -1,4 +1,4 @@
-"""The lock and flow benchmarks complete with valid results; timings are not checked."""
+"""The benchmark of sleeping flows completes with valid results; timings are not checked."""
 
 from __future__ import annotations
 
@@ -8,19 +8,8 @@ import pytest
 
 from benchmarks import comparisons
 from benchmarks.paired_runs import execute
-from benchmarks.run_plan import LoadKind, Plan, System
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.mark.parametrize("system", [System.RAYTX, System.POSTGRES])
-@pytest.mark.usefixtures("postgres_installed")
-def test_smallbank_conserves_money_under_contention(system: System) -> None:
-    measured = execute(
-        Plan(system=system, scenario=LoadKind.SMALLBANK, orders=100, customers=5, concurrency=4)
-    )
-    assert (measured.ok, measured.orders) == (True, 100), measured.notes
-    assert measured.committed + measured.figures["business_aborts"] == 100
 
 
 def test_sleepers_are_placed_and_commit_after_a_restart(request) -> None:

@@ -18,4 +18,4 @@ class OrderCards(Cards):
         await super().rollback_charge(call, request, result)
 
 
-app = food_app(OrderCards(), has_subflow=True)
+app = food_app(OrderCards())

@@ -139,7 +139,7 @@ def test_the_json_has_runs_medians_and_ratios() -> None:
 
 
 def test_every_comparison_shows_only_existing_metrics() -> None:
-    options = {"transactions": [5], "count": [1, 2], "rate": 500, "in_flight": [4], "sleepers": 5}
+    options = {"transactions": [5], "count": [1, 2], "rate": 500, "sleepers": 5}
     found = {name: prepared(name, setting=["transport=ray"], **options) for name in BENCHMARKS}
     for comparison in found.values():
         assert not comparison.base or comparison.base in comparison.sides
