@@ -15,7 +15,7 @@ import pytest
 from child_processes import ChildProcess
 from containers import needs_containers
 from polling import WAIT_S, until
-from postgres.pgbouncer import pgbouncer
+from postgres_storage.pgbouncer import pgbouncer
 from raytx import connect
 from raytx.loadgen.chaos.deploys import MODULE
 from raytx.loadgen.chaos.fault_plan import FaultKind

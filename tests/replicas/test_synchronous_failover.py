@@ -6,8 +6,8 @@ from contextlib import ExitStack
 import pytest
 
 from polling import until
-from postgres.dumps import dump
-from postgres.owners import Log, Service, Stores
+from postgres_storage.dumps import dump
+from postgres_storage.owners import Log, Service, Stores
 from raytx import Settings
 from raytx.orchestrator.storage.place import split_settings
 from raytx.orchestrator.storage.postgres import histories

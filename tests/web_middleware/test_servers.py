@@ -16,7 +16,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from child_processes import ChildProcess
 from polling import WAIT_S, until
-from postgres.pgbouncer import pgbouncer
+from postgres_storage.pgbouncer import pgbouncer
 from raytx_web import after_commit
 from web_middleware.coordinator import SECRET, Coordinator, request
 from web_middleware.sites import note

@@ -13,7 +13,7 @@ import pytest
 
 from databases.banks import ONCE, sql
 from polling import WAIT_S, until
-from postgres.pgbouncer import pgbouncer
+from postgres_storage.pgbouncer import pgbouncer
 from raytx import Abort, DefiniteError, Refused, StepError
 from raytx.actors.runtime.databases.postgres.connection import DatabaseConnection
 from raytx.actors.runtime.databases.web import open_transaction, setup_check

@@ -1,7 +1,7 @@
 """Programs that start on one data directory at the same time share one deployment.
 
 Lock, record and gateway are real. Supervisors are threads here, and processes in
-tests/integration/test_programs_with_ray.py.
+tests/integration/starting/test_programs_with_ray.py.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The guide's intake.py and its Redis recipes; `integration/queues_story.py` has the others."""
+"""The guide's intake.py and its Redis recipes; `queues_story.py` has the others."""
 
 import os
 import shutil

@@ -11,7 +11,7 @@ def rig():
 
 @pytest.fixture(params=[MemoryEngine, SqliteEngine])
 def any_rig(request):
-    """A rig on each engine that needs no server; see also tests/postgres/test_locking.py."""
+    """A rig on each engine that needs no server; tests/postgres_storage has the other."""
     engine = request.param()
     made = LockingRig(engine)
     yield made

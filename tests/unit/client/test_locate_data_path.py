@@ -1,6 +1,7 @@
 """In a Ray task or actor, a path resolves to the driver's data directory or is rejected.
 
-Only the worker is replaced here; tests/integration/test_programs_with_ray.py has real ones.
+Only the worker is replaced here; tests/integration/starting/test_programs_with_ray.py has real
+ones.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ RUN_BY = {
         "-- stock.sql",
         "warehouse:sale",
     ],
-    "integration/test_readme.py": [
+    "integration/examples/test_readme.py": [
         "python travel.py",
         "up --data trip-data",
         "show trip-grace",
@@ -47,7 +47,7 @@ RUN_BY = {
     "system/cli/test_new.py": ["raytx new shop", "raytx new journeys"],
     "system/cli/test_dev_migrations.py": ["database_variable ="],
     "smoke/test_readme.py": ["python trip.py"],
-    "integration/test_demo.py": ["raytx demo\n", "raytx demo  "],
+    "integration/load_generator/test_demo.py": ["raytx demo\n", "raytx demo  "],
     "system/docs/test_examples.py": ["+from datetime", "use tx.now"],
     "system/orchestrator/storage/test_system_without_linux.py": ["single crashes"],
     "replicas/test_on_ray.py": ["--listen $POD_IP"],
@@ -58,7 +58,7 @@ RUN_BY = {
     "system/docs/test_recipes.py": ["case-4711", "sales_report.py"],
     "stored_data/test_manual.py": ["export monday --data orders", "raytx forget", "[desk]"],
     "stored_data/test_redrive.py": ["raytx redrive"],
-    "databases/test_guide.py": [
+    "databases/development/test_guide.py": [
         "def include_name",
         "-- shelves.sql",
         "XA_RECOVER_ADMIN",
@@ -66,14 +66,14 @@ RUN_BY = {
         "python two_databases.py",
         "two_databases:buy",
     ],
-    "databases/test_order_guide.py": [
+    "databases/development/test_order_guide.py": [
         "-- store.sql",
         "-- orders.sql",
         "raytx test purchase:app",
         "raytx test books:app",
         "createdb store",
     ],
-    "databases/test_mysql_backups.py": [
+    "databases/mysql/test_mysql_backups.py": [
         "CLONE LOCAL",
         "--source-data",
         "SOURCE_HOST",
@@ -83,9 +83,9 @@ RUN_BY = {
         "RESET REPLICA",
     ],
     "web_services/test_web_checks.py": ["GRANT raytx_stock"],
-    "integration/test_web_shop.py": ["web_shop/run.py"],
+    "integration/examples/test_web_shop.py": ["web_shop/run.py"],
     "unit/docs/test_web_protocol_page.py": ['"claim":', '"outcome": "prepared"'],
-    "integration/test_sql_service_on_ray.py": ["python sell.py"],
+    "integration/examples/test_sql_service_on_ray.py": ["python sell.py"],
     "unit/orchestrator/telemetry/test_metrics_shipped.py": ["scrape_configs"],
 }
 NOT_RUN = {

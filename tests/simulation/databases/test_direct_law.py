@@ -1,0 +1,259 @@
+"""The tables of `docs/explanation/rules.md`, with a direct step in place of each other kind.
+
+Every difference is listed here with its reason. `databases/direct/test_direct_restores.py` does the
+same for the stories of restores.
+"""
+
+import math
+from contextlib import nullcontext
+from unittest.mock import patch
+
+import pytest
+
+from raytx import App, DatabaseService, DefiniteError, Flow, NotYet, RateLimit, Refused
+from raytx.actors.runtime.databases.attributes import ignored_attributes
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.orchestrator.errors import ErrorCode
+from raytx.testing.simulation.clusters.scripted_cluster import ProviderFault
+from rules_page import table
+from simulation import box_office
+from simulation.box_office import KINDS, Bank, Courier, Script, Seats, opened
+from simulation.databases.lanes import ConstraintError, SimulatedDatabase
+from simulation.databases.server import OpenTransaction, Savepoint
+from simulation.generated_sql import Tables
+
+Request = tuple[str, str, int]
+
+
+def pay(_service, db: OpenTransaction, what: Request) -> Refused | None:
+    db.lock("account")
+    if what[1] == "raise":
+        raise DefiniteError(ErrorCode.SERVICE_ERROR, "broken")
+    if what[1] == "violate":
+        raise ConstraintError
+    return Refused("DECLINED") if what[1] == "decline" else None
+
+
+class Provider(Bank):
+    call_ms_max = 60_000
+
+
+class Locking(DatabaseService):
+    name, transaction_isolation = "bank", "READ COMMITTED"
+    transact_call = pay
+
+
+class Direct(DatabaseService):
+    name, transaction_isolation = "bank", "READ COMMITTED"
+    prepare_call = pay
+
+    def rollback_call(self, db: OpenTransaction, what: Request, result: None) -> None:
+        db.lock("account")
+
+
+def office_with(*services, **options):
+    services = [*services, Courier(), Seats()]
+    order = Flow(name="order", input=Script, run=box_office.order, services=services, **options)
+    start = Flow(
+        name="start",
+        input=Script,
+        run=box_office.start,
+        services=[],
+        example=lambda _: {"words": ""},
+    )
+    return opened(App(flows=[order, start]))
+
+
+def silence(office):
+    """The provider or the database receives each request, and never answers it."""
+    if "bank" not in office.databases:
+        office.pending[ProviderFault("bank", "never", 1, 70_000)] = 1
+        return nullcontext()
+    attempt = SimulatedDatabase._attempt
+
+    def ignore_steps(database, lane, job, done):
+        if not isinstance(job, jobs.Begin):
+            attempt(database, lane, job, done)
+
+    return patch.object(SimulatedDatabase, "_attempt", ignore_steps)
+
+
+def outage(office):
+    if "bank" in office.databases:
+        office.databases["bank"].crash(office.now_ms + 10**9)
+    return nullcontext()
+
+
+def locked_row(office):
+    other = office.databases["bank"].begin("another program")
+    other.savepoints.append(Savepoint())
+    other.lock("account")
+    return nullcontext()
+
+
+ASLEEP, PARKED, RUNNING = "A 900000", "A 1 bug", "A 1 ship"
+# For each row: the order's words, a rival's words, and the trouble at the bank.
+CAUSES = {
+    "A service refuses a step.": ("decline", "", nullcontext),
+    "The flow raises `Abort`.": ("pay abort", "", nullcontext),
+    "A step reaches its `timeout` of 5 s.": ("pay:timeout", "", silence),
+    "The flow raises another exception.": ("pay bug", "", nullcontext),
+    "A handler keeps raising an exception.": ("raise", "", nullcontext),
+    "A service does not answer.": ("pay", "", silence),
+    "A service does not answer, and the order has locks.": ("A pay", "", silence),
+    "A sleeping flow holds a key that the order needs.": ("pay A", ASLEEP, nullcontext),
+    "A parked flow holds that key.": ("pay A", PARKED, nullcontext),
+    "A running flow holds that key for minutes.": ("pay A", RUNNING, nullcontext),
+    # The page has no rows for these.
+    "The service is down.": ("down", "", outage),
+    "A constraint is violated.": ("violate", "", nullcontext),
+    "Another program has locked the row.": ("pay", "", locked_row),
+}
+ONLY_DATABASES = ("A constraint is violated.", "Another program has locked the row.")
+# No step at a database can meet these, as the two tests of `NotYet` and `rate_limit` show.
+ONLY_PROVIDERS = (
+    "A handler keeps answering `NotYet`.",
+    "The same, and the flow sets `deadline_ms=30_000` itself.",
+    "A call waits under the service's `rate_limit`.",
+)
+COLUMNS = {"submitted": 0, "woken": 1, "late": 1, "started": 2}
+# By cause, kinds of order, and the step that the direct one replaces: that step's end, and its own.
+DIFFERENCES = {
+    # A direct step has no rows that raytx must free after 60 s, so it waits like a provider's.
+    ("A service does not answer.", "woken late", Locking): ("E_TIMEOUT after 62 s", "waits"),
+    # A direct step cannot follow a transact_ step, so the flow fails like any other with a bug.
+    **{
+        ("A service does not answer, and the order has locks.", kinds, other): ends
+        for other in (Provider, Locking)
+        for kinds, ends in {
+            "submitted": ("E_TIMEOUT after 30 s", "E_FLOW_FAILED after 0 s"),
+            "woken late": ("E_TIMEOUT after 60 s", "parked after 0 s"),
+            "started": ("parked after 30 s", "parked after 0 s"),
+        }.items()
+    },
+    # An unreachable database counts as silent, whereas a provider's handler has raised.
+    ("The service is down.", "woken late", Provider): ("parked after 8 s", "waits"),
+    ("The service is down.", "started", Provider): ("parked after 7 s", "parked after 30 s"),
+    # A lock timeout counts as `NotYet`, because the order holds no rows while it waits.
+    ("Another program has locked the row.", "started", Locking): ("parked after 30 s", "waits"),
+}
+
+
+def ending(bank, cause, kind):
+    words, rival, trouble = CAUSES[cause]
+    with office_with(bank()) as office:
+        if rival:
+            office.disturb_courier("never")
+            office.rival(rival)
+        with trouble(office):
+            office.order(words, kind, in_subflow=False)
+            # The simulated provider is silent only for its first call, which ends after 60 s.
+            is_answered_later = bank is Provider and cause == "A service does not answer."
+            return office.watch(65 if trouble is silence and not is_answered_later else 35)
+
+
+def is_same(one, other):
+    """Times may differ by one random backoff, or by the eight that precede a parking."""
+    margin_s = {"parked": 8, "waits": math.inf}.get(one[0], 2)
+    return one[0] == other[0] and abs(one[1] - other[1]) <= margin_s
+
+
+def parsed(text):
+    state, _, seconds = text.partition(" after ")
+    return state, int(seconds.removesuffix(" s") or 0)
+
+
+@pytest.mark.parametrize(("cause", "kind"), [(cause, kind) for cause in CAUSES for kind in KINDS])
+@pytest.mark.gate_sample(4)
+def test_when_an_order_aborts(cause, kind):
+    direct = ending(Direct, cause, kind)
+    listed = {
+        other: ends
+        for (row, kinds, other), ends in DIFFERENCES.items()
+        if row == cause and kind in kinds.split()
+    }
+    for other in (Locking,) if cause in ONLY_DATABASES else (Provider, Locking):
+        usual = ending(other, cause, kind)
+        assert is_same(usual, direct) == (other not in listed), (other, usual, direct)
+        for found, text in zip((usual, direct), listed.get(other, ()), strict=False):
+            assert is_same(found, parsed(text)), (other, found)
+    if cause in table("Cause") and Provider not in listed:
+        state = direct[0].replace("DECLINED", "aborts").replace("NO", "aborts")
+        assert state in table("Cause")[cause][COLUMNS[kind]]
+
+
+def test_every_cause_on_the_page_is_compared():
+    assert table("Cause").keys() - CAUSES.keys() == set(ONLY_PROVIDERS)
+
+
+def test_a_direct_step_cannot_answer_not_yet():
+    class Polling(Direct):
+        def prepare_call(self, db, what: Request) -> NotYet | None: ...
+
+    with pytest.raises(DefiniteError, match="must not return NotYet"):
+        App([Polling()], [])
+
+
+def test_a_rate_limit_of_a_database_is_ignored_with_a_warning():
+    class Limited(Direct):
+        rate_limit = RateLimit(calls_per_s=1)
+
+    assert "`rate_limit` is ignored" in " ".join(ignored_attributes(Limited()))
+
+
+@pytest.mark.parametrize("order", [order for order in table("Order") if "client" not in order])
+@pytest.mark.gate_sample(1)
+def test_how_long_rows_stay_locked(order):
+    """A direct step has committed before the next call hangs, so it differs in every row."""
+    kind, _, has_longer_deadline = order.partition(",")
+    options = {"deadline_ms": 600_000} if has_longer_deadline else {}
+
+    def locked_s(bank):
+        with office_with(bank(), **options) as office:
+            office.disturb_courier("never")
+            office.order("pay ship", kind, in_subflow=False)
+            assert office.state() == "waits"
+            began_ms = office.now_ms
+            while office.databases["bank"].holder_of("account"):
+                office.run_for(500)
+            return f"{round((office.now_ms - began_ms) / 1_000)} s"
+
+    assert (locked_s(Locking), locked_s(Direct)) == (table("Order")[order][0], "0 s")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("holder", [ASLEEP, PARKED, RUNNING])
+@pytest.mark.gate_sample(1)
+def test_when_a_fallback_is_offered(holder, kind):
+    def run(bank):
+        with office_with(bank()) as office:
+            office.disturb_courier("never")
+            office.rival(holder)
+            office.order("pay A:B", kind, in_subflow=False)
+            return office.watch(20)
+
+    direct = run(Direct)
+    assert direct[0] == "booked"
+    assert is_same(direct, run(Provider))
+    assert is_same(direct, run(Locking))
+
+
+class Numbers(DatabaseService):
+    name, transaction_isolation = "tables", "READ COMMITTED"
+    prepare_run = Tables.transact_run
+    rollback_run = None
+
+
+@pytest.mark.slow
+def test_how_often_a_provider_is_called():
+    """A direct step never runs again, so no crash can change the request that follows it."""
+
+    def run(tables):
+        with office_with(Bank(), tables, deadline_ms=600_000) as office:
+            office.order("insert pay poll", in_subflow=False)
+            for _ in range(12):
+                if office.watch(4)[0] == "waits":
+                    office.restart()
+            return office.state(), office.keys()
+
+    assert (run(Tables("tables")), run(Numbers())) == (("E_FINGERPRINT", 11), ("waits", 1))
