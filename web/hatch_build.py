@@ -1,7 +1,10 @@
-"""Builds raytx and raytx-web with their linked folders, even from a source tree without links.
+"""Builds a package with its linked folders, even from a source tree without links.
 
 In a ZIP file, or in a checkout with `core.symlinks=false`, a link is only a small text file. The
 hook's table `links` in pyproject.toml maps each link to the folder that it stands for.
+
+raytx and raytx-web each have a copy of this file, because a source distribution must contain its
+own hook. A test keeps the copies equal.
 """
 
 import os

@@ -18,8 +18,14 @@ from typing import Annotated, Any
 
 from pydantic import Field, StrictBool
 
-from raytx.actors.accounting import COMMITTED, PREPARED, AuditChecks, LedgerSums, Sums
-from raytx.actors.models import (
+from raytx.actors.example_support.accounting import (
+    COMMITTED,
+    PREPARED,
+    AuditChecks,
+    LedgerSums,
+    Sums,
+)
+from raytx.actors.example_support.models import (
     LINES_MAX,
     AmountMinor,
     Identifier,

@@ -13,7 +13,7 @@ NO_CACHES = shutil.ignore_patterns("__pycache__")
 def checkout(to: Path, *, has_links: bool) -> Path:
     for name in SOURCES:
         shutil.copytree(ROOT / name, to / name, symlinks=True, ignore=NO_CACHES)
-    for name in ("pyproject.toml", "README.md"):
+    for name in ("hatch_build.py", "pyproject.toml", "README.md"):
         shutil.copy(ROOT / name, to)
     for link in [path for path in to.rglob("*") if path.is_symlink() and not has_links]:
         target = link.readlink()

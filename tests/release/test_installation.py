@@ -85,3 +85,7 @@ def test_the_web_folder_alone_says_what_to_do(has_links, kind, tmp_path):
         build(alone, kind)
     assert "pip wheel --no-deps ./web" in failed.value.stderr
     assert "Traceback" not in failed.value.stderr
+
+
+def test_both_copies_of_the_build_hook_are_equal():
+    assert (ROOT / "hatch_build.py").read_text() == (ROOT / "web/hatch_build.py").read_text()

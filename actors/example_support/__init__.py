@@ -1,0 +1,1 @@
+"""The models and the accounting that both example apps, the shop and the bank, build on."""
