@@ -360,7 +360,8 @@ class _SpanCounter(SpanProcessor):
 
     def on_end(self, span: ReadableSpan) -> None:
         self.spans += 1
-        self.roots += span.parent is None
+        if span.parent is None:
+            self.roots += 1
 
 
 class _TracedStages(Stages):

@@ -155,7 +155,8 @@ class Stages:
     def _read_outcomes(self, payload: bytes) -> None:
         for message in _decode(payload, type=OutcomeBatch).outcomes:
             from_message(message, "")
-            self.committed += message.status is OutcomeStatus.COMMITTED
+            if message.status is OutcomeStatus.COMMITTED:
+                self.committed += 1
 
 
 class Models:

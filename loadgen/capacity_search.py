@@ -100,7 +100,8 @@ class _Search:
         refused = counts.outcomes[Answer.REJECTED] + counts.outcomes[Answer.UNKNOWN]
         p99_ms = tally.latency_ms()["p99"]
         expected = rate_per_s * tally.window_s
-        kept_up = 0 < tally.ended_in_window >= expected - DEVIATIONS * sqrt(expected) - 1
+        least = expected - DEVIATIONS * sqrt(expected) - 1
+        kept_up = tally.ended_in_window > 0 and tally.ended_in_window >= least
         step = RateResult(
             rate_per_s=round(rate_per_s, 1),
             told_per_s=round(tally.orders_per_s, 1),

@@ -270,7 +270,8 @@ class LoadPlan:
 
 
 def _part(whole: int, index: int, of: int) -> int:
-    return whole // of + (index < whole % of)
+    share, rest = divmod(whole, of)
+    return share + 1 if index < rest else share
 
 
 @dataclass(frozen=True, slots=True)

@@ -85,7 +85,8 @@ class Deploys:
         while attempts_left:
             if self._is_closed:
                 return
-            attempts_left -= self._healed.is_set()
+            if self._healed.is_set():
+                attempts_left -= 1
             if kind is FaultKind.RELOAD:
                 self._releases.write_next()
             options = ["--previous"] if kind is FaultKind.ROLLBACK else []

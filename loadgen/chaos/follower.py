@@ -105,7 +105,8 @@ class FeedFollower:
             with process:
                 while not self._closed.wait(self._draw.uniform(*LIFE_S)):
                     if not self._is_calm or process.poll() is not None:
-                        self.kills += process.poll() is None
+                        if process.poll() is None:
+                            self.kills += 1
                         break
                 process.kill()
 

@@ -75,7 +75,7 @@ class PowerCuts(LostWrites):
     def _lose(self, actor: str) -> None:
         directory = self._directory
         path = directory.log_path if actor == "log" else directory.service_path(actor)
-        self._counts["unsynced_logs_cut"] += self._shim.lose_unsynced(path)
+        self._counts["unsynced_logs_cut"] += 1 if self._shim.lose_unsynced(path) else 0
 
 
 class ServerCrashes(LostWrites):

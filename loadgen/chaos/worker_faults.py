@@ -64,7 +64,8 @@ class WorkerFaults:
     def _strike(self, number: int, worker: Status, kind: FaultKind) -> None:
         at_ns = time.monotonic_ns()
         is_hit = self._signal(worker, kind.name)
-        self._run.counts["workers_killed" if kind is FaultKind.KILL else "workers_frozen"] += is_hit
+        counter = "workers_killed" if kind is FaultKind.KILL else "workers_frozen"
+        self._run.counts[counter] += 1 if is_hit else 0
         self._run.campaign.record(
             InjectedFault(number, kind, worker["role"], at_ns, missed=not is_hit, waited=False)
         )

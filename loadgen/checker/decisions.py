@@ -47,7 +47,7 @@ def check_answers(history: History, found: Transactions, report: CheckReport) ->
     whole = not history.killed
     for key, claim in claims.items():
         _check_key(key, claim, found.by_key.get(key), report, whole=whole)
-        report.counts["duplicates"] += claim.calls > 1
+        report.counts["duplicates"] += 1 if claim.calls > 1 else 0
     if not whole:
         names = ", ".join(sorted(set(history.killed)))
         report.left_out.append(
@@ -60,8 +60,10 @@ def _gather(claim: Claims, operation: RecordedOperation, report: CheckReport) ->
     claim.calls += 1
     if operation.call is not ClientCall.LOOKUP:
         claim.submits += 1
-        claim.rejections += operation.outcome is Answer.REJECTED
-        claim.conflicts += operation.code == ErrorCode.KEY_CONFLICT
+        if operation.outcome is Answer.REJECTED:
+            claim.rejections += 1
+        if operation.code == ErrorCode.KEY_CONFLICT:
+            claim.conflicts += 1
     if operation.call is ClientCall.SUBMIT and operation.code != ErrorCode.KEY_CONFLICT:
         claim.asked = claim.asked or operation.asked
     if operation.outcome not in (Answer.COMMITTED, Answer.ABORTED):

@@ -112,7 +112,7 @@ class ArrivalTrace:
         ends_ns = [*self.starts_ns[1:], self.span_ns]
         for start_ns, end_ns, count in zip(self.starts_ns, ends_ns, self.counts, strict=True):
             whole, part = divmod(count * self.times, 1)
-            number = int(whole) + (draw.random() < part)
+            number = int(whole) + 1 if draw.random() < part else int(whole)
             exact = [start_ns] if self.single and number else []
             drawn = [
                 start_ns + draw.random() * (end_ns - start_ns) for _ in range(number - len(exact))

@@ -105,9 +105,10 @@ class Loop:
             if answer is Answer.UNKNOWN:
                 # Record the time waited so far as the latency, because omitting this order would
                 # make every percentile too low.
-                tally.censored += warm
-            else:
-                tally.ended_in_window += self._warm_ns <= ended_ns <= self._stop_ns
+                if warm:
+                    tally.censored += 1
+            elif self._warm_ns <= ended_ns <= self._stop_ns:
+                tally.ended_in_window += 1
         return flight
 
     def _second_at(self, at_ns: int) -> int:

@@ -88,7 +88,8 @@ class View:
                 self._followed.setdefault(row.request["order_id"], LOOKS_AFTER)
         phases = {order: _phase(state.get(f"{self._key}/{order}")) for order in self._followed}
         for order, phase in phases.items():
-            self._followed[order] -= phase != HELD
+            if phase != HELD:
+                self._followed[order] -= 1
             if not self._followed[order]:
                 del self._followed[order]
         return Seen(held, books, phases)

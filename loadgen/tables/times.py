@@ -265,7 +265,7 @@ def _clock_ns(found: re.Match[str]) -> int:
     if hour > hours_max or max(minute, int(found[7] or 0)) >= 60 or second >= 61:  # noqa: PLR2004 - of a clock
         raise ValueError(f"{found[0][:40]!r} is not a time of day")
     if half:
-        hour = hour % 12 + 12 * (half == "p")
+        hour = hour % 12 + (12 if half == "p" else 0)
     if found[6]:
         hour = hour - int(found[6])
         minute = minute - int(found[6][0] + found[7])

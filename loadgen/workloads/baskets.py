@@ -42,7 +42,7 @@ def demand_of(baskets: Baskets, orders: int) -> Demand:
     credit: Counter[str] = Counter()
     lines = 0
     for position, basket in enumerate(baskets[:orders]):
-        times = rounds + (position < rest)
+        times = rounds + 1 if position < rest else rounds
         lines += len(basket.lines) * times
         for line in basket.lines:
             stock[line.sku] += line.quantity * times

@@ -244,7 +244,9 @@ def _with_row_names(header: _Header) -> _Header:
     if not rows or {len(row.cells) for row in rows} != {header.width + 1} or not counts_up(rows):
         return header
     return replace(
-        header, width=header.width + 1, at=tuple(place + (place >= 0) for place in header.at)
+        header,
+        width=header.width + 1,
+        at=tuple(place + 1 if place >= 0 else place for place in header.at),
     )
 
 
@@ -347,9 +349,11 @@ class _Sequence:
 
     def add(self, invoice: int, cells: Sequence[str]) -> None:
         self._orders += 1
-        self._fallen += invoice < self._invoice
+        if invoice < self._invoice:
+            self._fallen += 1
         for at in self._changes:
-            self._changes[at] += cells[at] != self._cells[at]
+            if cells[at] != self._cells[at]:
+                self._changes[at] += 1
         self._invoice = invoice
         self._cells = cells
 

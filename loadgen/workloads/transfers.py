@@ -67,9 +67,9 @@ class Transfers(Source):
         rounds, rest = divmod(self.orders, distinct or 1)
         paid: Counter[int] = Counter()
         for position, (payer, _, amount_minor) in enumerate(self._distinct):
-            times = rounds + (position < rest)
+            times = rounds + 1 if position < rest else rounds
             if distinct % 2 == 0:
-                paid[payer] += amount_minor * times * (position % 2 == bank)
+                paid[payer] += amount_minor * times if position % 2 == bank else 0
             else:
                 # If the number of distinct transfers is odd, each transfer reverses its direction
                 # at every repetition. An account therefore pays in at most half of the repetitions,

@@ -214,7 +214,8 @@ class _Usage:
         is_own = before is not None and before is self._own_call
         if stack.app and not _is_excused(stack.frames):
             self.checks += 1
-            self.app_checks += self._own_call is None
+            if self._own_call is None:
+                self.app_checks += 1
             self.app_s += 0 if is_own else used_s
 
 

@@ -304,7 +304,8 @@ class SqlLogTables(LogTables):
         for txn, sequence, kind in self.sql.rows_in(query, list(found)):
             flow = found[txn]
             flow.last_sequence = max(flow.last_sequence, sequence)
-            flow.stages += kind in STAGE_KINDS
+            if kind in STAGE_KINDS:
+                flow.stages += 1
             flow.has_slept |= kind == FLOW_KINDS[Woken]
             if kind == FLOW_KINDS[Sent]:
                 parents.add(txn)

@@ -150,7 +150,7 @@ class LastLoss(NamedTuple):
         at_ms = begun.due_ms or max(begun.began_ms, begun.start_ms)
         delays_ms = 0
         # Stage 0 of a delayed transaction is its delay, which `at_ms` includes.
-        for stage in flow.stages[begun.start_ms > 0 :]:
+        for stage in flow.stages[1:] if begun.start_ms > 0 else flow.stages:
             if (wait := stage.wait) and wait.since_ms < loss_ms and not begun.due_ms:
                 # The lost run had this very wait.
                 at_ms = max(wait.since_ms, 0 if wait.event else wait.until_ms)

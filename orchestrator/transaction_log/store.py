@@ -276,7 +276,8 @@ class LogStore:
         if at_ms in closed and not losses:
             return LastLoss()
         is_long = any(loss.at_ms - loss.kept_ms > self._retention_ms for loss in losses)
-        return LastLoss(epoch, at_ms, losses, 0 < at_ms == self._inherited_loss_ms, is_long)
+        is_inherited = at_ms > 0 and at_ms == self._inherited_loss_ms
+        return LastLoss(epoch, at_ms, losses, is_inherited, is_long)
 
     def may_be_due(self, now_ms: int) -> bool:
         """False if `due` would find nothing; safe to call from any thread."""
@@ -801,7 +802,7 @@ class LogStore:
         if run != request.deployment_run:
             takes = 0
         if incarnation != request.incarnation or not takes:
-            takes = takes + 1
+            takes += 1
             last_sequence = 0
         progress = ShardProgress(request.deployment_run, request.incarnation, takes, last_sequence)
         self._memory.shards[request.shard] = progress
@@ -828,7 +829,10 @@ class LogStore:
         for txn, transaction in self._open.items():
             if transaction.partition in taken:
                 progress = transaction.last_sequence > transaction.taken_sequence
-                transaction.recoveries = (0 if progress else transaction.recoveries) + crashed
+                if progress:
+                    transaction.recoveries = 0
+                if crashed:
+                    transaction.recoveries += 1
                 transaction.taken_sequence = self.last_record
                 changes.recovered.append((transaction.recoveries, transaction.taken_sequence, txn))
 

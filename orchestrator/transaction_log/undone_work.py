@@ -98,7 +98,11 @@ class UndoneWork:
         if distances and begun.has_no_caller:
             place = min(distances, key=distances.__getitem__)
             undone = self._entries[place]
-            left = [msgspec.structs.replace(undone, count=undone.count - 1)] * (undone.count > 1)
+            left = (
+                [msgspec.structs.replace(undone, count=undone.count - 1)]
+                if undone.count > 1
+                else []
+            )
             self._entries = [*self._entries[:place], *left, *self._entries[place + 1 :]]
 
     def save(self, changes: LogChanges) -> None:

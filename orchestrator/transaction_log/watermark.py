@@ -98,7 +98,7 @@ class Watermark:
         if holding is not None:
             # Every woken flow may lengthen the exempt list, and only a rise of the watermark can
             # shorten it.
-            forced_ms = self.ms + (len(self._state.ended) > ENDED_EXEMPT_MAX)
+            forced_ms = self.ms + 1 if len(self._state.ended) > ENDED_EXEMPT_MAX else self.ms
             candidate = min(candidate, max(began_ms_of(holding), forced_ms))
         if candidate > self.ms:
             self.ms = candidate

@@ -79,7 +79,8 @@ def differing_defaults(codec: Codec, new: bytes, old: bytes) -> list[str]:
         for record, (own, other) in [*records_with(codec.decode(new), plain, decode_plain(old))]:
             for name in _generated_fields(record):
                 if own and other and (key := key_in(own, record, name)) in other:
-                    names += [name] * (own[key] != other[key])
+                    if own[key] != other[key]:
+                        names.append(name)
                     own[key] = other[key]
         if plain == decode_plain(old) or is_same_value(codec, encode_plain(plain), old):
             return list(dict.fromkeys(names))

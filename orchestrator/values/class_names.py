@@ -115,7 +115,9 @@ def _swapped(module: str, value: Any) -> Any:
 
 def _twin_in(module: str, kind: type) -> type:
     twins = classes_named(kind.__module__, kind.__qualname__)
-    return next((twin for twin in twins if twin.__module__ == module != kind.__module__), kind)
+    if module == kind.__module__:
+        return kind
+    return next((twin for twin in twins if twin.__module__ == module), kind)
 
 
 def _member(module: str, name: str) -> Any:

@@ -191,7 +191,7 @@ def _by_message(messages: Iterable[tuple[str, str]]) -> list[Text]:
         message = escape_control_characters(redact(text))
         by_message.setdefault(message, []).append(transaction[: output.ID_CHARS])
     return [
-        Text(first + f" and {len(others)} more" * bool(others) + f": {message}")
+        Text(f"{first} and {len(others)} more: {message}" if others else f"{first}: {message}")
         for message, (first, *others) in by_message.items()
     ]
 

@@ -114,10 +114,10 @@ class Outbox:
         self._failures = {}
         if not failures:
             return None
-        count = f"{'at least ' * (len(failures) == FAILURES_MAX)}{len(failures):,}"
+        count = f"{'at least ' if len(failures) == FAILURES_MAX else ''}{len(failures):,}"
         names = _some_of(failures)
         first = next(iter(failures.values()))
-        advice = ", and pass wait_ms to submit" * first.startswith(ErrorCode.OVERLOADED)
+        advice = ", and pass wait_ms to submit" if first.startswith(ErrorCode.OVERLOADED) else ""
         return unreachable_error(
             f"{count} of this client's requests may not have been accepted ({names}). The first "
             f"failed with {first}. Send them again with the same keys{advice}"
@@ -131,7 +131,7 @@ class Outbox:
         for name, (code, _) in refusals.items():
             by_code[code].append(name)
         for code, names in by_code.items():
-            count = f"{'at least ' * (len(refusals) == FAILURES_MAX)}{len(names):,}"
+            count = f"{'at least ' if len(refusals) == FAILURES_MAX else ''}{len(names):,}"
             level = logging.WARNING if code in _LOST_RACES else logging.ERROR
             text = "%s of this client's requests were refused with %s (%s). First reason: %s"
             if code not in _LOST_RACES:
@@ -174,7 +174,8 @@ class Outbox:
 
 
 def _some_of(names: Collection[str]) -> str:
-    return ", ".join(islice(names, NAMES_SHOWN)) + ", ..." * (len(names) > NAMES_SHOWN)
+    shown = ", ".join(islice(names, NAMES_SHOWN))
+    return f"{shown}, ..." if len(names) > NAMES_SHOWN else shown
 
 
 def _receipt(connection: Connection, handle: Pending[Any]) -> Pending[Any]:

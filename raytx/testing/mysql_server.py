@@ -52,7 +52,9 @@ class MysqlServer:
         # The server looks for its plugins relative to its own path.
         program = os.path.realpath(program)
         self._command = [program, "--no-defaults", f"--datadir={self.directory / 'data'}"]
-        self._command += ["--innodb-redo-log-capacity=32M", *["--user=root"] * (os.getuid() == 0)]
+        self._command.append("--innodb-redo-log-capacity=32M")
+        if os.getuid() == 0:
+            self._command.append("--user=root")
         network = {"bind_address": "127.0.0.1"} if "port" in settings else {"skip_networking": "ON"}
         own = {"socket": self.socket, "mysqlx": "OFF", "tmpdir": self.directory}
         self._options = [f"--{name}={value}" for name, value in (own | network | settings).items()]

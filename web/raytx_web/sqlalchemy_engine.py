@@ -57,7 +57,10 @@ class SqlAlchemyEngine:
             primary, *replicas = self._engines = self._engines or self._find(loop)
         loop = loop if primary.dialect.is_async else None
         for initialize in [partial(_initialize, replica) for replica in replicas]:
-            call_on(loop, initialize) if loop else initialize()
+            if loop:
+                call_on(loop, initialize)
+            else:
+                initialize()
         link = open_engine_link(primary, loop, repr, LOGGER.warning, is_named=True)
         link.engines += replicas
         return link
@@ -73,7 +76,10 @@ class SqlAlchemyEngine:
         finally:
             USED_SESSIONS.reset(token)
             for close in [partial(_close, session) for session in used]:
-                call_on(loop, close) if loop and self._engines[0].dialect.is_async else close()
+                if loop and self._engines[0].dialect.is_async:
+                    call_on(loop, close)
+                else:
+                    close()
 
     def _find(self, loop: Loop) -> list[Engine]:
         found = [engine for one in self._given for engine in as_list(_value_of(one, loop))]

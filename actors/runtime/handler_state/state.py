@@ -528,7 +528,8 @@ class OperationState(State):
             if not limit:
                 break
             found.append(item)
-            limit -= item[1] is not None
+            if item[1] is not None:
+                limit -= 1
         return found
 
     def _read(self, key: Any) -> bytes | None:

@@ -98,7 +98,8 @@ class _Describer:
 
     def describe(self, value: Any, within: tuple[int, ...] = ()) -> str:
         """Describe a value inside the objects whose ids are `within`."""
-        self._visits += self._is_whole
+        if self._is_whole:
+            self._visits += 1
         if self._visits > VISITS_MAX or len(within) > DEPTH_MAX or id(value) in within:
             return ""
         try:

@@ -77,7 +77,8 @@ class Slots:
         self._all_free = calls_max
         self._new_free = max(1, calls_max * 3 // 4) if has_finishers else calls_max
         reserve = max(1, calls_max // RESERVE_ONE_IN) if has_prepares else 0
-        self._background_free = max(1, calls_max - reserve * (1 + has_finishers))
+        withheld = 2 * reserve if has_finishers else reserve
+        self._background_free = max(1, calls_max - withheld)
         # These slots are for orders, even if background work has all of those for new calls.
         self._reserve_free = min(reserve, max(calls_max - 2, 0))
 
@@ -90,9 +91,12 @@ class Slots:
 
     def count(self, claim: Claim, change: int) -> None:
         self._all_free -= change
-        self._new_free -= change * (claim.group is not Group.FINISHING)
-        self._background_free -= change * claim.is_background
-        self._reserve_free -= change * (claim.group is Group.AWAITED)
+        if claim.group is not Group.FINISHING:
+            self._new_free -= change
+        if claim.is_background:
+            self._background_free -= change
+        if claim.group is Group.AWAITED:
+            self._reserve_free -= change
 
 
 class Turns:
@@ -190,7 +194,8 @@ class Turns:
     def _note_turn(self, claim: Claim) -> None:
         self._slots.count(claim, 1)
         if claim.group is Group.AWAITED:
-            self._overtakes += any(self._queues[group].claims for group in self._background)
+            if any(self._queues[group].claims for group in self._background):
+                self._overtakes += 1
         elif claim.group is not Group.FINISHING:
             self._overtakes = 0
             self._background.remove(claim.group)

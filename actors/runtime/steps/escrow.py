@@ -149,7 +149,8 @@ class Escrow(Generic[E]):
     def is_outdated(self, entry: E, stake: Stake) -> bool:
         """Whether one of a waiter's takes would get another answer if it ran again."""
         return any(
-            self.high(key, entry) < least != UNBOUNDED for key, least in stake.least.items()
+            least != UNBOUNDED and self.high(key, entry) < least
+            for key, least in stake.least.items()
         ) or any(self.high(key, entry) >= below for key, below in stake.below.items())
 
     def awaited(self, entry: E, stake: Stake) -> Iterator[KeyUse]:
@@ -157,7 +158,7 @@ class Escrow(Generic[E]):
         for key in stake.all_keys:
             if any(self.rivals(entry, [(key, Use.TAKE)])):
                 least = stake.least.get(key, UNBOUNDED)
-                if self.low(key, entry) < least != UNBOUNDED:
+                if least != UNBOUNDED and self.low(key, entry) < least:
                     yield key, Use.TAKE
                     if self._available(key, entry) < least:
                         yield key, Use.ADD
@@ -204,7 +205,8 @@ class Escrow(Generic[E]):
         others = (
             other for other in (floors | changers if left < 0 else floors) if other is not entry
         )
-        return any(left < floors.get(entry, 0) != UNBOUNDED for entry in others)
+        their_floors = (floors.get(other, 0) for other in others)
+        return any(floor != UNBOUNDED and left < floor for floor in their_floors)
 
     def _breaks_ceiling(self, entry: E, stake: Stake, key: str) -> bool:
         if (added := stake.highest.get(key, 0)) <= self._adders.get(key, {}).get(entry, 0):

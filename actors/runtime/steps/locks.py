@@ -577,7 +577,7 @@ class LockTable:
             entry.replaced_lowest = None
             entry.is_superseded = False
             entry.ticket = next(self.tickets)
-            entry.reruns = entry.reruns + 1
+            entry.reruns += 1
             entry.unanswered = dict.fromkeys(range(len(entry.works)))
             self.waiters[entry.transaction] = entry
             self.voided.append(entry)

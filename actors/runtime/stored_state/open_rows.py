@@ -31,5 +31,7 @@ class OpenRows:
         change = 0
         for key, row in rows.items():
             if last is None or key <= last:
-                change += row.is_open - (key in was and was[key].is_open)
+                was_open = key in was and was[key].is_open
+                if row.is_open != was_open:
+                    change += 1 if row.is_open else -1
         return change

@@ -34,7 +34,11 @@ class MisledError(Exception):
 def logged_request(step: AnyStep) -> bytes | None:
     """Return the request that a flow has made, or None if a request builder must make it."""
     # Of a flow's steps, only those after an abort have a builder.
-    return None if isinstance(step, Step) or step.is_performed > step.after_commit else step.request
+    return (
+        None
+        if isinstance(step, Step) or (step.is_performed and not step.after_commit)
+        else step.request
+    )
 
 
 def build_request(txn: Transaction, step: AnyStep, call: CoreCall) -> bytes:

@@ -66,7 +66,7 @@ class ReplayCursor:
 
     def _pass_stage(self) -> None:
         self._passed = self._position
-        self._position = self._position + 1
+        self._position += 1
         self._skip_replaced()
 
     def _skip_replaced(self) -> None:

@@ -7,7 +7,8 @@ from raytx.orchestrator.core.state.transaction import Transaction
 
 def has_waited(txn: Transaction) -> bool:
     """Whether a flow has woken from a wait of its own, and not just from the delay of its start."""
-    return txn.flow is not None and len(txn.flow.records.wakes) > bool(txn.begun.start_ms)
+    delays = 1 if txn.begun.start_ms else 0
+    return txn.flow is not None and len(txn.flow.records.wakes) > delays
 
 
 def is_woken_by_timer(txn: Transaction) -> bool:

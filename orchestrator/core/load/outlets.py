@@ -92,7 +92,8 @@ class Outlets:
 
     def note_failure(self, transaction: str, step: AnyStep) -> None:
         outlet = self.get(outlet_of(step))
-        outlet.failures += transaction not in outlet.resting
+        if transaction not in outlet.resting:
+            outlet.failures += 1
 
     def leave(self, transaction: str) -> None:
         for outlet in self.by_name.values():

@@ -100,7 +100,8 @@ class ServiceLimits:
         drives a slow network into collapse.
         """
         load = progress.load or self._load_of(progress)
-        load.budget.firsts += not progress.attempt
+        if not progress.attempt:
+            load.budget.firsts += 1
         timeout_ms = policy.attempt_timeout_ms
         slow_ms = load.answer_ms * SLOW_FACTOR
         if progress.parked:
@@ -264,10 +265,12 @@ class ServiceLimits:
         outside = 0
         unattended = 0
         for progress in steps:
-            waiting[progress.step.service] += progress.awaits_service
-            outside += progress.awaits_outside
+            waiting[progress.step.service] += 1 if progress.awaits_service else 0
+            if progress.awaits_outside:
+                outside += 1
             is_counted = progress.awaits_service or progress.awaits_outside
-            unattended += is_counted and progress.is_unattended
+            if is_counted and progress.is_unattended:
+                unattended += 1
         if unattended != sum(load.unattended.total() for load in self._services.values()):
             raise InvariantViolation(f"the bulkheads miscount {unattended} steps without a caller")
         counted = Counter({name: load.waiting for name, load in self._services.items()})

@@ -144,7 +144,7 @@ class Executions:
         self._delivery.service_limits.on_lock_wait(progress, self._call.now_ms)
         self._delivery.retry_at(txn, progress, step.prepare_retry.attempt_timeout_ms)
         if lock is not None:
-            self.waits[step.service] += step.name not in execution.waiters
+            self.waits[step.service] += 0 if step.name in execution.waiters else 1
             execution.await_lock(step.name, lock, self._call.wall_ms, is_hold=is_hold)
             progress.note_error("", progress.error_message)
         elif all(

@@ -124,7 +124,8 @@ def may_send_declared(call: CoreCall, txn: Transaction, step: Step) -> bool:
         return Withheld(lambda: uses.append(True))
 
     def is_certain() -> bool:
-        return b"" != request == build(withhold) == build(lambda _: None) and not any(uses)
+        is_same = request != b"" and request == build(withhold) == build(lambda _: None)
+        return is_same and not any(uses)
 
     request = build(lambda value: value)
     return may_send(call, txn, step.name, request, is_certain)

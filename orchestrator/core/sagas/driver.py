@@ -198,7 +198,8 @@ class SagaDriver(Driver[Transaction]):
 
     def may_start_early(self, txn: Transaction) -> bool:
         saga = _saga_of(txn)
-        return 0 < len(self._plan_of(saga).locking) == len(saga.prepares)
+        locking = len(self._plan_of(saga).locking)
+        return locking > 0 and locking == len(saga.prepares)
 
     def reset_locking_step(self, txn: Transaction, progress: StepProgress) -> None:
         # The old number records that a final rollback is needed.

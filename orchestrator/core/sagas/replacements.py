@@ -41,7 +41,7 @@ class SagaReplacements:
             names = [n for layer in saga.layers for n in layer if n in gated]
         return Staged(
             txn.id,
-            (txn.begun.start_ms > 0) + len(replaced.stages),
+            (1 if txn.begun.start_ms > 0 else 0) + len(replaced.stages),
             self._protocol.call.wall_ms,
             [],
             [],

@@ -103,7 +103,7 @@ class Execution(msgspec.Struct, eq=False):
         """Return the execution that restarts this one, or that waits for a `stalled` step."""
         state = ExecutionState.SUSPENDED if stalled else ExecutionState.RUNNING
         number = self.number + 1
-        restarts = self.restarts + (stalled is None)
+        restarts = self.restarts + 1 if stalled is None else self.restarts
         return Execution(self.transaction, number, state, caution, restarts, stalled, self.failed)
 
     def resume(self) -> StepProgress:

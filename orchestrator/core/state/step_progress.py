@@ -225,13 +225,13 @@ class StepProgress(msgspec.Struct, eq=False):
         """Do not count the current attempt, as when the next one will wait for the same call."""
         if self.excused_attempt != self.attempt and self.failures:
             self.excused_attempt = self.attempt
-            self.polls = self.polls + 1
+            self.polls += 1
 
     def note_transient(self, *, is_rejected: bool = False) -> None:
         self.is_rejected = is_rejected
-        if self.excused_attempt == self.attempt > 0:
+        if self.attempt > 0 and self.excused_attempt == self.attempt:
             self.excused_attempt = 0
-            self.polls = self.polls - 1
+            self.polls -= 1
         self.answered_attempt = self.attempt
         self.earlier_tries = self.tries
         self.outside_calls = 0
@@ -246,7 +246,7 @@ class StepProgress(msgspec.Struct, eq=False):
 
     def note_poll(self) -> None:
         self.waits = True
-        self.polls = self.polls + 1
+        self.polls += 1
 
     def set_waiting(self, *, waits: bool) -> None:
         self.waits = waits
@@ -289,16 +289,19 @@ class StepProgress(msgspec.Struct, eq=False):
         self.parked = True
 
     def set_unattended(self, *, is_unattended: bool) -> None:
-        self._count_unattended(is_unattended - self.is_unattended)
+        if is_unattended != self.is_unattended:
+            self._count_unattended(1 if is_unattended else -1)
         self.is_unattended = is_unattended
 
     def await_outside(self) -> None:
         """Count the step as waiting for an external call or a lock instead of for its service."""
         if self.awaits_service and self.load is not None:
-            self._count_unattended(-self.is_unattended)
+            if self.is_unattended:
+                self._count_unattended(-1)
             self.awaits_service = False
             self.awaits_outside = True
-            self._count_unattended(self.is_unattended)
+            if self.is_unattended:
+                self._count_unattended(1)
             self.load.waiting -= 1
             self.load.awaiting_outside[self.step.operation] += 1
 
@@ -316,7 +319,7 @@ class StepProgress(msgspec.Struct, eq=False):
             self.load.awaiting_outside[self.step.operation] -= 1
 
     def _count_unattended(self, change: int) -> None:
-        if change and self.load is not None and (self.awaits_service or self.awaits_outside):
+        if self.load is not None and (self.awaits_service or self.awaits_outside):
             self.load.unattended[self.step.operation if self.awaits_outside else ""] += change
 
 

@@ -270,7 +270,7 @@ def _try_write(files: Files, path: Path) -> None:
     """Write a scratch file beside the database, to get the errno that SQLite does not report."""
     sizes = [files.size(file) for file in (path, _beside(path, "-wal")) if files.identity(file)]
     limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
-    if resource.RLIM_INFINITY != limit < max(sizes, default=0) + _TRIED_BYTES:
+    if limit != resource.RLIM_INFINITY and limit < max(sizes, default=0) + _TRIED_BYTES:
         raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))
     scratch = path.with_name(path.name + ".try")
     try:

@@ -277,7 +277,8 @@ class _Ledger:
     def take(self, transaction: str) -> Iterator[Found]:
         """Yield the rows of a transaction, which must have the lowest remaining id."""
         while self.head is not None and self.head.row.transaction == transaction:
-            self._report.locks += self.head.row.state == LOCKED
+            if self.head.row.state == LOCKED:
+                self._report.locks += 1
             yield self.head
             self._advance(transaction)
 
@@ -493,7 +494,8 @@ class _Audit:
             at_rest=has_locks and summary.ended_ms + STALE_LOCK_MS_MAX < self._newest_ms,
         )
         self.report.stale_locks += verdict.stale_locks
-        self._moved += verdict.moved
+        if verdict.moved:
+            self._moved += 1
         for violation in verdict.violations:
             self.report.add(violation)
         if (summary.decided_ms > 0) is not (state in _DECIDED):
@@ -513,7 +515,8 @@ class _Audit:
         else:
             counts.open += 1
             self.report.open += 1
-            self.report.sleeping += summary.sleeping
+            if summary.sleeping:
+                self.report.sleeping += 1
             if summary.parked:
                 self.report.parked += 1
                 if self.report.parked <= LISTED_MAX:

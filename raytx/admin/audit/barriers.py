@@ -127,7 +127,8 @@ class BarrierAudit:
         is_excused = began_ms_of(transaction) <= self._database.accepted_ms or any(
             isinstance(record, Resolved) and record.step == step for record in records
         )
-        self._excused += is_excused
+        if is_excused:
+            self._excused += 1
         return is_excused
 
     def _describe(self, barrier: Barrier) -> str:

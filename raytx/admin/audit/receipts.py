@@ -161,5 +161,6 @@ class ReceiptAudit:
 
     def _is_accepted(self, at_ms: int) -> bool:
         is_accepted = at_ms <= self._database.accepted_ms
-        self._excused += is_accepted
+        if is_accepted:
+            self._excused += 1
         return is_accepted

@@ -76,9 +76,11 @@ def if_served(work: Exposure) -> AdvisedCommand:
     first = ["wait until it wakes and is parked"] if work.is_asleep else []
     if any(call.must_roll_back for call in work.open_calls):
         first.append("refund its payments, unless the provider will recognise every repeated call")
-        command = f"raytx retry {work.transaction}" + " --not-served" * work.is_repeat
+        command = f"raytx retry {work.transaction}"
+        if work.is_repeat:
+            command += " --not-served"
         return AdvisedCommand(command, "its remaining calls again", ", and ".join(first))
-    undo = "undo the calls that it has made since the loss, " * work.is_repeat
+    undo = "undo the calls that it has made since the loss, " if work.is_repeat else ""
     return AdvisedCommand(
         f"raytx resolve {work.transaction} --reason served",
         _sent_by_abort([], work.after_abort),

@@ -86,7 +86,9 @@ def incidents(advice: Iterable[Advice]) -> list[Incident]:
         first = dict.fromkeys(one.disrupts, index) | first
     causes = [_cause_of(index, found, first) for index in range(len(found))]
     groups = [
-        Incident(cause, [one for at, one in enumerate(found) if causes[at] == index != at])
+        Incident(
+            cause, [one for at, one in enumerate(found) if at != index and causes[at] == index]
+        )
         for index, cause in enumerate(found)
         if causes[index] == index
     ]

@@ -84,7 +84,7 @@ def lost_commits(observed: Observed) -> Iterator[Advice]:
 
 def unreachable(observed: Observed) -> Iterator[Advice]:
     silent = _in_state(observed, "unreachable")
-    if len(silent) == len(observed.actors) > 1:
+    if len(silent) > 1 and len(silent) == len(observed.actors):
         yield problem(
             "no actor answers",
             "the supervisor or Ray is down, or cannot be reached from here: check the network and "

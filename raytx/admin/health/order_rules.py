@@ -235,10 +235,8 @@ def parked(observed: Observed) -> Iterator[Advice]:
             f"{at_least}{count} parked{where}: {code or 'no code'}{example}",
             f"`raytx list --parked` lists them; {parked_remedy_of(code)}",
             brief=f"{at_least}{count} parked{where}"
-            + f" with {code}" * (code == ErrorCode.FAILOVER),
-            depends_on=[LOSS]
-            if code == ErrorCode.FAILOVER
-            else [service_part(service)] * (code in _RETRIED_AFTER_OUTAGE),
+            + (f" with {code}" if code == ErrorCode.FAILOVER else ""),
+            depends_on=_causes_of_parking(code, service),
         )
 
 
@@ -256,7 +254,7 @@ def failing(observed: Observed) -> Iterator[Advice]:
             f"`raytx show {worst.transaction}` has the details; the steps are retried "
             f"automatically, {then}",
             brief=f"{plural(len(steps), 'step')} failing at {service}"
-            + " after the decision" * is_decided,
+            + (" after the decision" if is_decided else ""),
             as_cause=f"{service} is unavailable" if is_down else f"{service} keeps failing",
             disrupts=[service_part(service)],
             depends_on=[service_part(service)],
@@ -350,3 +348,9 @@ def unfinished(observed: Observed) -> Iterator[Advice]:
             f"{count} decided but not finished",
             depends_on=[*outages(observed), *failing_at(observed, is_decided=True)],
         )
+
+
+def _causes_of_parking(code: str, service: str) -> list[str]:
+    if code == ErrorCode.FAILOVER:
+        return [LOSS]
+    return [service_part(service)] if code in _RETRIED_AFTER_OUTAGE else []

@@ -173,7 +173,10 @@ def _source_digest(app: App, app_path: str) -> str:
 
 def _package_of(module: ModuleType) -> Path:
     path = Path(str(module.__file__))
-    for _ in range(module.__name__.count(".") + hasattr(module, "__path__")):
+    depth = module.__name__.count(".")
+    if hasattr(module, "__path__"):
+        depth += 1
+    for _ in range(depth):
         if (path.parent / "__init__.py").is_file():
             path = path.parent
     return path

@@ -40,7 +40,8 @@ def recorded_schemas(shapes: Mapping[str, Shape]) -> CallerSchemas:
 def required_field_warnings(before: CallerSchemas, after: CallerSchemas) -> Iterator[str]:
     for subject in sorted(before.keys() & after.keys()):
         if fields := sorted(set(_newly_required(before[subject], after[subject]))):
-            named = f"field{'s' * (len(fields) > 1)} {', '.join(map(repr, fields))}"
+            noun = "fields" if len(fields) > 1 else "field"
+            named = f"{noun} {', '.join(map(repr, fields))}"
             yield (
                 f"{subject} has the new required {named}, so callers that were written for the "
                 "deployed code will be refused with E_INVALID_INPUT: add a default until they have "

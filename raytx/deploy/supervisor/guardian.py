@@ -55,7 +55,7 @@ class Guardian:
                 crash = _describe(status)
             if not crash:
                 break
-            failures = failures + 1
+            failures += 1
             self._serving_since_s = None
             status = self._supervise(["--failures", str(failures), "--crash", crash])
             # A supervisor waits before it starts, unless it cannot even be imported.

@@ -121,7 +121,7 @@ class TransactionTurns:
         with self._lock:
             if self._open.pop(borrower, None):
                 self._idle_s = 0.0
-                self._ended = self._ended + 1
+                self._ended += 1
                 self._admit()
 
     def forget(self, borrower: Borrower) -> None:

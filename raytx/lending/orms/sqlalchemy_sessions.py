@@ -77,7 +77,7 @@ class JoinedSessions:
             was_open = is_named and loan.savepoints.discard_open()
             loan.savepoints.finish()
         if not loan.only_reads and (writers or any(map(unflushed, list(self._busy)))):
-            text = _LEFT_OPEN + _OUTER_COMMIT * loan.lender.confines_handler
+            text = _LEFT_OPEN + _OUTER_COMMIT if loan.lender.confines_handler else _LEFT_OPEN
             loan.meet(Hazard.DROPPED_WRITE, text, summary_of(writers[0].origin if writers else []))
         elif was_open and loan.warn:
             loan.warn(_LEFT_OPEN)

@@ -299,7 +299,7 @@ class SharedSavepoints:
         first = self._stack[-count]
         self._link.rows(f"ROLLBACK TO {first}; {'' if first.of_step else f'RELEASE {first}'}")
         self._step = first.of_step
-        self.undos = self.undos + 1
+        self.undos += 1
         del self._stack[-count:]
 
     def _set_failure_aside(self, borrower: Borrower) -> None:

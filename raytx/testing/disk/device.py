@@ -311,7 +311,7 @@ class Device:
         self._last_killed = chosen
         # Close files first, so that a connection cannot write anything when it closes.
         for resource in sorted(self.resources, key=lambda held: not isinstance(held, FileHandle)):
-            if chosen(resource.path) and other_process >= resource.other_process:
+            if chosen(resource.path) and (other_process or not resource.other_process):
                 self.close(resource)
 
 

@@ -175,7 +175,7 @@ class WorkerPool:
             if problem := why_unreachable(result):
                 # A worker that fails at once looks idle, so it would get every new transaction.
                 link.problem = problem
-                self._shortages = self._shortages + 1
+                self._shortages += 1
 
     def _settle(self, placed: _Placed, result: object) -> None:
         placed.is_awaited = False
@@ -242,7 +242,8 @@ class WorkerPool:
             return
         report = REPORTS.decode(answer)
         before = self._usable()
-        link.restarts += link.report.process not in ("", report.process)
+        if link.report.process not in ("", report.process):
+            link.restarts += 1
         link.problem = report.problem
         link.is_up = True
         link.report = report

@@ -145,7 +145,8 @@ class Worker:
             future.set_result(result)
 
         future = transaction.result = asyncio.get_running_loop().create_future()
-        self.steps += jobs.step_of(job) is not None
+        if jobs.step_of(job) is not None:
+            self.steps += 1
         transaction.is_open = not isinstance(job, jobs.Finish)
         if isinstance(job, jobs.Seal) and (job.decides or not job.commits):
             transaction.vote = Vote(job.receipt.transaction, job.receipt.execution)

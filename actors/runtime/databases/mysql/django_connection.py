@@ -109,7 +109,8 @@ def _without_zero_dates(converters_of: Callable[[Any], list[Any]], expression: A
         return None if isinstance(value, str) and _ZERO_DATE.match(value) else value
 
     is_date = expression.output_field.get_internal_type() in ("DateField", "DateTimeField")
-    return [*[convert] * is_date, *converters_of(expression)]
+    converters = converters_of(expression)
+    return [convert, *converters] if is_date else list(converters)
 
 
 def _on_commit(

@@ -79,7 +79,9 @@ def _with_option_file(
     """Add the options from `read_default_file`, and describe those that are left out."""
     if not (file := given.get("read_default_file")):
         return given, []
-    groups = {given.get("read_default_group", "client").lower(), *["client"] * is_mysqlclient}
+    groups = {given.get("read_default_group", "client").lower()}
+    if is_mysqlclient:
+        groups.add("client")
     found = list(options_in(Path(file), groups))
     if scripts := [value for name, value in found if name == "init_command"]:
         given["init_command"] = _joined(given.get("init_command") or "", *scripts)

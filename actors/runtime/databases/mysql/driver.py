@@ -245,7 +245,7 @@ class MysqlDriver(BareDriver):
 
     def _note_write(self, count: int, *, is_call: bool = False) -> None:
         if self.loan and (is_call or (count and self.result.description is None)):
-            self.writes = self.writes + 1
+            self.writes += 1
             self.has_changes = True
 
     def _note_error(self, loan: Loan, error: pymysql.Error) -> None:

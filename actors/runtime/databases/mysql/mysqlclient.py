@@ -108,7 +108,8 @@ def _literal(
     if isinstance(value, str):
         return quote(value)
     if isinstance(value, bytes | bytearray):
-        return "_binary " * has_binary_prefix + quote(_as_text(bytes(value), db.encoding))
+        prefix = "_binary " if has_binary_prefix else ""
+        return prefix + quote(_as_text(bytes(value), db.encoding))
     if type(value) in (tuple, list):
         return f"({','.join(map(db.escape, value))})"
     if type(value) in (set, frozenset):

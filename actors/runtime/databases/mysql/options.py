@@ -169,7 +169,7 @@ def _drop_unknown_flags(options: dict[str, Any]) -> list[str]:
         return ["the option `client_flag` is ignored, because it must be a number"]
     options["client_flag"] = int(given) & _CLIENT_FLAGS
     others = int(given) & ~_CLIENT_FLAGS
-    return [f"the bits {others} of the option `client_flag` are ignored"] * bool(others)
+    return [f"the bits {others} of the option `client_flag` are ignored"] if others else []
 
 
 def _truth(name: str, value: object) -> bool:

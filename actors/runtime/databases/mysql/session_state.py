@@ -52,7 +52,9 @@ class SessionState:
         self.ignored = list[str]()
         database, init_connect = self._values("DATABASE()", "@@init_connect")
         login = _set(*self._assignments(*_OF_LOGIN))
-        self.commands = [_RESET, login, *[(COMMAND.COM_INIT_DB, database)] * bool(database)]
+        self.commands = [_RESET, login]
+        if database:
+            self.commands.append((COMMAND.COM_INIT_DB, database))
         if init_connect:
             # The deploy's check names a missing privilege.
             with suppress(Denied):
@@ -95,7 +97,8 @@ class SessionState:
                 self.ignored.append(
                     f"its user cannot set {name} as the server's `init_connect` does"
                 )
-        self.commands += [_set(*copied)] * bool(copied)
+        if copied:
+            self.commands.append(_set(*copied))
 
     def _run_init_command(self, script: str) -> None:
         for number, statement in enumerate(statements_in(script), 1):

@@ -67,7 +67,8 @@ class LaneQueue:
                 self.add(first)
             self._passes = 0
             return last
-        self._passes += bool(first and self._last)
+        if first and self._last:
+            self._passes += 1
         return first
 
     def to_wound(self, queued: Collection[SqlEntry], now_ms: int) -> set[SqlEntry]:

@@ -126,7 +126,7 @@ class SimulatedClient(SimulatedProcess):
         include: tuple[str, ...] = (),
     ) -> None:
         at_ms = self.wall_ms()
-        self.acting = self.acting + 1
+        self.acting += 1
         self._begin(
             lambda number: ActRequest(
                 number, kind, transaction, who, reason, at_ms, step, served, include
@@ -285,7 +285,8 @@ class SimulatedClient(SimulatedProcess):
                 # Do not retry. The transaction was purged between two polls, so a retry with the
                 # same key would begin a new transaction.
                 self.waiting -= 1
-                self.acting -= isinstance(request, ActRequest)
+                if isinstance(request, ActRequest):
+                    self.acting -= 1
             else:
                 self.loop.call_later(RETRY_S, self._ask, make)
             return
@@ -293,7 +294,8 @@ class SimulatedClient(SimulatedProcess):
         if message.code == ErrorCode.UNKNOWN:
             self._check_unknown(known)
         self.waiting -= 1
-        self.acting -= isinstance(request, ActRequest)
+        if isinstance(request, ActRequest):
+            self.acting -= 1
         if self.cluster.calm is not None:
             self.cluster.calm.answered()
         self._note_attempt(request, message)

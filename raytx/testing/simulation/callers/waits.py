@@ -211,7 +211,7 @@ class _Waits:
     def _staged(self, record: Staged) -> str:
         if self._decided or self._wait or record.number != self._stages:
             return f"has stage {record.number} out of order, while asleep, or after the decision"
-        self._stages = self._stages + 1
+        self._stages += 1
         self._wait = record.wait
         if record.wait:
             self._has_slept = True

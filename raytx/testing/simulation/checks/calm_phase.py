@@ -146,7 +146,8 @@ class CalmPhase:
         requests: list[Any] = [*batch.submits, *batch.cancels, *batch.lookups, *batch.signals]
         for request in requests:
             self._once(("request", request.number))
-            self._rereads += request.key in self._keys
+            if request.key in self._keys:
+                self._rereads += 1
             self._keys.add(request.key)
 
     def _outcomes(self, body: bytes) -> None:
@@ -178,7 +179,8 @@ class CalmPhase:
 
     def _note_replacement(self, record: Staged) -> None:
         for step in self._replaced:
-            self._replaced[step] += step[0] == record.transaction
+            if step[0] == record.transaction:
+                self._replaced[step] += 1
         self._replaced |= {(record.transaction, name): 0 for name in record.abandoned}
 
     def _commands(self, body: bytes) -> None:
@@ -197,7 +199,8 @@ class CalmPhase:
             attempt = command.attempt if step in self._slow else 0
             more = self._rereads if command.kind is not Kind.PREPARE else 0
             more += self._replaced.get(step, 0) if command.kind is Kind.ROLLBACK else 0
-            execution = (number, command.ticket * (step[0] in self._held)) if number else ()
+            ticket = command.ticket if step[0] in self._held else 0
+            execution = (number, ticket) if number else ()
             repeat = ("repeat",) if step in self._applied else ()
             self._once((command.kind.name, *step, attempt, *execution, *repeat), more)
 

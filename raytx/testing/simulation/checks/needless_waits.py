@@ -174,7 +174,8 @@ class WaitCheck:
         has_room = len(self._running) <= locks.CHAIN_MAX // 16
         return (
             has_room
-            and own.chain == other.chain != ""
+            and own.chain != ""
+            and own.chain == other.chain
             and begin_order(holder) < begin_order(waiter)
             and not (other.has_waited or own.has_restarted or has_rerun)
         )

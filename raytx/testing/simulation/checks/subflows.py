@@ -43,7 +43,8 @@ def wrong_undos(
             is_due = is_done and not is_kept and service not in without_undo
             if is_kept and not is_done:
                 yield f"{txn} has committed step {step!r}, whose `do` has not committed"
-            if count > is_due or (count < is_due and parent.ended_ms and not is_excused):
+            due = 1 if is_due else 0
+            if count > due or (count < due and parent.ended_ms and not is_excused):
                 yield (
                     f"the `undo` of step {step!r} of {txn} has committed {count} times "
                     f"instead of {is_due:d}"
@@ -96,5 +97,5 @@ def _commits(history: History, *, is_undo: bool) -> Counter[tuple[str, str]]:
         decided = stored.decided
         if call and decided and call.is_undo is is_undo:
             is_done = decided.decision is Decision.COMMIT or decided.is_resolved
-            found[call.transaction, call.step] += is_done
+            found[call.transaction, call.step] += 1 if is_done else 0
     return found

@@ -233,7 +233,7 @@ class Probes:
         if (key := (name, service, reply.transaction, reply.execution)) not in self._counted:
             self._counted.add(key)
             self._cluster.reached.work[name] += 1
-            self._cluster.reached.under_faults[name] += self._cluster.faulty
+            self._cluster.reached.under_faults[name] += 1 if self._cluster.faulty else 0
 
     @property
     def _watermark_ms(self) -> int:

@@ -703,6 +703,7 @@ def _full(cluster: SimulatedCluster) -> None:
 def _clock(cluster: SimulatedCluster) -> None:
     direction = 1 if cluster.rng.between("clock way", 0, 1) else -1
     cluster.jumped_ms += direction * cluster.options.clock_jump_ms
-    cluster.set_back_ms += (direction < 0) * cluster.options.clock_jump_ms
+    if direction < 0:
+        cluster.set_back_ms += cluster.options.clock_jump_ms
     cluster.coverage.clock_jumped(cluster.options.clock_jump_ms)
     cluster.note("clock", f"jumped by {cluster.jumped_ms} ms")

@@ -162,7 +162,7 @@ class Search:
     def next_cases(self, count: int) -> list[Case]:
         while self._learned < self._needed:
             self._learn(self._unlearned.popleft())
-        self._batches = self._batches + 1
+        self._batches += 1
         self.started = self.started + count
         return [
             self._varied() if self._effort and self._random.random() < VARIED_SHARE else self._new()

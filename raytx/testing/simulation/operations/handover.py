@@ -210,6 +210,7 @@ def _is_broken_by(defect: str, stored: StoredTransaction) -> bool:
     if defect == "missing":
         return True
     # The first stage of a delayed flow is its delay, for which the function has not run.
-    has_run = len(stored.flow.stages) > (stored.begun.start_ms > 0)
+    delays = 1 if stored.begun.start_ms > 0 else 0
+    has_run = len(stored.flow.stages) > delays
     is_broken = any(parked.code == ErrorCode.REPLAY for parked in stored.parked)
     return has_run and stored.decided is None and not is_broken
