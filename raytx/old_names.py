@@ -76,7 +76,7 @@ MOVED = {
     "orchestrator.testing.disk.storage": "testing.disk.simulated_disk",
     "orchestrator.testing.simulation.options": "testing.simulation.fault_options",
     "orchestrator.testing.simulation.story": "testing.simulation.simulator",
-    "orchestrator.testing.simulation.sweep": "testing.simulation.crash_sweep",
+    "orchestrator.testing.simulation.sweep": "testing.simulation.sweeps.crash_sweep",
     # These modules moved after commit 2762885.
     "actors.testing": "testing.benches",
     "loadgen.cli": "cli.main",

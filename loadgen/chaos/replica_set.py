@@ -1,7 +1,11 @@
 """Replicas on simulated machines, and the ways to lose the active one."""
 
+from __future__ import annotations
+
 import http.client
 import os
+import select
+import socket
 import subprocess
 import sys
 import tempfile
@@ -15,11 +19,10 @@ from pathlib import Path
 import psutil
 
 from raytx.deploy.record import START_S_MAX, STOP_S_MAX, poll
-from raytx.loadgen.chaos.database_link import DatabaseLink
 from raytx.loadgen.chaos.deploys import Releases
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.ray_cluster import SimulatedMachine, free_port
-from raytx.orchestrator.errors import unreachable_error
+from raytx.orchestrator.errors import config_error, unreachable_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.testing.postgres_server import PostgresServer
 
@@ -27,6 +30,7 @@ TAKEOVERS = (FaultKind.NODE, FaultKind.FREEZE, FaultKind.CUT, FaultKind.ROLLOUT)
 # The exit code of a replica that has lost the lease.
 EXIT_LOST = 3
 _PROBE_S_MAX = 10.0
+_READ_BYTES = 1 << 16
 
 
 class SimulatedReplica(ExitStack):
@@ -202,3 +206,47 @@ class ReplicaSet(ExitStack):
 def _await(is_done: Callable[[], bool], failure: str) -> None:
     if not poll(is_done, bool, START_S_MAX):
         raise unreachable_error(failure)
+
+
+class DatabaseLink(ExitStack):
+    """A simulated machine's link to a PostgreSQL server, which can be cut without a sign.
+
+    It relays the Unix sockets in `directory` while `is_up` is set. The machine sees the relay in
+    place of that directory, so it uses the same URL as everybody.
+    """
+
+    def __init__(self, machine: SimulatedMachine, directory: Path, is_up: threading.Event) -> None:
+        super().__init__()
+        self._is_up = is_up
+        folder = self.enter_context(tempfile.TemporaryDirectory(prefix="raytx-link"))
+        for target in filter(Path.is_socket, directory.iterdir()):
+            listener = self.enter_context(socket.socket(socket.AF_UNIX))
+            listener.bind(f"{folder}/{target.name}")
+            listener.listen()
+            self.callback(listener.shutdown, socket.SHUT_RDWR)
+            threading.Thread(target=self._accept, args=[listener, target], daemon=True).start()
+        done = machine.run("mount", "--bind", folder, str(directory), environment=os.environ)
+        if done.returncode:
+            self.close()
+            raise config_error(f"cannot simulate a machine's network: {done.stderr.strip()}")
+
+    def _accept(self, listener: socket.socket, target: Path) -> None:
+        with suppress(OSError):
+            while True:
+                client, _ = listener.accept()
+                threading.Thread(target=self._relay, args=[client, target], daemon=True).start()
+
+    def _relay(self, client: socket.socket, target: Path) -> None:
+        with client, socket.socket(socket.AF_UNIX) as server, suppress(OSError):
+            self._is_up.wait()
+            server.connect(str(target))
+            ends = {client.fileno(): (client, server), server.fileno(): (server, client)}
+            poll = select.poll()
+            for number in ends:
+                poll.register(number, select.POLLIN)
+            while True:
+                source, sink = ends[poll.poll()[0][0]]
+                self._is_up.wait()
+                if not (data := source.recv(_READ_BYTES)):
+                    return
+                sink.sendall(data)

@@ -5,14 +5,17 @@ that every transaction ends in time after the last fault. Bounds (B) means that 
 within their caps. Enough (N) means that the run had enough activity to prove something.
 """
 
+from __future__ import annotations
+
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 from typing import Final
 
+from raytx.actors.runtime.under_test.fault_injection import Draws
 from raytx.admin.audit.auditor import AuditReport, audit
 from raytx.admin.audit.rules import Check
 from raytx.loadgen.checker.balances import (
@@ -24,11 +27,11 @@ from raytx.loadgen.checker.balances import (
 )
 from raytx.loadgen.checker.decisions import DecisionCheck, check_answers, check_events
 from raytx.loadgen.checker.isolation import VersionCheck, check_reads
-from raytx.loadgen.checker.lost_replies import delays_ms
 from raytx.loadgen.checker.replay import NO_STATES, StateBefore, check_replay
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.serializability import check_lists, check_serial
 from raytx.loadgen.checker.stores import (
+    LedgerView,
     Logged,
     Stores,
     Transactions,
@@ -38,7 +41,10 @@ from raytx.loadgen.checker.stores import (
 )
 from raytx.loadgen.clients.history import History, Note
 from raytx.orchestrator.application.app import App
+from raytx.orchestrator.core.load.service_limits import SLOW_MS_MAX
 from raytx.orchestrator.definitions.settings import FaultSettings
+from raytx.orchestrator.retry import FINISH_RETRY
+from raytx.orchestrator.wire.messages import Kind, Reply, Status
 
 # Kinds of notes in a history.
 MEASURED = "measured"
@@ -245,3 +251,39 @@ def add_audit(audited: AuditReport, report: CheckReport) -> None:
         if (rest := count - shown[Check(name)]) > 0:
             report.add(_OF_AUDIT[Check(name)], "", f"audit, {name}: and {rest} more", times=rest)
     report.left_out += [f"audit: {text}" for text in audited.left_out]
+
+
+def delays_ms(
+    transactions: Mapping[str, Logged],
+    ledgers: Mapping[str, LedgerView],
+    simulated: Mapping[str, FaultSettings],
+    serializable: Container[str],
+) -> Counter[str]:
+    """Return the longest time that each transaction can have waited for lost replies.
+
+    A service's simulated failures continue after a chaos run has healed its other faults. A lost
+    reply costs one attempt timeout, which has often grown to `SLOW_MS_MAX` during the preceding
+    outage. The losses follow from the seed, so they can be recomputed for each transaction.
+    """
+    delays: Counter[str] = Counter()
+    for service, settings in simulated.items():
+        for row in ledgers[service].rows_of(list(transactions)):
+            finish = (
+                Kind.COMMIT if transactions[row.transaction].commits(row.step) else Kind.ROLLBACK
+            )
+            kinds = [Kind.PERFORM] if row.state == "DONE" else [Kind.PREPARE, finish]
+            if service in serializable and finish in kinds:
+                # The repeat after APPLIED counts its attempts afresh, and so gets the same draws.
+                kinds.append(finish)
+            lost = sum(count_lost(settings, row.transaction, row.step, kind) for kind in kinds)
+            delays[row.transaction] += lost * SLOW_MS_MAX
+    return delays
+
+
+def count_lost(settings: FaultSettings, transaction: str, step: str, kind: Kind) -> int:
+    """Return how many replies to a message are dropped before the first one gets through."""
+    draws = Draws(settings, opening=0)
+    for lost in range(FINISH_RETRY.attempts_max):
+        if not draws.hits("lose_reply", Reply(transaction, step, kind, lost + 1, Status.ACK)):
+            return lost
+    return FINISH_RETRY.attempts_max

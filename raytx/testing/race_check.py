@@ -4,25 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from raytx.actors.runtime.handlers.operation import Operation, Refused
+from raytx.actors.service import SerializableService
 from raytx.editions.hazards import Hazard
 from raytx.orchestrator.app_code.user_code import describe_failure, tracebacks_collected
 from raytx.orchestrator.application.app import App, rules_of
 from raytx.orchestrator.errors import OutsideCall
+from raytx.orchestrator.wire.records import StepAnswer
 from raytx.testing.budget import checkpoint
 from raytx.testing.contract.clean_run import services_of
 from raytx.testing.contract.report import ContractReport
 from raytx.testing.contract.suspicions import Suspicion, unchecked, with_warnings
-from raytx.testing.databases.races import check_races
-from raytx.testing.databases.recorded_service import recorded_service
-from raytx.testing.databases.sql_history import is_unlocked_read
 from raytx.testing.fakes import with_stand_ins
-from raytx.testing.real_runs import Servers, on_scratch_databases
+from raytx.testing.simulation.databases.races import check_races
+from raytx.testing.simulation.databases.real_runs import Servers, on_scratch_databases
+from raytx.testing.simulation.databases.sql_history import is_unlocked_read
 from raytx.testing.simulation.workload import Workload
 
 if TYPE_CHECKING:
-    from raytx.testing.databases.real_databases import RealDatabases
+    from raytx.testing.simulation.databases.real_databases import RealDatabases
 
 
 def with_races(
@@ -75,3 +79,32 @@ def _suspicions(
         for name in flows:
             checkpoint(f"{name}: concurrent examples")
             yield from check_races(Workload(databases.initial.app, name), databases)
+
+
+def recorded_service(real: Any, answers: Mapping[tuple[str, bytes], StepAnswer]) -> Any:
+    """Stand in for a web service while SQL steps race, since a test may commit nothing there.
+
+    The stand-in repeats the contract check's answers, which are keyed by operation and request.
+    """
+
+    def answer(operation: Operation, _state: object, request: Any) -> Any:
+        own = {encoded: one for (name, encoded), one in answers.items() if name == operation.name}
+        same = (one for encoded, one in own.items() if operation.read_request(encoded) == request)
+        # A request with a transaction's id never recurs.
+        accepted = (one for one in own.values() if not one.code)
+        found = next(same, None) or next(accepted, None)
+        if found is None or found.code:
+            return Refused("NOT_RECORDED" if found is None else found.code.removeprefix("E_"))
+        return operation.read_result(found.result)
+
+    class Recorded(SerializableService):
+        name = real.name
+
+        def transact_nothing(self, _state: Any, _request: int) -> None: ...
+
+    service = Recorded()
+    vars(service)["_bound"] = {
+        name: replace(operation, run=partial(answer, operation))
+        for name, operation in real.bound.items()
+    }
+    return service

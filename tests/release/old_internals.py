@@ -20,6 +20,7 @@ FOLDERS = {
     "raytx.admin": ("raytx/admin",),
     "raytx.deploy": ("raytx/deploy",),
     "raytx.lending": ("raytx/lending", "raytx/editions"),
+    "raytx.loadgen": ("loadgen",),
     "raytx.testing": ("raytx/testing",),
     "raytx_web.lending": ("web/raytx_web/lending", "web/raytx_web/editions"),
 }

@@ -7,9 +7,9 @@ from datetime import datetime, timedelta
 
 from raytx.orchestrator.wire.messages import ActKind
 from raytx.orchestrator.wire.records import Act, Begun, StoredTransaction
-from raytx.testing.simulation.clusters.scripted_cluster import EVERY_ROLE, ScriptedCluster
-from raytx.testing.simulation.exploration.schedule import settle
+from raytx.testing.simulation.schedule import settle
 from raytx.testing.simulation.simulator import run_opening
+from raytx.testing.simulation.sweeps.scripted_cluster import EVERY_ROLE, ScriptedCluster
 
 
 def in_ms(when: datetime | timedelta) -> int:

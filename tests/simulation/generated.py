@@ -33,8 +33,8 @@ from raytx import (
 from raytx.orchestrator.definitions.saga import Context
 from raytx.orchestrator.errors import ErrorCode
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
 from raytx.testing.simulation.fault_options import OPEN_MAX, OVERTIME_MS, with_aim
+from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.programs import (
     AMOUNTS,
     FLOORED,

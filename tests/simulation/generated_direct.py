@@ -9,7 +9,7 @@ from functools import cache, lru_cache
 
 from raytx import App, DatabaseService, Refused, RollbackOrder
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
+from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation import generated, generated_sql
 from simulation.databases.faults import ROWS
 from simulation.databases.lanes import ConstraintError

@@ -10,7 +10,7 @@ from functools import cache
 
 from raytx import App, RollbackOrder
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
+from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation import generated, generated_direct, generated_sql
 from simulation.databases.model import with_empty_databases
 from simulation.generated import BLOCK, Plan

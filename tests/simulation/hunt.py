@@ -16,16 +16,9 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.storage.system import processor_count
 from raytx.testing import Simulator, tell
-from raytx.testing.simulation.exploration.schedule import Run
-from raytx.testing.simulation.exploration.search import (
-    Case,
-    Search,
-    by_count,
-    by_time,
-    run_cases,
-    run_searches,
-)
-from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation.observers.situations import Situation
+from raytx.testing.simulation.schedule import Run
+from raytx.testing.simulation.search import Case, Search, by_count, by_time, run_cases, run_searches
 from simulation import (
     generated,
     generated_direct,

@@ -9,7 +9,7 @@ from functools import cache
 
 from raytx import App, Flow, RollbackOrder, Saga, SerializableService, State, Step, Tx
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
+from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.generated import Input
 from simulation.programs import Carrier, Program, Receipt
 

@@ -5,7 +5,7 @@ from contextlib import AbstractContextManager
 from unittest.mock import patch
 
 from raytx.testing import Options
-from raytx.testing.simulation.exploration.schedule import Run
+from raytx.testing.simulation.schedule import Run
 from simulation.generated import BLOCK, simulator
 
 SEEDS_MAX = 500

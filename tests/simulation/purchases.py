@@ -10,8 +10,8 @@ from functools import cache
 
 from raytx import Abort, App, Flow, StepError, Tx, WaitTimeout
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
 from raytx.testing.simulation.fault_options import OVERTIME_MS
+from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.databases.faults import ROWS
 from simulation.databases.model import with_empty_databases
 from simulation.generated import DAY_MS, VERDICT, Input, with_redrives

@@ -15,7 +15,7 @@ from zlib import crc32
 
 from raytx import Abort, App, Flow, RollbackOrder, StepError, Subflow, Tx, WaitTimeout
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
+from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.databases.faults import ROWS
 from simulation.databases.model import with_empty_databases
 from simulation.generated import DAY_MS, VERDICT, Input, with_redrives

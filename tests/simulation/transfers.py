@@ -16,7 +16,7 @@ from raytx import App, Call, Flow, NotYet, Refused, SerializableService, State, 
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.wire.records import Begun
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
+from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.generated import BLOCK, Input
 from simulation.programs import Carrier, Program, Result
 

@@ -15,7 +15,7 @@ from raytx import App, Flow, StepError, Tx
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.wire.records import Begun
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
+from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.databases.faults import ROWS
 from simulation.databases.model import with_empty_databases
 from simulation.generated import BLOCK, Input

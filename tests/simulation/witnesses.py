@@ -10,15 +10,9 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from raytx.testing.simulation.exploration.schedule import Run
-from raytx.testing.simulation.exploration.search import (
-    Case,
-    Search,
-    by_count,
-    run_cases,
-    run_searches,
-)
-from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation.observers.situations import Situation
+from raytx.testing.simulation.schedule import Run
+from raytx.testing.simulation.search import Case, Search, by_count, run_cases, run_searches
 from simulation.hunt import replay_command, run_case
 
 KNOWN = Path(__file__).with_suffix(".json")

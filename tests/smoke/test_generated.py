@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
+from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.generated import simulator
 
 

@@ -33,8 +33,8 @@ from raytx.actors.runtime.databases.web.envelope import WebRequest
 from raytx.actors.runtime.databases.web.probe import Probe
 from raytx.cli.main import cli
 from raytx.testing import Rule, check_app
-from raytx.testing.contract import web_conformance
-from raytx.testing.databases.web_harness import web_harnesses
+from raytx.testing.contract.databases import web_conformance
+from raytx.testing.contract.databases.web_harness import web_harnesses
 from raytx.testing.postgres_server import PostgresServer
 from raytx_web import Join, participant, receipts
 from raytx_web.envelope import Secrets

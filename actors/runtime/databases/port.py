@@ -14,8 +14,9 @@ may lack some, so treat a read-only server as unreachable. A dialect is a siblin
 
 Outside that folder, add an extra of the same name to `pyproject.toml`, and the URL schemes, driver
 and Django vendor to `dialect.py`. `raytx test` also needs a scratch database in
-`raytx/testing/databases/`, and an option like `--mysql`; `raytx dev` needs a private server. List
-the folder in the architecture test, and add the dialect to the `each_dialect` tests.
+`raytx/testing/databases/`, a `ScratchControl`, and an option like `--mysql`; `raytx dev` needs a
+private server. List the folder in the architecture test, and add the dialect to the `each_dialect`
+tests.
 """
 
 from __future__ import annotations

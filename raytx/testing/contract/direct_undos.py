@@ -16,14 +16,14 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.direct_steps import is_kept
 from raytx.orchestrator.wire.messages import Kind
 from raytx.testing.contract.clean_run import DirectOrder
+from raytx.testing.contract.databases.joined_steps import Applied
 from raytx.testing.contract.harness import transaction_id
 from raytx.testing.contract.report import Rule, Verdicts
 from raytx.testing.contract.suspicions import Suspicion
 from raytx.testing.contract.undos import Cells, Changes, changes_between, overwritten_cells
-from raytx.testing.databases.joined_steps import Applied
 
 if TYPE_CHECKING:
-    from raytx.testing.databases.lane_harness import LaneHarness
+    from raytx.testing.contract.databases.lane_harness import LaneHarness
 
 # The transactions of this check are numbered from here, well after those of the other checks.
 _FIRST = 0x300_000

@@ -34,7 +34,7 @@ from raytx.orchestrator.wire.messages import (
 from raytx.orchestrator.wire.records import encode
 from raytx.testing.contract.report import Rule, Verdicts, differences, short
 from raytx.testing.contract.side_effects import HiddenStateCheck, NondeterminismCheck
-from raytx.testing.simulation.outside import ProviderBooks
+from raytx.testing.outside import ProviderBooks
 
 if TYPE_CHECKING:
     from raytx.actors.runtime.handlers.operation import BoundService

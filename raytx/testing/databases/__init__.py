@@ -1,1 +1,1 @@
-"""Scratch databases, and the harnesses that drive services on them."""
+"""Scratch databases with an app's tables, on PostgreSQL and MySQL."""

@@ -26,14 +26,20 @@ from pathlib import Path
 from random import Random
 from typing import Final, Literal, NamedTuple, Protocol, Self, cast
 
-from raytx.testing.simulation.clusters.world import Crashed
-
 Operation = Literal["write", "sync", "truncate", "create", "rename", "remove", "sync_directory"]
 SECTOR: Final = 512
 # The fraction of the surviving unsynced writes that are torn by a power loss.
 _TORN_SHARE: Final = 0.3
 # A path and the file that it refers to after the change.
 _Name = tuple[str, "Inode | None"]
+
+
+class Crashed(BaseException):
+    """The simulated process that is running has been killed.
+
+    This class does not derive from `Exception`, so that no `except` clause in the product catches
+    it.
+    """
 
 
 class Resource(Protocol):

@@ -3,9 +3,8 @@
 from pathlib import Path
 
 from raytx.orchestrator.storage.sqlite.disk import Connection, Files
-from raytx.testing.disk.device import Device
+from raytx.testing.disk.device import Crashed, Device
 from raytx.testing.disk.sqlite_vfs import SimulatedFiles, open_connection
-from raytx.testing.simulation.clusters.world import Crashed
 
 __all__ = ["Crashed", "SimulatedDisk", "SimulatedFiles"]
 

@@ -32,8 +32,7 @@ from raytx.orchestrator.storage.sqlite.disk import (
     Lock,
     sqlite_error,
 )
-from raytx.testing.disk.device import Device, FileHandle
-from raytx.testing.simulation.clusters.world import Crashed
+from raytx.testing.disk.device import Crashed, Device, FileHandle
 
 _NAME: Final = "raytx-simulated"
 _numbers = itertools.count(1)

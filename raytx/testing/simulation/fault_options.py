@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 
 from raytx.orchestrator.errors import config_error
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
+from raytx.testing.simulation.seeded_random import SeededRandom
 
 OPEN_MAX = 4_096
 # Schedules with contention start at one of this many sample inputs.
@@ -200,7 +200,7 @@ class Options:
     redrive: float = 0.0
 
     def __str__(self) -> str:
-        base = asdict(Options())
+        base = asdict(type(self)())
         changed = [
             f"{name}={value!r}" for name, value in asdict(self).items() if value != base[name]
         ]

@@ -15,9 +15,10 @@ from polling import WAIT_S
 from raytx import App, Saga, Service, State, Step, Tx
 from raytx.cli import testing as prove
 from raytx.testing import Options, Simulator, Workload, given, run_all, run_report, sweep
-from raytx.testing.simulation import crash_sweep, simulator
-from raytx.testing.simulation.checks.guarantees import Guarantee
+from raytx.testing.simulation import simulator
+from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.event_loop import SimulatedLoop
+from raytx.testing.simulation.sweeps import crash_sweep
 from unit.testing import parcels
 from unit.testing.parcels import Parcel, Register, app_of, approval
 

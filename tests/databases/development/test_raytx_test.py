@@ -16,8 +16,8 @@ from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.wire.reasons import CURES
 from raytx.testing.contract import flows
 from raytx.testing.contract.check import check_app
+from raytx.testing.contract.databases.database_harness import database_harnesses
 from raytx.testing.contract.report import Rule
-from raytx.testing.databases.database_harness import database_harnesses
 from raytx.testing.databases.scratch_database import filled_database
 from raytx.testing.run_all import CheckPlan, run_all
 

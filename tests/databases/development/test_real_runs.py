@@ -37,11 +37,11 @@ from raytx.lending.watched_threads import WATCHED
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.testing import FinalState, given, load_project, provider_books, run_all
 from raytx.testing.contract import flows
-from raytx.testing.databases import lane_threads
-from raytx.testing.kept_databases import kept
 from raytx.testing.run_all import CheckPlan
 from raytx.testing.run_report import last_line, to_json
-from raytx.testing.simulation.exploration.fault_order import CONNECTIONS, PROVIDERS
+from raytx.testing.simulation.databases import lane_threads
+from raytx.testing.simulation.databases.kept_databases import kept
+from raytx.testing.simulation.sweeps.fault_order import CONNECTIONS, PROVIDERS
 
 SCHEMA = """
 CREATE TABLE boats (id int PRIMARY KEY, free int NOT NULL);

@@ -23,8 +23,8 @@ from raytx.orchestrator.wire.records import StepAnswer
 from raytx.testing import ContractReport
 from raytx.testing.contract import flows
 from raytx.testing.race_check import with_races
-from raytx.testing.real_runs import Servers
 from raytx.testing.run_all import CheckPlan, run_all
+from raytx.testing.simulation.databases.real_runs import Servers
 
 SCHEMA = """
 CREATE TABLE courses (id int PRIMARY KEY, free int);

@@ -19,8 +19,8 @@ from raytx.orchestrator.storage.postgres.service_tables import PostgresServiceTa
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.databases.scratch_database import PREFIX
-from raytx.testing.simulation.crash_sweep import Sweep
 from raytx.testing.simulation.stores.postgres_storage import scratch_schema
+from raytx.testing.simulation.sweeps.crash_sweep import Sweep
 from simulation.trips import app as trips
 
 COMMAND = ["test", "simulation.trips:book_trip", "--only", "simulator", "--seeds", "2", "--json"]

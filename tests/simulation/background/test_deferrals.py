@@ -7,7 +7,7 @@ import pytest
 
 from raytx import App, Flow, NotYet, Saga, Service, State, Step, Tx
 from raytx.orchestrator.wire.records import TransactionState
-from raytx.testing.simulation.clusters.world import ViolationError
+from raytx.testing.simulation.world import ViolationError
 from simulation.club import Entry, ledger, seats
 from simulation.club_cluster import Driven, driven, in_ms
 

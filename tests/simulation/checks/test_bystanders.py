@@ -10,7 +10,7 @@ from raytx.orchestrator.core.policy import holds
 from raytx.orchestrator.wire.records import Begun, Decided, Decision
 from raytx.testing import Options
 from raytx.testing.simulation.checks.bystanders import lost_work
-from raytx.testing.simulation.checks.guarantees import Guarantee
+from raytx.testing.simulation.observers.guarantees import Guarantee
 from simulation import waiters
 from simulation.generated import BLOCK
 from simulation.transfers import simulator

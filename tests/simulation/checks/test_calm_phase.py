@@ -26,10 +26,10 @@ from raytx.orchestrator.wire.messages import (
 from raytx.orchestrator.wire.records import Decided, Decision, Parked, Staged, encode
 from raytx.orchestrator.wire.replacements import Replacement
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation.checks.calm_phase import CalmPhase, Deadlocks
-from raytx.testing.simulation.checks.guarantees import Guarantee
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
-from raytx.testing.simulation.exploration import schedule
+from raytx.testing.simulation import schedule
+from raytx.testing.simulation.observers.calm_phase import CalmPhase, Deadlocks
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.seeded_random import SeededRandom
 
 Sent = tuple[str, bytes]
 

@@ -11,8 +11,8 @@ import pytest
 from raytx.orchestrator.wire.messages import Kind, OutcomeStatus, Status
 from raytx.orchestrator.wire.records import TransactionState
 from raytx.testing import Options
+from raytx.testing.simulation import schedule
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.exploration import schedule
 from raytx.testing.simulation.processes.service import SimulatedService
 from seeded.catch import simulator
 from tests.comparison.orders import Goal, Order, pay

@@ -11,12 +11,11 @@ from raytx.actors.shop.serializable import app
 from raytx.orchestrator.storage.memory.tables import Turn
 from raytx.orchestrator.wire.ids import PARTITIONS
 from raytx.testing import Options, given
-from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
-from raytx.testing.simulation.clusters.world import ViolationError
-from raytx.testing.simulation.exploration.schedule import at_rest
-from raytx.testing.simulation.processes import process
+from raytx.testing.simulation.clusters.cluster import LOSS_SCOPES, SimulatedCluster
+from raytx.testing.simulation.schedule import at_rest
+from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.storage import empty_journals
+from raytx.testing.simulation.world import ViolationError
 from seeded.bugs import BUGS
 from seeded.catch import hunt, simulator
 from seeded.patching import Bug, Edit
@@ -37,17 +36,17 @@ SEEDS = range(12)
     ],
 )
 def test_each_kind_of_loss_exposes_a_missing_sync(monkeypatch, scope, name) -> None:
-    monkeypatch.setattr(process, "LOSS_SCOPES", [scope])
+    monkeypatch.setattr("raytx.testing.simulation.clusters.cluster.LOSS_SCOPES", [scope])
     caught = hunt(BY_NAME[name], SEEDS, LOSSES)
     assert caught.by
     assert simulator(caught.bug.workload).run(caught.seed, LOSSES).violation is None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("scope", sorted(set(process.LOSS_SCOPES)))
+@pytest.mark.parametrize("scope", sorted(set(LOSS_SCOPES)))
 @pytest.mark.gate_sample(1)
 def test_lost_commits_are_redone(monkeypatch, scope) -> None:
-    monkeypatch.setattr(process, "LOSS_SCOPES", [scope])
+    monkeypatch.setattr("raytx.testing.simulation.clusters.cluster.LOSS_SCOPES", [scope])
     runs = (simulator("locking order").run(seed, LOSSES) for seed in SEEDS)
     assert [run.violation for run in runs if run.violation] == []
     assert hunt(BY_NAME["a service serves before it redoes its commits"], SEEDS, LOSSES).by

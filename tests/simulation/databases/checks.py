@@ -9,9 +9,9 @@ from raytx.actors.runtime.databases.protocol.jobs import Vote
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import BUILT_IN
 from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd
-from raytx.testing.simulation.checks.guarantees import Guarantee
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.operations.orders import begun_of, key_of
 from simulation.databases.server import Prepared, Server
 

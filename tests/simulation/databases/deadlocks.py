@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 from raytx.actors.runtime.databases.protocol.jobs import Blocker, Vote
 from raytx.orchestrator.wire.messages import A_WORKER
-from raytx.testing.simulation.checks.guarantees import Guarantee
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.processes.shard import SimulatedShard
 from simulation.databases.service import SimulatedDatabaseService
 

@@ -10,9 +10,9 @@ from raytx.orchestrator.core.flows.progress import answers_of
 from raytx.orchestrator.wire.direct_steps import Direct
 from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import LoggedStep, Resolved, StoredTransaction
-from raytx.testing.simulation.checks.guarantees import Guarantee
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.operations.orders import key_of
 from simulation.databases.server import Effect, Prepared, Server
 

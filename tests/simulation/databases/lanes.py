@@ -32,7 +32,7 @@ from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.receipt_names import OrderName
-from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.processes.process import SimulatedProcess
 from simulation.databases.replaced_shards import replace_shard_sometimes
 from simulation.databases.server import Blocked, OpenTransaction, Outdated, RowWait, Savepoint

@@ -27,12 +27,13 @@ from raytx.orchestrator.wire.messages import (
     Reply,
     Status,
 )
-from raytx.testing.simulation.checks.guarantees import Guarantee
-from raytx.testing.simulation.exploration.situations import Situation
-from raytx.testing.simulation.processes.process import Network, SimulatedProcess
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.observers.situations import Situation
+from raytx.testing.simulation.processes.process import SimulatedProcess
 from raytx.testing.simulation.processes.service import SimulatedService
 from raytx.testing.simulation.processes.shard import SimulatedShard
 from raytx.testing.simulation.stores.place import SimulatedPlace
+from raytx.testing.simulation.world import World
 from simulation.databases.direct_checks import stored_of
 from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.open_web import SimulatedOpenDatabase
@@ -40,7 +41,7 @@ from simulation.databases.web import SimulatedWebDatabase
 from simulation.databases.workers import SimulatedWorker
 
 
-def database_process(cluster: Network, role: str, number: int) -> SimulatedProcess:
+def database_process(cluster: World, role: str, number: int) -> SimulatedProcess:
     kind = SimulatedDatabaseService if role in cluster.databases else SimulatedWorker
     return kind(cluster, role, number)
 

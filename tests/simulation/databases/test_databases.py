@@ -16,10 +16,10 @@ from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptChecks
 from raytx.orchestrator.wire.receipt_names import LostPeriod
 from raytx.testing import Options
-from raytx.testing.simulation.callers.client import SimulatedClient
-from raytx.testing.simulation.exploration.schedule import Run
-from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.operations.restore import _RestoredCluster
+from raytx.testing.simulation.processes.client import SimulatedClient
+from raytx.testing.simulation.schedule import Run
 from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.server import Server
 from simulation.generated import BLOCK, FOCUSED

@@ -14,7 +14,7 @@ from raytx import App, DatabaseService, DefiniteError, Flow, NotYet, RateLimit, 
 from raytx.actors.runtime.databases.attributes import ignored_attributes
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.orchestrator.errors import ErrorCode
-from raytx.testing.simulation.clusters.scripted_cluster import ProviderFault
+from raytx.testing.simulation.sweeps.scripted_cluster import ProviderFault
 from rules_page import table
 from simulation import box_office
 from simulation.box_office import KINDS, Bank, Courier, Script, Seats, opened

@@ -12,7 +12,7 @@ from raytx.actors.runtime.databases.protocol.barriers import Stage
 from raytx.actors.runtime.databases.protocol.direct_calls import DirectCall
 from raytx.orchestrator.core.commit import direct_order
 from raytx.testing import Options, check_app, given, with_fakes
-from raytx.testing.simulation.exploration.schedule import Run
+from raytx.testing.simulation.schedule import Run
 from simulation.generated import BLOCK, FOCUSED
 from simulation.generated_direct import simulator
 from simulation.planted import instead

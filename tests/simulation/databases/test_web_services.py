@@ -9,7 +9,7 @@ from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
 from raytx.actors.runtime.databases.web.early_vote import EarlyVote
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.testing import Options
-from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation.observers.situations import Situation
 from simulation import generated_open
 from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.open_web import SimulatedOpenDatabase

@@ -15,7 +15,7 @@ from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.wire.messages import Command, Kind
 from raytx.testing import Options
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
+from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.model import with_empty_databases
 from simulation.databases.server import Savepoint

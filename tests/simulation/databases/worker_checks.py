@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from raytx.orchestrator.rpc.transport import CALL_S_MAX, service_of_worker
-from raytx.testing.simulation.checks.guarantees import Guarantee
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
+from raytx.testing.simulation.observers.guarantees import Guarantee
 
 # A ping that was lost may take the transport's whole time limit to fail.
 SETTLED_MS_MAX = round(CALL_S_MAX * 1_000) + 15_000

@@ -15,7 +15,7 @@ from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.worker_actor import DatabaseWorker, WorkerSpec
 from raytx.orchestrator.application.participant import Participant, ParticipantSpec
 from raytx.orchestrator.rpc.transport import service_actor, service_of_worker
-from raytx.testing.simulation.checks.guarantees import Guarantee
+from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.process import (
     NetworkMessage,
     SimulatedCall,

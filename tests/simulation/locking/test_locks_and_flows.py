@@ -22,11 +22,12 @@ from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.messages import FlowWait
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, Signalled, Staged, Woken
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation.callers.waits import wrong_events
+from raytx.testing.contract.events import sample_bodies
 from raytx.testing.simulation.checks import invariants
-from raytx.testing.simulation.checks.guarantees import Guarantee
-from raytx.testing.simulation.checks.step_checks import StepChecks
-from raytx.testing.simulation.workload import Signal, sample_bodies
+from raytx.testing.simulation.checks.waits import wrong_events
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.processes.step_checks import StepChecks
+from raytx.testing.simulation.workload import Signal
 from seeded.patching import Edit
 from simulation import generated
 from simulation.clean_runs import run_clean

@@ -15,7 +15,7 @@ from raytx.orchestrator.wire.records import (
     TransactionState,
 )
 from raytx.testing import Options, given
-from raytx.testing.simulation.callers.redrives import wrong_attempts
+from raytx.testing.simulation.checks.invariants import wrong_attempts
 from seeded.patching import Edit
 from simulation import generated, purchases
 from simulation.generated import DAY_MS

@@ -13,7 +13,7 @@ from raytx.actors.runtime.providers.async_calls import AsyncCalls
 from raytx.actors.runtime.providers.rejections import Rejections
 from raytx.actors.runtime.providers.turns import Claim, Group, Turns
 from raytx.testing import Options, given
-from raytx.testing.simulation.checks.call_rates import CallRates, ServedCalls
+from raytx.testing.simulation.observers.call_rates import CallRates, ServedCalls
 from simulation import generated
 from simulation.generated import Input
 

@@ -14,7 +14,7 @@ from raytx.actors.runtime.providers.outside_calls import OutsideCalls
 from raytx.actors.runtime.steps import ledger
 from raytx.actors.service import Call
 from raytx.testing import Simulator, Workload, check_app, explore, given, sweep, tell
-from raytx.testing.simulation.checks.guarantees import Guarantee
+from raytx.testing.simulation.observers.guarantees import Guarantee
 from simulation.checkout import app
 
 SEEDS = 30

@@ -18,7 +18,7 @@ from raytx.actors.runtime.providers.turns import Turns
 from raytx.orchestrator.core.commit.parking import Parking
 from raytx.orchestrator.wire.messages import Kind
 from raytx.testing import Simulator, Workload, explore, given, provider_books
-from raytx.testing.simulation.clusters.scripted_cluster import ScriptedCluster
+from raytx.testing.simulation.sweeps.scripted_cluster import ScriptedCluster
 
 HOUR_MS = 3_600_000
 

@@ -12,9 +12,9 @@ from raytx import App, Refused, Saga, Service, State, Step
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.testing import Options
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
-from raytx.testing.simulation.exploration.schedule import BOOT_MS, at_rest, settle
 from raytx.testing.simulation.processes.process import NetworkMessage
+from raytx.testing.simulation.schedule import BOOT_MS, at_rest, settle
+from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.simulator import run_opening
 
 # Long enough for a commit to finish and for deferred commands to be sent.
@@ -72,15 +72,15 @@ class HeldNetwork(SimulatedCluster):
 
     in_flight: list[NetworkMessage] | None = None
 
-    def _deliver_after(self, delay_ms: int, message: NetworkMessage) -> None:
+    def _transmit(self, message: NetworkMessage) -> None:
         # Empty calls and replies carry no data, so their order cannot matter.
         if self.in_flight is None or message.method in ("poll", "nothing"):
-            super()._deliver_after(delay_ms, message)
+            super()._transmit(message)
         else:
             self.in_flight.append(message)
 
     def deliver(self, index: int) -> None:
-        super()._deliver_after(0, self.in_flight.pop(index))
+        self._network.deliver_after(0, self.in_flight.pop(index))
         self.run_until(self.now_ms + HOP_MS)
 
 

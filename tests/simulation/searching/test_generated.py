@@ -12,8 +12,8 @@ from raytx.actors.runtime.locking.keys_used import KeysUsed
 from raytx.actors.runtime.migrations.migrator import Migrator
 from raytx.actors.runtime.steps.locks import Entry, LockTable
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation.exploration import schedule
-from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation import schedule
+from raytx.testing.simulation.observers.situations import Situation
 from simulation import programs
 from simulation.generated import Input, simulator
 from simulation.hunt import report

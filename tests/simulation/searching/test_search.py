@@ -21,16 +21,10 @@ from raytx.cli.main import cli
 from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.rpc import batching
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation.checks.guarantees import Guarantee
-from raytx.testing.simulation.exploration import schedule, search
-from raytx.testing.simulation.exploration.schedule import Run
-from raytx.testing.simulation.exploration.search import (
-    Case,
-    Search,
-    by_count,
-    run_cases,
-    run_searches,
-)
+from raytx.testing.simulation import schedule, search
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.schedule import Run
+from raytx.testing.simulation.search import Case, Search, by_count, run_cases, run_searches
 from simulation.trips import app
 
 

@@ -25,8 +25,8 @@ from raytx.orchestrator.wire.messages import Kind
 from raytx.testing import Options, Simulator, Workload, explore, sweep, tell
 from raytx.testing.run_all import CheckPlan, run_all
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
-from raytx.testing.simulation.exploration.schedule import settle
+from raytx.testing.simulation.schedule import settle
+from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.trips import app as trips
 
 SAGAS = [

@@ -7,7 +7,7 @@ from diner import app, verdict
 from raytx.orchestrator.wire.records import Decision
 from raytx.testing import Options, Simulator, Workload, given
 from raytx.testing.simulation.checks.subflows import repeated_dos, wrong_undos
-from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation.observers.situations import Situation
 from simulation import subflow_orders
 
 

@@ -24,9 +24,9 @@ from raytx.orchestrator.rpc.transport import service_actor, shard_actor
 from raytx.orchestrator.values.json_styles import NO_STYLES
 from raytx.orchestrator.wire.messages import ClientBatch
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.processes.process import Ports
+from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.storage import empty_journals
 
 DAY_MS = 24 * 3_600_000

@@ -1,1 +1,1 @@
-"""The simulated clients, operators and readers that use a cluster."""
+"""The simulated operators, senders of events and readers that use a cluster."""

@@ -12,8 +12,8 @@ from raytx.orchestrator.wire.messages import ActKind
 from raytx.orchestrator.wire.records import Act, Ended, LoggedStep, Parked, Record, Resolved
 from raytx.testing.simulation.callers.readers import plan_readers
 from raytx.testing.simulation.callers.redrives import RedrivingOperator
-from raytx.testing.simulation.checks.guarantees import Guarantee
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
+from raytx.testing.simulation.observers.guarantees import Guarantee
 
 WHO = "operator"
 WHY = "because"

@@ -19,10 +19,10 @@ from raytx.orchestrator.values.plain import decode_for_caller
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.log_messages import AppendResult
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, Record
-from raytx.testing.simulation.checks.guarantees import Guarantee
 from raytx.testing.simulation.checks.isolation import TakenExport, differences_of_export
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.stores.place import SimulatedPlace
 
 # The delays between a decision and a read. The short ones come before the services apply it.

@@ -1,27 +1,18 @@
-"""An operator who redrives aborted work, and the checks on the attempts of a key."""
+"""An operator who redrives aborted work."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
 from raytx.orchestrator.core.policy.redrive_rules import CAUTIONS
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
-from raytx.orchestrator.wire.messages import ActKind, Redrive
-from raytx.orchestrator.wire.records import (
-    Act,
-    Begun,
-    Decided,
-    Decision,
-    Record,
-    StoredTransaction,
-    TransactionState,
-)
+from raytx.orchestrator.wire.messages import ActKind
+from raytx.orchestrator.wire.records import Act, Begun, Decided, Decision, Record, StoredTransaction
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation.observers.situations import Situation
 
 # Each attempt may abort again or start further work, so a schedule needs a limit.
 REDRIVEN_MAX: Final = 4
@@ -97,44 +88,3 @@ class RedrivingOperator:
             stored = self._find(attempt)
             if stored and stored.begun.due_ms:
                 cluster.reach(Situation.REDRIVEN_IN_DOUBT)
-
-
-def wrong_attempts(
-    history: Mapping[str, StoredTransaction],
-    remembered: Collection[str],
-    withdrawn: Collection[str],
-) -> Iterator[str]:
-    """Check that at most one attempt of a key commits, and that no cancel is overridden.
-
-    `history` has all transactions, and `remembered` those that the log has not purged. `withdrawn`
-    has the transactions whose cancel was answered with ABORTED.
-    """
-    commits = [txn for txn, stored in history.items() if _has_committed(stored)]
-    by_key = Counter(history[txn].begun.key for txn in commits if txn in remembered)
-    # An expired key may begin a new order, but the attempts of one order are linked for ever.
-    by_order = Counter(_first_attempt(history, txn) for txn in commits)
-    for name, count in (*by_key.items(), *by_order.items()):
-        if count > 1:
-            yield f"{count} attempts of {name} have committed"
-    replaced = Counter(stored.begun.redrive_of for stored in history.values())
-    for txn, stored in history.items():
-        if isinstance(origin := stored.begun.origin, Redrive):
-            old = history.get(origin.transaction)
-            if old is not None and old.begun.called_by:
-                yield f"{txn} replaces {origin.transaction}, which only its parent may run"
-            if old is not None and old.state is not TransactionState.ABORTED:
-                yield f"{txn} replaces {origin.transaction}, which is {old.state.name}"
-            if replaced[origin.transaction] > 1:
-                yield f"{txn} is one of several attempts that replace {origin.transaction}"
-            if origin.transaction in withdrawn and "cancelled" not in origin.include:
-                yield f"{txn} revives {origin.transaction}, although a cancel was confirmed"
-
-
-def _has_committed(stored: StoredTransaction) -> bool:
-    return stored.decided is not None and stored.decided.decision is Decision.COMMIT
-
-
-def _first_attempt(history: Mapping[str, StoredTransaction], transaction: str) -> str:
-    while transaction in history and (earlier := history[transaction].begun.redrive_of):
-        transaction = earlier
-    return transaction

@@ -1,1 +1,1 @@
-"""What must hold during a schedule and at its end; begin with `guarantees`."""
+"""What must hold at the end of a run; begin with `invariants`."""

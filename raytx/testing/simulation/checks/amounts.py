@@ -27,9 +27,9 @@ from raytx.testing.contract.report import short
 from raytx.testing.contract.suspicions import placed
 from raytx.testing.fake_limits import NEEDS_FAKE
 from raytx.testing.fakes import is_emptied
+from raytx.testing.outside import Amount
+from raytx.testing.simulation.checks.final_state import AbsentServiceError, FinalState
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.final_state import AbsentServiceError, FinalState
-from raytx.testing.simulation.outside import Amount
 from raytx.testing.simulation.stores.database_model import ReadableDatabase
 
 OPENING_RUN: Final = "opening"

@@ -13,7 +13,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.reasons import Reason, reasons_in
 from raytx.orchestrator.wire.records import Begun, Decided, Staged, Woken
-from raytx.testing.simulation.clusters.world import World
+from raytx.testing.simulation.world import World
 
 # Like the app's own codes, these mean a refusal, a cancel or an expired wait.
 _LISTED = (ErrorCode.TOO_LITTLE, ErrorCode.TOO_LARGE, ErrorCode.CANCELLED, ErrorCode.WAIT_TIMEOUT)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
 
@@ -17,21 +17,26 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.values.codec import to_plain
 from raytx.orchestrator.wire.ids import oldest_id
-from raytx.orchestrator.wire.messages import BUILT_IN, ActKind, OutcomeStatus
+from raytx.orchestrator.wire.messages import BUILT_IN, ActKind, OutcomeStatus, Redrive
 from raytx.orchestrator.wire.reasons import Reason, reasons_in
-from raytx.orchestrator.wire.records import Begun, LoggedStep, StoredTransaction, TransactionState
+from raytx.orchestrator.wire.records import (
+    Begun,
+    Decision,
+    LoggedStep,
+    StoredTransaction,
+    TransactionState,
+)
 from raytx.orchestrator.wire.replacements import plain_name
-from raytx.testing.simulation.callers.redrives import wrong_attempts
-from raytx.testing.simulation.callers.waits import wrong_events
+from raytx.testing.outside import row_of
 from raytx.testing.simulation.checks.amounts import wrong_amounts
 from raytx.testing.simulation.checks.bystanders import lost_work
-from raytx.testing.simulation.checks.calm_phase import REQUESTS
-from raytx.testing.simulation.checks.guarantees import Guarantee
 from raytx.testing.simulation.checks.isolation import anomalies, differences_from_serial_run
 from raytx.testing.simulation.checks.starts import broken_history, missing_ticks, repeated_effects
 from raytx.testing.simulation.checks.subflows import excess_keys, repeated_dos, wrong_undos
+from raytx.testing.simulation.checks.waits import wrong_events
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.outside import row_of
+from raytx.testing.simulation.observers.calm_phase import REQUESTS
+from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.workload import Answer, flows_of
 
 _FIRST = frozenset({"ASKED", "PREPARED", "REFUSED", "ROLLED_BACK", "DONE"})
@@ -56,10 +61,7 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
     still_open = cluster.horizon.left_open(log)
     readers = {name: cluster.stores.read_service(name) for name in cluster.app.by_service}
     try:
-        yield from ((Guarantee.INTACT, text) for text in cluster.stores.damages())
-        if cluster.erasures.promised:
-            remains = cluster.erasures.remains(cluster.stores.read_records(), readers)
-            yield from ((Guarantee.INTACT, text) for text in remains)
+        yield from ((Guarantee.INTACT, text) for text in _damages(cluster, readers))
         # Check the histories only on journals, because a database keeps neither earlier states nor
         # purged rows.
         services = cluster.app.by_service if cluster.stores.log_journal else ()
@@ -86,25 +88,34 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
         yield from ((Guarantee.EXACTLY_ONCE, text) for text in _subflows(cluster, log))
         if cluster.app.serializable or flows_of(cluster.app) or cluster.snapshots:
             yield from _isolation_and_waits(cluster, log, readers)
-        yield from (
-            (Guarantee.NO_ORPHAN, text)
-            for text in cluster.outside.left(
-                readers, log.watermark_ms, cluster.decisions, still_open
-            )
-        )
-        yield from (
-            (Guarantee.NO_ORPHAN, text)
-            for text in cluster.outside.wrong_holds(
-                cluster.decisions, still_open, partial(rules_of, cluster.app)
-            )
-        )
-        yield from ((Guarantee.NO_ORPHAN, text) for text in cluster.outside.early_voids())
+        orphans = _orphans(cluster, log, readers, still_open)
+        yield from ((Guarantee.NO_ORPHAN, text) for text in orphans)
         for check in cluster.final_checks:
             check()
         yield from ((Guarantee.CONSERVED, text) for text in wrong_amounts(cluster, log))
     finally:
         for reader in readers.values():
             reader.close()
+
+
+def _damages(cluster: SimulatedCluster, readers: Mapping[str, LedgerReader]) -> Iterator[str]:
+    """Describe each corruption of the stores, and any content that an erasure has missed."""
+    yield from cluster.stores.damages()
+    if cluster.erasures.promised:
+        yield from cluster.erasures.remains(cluster.stores.read_records(), readers)
+
+
+def _orphans(
+    cluster: SimulatedCluster,
+    log: LogContents,
+    readers: Mapping[str, LedgerReader],
+    still_open: set[str],
+) -> Iterator[str]:
+    """Describe what the providers hold without a reason, or have released too early."""
+    outside = cluster.outside
+    yield from outside.left(readers, log.watermark_ms, cluster.decisions, still_open)
+    yield from outside.wrong_holds(cluster.decisions, still_open, partial(rules_of, cluster.app))
+    yield from outside.early_voids()
 
 
 def _transitions(cluster: SimulatedCluster, histories: Histories) -> Iterator[Finding]:
@@ -401,3 +412,44 @@ def _requests(
         if row.request != asked:
             ran = f"{begun.transaction} {name} ran with {row.request!r}"
             yield Guarantee.INTACT, f"{ran}, but its request builder makes {asked!r}"
+
+
+def wrong_attempts(
+    history: Mapping[str, StoredTransaction],
+    remembered: Collection[str],
+    withdrawn: Collection[str],
+) -> Iterator[str]:
+    """Check that at most one attempt of a key commits, and that no cancel is overridden.
+
+    `history` has all transactions, and `remembered` those that the log has not purged. `withdrawn`
+    has the transactions whose cancel was answered with ABORTED.
+    """
+    commits = [txn for txn, stored in history.items() if _has_committed(stored)]
+    by_key = Counter(history[txn].begun.key for txn in commits if txn in remembered)
+    # An expired key may begin a new order, but the attempts of one order are linked for ever.
+    by_order = Counter(_first_attempt(history, txn) for txn in commits)
+    for name, count in (*by_key.items(), *by_order.items()):
+        if count > 1:
+            yield f"{count} attempts of {name} have committed"
+    replaced = Counter(stored.begun.redrive_of for stored in history.values())
+    for txn, stored in history.items():
+        if isinstance(origin := stored.begun.origin, Redrive):
+            old = history.get(origin.transaction)
+            if old is not None and old.begun.called_by:
+                yield f"{txn} replaces {origin.transaction}, which only its parent may run"
+            if old is not None and old.state is not TransactionState.ABORTED:
+                yield f"{txn} replaces {origin.transaction}, which is {old.state.name}"
+            if replaced[origin.transaction] > 1:
+                yield f"{txn} is one of several attempts that replace {origin.transaction}"
+            if origin.transaction in withdrawn and "cancelled" not in origin.include:
+                yield f"{txn} revives {origin.transaction}, although a cancel was confirmed"
+
+
+def _has_committed(stored: StoredTransaction) -> bool:
+    return stored.decided is not None and stored.decided.decision is Decision.COMMIT
+
+
+def _first_attempt(history: Mapping[str, StoredTransaction], transaction: str) -> str:
+    while transaction in history and (earlier := history[transaction].begun.redrive_of):
+        transaction = earlier
+    return transaction

@@ -21,7 +21,6 @@ from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.values.exported import JsonValues
 from raytx.orchestrator.wire.messages import OutcomeStatus
 from raytx.orchestrator.wire.records import Begun, Decision
-from raytx.testing.simulation.clusters.world import World
 from raytx.testing.simulation.stores.storage import Stores
 from raytx.testing.simulation.workload import (
     NO_ARGUMENTS,
@@ -29,6 +28,7 @@ from raytx.testing.simulation.workload import (
     is_commuting,
     queries_for_snapshots,
 )
+from raytx.testing.simulation.world import World
 
 States = Mapping[str, Mapping[str, Any]]
 

@@ -1,1 +1,1 @@
-"""Whole simulated deployments, with their clock and limits; begin with `cluster`."""
+"""Whole simulated deployments, with their events and network; begin with `cluster`."""

@@ -12,15 +12,15 @@ from collections.abc import Callable
 from functools import partial
 
 from raytx.testing.budget import OutOfTime, checkpoint, left_s
-from raytx.testing.simulation.checks.guarantees import Guarantee
+from raytx.testing.disk.device import Crashed
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.clusters.message_kinds import content_of, kinds_of, name_of, work_in
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
-from raytx.testing.simulation.clusters.world import Crashed
-from raytx.testing.simulation.exploration.probes import Probes, locks_of
-from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation.clusters.probes import Probes, locks_of
 from raytx.testing.simulation.fault_options import Options, forks_of
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.processes.process import NetworkMessage, SimulatedProcess
+from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.storage import InitialState
 
 # The delay between an event and its fault.
@@ -75,7 +75,7 @@ class AimedCluster(SimulatedCluster):
         """Start some processes late, so that the others must do without them for seconds."""
         is_on = self.faulty and self.options.strikes and self.rng.is_chosen("slow starts", 0.5)
         # As with other events, the first start in a role is struck most often.
-        chance = 0.25 if role in self._numbers else 0.9
+        chance = 0.25 if role in self.starts else 0.9
         if is_on and role != "client" and self.rng.hits("slow start", chance):
             self.after(self._length_ms("start"), None, partial(super().start_missing, role))
         else:
@@ -98,12 +98,12 @@ class AimedCluster(SimulatedCluster):
         if self.faulty:
             self.moments[situation.value].append(self.now_ms)
             if self._is_struck(situation.value):
-                self._strike(situation.value, self._running)
+                self._strike(situation.value, self._scheduler.running)
 
     def point(self, when: str, what: str) -> None:
         super().point(when, what)
-        if self.faulty and what in self.stores.names and self._running is not None:
-            self._pass(f"{when} ({what})", when, self._running)
+        if self.faulty and what in self.stores.names and self._scheduler.running is not None:
+            self._pass(f"{when} ({what})", when, self._scheduler.running)
 
     def send(self, message: NetworkMessage) -> None:
         for kind in kinds_of(message) if self.faulty else ():
@@ -162,9 +162,9 @@ class AimedCluster(SimulatedCluster):
     def _delay(self, kind: str, message: NetworkMessage) -> None:
         delay_ms = min(self._length_ms(kind), self.options.late_ms)
         self.note("delayed", f"{kind} to {message.target_role} by {delay_ms} ms")
-        self._deliver_after(delay_ms, message)
+        self._network.deliver_after(delay_ms, message)
         if not self.rng.between(f"gives up {kind}", 0, 3):
-            self._break(message)
+            self._network.break_call(message)
 
     def _fork(self, salt: int) -> None:
         self.note("variation", str(salt))
@@ -188,7 +188,7 @@ class AimedCluster(SimulatedCluster):
             self._delay(event, message)
             self._strike(event, None)
             return False
-        may_crash = process is self._running and process.role != "client"
+        may_crash = process is self._scheduler.running and process.role != "client"
         if may_crash and not self.rng.between(f"before {event}", 0, 4):
             self.note("crashes", f"{process.name} {event}")
             self._crashed_when = when

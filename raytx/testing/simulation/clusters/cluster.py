@@ -3,25 +3,31 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.rpc.transport import service_of_worker, worker_actors
 from raytx.orchestrator.storage.memory.log_tables import LogContents
-from raytx.orchestrator.wire.records import Decided, Parked
-from raytx.testing.contract.flows import await_advice
-from raytx.testing.simulation.callers.client import SimulatedClient
-from raytx.testing.simulation.checks.guarantees import Guarantee
-from raytx.testing.simulation.clusters.world import ViolationError
+from raytx.testing.disk.device import Crashed
+from raytx.testing.simulation.clusters.network import Network
+from raytx.testing.simulation.clusters.scheduler import Scheduler
+from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.processes.client import SimulatedClient
 from raytx.testing.simulation.processes.log import SimulatedLog
-from raytx.testing.simulation.processes.process import Network, SimulatedProcess
+from raytx.testing.simulation.processes.process import NetworkMessage, SimulatedProcess
 from raytx.testing.simulation.processes.service import SimulatedService
 from raytx.testing.simulation.processes.shard import SimulatedShard
+from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.testing.simulation.stores.storage import InitialState
+from raytx.testing.simulation.world import World
 
 BOOT_MS = 20
-LEAD_UP_EVENTS = 30
+RESTART_MS = (60, 900)
+# Who loses unsynced writes; see `Options.losses`.
+LOSS_SCOPES = ("service", "service", "machine", "server")
 # A start or signal can get these refusals because of what its target has done.
 REFUSALS_OF_TARGETS = (
     ErrorCode.TOO_LATE,
@@ -29,19 +35,35 @@ REFUSALS_OF_TARGETS = (
     ErrorCode.EVENT_CONFLICT,
     ErrorCode.KEY_ABORTED,
 )
-# These errors abort a flow that has not waited yet. After a wait, they park the flow instead.
-_AFTER_A_WAIT = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY)
 
 
-class SimulatedCluster(Network):
-    """Everything that a schedule can act on."""
+class SimulatedCluster(World):
+    """Starts, crashes and pauses processes. A `Scheduler` runs them, and a `Network` joins them.
 
+    A subclass chooses its own faults, by overriding `_crashes_at`, `_transmit` or `_receive`.
+    """
+
+    roles: dict[str, SimulatedProcess]
+    processes: dict[str, SimulatedProcess]
+    all_processes: list[SimulatedProcess]
+    replaced_runs: dict[str, dict[str, SimulatedProcess]]
     # The number of scheduled caller actions that have not happened yet.
     planned = 0
     # The simulated time spent doing nothing but waiting for a scheduled caller action.
     idle_ms = 0
     # Random callers reuse inputs and cancel flows, so a correct app can get these refusals.
     refusals_to_resolve: tuple[str, ...] = (*REFUSALS_OF_TARGETS, ErrorCode.KEY_CONFLICT)
+    # The point at which the running process is crashing.
+    _crashed_when = ""
+
+    def __init__(self, initial: InitialState, options: Options, rng: SeededRandom) -> None:
+        self._scheduler = Scheduler(self, self.crash)
+        super().__init__(initial, options, rng)
+        self._network = Network(self, self._scheduler, self._process_of, self._receive)
+        # The predecessor in each role, if it is still alive.
+        self.zombies: dict[str, SimulatedProcess] = {}
+        # The number of processes that have been started, by role.
+        self.starts: dict[str, int] = {}
 
     @property
     def client(self) -> Any:
@@ -61,6 +83,19 @@ class SimulatedCluster(Network):
     def worker_roles(self) -> list[str]:
         actors = (worker_actors(name, self.options.workers) for name in self.databases)
         return [actor.removeprefix("service-") for group in actors for actor in group]
+
+    def after(
+        self, delay_ms: int, process: SimulatedProcess | None, action: Callable[[], None]
+    ) -> None:
+        self._scheduler.after(delay_ms, process, action)
+
+    def run_until(self, end_ms: int) -> None:
+        self._scheduler.run_until(end_ms)
+
+    def run_as(
+        self, process: SimulatedProcess | None, action: Callable[..., None], *arguments: Any
+    ) -> None:
+        self._scheduler.run_as(process, action, *arguments)
 
     def plan(self, after_ms: int, action: Callable[[], None]) -> None:
         """Schedule a caller's action, starting the client process first if necessary."""
@@ -106,39 +141,6 @@ class SimulatedCluster(Network):
         log = self.log
         return log.contents if log is not None and log.serving else None
 
-    def app_errors(self) -> list[str]:
-        """Return the errors from the app's code, and those of parked steps and flows."""
-        log = self.served_log()
-        held = log.held().values() if log else ()
-        parked = [
-            describe_error(parked) for stored in held for parked in stored.parked if parked.code
-        ]
-        shard = self.roles.get("shard-0")
-        ticks = shard.schedule_errors() if isinstance(shard, SimulatedShard) else []
-        return list(dict.fromkeys([*self.mistakes, *parked, *ticks]))
-
-    def explained(self, failure: str) -> str:
-        """Prefix the text of a failure with the app's own errors, which are the usual cause."""
-        return "\n".join([*self.app_errors(), failure])
-
-    def verdict(self, error: ViolationError) -> tuple[str, str]:
-        """Return the broken guarantee and a description that includes the app's errors.
-
-        The app's errors come first if a transaction did not end, since they are the likely cause.
-        """
-        if error.guarantee == Guarantee.LIVE:
-            return error.guarantee, self.explained(error.text)
-        return error.guarantee, "\n".join([error.text, *self.app_errors()])
-
-    def lead_up(self, guarantee: str = "") -> list[tuple[int, str, str]]:
-        """Return the last few events before a failure, or [] if the app's code had no errors."""
-        if not self.app_errors():
-            return []
-        # Cut the trace at the last error, because a transaction that never ends adds only retries
-        # and polls after that point.
-        end = max(self.mistakes.values(), default=None) if guarantee == Guarantee.LIVE else None
-        return self.trace[:end][-LEAD_UP_EVENTS:]
-
     def start_all(self) -> None:
         for role in (*self.stores.names, *self.worker_roles, *self.shard_roles, "client"):
             if role not in self.roles:
@@ -149,22 +151,180 @@ class SimulatedCluster(Network):
         self.start_all()
         self.run_until(BOOT_MS)
 
+    def start(self, role: str) -> None:
+        """Start a process in a role. A process that still runs in that role becomes a zombie."""
+        process = self._add_process(role)
+        previous = self.roles.get(role)
+        if previous is not None and previous.alive:
+            self.zombies[role] = previous
+            previous.is_superseded = True
+        self.roles[role] = process
+        self.run_as(process, process.loop.run, process.boot)
+
+    def start_missing(self, role: str) -> None:
+        """Start a process for a role that has none, unless the role is no longer wanted."""
+        wanted = not role.startswith("shard-") or int(role[6:]) < self.shards
+        if role not in self.roles and wanted:
+            self.start(role)
+
+    def start_standby(self, role: str, run: str, app: App, bad_release: str) -> SimulatedProcess:
+        """Start a process of a reload's run, which gets its role in `replace_run`."""
+        process = self._add_process(role)
+        process.run = run
+        process.app = app
+        process.bad_release = bad_release
+        self.run_as(process, process.loop.run, process.boot)
+        return process
+
+    def replace_run(self, run: str, standbys: Mapping[str, SimulatedProcess]) -> None:
+        """Give roles to a reload's processes. The old ones still reach each other and the log."""
+        old = {role: self.roles.pop(role) for role in standbys if role in self.roles}
+        self.replaced_runs[self.run] = old
+        self.run = run
+        for process in old.values():
+            process.is_superseded = True
+        for role, process in standbys.items():
+            self.zombies.pop(role, None)
+            if process.alive:
+                self.roles[role] = process
+            else:
+                self.start(role)
+
+    def succeed(self, lost: SimulatedCluster, wall_ms: int) -> None:
+        """Continue the trace, the time and the process names of a cluster that was destroyed."""
+        self.run = "restored"
+        self.trace = lost.trace
+        self.now_ms = lost.now_ms
+        self.horizon = lost.horizon
+        self.migrations = lost.migrations
+        self.starts = lost.starts
+        self.reached = lost.reached
+        self.is_restored = True
+        self.jumped_ms += wall_ms - self.wall_ms
+
+    def crash(self, process: SimulatedProcess, why: str = "killed") -> None:
+        """Kill a process; its successor starts after a while."""
+        if not process.alive:
+            return
+        self.note(why, process.name)
+        self.calm = None
+        when = self._crashed_when
+        self._crashed_when = ""
+        if why == "superseded":
+            self.coverage.superseded(process.role)
+        else:
+            process.dying(when)
+        process.alive = False
+        process.died()
+        self.processes.pop(process.name, None)
+        for call in process.received:
+            call.caller.fail_after(1, call)
+        if self.zombies.get(process.role) is process:
+            del self.zombies[process.role]
+        if process.role in self.stores.names and not process.is_standby:
+            self.stores.died(process.role)
+        if self.roles.get(process.role) is process:
+            del self.roles[process.role]
+            delay_ms = self.rng.between("restart", *RESTART_MS) if self.faulty else RESTART_MS[0]
+            self.after(delay_ms, None, lambda: self.start_missing(process.role))
+
+    def lose_writes(self, service: str) -> None:
+        scope = self.rng.pick("lost by", LOSS_SCOPES)
+        self.note("loses writes", service if scope == "service" else f"the {scope}")
+        if scope == "server":
+            self.stores.crash_server()
+            return
+        before = self.power_fails
+        self.power_fails = True
+        for process in list(self.processes.values()):
+            if process.role == service or (scope == "machine" and process.role != "client"):
+                self.crash(process, "lost power")
+        self.power_fails = before
+
+    def freeze(self, process: SimulatedProcess, for_ms: int | None = None) -> None:
+        """Stop a process as SIGSTOP does, for a time or until `thaw`. Its events are held back."""
+        if process.alive:
+            self.note("stopped", process.name)
+            process.frozen = True
+        if for_ms is not None:
+            self.after(for_ms, None, partial(self.thaw, process))
+
+    def thaw(self, process: SimulatedProcess) -> None:
+        """Resume a stopped process, and run its held-back events in random order."""
+        if not process.frozen:
+            return
+        self.note("continued", process.name)
+        process.frozen = False
+        process.continued_ms = self.now_ms
+        held = process.held
+        process.held = []
+        if self.faulty:
+            held = self.rng.shuffled("thaw", held)
+        for action in held:
+            self.after(0, process, action)
+
+    def send(self, message: NetworkMessage) -> None:
+        self.point("before sending", message.method)
+        # Unlike a service, a shard asks for the owner regularly.
+        is_regular = message.method == "owner" and message.source.role.startswith("shard-")
+        if self.calm is not None and not is_regular:
+            self.calm.sent(message.method, message.body)
+        self._transmit(message)
+
+    def point(self, when: str, what: str) -> None:
+        process = self._scheduler.running
+        if not self.watched or process is None or process.role == "client":
+            return
+        if self._crashes_at(process.role, when, what):
+            self.note("crashes", f"{process.name} {when} ({what})")
+            self._crashed_when = when
+            raise Crashed
+
     def stop(self) -> None:
         """Stop all processes, including crashed ones. The stores remain readable."""
         # A killed process may have coroutines that it will never await.
         with warnings.catch_warnings(action="ignore", category=RuntimeWarning):
-            for process in self._all_processes:
+            for process in self.all_processes:
                 process.stop()
 
     def dismantle(self) -> None:
         """Break the reference cycles between the parts, because collecting cycles is slow."""
         self.stop()
-        for process in self._all_processes:
+        for process in self.all_processes:
             if process.actor is not None:
                 vars(process.actor).clear()
             vars(process).clear()
         vars(self.coverage).clear()
+        vars(self._scheduler).clear()
         vars(self).clear()
+
+    def _crashes_at(self, role: str, when: str, what: str) -> bool:  # noqa: ARG002 - for scripts
+        return self.faulty and self.rng.hits("crash", self.options.crash)
+
+    def _transmit(self, message: NetworkMessage) -> None:
+        self._network.transmit(message)
+
+    def _receive(self, process: SimulatedProcess, message: NetworkMessage) -> None:
+        self.note(message.method, process.name)
+        self.point("on receiving", message.method)
+        process.handle(message)
+        self.point("after handling", message.method)
+
+    def _process_of(self, role: str, caller: SimulatedProcess) -> SimulatedProcess | None:
+        if caller.run in self.replaced_runs and "log" not in (role, caller.role):
+            return self.replaced_runs[caller.run].get(role)
+        zombie = self.zombies.get(role)
+        if zombie is not None and self.rng.hits("to zombie", 0.4):
+            return zombie
+        return self.roles.get(role)
+
+    def _add_process(self, role: str) -> SimulatedProcess:
+        number = self.starts[role] = self.starts.get(role, 0) + 1
+        process = self._make_process(role, number)
+        self.processes[process.name] = process
+        self.all_processes.append(process)
+        self.note("start", process.name)
+        return process
 
     def _make_process(self, role: str, number: int) -> SimulatedProcess:
         if role == "log":
@@ -177,12 +337,3 @@ class SimulatedCluster(Network):
             process: SimulatedProcess = self.database_model.process(self, role, number)
             return process
         return SimulatedService(self, role, number)
-
-
-def describe_error(record: Decided | Parked) -> str:
-    text = f"{record.code}: {record.message}"
-    if record.code == ErrorCode.FLOW_FAILED:
-        text += await_advice(record.message)
-    if isinstance(record, Parked) and not record.step and record.code in _AFTER_A_WAIT:
-        text += "\nthe transaction has waited or has no caller, so it is parked instead of aborted"
-    return text

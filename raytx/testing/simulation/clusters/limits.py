@@ -28,8 +28,8 @@ from raytx.orchestrator.shard import log_append, log_load
 from raytx.orchestrator.transaction_log import actor as log_actor
 from raytx.orchestrator.transaction_log import commits, erasures, watermark
 from raytx.orchestrator.transaction_log import store as log_store
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
 from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.seeded_random import SeededRandom
 
 # Remove the query server's time limit, so that real time does not decide how many queries one job
 # answers.

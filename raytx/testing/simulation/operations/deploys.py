@@ -8,10 +8,10 @@ from raytx.deploy.check.migration_check import applied_migrations
 from raytx.deploy.reloads.handover import deploy_or_return
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.wire.runs import of_start
-from raytx.testing.simulation.checks.guarantees import Guarantee
-from raytx.testing.simulation.clusters.cluster import BOOT_MS, SimulatedCluster
-from raytx.testing.simulation.clusters.world import Crashed
-from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.disk.device import Crashed
+from raytx.testing.simulation.clusters.cluster import BOOT_MS, RESTART_MS, SimulatedCluster
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.operations.handover import (
     SimulatedHandover,
     follow,
@@ -25,7 +25,6 @@ from raytx.testing.simulation.operations.releases import (
     with_flaw,
 )
 from raytx.testing.simulation.operations.supervisor import SimulatedSupervisor
-from raytx.testing.simulation.processes.process import RESTART_MS
 from raytx.testing.simulation.stores.place import SimulatedPlace
 from raytx.testing.simulation.workload import Workload
 

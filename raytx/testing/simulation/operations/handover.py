@@ -14,16 +14,16 @@ from raytx.orchestrator.rpc.transport import service_actor
 from raytx.orchestrator.storage.place import Definitions
 from raytx.orchestrator.wire.records import StoredTransaction
 from raytx.orchestrator.wire.runs import of_reload
-from raytx.testing.simulation.checks.guarantees import Guarantee
-from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation.clusters.cluster import RESTART_MS, SimulatedCluster
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.operations.releases import (
     ON_SOME_ENTRIES,
     PlannedMigrationError,
     SimulatedRelease,
 )
 from raytx.testing.simulation.operations.supervisor import SimulatedCheck, SimulatedSupervisor
-from raytx.testing.simulation.processes.process import RESTART_MS, SimulatedProcess
+from raytx.testing.simulation.processes.process import SimulatedProcess
 from raytx.testing.simulation.stores.place import SimulatedPlace
 
 # The probability that the supervisor stalls between its last check and the switch.

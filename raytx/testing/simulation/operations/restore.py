@@ -26,10 +26,10 @@ from raytx.orchestrator.wire.messages import ActKind, Kind
 from raytx.orchestrator.wire.records import Act, Begun, Decision, Record, Signalled
 from raytx.testing.simulation.callers.operator import WHO, WHY
 from raytx.testing.simulation.callers.redrives import RedrivingOperator
-from raytx.testing.simulation.checks.guarantees import Guarantee
 from raytx.testing.simulation.clusters.aimed_cluster import AimedCluster
 from raytx.testing.simulation.clusters.cluster import BOOT_MS, SimulatedCluster
-from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.operations.orders import key_of, lineage_of, parent_or_self
 from raytx.testing.simulation.operations.payments import Payments, ProviderRequest, request_of
 from raytx.testing.simulation.operations.releases import with_flaw

@@ -22,10 +22,10 @@ from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.storage.place import Definitions
 from raytx.orchestrator.wire.runs import of_start
-from raytx.testing.simulation.checks.guarantees import Guarantee
+from raytx.testing.disk.device import Crashed
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.clusters.world import Crashed
-from raytx.testing.simulation.exploration.situations import Situation
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.operations.releases import SimulatedRelease
 from raytx.testing.simulation.processes.process import SimulatedProcess
 from raytx.testing.simulation.stores.place import SimulatedPlace

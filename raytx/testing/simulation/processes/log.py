@@ -29,9 +29,9 @@ from raytx.orchestrator.wire.log_messages import AppendReply, AppendStatus, Take
 from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import Begun, StoredTransaction
 from raytx.orchestrator.wire.runs import of_start
-from raytx.testing.simulation.checks.calm_phase import APPEND, APPENDED
-from raytx.testing.simulation.checks.guarantees import Guarantee
-from raytx.testing.simulation.exploration.failure_coverage import SLOW_MS
+from raytx.testing.simulation.observers.calm_phase import APPEND, APPENDED
+from raytx.testing.simulation.observers.failure_coverage import SLOW_MS
+from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.process import (
     NetworkMessage,
     SimulatedCall,

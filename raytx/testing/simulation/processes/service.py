@@ -45,12 +45,13 @@ from raytx.orchestrator.wire.records import (
     Staged,
     StoredTransaction,
 )
-from raytx.testing.simulation.checks.call_rates import CallRates, ServedCalls
-from raytx.testing.simulation.checks.calm_phase import COMMANDS, INQUIRIES, REPLIES
-from raytx.testing.simulation.checks.guarantees import Guarantee
-from raytx.testing.simulation.checks.step_checks import StepChecks
-from raytx.testing.simulation.processes.process import Network, NetworkMessage, SimulatedProcess
+from raytx.testing.simulation.observers.call_rates import CallRates, ServedCalls
+from raytx.testing.simulation.observers.calm_phase import COMMANDS, INQUIRIES, REPLIES
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.processes.process import NetworkMessage, SimulatedProcess
 from raytx.testing.simulation.processes.shard import SimulatedShard
+from raytx.testing.simulation.processes.step_checks import StepChecks
+from raytx.testing.simulation.world import World
 
 # How long a service waits for the answers to its inquiries about prepared steps.
 INQUIRE_MS_MAX = 2_000
@@ -79,7 +80,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
 
     actor_class: type[ServiceActor] = ServiceActor
 
-    def __init__(self, cluster: Network, role: str, number: int) -> None:
+    def __init__(self, cluster: World, role: str, number: int) -> None:
         super().__init__(cluster, role, number)
         # The transaction and step that wait for each running external call.
         self._external_calls: dict[asyncio.Task[Any], tuple[str, str]] = {}
@@ -833,7 +834,7 @@ def _has_provider(operation: Operation) -> bool:
     return operation.is_async and not isinstance(operation, SubflowOperation)
 
 
-def _is_of_limited_tenant(cluster: Network, command: Command) -> bool:
+def _is_of_limited_tenant(cluster: World, command: Command) -> bool:
     is_limiting = cluster.now_ms < cluster.options.tenant_limit_ms
     return is_limiting and crc32(command.transaction.encode()) % 3 == 0
 

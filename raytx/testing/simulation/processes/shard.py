@@ -24,7 +24,7 @@ from raytx.orchestrator.wire.log_messages import TakeReply
 from raytx.orchestrator.wire.messages import Command, Inquiry, OutcomeStatus, Reply, Status
 from raytx.orchestrator.wire.records import Decided, Decision, Parked, Record
 from raytx.orchestrator.wire.subflows import RunsAs, runs_as
-from raytx.testing.simulation.checks.calm_phase import (
+from raytx.testing.simulation.observers.calm_phase import (
     APPEND,
     APPENDED,
     INQUIRIES,
@@ -32,7 +32,7 @@ from raytx.testing.simulation.checks.calm_phase import (
     REPLIES,
     REQUESTS,
 )
-from raytx.testing.simulation.checks.guarantees import Guarantee
+from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.process import NetworkMessage, SimulatedProcess
 
 T = TypeVar("T")

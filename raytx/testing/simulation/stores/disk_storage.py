@@ -19,10 +19,9 @@ from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteS
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
 from raytx.orchestrator.storage.tables import LogTables, ServiceTables, StoreSnapshot
-from raytx.testing.disk.device import Operation
+from raytx.testing.disk.device import Crashed, Operation
 from raytx.testing.disk.simulated_disk import SimulatedDisk
-from raytx.testing.simulation.clusters.world import Crashed, World
-from raytx.testing.simulation.stores.storage import InitialState, SqlStores, Stores
+from raytx.testing.simulation.stores.storage import InitialState, SqlStores, StoreHost, Stores
 
 # Keep the write-ahead log short, so that a schedule has several checkpoints.
 WAL_PAGES = 30
@@ -44,7 +43,7 @@ class DiskStores(SqlStores):
     # An owner of the log and its contents, until the log's disk changes.
     _last_read: tuple[LogTables, LogContents] | None = None
 
-    def __init__(self, disks: Mapping[str, SimulatedDisk], world: World) -> None:
+    def __init__(self, disks: Mapping[str, SimulatedDisk], world: StoreHost) -> None:
         super().__init__(world)
         seed = world.rng.between("disks", 0, 1 << 30)
         self.disks = {name: disk.fork(f"{name}/{seed}") for name, disk in disks.items()}
@@ -71,7 +70,7 @@ class DiskStores(SqlStores):
             disk.on_point = None
             disk.process_kill(_path(name))
 
-    def save(self) -> Callable[[World], Stores]:
+    def save(self) -> Callable[[StoreHost], Stores]:
         return partial(DiskStores, {name: _copy(disk) for name, disk in self.disks.items()})
 
     def died(self, role: str) -> None:

@@ -61,8 +61,7 @@ from raytx.testing.databases.scratch_database import (
     drop_scratch,
     scratch_database,
 )
-from raytx.testing.simulation.clusters.world import World
-from raytx.testing.simulation.stores.storage import InitialState, SqlStores, Stores
+from raytx.testing.simulation.stores.storage import InitialState, SqlStores, StoreHost, Stores
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +72,7 @@ class Schema:
     connection: PostgresConnection
     catalog: Mapping[str, StoreEntry]
 
-    def __call__(self, world: World) -> Stores:
+    def __call__(self, world: StoreHost) -> Stores:
         return PostgresStores(self, world)
 
 
@@ -119,7 +118,7 @@ class PostgresStores(SqlStores):
 
     saves_a_copy = False
 
-    def __init__(self, schema: Schema, world: World) -> None:
+    def __init__(self, schema: Schema, world: StoreHost) -> None:
         super().__init__(world)
         self.schema = schema
         connection = schema.connection
@@ -152,7 +151,7 @@ class PostgresStores(SqlStores):
 
         return StoreReader(self._read(name), audit)
 
-    def save(self) -> Callable[[World], Stores]:
+    def save(self) -> Callable[[StoreHost], Stores]:
         self.schema.connection.script("COMMIT")
         if self._database is not None:
             self._database.save()

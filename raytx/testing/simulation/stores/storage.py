@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn, Protocol
 
 from raytx.actors.runtime.handler_state.state import decode_value
 from raytx.actors.runtime.stored_state.store_reader import SnapshotState
@@ -39,11 +39,29 @@ from raytx.orchestrator.storage.tables import (
 )
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.wire.records import Decided
-from raytx.testing.simulation.checks.guarantees import Guarantee
-from raytx.testing.simulation.clusters.world import World
-from raytx.testing.simulation.outside import ProviderBooks
+from raytx.testing.outside import ProviderBooks
+from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.observers.failure_coverage import FailureCoverage
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.database_model import DatabaseModel
 from raytx.testing.simulation.stores.journal_sql import JournalSql
+
+
+class StoreHost(Protocol):
+    """The part of `World` that decides on the stores' faults, and hears of their violations."""
+
+    app: App
+    options: Options
+    rng: SeededRandom
+    coverage: FailureCoverage
+    run: str
+    faulty: bool
+    power_fails: bool
+
+    def point(self, when: str, what: str) -> None: ...
+
+    def violation(self, guarantee: Guarantee, text: str) -> NoReturn: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +77,7 @@ class InitialState:
     """
 
     app: App
-    stores: Callable[[World], Stores]
+    stores: Callable[[StoreHost], Stores]
     decisions: Mapping[str, Decided] = field(default_factory=dict)
     ended_ms: int = 0
     database_model: DatabaseModel | None = None
@@ -79,7 +97,7 @@ class Stores(ABC):
     # The sequence of the last record that the log's process has confirmed.
     last_durable = 0
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: StoreHost) -> None:
         self.names = ("log", *world.app.by_service)
         self.full: set[str] = set()
         # See `Place.read_note`.
@@ -120,7 +138,7 @@ class Stores(ABC):
         """
 
     @abstractmethod
-    def save(self) -> Callable[[World], Stores]:
+    def save(self) -> Callable[[StoreHost], Stores]:
         """Save the current contents, and return a function for `InitialState.stores`."""
 
     @abstractmethod
@@ -183,7 +201,7 @@ def empty_journals(app: App) -> InitialState:
 class JournalStores(Stores):
     """Stores in in-memory journals, whose batches can be written, synced or lost."""
 
-    def __init__(self, entries: Mapping[str, Sequence[Any]], world: World) -> None:
+    def __init__(self, entries: Mapping[str, Sequence[Any]], world: StoreHost) -> None:
         super().__init__(world)
         self.journals = {name: Journal(name, entries[name]) for name in self.names}
         for journal in self.journals.values():
@@ -235,7 +253,7 @@ class JournalStores(Stores):
     def has_written(self, name: str) -> bool:
         return len(self.journals[name].entries) > len(self.journals[name].beginning) + 2
 
-    def save(self) -> Callable[[World], Stores]:
+    def save(self) -> Callable[[StoreHost], Stores]:
         entries = {name: tuple(journal.entries) for name, journal in self.journals.items()}
         return partial(JournalStores, entries)
 
@@ -291,7 +309,7 @@ class JournalStores(Stores):
 class SqlStores(Stores):
     """Stores in a database, which are read through snapshots."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: StoreHost) -> None:
         super().__init__(world)
         self._written: list[StoredRecord] = []
 

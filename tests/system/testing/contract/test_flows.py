@@ -17,9 +17,9 @@ from raytx.testing import Rule, Simulator, Workload, check_app, check_service, g
 from raytx.testing.contract import flows
 from raytx.testing.contract.events import bodies_of
 from raytx.testing.run_all import CheckPlan, run_all
-from raytx.testing.simulation import crash_sweep
-from raytx.testing.simulation.callers.client import SimulatedClient
-from raytx.testing.simulation.checks.guarantees import Guarantee
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.processes.client import SimulatedClient
+from raytx.testing.simulation.sweeps import crash_sweep
 from unit.testing import parcels
 from unit.testing.parcels import Carrier, Parcel, Register, Verdict, app, app_of, approval
 

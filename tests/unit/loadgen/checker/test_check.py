@@ -11,8 +11,7 @@ import pytest
 from raytx.actors.shop import app
 from raytx.admin.audit.auditor import AuditReport
 from raytx.admin.audit.rules import Check, Violation
-from raytx.loadgen.checker.check import Limits, add_audit, check
-from raytx.loadgen.checker.lost_replies import count_lost, delays_ms
+from raytx.loadgen.checker.check import Limits, add_audit, check, count_lost, delays_ms
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import read_log
 from raytx.loadgen.clients.history import History, Note

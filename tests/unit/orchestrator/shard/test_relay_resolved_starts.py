@@ -53,7 +53,7 @@ def slow_log(cluster: Driven, shard: str) -> Iterator[None]:
 
     def transmit(message) -> None:
         is_slow = (message.source.role, message.target_role) == ("log", shard)
-        cluster._deliver_after(300 if is_slow else 1, message)
+        cluster._network.deliver_after(300 if is_slow else 1, message)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(cluster, "_transmit", transmit)

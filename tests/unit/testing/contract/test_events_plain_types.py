@@ -7,8 +7,7 @@ import pytest
 from pydantic import Field
 
 from raytx import DefiniteError, Event
-from raytx.testing.contract.events import bodies_of
-from raytx.testing.simulation.workload import sample_bodies
+from raytx.testing.contract.events import bodies_of, sample_bodies
 
 
 class Line(NamedTuple):

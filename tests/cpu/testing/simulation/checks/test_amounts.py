@@ -34,9 +34,9 @@ from raytx.testing import (
     provider_books,
     with_fakes,
 )
-from raytx.testing.simulation.crash_sweep import paths_of
-from raytx.testing.simulation.exploration.fault_order import in_rounds
-from raytx.testing.simulation.outside import ProviderBooks
+from raytx.testing.outside import ProviderBooks
+from raytx.testing.simulation.sweeps.crash_sweep import paths_of
+from raytx.testing.simulation.sweeps.fault_order import in_rounds
 
 
 class Gift(BaseModel):

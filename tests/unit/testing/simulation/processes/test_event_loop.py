@@ -7,12 +7,12 @@ from functools import partial
 import pytest
 
 from raytx.actors.bank import app
-from raytx.testing.simulation.checks.guarantees import Guarantee
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
-from raytx.testing.simulation.clusters.seeded_random import SeededRandom
-from raytx.testing.simulation.clusters.world import ViolationError
 from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.storage import empty_journals
+from raytx.testing.simulation.world import ViolationError
 
 LIMIT = 1_000
 
@@ -20,7 +20,7 @@ LIMIT = 1_000
 @pytest.fixture
 def cluster(monkeypatch):
     monkeypatch.setattr("raytx.testing.simulation.processes.event_loop.CALLBACKS_MAX", LIMIT)
-    monkeypatch.setattr("raytx.testing.simulation.processes.process.EVENTS_PER_MS_MAX", LIMIT)
+    monkeypatch.setattr("raytx.testing.simulation.clusters.scheduler.EVENTS_PER_MS_MAX", LIMIT)
     cluster = SimulatedCluster(empty_journals(app), Options(), SeededRandom(0))
     with closing(cluster.stores):
         cluster.boot()

@@ -1,0 +1,1 @@
+"""The harnesses of services that have a database or a web app; begin with `lane_harness`."""

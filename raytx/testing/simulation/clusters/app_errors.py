@@ -1,0 +1,58 @@
+"""Explains a failed run with the errors of the app's own code, which are the usual cause."""
+
+from __future__ import annotations
+
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.records import Decided, Parked
+from raytx.testing.contract.flows import await_advice
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.processes.shard import SimulatedShard
+from raytx.testing.simulation.world import ViolationError, World
+
+LEAD_UP_EVENTS = 30
+# These errors abort a flow that has not waited yet. After a wait, they park the flow instead.
+_AFTER_A_WAIT = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY)
+
+
+def app_errors(cluster: World) -> list[str]:
+    """Return the errors from the app's code, and those of parked steps and flows."""
+    log = cluster.served_log()
+    held = log.held().values() if log else ()
+    parked = [describe_error(parked) for stored in held for parked in stored.parked if parked.code]
+    shard = cluster.roles.get("shard-0")
+    ticks = shard.schedule_errors() if isinstance(shard, SimulatedShard) else []
+    return list(dict.fromkeys([*cluster.mistakes, *parked, *ticks]))
+
+
+def explained(cluster: World, failure: str) -> str:
+    """Prefix the text of a failure with the app's own errors, which are the usual cause."""
+    return "\n".join([*app_errors(cluster), failure])
+
+
+def verdict(cluster: World, error: ViolationError) -> tuple[str, str]:
+    """Return the broken guarantee and a description that includes the app's errors.
+
+    The app's errors come first if a transaction did not end, since they are the likely cause.
+    """
+    if error.guarantee == Guarantee.LIVE:
+        return error.guarantee, explained(cluster, error.text)
+    return error.guarantee, "\n".join([error.text, *app_errors(cluster)])
+
+
+def events_before(cluster: World, guarantee: str = "") -> list[tuple[int, str, str]]:
+    """Return the last few events before a failure, or [] if the app's code had no errors."""
+    if not app_errors(cluster):
+        return []
+    # Cut the trace at the last error, because a transaction that never ends adds only retries
+    # and polls after that point.
+    end = max(cluster.mistakes.values(), default=None) if guarantee == Guarantee.LIVE else None
+    return cluster.trace[:end][-LEAD_UP_EVENTS:]
+
+
+def describe_error(record: Decided | Parked) -> str:
+    text = f"{record.code}: {record.message}"
+    if record.code == ErrorCode.FLOW_FAILED:
+        text += await_advice(record.message)
+    if isinstance(record, Parked) and not record.step and record.code in _AFTER_A_WAIT:
+        text += "\nthe transaction has waited or has no caller, so it is parked instead of aborted"
+    return text

@@ -1,0 +1,1 @@
+"""Puts an app's real databases under the simulator; begin with `real_databases`."""

@@ -1,0 +1,101 @@
+"""The scratch databases of `given`, which later scenarios reuse until the process exits."""
+
+from __future__ import annotations
+
+import atexit
+import os
+from contextlib import ExitStack
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, NamedTuple
+from unittest.mock import patch
+
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.project.settings import Project
+from raytx.testing.databases.scratch_servers import server_for
+from raytx.testing.private_databases.guarded_server import TemporaryServer
+from raytx.testing.simulation.databases.real_runs import Servers, on_scratch_databases
+
+if TYPE_CHECKING:
+    from raytx.testing.simulation.databases.real_databases import RealDatabases
+
+
+class DatabaseArguments(NamedTuple):
+    """See `given`."""
+
+    schema: Path | Project
+    postgres: str
+    mysql: str
+
+
+class _Kept:
+    """Only the latest app keeps its databases, because each of them needs several connections."""
+
+    def __init__(self) -> None:
+        self._private = ExitStack()
+        self._private_url = ""
+        self._stack = ExitStack()
+        self._latest: tuple[App, DatabaseArguments, RealDatabases] | None = None
+
+    def databases_of(self, app: App, arguments: DatabaseArguments) -> RealDatabases:
+        if self._latest is None or self._latest[:2] != (app, arguments):
+            self._latest = None
+            self._stack.close()
+            servers = self._servers(app, arguments)
+            real = self._stack.enter_context(on_scratch_databases(app, servers))
+            self._latest = app, arguments, real
+        return self._latest[2]
+
+    def close(self) -> None:
+        self._latest = None
+        self._private_url = ""
+        with self._private:
+            self._stack.close()
+
+    def _servers(self, app: App, arguments: DatabaseArguments) -> Servers:
+        url = arguments.postgres
+        has_mysql = bool(arguments.mysql)
+        own = {name: one for name, one in app.databases.items() if name not in app.web_services}
+        if not own:
+            raise config_error("schema: the app has no DatabaseService: omit the argument")
+        for name, service in own.items():
+            server = server_for(service, has_postgres=bool(url), has_mysql=has_mysql)
+            if server == "mysql" and not has_mysql:
+                raise config_error(f"mysql: service {name!r} needs a MySQL server: give its URL")
+            if server == "postgres":
+                url = url or self._private_server()
+        postgres = find_url(url) if url else None
+        if url and postgres is None:
+            raise config_error("postgres: write a URL, as in postgresql://USER@HOST/DATABASE")
+        return Servers(postgres, arguments.mysql, self._schema(app, arguments.schema))
+
+    def _schema(self, app: App, source: Path | Project) -> Path:
+        if not isinstance(source, Project):
+            return source
+        if not source.migrate:
+            if source.schema is None:
+                raise config_error("schema: name a `schema` or `migrate` under [tool.raytx]")
+            return source.schema
+        from raytx.testing.private_databases.for_tests import project_databases  # noqa: PLC0415 - psycopg is an extra
+
+        folder = Path(self._stack.enter_context(TemporaryDirectory()))
+        with project_databases(source) as databases:
+            return databases.dump_schema(app, folder)
+
+    def _private_server(self) -> str:
+        if not self._private_url:
+            # Other tests may need libpq's variables, which the server's URL overrides.
+            with patch.dict(os.environ):
+                server = self._private.enter_context(TemporaryServer().running())
+            self._private_url = server.url
+        return self._private_url
+
+
+@cache
+def kept() -> _Kept:
+    databases = _Kept()
+    atexit.register(databases.close)
+    return databases

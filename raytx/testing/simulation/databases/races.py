@@ -1,0 +1,275 @@
+"""Finds a read that needs a lock, by running a flow's examples at once on real databases.
+
+A warning needs two proofs, since either alone can accuse correct code:
+
+1. A database's committed transactions give other answers or rows when they are repeated one at a
+   time. That also happens if a request contains an id which an earlier step has generated.
+2. The orders have other outcomes, or leave other rows, when they run in a row. That also happens if
+   the direct steps of several orders have merely alternated.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.editions.hazards import Hazard
+from raytx.orchestrator.application.app import rules_of
+from raytx.orchestrator.wire.records import Decided, Decision
+from raytx.testing.budget import checkpoint
+from raytx.testing.contract.suspicions import Suspicion
+from raytx.testing.databases.table_contents import Contents, differing_columns
+from raytx.testing.simulation.databases.real_database import RealDatabase
+from raytx.testing.simulation.databases.real_databases import RealDatabases
+from raytx.testing.simulation.databases.sql_history import (
+    SqlCommit,
+    SqlHistory,
+    SqlStep,
+    UnlockedRead,
+)
+from raytx.testing.simulation.sweeps.crash_sweep import (
+    EXAMPLES,
+    Case,
+    Trial,
+    TrialResult,
+    run_trial,
+)
+from raytx.testing.simulation.sweeps.crowd_runs import examples, flows_needed_first, prelude
+from raytx.testing.simulation.sweeps.crowds import Crowd, Order, at_once, in_a_row
+from raytx.testing.simulation.workload import Workload
+
+# A second run begins this much later in simulated time, so that its times and ids differ.
+_LATER_MS: Final = 400 * 86_400_000 + 3_661_001
+_LOCK: Final = "read with FOR UPDATE, change the row in one statement"
+_UNIQUE: Final = (
+    "FOR UPDATE cannot lock a missing row, so add a unique key, lock a row that all of these "
+    "orders share"
+)
+_ONE_STEP: Final = "a direct step keeps no lock, so check and write in one step"
+_INSERT: Final = re.compile(r"\s*insert\b", re.IGNORECASE)
+
+
+class _Rows(NamedTuple):
+    """The tables after a run, and the real time at which that run had ended."""
+
+    by_service: Mapping[str, Contents]
+    ended_s: float
+
+
+def check_races(workload: Workload, real: RealDatabases) -> Iterator[Suspicion]:
+    """Let all examples commit at once, and then let all of them be undone at once."""
+    before = flows_needed_first(workload, real.initial)
+    orders = [one._replace(is_varied=True) for one in examples(workload.saga.name, EXAMPLES)]
+    first = prelude(before, EXAMPLES)
+    race = _Race(workload, real, Case(crowd=first + at_once(orders)))
+    yield from race.check()
+    alone = run_trial(workload, real.initial, Trial(case=Case(before=before)))
+    if compensated := [at.name for at in alone.reached if at.service and at.points]:
+        case = Case(crowd=first + at_once(orders), cancelled=compensated[-1])
+        yield from _Race(workload, real, case).check()
+
+
+class _Race:
+    """One run whose last wave has the orders that compete."""
+
+    def __init__(self, workload: Workload, real: RealDatabases, case: Case) -> None:
+        self._workload = workload
+        self._real = real
+        self._case = case
+
+    def check(self) -> Iterator[Suspicion]:
+        databases = self._real.databases
+        histories = {name: SqlHistory() for name in databases}
+        try:
+            for name, history in histories.items():
+                databases[name].history = history
+            raced = self._run(self._case.crowd or ())
+        finally:
+            for database in databases.values():
+                database.history = None
+        # The crash sweep reports any violation.
+        if raced.violation:
+            return
+        rows = self._rows()
+        suspects = [
+            name
+            for name, history in histories.items()
+            if rules_of(self._workload.app, name).warns_of(Hazard.UNLOCKED_READ)
+            and _is_unserializable(databases[name], history.commits, rows.by_service[name])
+        ]
+        if suspects and (evidence := self._difference_from_serial_run(raced, rows)):
+            for name in suspects:
+                yield self._suspicion(name, histories[name].commits, rows, evidence)
+
+    def _difference_from_serial_run(self, raced: TrialResult, rows: _Rows) -> str:
+        assert self._case.crowd is not None
+        *first, rivals = self._case.crowd
+        crowd = (*first, *in_a_row(_serial_order(rivals, raced.decisions)))
+        serial = self._run(crowd)
+        commits = _commits(raced)
+        serial_commits = _commits(serial)
+        if serial.violation or serial_commits - commits:
+            return ""
+        if refused := commits - serial_commits:
+            code = serial.decisions[min(refused)].code
+            return f"all commit, although one of them aborts with {code} when they run in a row"
+        expected = self._rows()
+        if not _differences(rows, expected):
+            return ""
+        _let_a_second_pass(expected.ended_s)
+        self._real.skips_numbers = True
+        try:
+            self._run(crowd, later_ms=_LATER_MS)
+        finally:
+            self._real.skips_numbers = False
+        columns = _differences(rows, expected) - _differences(expected, self._rows())
+        names = ", ".join(sorted({column for _, column in columns}))
+        return names and f"leave other values in {names} than when they run in a row"
+
+    def _run(self, crowd: Crowd, later_ms: int = 0) -> TrialResult:
+        initial = replace(self._real.initial, ended_ms=self._real.initial.ended_ms + later_ms)
+        trial = Trial(case=replace(self._case, crowd=crowd))
+        result = run_trial(self._workload, initial, trial, checks=False)
+        checkpoint()
+        return result
+
+    def _rows(self) -> _Rows:
+        contents = {name: database.contents() for name, database in self._real.databases.items()}
+        return _Rows(contents, time.monotonic())
+
+    def _suspicion(
+        self, name: str, commits: Sequence[SqlCommit], rows: _Rows, evidence: str
+    ) -> Suspicion:
+        read, advice = _culprit(commits, list(rows.by_service[name]))
+        flow = self._workload.saga.name
+        orders = f"cancelled orders of {flow}" if self._case.cancelled else f"orders of {flow}"
+        text = f"this read takes no lock, and {orders} at once {evidence}: {advice}"
+        return Suspicion(name, Hazard.UNLOCKED_READ, read.place, text)
+
+
+def _commits(result: TrialResult) -> set[str]:
+    return {key for key, one in result.decisions.items() if one.decision is Decision.COMMIT}
+
+
+def _serial_order(orders: Sequence[Order], decisions: Mapping[str, Decided]) -> list[Order]:
+    """Keep the log's order, but begin with the refused orders, which are refused again.
+
+    Another order's reservation may have caused such a refusal, and then have been undone.
+    """
+    by_key = {order.key: order for order in orders}
+    refused = []
+    committed = []
+    aborted = []
+    for key, decided in decisions.items():
+        if key not in by_key:
+            continue
+        if decided.decision is Decision.COMMIT:
+            committed.append(by_key[key])
+        elif decided.step and not decided.code.startswith("E_"):
+            refused.append(by_key[key]._replace(refusal=(decided.step, decided.code)))
+        else:
+            aborted.append(by_key[key])
+    return [*refused, *committed, *aborted]
+
+
+def _differences(one: _Rows, other: _Rows) -> set[tuple[str, str]]:
+    return {
+        (service, column)
+        for service, contents in one.by_service.items()
+        for column in differing_columns(contents, other.by_service[service])
+    }
+
+
+def _let_a_second_pass(since_s: float) -> None:
+    """A column may have the time in whole seconds."""
+    time.sleep(max(since_s + 1 - time.monotonic(), 0))
+
+
+def _is_unserializable(database: RealDatabase, commits: list[SqlCommit], rows: Contents) -> bool:
+    """Try the order of the commits, and that of the unlocked reads."""
+    if not any(commit.reads for commit in commits):
+        return False
+    by_reads = sorted(commits, key=lambda one: (one.reads[-1] if one.reads else one).moment)
+    if not any(_gives(database, order, rows) for order in (commits, by_reads)):
+        return True
+    # A direct step that only reads is a transaction of its own, but its order relies on the answer.
+    checks = [one for one in commits if one.reads and not any(s.writes for s in one.steps)]
+    last = {_order_of(commit): commit.moment for commit in commits}
+    if all(last[_order_of(commit)] == commit.moment for commit in checks):
+        return False
+    by_orders = sorted(commits, key=lambda commit: last[_order_of(commit)])
+    changed = _repeat(database, by_orders)
+    return any(step in changed for commit in checks for step in commit.steps)
+
+
+def _order_of(commit: SqlCommit) -> str:
+    return commit.steps[0].run.command.transaction
+
+
+def _gives(database: RealDatabase, commits: list[SqlCommit], rows: Contents) -> bool:
+    """Whether these transactions in a row give the same answers and rows, unless generated."""
+    changed = _repeat(database, commits)
+    serial = database.contents()
+    if not changed and not differing_columns(rows, serial):
+        return True
+    _let_a_second_pass(time.monotonic())
+    again = _repeat(database, commits, before=database.control.skip_numbers)
+    if any(answer.code or again.get(step) == answer for step, answer in changed.items()):
+        return False
+    return not differing_columns(rows, serial, differing_columns(serial, database.contents()))
+
+
+def _repeat(
+    database: RealDatabase, commits: list[SqlCommit], before: Callable[[], None] = lambda: None
+) -> dict[SqlStep, jobs.Answer]:
+    """Run transactions one at a time on the initial rows, and return the answers that differ."""
+    database.begin_run()
+    before()
+    changed = {}
+    with database.alone() as do:
+        for number, commit in enumerate(commits, 1):
+            receipt = jobs.Receipt(f"repeat{number}", f"repeat{number}", 1, number, b"")
+            do(jobs.Begin(number, receipt.identity))
+            for position, step in enumerate(commit.steps):
+                if (answer := _answer_of(do, step, position)) != jobs.Answer(step.result):
+                    changed[step] = answer
+            do(jobs.Seal(receipt, None, commits=True))
+            do(jobs.Finish(receipt.transaction))
+    checkpoint()
+    return changed
+
+
+def _answer_of(do: Callable[[jobs.Job], Any], step: SqlStep, position: int) -> jobs.Answer:
+    command = msgspec.structs.replace(step.run.command, position=position)
+    result = do(msgspec.structs.replace(step.run, command=command))
+    return result if isinstance(result, jobs.Answer) else jobs.Answer(b"", result.cause.name)
+
+
+def _culprit(commits: Sequence[SqlCommit], tables: list[str]) -> tuple[UnlockedRead, str]:
+    """Choose the last read of a table that other orders have changed meanwhile, and the advice."""
+
+    def tables_in(text: str) -> set[str]:
+        words = set(re.findall(r"\w+", text.lower()))
+        return {name for name in tables if re.findall(r"\w+", name.lower())[-1] in words}
+
+    for commit in commits:
+        for read in reversed(commit.reads):
+            others = [one for one in commits if one is not commit and one.moment > read.moment]
+            writes = [text for one in others for step in one.steps for text in step.writes]
+            if rivals := [text for text in writes if tables_in(text) & tables_in(read.text)]:
+                return read, _advice(commit, rivals)
+    commit = next(commit for commit in reversed(commits) if commit.reads)
+    return commit.reads[-1], _advice(commit, [])
+
+
+def _advice(commit: SqlCommit, rival_writes: list[str]) -> str:
+    if all(step.run.seal and not step.writes for step in commit.steps):
+        return _ONE_STEP
+    only_inserts = rival_writes and all(map(_INSERT.match, rival_writes))
+    return f'{_UNIQUE if only_inserts else _LOCK}, or set transaction_isolation = "SERIALIZABLE"'

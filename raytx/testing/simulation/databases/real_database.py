@@ -1,0 +1,259 @@
+"""A scratch database as a server in the simulator. Every run finds it with the same rows."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import cached_property, partial
+from typing import Any
+
+from raytx.actors.runtime.databases.connector import Connector
+from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
+from raytx.actors.runtime.databases.port import ServerConnection
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.handlers.operation import Operation, with_wrapped_handlers
+from raytx.actors.runtime.under_test.blocked_connections import blocked_in_thread
+from raytx.editions.hazards import HazardRules
+from raytx.orchestrator.app_code.user_code import (
+    describe_failure,
+    fresh_context,
+    location_of,
+    tracebacks_collected,
+)
+from raytx.orchestrator.application.participant import ServiceAudit
+from raytx.orchestrator.errors import OutsideCall, invalid_input
+from raytx.orchestrator.limits import LOCK_MS_MAX
+from raytx.orchestrator.storage.app_sql import Timeouts
+from raytx.orchestrator.wire.messages import Kind, Reply, Status
+from raytx.testing.contract.databases.database_harness import Scratch
+from raytx.testing.contract.suspicions import placed
+from raytx.testing.databases.table_contents import Contents, TableReader
+from raytx.testing.simulation.checks.amounts import has_audit
+from raytx.testing.simulation.databases.confined_handlers import confined
+from raytx.testing.simulation.databases.lane_threads import LaneThread, LaneThreads, unwatch
+from raytx.testing.simulation.databases.readers import Readers
+from raytx.testing.simulation.databases.scratch_control import SavedRows, control_of
+from raytx.testing.simulation.databases.sql_history import SqlHistory
+from raytx.testing.simulation.stores.database_model import ReadableDatabase
+
+_STATES = {
+    (Kind.PREPARE, Status.YES): "PREPARED",
+    (Kind.PREPARE, Status.NO): "REFUSED",
+    (Kind.COMMIT, Status.ACK): "COMMITTED",
+    (Kind.COMMIT, Status.APPLIED): "COMMITTED",
+}
+
+
+class RealDatabase:
+    """The database of one service, for all runs.
+
+    Attributes:
+        history: if set, it records the run's transactions.
+        run: the latest run's view.
+        audit_problem: why the audit is not used, or "".
+    """
+
+    def __init__(self, service: Any, scratch: Scratch) -> None:
+        self.service = service
+        self.scratch = scratch
+        # Simulated time decides when a statement has waited for too long.
+        vars(scratch.settings).update(lock_timeout_ms=LOCK_MS_MAX, statement_timeout_ms=LOCK_MS_MAX)
+        self.control = control_of(scratch.settings)
+        self.threads = LaneThreads(scratch, self.control)
+        self.readers = Readers(service, self.control)
+        self.history: SqlHistory | None = None
+        self.run = DatabaseRun(self)
+        self.audit_problem = ""
+        self._is_closed = False
+        self._initial: SavedRows = ()
+        self._shared = Shared(scratch.settings, "", {})
+        self._auditor = DatabaseLane(self._shared)
+        # The answers to the jobs that only look. They stay true until another job runs.
+        self._answers: dict[type, Any] = {}
+
+    @property
+    def is_audited(self) -> bool:
+        return has_audit(self.service) and not self.audit_problem
+
+    def keep_rows(self) -> None:
+        """Make the present rows those with which every run begins."""
+        self._initial = self.control.save()
+        with tracebacks_collected():
+            self.audit_problem = next(iter(self.violations()), "")
+
+    def begin_run(self) -> DatabaseRun:
+        self.restore(self._initial)
+        self.run = DatabaseRun(self)
+        return self.run
+
+    def restore(self, rows: SavedRows) -> None:
+        self.forget_answers()
+        self.threads.give_back_all()
+        self.readers.end_transactions()
+        self.control.run([statement for _, statement in self._connection.votes_of_all()])
+        self.control.run(rows)
+
+    def start(self, lane: LaneThread, job: jobs.Job, done: Callable[[Any], None]) -> None:
+        """Run a job. `done` is called when it ends, which may be during a later job."""
+        if isinstance(job, jobs.Purge):
+            # No receipt is old, because the server's clock is not the simulated one.
+            done(None)
+        elif type(job) in self._answers:
+            done(self._answers[type(job)])
+        else:
+            if self.history is not None:
+                self.history.note_start(job)
+            if not isinstance(job, jobs.Survey | jobs.FindWaits):
+                self.forget_answers()
+            self.threads.start(lane, partial(lane.do, job), partial(self._end, lane, job, done))
+
+    @contextmanager
+    def alone(self) -> Iterator[Callable[[jobs.Job], Any]]:
+        """Yield a function that runs a job outside any simulation, and returns its result."""
+        operations = with_wrapped_handlers(self.service.bound, confined)
+        lane = self.threads.take(replace(self._shared, operations=operations), 0)
+        with self.scratch.confining():
+            yield lambda job: lane.submit(partial(lane.do, job)).result()
+
+    def shared_for(
+        self, store: str, operations: Mapping[str, Operation], rules: HazardRules
+    ) -> Shared:
+        self._shared = Shared(self.scratch.settings, store, operations, rules)
+        return self._shared
+
+    def cancel(self, lane: LaneThread) -> None:
+        self.forget_answers()
+        self.threads.cancel(lane)
+
+    def disconnect(self, lane: LaneThread) -> None:
+        self.forget_answers()
+        for work in (lane.abandon, lane.close):
+            self.threads.start(lane, work, lambda _: None)
+
+    def forget_answers(self) -> None:
+        self._answers.clear()
+
+    def note_reply(self, reply: Reply) -> None:
+        if state := _STATES.get((reply.kind, reply.status)):
+            self.run.states[reply.transaction][reply.step] = state
+
+    def return_to(self, run: DatabaseRun, rows: SavedRows) -> None:
+        if self._is_closed:
+            raise invalid_input(
+                "the scratch databases of this scenario are gone, because a scenario of another "
+                "app has run since: read them before that"
+            )
+        if self.run is not run:
+            self.restore(rows)
+            self.run = run
+
+    def leftovers(self) -> list[str]:
+        if self.threads.has_open_transactions:
+            return ["an open transaction"]
+        return ["a prepared transaction" for _ in self._connection.votes_of_all()]
+
+    def audit(self) -> ServiceAudit:
+        def audit(db: Any) -> ServiceAudit:
+            with blocked_in_thread():
+                found: ServiceAudit = self.service.audit(db, iter(()), purged=True)
+            return found
+
+        with self.scratch.confining():
+            timeouts = Timeouts(LOCK_MS_MAX, LOCK_MS_MAX)
+            found = fresh_context().run(self._auditor.read, timeouts, audit)
+        if not isinstance(found, ServiceAudit):
+            raise TypeError(f"audit must return a ServiceAudit; got {found!r}")
+        return found
+
+    def violations(self) -> list[str]:
+        if not self.is_audited:
+            return []
+        subject = f"the audit of {self.service.name}"
+        try:
+            violations = self.audit().violations
+        except (Exception, OutsideCall) as error:  # noqa: BLE001 - the app's code may raise anything
+            return [f"{subject} raised {describe_failure(error)}"]
+        place = location_of(type(self.service).audit)
+        return [placed(place, f"{subject} finds: {text}") for text in violations]
+
+    def contents(self) -> Contents:
+        return self._tables.read()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.threads.close()
+        self._auditor.close()
+        self.readers.close()
+        self.control.close()
+        if "_connection" in vars(self):
+            self._connection.close()
+
+    @cached_property
+    def _tables(self) -> TableReader:
+        return self.scratch.reader()
+
+    @cached_property
+    def _connection(self) -> ServerConnection:
+        with self.scratch.confining():
+            connection = Connector(self.scratch.settings).connect()
+        unwatch(connection)
+        return connection
+
+    def _end(
+        self, lane: LaneThread, job: jobs.Job, done: Callable[[Any], None], result: Any
+    ) -> None:
+        if isinstance(result, jobs.Surveyed):
+            # The ages are in real time.
+            result = result._replace(votes=dict.fromkeys(sorted(result.votes), 0))
+        if isinstance(job, jobs.Survey | jobs.FindWaits) and not isinstance(result, jobs.Failure):
+            self._answers[type(job)] = result
+        else:
+            self.forget_answers()
+        if self.history is not None:
+            self.history.note_result(lane, job, result)
+        done(result)
+
+
+class DatabaseRun(ReadableDatabase):
+    """A database as one run has left it. After `keep`, it can be read even after later runs."""
+
+    def __init__(self, database: RealDatabase) -> None:
+        self.states: defaultdict[str, dict[str, str]] = defaultdict(dict)
+        self._database = database
+        self._rows: SavedRows = ()
+
+    def keep(self) -> None:
+        # A scenario that ends at a stated time may leave a transaction open.
+        self._database.threads.give_back_all()
+        self._rows = self._database.control.save()
+
+    def leftovers(self) -> list[str]:
+        return self._database.leftovers()
+
+    def finished_steps(self, transaction: str) -> set[str]:
+        return {step for step, state in self.states[transaction].items() if state == "COMMITTED"}
+
+    def states_of(self, transaction: str) -> dict[str, str]:
+        # The names of raytx's own steps are in parentheses.
+        states = self.states[transaction].items()
+        return {step: state for step, state in states if not step.startswith("(")}
+
+    def audit(self) -> ServiceAudit:
+        return self._current().audit()
+
+    def violations(self) -> list[str]:
+        return self._current().violations()
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        with self._current().readers.reading():
+            yield
+
+    def reader(self, kind: type | None) -> Any:
+        return self._current().readers.of_kind(kind)
+
+    def _current(self) -> RealDatabase:
+        self._database.return_to(self, self._rows)
+        return self._database

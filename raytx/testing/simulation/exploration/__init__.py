@@ -1,1 +1,0 @@
-"""Runs schedules, and steers them towards rare situations; begin with `schedule`."""

@@ -1,0 +1,1 @@
+"""Runs in which a script chooses every fault; begin with `scripted_cluster`."""

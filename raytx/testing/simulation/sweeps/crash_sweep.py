@@ -1,0 +1,766 @@
+"""The crash sweep, which injects every single crash, pairs of crashes and message faults.
+
+Nothing is random. The fault-free run is deterministic, so its crash points and messages can be
+numbered, and each trial injects a fault at one or two of them. The guarantees must hold whatever
+the transaction's outcome is.
+
+A flow can take different paths. The sweep finds these paths by repeating an earlier run with one
+thing changed: the example, a refused step, or an event's body or timing.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import chain
+from math import isqrt
+from typing import NamedTuple
+
+from raytx.actors.runtime.under_test.fault_injection import SIMULATED_DECLINE
+from raytx.orchestrator.app_code.user_code import tracebacks_collected
+from raytx.orchestrator.core.policy.redrive_rules import CAUTIONS
+from raytx.orchestrator.definitions.flow import Flow, flows_run_by
+from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.storage.memory.journal import Point
+from raytx.orchestrator.wire.log_messages import AppendResult
+from raytx.orchestrator.wire.messages import BUILT_IN, ActKind, FlowWait, Kind, Reply, Status
+from raytx.orchestrator.wire.records import Begun, Decided, LoggedStep, Parked, Record, Staged
+from raytx.testing.budget import checkpoint
+from raytx.testing.contract.events import bodies_of, is_last_look, sample_item
+from raytx.testing.contract.report import short
+from raytx.testing.contract.side_effects import collector_paused
+from raytx.testing.simulation.callers.waits import WAITS_MAX, cancel_endless_flows
+from raytx.testing.simulation.clusters.app_errors import app_errors, events_before, verdict
+from raytx.testing.simulation.failure_catalogue import Marks
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.schedule import rest
+from raytx.testing.simulation.stores.storage import InitialState
+from raytx.testing.simulation.sweeps.crowds import (
+    Crowd,
+    Order,
+    QuickCalls,
+    described,
+    in_a_row,
+    orders_of,
+)
+from raytx.testing.simulation.sweeps.scripted_cluster import (
+    EVERY_ROLE,
+    MESSAGE_FAULTS,
+    Crash,
+    DatabaseFault,
+    Fault,
+    MessageFault,
+    Milestone,
+    ProviderFault,
+    ScriptedCluster,
+)
+from raytx.testing.simulation.workload import Signal, Workload
+from raytx.testing.simulation.world import ViolationError
+
+KEY = "swept"
+EXAMPLES = 16
+CASES_MAX = 48
+UNDISTURBED = "undisturbed"
+PAIRS = "pairs of crashes"
+# Every order of the events is tried for this many waits of `tx.receive`.
+ORDERED_WAITS_MAX = 4
+# Long enough to send a prepare, and then to log a cancel.
+CANCEL_MS = 100
+ON_TIME = "on time"
+EARLY = "early"
+LATE = "late"
+NEVER = "never"
+
+
+class EventArrival(NamedTuple):
+    """Describes when and how the event for one wait arrives. Waits are counted from 0."""
+
+    wait: int
+    event: str
+    item: str
+    timing: str
+    body: bytes
+
+    def __str__(self) -> str:
+        body = "" if self.timing == NEVER else f" with {short(decode_plain(self.body))}"
+        return f"{self.event} {f'for {self.item!r} ' if self.item else ''}comes {self.timing}{body}"
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """The input of a run, and how its services and event senders behave, excluding faults."""
+
+    example: int = 0
+    # The steps that are refused by their services.
+    refused: tuple[str, ...] = ()
+    # The events that deviate from the default, which is to arrive on time with the first sample
+    # body.
+    deliveries: tuple[EventArrival, ...] = ()
+    # Whether the next example is submitted at the same time, to compete for locks.
+    rival: bool = False
+    # If set, the caller cancels during this step's prepare.
+    cancelled: str = ""
+    # The flows whose examples run first, without faults.
+    before: tuple[str, ...] = ()
+    # If this is not None, these orders replace the example.
+    crowd: Crowd | None = None
+    # Whether an operator redrives the order once it has aborted.
+    is_redriven: bool = False
+
+    @property
+    def may_park(self) -> bool:
+        """Whether a correct app may need an operator here, so that only wrong amounts count."""
+        return self.is_redriven or any(order.is_repeat for order in orders_of(self.crowd or ()))
+
+    def described(self) -> list[str]:
+        if self.crowd is None:
+            return self._changes()
+        is_varied = any(order.is_varied for order in orders_of(self.crowd))
+        changes = f"; in each order with *, {', '.join(self._changes())}" if is_varied else ""
+        return [described(self.crowd) + changes]
+
+    def _changes(self) -> list[str]:
+        return [
+            *(f"after the same example of {flow}" for flow in self.before),
+            *([f"example {self.example}"] if self.example else ()),
+            *(f"step {step} is refused" for step in self.refused),
+            *map(str, self.deliveries),
+            *([f"example {self.example + 1} runs at the same time"] if self.rival else ()),
+            *([f"cancelled at step {self.cancelled}"] if self.cancelled else ()),
+            *(["then redriven"] if self.is_redriven else ()),
+        ]
+
+
+class Reached(NamedTuple):
+    """A step or a wait that a flow has reached. A wait has no service."""
+
+    # The name of the step or event, or "" for a timer.
+    name: str
+    service: str
+    # The step's operation, or the item of the awaited event.
+    detail: str
+    # The run's position when the step was logged or the wait began. It is 0 for a locking step.
+    points: int = 0
+    messages: int = 0
+    # The events of a `tx.receive`.
+    any_of: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """The faults of one run.
+
+    Attributes:
+        refusing: a service that refuses to prepare, or "" for none.
+        crashes: points at which the running process crashes, counted from 1.
+        power: whether a crash also loses unsynced data.
+        messages: the number (from 1) of each faulty message, with its fault.
+        case: input, refused steps and events.
+        restart: a role (or "*" for all roles) and a number n. The role crashes when the log has
+            stored the flow's n-th stage or wake, counted from 1.
+        outside: the fault of a call to a provider, or of a connection to a service's database.
+    """
+
+    refusing: str = ""
+    crashes: tuple[int, ...] = ()
+    power: bool = False
+    messages: tuple[tuple[int, str], ...] = ()
+    case: Case = Case()
+    restart: tuple[str, int] | None = None
+    outside: ProviderFault | DatabaseFault | None = None
+
+    def __str__(self) -> str:
+        faults = [
+            f"crash at point {point}{' with loss of power' if self.power else ''}"
+            for point in self.crashes
+        ]
+        faults += [f"message {number}: {fault}" for number, fault in self.messages]
+        if self.restart:
+            role, number = self.restart
+            who = "every process" if role == EVERY_ROLE else role
+            faults.append(f"crash of {who} at stage or wake {number}")
+        faults += [self.outside.described()] if self.outside else []
+        faults += self.case.described()
+        if self.refusing:
+            faults.append(f"{self.refusing} refuses")
+        return ", ".join(faults) or "no faults"
+
+    def faults(self) -> list[Fault]:
+        # List the latest crash first. When a crash fires, the crashes listed after it do not count
+        # that point, so their numbers would shift.
+        crashes = [Crash("", "", point, "", self.power) for point in reversed(self.crashes)]
+        messages = [MessageFault(fault, "", "", nth) for nth, fault in self.messages]
+        return [*crashes, *messages, *([self.outside] if self.outside else ())]
+
+
+@dataclass(frozen=True, slots=True)
+class TrialResult:
+    """The result of one trial.
+
+    Attributes:
+        trial: the faults that were injected.
+        points: names of all points that were passed, in order.
+        messages: the number of messages sent.
+        outcome: status and code that the caller got.
+        trace: the events in order, each as (simulated ms, description, process).
+        violation: the broken guarantee and a description, or None if all guarantees held.
+        marks: rows of the failure catalogue that occurred.
+        reached: the steps and waits of a flow, in order.
+        milestones: how many stages and wakes the log has stored.
+        lead_up: a short part of the trace, if there is a violation and the app's code has failed.
+        parties, calls, jobs: see `ScriptedCluster`.
+        decisions: the decisions of a crowd's orders by key, in the order of the log.
+        stuck: why a case that `may_park` has not ended well, or "".
+    """
+
+    trial: Trial
+    points: list[str]
+    messages: int
+    outcome: str
+    trace: list[tuple[int, str, str]]
+    violation: tuple[str, str] | None
+    marks: Marks = field(default_factory=Marks)
+    reached: Sequence[Reached] = ()
+    milestones: int = 0
+    lead_up: Sequence[tuple[int, str, str]] = ()
+    parties: Sequence[str] = ()
+    calls: Mapping[str, int] = field(default_factory=dict)
+    jobs: Mapping[str, int] = field(default_factory=dict)
+    decisions: Mapping[str, Decided] = field(default_factory=dict)
+    stuck: str = ""
+
+
+@dataclass(slots=True)
+class SweepReport:
+    """The results of a crash sweep.
+
+    Attributes:
+        trials: the number of runs of each kind.
+        outcomes: how often callers got each outcome.
+        violation: the first run that broke a guarantee, or None if all held.
+        marks: how often each failure scenario that raytx tracks occurred.
+    """
+
+    trials: dict[str, int] = field(default_factory=dict)
+    outcomes: dict[str, int] = field(default_factory=dict)
+    violation: TrialResult | None = None
+    marks: Marks = field(default_factory=Marks)
+
+
+class Sweep:
+    """Sweeps one case of a saga. If `refusing` names a service, that service refuses to prepare.
+
+    Crash points and messages before the step or wait `since` are skipped, because another sweep
+    covers them.
+    """
+
+    def __init__(
+        self,
+        workload: Workload,
+        initial: InitialState,
+        refusing: str = "",
+        case: Case | None = None,
+        since: Reached | None = None,
+    ) -> None:
+        self._workload = workload
+        self._initial = initial
+        self._undisturbed = Trial(refusing, case=case or Case())
+        self._skipped_points = since.points if since else 0
+        self._skipped_messages = since.messages if since else 0
+        self.base = self.run(self._undisturbed)
+
+    def singles(self) -> Iterator[Trial]:
+        """Yield a crash at every point, plus a power loss between each write and its sync."""
+        skipped = self._skipped_points
+        for number, name in enumerate(self.base.points[skipped:], skipped + 1):
+            for power in _powers(name):
+                yield replace(self._undisturbed, crashes=(number,), power=power)
+
+    def restarts(self) -> Iterator[Trial]:
+        """Yield a shard crash and a whole-deployment crash at each stage and wake of a flow."""
+        for number in range(1, self.base.milestones + 1):
+            yield replace(self._undisturbed, restart=("shard-0", number))
+            yield replace(self._undisturbed, restart=(EVERY_ROLE, number), power=True)
+
+    def pairs(
+        self,
+        count_max: int | None = None,
+        points_of: Callable[[Trial], Sequence[str]] | None = None,
+    ) -> Iterator[Trial]:
+        """Yield each single crash paired with every later crash point, or a sample of the pairs."""
+        side = None if count_max is None else isqrt(count_max)
+        for first in _spread(list(self.singles()), side):
+            points = points_of(first) if points_of else self.run(first).points
+            seconds = [
+                replace(first, crashes=(*first.crashes, number), power=power)
+                for number, name in enumerate(points[first.crashes[0] :], first.crashes[0] + 1)
+                for power in ((first.power,) if first.power else _powers(name))
+            ]
+            yield from _spread(seconds, side)
+
+    def messages(self) -> Iterator[Trial]:
+        """Yield the faults of each message: lost, duplicated, overtaken, or very late."""
+        for number in range(self._skipped_messages + 1, self.base.messages + 1):
+            for fault in MESSAGE_FAULTS:
+                yield replace(self._undisturbed, messages=((number, fault),))
+
+    def single_faults(self) -> Iterator[tuple[str, Trial]]:
+        """Yield every trial with one fault, after the name of its kind."""
+        yield from (("crashes at stages and wakes", trial) for trial in self.restarts())
+        yield from (("single crashes", trial) for trial in self.singles())
+        yield from (("messages", trial) for trial in self.messages())
+
+    def run(self, trial: Trial) -> TrialResult:
+        return run_trial(self._workload, self._initial, trial)
+
+
+@collector_paused()
+def run_trial(
+    workload: Workload, initial: InitialState, trial: Trial, *, checks: bool = True
+) -> TrialResult:
+    """Without `checks`, the run ends before the final checks of the guarantees."""
+    refusing = [trial.refusing] if trial.refusing else []
+    refusals = dict.fromkeys(trial.case.refused, SIMULATED_DECLINE)
+    refusals.update(one.refusal for one in orders_of(trial.case.crowd or ()) if one.refusal)
+    cluster = ScriptedCluster(initial, trial.faults(), refusing, refusals)
+    follower = _Follower(cluster, workload, trial)
+    cancel_endless_flows(cluster)
+    violation = None
+    lead_up = []
+    stuck = ""
+    try:
+        cluster.boot()
+        # A handler may rightly raise if an order comes twice, for example on a unique key.
+        with tracebacks_collected() if trial.case.may_park else nullcontext():
+            _submit_case(cluster, workload, trial.case)
+        if checks:
+            cluster.finish()
+            follower.check_decision()
+    except ViolationError as error:
+        if trial.case.may_park and error.guarantee != Guarantee.CONSERVED:
+            stuck = next(iter(app_errors(cluster)), error.text)
+        else:
+            violation = verdict(cluster, error)
+            lead_up = events_before(cluster, error.guarantee)
+    cluster.stores.close()
+    outcomes = [answer.outcome for answer in cluster.answers if answer.key == KEY]
+    outcome = f"{outcomes[-1].status.name} {outcomes[-1].code}".strip() if outcomes else "none"
+    result = TrialResult(
+        trial=trial,
+        points=cluster.points,
+        messages=cluster.messages,
+        outcome=outcome,
+        trace=cluster.trace,
+        violation=violation,
+        marks=cluster.coverage.marks,
+        reached=follower.reached,
+        milestones=follower.milestones,
+        lead_up=lead_up,
+        parties=cluster.parties,
+        calls=cluster.provider_calls,
+        jobs=cluster.jobs,
+        decisions=follower.decisions() if trial.case.crowd else {},
+        stuck=stuck,
+    )
+    cluster.dismantle()
+    return result
+
+
+def _submit_case(cluster: ScriptedCluster, workload: Workload, case: Case) -> None:
+    if case.may_park:
+        cluster.on_stored.append(partial(_end_if_parked, cluster))
+    if case.crowd is not None:
+        cluster.rng = QuickCalls(cluster.rng.seed)
+        _run_crowd(cluster, workload, case.crowd)
+        return
+    keys = dict(enumerate((KEY, "rival") if case.rival else (KEY,), case.example))
+    cluster.watched = False
+    _run_crowd(cluster, workload, in_a_row(Order(flow, n) for flow in case.before for n in keys))
+    cluster.watched = True
+    for number, key in keys.items():
+        submit = partial(cluster.client.submit, workload.saga.name, key)
+        cluster.run_as(cluster.client, submit, workload.payload(number), 0)
+    if case.is_redriven:
+        rest(cluster)
+        aborted = next(one.outcome.transaction for one in cluster.answers if one.key == KEY)
+        cluster.refusals = {}
+        # A step that has no undo would be taken twice, so its order is not redriven.
+        include = tuple(sorted(CAUTIONS.keys() - {"kept"}))
+        redrive = partial(cluster.client.act, include=include)
+        cluster.run_as(cluster.client, redrive, ActKind.REDRIVE, aborted, "", "sweep", "")
+        cluster.run_until(cluster.now_ms + CANCEL_MS)
+        rest(cluster)
+
+
+def _run_crowd(cluster: ScriptedCluster, workload: Workload, crowd: Crowd) -> None:
+    refusals = cluster.refusals
+    own = {step: code for step, code in refusals.items() if code == SIMULATED_DECLINE}
+    for wave in crowd:
+        varied = own if any(order.is_varied for order in wave) else {}
+        cluster.refusals = varied | dict(order.refusal for order in wave if order.refusal)
+        for order in wave:
+            payload = workload.payload(order.example, workload.app.saga(order.flow))
+            cluster.run_as(cluster.client, cluster.client.submit, order.flow, order.key, payload, 0)
+        rest(cluster)
+    cluster.refusals = refusals
+
+
+def _end_if_parked(cluster: ScriptedCluster, records: list[tuple[Record, AppendResult]]) -> None:
+    """Save the minutes of simulated time in which nothing but retries would happen."""
+    for record, _ in records:
+        if isinstance(record, Parked) and record.code and record.service in cluster.databases:
+            text = f"{record.code}: {record.message}"
+            cluster.after(0, None, partial(cluster.violation, Guarantee.LIVE, text))
+
+
+class _Follower:
+    """Follows a flow through one trial, and records the steps and waits that the flow reaches.
+
+    It also sends the trial's events, and injects the crash at the chosen stage or wake.
+    """
+
+    def __init__(self, cluster: ScriptedCluster, workload: Workload, trial: Trial) -> None:
+        self.reached: list[Reached] = []
+        self.milestones = 0
+        self._cluster = cluster
+        self._flow = workload.saga
+        self._trial = trial
+        self._deliveries = {arrival.wait: arrival for arrival in trial.case.deliveries}
+        self._transaction = ""
+        # The numbers of waits, and of receives among them, by transaction.
+        self._waits = Counter[str]()
+        self._receives = Counter[str]()
+        self._late: Signal | None = None
+        orders = orders_of(trial.case.crowd or ())
+        self._varied = {order.key for order in orders if order.is_varied}
+        self._plain = {order.key for order in orders} - self._varied
+        # The key of each transaction.
+        self._keys: dict[str, str] = {}
+        if isinstance(self._flow, Flow) or orders or trial.case.before:
+            cluster.on_milestone.append(self._stored)
+        # The transactions to cancel once their step has committed at a database.
+        self._to_cancel: set[str] = set()
+        if trial.case.cancelled and cluster.databases:
+            cluster.reply_delay_ms = self._cancel_before
+
+    def decisions(self) -> dict[str, Decided]:
+        keyed = ((self._keys.get(txn, ""), one) for txn, one in self._cluster.decisions.items())
+        return {key: one for key, one in keyed if key in self._plain | self._varied}
+
+    def check_decision(self) -> None:
+        """Add the decision's locking steps to `reached`, and report a failed flow function."""
+        decided = self._cluster.decisions.get(self._transaction)
+        if decided is not None and decided.flow is not None:
+            self._reach_locking(decided.flow.locking)
+        elif not self._trial.case.crowd:
+            return
+        # This includes the transactions that the flow has started.
+        for decision in self._cluster.decisions.values():
+            if decision.code == ErrorCode.FLOW_FAILED:
+                self._cluster.violation(Guarantee.NO_BUG, decision.message)
+
+    def _reach_locking(self, steps: Iterable[LoggedStep]) -> None:
+        own = (step for step in steps if step.operation not in BUILT_IN)
+        self.reached += [Reached(step.name, step.service, step.operation) for step in own]
+
+    def _stored(self, key: str, record: Milestone) -> None:
+        cluster = self._cluster
+        self._keys[record.transaction] = key
+        if isinstance(record, Begun) and self._is_exempt(record):
+            cluster.exempt_from_refusals.add(record.transaction)
+        if key != KEY or cluster.redrives[key]:
+            if isinstance(record, Staged):
+                self._staged_other(key, record)
+            return
+        self._transaction = record.transaction
+        if isinstance(record, Begun):
+            for delivery in self._deliveries.values():
+                if delivery.timing == EARLY:
+                    self._send(record.transaction, delivery)
+            return
+        self.milestones += 1
+        if self._trial.restart and self._trial.restart[1] == self.milestones:
+            cluster.kill(self._trial.restart[0], power=self._trial.power)
+        if isinstance(record, Staged):
+            self._staged(record)
+        elif self._late is not None:
+            cluster.send_event(self._late)
+            self._late = None
+
+    def _is_exempt(self, begun: Begun) -> bool:
+        if (call := begun.called_by) is None:
+            return begun.key in self._plain
+        # An undo's steps may have the same names as its parent's, and a refusal would never end.
+        return call.is_undo or self._keys.get(call.transaction) in self._plain
+
+    def _staged_other(self, key: str, stage: Staged) -> None:
+        is_varied = key in self._varied
+        if is_varied:
+            self._cancel_at(key, stage)
+        if stage.wait:
+            self._answer(stage.transaction, stage.wait, self._deliveries if is_varied else {})
+
+    def _staged(self, stage: Staged) -> None:
+        cluster = self._cluster
+        wait = stage.wait
+        at = len(cluster.points), cluster.messages
+        self._reach_locking(answered.step for answered in (stage.part.steps if stage.part else ()))
+        self.reached += [Reached(s.name, s.service, s.operation, *at) for s in stage.steps]
+        self._cancel_at(KEY, stage)
+        if wait is None:
+            return
+        self.reached.append(Reached(wait.event, "", wait.item, *at, wait.any_of))
+        self._answer(stage.transaction, wait, self._deliveries)
+
+    def _answer(self, txn: str, wait: FlowWait, deliveries: dict[int, EventArrival]) -> None:
+        number = self._waits[txn]
+        self._waits[txn] += 1
+        if wait.any_of:
+            self._receives[txn] += 1
+        if number >= WAITS_MAX or not wait.event:
+            return
+        delivery = deliveries.get(number)
+        # After a fault, the flow may take a different path than this case expects.
+        if delivery is None or delivery.event not in wait.events:
+            if is_last_look(wait):
+                return
+            delivery = self._on_time(txn, wait.event)
+        delivery = delivery._replace(item=sample_item(wait, self._receives[txn]))
+        if delivery.timing == LATE:
+            self._late = Signal(txn, delivery.event, delivery.item, delivery.body)
+        elif delivery.timing == ON_TIME:
+            self._send(txn, delivery)
+
+    def _cancel_at(self, key: str, stage: Staged) -> None:
+        """Cancel between a prepare and its vote, pausing the service to delay the vote."""
+        cluster = self._cluster
+        for step in stage.steps:
+            if step.name != self._trial.case.cancelled:
+                continue
+            is_subflow = flows_run_by(cluster.app.by_service.get(step.service))
+            if step.service in cluster.databases or (is_subflow and cluster.databases):
+                # A paused service would drop the step, and so never run its undo.
+                self._to_cancel.add(stage.transaction)
+                continue
+            if process := cluster.roles.get(step.service):
+                cluster.freeze(process, CANCEL_MS)
+            cluster.plan(CANCEL_MS // 2, lambda: cluster.client.cancel(key))
+
+    def _cancel_before(self, reply: Reply) -> int:
+        """Hold back the vote of the step at which a flow is cancelled, and send that cancel."""
+        is_vote = (reply.kind, reply.status) == (Kind.PREPARE, Status.YES)
+        is_chosen = reply.step == self._trial.case.cancelled
+        if not (is_vote and is_chosen and reply.transaction in self._to_cancel):
+            return 0
+        cluster = self._cluster
+        key = self._keys[reply.transaction]
+        self._to_cancel.remove(reply.transaction)
+        cluster.plan(0, lambda: cluster.client.cancel(key))
+        return CANCEL_MS
+
+    def _on_time(self, transaction: str, event: str) -> EventArrival:
+        begun = self._cluster.log.contents.transactions[transaction].begun
+        flow = self._cluster.sagas[begun.saga, begun.version]
+        assert isinstance(flow, Flow)
+        return EventArrival(0, event, "", ON_TIME, bodies_of(flow.by_event[event])[0])
+
+    def _send(self, transaction: str, delivery: EventArrival) -> None:
+        self._cluster.send_event(Signal(transaction, delivery.event, delivery.item, delivery.body))
+
+
+def sweep(
+    workload: Workload,
+    books: InitialState,
+    *,
+    pairs_max: int | None = None,
+    refusing: Iterable[str] | None = None,
+    progress: Callable[[int, int, int], None] = lambda _runs, _case, _cases: None,
+) -> SweepReport:
+    """Test a flow with each possible crash, pair of crashes and message fault.
+
+    The sweep runs once with every service accepting, and once with each service refusing. Locking
+    steps also run concurrently with a second transaction.
+
+    For a flow, the sweep uses each example input that reaches a new operation or event, and refuses
+    each step in turn. It sends each sample event early, late or never. It also cancels the flow at
+    the end of each code path, and crashes it whenever it logs progress or wakes.
+
+    Args:
+        workload: the flow to test.
+        books: the state to begin with, as given by `Simulator(workload).books`.
+        pairs_max: roughly how many pairs of crashes to try for each outcome; None tries all.
+        refusing: the services that refuse, one at a time; by default, all that prepare a step.
+        progress: a callback that is called after each run with faults. Its arguments are the number
+            of runs so far, the number of the current case (from 1), and the number of cases.
+
+    Raises:
+        DefiniteError: E_SAGA_DEFINITION if an event needs sample bodies.
+    """
+    report = SweepReport()
+    paths = []
+    # Try the fault-free runs first, because a bug that needs no fault is the easiest to understand.
+    for path in paths_of(workload, books, refusing):
+        paths.append(path)
+        if not add_result(report, UNDISTURBED, path.base):
+            return report
+    each_max = pairs_per_path(workload, report, pairs_max)
+    for number, path in enumerate(paths, 1):
+        pairs = ((PAIRS, trial) for trial in path.pairs(each_max))
+        for kind, trial in chain(path.single_faults(), pairs):
+            if not add_result(report, kind, path.run(trial)):
+                return report
+            progress(sum(report.trials.values()), number, len(paths))
+    return report
+
+
+def paths_of(
+    workload: Workload,
+    books: InitialState,
+    refusing: Iterable[str] | None = None,
+    before: tuple[str, ...] = (),
+) -> Iterator[Sweep]:
+    """Yield the sweep of each path, once its run without faults has finished."""
+    services = None if refusing is None else list(refusing)
+    if isinstance(workload.saga, Flow):
+        return _flow_sweeps(workload, books, services, before)
+    return _saga_sweeps(workload, books, services)
+
+
+def pairs_per_path(
+    workload: Workload, undisturbed: SweepReport, per_outcome: int | None
+) -> int | None:
+    if per_outcome is None or not isinstance(workload.saga, Flow):
+        return per_outcome
+    return per_outcome * len(undisturbed.outcomes) // undisturbed.trials[UNDISTURBED]
+
+
+def _saga_sweeps(
+    workload: Workload, books: InitialState, refusing: list[str] | None
+) -> Iterator[Sweep]:
+    prepares = workload.saga.prepares
+    locking = [step for step in prepares if step.service in workload.app.serializable]
+    if refusing is None:
+        refusing = list(dict.fromkeys(step.service for step in prepares if step not in locking))
+        cases = [Case(refused=(step.name,)) for step in locking]
+    else:
+        cases = []
+    for service in ("", *refusing):
+        yield Sweep(workload, books, service)
+    for case in [*cases, Case(rival=True)] if locking else ():
+        yield Sweep(workload, books, case=case)
+
+
+def _flow_sweeps(
+    workload: Workload,
+    books: InitialState,
+    refusing: list[str] | None,
+    before: tuple[str, ...] = (),
+) -> Iterator[Sweep]:
+    """Yield sweeps for the examples that reach a new step or wait, then for their variations."""
+    examples = (Case(number, before=before) for number in range(EXAMPLES))
+    waiting: deque[tuple[Case, Reached | None]] = deque((case, None) for case in examples)
+    # Vary repeated uses of an operation last, so that a long loop does not crowd out a fallback.
+    repeats: deque[tuple[Case, Reached | None]] = deque()
+    kinds: set[Hashable] = set()
+    varied: set[Hashable] = set()
+    count = 0
+    while (waiting or repeats) and count < CASES_MAX:
+        case, since = (waiting or repeats).popleft()
+        one = Sweep(workload, books, case=case, since=since)
+        checkpoint()
+        reached = one.base.reached
+        found = {(at.service, at.detail) if at.service else at.name for at in reached}
+        is_example = case == Case(case.example, before=before)
+        if is_example and case.example and found <= kinds and one.base.violation is None:
+            continue
+        kinds |= found
+        count += 1
+        yield one
+        for changed, at in _variations(workload, case, reached, varied, refusing):
+            is_repeat = at is not None and any(
+                (other.service, other.detail) == (at.service, at.detail)
+                for other in reached[: reached.index(at)]
+                if other.service
+            )
+            (repeats if is_repeat else waiting).append((changed, at))
+
+
+def _variations(
+    workload: Workload,
+    case: Case,
+    reached: Sequence[Reached],
+    varied: set[Hashable],
+    refusing: list[str] | None,
+) -> Iterator[tuple[Case, Reached | None]]:
+    """Yield new cases, each of which varies one step or wait that has not been varied yet."""
+    flow = workload.saga
+    waits = [at for at in reached if not at.service]
+    assert isinstance(flow, Flow)
+    new = [at for at in reached if at.service and (at.name, at.service) not in varied]
+    # A direct step is logged, unlike the other steps at its service.
+    locking = workload.app.serializable
+    if compensating := [at for at in new if at.points or at.service not in locking]:
+        # A cancel may be the only way to roll back a fallback or the last step.
+        yield replace(case, cancelled=compensating[-1].name), compensating[-1]
+    yield from _other_orders(flow, case, waits)
+    for at in reached:
+        name = (at.name, at.service)
+        if name in varied or not at.name:
+            continue
+        varied.add(name)
+        if at.service in workload.app.serializable and "rival" not in varied:
+            varied.add("rival")
+            yield replace(case, rival=True), None
+        if not at.service:
+            first, *others = bodies_of(flow.by_event[at.name])
+            ways = [(timing, first) for timing in (EARLY, LATE, NEVER)]
+            for timing, body in [*ways, *((ON_TIME, body) for body in others)]:
+                delivery = EventArrival(waits.index(at), at.name, at.detail, timing, body)
+                changed = replace(case, deliveries=(*case.deliveries, delivery))
+                yield changed, None if timing == EARLY else at
+        elif refusing is None or at.service in refusing:
+            yield replace(case, refused=(*case.refused, at.name)), at
+
+
+def _other_orders(
+    flow: Flow, case: Case, waits: Sequence[Reached]
+) -> Iterator[tuple[Case, Reached | None]]:
+    """Yield the cases in which another event ends a `tx.receive` after the last varied wait."""
+    if (
+        any(arrival.timing != ON_TIME for arrival in case.deliveries)
+        or case.refused
+        or case.cancelled
+    ):
+        return
+    varied = max((arrival.wait for arrival in case.deliveries), default=-1)
+    receives = [(number, at) for number, at in enumerate(waits) if at.any_of]
+    for number, at in receives[:ORDERED_WAITS_MAX] if not case.rival else ():
+        for event in at.any_of[1:] if number > varied else ():
+            delivery = EventArrival(number, event, "", ON_TIME, bodies_of(flow.by_event[event])[0])
+            yield replace(case, deliveries=(*case.deliveries, delivery)), at
+
+
+def add_result(report: SweepReport, kind: str, result: TrialResult) -> bool:
+    """Add the result of a trial to the report; return whether every guarantee held."""
+    report.trials[kind] = report.trials.get(kind, 0) + 1
+    if result.trial.case.crowd is None:
+        report.outcomes[result.outcome] = report.outcomes.get(result.outcome, 0) + 1
+    report.marks.add(result.marks.counts)
+    if result.violation is not None:
+        report.violation = result
+    return result.violation is None
+
+
+def _spread(trials: Sequence[Trial], count_max: int | None) -> Sequence[Trial]:
+    """Return at most `count_max` trials, picked at even intervals."""
+    if count_max is None or len(trials) <= count_max:
+        return trials
+    return [trials[number * len(trials) // count_max] for number in range(count_max)]
+
+
+def _powers(point: str) -> tuple[bool, ...]:
+    return (False, True) if Point.SYNC.value in point else (False,)

@@ -1,0 +1,130 @@
+"""Plans the runs with several orders, in which an app's own checks can find wrong amounts.
+
+A wrong amount often needs a certain example, an earlier order, or two orders at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import Final
+
+from raytx.orchestrator.core.load.admission import newest
+from raytx.testing.budget import checkpoint
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.stores.storage import InitialState
+from raytx.testing.simulation.sweeps.crash_sweep import (
+    EXAMPLES,
+    Case,
+    Trial,
+    TrialResult,
+    run_trial,
+)
+from raytx.testing.simulation.sweeps.crowds import Crowd, Order, at_once, in_a_row, only, orders_of
+from raytx.testing.simulation.workload import Workload
+
+CROWDS: Final = "several orders"
+VARIED_CROWDS: Final = "paths among other orders"
+# The number of examples in the more expensive runs.
+_FEW: Final = 4
+_SHRINK_RUNS_MAX: Final = 40
+
+
+def flows_needed_first(workload: Workload, initial: InitialState) -> tuple[str, ...]:
+    """Find the flows whose examples must come first, as a purchase must before its refund."""
+
+    def commits_after(flows: tuple[str, ...]) -> bool:
+        result = run_trial(workload, initial, Trial(case=Case(before=flows)))
+        checkpoint()
+        return result.outcome == "COMMITTED"
+
+    flows = flows_with_examples(workload)
+    earlier = tuple(flows[: flows.index(workload.saga.name)])
+    others = [(name,) for name in flows if name != workload.saga.name]
+    if not others or commits_after(()):
+        return ()
+    return next(filter(commits_after, dict.fromkeys([*others, earlier])), ())
+
+
+def first_crowds(workload: Workload, before: tuple[str, ...]) -> Iterator[Case]:
+    """Yield the runs that find most mistakes, and therefore always happen."""
+    every = examples(workload.saga.name, EXAMPLES)
+    yield Case(crowd=prelude(before, EXAMPLES) + in_a_row(every))
+    yield Case(crowd=prelude(before, EXAMPLES) + at_once(every))
+    yield Case(crowd=prelude(before, _FEW) + in_a_row(_twice(every[:_FEW])))
+
+
+def further_crowds(workload: Workload, before: tuple[str, ...]) -> Iterator[Case]:
+    """Yield a run with each example twice at once, and two runs with each other flow."""
+    flow = workload.saga.name
+    yield Case(crowd=prelude(before, EXAMPLES) + at_once(_twice(examples(flow, EXAMPLES))))
+    others = [name for name in flows_with_examples(workload) if name not in (flow, *before)]
+    for other in others:
+        mixed = [Order(name, number) for number in range(_FEW) for name in (other, flow)]
+        yield Case(crowd=prelude(before, _FEW) + in_a_row(mixed))
+        yield Case(crowd=prelude(before, _FEW) + at_once(mixed))
+
+
+def varied_crowds(workload: Workload, paths: Sequence[Case]) -> Iterator[Case]:
+    """Repeat each refusal, cancel and event among orders that go well, and for other examples."""
+    every = examples(workload.saga.name, EXAMPLES)
+    for parity in (0, 1):
+        orders = [one._replace(is_varied=one.example % 2 == parity) for one in every]
+        for path in paths:
+            if path.refused or path.deliveries or path.cancelled:
+                crowd = prelude(path.before, EXAMPLES) + at_once(orders)
+                yield replace(path, example=0, rival=False, before=(), crowd=crowd)
+
+
+def examples(flow: str, count: int) -> list[Order]:
+    return [Order(flow, number) for number in range(count)]
+
+
+def prelude(flows: Sequence[str], count: int) -> Crowd:
+    return in_a_row(order for flow in flows for order in examples(flow, count))
+
+
+def flows_with_examples(workload: Workload) -> list[str]:
+    return [name for name, saga in newest(workload.app.sagas).items() if saga.example is not None]
+
+
+def shortest(failed: TrialResult, run: Callable[[Trial], TrialResult]) -> TrialResult:
+    """Leave out as many orders as possible, and let them overlap only if the violation needs it."""
+    case = failed.trial.case
+    runs = 0
+
+    def fails_with(crowd: Crowd) -> bool:
+        nonlocal failed, runs
+        runs += 1
+        if runs > _SHRINK_RUNS_MAX:
+            return False
+        result = run(Trial(case=replace(case, crowd=crowd)))
+        checkpoint()
+        is_same = _guarantee_of(result) == _guarantee_of(failed)
+        failed = result if is_same else failed
+        return is_same
+
+    if case.crowd is None or fails_with(()):
+        return failed
+    crowd = case.crowd
+    size = len(orders_of(case.crowd)) // 2
+    while size:
+        # The last orders go first, since they cannot have caused an earlier mistake.
+        for end in range(len(orders := orders_of(crowd)), 0, -size):
+            dropped = orders[max(end - size, 0) : end]
+            rest = only(crowd, [order for order in orders_of(crowd) if order not in dropped])
+            if rest and fails_with(rest):
+                crowd = rest
+        size = min(size, len(orders_of(crowd))) // 2
+    if any(len(wave) > 1 for wave in crowd):
+        runs = 0
+        fails_with(in_a_row(orders_of(crowd)))
+    return failed
+
+
+def _twice(orders: Sequence[Order]) -> list[Order]:
+    return [one for order in orders for one in (order, order._replace(is_repeat=True))]
+
+
+def _guarantee_of(result: TrialResult) -> Guarantee | None:
+    return Guarantee(result.violation[0]) if result.violation else None

@@ -1,0 +1,277 @@
+"""The crash sweep of `raytx test`, which runs in batches beside the random schedules.
+
+It has the runs of `sweep`, faults of providers and database connections, and runs with several
+orders. They come in a fixed order, in which a run's number identifies it in a replay command.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import chain, islice
+from math import isqrt
+
+from raytx.orchestrator.app_code.user_code import Tracebacks
+from raytx.orchestrator.application.app import App, invariants_of
+from raytx.orchestrator.definitions.flow import flows_run_by
+from raytx.orchestrator.errors import config_error
+from raytx.testing.budget import checkpoint, left_s
+from raytx.testing.simulation.checks.amounts import has_audit
+from raytx.testing.simulation.stores.storage import InitialState
+from raytx.testing.simulation.sweeps.crash_sweep import (
+    PAIRS,
+    UNDISTURBED,
+    Case,
+    Sweep,
+    SweepReport,
+    Trial,
+    TrialResult,
+    add_result,
+    pairs_per_path,
+    paths_of,
+    run_trial,
+)
+from raytx.testing.simulation.sweeps.crowd_runs import (
+    CROWDS,
+    VARIED_CROWDS,
+    first_crowds,
+    flows_needed_first,
+    further_crowds,
+    shortest,
+    varied_crowds,
+)
+from raytx.testing.simulation.sweeps.fault_order import NamedTrial, in_rounds
+from raytx.testing.simulation.workload import Workload
+
+REDRIVES = "redrives"
+_FAULTLESS = CROWDS, VARIED_CROWDS, REDRIVES
+# One run with a crowd comes after this many single faults, which cost about as much.
+FAULTS_PER_CROWD = 6
+_PARKED_REDRIVE = (
+    "a redrive of an aborted order would be parked, so let each step accept the rows that its undo "
+    "leaves"
+)
+
+
+@dataclass(slots=True)
+class TrialBatch:
+    """The results of a few trials, each after the name of its kind."""
+
+    results: list[tuple[str, TrialResult]] = field(default_factory=list)
+    tracebacks: Tracebacks = field(default_factory=dict)
+    # The trial that has failed. Its result is that of the shortest run which fails too.
+    failed: Trial | None = None
+
+
+def checks_amounts_of_crowds(app: App) -> bool:
+    """The random schedules already give the audits of other services several orders."""
+    return bool(invariants_of(app)) or any(map(has_audit, app.databases.values()))
+
+
+def run_trials(workload: Workload, books: InitialState, trials: Iterable[NamedTrial]) -> TrialBatch:
+    """Run trials until one of them fails or the time is up."""
+    batch = TrialBatch()
+    for kind, trial in trials:
+        if not left_s():
+            break
+        result = run_trial(workload, books, trial)
+        checkpoint()
+        if result.violation:
+            batch.failed = trial
+            result = shortest(result, partial(run_trial, workload, books))
+        batch.results.append((kind, result if result.violation else replace(result, trace=[])))
+        if result.violation:
+            break
+    return batch
+
+
+class SampledSweep:
+    """The sweep of one flow, in the form that `run_searches` needs.
+
+    Args:
+        run: runs a batch of trials. Unless `is_local`, it must be picklable, for the workers.
+        is_local: whether the runs need this process, because it has the scratch databases.
+
+    Attributes:
+        run_s: the mean duration of a run without faults.
+        singles: the number of runs with a single fault.
+        pairs: the approximate number of runs with two crashes.
+        first_round: the runs that remain until every kind of fault has struck every service.
+        failed_run: the number of the run that has failed, counted from 1.
+        notes: likely trouble that breaks no guarantee.
+    """
+
+    is_ready = True
+
+    def __init__(
+        self, run: Callable[[list[NamedTrial]], TrialBatch], *, is_local: bool = False
+    ) -> None:
+        self.run = run
+        self.is_local = is_local
+        self.report = SweepReport()
+        self.tracebacks: Tracebacks = {}
+        self.run_s = 0.0
+        self.singles = 0
+        self.pairs = 0
+        self.failed_run = 0
+        self.first_round: set[Trial] = set()
+        self.notes: list[str] = []
+        self._waiting: Iterator[tuple[int, NamedTrial]] = iter(())
+        self._numbers: dict[Trial, int] = {}
+        self._planned: list[NamedTrial] = []
+        self._done: set[Trial] = set()
+        self._faultless = 0
+        self._is_listed = False
+        self._has_paths = False
+
+    def find_paths(self, workload: Workload, books: InitialState, pairs_max: int | None) -> None:
+        """Do all runs without faults, however long they take, and plan the other runs."""
+        has_checks = checks_amounts_of_crowds(workload.app)
+        before = flows_needed_first(workload, books) if has_checks or self.is_local else ()
+        run = partial(run_trial, workload, books)
+        paths = list[Sweep]()
+        began_s = time.monotonic()
+        for path in paths_of(workload, books, before=before):
+            paths.append(path)
+            if not self._add_faultless(workload, UNDISTURBED, path.base):
+                return
+        self.run_s = (time.monotonic() - began_s) / len(paths)
+        for case in first_crowds(workload, before) if has_checks else ():
+            result = run(Trial(case=case))
+            result = shortest(result, run) if result.violation else result
+            if not self._add_faultless(workload, CROWDS, result):
+                return
+        self._plan(workload, paths, pairs_max)
+
+    def keep_only(self, number: int) -> None:
+        """Drop all runs with faults except the one with this number."""
+        skipped = number - 1 - self._faultless
+        kept = list(islice(self._waiting, skipped, skipped + 1)) if skipped >= 0 else []
+        if skipped >= 0 and not kept and self._has_paths and left_s():
+            raise config_error(f"--sweep-run: this code has no run {number}: omit the option")
+        self._waiting = iter(kept)
+        self._planned = []
+        self.singles = 0
+        self.pairs = 0
+
+    def leave_out(self, kind: str) -> None:
+        """Drop the runs of one kind. The others keep their numbers."""
+        dropped = {trial for its_kind, trial in self._planned if its_kind == kind}
+        self._planned = [one for one in self._planned if one[0] != kind]
+        self._waiting = (one for one in self._waiting if one[1][0] != kind)
+        self.singles -= len(dropped)
+        self.first_round -= dropped
+
+    def leave_out_faults(self) -> None:
+        """Keep only the first runs, which take a few seconds."""
+        self._planned = [one for one in self._planned if one[0] in (CROWDS, REDRIVES)]
+        self._waiting = islice(self._waiting, len(self._planned))
+        self.singles = 0
+        self.pairs = 0
+
+    @property
+    def has_tried_every_kind(self) -> bool:
+        return self._has_paths and not self.first_round
+
+    @property
+    def has_more(self) -> bool:
+        return not (self._is_listed or self.report.violation)
+
+    def next_cases(self, count: int) -> list[NamedTrial]:
+        trials = list(islice(self._waiting, count))
+        self._is_listed = len(trials) < count
+        self._numbers.update((trial, number) for number, (_, trial) in trials)
+        return [named for _, named in trials]
+
+    def add(self, batch: TrialBatch) -> None:
+        self.tracebacks.update(batch.tracebacks)
+        for kind, result in () if self.report.violation else batch.results:
+            trial = batch.failed if result.violation and batch.failed else result.trial
+            number = self._numbers.pop(trial, 0)
+            self.first_round.discard(trial)
+            self._done.add(trial)
+            if kind == REDRIVES and result.stuck:
+                self.notes.append(f"{_PARKED_REDRIVE}: {result.stuck}")
+            if not add_result(self.report, kind, result):
+                self.failed_run = number
+
+    def left_out(self) -> Iterator[str]:
+        """Describe the runs that have not happened."""
+        counts = self.report.trials
+        others = UNDISTURBED, PAIRS, *_FAULTLESS
+        done = sum(count for kind, count in counts.items() if kind not in others)
+        if not self._has_paths:
+            yield "the rest of the crash sweep"
+        left = [one for kind, one in self._planned if kind in _FAULTLESS and one not in self._done]
+        if left:
+            yield f"{len(left):,} runs with several orders or a redrive"
+        if done < self.singles:
+            yield f"{self.singles - done:,} of {self.singles:,} single faults"
+        if self.pairs and (self.has_more or self._numbers):
+            yield f"some {PAIRS}" if PAIRS in counts else PAIRS
+
+    def _add_faultless(self, workload: Workload, kind: str, result: TrialResult) -> bool:
+        self._faultless += 1
+        checkpoint(f"{workload.saga.name}: crash sweep, {self._faultless} runs without faults")
+        if result.violation:
+            self.failed_run = self._faultless
+        return add_result(self.report, kind, result)
+
+    def _plan(self, workload: Workload, paths: list[Sweep], pairs_max: int | None) -> None:
+        first, later = in_rounds(workload.app, paths)
+        self.first_round = {trial for _, trial in first}
+        self.singles = len(first) + len(later)
+        cases = [path.base.trial.case for path in paths]
+        crowds = list[Case]()
+        varied = list[Case]()
+        if checks_amounts_of_crowds(workload.app):
+            crowds += further_crowds(workload, cases[0].before)
+            varied += dict.fromkeys(varied_crowds(workload, cases))
+        redrives = _redrives(workload.app, paths) if self.is_local else []
+        self._planned = [*_named(CROWDS, crowds), *_named(REDRIVES, redrives)]
+        self._planned += [*_interleaved(first, _named(VARIED_CROWDS, varied)), *later]
+        each_max = pairs_per_path(workload, self.report, pairs_max)
+        self.pairs = sum(_pairs_of(path, each_max) for path in paths)
+        pairs = ((PAIRS, pair) for path in paths for pair in path.pairs(each_max, self._points))
+        self._waiting = enumerate(chain(self._planned, pairs), self._faultless + 1)
+        self._has_paths = True
+
+    def _points(self, first: Trial) -> Sequence[str]:
+        results = self.run([(PAIRS, first)]).results
+        if not results:
+            # The time is up, so this crash stays outstanding.
+            self._numbers[first] = 0
+        return [point for _, result in results for point in result.points]
+
+
+def _named(kind: str, cases: Iterable[Case]) -> list[NamedTrial]:
+    return [(kind, Trial(case=case)) for case in cases]
+
+
+def _interleaved(faults: list[NamedTrial], crowds: list[NamedTrial]) -> Iterator[NamedTrial]:
+    waiting = iter(crowds)
+    for start in range(0, len(faults), FAULTS_PER_CROWD):
+        yield from islice(waiting, 1)
+        yield from faults[start : start + FAULTS_PER_CROWD]
+    yield from waiting
+
+
+def _redrives(app: App, paths: Sequence[Sweep]) -> list[Case]:
+    """Redrive the aborted order with the most steps, if a direct step or a subflow was undone."""
+    committing = {*app.databases, *(one.name for one in app.services if flows_run_by(one))}
+    aborts = [path.base for path in paths if path.base.outcome.startswith("ABORTED")]
+    undone = [
+        base
+        for base in aborts
+        if not base.trial.case.rival
+        and any(at.points and at.service in committing for at in base.reached)
+    ]
+    longest = sorted(undone, key=lambda base: -len(base.reached))[:1]
+    return [replace(base.trial.case, is_redriven=True) for base in longest]
+
+
+def _pairs_of(path: Sweep, count_max: int | None) -> int:
+    crashes = sum(1 for _ in path.singles())
+    return crashes * crashes // 2 if count_max is None else min(isqrt(count_max), crashes) ** 2

@@ -1,0 +1,299 @@
+"""The clock, the faults, the stores and the history that all parts of a simulated cluster share.
+
+Nothing runs concurrently and nothing waits: events happen one at a time in the order of simulated
+time, so the same seed and options always give the same run.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Callable, Mapping
+from copy import deepcopy
+from typing import Any, NoReturn
+
+from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.settings import FaultSettings
+from raytx.orchestrator.storage.memory.log_tables import LogContents
+from raytx.orchestrator.wire.log_messages import AppendResult
+from raytx.orchestrator.wire.messages import Kind, OutcomeMessage, OutcomeStatus, Reply
+from raytx.orchestrator.wire.records import Decided, Decision, Record, StoredTransaction
+from raytx.testing.outside import Outside
+from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.horizon import Horizon
+from raytx.testing.simulation.observers.calm_phase import CalmPhase, Deadlocks
+from raytx.testing.simulation.observers.erasures import Erasures
+from raytx.testing.simulation.observers.failure_coverage import FailureCoverage
+from raytx.testing.simulation.observers.footprints import Footprint
+from raytx.testing.simulation.observers.guarantees import Guarantee
+from raytx.testing.simulation.observers.situations import Reached, Situation
+from raytx.testing.simulation.observers.speculation import Speculation
+from raytx.testing.simulation.observers.sql_answers import SqlAnswers
+from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.testing.simulation.stores.storage import InitialState
+from raytx.testing.simulation.workload import Answer, Signal, Submit, TimedSnapshot
+
+WALL_MS = 1_700_000_000_000
+# Limit the number of recorded errors, because an exception's message may differ on every attempt.
+MISTAKES_MAX = 8
+_TRANSPORT_FAULTS = ("late", "twice", "never", "lost")
+PROVIDER_FAULTS = (*_TRANSPORT_FAULTS, "overlap", "limited", "paused")
+
+
+class ViolationError(Exception):
+    """A guarantee was broken. docs/contributing/verification.md explains each guarantee."""
+
+    def __init__(self, guarantee: str, text: str) -> None:
+        super().__init__(f"{guarantee}: {text}")
+        self.guarantee = guarantee
+        self.text = text
+
+
+class World(ABC):
+    """A cluster as its processes and checks see it.
+
+    `SimulatedCluster` implements the abstract methods, and knows the types of the processes.
+    """
+
+    now_ms = 0
+    jumped_ms = 0
+    # How far faults have set the wall clock back.
+    set_back_ms = 0
+    # The run's id, which changes whenever the whole deployment is restarted.
+    run = "run-1"
+    # Whether the cluster was started from a backup.
+    is_restored = False
+    # Whether random faults may happen.
+    faulty = False
+    # Whether crash points are counted, and processes may crash there.
+    watched = False
+    # Whether power fails with a crash, so that unsynced data is lost.
+    power_fails = False
+    # The epoch of the process that most recently opened the log's store.
+    log_epoch = 0
+    # The defect, if any, in the release that shards currently load; see `Options.bad_release`.
+    bad_release = ""
+    # The number of migrations that reloads have deployed.
+    migrations = 0
+    # This is set only during a phase without faults.
+    calm: CalmPhase | None = None
+    # Maps each step that a test wants refused to the code of the refusal.
+    refusals: Mapping[str, str] = {}
+    # If set, it gets each reply of a service, and returns how many ms the reply is held back.
+    reply_delay_ms: Callable[[Reply], int] | None = None
+
+    def __init__(self, initial: InitialState, options: Options, rng: SeededRandom) -> None:
+        self.initial = initial
+        self.app = initial.app
+        self.options = options
+        self.rng = rng
+        self.sagas: Mapping[tuple[str, int], Saga] = {
+            (saga.name, saga.version): saga for saga in self.app.sagas
+        }
+        self.shards = options.shards
+        self.service_faults = self._choose_service_faults()
+        # The current process of each role.
+        self.roles: dict[str, Any] = {}
+        # The last processes of each run that a reload has replaced, by role.
+        self.replaced_runs: dict[str, dict[str, Any]] = {}
+        # The run whose record has `is_switching`, or "".
+        self.switching_run = ""
+        # All processes that are alive, by name.
+        self.processes: dict[str, Any] = {}
+        # Every process that has been started.
+        self.all_processes: list[Any] = []
+        # The pairs of roles between which messages are lost, from the first to the second.
+        self.cuts: set[tuple[str, str]] = set()
+        self._begin_history()
+        self._make_observers()
+        self.stores = initial.stores(self)
+        self.database_model = model = initial.database_model
+        self.databases = {name: model.server(self, name) for name in self.app.databases if model}
+
+    def _begin_history(self) -> None:
+        self.decisions = dict(self.initial.decisions)
+        # The holds that the services have had; see `Replayed.holds`.
+        self.seen_holds: dict[tuple[str, int, str], dict[str, int]] = {}
+        # For each decided transaction, a log position from before its decision.
+        self.undecided_at: dict[str, int] = {}
+        # The last known state of each ended transaction, kept because the log may purge it.
+        self.ended: dict[str, StoredTransaction] = {}
+        self.submits: list[Submit] = []
+        # The requests that services have received, in the order of their first arrival.
+        self.requests: dict[bytes, None] = {}
+        self.answers: list[Answer] = []
+        # The transactions whose cancel was answered with ABORTED.
+        self.withdrawn: set[str] = set()
+        # Each event that was sent, with its refusal code, or "" if it was accepted.
+        self.signals: list[tuple[Signal, str]] = []
+        self.snapshots: list[TimedSnapshot] = []
+        # The result of each compensating step that has voted yes, by transaction and step.
+        self.prepared_results: dict[str, dict[str, bytes]] = {}
+        # The number of comparisons by the serial replay, by kind.
+        self.replayed: Counter[str] = Counter()
+        # The epoch and shard that got the last reply, by service and partition.
+        self.last_replies: dict[tuple[str, int], tuple[int, str]] = {}
+        # Steps that any shard has ever parked, durably or not.
+        self.parked: set[tuple[str, str]] = set()
+        # The code of each refused start or signal that the simulator has resolved, by step.
+        self.resolved_sends: dict[tuple[str, str], str] = {}
+        # The commits and rollbacks that were answered with APPLIED: by transaction, the kind of
+        # message for each service and step.
+        self.applied: dict[str, dict[tuple[str, str], Kind]] = {}
+        # Services that have replied to a command.
+        self.worked: set[str] = set()
+        self.trace: list[tuple[int, str, str]] = []
+        # Errors of the app's code, each with the length of the trace when it first occurred.
+        self.mistakes: dict[str, int] = {}
+        # The steps in `refusals` that have been refused so far.
+        self.refused: set[str] = set()
+        # The transactions to which `refusals` do not apply, because they are redrives.
+        self.exempt_from_refusals: set[str] = set()
+        # The messages that the network has delivered twice.
+        self.doubled: list[Any] = []
+        # Each watermark that the log has told a shard, with its first and shortest exempt list.
+        self.retentions: dict[int, list[str]] = {}
+        # The keys that each transaction has used, by service and number of migrations.
+        self.footprints: dict[tuple[str, int], dict[str, Footprint]] = {}
+
+    def _make_observers(self) -> None:
+        # These callbacks receive the records and results of every append that the log has answered.
+        self.on_stored: list[Callable[[list[tuple[Record, AppendResult]]], None]] = []
+        # These callbacks run when the cluster is at rest, and may report a violation.
+        self.final_checks: list[Callable[[], None]] = []
+        self.deadlocks = Deadlocks()
+        self.outside = Outside()
+        self.outside.books.update(deepcopy(self.initial.books))
+        self.erasures = Erasures()
+        self.sql_answers = SqlAnswers()
+        self.speculation = Speculation()
+        self.horizon = Horizon()
+        self.reached = Reached()
+        self.coverage = FailureCoverage(self.decisions, self.answers, self.served_log)
+
+    def _choose_service_faults(self) -> Mapping[str, FaultSettings]:
+        if not self.options.decline and not self.options.transient:
+            return {}
+        faults = FaultSettings(
+            seed=self.rng.between("service", 1, 1 << 30),
+            decline=self.options.decline,
+            transient=self.options.transient,
+        )
+        return {service.name: faults for service in self.app.services}
+
+    @abstractmethod
+    def after(self, delay_ms: int, process: Any, action: Callable[[], None]) -> None:
+        """Schedule an action. An action for a process is dropped if the process dies first."""
+
+    @abstractmethod
+    def send(self, message: Any) -> None:
+        """Give a `NetworkMessage` to the network."""
+
+    @abstractmethod
+    def lose_writes(self, service: str) -> None:
+        """Lose the unsynced writes of one service, of the machine, or of a database server."""
+
+    @abstractmethod
+    def served_log(self) -> LogContents | None:
+        """Return the log as its current process sees it, or None if no log process is serving."""
+
+    @abstractmethod
+    def point(self, when: str, what: str) -> None:
+        """Pass a point where the running process may crash, if the cluster is `watched`."""
+
+    @property
+    def wall_ms(self) -> int:
+        """The time of the wall clock, in Unix ms."""
+        return WALL_MS + self.initial.ended_ms + self.now_ms + self.jumped_ms
+
+    def is_serving(self, role: str) -> bool:
+        return role in self.roles and self.roles[role].serving
+
+    def is_zombie(self, name: str) -> bool:
+        process = self.processes.get(name)
+        return process is not None and self.roles.get(process.role) is not process
+
+    def provider_fault(self, service: str, call_ms_max: int) -> tuple[str, int]:  # noqa: ARG002 - for scripts
+        """Return the fault of a provider request ("" for none), and its delay or pause."""
+        if not self.faulty:
+            return "", 0
+        if self.rng.hits("limited", self.options.rate_limited):
+            fault = self.rng.pick("rejection", ("limited", "paused"))
+            return fault, self.rng.pick("pause", (100, 1_000, 12_000))
+        if not self.rng.hits("hang", self.options.hang):
+            return "overlap" if self.rng.hits("overlap", self.options.hang) else "", 0
+        return self.rng.pick("provider", _TRANSPORT_FAULTS), self.rng.between("ask", 1, call_ms_max)
+
+    def reach(self, situation: Situation) -> None:
+        """Count an occurrence of a rare situation."""
+        self.reached.situations[situation] += 1
+
+    def decided(self, transaction: str, decided: Decided) -> None:
+        """Record a durable decision, and check that it contradicts no earlier decision."""
+        known = self.decisions.setdefault(transaction, decided)
+        if known.decision is not decided.decision:
+            self.violation(
+                Guarantee.DECIDED,
+                f"{transaction} was decided {known.decision.name}, then {decided.decision.name}",
+            )
+
+    def check_outcome(self, outcome: OutcomeMessage) -> None:
+        """Check that an outcome reports the durable decision."""
+        decided = self.decisions.get(outcome.transaction)
+        committed = outcome.status is OutcomeStatus.COMMITTED
+        if decided is None or (decided.decision is Decision.COMMIT) is not committed:
+            self.violation(
+                Guarantee.KEPT,
+                f"a caller gets {outcome.status.name} of {outcome.transaction}, but the durable "
+                f"decision is {decided.decision.name if decided else 'missing'}",
+            )
+
+    def check_applied(self, transaction: str) -> None:
+        """Check that a transaction reported as applied is present in every ledger."""
+        decided = self.decisions[transaction]
+        states: dict[str, str] = {}
+        for name in self.app.by_service:
+            last = {row.step: row.state for row in self.stores.history_of(name, transaction)}
+            # Ignore tombstones, because another execution of a flow may have left one under the
+            # same step name at another service.
+            states |= {step: state for step, state in last.items() if state != "ROLLED_BACK"}
+        # A crash may have lost these commits since. The service must redo them before it serves.
+        applied = self.applied.get(transaction, {})
+        states |= {step: "COMMITTED" for (_, step), kind in applied.items() if kind is Kind.COMMIT}
+        wrong = {step: state for step, state in states.items() if state in ("PREPARED", "ASKED")}
+        # Only a journal still has the rows that were purged.
+        if self.stores.log_journal is not None:
+            # Only a saga has an outline. Its `commits` include the after-commit steps.
+            prepares = [step.partition("@")[0] for step in decided.outline.split()]
+            steps = prepares or decided.commits or ()
+            # SQL steps have no ledger. Their acknowledgements are checked when they are sent.
+            locking = decided.flow.locking if decided.flow else ()
+            states |= {step.name: "COMMITTED" for step in locking if step.service in self.databases}
+            for server in self.databases.values() if decided.flow else ():
+                states |= dict.fromkeys(server.finished_steps(transaction), "COMMITTED")
+            wrong |= {
+                step: states.get(step, "") for step in steps if states.get(step) != "COMMITTED"
+            }
+        if wrong:
+            self.violation(
+                Guarantee.KEPT, f"{transaction} is reported as applied, but ledgers have {wrong}"
+            )
+
+    def record_answer(self, answer: Answer) -> None:
+        outcome = answer.outcome
+        self.note("answered", f"{answer.key} {outcome.status.name} {outcome.code}")
+        self.coverage.caller_answered(answer)
+        self.answers.append(answer)
+
+    def note_mistake(self, text: str) -> None:
+        """Keep an error from the app's code, so that it can be reported with any later failure."""
+        if len(self.mistakes) < MISTAKES_MAX:
+            self.mistakes.setdefault(text, len(self.trace))
+
+    def violation(self, guarantee: Guarantee, text: str) -> NoReturn:
+        """End the run by raising `ViolationError`."""
+        self.note("VIOLATION", f"{guarantee}: {text}")
+        raise ViolationError(guarantee, text)
+
+    def note(self, what: str, who: str) -> None:
+        self.trace.append((self.now_ms, what, who))

@@ -1,0 +1,22 @@
+"""The checker recomputes which replies a service's simulated failures have dropped."""
+
+import pytest
+
+from raytx.loadgen.checker.check import count_lost
+from raytx.orchestrator.definitions.settings import FaultSettings
+from raytx.orchestrator.wire.messages import Kind
+
+# In a chaos run with these settings, this transaction lost the reply to its payment's commit.
+UNLUCKY, SETTINGS = "01a2bfc4177c220000000100000000da", FaultSettings(seed=1, lose_reply=0.002)
+
+
+@pytest.mark.parametrize(
+    ("step", "kind", "lost"),
+    [("authorize", Kind.COMMIT, 1), ("authorize", Kind.PREPARE, 0), ("ship", Kind.COMMIT, 0)],
+)
+def test_only_the_drawn_message_loses_a_reply(step, kind, lost):
+    assert count_lost(SETTINGS, UNLUCKY, step, kind) == lost
+
+
+def test_the_count_ends_even_if_every_reply_is_lost():
+    assert count_lost(FaultSettings(lose_reply=1), UNLUCKY, "ship", Kind.COMMIT) == 20
