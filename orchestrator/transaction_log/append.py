@@ -31,7 +31,6 @@ from msgspec.structs import replace
 from raytx.orchestrator.core.policy.loss_rules import with_act
 from raytx.orchestrator.core.policy.redrive_rules import LogTimes, obstacle, successor
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import FLOW_BYTES_MAX
 from raytx.orchestrator.storage.log_rows import (
     ABORTED,
     COMMITTED,
@@ -53,8 +52,10 @@ from raytx.orchestrator.storage.tables import (
 )
 from raytx.orchestrator.storage.vote_rows import StoredVotes, vote_row
 from raytx.orchestrator.transaction_log import subflows
+from raytx.orchestrator.transaction_log.event_timing import REFUSED, has_room_for, untimely_answer
 from raytx.orchestrator.transaction_log.lost_work import Doubt, LastLoss
 from raytx.orchestrator.transaction_log.schedule_states import ScheduleStates
+from raytx.orchestrator.transaction_log.watermark import ended_at_ms
 from raytx.orchestrator.values.notes import same_content
 from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.ids import epoch_of, partition_of
@@ -96,16 +97,10 @@ STORED = AppendResult(AppendStatus.STORED)
 FENCED = AppendResult(AppendStatus.FENCED)
 UNKNOWN = AppendResult(AppendStatus.UNKNOWN)
 FULL = AppendResult(AppendStatus.FULL)
-REFUSED = AppendResult(AppendStatus.REFUSED)
 CONFLICT = AppendResult(AppendStatus.CONFLICT)
 TOO_LARGE = AppendResult(AppendStatus.TOO_LARGE)
-BETWEEN_WAITS = AppendResult(AppendStatus.BETWEEN_WAITS)
 ALREADY_SENT = AppendResult(AppendStatus.ALREADY_SENT)
 
-# How far a shard's clock may be behind the log's.
-LAG_MS_MAX = 60_000
-# A wake may load all events of its flow, so the number of events is limited as well as their size.
-EVENTS_MAX = 1_024
 # The resulting state, by decision and by whether the transaction has ended.
 _STATES: Final = {
     (Decision.COMMIT, False): TransactionState.COMMITTING,
@@ -182,14 +177,7 @@ class AppendBatch:
         self._woken: set[str] = set()
         self._flow_states: dict[str, tuple[int, int]] = {}
         # The up-to-date records of the flows in `known` and of the flows that begin in this batch.
-        self._flows = {
-            txn: other.flow for txn, other in self._stored.items() if other.flow is not None
-        }
-        for txn, stored in self._stored.items():
-            if stored.woken_ms:
-                self._flows[txn] = FlowRecords(
-                    [stored.begun.delay(), *stored.replacements], [Woken(txn, 0, stored.woken_ms)]
-                )
+        self._flows = _flow_records(self._stored)
         # Until `finish`, a sleeper is treated like any open transaction.
         for txn, flow in self._flows.items():
             if flow.wake_ms is not None:
@@ -693,9 +681,9 @@ class AppendBatch:
             return self._not_open(txn)
         if flow is None or transaction.decided is not None:
             return AppendResult(AppendStatus.REFUSED, decided=transaction.decided)
-        if (untimely := _untimely(flow, record)) is not None:
+        if (untimely := untimely_answer(flow, record)) is not None:
             return untimely
-        if not self._admitting or not _has_room_for(flow, record):
+        if not self._admitting or not has_room_for(flow, record):
             return TOO_LARGE if self._admitting else FULL
         self._store_flow_record(transaction, record)
         if flow.wait is not None and self._flows[txn].awaited(flow.wait) is record:
@@ -875,6 +863,16 @@ _HANDLERS: Final[Mapping[type, Callable[[AppendBatch, Any], AppendResult]]] = {
 }
 
 
+def _flow_records(known: Mapping[str, StoredTransaction]) -> dict[str, FlowRecords]:
+    """Return the records of the flows, and of the delayed sagas that have woken."""
+    flows = {txn: stored.flow for txn, stored in known.items() if stored.flow is not None}
+    for txn, stored in known.items():
+        if stored.woken_ms:
+            stages = [stored.begun.delay(), *stored.replacements]
+            flows[txn] = FlowRecords(stages, [Woken(txn, 0, stored.woken_ms)])
+    return flows
+
+
 def _cause_of(parked: Parked | None) -> tuple[str, ...]:
     """Return what must change before a new reason is stored. A flow may get stuck further on."""
     if parked is None or not parked.code:
@@ -885,67 +883,6 @@ def _cause_of(parked: Parked | None) -> tuple[str, ...]:
     return parked.code, parked.service, step
 
 
-def _awaits(wait: FlowWait | None, event: Signalled) -> bool:
-    """Whether this is a `Tx.wait` for exactly this event."""
-    if wait is None or wait.any_of:
-        return False
-    return (wait.event, wait.item) == (event.event, event.item)
-
-
-def _untimely(flow: FlowRecords, event: Signalled) -> AppendResult | None:
-    """Return the answer to an event that the flow may never take; None for any other event."""
-    if _is_late(flow, event):
-        # Unless the flow is asleep in a different wait, it may still wait for this event again.
-        return BETWEEN_WAITS if flow.wait is None or _awaits(flow.wait, event) else REFUSED
-    return BETWEEN_WAITS if _may_be_left_behind(flow, event) else None
-
-
-def _is_late(flow: FlowRecords, event: Signalled) -> bool:
-    """Whether an event was sent after the flow's latest wait for that event had timed out."""
-    if flow.wait is not None and event.event in flow.wait.any_of:
-        return False
-    if flow.wait is not None and _awaits(flow.wait, event):
-        return event.at_ms > flow.wait.until_ms
-    return any(
-        _awaits(flow.stages[wake.stage].wait, event) for wake in flow.wakes if not wake.by_event
-    )
-
-
-def _may_be_left_behind(flow: FlowRecords, event: Signalled) -> bool:
-    """Whether the flow has found its inbox empty of such events, and may end without another look.
-
-    That holds until the flow's next wait. A receive of other events with a timeout of zero does not
-    count as a wait, because a flow may check several inboxes in a row before it ends.
-    """
-    wakes = {woken.stage: woken for woken in flow.wakes}
-    for stage in reversed(flow.stages):
-        if (wait := stage.wait) is None:
-            continue
-        if event.event in wait.any_of:
-            woken = wakes.get(stage.number)
-            return not woken.by_event if woken else event.at_ms > wait.until_ms
-        if not wait.any_of or wait.until_ms > wait.since_ms + 1:
-            return False
-    return False
-
-
-def _has_room_for(flow: FlowRecords, event: Signalled) -> bool:
-    size = sum(len(signal.body) for signal in (*flow.events, event))
-    size += sum(len(answer.result) for stage in flow.stages for answer in stage.answers)
-    return size <= FLOW_BYTES_MAX and len(flow.events) < EVENTS_MAX
-
-
 def act_row(number: int, act: Act, now_ms: int) -> Columns:
     _, crc, data = encode_record(number, now_ms, act)
     return number, act.transaction, now_ms, crc, data
-
-
-def ended_at_ms(record: Ended, now_ms: int, watermark_ms: int) -> int:
-    """Return when a transaction ended (Unix ms), by the shard's clock unless it lags far behind.
-
-    The retention period starts at this time, and is measured by the log's clock. If the time were
-    too early, a key would be forgotten as soon as its transaction had ended. The log's own clock
-    may also be behind the watermark. In that case the watermark does not advance for at least the
-    retention period.
-    """
-    return max(record.at_ms if record.at_ms >= now_ms - LAG_MS_MAX else now_ms, watermark_ms)

@@ -23,9 +23,12 @@ import msgspec
 from raytx.orchestrator.storage.tables import LogChanges, LogMemory, LogTables
 from raytx.orchestrator.transaction_log.sleeper_counts import SleeperCounts
 from raytx.orchestrator.wire.ids import began_ms_of, oldest_id
+from raytx.orchestrator.wire.records import Ended
 
 WATERMARK_EVERY_MS: Final = 1_000
 ENDED_EXEMPT_MAX: Final = 100
+# How far a shard's clock may be behind the log's.
+LAG_MS_MAX: Final = 60_000
 _STATE: Final = "retention"
 
 
@@ -164,3 +167,14 @@ def _load(tables: LogTables) -> _State | None:
         raise tables.damaged(
             f"it is damaged: its meta value {_STATE!r} is unreadable: {error}"
         ) from error
+
+
+def ended_at_ms(record: Ended, now_ms: int, watermark_ms: int) -> int:
+    """Return when a transaction ended (Unix ms), by the shard's clock unless it lags far behind.
+
+    The retention period starts at this time, and is measured by the log's clock. If the time were
+    too early, a key would be forgotten as soon as its transaction had ended. The log's own clock
+    may also be behind the watermark. In that case the watermark does not advance for at least the
+    retention period.
+    """
+    return max(record.at_ms if record.at_ms >= now_ms - LAG_MS_MAX else now_ms, watermark_ms)

@@ -11,7 +11,7 @@ from conformance.flow_log import WEEKS_MS, FlowLog, event, flow_begun, step, wai
 from raytx.orchestrator.limits import FLOW_BYTES_MAX
 from raytx.orchestrator.storage import long_flows
 from raytx.orchestrator.storage.tables import SupersededError
-from raytx.orchestrator.transaction_log.append import EVENTS_MAX
+from raytx.orchestrator.transaction_log.event_timing import EVENTS_MAX
 from raytx.orchestrator.transaction_log.watermark import ENDED_EXEMPT_MAX
 from raytx.orchestrator.wire.log_messages import DueRequest
 from raytx.orchestrator.wire.messages import FlowWait

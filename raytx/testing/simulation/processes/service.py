@@ -33,7 +33,7 @@ from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import Participant, ParticipantSpec
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import CALL_MS_MAX, RETRY_AFTER_MS_MAX
-from raytx.orchestrator.shard.actor import ServiceChannel
+from raytx.orchestrator.shard.service_channel import ServiceChannel
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.storage.vote_rows import read_votes
 from raytx.orchestrator.wire.ids import began_ms_of, partition_of

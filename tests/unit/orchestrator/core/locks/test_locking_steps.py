@@ -12,7 +12,7 @@ from raytx.orchestrator.core.policy.isolation import RESTARTS_BEFORE_STRICT
 from raytx.orchestrator.definitions.saga import RollbackOrder, Saga, decode_plain, encode_plain
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.retry import RetryPolicy
-from raytx.orchestrator.shard.actor import ServiceChannel
+from raytx.orchestrator.shard.service_channel import ServiceChannel
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
     Caution,

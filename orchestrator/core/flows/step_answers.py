@@ -1,0 +1,33 @@
+"""Translates between the steps that were sent, and those that a flow's function has asked for."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from raytx.orchestrator.core.flows.progress import FlowProgress, StagedStep
+from raytx.orchestrator.core.state.step_progress import StepProgress
+from raytx.orchestrator.definitions.asked import FlowStep
+from raytx.orchestrator.definitions.saga import Step
+from raytx.orchestrator.wire.records import UNANSWERED, StepAnswer
+
+NOT_NEEDED = "another step in the same gather failed first"
+
+
+def given_up_answers(flow: FlowProgress) -> dict[str, StepAnswer]:
+    missing = (name for name, answer in flow.answers.items() if answer is None)
+    return {name: StepAnswer(name, b"", UNANSWERED, NOT_NEEDED) for name in missing}
+
+
+def answer_of(progress: StepProgress) -> StepAnswer | None:
+    if progress.result is not None:
+        return StepAnswer(progress.step.name, progress.result)
+    refusal = progress.vote.refusal
+    return refusal and StepAnswer(progress.step.name, b"", str(refusal[0]), refusal[1])
+
+
+def are_same_requests(steps: Sequence[FlowStep], sent: Sequence[StepProgress]) -> bool:
+    return [*map(_request_of, steps)] == [_request_of(progress.step) for progress in sent]
+
+
+def _request_of(step: FlowStep | StagedStep | Step) -> tuple[object, ...]:
+    return step.name, step.service, step.operation, step.request

@@ -1,0 +1,110 @@
+"""Turns an admitted request into a transaction, with a new id and its `Begun` record."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from msgspec.structs import replace
+
+from raytx.orchestrator.core.effects import CoreCall, ReplyTo, rejection
+from raytx.orchestrator.core.flows.children import Children
+from raytx.orchestrator.core.load import admission
+from raytx.orchestrator.core.load.service_limits import Overload
+from raytx.orchestrator.core.state.driver import Drivers
+from raytx.orchestrator.core.state.open_transactions import OpenTransactions
+from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.values.labels import Labels
+from raytx.orchestrator.wire.ids import input_fingerprint, make_id, partition_of_key
+from raytx.orchestrator.wire.messages import OutcomeMessage, SubmitRequest
+from raytx.orchestrator.wire.records import Begun, LoggedStep
+
+
+class Intake:
+    """`chosen` has the version that each saga's new transactions run."""
+
+    def __init__(
+        self,
+        call: CoreCall,
+        open_transactions: OpenTransactions,
+        drivers: Drivers[Transaction],
+        children: Children,
+        chosen: Mapping[str, Saga],
+        *,
+        watermark_ms: Callable[[], int],
+    ) -> None:
+        self._call = call
+        self._open = open_transactions
+        self._drivers = drivers
+        self._children = children
+        self._chosen = chosen
+        self._watermark_ms = watermark_ms
+        self._counter = 0
+
+    def open(
+        self, caller: ReplyTo, request: SubmitRequest, partition: int
+    ) -> Transaction | OutcomeMessage:
+        """Open a transaction, or return the refusal of an invalid input."""
+        versions = self._children.versions_for(request.called_by, request.saga, request.input)
+        try:
+            saga, data, business_key, labels = admission.check(versions, request)
+        except DefiniteError as error:
+            return rejection(caller, error.code, error.message, field=error.field)
+        begun = self._new_begun(request, saga, business_key, labels, partition)
+        if request.called_by is not None:
+            begun = self._children.complete(begun, saga, request)
+        txn = self._drivers.of(saga).open(begun, saga, self._open.epochs[partition])
+        txn.set_first_deadline(self._call.now_ms)
+        self._open.add(txn)
+        txn.set_input(data)
+        return txn
+
+    def reject_overloaded(
+        self, caller: ReplyTo, request: SubmitRequest, overload: Overload
+    ) -> OutcomeMessage:
+        retry_ms = admission.retry_after_ms(len(self._open))
+        refusal = rejection(caller, ErrorCode.OVERLOADED, overload.why, retry_ms, overload.service)
+        if overload.is_moving and (saga := self._chosen.get(request.saga)):
+            return replace(refusal, wait_ms=request.duration_ms or saga.deadline_ms)
+        return refusal
+
+    def begin(self, request: SubmitRequest) -> tuple[Saga, Begun]:
+        """Validate a request and build its record, without opening a transaction."""
+        saga, _, business_key, labels = admission.check(self._chosen, request)
+        partition = partition_of_key(request.key)
+        return saga, self._new_begun(request, saga, business_key, labels, partition)
+
+    def new_id(self, partition: int) -> str:
+        """A new transaction id, unique by partition, epoch and counter.
+
+        The id's timestamp comes from the wall clock, but is always above the watermark.
+        """
+        at_ms = max(self._call.wall_ms, self._watermark_ms() + 1)
+        self._counter += 1
+        return make_id(at_ms, partition, self._open.epochs[partition], self._counter)
+
+    def _new_begun(
+        self, request: SubmitRequest, saga: Saga, business_key: str, labels: Labels, partition: int
+    ) -> Begun:
+        wall_ms = self._call.wall_ms
+        duration_ms = request.duration_ms or saga.deadline_ms
+        logged = saga.steps if self._drivers.of(saga).logs_steps else ()
+        return Begun(
+            self.new_id(partition),
+            request.key,
+            input_fingerprint(saga.name, request.input),
+            saga.name,
+            saga.version,
+            request.input,
+            wall_ms,
+            max(wall_ms, request.start_ms) + duration_ms,
+            duration_ms,
+            business_key,
+            request.traceparent,
+            saga.is_flow,
+            tuple([LoggedStep(step.name, step.service, step.operation) for step in logged]),
+            labels,
+            request.origin,
+            request.start_ms,
+        )
