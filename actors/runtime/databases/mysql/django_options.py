@@ -1,6 +1,7 @@
 """Reads a Django alias's settings as its own driver would, which is mysqlclient or PyMySQL."""
 
-from collections.abc import Mapping
+import re
+from collections.abc import Collection, Iterator, Mapping
 from inspect import signature
 from pathlib import Path
 from typing import Any, Final
@@ -9,7 +10,6 @@ import pymysql
 from pymysql.constants import CLIENT
 
 from raytx.actors.runtime.databases.mysql.mysqlclient import cursor_class_for
-from raytx.actors.runtime.databases.mysql.option_file import options_in
 from raytx.actors.runtime.databases.mysql.options import (
     IGNORED,
     OF_SESSION,
@@ -24,6 +24,11 @@ _KNOWN: Final = (*signature(pymysql.Connection).parameters, *TLS)
 _OF_LOGIN: Final = ("user", "password", "host", "port", "socket", "database")
 _IN_FILE: Final = (*_OF_LOGIN, "connect_timeout", *TLS)
 _PYMYSQL_READS: Final = {*_IN_FILE, "bind_address"} - {"connect_timeout", "ssl_mode"}
+_LINE: Final = re.compile(
+    r"""(?:loose[-_])?([\w-]+)\s*(?:=\s*((?:"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|[^#])*))?"""
+)
+_ESCAPES: Final = {"b": "\b", "t": "\t", "n": "\n", "r": "\r", "s": " "}
+_DEPTH_MAX: Final = 10
 
 
 def options_of_django(service: str, wrapper: Any) -> dict[str, Any]:
@@ -127,3 +132,30 @@ def _statements_for(options: Mapping[str, Any]) -> list[str]:
 def _joined(*scripts: str) -> str:
     """A script may end with a comment."""
     return "\n;".join(filter(None, scripts))
+
+
+def options_in(file: Path, groups: Collection[str], depth: int = 0) -> Iterator[tuple[str, str]]:
+    """Yield the names and values in these groups. As in the drivers, a missing file has none.
+
+    This reads the file as MySQL's client library does. PyMySQL reads only a part of it.
+    """
+    try:
+        lines = file.expanduser().read_text(errors="replace").splitlines()
+    except OSError:
+        return
+    group = ""
+    for line in map(str.strip, lines):
+        if (found := re.fullmatch(r"!include(dir)?\s+(.+)", line)) and depth < _DEPTH_MAX:
+            for other in sorted(Path(found[2]).glob("*.cnf")) if found[1] else [Path(found[2])]:
+                yield from options_in(other, groups, depth + 1)
+        elif line.startswith("["):
+            group = line[1:].partition("]")[0].strip().lower()
+        elif group in groups and (found := _LINE.match(line)):
+            yield found[1].lower().replace("-", "_"), _value_of(found[2])
+
+
+def _value_of(text: str | None) -> str:
+    if text is None:
+        return "1"
+    unquoted = re.sub(r"""^(["'])(.*)\1$""", r"\2", text.strip())
+    return re.sub(r"""\\([btnrs"'\\])""", lambda found: _ESCAPES.get(found[1], found[1]), unquoted)

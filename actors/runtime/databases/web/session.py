@@ -7,9 +7,11 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
+from http.cookiejar import Cookie
 from typing import Any, Final, NoReturn, Protocol, TypeVar
 
 import httpx2
+import msgspec
 import psycopg
 from msgspec.structs import replace
 from psycopg.pq import TransactionStatus
@@ -31,7 +33,6 @@ from raytx.actors.runtime.databases.protocol.jobs import (
 )
 from raytx.actors.runtime.databases.web import outcomes
 from raytx.actors.runtime.databases.web.client import MissingFieldError, StatusError, Web
-from raytx.actors.runtime.databases.web.cookies import decode_cookies, encode_cookies
 from raytx.actors.runtime.databases.web.early_vote import EarlyVote, EarlyWrite
 from raytx.actors.runtime.databases.web.envelope import (
     EndpointError,
@@ -417,3 +418,23 @@ def _traced(request: WebRequest, traceparent: str) -> WebRequest:
     if not traceparent or any(name.lower() == "traceparent" for name, _ in request.headers):
         return request
     return replace(request, headers=[*request.headers, ("traceparent", traceparent)])
+
+
+def encode_cookies(jars: Mapping[int, httpx2.Cookies]) -> bytes:
+    """Encode a flow's cookies, so that they can follow the flow to another lane or worker.
+
+    `jars` has the cookies after each step, by the step's position.
+    """
+    fields = {at: [vars(cookie) for cookie in cookies.jar] for at, cookies in jars.items()}
+    return msgspec.msgpack.encode(fields, enc_hook=str)
+
+
+def decode_cookies(encoded: bytes) -> dict[int, httpx2.Cookies]:
+    return {at: _jar_of(fields) for at, fields in msgspec.msgpack.decode(encoded).items()}
+
+
+def _jar_of(encoded: list[dict[str, Any]]) -> httpx2.Cookies:
+    cookies = httpx2.Cookies()
+    for fields in encoded:
+        cookies.jar.set_cookie(Cookie(rest=fields.pop("_rest"), **fields))
+    return cookies
