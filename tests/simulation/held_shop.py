@@ -1,9 +1,13 @@
-"""A shop whose orders are short scripts of writes, calls and sleeps, and so meet holds."""
+"""A shop whose orders are short lists of writes, calls and sleeps, and so meet holds.
+
+A call or a sleep turns the locks of earlier writes into holds.
+"""
 
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from datetime import timedelta
 from itertools import count
+from typing import Literal
 from unittest.mock import patch
 
 from pydantic import BaseModel
@@ -32,9 +36,67 @@ from simulation.generated_sql import Tables
 from simulation.programs import Op, Program
 
 
-class Script(BaseModel):
-    words: str
+class Action(BaseModel):
+    """One thing that an order does. Build it with the functions and constants below."""
+
+    kind: Literal["write", "add", "call", "insert", "sleep", "abort", "together", "attempt"]
+    service: str = ""
     key: str = ""
+    step: str = ""
+    ms: int = 0
+    actions: list["Action"] = []
+    caught_code: str = ""
+    fallback: list["Action"] = []
+
+
+class Script(BaseModel):
+    actions: list[Action] = []
+    key: str = ""
+
+
+def write(key: str, *, at: str = "left", timeout_s: int = 0) -> Action:
+    """Lock a key of the service "left" or "right", and add 1 to its value."""
+    return Action(kind="write", service=at, key=key, ms=timeout_s * 1_000)
+
+
+def add_to_quantity(key: str) -> Action:
+    return Action(kind="add", key=key)
+
+
+def sleep_ms(ms: int) -> Action:
+    return Action(kind="sleep", ms=ms)
+
+
+def gate(name: str) -> Action:
+    """Make a slow call, which also answers while `Callee.open_gate` is this name."""
+    return Action(kind="call", service="slow", step=name)
+
+
+def together(*actions: Action) -> Action:
+    return Action(kind="together", actions=list(actions))
+
+
+def unless_held(*actions: Action, otherwise: list[Action]) -> Action:
+    """Attempt the actions, and fall back if a step fails with E_HELD."""
+    return Action(kind="attempt", actions=list(actions), caught_code="E_HELD", fallback=otherwise)
+
+
+def unless_timed_out(*actions: Action, otherwise: list[Action]) -> Action:
+    """Attempt the actions, and fall back if a step fails with E_TIMEOUT."""
+    return Action(
+        kind="attempt", actions=list(actions), caught_code="E_TIMEOUT", fallback=otherwise
+    )
+
+
+CHARGE = Action(kind="call", service="charge", step="charge")
+DECLINED_CHARGE = Action(kind="call", service="charge", step="declined")
+# This call answers only after `HeldShop.finish`, or once `Callee.is_slow` is false.
+SLOW_CALL = Action(kind="call", service="slow", step="slow")
+# This call raises an exception while `BROKEN.is_broken` is true.
+BROKEN_CALL = Action(kind="call", service="broken", step="broken")
+# An SQL step. Later calls send the id that it has generated, which changes if it runs again.
+INSERT = Action(kind="insert")
+ABORT = Action(kind="abort")
 
 
 class Counters(SerializableService):
@@ -54,7 +116,10 @@ class Counters(SerializableService):
 
 
 class Callee(Service):
-    call_ms_max, is_broken, is_slow, open_gate = 1_000, False, True, ""
+    call_ms_max = 1_000
+    is_broken = False
+    is_slow = True
+    open_gate = ""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -74,62 +139,60 @@ class Callee(Service):
 
 
 async def follow(tx: Tx, script: Script) -> None:
-    """Run the words. An "or" catches the E_HELD of those before it, and an "else" a timeout."""
-    joint, code = (" else ", "E_TIMEOUT") if " else " in script.words else (" or ", "E_HELD")
-    first, _, fallback = script.words.partition(joint)
-    if not fallback:
-        return await _run(tx, first)
-    # The words before a ";" are outside of the attempt.
-    before, _, first = first.rpartition(";")
-    await _run(tx, before)
+    await _run(tx, script.actions)
+
+
+async def _run(tx: Tx, actions: list[Action]) -> None:
+    generated_id = 0
+    for action in actions:
+        match action.kind:
+            case "write":
+                timeout = timedelta(milliseconds=action.ms) if action.ms else None
+                await tx.step(f"{action.service}.write", action.key, timeout=timeout)
+            case "add":
+                await tx.step("left.add", action.key)
+            case "call":
+                await tx.step(f"{action.service}.call", generated_id, name=action.step)
+            case "insert":
+                generated_id = (await tx.step("tables.run", Program(ops=[Op("insert", "")]))).digest
+            case "sleep":
+                await tx.sleep(timedelta(milliseconds=action.ms))
+            case "abort":
+                raise Abort("GAVE_UP")
+            case "together":
+                await tx.gather(*(_run(tx, [branch]) for branch in action.actions))
+            case "attempt":
+                await _attempt(tx, action)
+
+
+async def _attempt(tx: Tx, attempt: Action) -> None:
     try:
         async with tx.attempt():
-            return await _run(tx, first)
+            return await _run(tx, attempt.actions)
     except StepError as error:
-        if error.code != code:
+        if error.code != attempt.caught_code:
             raise
-    return await _run(tx, fallback)
-
-
-async def _run(tx: Tx, words: str) -> None:
-    number = 0
-    for word in words.split():
-        if word in ("charge", "slow", "broken"):
-            await tx.step(f"{word}.call", number, name=word)
-        elif "&" in word:
-            await tx.gather(*(_run(tx, branch) for branch in word.split("&")))
-        elif word.startswith("gate"):
-            await tx.step("slow.call", number, name=word)
-        elif word == "declined":
-            await tx.step("charge.call", number, name=word)
-        elif word == "insert":
-            number = (await tx.step("tables.run", Program(ops=[Op("insert", "")]))).digest
-        elif word == "abort":
-            raise Abort("GAVE_UP")
-        elif word.isdigit():
-            await tx.sleep(timedelta(milliseconds=int(word)))
-        elif word.startswith("+"):
-            await tx.step("left.add", word[1:])
-        else:
-            key, has_timeout, seconds = word.partition("!")
-            timeout = timedelta(seconds=int(seconds or 1)) if has_timeout else None
-            service = "left" if word.islower() else "right"
-            await tx.step(f"{service}.write", key, timeout=timeout)
+    return await _run(tx, attempt.fallback)
 
 
 async def start(tx: Tx, script: Script) -> None:
-    tx.start("sql" if "insert" in script.words else "follow", script, key=script.key)
+    tx.start("sql" if _has_sql(script.actions) else "follow", script, key=script.key)
 
 
-BROKEN, TABLES = Callee("broken"), Tables("tables", "READ COMMITTED")
+def _has_sql(actions: list[Action]) -> bool:
+    return any(one == INSERT or _has_sql([*one.actions, *one.fallback]) for one in actions)
+
+
+BROKEN = Callee("broken")
+TABLES = Tables("tables", "READ COMMITTED")
 SERVICES = [Counters("left"), Counters("right"), Callee("charge"), Callee("slow"), BROKEN]
-WRITE = Step(name="write", service="left", request=lambda context: context.input.words)
+WRITE = Step(name="write", service="left", request=lambda context: context.input.actions[0].key)
 app = App(
     [*SERVICES, TABLES],
     [
         Flow(name="follow", input=Script, run=follow, services=SERVICES),
         Flow(name="sql", input=Script, run=follow, services=[*SERVICES, TABLES]),
-        Flow(name="start", input=Script, run=start, services=[], example=lambda _: {"words": ""}),
+        Flow(name="start", input=Script, run=start, services=[], example=lambda _: Script()),
         Saga(name="declared", input=Script, steps=[WRITE]),
     ],
 )
@@ -140,11 +203,18 @@ class HeldShop(Driven):
 
     orders = 0
 
-    def order(self, words: str, flow: str = "follow", *, then_ms: int = 300) -> str:
+    def order(self, actions: list[Action], flow: str = "follow", *, then_ms: int = 300) -> str:
+        """Submit an order, let `then_ms` pass, and return the order's key.
+
+        The flows "follow" and "sql" have a caller, and only "sql" may use the database. "start"
+        runs one of them in the background. "declared" is a `Saga` with a single write.
+        """
         self.orders += 1
         keys = (f"{self.orders}-{n}" for n in count())
         key = next(key for key in keys if partition_of_key(key) % 2 == self.orders % 2)
-        self.submit(flow, Script(words=words, key=key), f"start {key}" if flow == "start" else key)
+        self.submit(
+            flow, Script(actions=actions, key=key), f"start {key}" if flow == "start" else key
+        )
         self.run_for(then_ms)
         return key
 

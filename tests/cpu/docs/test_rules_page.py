@@ -11,7 +11,18 @@ from raytx.orchestrator.core.policy import locks, yielding
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.messages import Kind, Status, Tick
 from rules_page import PAGE, table
-from simulation.held_shop import BROKEN, Callee, held_shop
+from simulation.held_shop import (
+    BROKEN,
+    BROKEN_CALL,
+    CHARGE,
+    SLOW_CALL,
+    Callee,
+    gate,
+    held_shop,
+    sleep_ms,
+    unless_held,
+    write,
+)
 from unit.orchestrator.core.flows.flow_bench import (
     DAY_MS,
     FlowBench,
@@ -107,14 +118,20 @@ def scripted(function, answer=None, **options):
     return lambda kind: ScriptedBench(kind, function, answer, **options).watch()
 
 
-HOLDERS = {"asleep": "a 900000", "parked": "a charge z broken", "running": "a 1 slow"}
+HOLDERS = {
+    "asleep": [write("a"), sleep_ms(900_000)],
+    "parked": [write("a"), CHARGE, write("z"), BROKEN_CALL],
+    "running": [write("a"), sleep_ms(1), SLOW_CALL],
+}
 
 
 def behind(holder: str, kind: str) -> str:
     with held_shop(1) as shop, patch.object(BROKEN, "is_broken", new=True):
         shop.order(HOLDERS[holder], "start", then_ms=12_000 if holder == "parked" else 300)
         began_ms, flow = shop.wall_ms, "start" if kind == "started" else "follow"
-        key = shop.order("1 a" if kind == "woken" else "a", flow, then_ms=WATCH_MS)
+        key = shop.order(
+            [sleep_ms(1), write("a")] if kind == "woken" else [write("a")], flow, then_ms=WATCH_MS
+        )
         return describe(shop.stored(key), began_ms)
 
 
@@ -220,8 +237,21 @@ def keys_of_a_saga() -> int:
 def keys_in_deadlocks() -> int:
     with held_shop(1) as shop:
         for number in range(6):
-            shop.order(f"k{number} 1 gate{number} a", "start")
-        victim = shop.order("a charge k0 k1 k2 k3 k4 k5")
+            shop.order(
+                [write(f"k{number}"), sleep_ms(1), gate(f"gate{number}"), write("a")], "start"
+            )
+        victim = shop.order(
+            [
+                write("a"),
+                CHARGE,
+                write("k0"),
+                write("k1"),
+                write("k2"),
+                write("k3"),
+                write("k4"),
+                write("k5"),
+            ]
+        )
         for number in range(6):
             with patch.object(Callee, "open_gate", f"gate{number}"):
                 shop.run_for(2_500)
@@ -266,22 +296,24 @@ def test_how_often_a_provider_is_called(situation, cells):
 
 
 @pytest.mark.parametrize(
-    ("holder", "words"),
+    ("holder", "actions"),
     [
         ("is asleep or parked", HOLDERS["asleep"]),
         ("is asleep or parked", HOLDERS["parked"]),
         ("has waited earlier, or has a failing step", HOLDERS["running"]),
-        ("is running normally", "a charge y"),
+        ("is running normally", [write("a"), CHARGE, write("y")]),
     ],
 )
-def test_when_a_fallback_is_offered(holder, words):
+def test_when_a_fallback_is_offered(holder, actions):
     def seconds(flow: str) -> str:
         with held_shop(1) as shop, patch.object(BROKEN, "is_broken", new=True):
             # This order keeps its lock on y during a slow call, so a holder that needs y is late.
-            shop.order("y slow", "start")
-            shop.order(words, "start", then_ms=12_000 if "broken" in words else 300)
+            shop.order([write("y"), SLOW_CALL], "start")
+            shop.order(actions, "start", then_ms=12_000 if BROKEN_CALL in actions else 300)
             began_ms = shop.wall_ms
-            key = shop.order("a or b", flow, then_ms=20_000)
+            key = shop.order(
+                [unless_held(write("a"), otherwise=[write("b")])], flow, then_ms=20_000
+            )
             assert shop.end(key) == "COMMITTED"
             return describe(shop.stored(key), began_ms).removeprefix("aborts ")
 

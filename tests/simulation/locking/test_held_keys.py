@@ -10,7 +10,25 @@ from raytx.orchestrator.core.locks import holders
 from raytx.orchestrator.core.locks.holders import Holders
 from raytx.orchestrator.wire.messages import Holder
 from simulation import generated_sql
-from simulation.held_shop import BROKEN, TABLES, Callee, Counters, held_shop
+from simulation.held_shop import (
+    ABORT,
+    BROKEN,
+    BROKEN_CALL,
+    CHARGE,
+    DECLINED_CHARGE,
+    INSERT,
+    SLOW_CALL,
+    TABLES,
+    Callee,
+    Counters,
+    add_to_quantity,
+    gate,
+    held_shop,
+    sleep_ms,
+    together,
+    unless_held,
+    write,
+)
 
 
 @pytest.fixture(params=[1, 2])
@@ -21,14 +39,14 @@ def shop(request):
 
 @pytest.mark.parametrize("flow", ["follow", "start", "declared"])
 def test_a_sleeper_refuses_at_once(shop, flow):
-    shop.order("a 5000")
-    assert shop.end(shop.order("a", flow, then_ms=60)) == "E_HELD"
+    shop.order([write("a"), sleep_ms(5_000)])
+    assert shop.end(shop.order([write("a")], flow, then_ms=60)) == "E_HELD"
 
 
 @pytest.mark.parametrize("flow", ["follow", "start", "declared"])
 def test_a_running_holder_is_waited_for(shop, flow):
-    shop.order("a 1 slow")
-    waiter = shop.order("a", flow, then_ms=20_000)
+    shop.order([write("a"), sleep_ms(1), SLOW_CALL])
+    waiter = shop.order([write("a")], flow, then_ms=20_000)
     waits = [one for role in shop.shard_roles for one in shop.roles[role].core.lock_waits]
     assert [(one.transaction, one.key) for one in waits] == [
         (shop.stored(waiter).begun.transaction, "a")
@@ -37,8 +55,8 @@ def test_a_running_holder_is_waited_for(shop, flow):
 
 
 def test_waiters_are_refused_when_the_holder_falls_asleep(shop):
-    shop.order("a 1 slow 60000")
-    waiters = [shop.order("a") for _ in range(4)]
+    shop.order([write("a"), sleep_ms(1), SLOW_CALL, sleep_ms(60_000)])
+    waiters = [shop.order([write("a")]) for _ in range(4)]
     assert {*map(shop.end, waiters)} == {"open"}
     Callee.is_slow = False
     shop.run_for(3_000)
@@ -46,137 +64,206 @@ def test_waiters_are_refused_when_the_holder_falls_asleep(shop):
 
 
 @pytest.mark.parametrize(
-    ("words", "flow", "after_ms", "end"),
+    ("actions", "flow", "after_ms", "end"),
     [
-        ("a or b", "start", 15_000, "COMMITTED"),
-        ("a!", "follow", 750, "E_HELD"),
-        ("a", "follow", 27_000, "E_HELD"),
-        ("a", "declared", 27_000, "E_HELD"),
-        ("a! or b", "start", 750, "COMMITTED"),
-        ("a!", "start", 1_000, "E_TIMEOUT"),
+        ([unless_held(write("a"), otherwise=[write("b")])], "start", 15_000, "COMMITTED"),
+        ([write("a", timeout_s=1)], "follow", 750, "E_HELD"),
+        ([write("a")], "follow", 27_000, "E_HELD"),
+        ([write("a")], "declared", 27_000, "E_HELD"),
+        ([unless_held(write("a", timeout_s=1), otherwise=[write("b")])], "start", 750, "COMMITTED"),
+        ([write("a", timeout_s=1)], "start", 1_000, "E_TIMEOUT"),
     ],
 )
-def test_a_wait_ends_before_its_time_is_up(shop, words, flow, after_ms, end):
-    shop.order("a 1 slow")
-    waiter = shop.order(words, flow, then_ms=after_ms - 50)
+def test_a_wait_ends_before_its_time_is_up(shop, actions, flow, after_ms, end):
+    shop.order([write("a"), sleep_ms(1), SLOW_CALL])
+    waiter = shop.order(actions, flow, then_ms=after_ms - 50)
     assert shop.end(waiter) == "open"
     shop.run_for(200)
     assert shop.end(waiter) == end
 
 
 @pytest.mark.parametrize(
-    ("words", "flow", "after_ms", "end"),
+    ("actions", "flow", "after_ms", "end"),
     [
-        ("a or b", "start", 15_000, "COMMITTED"),
-        ("a", "follow", 27_000, "E_HELD"),
-        ("a", "declared", 27_000, "E_HELD"),
+        ([unless_held(write("a"), otherwise=[write("b")])], "start", 15_000, "COMMITTED"),
+        ([write("a")], "follow", 27_000, "E_HELD"),
+        ([write("a")], "declared", 27_000, "E_HELD"),
     ],
 )
-def test_it_also_ends_if_the_holder_has_locked_the_key_again(shop, words, flow, after_ms, end):
-    shop.order("a 1 gate z slow")
+def test_it_also_ends_if_the_holder_has_locked_the_key_again(shop, actions, flow, after_ms, end):
+    shop.order([write("a"), sleep_ms(1), gate("gate"), write("z"), SLOW_CALL])
     with patch.object(Callee, "open_gate", "gate"):
-        waiter = shop.order(words, flow, then_ms=after_ms - 50)
+        waiter = shop.order(actions, flow, then_ms=after_ms - 50)
     assert shop.end(waiter) == "open"
     shop.run_for(200)
     assert shop.end(waiter) == end
 
 
-@pytest.mark.parametrize("words", ["a or b", "a! or b", "insert charge a or b"])
-def test_a_caller_falls_back_at_once_behind_a_holder_that_has_waited(shop, words):
-    shop.order("a 1 slow")
-    assert shop.end(shop.order(words, "sql", then_ms=1_200)) == "COMMITTED"
+@pytest.mark.parametrize(
+    "actions",
+    [
+        [unless_held(write("a"), otherwise=[write("b")])],
+        [unless_held(write("a", timeout_s=1), otherwise=[write("b")])],
+        [unless_held(INSERT, CHARGE, write("a"), otherwise=[write("b")])],
+    ],
+)
+def test_a_caller_falls_back_at_once_behind_a_holder_that_has_waited(shop, actions):
+    shop.order([write("a"), sleep_ms(1), SLOW_CALL])
+    assert shop.end(shop.order(actions, "sql", then_ms=1_200)) == "COMMITTED"
 
 
 def test_a_caller_falls_back_at_once_behind_a_holder_whose_step_is_failing(shop):
     with patch.object(Counters, "broken_key", "Z"):
-        holder = shop.order("a charge Z", then_ms=3_000)
-        assert (shop.end(shop.order("a or b", then_ms=600)), shop.end(holder)) == (
-            "COMMITTED",
-            "open",
-        )
+        holder = shop.order([write("a"), CHARGE, write("Z", at="right")], then_ms=3_000)
+        assert (
+            shop.end(shop.order([unless_held(write("a"), otherwise=[write("b")])], then_ms=600)),
+            shop.end(holder),
+        ) == ("COMMITTED", "open")
 
 
 @pytest.mark.parametrize(("wait_ms", "key"), [(2_000, "b"), (5_200, "c")])
 def test_a_mere_conflict_delays_a_fallback_as_a_lock_would(shop, wait_ms, key):
-    shop.order("a slow")
-    shop.order("b charge a")
-    shop.order("b or c", then_ms=wait_ms)
+    shop.order([write("a"), SLOW_CALL])
+    shop.order([write("b"), CHARGE, write("a")])
+    shop.order([unless_held(write("b"), otherwise=[write("c")])], then_ms=wait_ms)
     assert shop.finish() == Counter("aab" + key)
 
 
 def test_started_work_falls_back_at_once_behind_a_parked_holder(shop):
     with patch.object(BROKEN, "is_broken", new=True):
-        shop.order("a charge z broken", "start")
-        early = shop.order("a or early", "start", then_ms=12_000)
-        late = shop.order("a or late", "start")
+        shop.order([write("a"), CHARGE, write("z"), BROKEN_CALL], "start")
+        early = shop.order(
+            [unless_held(write("a"), otherwise=[write("early")])], "start", then_ms=12_000
+        )
+        late = shop.order([unless_held(write("a"), otherwise=[write("late")])], "start")
         assert {*map(shop.end, [early, late])} == {"COMMITTED"}
 
 
-@pytest.mark.parametrize("fallback", ["abort", "b abort", "charge abort"])
+@pytest.mark.parametrize("fallback", [[ABORT], [write("b"), ABORT], [CHARGE, ABORT]])
 def test_started_work_goes_on_waiting_if_its_fallback_aborts(shop, fallback):
-    shop.order("a 1 slow")
-    waiter = shop.order(f"a or {fallback}", "start", then_ms=20_000)
+    shop.order([write("a"), sleep_ms(1), SLOW_CALL])
+    waiter = shop.order([unless_held(write("a"), otherwise=fallback)], "start", then_ms=20_000)
     assert (shop.finish(), shop.end(waiter)) == ({"a": 2}, "COMMITTED")
 
 
-@pytest.mark.parametrize("fallback", ["abort", "b abort", "charge abort", "c!"])
+@pytest.mark.parametrize(
+    "fallback", [[ABORT], [write("b"), ABORT], [CHARGE, ABORT], [write("c", timeout_s=1)]]
+)
 def test_it_also_goes_on_waiting_if_the_holder_has_locked_the_key_again(shop, fallback):
-    shop.order("a c 1 gate z slow", "start")
+    shop.order([write("a"), write("c"), sleep_ms(1), gate("gate"), write("z"), SLOW_CALL], "start")
     with patch.object(Callee, "open_gate", "gate"):
-        waiter = shop.order(f"a or {fallback}", "start", then_ms=20_000)
+        waiter = shop.order([unless_held(write("a"), otherwise=fallback)], "start", then_ms=20_000)
     assert (shop.finish()["a"], shop.end(waiter)) == (2, "COMMITTED")
 
 
-@pytest.mark.parametrize("holder", ["a 1 slow", "a 1 gate z slow"])
-@pytest.mark.parametrize("fallback", ["declined", "b charge declined", "b charge&declined"])
+@pytest.mark.parametrize(
+    "holder",
+    [
+        [write("a"), sleep_ms(1), SLOW_CALL],
+        [write("a"), sleep_ms(1), gate("gate"), write("z"), SLOW_CALL],
+    ],
+)
+@pytest.mark.parametrize(
+    "fallback",
+    [
+        [DECLINED_CHARGE],
+        [write("b"), CHARGE, DECLINED_CHARGE],
+        [write("b"), together(CHARGE, DECLINED_CHARGE)],
+    ],
+)
 def test_an_abort_stands_if_a_provider_has_refused_the_fallback(shop, holder, fallback):
     shop.order(holder, "start")
     with patch.object(Callee, "open_gate", "gate"):
-        waiter = shop.order(f"a or {fallback}", "start", then_ms=18_000)
+        waiter = shop.order([unless_held(write("a"), otherwise=fallback)], "start", then_ms=18_000)
     assert shop.end(waiter) == "DECLINED"
     assert (shop.finish()["a"], shop.calls(waiter).count("declined")) == (1, 1)
 
 
 @pytest.mark.parametrize(
-    "words", ["a&b!4", "b!4&a", "a&B!4", "B!4&a", "a!9&B!4", "a&B&b!4", "z charge a&B!4"]
+    "actions",
+    [
+        [together(write("a"), write("b", timeout_s=4))],
+        [together(write("b", timeout_s=4), write("a"))],
+        [together(write("a"), write("B", at="right", timeout_s=4))],
+        [together(write("B", at="right", timeout_s=4), write("a"))],
+        [together(write("a", timeout_s=9), write("B", at="right", timeout_s=4))],
+        [together(write("a"), write("B", at="right"), write("b", timeout_s=4))],
+        [write("z"), CHARGE, together(write("a"), write("B", at="right", timeout_s=4))],
+    ],
 )
-@pytest.mark.parametrize("holder", ["a b B 1 slow", "a b B charge z2"])
-def test_each_held_step_of_a_gather_keeps_its_timeout(shop, holder, words):
+@pytest.mark.parametrize(
+    "holder",
+    [
+        [write("a"), write("b"), write("B", at="right"), sleep_ms(1), SLOW_CALL],
+        [write("a"), write("b"), write("B", at="right"), CHARGE, write("z2")],
+    ],
+)
+def test_each_held_step_of_a_gather_keeps_its_timeout(shop, holder, actions):
     with patch.object(Counters, "broken_key", "z2"):
         shop.order(holder)
-        waiter = shop.order(words, "start", then_ms=3_900)
+        waiter = shop.order(actions, "start", then_ms=3_900)
         assert shop.end(waiter) == "open"
         shop.run_for(2_500)
     assert shop.end(waiter) == "E_TIMEOUT"
 
 
-@pytest.mark.parametrize("words", ["a&b!4", "b!4&a", "a&B!4"])
-def test_a_gather_gets_its_fallback_before_its_first_timeout(shop, words):
-    shop.order("a b B 1 slow")
-    assert shop.end(shop.order(f"{words} or c", "start", then_ms=3_900)) == "COMMITTED"
+@pytest.mark.parametrize(
+    "actions",
+    [
+        [together(write("a"), write("b", timeout_s=4))],
+        [together(write("b", timeout_s=4), write("a"))],
+        [together(write("a"), write("B", at="right", timeout_s=4))],
+    ],
+)
+def test_a_gather_gets_its_fallback_before_its_first_timeout(shop, actions):
+    shop.order([write("a"), write("b"), write("B", at="right"), sleep_ms(1), SLOW_CALL])
+    assert (
+        shop.end(
+            shop.order([unless_held(*actions, otherwise=[write("c")])], "start", then_ms=3_900)
+        )
+        == "COMMITTED"
+    )
 
 
 def test_a_timeout_of_a_gather_ends_with_the_hold_of_its_step(shop):
-    shop.order("a 1 slow")
-    holder = shop.order("B 1 slow")
-    waiter = shop.order("a&B!4", "start", then_ms=3_300)
+    shop.order([write("a"), sleep_ms(1), SLOW_CALL])
+    holder = shop.order([write("B", at="right"), sleep_ms(1), SLOW_CALL])
+    waiter = shop.order(
+        [together(write("a"), write("B", at="right", timeout_s=4))], "start", then_ms=3_300
+    )
     shop.cancel(holder)
     shop.run_for(5_000)
     assert (shop.finish(), shop.end(waiter)) == ({"a": 2, "B": 1}, "COMMITTED")
 
 
 def test_a_timeout_of_a_gather_does_not_run_for_a_step_that_has_its_key(shop):
-    shop.order("a 1 slow")
-    waiter = shop.order("a&B!2", "start", then_ms=20_000)
+    shop.order([write("a"), sleep_ms(1), SLOW_CALL])
+    waiter = shop.order(
+        [together(write("a"), write("B", at="right", timeout_s=2))], "start", then_ms=20_000
+    )
     assert (shop.finish(), shop.end(waiter)) == ({"a": 2, "B": 1}, "COMMITTED")
 
 
-@pytest.mark.parametrize("holder", ["a c 1 slow", "a c 1 gate z slow"])
-@pytest.mark.parametrize("words", ["a!8", "a!8&b", "a!8 or abort", "a!8 or b abort"])
-def test_a_timeout_outlasts_the_offer_of_a_fallback(shop, holder, words):
+@pytest.mark.parametrize(
+    "holder",
+    [
+        [write("a"), write("c"), sleep_ms(1), SLOW_CALL],
+        [write("a"), write("c"), sleep_ms(1), gate("gate"), write("z"), SLOW_CALL],
+    ],
+)
+@pytest.mark.parametrize(
+    "actions",
+    [
+        [write("a", timeout_s=8)],
+        [together(write("a", timeout_s=8), write("b"))],
+        [unless_held(write("a", timeout_s=8), otherwise=[ABORT])],
+        [unless_held(write("a", timeout_s=8), otherwise=[write("b"), ABORT])],
+    ],
+)
+def test_a_timeout_outlasts_the_offer_of_a_fallback(shop, holder, actions):
     shop.order(holder)
     with patch.object(Callee, "open_gate", "gate"):
-        waiter = shop.order(words, "start", then_ms=7_900)
+        waiter = shop.order(actions, "start", then_ms=7_900)
     assert shop.end(waiter) == "open"
     shop.run_for(1_400)
     assert shop.end(waiter) == "E_TIMEOUT"
@@ -184,31 +271,48 @@ def test_a_timeout_outlasts_the_offer_of_a_fallback(shop, holder, words):
 
 
 @pytest.mark.parametrize(
-    ("words", "end", "charges"), [("a!60", "COMMITTED", 2), ("a!", "E_TIMEOUT", 1)]
+    ("actions", "end", "charges"),
+    [([write("a", timeout_s=60)], "COMMITTED", 2), ([write("a", timeout_s=1)], "E_TIMEOUT", 1)],
 )
-def test_the_offer_of_a_fallback_costs_no_charge(shop, words, end, charges):
-    shop.order("a 1 slow")
-    waiter = shop.order(f"insert charge {words}", "start", then_ms=20_000)
+def test_the_offer_of_a_fallback_costs_no_charge(shop, actions, end, charges):
+    shop.order([write("a"), sleep_ms(1), SLOW_CALL])
+    waiter = shop.order([INSERT, CHARGE, *actions], "start", then_ms=20_000)
     shop.finish()
     assert (shop.end(waiter), len(shop.calls(waiter))) == (end, charges)
 
 
-@pytest.mark.parametrize("words", ["a! abort or c", "a! or slow abort"])
-def test_an_abort_stands_once_the_wait_is_over(shop, words):
-    shop.order("a c 1 slow")
-    waiter = shop.order(words, "start", then_ms=3_000)
+@pytest.mark.parametrize(
+    "actions",
+    [
+        [unless_held(write("a", timeout_s=1), ABORT, otherwise=[write("c")])],
+        [unless_held(write("a", timeout_s=1), otherwise=[SLOW_CALL, ABORT])],
+    ],
+)
+def test_an_abort_stands_once_the_wait_is_over(shop, actions):
+    shop.order([write("a"), write("c"), sleep_ms(1), SLOW_CALL])
+    waiter = shop.order(actions, "start", then_ms=3_000)
     assert (shop.finish()["a"], shop.end(waiter)) == (1, "GAVE_UP")
 
 
-@pytest.mark.parametrize("words", ["a", "a or slow", "a or charge abort"])
-def test_work_can_be_cancelled_after_the_offer_of_a_fallback(shop, words):
-    shop.order("a 1 slow")
-    shop.cancel(waiter := shop.order(words, "start", then_ms=20_000))
+@pytest.mark.parametrize(
+    "actions",
+    [
+        [write("a")],
+        [unless_held(write("a"), otherwise=[SLOW_CALL])],
+        [unless_held(write("a"), otherwise=[CHARGE, ABORT])],
+    ],
+)
+def test_work_can_be_cancelled_after_the_offer_of_a_fallback(shop, actions):
+    shop.order([write("a"), sleep_ms(1), SLOW_CALL])
+    shop.cancel(waiter := shop.order(actions, "start", then_ms=20_000))
     assert (shop.finish(), shop.end(waiter)) == ({"a": 1}, "E_CANCELLED")
 
 
 def test_cancelled_waiters_and_holders_leave_the_queue_at_once(shop):
-    holder, first, second = [shop.order(words, "start") for words in ("a 1 slow", "a", "a")]
+    holder, first, second = [
+        shop.order(actions, "start")
+        for actions in ([write("a"), sleep_ms(1), SLOW_CALL], [write("a")], [write("a")])
+    ]
     shop.cancel(first)
     assert (shop.end(first), shop.end(second)) == ("E_CANCELLED", "open")
     shop.cancel(holder)
@@ -216,7 +320,10 @@ def test_cancelled_waiters_and_holders_leave_the_queue_at_once(shop):
 
 
 def test_a_deadlock_is_found_although_no_new_wait_begins(shop):
-    keys = shop.order("a slow b"), shop.order("b slow a")
+    keys = (
+        shop.order([write("a"), SLOW_CALL, write("b")]),
+        shop.order([write("b"), SLOW_CALL, write("a")]),
+    )
     Callee.is_slow = False
     with patch.object(Holders, "describe", return_value=[]):
         shop.run_for(4_000)
@@ -226,12 +333,18 @@ def test_a_deadlock_is_found_although_no_new_wait_begins(shop):
 
 def test_a_parked_holder_refuses_callers_and_delays_other_work(shop):
     with patch.object(BROKEN, "is_broken", new=True):
-        holder = shop.order("a charge z broken", "start")
-        early = shop.order("a or early")
-        started = [shop.order(words, "start") for words in ("a", "b charge a")]
+        holder = shop.order([write("a"), CHARGE, write("z"), BROKEN_CALL], "start")
+        early = shop.order([unless_held(write("a"), otherwise=[write("early")])])
+        started = [
+            shop.order(actions, "start")
+            for actions in ([write("a")], [write("b"), CHARGE, write("a")])
+        ]
         shop.run_for(12_000)
         assert shop.stored(holder).parked
-        late = [shop.order("a or late", then_ms=200) for _ in range(2)]
+        late = [
+            shop.order([unless_held(write("a"), otherwise=[write("late")])], then_ms=200)
+            for _ in range(2)
+        ]
         assert {*map(shop.end, [early, *late])} == {"COMMITTED"}
         shop.run_for(70_000)
         assert not any(shop.stored(key).parked for key in started)
@@ -240,13 +353,20 @@ def test_a_parked_holder_refuses_callers_and_delays_other_work(shop):
 
 
 @pytest.mark.parametrize("flow", ["follow", "start"])
-@pytest.mark.parametrize("ring", ["ab", "aB", "aBc"])
+@pytest.mark.parametrize(
+    "ring",
+    [
+        [write("a"), write("b")],
+        [write("a"), write("B", at="right")],
+        [write("a"), write("B", at="right"), write("c")],
+    ],
+)
 def test_only_the_youngest_member_of_a_deadlock_runs_again(shop, ring, flow):
     keys = [
-        shop.order(f"charge {key} slow {ring[n - 1]}", flow, then_ms=2_000)
-        for n, key in enumerate(ring)
+        shop.order([CHARGE, own, SLOW_CALL, ring[n - 1]], flow, then_ms=2_000)
+        for n, own in enumerate(ring)
     ]
-    assert shop.finish() == dict.fromkeys(ring, 2)
+    assert shop.finish() == {one.key: 2 for one in ring}
     assert [*map(shop.calls, keys)] == [
         *[["charge", "slow"]] * (len(ring) - 1),
         ["charge", "slow", "slow.r1"],
@@ -256,10 +376,22 @@ def test_only_the_youngest_member_of_a_deadlock_runs_again(shop, ring, flow):
 @pytest.mark.parametrize(
     ("older", "younger"),
     [
-        (("a slow b", "follow"), ("b slow a", "start")),
-        (("a slow b", "start"), ("b 1 slow a", "follow")),
-        (("1 a slow b", "start"), ("b 1 slow a", "start")),
-        (("X 1 a slow b", "start"), ("b 1 C slow a", "start")),
+        (
+            ([write("a"), SLOW_CALL, write("b")], "follow"),
+            ([write("b"), SLOW_CALL, write("a")], "start"),
+        ),
+        (
+            ([write("a"), SLOW_CALL, write("b")], "start"),
+            ([write("b"), sleep_ms(1), SLOW_CALL, write("a")], "follow"),
+        ),
+        (
+            ([sleep_ms(1), write("a"), SLOW_CALL, write("b")], "start"),
+            ([write("b"), sleep_ms(1), SLOW_CALL, write("a")], "start"),
+        ),
+        (
+            ([write("X", at="right"), sleep_ms(1), write("a"), SLOW_CALL, write("b")], "start"),
+            ([write("b"), sleep_ms(1), write("C", at="right"), SLOW_CALL, write("a")], "start"),
+        ),
     ],
 )
 def test_the_victim_is_the_member_that_loses_least(shop, older, younger):
@@ -271,18 +403,42 @@ def test_the_victim_is_the_member_that_loses_least(shop, older, younger):
 
 def test_holders_of_one_quantity_all_get_to_overwrite_it(shop):
     for _ in range(3):
-        shop.order("+q slow q")
+        shop.order([add_to_quantity("q"), SLOW_CALL, write("q")])
     assert shop.finish() == {"q": 6}
 
 
 def test_a_victim_that_tries_again_lets_the_other_flow_go_first(shop):
-    keys = shop.order("a slow b or a slow b"), shop.order("b slow a or b slow a")
+    keys = (
+        shop.order(
+            [
+                unless_held(
+                    write("a"), SLOW_CALL, write("b"), otherwise=[write("a"), SLOW_CALL, write("b")]
+                )
+            ]
+        ),
+        shop.order(
+            [
+                unless_held(
+                    write("b"), SLOW_CALL, write("a"), otherwise=[write("b"), SLOW_CALL, write("a")]
+                )
+            ]
+        ),
+    )
     assert shop.finish() == {"a": 2, "b": 2}
     assert [*map(shop.calls, keys)] == [["slow"], ["slow", "slow.2"]]
 
 
 def test_a_victim_whose_fallback_aborts_lets_another_member_try(shop):
-    keys = shop.order("a 1 slow b or c", "start"), shop.order("b 1 slow a or abort", "start")
+    keys = (
+        shop.order(
+            [unless_held(write("a"), sleep_ms(1), SLOW_CALL, write("b"), otherwise=[write("c")])],
+            "start",
+        ),
+        shop.order(
+            [unless_held(write("b"), sleep_ms(1), SLOW_CALL, write("a"), otherwise=[ABORT])],
+            "start",
+        ),
+    )
     shop.finish()
     assert {*map(shop.end, keys)} == {"COMMITTED"}
 
@@ -290,27 +446,38 @@ def test_a_victim_whose_fallback_aborts_lets_another_member_try(shop):
 @pytest.mark.parametrize("flow", ["sql", "start"])
 def test_the_pause_of_a_wounded_flow_ends_before_its_timeout(shop, monkeypatch, flow):
     monkeypatch.setattr(TABLES, "frees_rows_in_outages", True)
-    for words in ("z slow", "4000 A", "6000 A"):
-        shop.order(words)
-    wounded = shop.order("insert charge A z!5", flow, then_ms=6_300)
+    for actions in (
+        [write("z"), SLOW_CALL],
+        [sleep_ms(4_000), write("A", at="right")],
+        [sleep_ms(6_000), write("A", at="right")],
+    ):
+        shop.order(actions)
+    wounded = shop.order(
+        [INSERT, CHARGE, write("A", at="right"), write("z", timeout_s=5)], flow, then_ms=6_300
+    )
     shop.finish()
     assert shop.end(wounded) == "COMMITTED"
 
 
 def test_a_victim_that_cannot_rewind_aborts_if_it_has_a_caller(shop):
-    victim, _ = shop.order("a 1 slow b"), shop.order("b 1 slow a", "start")
+    victim, _ = (
+        shop.order([write("a"), sleep_ms(1), SLOW_CALL, write("b")]),
+        shop.order([write("b"), sleep_ms(1), SLOW_CALL, write("a")], "start"),
+    )
     assert shop.finish() == {"a": 1, "b": 1}
     assert shop.end(victim) == "E_HELD"
     assert "deadlock" in shop.stored(victim).decided.message
 
 
-@pytest.mark.parametrize(("fallback", "end"), [("", "E_HELD"), (" or c", "COMMITTED")])
-@pytest.mark.parametrize("ring", ["ab", "aBd"])
+@pytest.mark.parametrize(("fallback", "end"), [([], "E_HELD"), ([write("c")], "COMMITTED")])
+@pytest.mark.parametrize(
+    "ring", [[write("a"), write("b")], [write("a"), write("B", at="right"), write("d")]]
+)
 def test_started_work_that_cannot_rewind_aborts_unless_another_gives_way(shop, ring, fallback, end):
-    *older, youngest = [
-        shop.order(f"{key} 1 slow {ring[n - 1]}{fallback * (n == 0)}", "start")
-        for n, key in enumerate(ring)
-    ]
+    scripts = [[own, sleep_ms(1), SLOW_CALL, ring[n - 1]] for n, own in enumerate(ring)]
+    if fallback:
+        scripts[0] = [unless_held(*scripts[0], otherwise=fallback)]
+    *older, youngest = [shop.order(actions, "start") for actions in scripts]
     Callee.is_slow = False
     shop.run_for(4_000)
     assert ({*map(shop.end, older)}, shop.end(youngest)) == ({"COMMITTED"}, end)
@@ -325,8 +492,10 @@ def test_started_work_that_cannot_rewind_aborts_unless_another_gives_way(shop, r
 def test_the_fifth_charge_ends_the_immediate_reruns(shop, flow, end, charges, parkings):
     """Each rival holds one of the victim's keys from before a wait, and so never gives way."""
     for number in range(5):
-        shop.order(f"k{number} 1 gate{number} a", "start")
-    victim = shop.order("a charge k0 k1 k2 k3 k4", flow)
+        shop.order([write(f"k{number}"), sleep_ms(1), gate(f"gate{number}"), write("a")], "start")
+    victim = shop.order(
+        [write("a"), CHARGE, write("k0"), write("k1"), write("k2"), write("k3"), write("k4")], flow
+    )
     for number in range(5):
         with patch.object(Callee, "open_gate", f"gate{number}"):
             shop.run_for(2_500)
@@ -337,8 +506,19 @@ def test_the_fifth_charge_ends_the_immediate_reruns(shop, flow, end, charges, pa
 @pytest.mark.parametrize("crashes", [False, True])
 def test_the_fifth_charge_parks_a_victim_that_has_waited(shop, crashes):
     for number in range(5):
-        shop.order(f"k{number} 1 gate{number} a", "start")
-    victim = shop.order("1 a charge k0 k1 k2 k3 k4")
+        shop.order([write(f"k{number}"), sleep_ms(1), gate(f"gate{number}"), write("a")], "start")
+    victim = shop.order(
+        [
+            sleep_ms(1),
+            write("a"),
+            CHARGE,
+            write("k0"),
+            write("k1"),
+            write("k2"),
+            write("k3"),
+            write("k4"),
+        ]
+    )
     for number in range(5):
         with patch.object(Callee, "open_gate", f"gate{number}"):
             shop.run_for(2_500)
@@ -353,19 +533,28 @@ def test_the_fifth_charge_parks_a_victim_that_has_waited(shop, crashes):
 
 
 @pytest.mark.parametrize(
-    ("words", "wait_ms", "charges"), [("a", 2_000, 1), ("a or b", 9_000, 1), ("a", 20_000, 2)]
+    ("actions", "wait_ms", "charges"),
+    [
+        ([INSERT, CHARGE, write("a")], 2_000, 1),
+        ([unless_held(INSERT, CHARGE, write("a"), otherwise=[write("b")])], 9_000, 1),
+        ([INSERT, CHARGE, write("a")], 20_000, 2),
+    ],
 )
-def test_a_short_wait_keeps_a_database_transaction(shop, words, wait_ms, charges):
-    shop.order("a 1 slow")
-    waiter = shop.order(f"insert charge {words}", "sql", then_ms=wait_ms)
+def test_a_short_wait_keeps_a_database_transaction(shop, actions, wait_ms, charges):
+    shop.order([write("a"), sleep_ms(1), SLOW_CALL])
+    waiter = shop.order(actions, "sql", then_ms=wait_ms)
     shop.finish()
     assert (shop.end(waiter), len(shop.calls(waiter))) == ("COMMITTED", charges)
 
 
 @pytest.mark.parametrize("role", ["*", "left", "log", "shard-0"])
 def test_a_chain_of_waiters_outlasts_a_crash(shop, role):
-    for words in ("a 1 slow", "b charge a", "c charge b"):
-        shop.order(words)
+    for actions in (
+        [write("a"), sleep_ms(1), SLOW_CALL],
+        [write("b"), CHARGE, write("a")],
+        [write("c"), CHARGE, write("b")],
+    ):
+        shop.order(actions)
     shop.kill(role, power=True)
     shop.run_for()
     assert shop.finish() == {"a": 2, "b": 2, "c": 1}
@@ -373,8 +562,10 @@ def test_a_chain_of_waiters_outlasts_a_crash(shop, role):
 
 def test_all_holders_share_their_inquiries(shop):
     keys = [f"k{number}" for number in range(9)]
-    for words in (*(f"{key} 1 slow" for key in keys), *keys):
-        shop.order(words, "start", then_ms=50)
+    for key in keys:
+        shop.order([write(key), sleep_ms(1), SLOW_CALL], "start", then_ms=50)
+    for key in keys:
+        shop.order([write(key)], "start", then_ms=50)
     shop.run_for(1_000)
     before = len(shop.trace)
     shop.run_for(1_000)
@@ -384,7 +575,10 @@ def test_all_holders_share_their_inquiries(shop):
 @pytest.mark.slow
 def test_a_crowd_of_transfers_commits_with_few_charges(shop):
     pairs = [random.Random(number).sample("abcdefghij", 2) for number in range(100)]
-    keys = [shop.order(" charge ".join(pair), "start", then_ms=0) for pair in pairs]
+    keys = [
+        shop.order([write(first), CHARGE, write(second)], "start", then_ms=0)
+        for first, second in pairs
+    ]
     assert shop.finish() == Counter(key for pair in pairs for key in pair)
     charges = [len(shop.calls(key)) for key in keys]
     assert sum(charges) < 200
@@ -401,8 +595,8 @@ def test_a_waiter_gives_up_the_connection_that_its_holder_needs(monkeypatch):
 
 
 def test_a_flow_that_has_rewound_still_replaces_a_call_after_a_crash(shop):
-    shop.order("a slow b")
-    victim = shop.order("b slow a insert charge broken", "sql")
+    shop.order([write("a"), SLOW_CALL, write("b")])
+    victim = shop.order([write("b"), SLOW_CALL, write("a"), INSERT, CHARGE, BROKEN_CALL], "sql")
     with patch.object(BROKEN, "is_broken", new=True):
         Callee.is_slow = False
         shop.run_for(5_000)
@@ -413,8 +607,10 @@ def test_a_flow_that_has_rewound_still_replaces_a_call_after_a_crash(shop):
 
 
 def test_a_waiter_gives_up_at_once_the_lock_that_its_holder_needs(shop):
-    waiter = shop.order("700 Z insert charge a", "sql")
-    holder = shop.order("a 1 gate Z", then_ms=700)
+    waiter = shop.order([sleep_ms(700), write("Z", at="right"), INSERT, CHARGE, write("a")], "sql")
+    holder = shop.order(
+        [write("a"), sleep_ms(1), gate("gate"), write("Z", at="right")], then_ms=700
+    )
     with patch.object(Callee, "open_gate", "gate"):
         shop.run_for(3_500)
     assert (shop.end(waiter), shop.end(holder)) == ("COMMITTED", "COMMITTED")

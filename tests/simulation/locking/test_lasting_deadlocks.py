@@ -4,7 +4,7 @@ from itertools import pairwise
 
 import pytest
 
-from simulation.held_shop import held_shop
+from simulation.held_shop import CHARGE, held_shop, sleep_ms, write
 
 
 @pytest.mark.parametrize("shards", [1, 2])
@@ -13,7 +13,18 @@ from simulation.held_shop import held_shop
 def test_one_flow_aborts_instead_of_all_taking_turns(ring, flow, shards):
     with held_shop(shards) as shop:
         keys = [
-            shop.order(f"{own} 1000 charge FEES charge {other}", flow, then_ms=0)
+            shop.order(
+                [
+                    write(own),
+                    sleep_ms(1_000),
+                    CHARGE,
+                    write("FEES", at="right"),
+                    CHARGE,
+                    write(other),
+                ],
+                flow,
+                then_ms=0,
+            )
             for own, other in pairwise(ring)
         ]
         shop.run_for(10_000)

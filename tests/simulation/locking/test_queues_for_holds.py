@@ -7,7 +7,18 @@ from unittest.mock import patch
 import pytest
 
 from raytx.orchestrator.core.locks.held_keys import HeldKeys
-from simulation.held_shop import Callee, held_shop
+from simulation.held_shop import (
+    CHARGE,
+    INSERT,
+    SLOW_CALL,
+    Callee,
+    gate,
+    held_shop,
+    sleep_ms,
+    together,
+    unless_held,
+    write,
+)
 
 
 @pytest.fixture(params=[1, 2])
@@ -17,46 +28,57 @@ def shop(request):
 
 
 def test_a_cancelled_waiter_leaves_all_of_its_queues(shop):
-    shop.order("a A 1 slow", "start")
-    waiter = shop.order("b charge a&A", "start")
-    later = [shop.order(key, "start") for key in "aA"]
-    shop.order("b", then_ms=1_500)
+    shop.order([write("a"), write("A", at="right"), sleep_ms(1), SLOW_CALL], "start")
+    waiter = shop.order([write("b"), CHARGE, together(write("a"), write("A", at="right"))], "start")
+    later = [shop.order([one], "start") for one in (write("a"), write("A", at="right"))]
+    shop.order([write("b")], then_ms=1_500)
     shop.cancel(waiter)
     assert shop.finish() == {"a": 2, "A": 2, "b": 1}
     assert [*map(shop.end, [waiter, *later])] == ["E_CANCELLED", "COMMITTED", "COMMITTED"]
 
 
 def test_a_gather_gets_keys_that_are_freed_one_by_one(shop):
-    shop.order("a 1 gate1", "start")
-    shop.order("A 1 gate2", "start")
-    waiter = shop.order("b charge a&A", "start")
-    shop.order("b", then_ms=1_500)
+    shop.order([write("a"), sleep_ms(1), gate("gate1")], "start")
+    shop.order([write("A", at="right"), sleep_ms(1), gate("gate2")], "start")
+    waiter = shop.order([write("b"), CHARGE, together(write("a"), write("A", at="right"))], "start")
+    shop.order([write("b")], then_ms=1_500)
     with patch.object(Callee, "open_gate", "gate1"):
         shop.run_for(5_000)
-    assert shop.end(shop.order("a", then_ms=1_500)) == "COMMITTED"
+    assert shop.end(shop.order([write("a")], then_ms=1_500)) == "COMMITTED"
     assert (shop.finish(), shop.end(waiter)) == ({"a": 3, "A": 2, "b": 2}, "COMMITTED")
 
 
 def test_a_waiter_that_times_out_frees_nothing_of_its_holder(shop):
-    shop.order("a 1 slow", "start")
-    assert shop.end(shop.order("a!1", then_ms=2_000)) == "E_HELD"
-    later = shop.order("a", "start", then_ms=5_000)
+    shop.order([write("a"), sleep_ms(1), SLOW_CALL], "start")
+    assert shop.end(shop.order([write("a", timeout_s=1)], then_ms=2_000)) == "E_HELD"
+    later = shop.order([write("a")], "start", then_ms=5_000)
     assert (shop.end(later), shop.finish()) == ("open", {"a": 2})
 
 
 def test_a_stream_of_others_does_not_starve_a_waiter_that_has_stepped_aside(shop):
-    shop.order("a 1 gate1", "start")
-    waiter = shop.order("b charge a", "start")
+    shop.order([write("a"), sleep_ms(1), gate("gate1")], "start")
+    waiter = shop.order([write("b"), CHARGE, write("a")], "start")
     for number in range(30):
-        with patch.object(Callee, "open_gate", "gate1" * (number >= 10)):
-            shop.order("b charge c", then_ms=200)
+        with patch.object(Callee, "open_gate", "gate1" if number >= 10 else ""):
+            shop.order([write("b"), CHARGE, write("c")], then_ms=200)
     assert (shop.end(waiter), len(shop.calls(waiter))) == ("COMMITTED", 2)
 
 
 def test_a_retry_long_after_the_fifth_charge_gets_new_time(shop):
     for number in range(5):
-        shop.order(f"k{number} 1 gate{number} a", "start")
-    victim = shop.order("1 a charge k0 k1 k2 k3 k4")
+        shop.order([write(f"k{number}"), sleep_ms(1), gate(f"gate{number}"), write("a")], "start")
+    victim = shop.order(
+        [
+            sleep_ms(1),
+            write("a"),
+            CHARGE,
+            write("k0"),
+            write("k1"),
+            write("k2"),
+            write("k3"),
+            write("k4"),
+        ]
+    )
     for number in range(5):
         with patch.object(Callee, "open_gate", f"gate{number}"):
             shop.run_for(2_500)
@@ -68,14 +90,17 @@ def test_a_retry_long_after_the_fifth_charge_gets_new_time(shop):
 
 def holder_with_parts(shop, parts: int) -> None:
     """It holds `a` throughout. Each gate ends one part, which lets the waiters try again."""
-    shop.order("a 1 " + " ".join(f"gate{number} Z 1" for number in range(parts)) + " slow", "start")
+    actions = [write("a"), sleep_ms(1)]
+    for number in range(parts):
+        actions += [gate(f"gate{number}"), write("Z", at="right"), sleep_ms(1)]
+    shop.order([*actions, SLOW_CALL], "start")
 
 
 def test_a_timeout_outlasts_the_replays_of_a_waiter_that_steps_aside(shop):
     holder_with_parts(shop, 3)
-    waiter = shop.order("b charge a!8", "start")
+    waiter = shop.order([write("b"), CHARGE, write("a", timeout_s=8)], "start")
     for number in range(3):
-        shop.order("b", then_ms=2_000)
+        shop.order([write("b")], then_ms=2_000)
         with patch.object(Callee, "open_gate", f"gate{number}"):
             shop.run_for(1_200)
     assert shop.end(waiter) == "E_TIMEOUT"
@@ -84,9 +109,9 @@ def test_a_timeout_outlasts_the_replays_of_a_waiter_that_steps_aside(shop):
 @pytest.mark.slow
 def test_rewinds_and_replacements_share_the_limit_of_eleven_keys(shop):
     holder_with_parts(shop, 13)
-    waiter = shop.order("b charge insert charge a", "start")
+    waiter = shop.order([write("b"), CHARGE, INSERT, CHARGE, write("a")], "start")
     for number in range(13):
-        shop.order("b", "start", then_ms=12_000)
+        shop.order([write("b")], "start", then_ms=12_000)
         with patch.object(Callee, "open_gate", f"gate{number}"):
             shop.run_for(6_000)
     assert sum(call.startswith("charge.2") for call in shop.calls(waiter)) == 11
@@ -101,10 +126,13 @@ def test_a_refusal_that_is_repeated_after_its_timeout_reaches_the_flow(shop):
         assert next(refusals) < 100, "the shard is going round in circles"
         refuse(*arguments)
 
-    shop.order("a 1 slow", "start")
-    shop.order("c gate1", "start")
+    shop.order([write("a"), sleep_ms(1), SLOW_CALL], "start")
+    shop.order([write("c"), gate("gate1")], "start")
     with patch.object(HeldKeys, "refuse_waiter", counted):
-        order = shop.order("a!1 or c!3", then_ms=1_500)
+        order = shop.order(
+            [unless_held(write("a", timeout_s=1), otherwise=[write("c", timeout_s=3)])],
+            then_ms=1_500,
+        )
         with patch.object(Callee, "open_gate", "gate1"):
             shop.run_for(1_500)
     assert (shop.end(order), shop.finish()) == ("COMMITTED", {"a": 1, "c": 2})

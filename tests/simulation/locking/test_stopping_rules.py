@@ -6,7 +6,16 @@ import pytest
 
 from raytx.orchestrator.wire.messages import ActKind
 from raytx.orchestrator.wire.records import Act
-from simulation.held_shop import BROKEN, Counters, held_shop
+from simulation.held_shop import (
+    BROKEN,
+    BROKEN_CALL,
+    CHARGE,
+    SLOW_CALL,
+    Counters,
+    held_shop,
+    sleep_ms,
+    write,
+)
 
 
 @pytest.fixture
@@ -22,9 +31,12 @@ def rules(shop, *keys: str) -> list[str | None]:
 
 
 def test_a_waiter_before_and_after_it_steps_aside(shop):
-    holder, waiter = shop.order("a 1 slow"), shop.order("b charge a", "start")
+    holder, waiter = (
+        shop.order([write("a"), sleep_ms(1), SLOW_CALL]),
+        shop.order([write("b"), CHARGE, write("a")], "start"),
+    )
     assert rules(shop, holder, waiter) == [None, "held_key"]
-    shop.order("b", then_ms=1_500)
+    shop.order([write("b")], then_ms=1_500)
     assert rules(shop, holder, waiter) == [None, "step_aside"]
     shop.finish()
     assert rules(shop, waiter) == [None]
@@ -32,7 +44,7 @@ def test_a_waiter_before_and_after_it_steps_aside(shop):
 
 def test_a_parked_order(shop):
     with patch.object(BROKEN, "is_broken", new=True):
-        order = shop.order("broken", "start")
+        order = shop.order([BROKEN_CALL], "start")
         while not shop.stored(order).parked:
             shop.run_for(100)
         assert rules(shop, order) == ["failing_handler"]
@@ -40,9 +52,9 @@ def test_a_parked_order(shop):
 
 def test_an_order_that_has_given_way(shop):
     with patch.object(Counters, "broken_key", "Z"):
-        stalled = shop.order("a Z", then_ms=5_000)
+        stalled = shop.order([write("a"), write("Z", at="right")], then_ms=5_000)
         assert rules(shop, stalled) == [None]
-        shop.order("a", then_ms=0)
+        shop.order([write("a")], then_ms=0)
         seen = set()
         for _ in range(200):
             shop.run_for(10)
@@ -51,7 +63,7 @@ def test_an_order_that_has_given_way(shop):
 
 
 def test_an_order_that_needs_a_paused_service(shop):
-    order = shop.order("a 1000 charge", "start")
+    order = shop.order([write("a"), sleep_ms(1_000), CHARGE], "start")
     pause = Act("", ActKind.PAUSE, "operator", "", shop.wall_ms, service="charge")
     shop.run_as(shop.client, shop.client.pause, pause)
     shop.run_for(5_000)
