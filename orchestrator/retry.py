@@ -22,10 +22,10 @@ REMIND_MS = 10_000
 CALL_MS_MAX = 60_000
 # The longest retry delay that a `NotYet` may request.
 RETRY_AFTER_MS_MAX = 3_600_000
-# Why a step waits while a rate limit holds back its call. The log stores this text as the reason
-# for the wait, and the health check recognises it, so it must not change.
+# Why a step waits while a rate limit holds back its call. Releases up to 0.8.0 recognise this
+# text and the next two; see `wire.reasons`.
 AWAITS_TURN = "waiting for its turn under the provider's rate limit"
-# Ends the message of a call that failed through no fault of the app. The log stores this text too.
+# Ends the message of a call that failed through no fault of the app.
 PROVIDER_IS_DOWN = "; the provider is unavailable"
 # Ends the message of a call that met a healthy but busy provider.
 PROVIDER_IS_BUSY = "; a retry may succeed"

@@ -66,7 +66,7 @@ from raytx.orchestrator.wire.log_messages import (
     ScheduleMove,
 )
 from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Redrive, SubflowCall, Tick
-from raytx.orchestrator.wire.reasons import UNKNOWN_KEY, failed_step_in
+from raytx.orchestrator.wire.reasons import UNKNOWN_KEY, Reason
 from raytx.orchestrator.wire.records import (
     DEFERRED_STAGE,
     WAKE_CANCELLED,
@@ -379,7 +379,14 @@ class AppendBatch:
                 Begun(record.transaction, record.key, b"", "", 0, b"", at_ms, at_ms, 0)
             )
             self._decided(
-                Decided(record.transaction, Decision.ABORT, at_ms, ErrorCode.CANCELLED, UNKNOWN_KEY)
+                Decided(
+                    record.transaction,
+                    Decision.ABORT,
+                    at_ms,
+                    ErrorCode.CANCELLED,
+                    UNKNOWN_KEY,
+                    reason_code=Reason.UNKNOWN_KEY,
+                )
             )
             self._end(Ended(record.transaction, at_ms))
         return AppendResult(AppendStatus.STORED, decided=self._ended_decision(record.transaction))
@@ -879,7 +886,7 @@ def _cause_of(parked: Parked | None) -> tuple[str, ...]:
         return ()
     if parked.step:
         return (parked.code,)
-    step = failed_step_in(parked.message) if parked.code == ErrorCode.SERVICE_ERROR else ""
+    step = parked.failed_step if parked.code == ErrorCode.SERVICE_ERROR else ""
     return parked.code, parked.service, step
 
 

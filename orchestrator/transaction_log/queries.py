@@ -49,7 +49,7 @@ from raytx.orchestrator.values.labels import Labels, LabelValue, checked_labels
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.ids import is_id, oldest_id
 from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.reasons import Reason, reasons_in
+from raytx.orchestrator.wire.reasons import Reason
 from raytx.orchestrator.wire.records import (
     DEFERRED_STAGE,
     WAKE_CANCELLED,
@@ -372,7 +372,7 @@ def backlog_of(sql: StoreSnapshot, now_ms: int) -> Backlog:
         if not is_parked and not decided_ms:
             # A shard may extend the deadline during a wait for a rate limit.
             is_limited = any(
-                isinstance(record, Parked) and Reason.RATE_LIMIT in reasons_in(record.message)
+                isinstance(record, Parked) and record.reason_code == Reason.RATE_LIMIT
                 for record in parkings.get(txn, ())
             )
             overdue += deadline_ms < now_ms - OVERDUE_MS and not is_limited

@@ -38,7 +38,7 @@ from raytx.orchestrator.values.plain import decode_for_caller
 from raytx.orchestrator.values.readers import describe
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import FlowWait, OutcomeMessage, OutcomeStatus, StepResult
-from raytx.orchestrator.wire.reasons import is_unknown_key
+from raytx.orchestrator.wire.reasons import Reason
 from raytx.orchestrator.wire.records import StoredTransaction
 
 T = TypeVar("T")
@@ -710,7 +710,8 @@ def from_message(
         value_type=value_type,
         forgotten=message.is_forgotten,
         redrive_of=message.redrive_of,
-        not_found=is_unknown_key(message.code, message.message),
+        not_found=message.code == ErrorCode.CANCELLED
+        and message.abort_reason == Reason.UNKNOWN_KEY,
     )
     return outcome, None
 

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from raytx.admin.health.abort_kinds import AbortKind, abort_kind
+from raytx.admin.message_details import Raised, exception_in
 from raytx.admin.transactions.folding import order_of
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.undone_work import is_failure
 from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.reasons import Raised, exception_in
 from raytx.orchestrator.wire.records import Parked
 
 # The number of transactions that each search reads.

@@ -32,16 +32,23 @@ from msgspec.structs import asdict
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
+from msgspec.msgpack import encode
+
 from raytx.actors.runtime.databases.protocol.core import DatabaseCore, DatabaseEffects
 from raytx.actors.runtime.databases.protocol.jobs import Job, Purge
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects
+from raytx.orchestrator.core.flows import driver
+from raytx.orchestrator.wire.records import Decided
 from raytx.testing.simulation import simulator
 from simulation.hunt import run_case
 from simulation.witnesses import KNOWN
 
 # Error messages name lines of the app's code, which move when a test's imports change.
 _SOURCE_LINE = re.compile(r"[\w./<>-]+, line \d+")
+# The digests leave out the fields that only restate a message, so that they can be compared with
+# those of release 0.8.0.
+_RESTATED = re.compile(r", (reason_code|failed_step|confirmation)=(None|'[^']*'|<Reason[^>]*>)")
 
 commands = typer.Typer(help=__doc__, rich_markup_mode=None, pretty_exceptions_enable=False)
 
@@ -62,6 +69,8 @@ class Fingerprint:
     def add(self, line: str) -> None:
         if ", line " in line:
             line = _SOURCE_LINE.sub("SOURCE", line)
+        if "reason_code=" in line:
+            line = _RESTATED.sub("", line)
         self.calls += 1
         self._hash.update(line.encode(errors="backslashreplace"))
         if self._keeps_lines:
@@ -73,6 +82,7 @@ class Fingerprint:
             for name, method in list(vars(Coordinator).items()):
                 if callable(method) and not name.startswith("_") and name != "check":
                     stack.enter_context(patch.object(Coordinator, name, self._observed(method)))
+            stack.enter_context(patch.object(driver, "encode", _encode_without_reason))
             stack.enter_context(patch.object(DatabaseCore, "take_effects", self._taking_effects()))
             stack.enter_context(
                 patch.object(simulator, "_opened", self._paused()(simulator._opened))
@@ -172,6 +182,12 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     if dump is not None:
         _append(dump, fingerprint.lines)
     return result
+
+
+def _encode_without_reason(commit: Decided) -> bytes:
+    """Encode the decision in a seal's request with only the fields of release 0.8.0."""
+    fields = (value for name, value in asdict(commit).items() if name != "reason_code")
+    return encode(("decided", *fields))
 
 
 def _stable(effects: Effects) -> dict[str, Any]:

@@ -163,5 +163,9 @@ def as_list(given: Any) -> list[Any]:
     return list(given) if isinstance(given, list | tuple) else [given]
 
 
+class EndedError(UnsupportedCodeError):
+    """The app has tried to end the flow's transaction."""
+
+
 def _misuse(_: str) -> Exception:
-    return UnsupportedCodeError(ENDED)
+    return EndedError(ENDED)

@@ -63,6 +63,10 @@ class CannotJoinError(Exception):
         self.reason = reason
 
 
+class RuinedError(CannotJoinError):
+    """In addition, the transaction cannot stay open for other requests."""
+
+
 class ConflictError(Exception):
     """A request must run again once another transaction has ended."""
 

@@ -8,7 +8,16 @@ from typing import Final
 
 from . import receipts
 from .blocked_loop import BlockedLoopError
-from .database import CONFLICT_STATES, ENDED, Connection, Connections, Database, Loop, Ready
+from .database import (
+    CONFLICT_STATES,
+    ENDED,
+    Connection,
+    Connections,
+    Database,
+    EndedError,
+    Loop,
+    Ready,
+)
 from .decisions import Decisions, Undecided
 from .envelope import (
     HEARTBEAT,
@@ -19,6 +28,7 @@ from .envelope import (
     Prepare,
     Reason,
     Response,
+    RuinedError,
 )
 from .inner_requests import Budget, OverdueError
 from .lending.app_errors import UnsupportedCodeError
@@ -174,7 +184,7 @@ class Participant:
             raise
         except Exception as error:
             answer = _failure(error)
-            if answer.outcome is Outcome.ERROR or answer.message.startswith((ENDED, _BLOCKS_LOOP)):
+            if answer.outcome is Outcome.ERROR or _has_ruined_transaction(error):
                 raise
         if answer.outcome is not Outcome.OPEN:
             transaction.keep_only(envelope.kept)
@@ -182,7 +192,7 @@ class Participant:
 
     def _check_loop(self, envelope: Envelope) -> None:
         if envelope.open and self._database.blocks_loop:
-            raise CannotJoinError(_BLOCKS_LOOP)
+            raise RuinedError(_BLOCKS_LOOP)
 
     def _budget(self, envelope: Envelope) -> Budget:
         return Budget(self._reception.bytes_max, min(envelope.timeout_ms, self._duration_ms_max))
@@ -248,6 +258,12 @@ def _failure(error: Exception) -> Answer:
     return Answer(
         Outcome.CONFLICT if is_busy else Outcome.ERROR, text_of(cause), cause.sqlstate or ""
     )
+
+
+def _has_ruined_transaction(error: Exception) -> bool:
+    cause = database_error(error)
+    has_lost_savepoint = cause is not None and cause.sqlstate == _UNKNOWN_SAVEPOINT
+    return has_lost_savepoint or isinstance(error, EndedError | RuinedError)
 
 
 def _is_second_receipt(error: Error) -> bool:

@@ -19,9 +19,9 @@ from raytx.actors.runtime.handlers.invocation import RefusedRequest, call_outsid
 from raytx.actors.runtime.handlers.operation import NotYet, Operation
 from raytx.actors.runtime.handlers.quarantine import CALLING
 from raytx.actors.runtime.providers.call_errors import (
+    diagnose_call,
     is_bad_request,
     requested_delay,
-    with_diagnosis,
 )
 from raytx.actors.runtime.providers.outside_calls import (
     FINISHERS,
@@ -48,6 +48,7 @@ from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.watchdog import LoopProbe
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.orchestrator.wire.reasons import Reason
 
 # The default limit on a service's concurrent external calls.
 CALLS_AT_ONCE_MAX = 256
@@ -429,16 +430,20 @@ class AsyncCalls:
         # The step's other call may still succeed.
         if not pending.running and (waiting := self._calls.dropped(key)):
             self._cancel(key)
+            reason = Reason.PASSING_ERROR
             # A call may also exceed its time because the app blocks the event loop.
             if not (delay.is_rate_limit or isinstance(error, _TooLongError)):
-                message = with_diagnosis(message, error)
+                message, reason = diagnose_call(message, error)
             more = {"retry_after_ms": wait_ms, "is_set_aside": delay.is_rejection}
             more["is_bad_request"] = command.kind is Kind.PERFORM and is_bad_request(error)
             # The retry of a rejected prepare waits here, so that its shard extends its deadline.
             if delay.is_rejection and command.kind is Kind.PREPARE:
                 more |= {"retry_after_ms": 0, "is_excused": pending.is_early}
             self._reply(
-                [Handled(w, call_failed(w.command, code, message, **more)) for w in waiting]
+                [
+                    Handled(w, call_failed(w.command, code, message, reason_code=reason, **more))
+                    for w in waiting
+                ]
             )
 
 

@@ -11,12 +11,13 @@ from http import HTTPStatus
 from typing import Final, NamedTuple
 from urllib.error import URLError
 
+from raytx.actors.runtime.handlers.passing_errors import reason_of
 from raytx.actors.runtime.providers.rate_limits import PAUSE_MS_DEFAULT, RateLimited
 from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.retry import PROVIDER_IS_BUSY, PROVIDER_IS_DOWN
 from raytx.orchestrator.rpc.http_connections import HttpAnswer
-from raytx.orchestrator.wire.reasons import is_passing_error
+from raytx.orchestrator.wire.reasons import Reason
 
 _UNREACHABLE: Final = (ConnectionError, TimeoutError, socket.gaierror)
 # The base classes of clients' connection errors.
@@ -142,22 +143,21 @@ def is_replay(error: BaseException) -> bool:
     return any(map(_is_replay, _with_cause(error)))
 
 
-def with_diagnosis(message: str, error: BaseException) -> str:
-    """Make an error's message say whether a retry may help, which is how the shard learns that.
+def diagnose_call(message: str, error: BaseException) -> tuple[str, Reason]:
+    """Find out whether a retry may help, and make the error's message say so too.
 
     A group with a bug is described by that bug, so that an outage beside it cannot hide it.
     """
     bugs = [member for member in members_of(error) if not _may_pass(member)]
     if not bugs and is_unreachable(error):
-        return clipped(message + PROVIDER_IS_DOWN)
-    if is_passing_error(message):
-        return message
-    if bugs == [error]:
-        return message
-    for text in map(describe_failure, bugs):
-        if not is_passing_error(text):
-            return text if isinstance(error, BaseExceptionGroup) else message
-    return clipped(message + PROVIDER_IS_BUSY)
+        return clipped(message + PROVIDER_IS_DOWN), Reason.PASSING_ERROR
+    reason = reason_of(error, message)
+    if reason is Reason.PASSING_ERROR or bugs == [error]:
+        return message, reason
+    for bug in bugs:
+        if reason_of(bug, text := describe_failure(bug)) is Reason.OTHER:
+            return text if isinstance(error, BaseExceptionGroup) else message, Reason.OTHER
+    return clipped(message + PROVIDER_IS_BUSY), Reason.PASSING_ERROR
 
 
 def attribute_of(holder: object, name: str) -> object:

@@ -10,6 +10,7 @@ from typing import Any, Final, Protocol, cast
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.handler_state.state import BatchState, OperationState
 from raytx.actors.runtime.handlers.operation import Operation, with_wrapped_handlers
+from raytx.actors.runtime.handlers.passing_errors import error_reply
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.queries.query import Query, bind_queries
 from raytx.actors.runtime.queries.query_server import QUERY_S_MAX
@@ -27,7 +28,7 @@ from raytx.orchestrator.storage.app_sql import (
 from raytx.orchestrator.storage.postgres.app_tables import AppTables
 from raytx.orchestrator.storage.postgres.app_transaction import AppTransaction, is_conflict
 from raytx.orchestrator.storage.postgres.tables import RETRY_S_MAX, RETRY_S_MIN
-from raytx.orchestrator.wire.messages import Reply, Status
+from raytx.orchestrator.wire.messages import Reply
 
 # After a lock timeout, steps do not wait for locks for this many times `lock_timeout_ms`.
 NO_WAIT_FACTOR: Final = 10
@@ -141,8 +142,7 @@ class SqlBatchRunner(BatchRunner):
         if is_conflict(error):
             if self._now_ms in self._no_wait_ms:
                 # The first conflict has already been logged, so do not log this one.
-                text = describe_failure(error)
-                return answer(work.command, Status.ERROR, ErrorCode.SERVICE_ERROR, text)
+                return error_reply(work.command, error, describe_failure(error))
             self._stop_waiting()
         return super()._failed(work, error)
 

@@ -17,8 +17,9 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.handler_state.state import State
 from raytx.actors.runtime.handlers.operation import Operation, Refused
+from raytx.actors.runtime.handlers.passing_errors import PassingError
 from raytx.orchestrator.definitions.settings import FaultSettings
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 
 SIMULATED_DECLINE = "SIMULATED_DECLINE"
@@ -108,7 +109,7 @@ class FaultyOperation(Operation):
         if self.draws.hits("crash_before", command):
             self.die()
         if self.draws.hits("transient", command):
-            raise IndefiniteError(ErrorCode.SERVICE_ERROR, SIMULATED_FAILURE)
+            raise PassingError(ErrorCode.SERVICE_ERROR, SIMULATED_FAILURE)
 
 
 class FaultyService:

@@ -22,7 +22,7 @@ from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.step_progress import AnyStep, handlers_of
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode, InvariantViolation
-from raytx.orchestrator.wire.reasons import RESOLVED
+from raytx.orchestrator.wire.reasons import RESOLVED, Reason
 from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
@@ -62,14 +62,15 @@ class Decisions:
 
     def decide_resolved(self, txn: Transaction) -> None:
         """Propose an ABORT that leaves the transaction's effects at providers in place."""
-        self.decide(txn, replace(self._abort(txn, ErrorCode.CANCELLED, RESOLVED), is_resolved=True))
+        abort = self._abort(txn, ErrorCode.CANCELLED, RESOLVED, Reason.RESOLVED)
+        self.decide(txn, replace(abort, is_resolved=True))
 
     def propose_abort(self, txn: Transaction, verdict: AbortOrder) -> None:
         """Propose ABORT, unless a decision is already stored or on its way to the log."""
         if not txn.is_undecided:
             return
         abort = replace(
-            self._abort(txn, verdict.code, verdict.message),
+            self._abort(txn, verdict.code, verdict.message, verdict.reason),
             service=verdict.service,
             step=verdict.step,
             attempts=verdict.attempts,
@@ -226,6 +227,8 @@ class Decisions:
             txn.forbid_abort()
             self._call.enforce(txn, loss_rules.on_abort_with_receipt(check.proof, abort))
 
-    def _abort(self, txn: Transaction, code: str, message: str) -> Decided:
+    def _abort(self, txn: Transaction, code: str, message: str, reason: Reason) -> Decided:
         end = txn.driver.end_of_abort(txn)
-        return Decided(txn.id, _ABORT, self._call.wall_ms, str(code), message, flow=end)
+        return Decided(
+            txn.id, _ABORT, self._call.wall_ms, str(code), message, flow=end, reason_code=reason
+        )

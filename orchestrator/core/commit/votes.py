@@ -58,6 +58,7 @@ class Votes:
             self.on_transient(txn, progress, replace(reply, status=Status.NOT_YET))
         elif status in REFUSALS:
             self._delivery.service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
+            progress.note_refusal()
             verdict = failures.on_refusal(reply.code or ErrorCode.VIOLATION, reply.message)
             self._call.enforce(txn, verdict, progress)
         else:
@@ -138,7 +139,7 @@ class Votes:
             self._note_report(txn, progress)
         order = order_facts(txn, self._call)
         step = step_facts(txn, progress)
-        verdict = bugs.on_error(order, step) or failures.on_error(
+        verdict = bugs.on_error(order, step, reply) or failures.on_error(
             order, step, is_poll=is_poll, has_locks=has_locks, asked_ms=reply.retry_after_ms
         )
         self._call.enforce(txn, verdict, progress)

@@ -10,7 +10,7 @@ from raytx.orchestrator.core.policy.standing import WOKEN_OR_STARTED
 from raytx.orchestrator.core.policy.verdicts import AbortOrder, ParkOrder, ParkStep, RuleName
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.wire.reasons import is_passing_error
+from raytx.orchestrator.wire.messages import Reply
 
 # A subflow's child that has aborted with one of these codes has met a bug.
 CODES: Final = (
@@ -21,9 +21,9 @@ CODES: Final = (
 )
 
 
-def on_error(order: OrderFacts, step: StepFacts) -> ParkOrder | AbortOrder | None:
+def on_error(order: OrderFacts, step: StepFacts, reply: Reply) -> ParkOrder | AbortOrder | None:
     """An attempt of an undecided order has failed."""
-    if not (_is_bug(order, step) and step.is_awaited) or order.standing.is_in_doubt:
+    if not (_is_bug(order, step, reply) and step.is_awaited) or order.standing.is_in_doubt:
         return None
     message = clipped(f"step {step.name!r} failed at {step.service}: {step.error_message}")
     if order.standing.kind in WOKEN_OR_STARTED:
@@ -32,14 +32,14 @@ def on_error(order: OrderFacts, step: StepFacts) -> ParkOrder | AbortOrder | Non
     return AbortOrder(RuleName.BUG, ErrorCode.SERVICE_ERROR, message, *where)
 
 
-def on_late_error(order: OrderFacts, step: StepFacts) -> ParkStep | None:
+def on_late_error(order: OrderFacts, step: StepFacts, reply: Reply) -> ParkStep | None:
     """A commit, a rollback or a step that follows the decision has failed."""
-    if not _is_bug(order, step):
+    if not _is_bug(order, step, reply):
         return None
     return ParkStep(RuleName.BUG, step.error_code, step.error_message)
 
 
-def _is_bug(order: OrderFacts, step: StepFacts) -> bool:
+def _is_bug(order: OrderFacts, step: StepFacts, reply: Reply) -> bool:
     # A subflow's step only reports on its child, to which this rule applies.
     has_raised = step.error_code == ErrorCode.SERVICE_ERROR and not step.is_subflow
-    return order.fails_fast and has_raised and not is_passing_error(step.error_message)
+    return order.fails_fast and has_raised and not reply.is_passing_error

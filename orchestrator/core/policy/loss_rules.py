@@ -177,12 +177,13 @@ def on_dropped_call(step: str, unreached: Collection[str]) -> ParkOrder:
 
 def on_doubted_request(step: str, confirmation: str, request: str) -> ParkOrder:
     """A served step may have had another request in the lost run."""
-    return _park(
+    parking = _park(
         f"; the served step {step!r} was not sent, because its request rests on lost values and "
         "may have changed. If the provider got the same request, retry with --served "
         f"{confirmation}; otherwise resolve the transaction",
         private=f". The request is now {request}",
     )
+    return replace(parking, confirmation=confirmation)
 
 
 def on_raising_handler(step: StepFacts) -> ParkOrder:

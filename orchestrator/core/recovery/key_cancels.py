@@ -11,7 +11,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus
-from raytx.orchestrator.wire.reasons import UNKNOWN_KEY
+from raytx.orchestrator.wire.reasons import UNKNOWN_KEY, Reason
 from raytx.orchestrator.wire.records import CancelledKey, Record, StoredTransaction
 
 
@@ -57,6 +57,7 @@ class KeyCancels:
                 ErrorCode.CANCELLED,
                 UNKNOWN_KEY,
                 applied=True,
+                reason_code=Reason.UNKNOWN_KEY,
             ),
         )
 

@@ -27,7 +27,6 @@ from raytx.orchestrator.definitions.saga import BuilderError, Context, Step, dec
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import Parent
-from raytx.orchestrator.wire.reasons import confirmation_in
 
 REQUEST_CHARS_MAX: Final = 400
 
@@ -91,9 +90,9 @@ def confirmation(step: str, request: bytes) -> str:
     return f"{step}@{blake2b(request, digest_size=4).hexdigest()}"
 
 
-def with_confirmation(finding: Iterable[str], parked_message: str) -> list[str]:
-    """Return the served steps that would confirm the request in a message, if there is one."""
-    if not (found := confirmation_in(parked_message)):
+def with_confirmation(finding: Iterable[str], found: str) -> list[str]:
+    """Return the served steps with a `Parked.confirmation` among them; none if that is empty."""
+    if not found:
         return []
     return [*(other for other in finding if served_step(other) != served_step(found)), found]
 

@@ -13,7 +13,7 @@ from raytx.orchestrator.core.policy.yielding import AsideFacts
 from raytx.orchestrator.core.state.execution import Execution
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.wire.messages import Holder, HolderWait, LockWait, Reply
-from raytx.orchestrator.wire.reasons import DEADLOCK, conflict_of
+from raytx.orchestrator.wire.reasons import DEADLOCK
 from raytx.orchestrator.wire.records import Staged
 
 
@@ -41,6 +41,8 @@ class HoldWait(msgspec.Struct, eq=False):
     heir: Holder | None = None
     # Whether the victim has delayed its decision for that member.
     has_awaited_heir: bool = False
+    # Whether the latest refusal that the flow has got was that of a deadlock's victim.
+    has_reported_deadlock: bool = False
 
     @property
     def facts(self) -> WaitFacts:
@@ -56,7 +58,8 @@ class HoldWait(msgspec.Struct, eq=False):
     @property
     def place(self) -> tuple[str, str, bool]:
         """The name of the step's queue."""
-        conflict = conflict_of(self.refusal, self.lock.holder)
+        # Steps share a queue if their refusals are equal but for the holder, whatever the wording.
+        conflict = self.refusal.message.replace(self.lock.holder, "")
         return self.terms.service, conflict, self.is_behind_sleeper
 
     @property
@@ -75,8 +78,9 @@ class HoldWait(msgspec.Struct, eq=False):
         self.ruling = self.limits.ruling(now_ms)
         return True
 
-    def ruled(self) -> Reply:
+    def deliver_ruling(self) -> Reply:
         """Return the refusal as the flow gets it."""
+        self.has_reported_deadlock = self.is_victim
         if not self.is_victim:
             return self.refusal
         return msgspec.structs.replace(self.refusal, message=self.refusal.message + DEADLOCK)

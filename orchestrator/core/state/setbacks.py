@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 
 from raytx.orchestrator.core.policy.facts import NEVER_MS
-from raytx.orchestrator.wire.reasons import Reason, reasons_in
 from raytx.orchestrator.wire.records import Staged
 
 
@@ -50,7 +49,6 @@ class Wait(msgspec.Struct, eq=False):
     # For each code on which the flow has been tried, whether it has a fallback for that step.
     catches: dict[str, bool] = {}
 
-    def set_reason(self, reason: str) -> None:
-        if reason != self.reason:
-            self.awaits_turn = Reason.RATE_LIMIT in reasons_in(reason)
-            self.reason = reason
+    def set_reason(self, reason: str, *, awaits_turn: bool = False) -> None:
+        self.reason = reason
+        self.awaits_turn = awaits_turn

@@ -89,6 +89,8 @@ class StepProgress(msgspec.Struct, eq=False):
     # The error from the last transient reply.
     error_code: str = ""
     error_message: str = ""
+    # Whether the service has refused this compensating step.
+    is_refused: bool = False
     # Whether the service has reported that it is working on this attempt.
     working: bool = False
     # The number of external calls that the service has made for this step since its last reply.
@@ -240,6 +242,9 @@ class StepProgress(msgspec.Struct, eq=False):
         """Record why the step is not advancing; an empty code means that nothing is wrong."""
         self.error_code = code
         self.error_message = message
+
+    def note_refusal(self) -> None:
+        self.is_refused = True
 
     def note_turned_away(self) -> None:
         self.is_turned_away = True

@@ -98,8 +98,8 @@ def if_steps_known(work: Exposure) -> AdvisedCommand | None:
 
 def if_same_request(work: Exposure, stored: StoredTransaction) -> AdvisedCommand | None:
     """Return the retry that confirms the request with which a served step is parked, if any."""
-    message = next((one.message for one in stored.parked if one.step == WHOLE_TRANSACTION), "")
-    steps = with_confirmation(stored.served or (), message)
+    found = next((one.confirmation for one in stored.parked if one.step == WHOLE_TRANSACTION), "")
+    steps = with_confirmation(stored.served or (), found)
     if not (steps and work.is_recognised):
         return None
     first = f"compare the provider's record with the request in `raytx show {work.transaction}`"

@@ -4,9 +4,9 @@ import re
 from enum import StrEnum
 from typing import Final
 
+from raytx.admin.message_details import blames_provider, last_raised_in
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.transaction_log.undone_work import is_failure
-from raytx.orchestrator.wire.reasons import Reason, last_raised_in, reasons_in
 
 # raytx reports these outcomes, but correct code meets them in the ordinary course of business.
 _EXPECTED: Final = (ErrorCode.TOO_LITTLE, ErrorCode.HELD, ErrorCode.WAIT_TIMEOUT)
@@ -38,7 +38,7 @@ def abort_kind(code: str, message: str = "") -> AbortKind:
     """Classify an abort. Without its message, a handler's exception counts as an outage."""
     if not is_failure(code) or code in _EXPECTED:
         return AbortKind.BUSINESS
-    if Reason.PROVIDER_DOWN in reasons_in(message):
+    if blames_provider(message):
         return AbortKind.OUTAGE
     raised = last_raised_in(message)
     is_bug = code in _BUGS or (raised and not _NO_ANSWER.search(raised))

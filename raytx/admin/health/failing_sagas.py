@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raytx.admin.health.abort_kinds import AbortKind, abort_kind
+from raytx.admin.message_details import unavailable_service_in
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.reasons import unavailable_service_in
 
 RECENT_MINUTES: Final = 15
 # The same share as in the alert RaytxFailing.

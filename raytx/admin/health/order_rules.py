@@ -23,6 +23,7 @@ from raytx.admin.health.parts import (
 )
 from raytx.admin.health.schedules import schedule_reports
 from raytx.admin.health.undone_work import undone_groups, undone_work
+from raytx.admin.message_details import blames_provider
 from raytx.admin.number_text import plural
 from raytx.admin.transactions.waits import awaited_deciders, describe_decider
 from raytx.deploy.databases.open_votes import database_reports
@@ -41,7 +42,6 @@ from raytx.orchestrator.storage.place import DeployedRelease
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.queries import OVERDUE_MS
 from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.reasons import Reason, reasons_in
 
 REFUSAL_SHOWN_MS = 60_000
 MESSAGE_CHARS_SHOWN = 500
@@ -246,7 +246,7 @@ def failing(observed: Observed) -> Iterator[Advice]:
         steps_of[failure.service, failure.code, failure.is_decided].append(failure)
     for (service, code, is_decided), steps in sorted(steps_of.items()):
         worst = max(steps, key=lambda step: step.attempts)
-        is_down = Reason.PROVIDER_DOWN in reasons_in(worst.message)
+        is_down = blames_provider(worst.message)
         then = "and parked if they keep failing" if is_decided else "so fix that service"
         yield warning(
             f"{plural(len(steps), 'step')} of {'' if is_decided else 'un'}decided transactions "

@@ -9,10 +9,11 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from raytx.admin.message_details import blames_provider
 from raytx.admin.timeline.rule_texts import EXPLANATIONS
 from raytx.orchestrator.core.policy.verdicts import RuleName
 from raytx.orchestrator.telemetry.event_log import iso, logged_rules
-from raytx.orchestrator.wire.reasons import Reason, reasons_in
+from raytx.orchestrator.wire.reasons import Reason
 from raytx.orchestrator.wire.records import Parked
 
 
@@ -83,7 +84,6 @@ def merged(known: list[AppliedRule], live: AppliedRule | None) -> list[AppliedRu
 def _rule_of_wait(wait: Parked) -> RuleName:
     if wait.deferral is not None:
         return RuleName.BACKLOG
-    reasons = reasons_in(wait.message)
-    if Reason.PROVIDER_DOWN in reasons:
+    if blames_provider(wait.message):
         return RuleName.BACKOFF
-    return RuleName.RATE_LIMIT if Reason.RATE_LIMIT in reasons else RuleName.NOT_YET
+    return RuleName.RATE_LIMIT if wait.reason_code == Reason.RATE_LIMIT else RuleName.NOT_YET

@@ -58,6 +58,7 @@ from raytx.orchestrator.wire.deciders import deciders_of
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.log_messages import AppendRequest, AppendStatus, EpochRecord
 from raytx.orchestrator.wire.messages import SCHEMA_VERSION, Inquiry, epoch_of_execution
+from raytx.orchestrator.wire.reasons import Reason
 from raytx.orchestrator.wire.records import (
     WHOLE_TRANSACTION,
     Decided,
@@ -335,7 +336,15 @@ class _Judge:
             return _Ruling(Fate.ROLL_BACK, "it is undecided, and continues at the next start")
         transaction = stored.begun.transaction
         code = ErrorCode.CANCELLED.value
-        abort = Decided(transaction, Decision.ABORT, _now_ms(), code, _ABORTED, flow=FlowEnd())
+        abort = Decided(
+            transaction,
+            Decision.ABORT,
+            _now_ms(),
+            code,
+            _ABORTED,
+            flow=FlowEnd(),
+            reason_code=Reason.OTHER,
+        )
         return _Ruling(Fate.ROLL_BACK, "it was undecided, so it aborts", [abort])
 
 

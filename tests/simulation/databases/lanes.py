@@ -31,6 +31,7 @@ from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import Kind
+from raytx.orchestrator.wire.reasons import Reason
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.processes.process import SimulatedProcess
@@ -44,7 +45,9 @@ _FAULTS = ("before", "after", "late", "slow job", "slow result")
 DELAYS_MS = (5, 80, 700, 2_500)
 LOST = Failure(FailureCause.LOST, ErrorCode.UNAVAILABLE, SIMULATED_FAILURE)
 _DOWN = LOST._replace(cause=FailureCause.UNREACHABLE)
-_RAISED = Failure(FailureCause.RAISED, ErrorCode.SERVICE_ERROR, SIMULATED_FAILURE)
+_RAISED = Failure(
+    FailureCause.RAISED, ErrorCode.SERVICE_ERROR, SIMULATED_FAILURE, reason=Reason.PASSING_ERROR
+)
 _VIOLATED = _RAISED._replace(cause=FailureCause.CONSTRAINT)
 _DEFERRED = _RAISED._replace(cause=FailureCause.MISFIT, code=ErrorCode.SERVICE_DEFINITION)
 _CONFLICT = Failure(FailureCause.CONFLICT, "", "")

@@ -46,6 +46,7 @@ from raytx.actors.runtime.handlers.invocation import (
     read_request,
 )
 from raytx.actors.runtime.handlers.operation import Operation, Refused, ReturnedValueError
+from raytx.actors.runtime.handlers.passing_errors import reason_of
 from raytx.actors.runtime.steps.work import UNASKED
 from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules, hazard_in, tagged
 from raytx.lending.app_errors import HazardError, UnsupportedCodeError
@@ -407,16 +408,20 @@ class DatabaseLane:
         if message := self._misfit(command, error):
             return Failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, clipped(message))
         if isinstance(error, RaytxError):
-            return Failure(FailureCause.RAISED, error.code, clipped(redact(error.message)))
+            message = clipped(redact(error.message))
+            return Failure(
+                FailureCause.RAISED, error.code, message, reason=reason_of(error, message)
+            )
         found = diagnosis_in(error)
         cause = found.cause if found else FailureCause.RAISED
         if found and cause in jobs.CONFLICTS:
             return Failure(cause, "", clipped(found.text))
         if found and found.case is SpecialCase.CANCELLED:
             # The service itself cancels the statements of flows that give way, so log nothing.
-            return Failure(cause, ErrorCode.SERVICE_ERROR, describe_failure(error))
-        message = log_failure(self._service.name, command, error, self._handler_of(command))
-        return Failure(cause, ErrorCode.SERVICE_ERROR, message)
+            message = describe_failure(error)
+        else:
+            message = log_failure(self._service.name, command, error, self._handler_of(command))
+        return Failure(cause, ErrorCode.SERVICE_ERROR, message, reason=reason_of(error, message))
 
     def _handler_of(self, command: Command) -> object:
         verb = command.kind.name.lower() if command.direct else "transact"

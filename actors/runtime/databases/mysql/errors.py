@@ -40,6 +40,8 @@ class MysqlError(Exception):
     cause = FailureCause.INVALID
     may_pass = False
     case: SpecialCase | None = None
+    # The server's error number, or 0 if the error comes from the client.
+    number = 0
 
 
 def _kind(name: str, *numbers: int, **diagnosis: object) -> type[MysqlError]:
@@ -110,7 +112,9 @@ def classified(error: pymysql.Error) -> MysqlError:
         text = "cannot write in a read-only transaction"
     elif number == NOT_IN_XA and "ROLLBACK ONLY" in text:
         kind = RolledBack
-    return kind(f"MySQL error {number}: {text}")
+    translated = kind(f"MySQL error {number}: {text}")
+    translated.number = number
+    return translated
 
 
 def explain(raised: BaseException) -> None:

@@ -85,7 +85,7 @@ class MysqlLink(Link):
                 f"SET sql_mode = '{self.state.sql_mode}'",
             )
         except MysqlError as error:
-            if not str(error).startswith(f"MySQL error {ER.PARSE_ERROR}:"):
+            if error.number != ER.PARSE_ERROR:
                 raise
             self._leave_replica()
 

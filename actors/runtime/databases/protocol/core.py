@@ -50,6 +50,7 @@ from raytx.orchestrator.wire.messages import (
     Kind,
     Status,
 )
+from raytx.orchestrator.wire.reasons import Reason
 from raytx.orchestrator.wire.receipt_names import CommittedVote, LostPeriod, OrderName
 
 # How many flows are remembered whose open transaction a web app has ended.
@@ -144,7 +145,9 @@ class DatabaseCore:
             self._accept(work)
         elif work.command.kind is Kind.PERFORM:
             message = f"service {self.service!r} is a DatabaseService, which has no perform_ steps"
-            self.reply(work, Status.ERROR, ErrorCode.SERVICE_ERROR, message)
+            self.reply(
+                work, Status.ERROR, ErrorCode.SERVICE_ERROR, message, reason_code=Reason.OTHER
+            )
         else:
             self._finish(work)
 
@@ -529,7 +532,7 @@ class DatabaseCore:
             return
         if failure.cause is FailureCause.EXPIRED:
             failure = self._after_expiry(entry, failure)
-        (cause, code, message, retry_after_ms) = failure
+        (cause, code, message, retry_after_ms, reason) = failure
         work = entry.works[len(entry.answers)]
         command = work.command
         is_seal = work.command.operation == SEAL
@@ -551,7 +554,9 @@ class DatabaseCore:
             self.rerun(work, failure)
         else:
             status = Status.NOT_SERVING if cause is FailureCause.UNREACHABLE else Status.ERROR
-            self.reply(work, status, code, message, retry_after_ms=retry_after_ms)
+            self.reply(
+                work, status, code, message, retry_after_ms=retry_after_ms, reason_code=reason
+            )
         is_usable = cause in (FailureCause.RAISED, *_PERMANENT, FailureCause.MISFIT)
         if not (is_usable and entry.works) or command.operation in BUILT_IN:
             self.drop(entry)
@@ -633,7 +638,7 @@ class DatabaseCore:
                 Status.NOT_SERVING if result.cause is FailureCause.UNREACHABLE else Status.ERROR
             )
             for message in filter(None, (work, *waiting)):
-                self.reply(message, status, result.code, result.message)
+                self.reply(message, status, result.code, result.message, reason_code=result.reason)
             return
         for execution in (*end.rollbacks, end.commit):
             self.votes.pop(vote := Vote(end.transaction, execution), None)

@@ -192,7 +192,7 @@ class DirectCall:
         elif failure.cause is FailureCause.UNREACHABLE:
             self._reply(Status.NOT_SERVING, failure.code, failure.message)
         else:
-            self._reply(Status.ERROR, failure.code, failure.message)
+            self._reply(Status.ERROR, failure.code, failure.message, reason_code=failure.reason)
 
     def end(self) -> None:
         """Give the lane up. A COMMIT that is on its way may still take effect."""

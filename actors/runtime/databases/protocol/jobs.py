@@ -13,6 +13,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.messages import Command, Wire
+from raytx.orchestrator.wire.reasons import Reason
 
 # These lanes run no handlers, so lock waits cannot delay them. The others are numbered from 0.
 FINISH_LANE: Final = -1
@@ -91,6 +92,7 @@ class Failure(NamedTuple):
     code: str
     message: str
     retry_after_ms: int = 0
+    reason: Reason = Reason.OTHER
 
 
 def without_votes(service: str, connections_max: int) -> str:

@@ -30,9 +30,12 @@ from raytx.actors.runtime.databases.web.envelope import (
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.reasons import Reason
 
 # These statuses say nothing about the request itself, so a later attempt may succeed.
 _RETRIED: Final = (401, 403, 408, 425, 429)
+# These statuses show an outage or a conflict, and no bug.
+_PASSING: Final = (408, 409, 425, 429, 502, 503, 504)
 _REQUEST_CHARS_MAX: Final = 200
 _LOCK_NOT_AVAILABLE = "55P03"
 _SERIALIZATION_FAILURE = "40001"
@@ -58,8 +61,11 @@ def failure_of_status(error: StatusError, *, has_written: bool) -> Failure:
             "set `redirects_mean_success = True` on the service"
         )
         return failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message)
-    return failure(
+    found = failure(
         FailureCause.RAISED, ErrorCode.SERVICE_ERROR, str(error), retry_after_ms(response)
+    )
+    return (
+        found._replace(reason=Reason.PASSING_ERROR) if response.status_code in _PASSING else found
     )
 
 

@@ -11,7 +11,7 @@ from math import inf
 
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.wire.reasons import Reason, reasons_in
+from raytx.orchestrator.wire.reasons import DEADLOCK, Reason
 from raytx.orchestrator.wire.records import Begun, Decided, Staged, Woken
 from raytx.testing.simulation.world import World
 
@@ -49,7 +49,7 @@ def lost_work(world: World, records: Sequence[StoredRecord]) -> Iterator[str]:
             else:
                 is_listed = slept_until.get(holder[1], 0) > since or (txn, record.step) in caught
                 has_slept = slept_until.get(txn, 0) > 0 and slept_until.get(holder[1], 0) > 0
-                is_listed |= has_slept and Reason.DEADLOCK in reasons_in(record.message)
+                is_listed |= has_slept and record.message.endswith(DEADLOCK)
             if not is_listed:
                 yield f"{txn} has no caller, but was aborted with {record.code}: {record.message}"
 
@@ -66,6 +66,6 @@ def _is_apps_choice(world: World, begun: Begun, decided: Decided) -> bool:
     """Whether the flow has raised `Abort` with one of raytx's codes, or its time limit expired."""
     if decided.code != ErrorCode.TIMEOUT or not decided.message.startswith("not decided within"):
         is_raised = begun.is_flow and not decided.step and decided.code not in _FAULTS
-        return is_raised or Reason.STEP_TIMEOUT in reasons_in(decided.message)
+        return is_raised or decided.reason_code == Reason.STEP_TIMEOUT
     saga = world.sagas.get((begun.saga, begun.version))
     return saga is not None and saga.has_own_deadline

@@ -18,7 +18,7 @@ from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.values.codec import to_plain
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.messages import BUILT_IN, ActKind, OutcomeStatus, Redrive
-from raytx.orchestrator.wire.reasons import Reason, reasons_in
+from raytx.orchestrator.wire.reasons import CURES, SIXTH_CALL
 from raytx.orchestrator.wire.records import (
     Begun,
     Decision,
@@ -274,10 +274,9 @@ def _needless_aborts(cluster: SimulatedCluster) -> Iterator[Finding]:
     for txn, decided in cluster.decisions.items():
         # A declared saga with a caller replaces no step. Another program may win every conflict.
         has_diverged = decided.flow and decided.code in (ErrorCode.REPLAY, ErrorCode.FINGERPRINT)
-        reasons = reasons_in(decided.message)
-        is_outrun = cluster.options.database_faults and Reason.CHANGING_ROWS in reasons
+        is_outrun = cluster.options.database_faults and CURES in decided.message
         # Faults may use up the five calls of a flow that has that lower limit.
-        is_spent = Reason.SIXTH_CALL in reasons and cluster.has_injected_fault()
+        is_spent = decided.message.startswith(SIXTH_CALL) and cluster.has_injected_fault()
         if decided.code in (ErrorCode.EXPIRED, ErrorCode.LATE_PREPARE) or (
             has_diverged and not (cluster.options.bad_release or is_outrun or is_spent)
         ):

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from raytx.orchestrator.core.policy.failures import OUTAGES
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.reasons import Reason, reasons_in
+from raytx.orchestrator.retry import PROVIDER_IS_DOWN
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.processes.shard import SimulatedShard
 from raytx.testing.simulation.schedule import HEAL_MS, SLICE_MS
@@ -48,7 +48,5 @@ def _waiting(cluster: SimulatedCluster) -> Iterator[str]:
 
 
 def _is_outage(code: str, message: str) -> bool:
-    is_unanswered = (
-        Reason.PROVIDER_DOWN in reasons_in(message) or _NO_ANSWER.match(message) is not None
-    )
+    is_unanswered = PROVIDER_IS_DOWN in message or _NO_ANSWER.match(message) is not None
     return is_unanswered or code in (*OUTAGES, ErrorCode.OVERLOADED)

@@ -10,15 +10,16 @@ from itertools import count
 import pytest
 
 from raytx.actors.runtime.providers.call_errors import (
+    diagnose_call,
     is_bad_request,
     is_unreachable,
     requested_delay,
-    with_diagnosis,
 )
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.orchestrator.app_code.user_code import describe_failure
+from raytx.orchestrator.compatibility.old_messages import is_passing_error
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
-from raytx.orchestrator.wire.reasons import is_passing_error
+from raytx.orchestrator.wire.reasons import Reason
 
 # This status makes the server close the connection without an answer.
 CUT = 0
@@ -85,7 +86,10 @@ def kind_of(error):
     for number in range(10):
         provider.failed(f"t{number}", error, "failed")
     assert bool(provider.report()) == is_unreachable(error)
-    if not is_passing_error(with_diagnosis(describe_failure(error), error)):
+    message, reason = diagnose_call(describe_failure(error), error)
+    # A shard of release 0.8.0 has only the message.
+    assert is_passing_error(message) == (reason is Reason.PASSING_ERROR)
+    if reason is Reason.OTHER:
         return "bug"
     return "outage" if is_unreachable(error) else "busy"
 
@@ -170,4 +174,4 @@ def test_a_mail_servers_reply_is_recognised(error, kind):
 def test_an_outage_hides_no_bug_in_its_group_but_counts_for_the_breaker():
     group = ExceptionGroup("", [socket.gaierror("no such host"), KeyError("sku")])
     assert (kind_of(group), is_unreachable(group), is_bad_request(group)) == ("bug", True, False)
-    assert with_diagnosis(describe_failure(group), group) == "KeyError: 'sku'"
+    assert diagnose_call(describe_failure(group), group) == ("KeyError: 'sku'", Reason.OTHER)

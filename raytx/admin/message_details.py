@@ -1,0 +1,54 @@
+"""Finds the details of a failure in its message, so that reports can group and explain failures.
+
+Only reports for operators use this module. Nothing that happens to an order depends on it.
+"""
+
+import re
+from typing import Final, NamedTuple
+
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.retry import PROVIDER_IS_DOWN
+
+# A step whose handler keeps raising ends with E_SERVICE_UNAVAILABLE, like one that gets no answer.
+_LAST_RAISED: Final = re.compile(rf"; last: {ErrorCode.SERVICE_ERROR}: (_?[A-Z]\w*)(?::| \(|$)")
+# A lost connection, or a web app's status.
+_LAST_UNAVAILABLE: Final = re.compile(
+    rf"failed at (\w+)[^;]*; last: ({ErrorCode.UNAVAILABLE}|\w+: [A-Z]+ \S+ answered (429|5))"
+)
+# The words that introduce an exception, and then the result of `describe_failure`.
+_EXCEPTION: Final = re.compile(
+    r"(?:^|raised |E_SERVICE_ERROR: |failed at \w+: )(?!E_)(?P<text>(?P<type>_?[A-Z]\w*)(?:: .*?)?)"
+    r"(?: \((?P<place>[^()]*, line \d+, in [^:)]+).*)?$",
+    re.DOTALL,
+)
+
+
+class Raised(NamedTuple):
+    """An exception's type, its type with its message, and the app's line that raised it."""
+
+    type: str = ""
+    text: str = ""
+    place: str = ""
+
+
+def blames_provider(message: str) -> bool:
+    """Whether a call has failed through no fault of the app."""
+    return PROVIDER_IS_DOWN in message
+
+
+def last_raised_in(message: str) -> str:
+    """Return the type of the exception that a step's last attempt has raised, or ""."""
+    found = _LAST_RAISED.search(message)
+    return found[1] if found else ""
+
+
+def unavailable_service_in(message: str) -> str:
+    """Return the service that was unavailable at a step's last attempt, or ""."""
+    found = _LAST_UNAVAILABLE.search(message)
+    return found[1] if found else ""
+
+
+def exception_in(message: str) -> Raised:
+    """Return the exception that a failure's message describes; empty if there is none."""
+    found = _EXCEPTION.search(message)
+    return Raised(**found.groupdict("")) if found else Raised()

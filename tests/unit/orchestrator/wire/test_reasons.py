@@ -1,0 +1,113 @@
+"""Release 0.8.0 skips the reason codes, and this release recovers them from the texts of 0.8.0."""
+
+import msgspec
+import pytest
+from msgspec.msgpack import decode, encode
+from msgspec.structs import replace
+
+from raytx.orchestrator.core.policy import subflows, tries
+from raytx.orchestrator.core.policy.verdicts import RuleName
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.retry import AWAITS_TURN, PROVIDER_IS_DOWN
+from raytx.orchestrator.wire import reasons
+from raytx.orchestrator.wire.messages import (
+    ChildTerms,
+    KeyCount,
+    Kind,
+    OutcomeMessage,
+    OutcomeStatus,
+    Reply,
+    Status,
+    Wire,
+)
+from raytx.orchestrator.wire.reasons import Reason
+from raytx.orchestrator.wire.records import Decided, Decision, Parked, ParkedKind
+
+# Records and messages are arrays, and these fields were their last ones in 0.8.0.
+LAST_FIELDS = {
+    Decided: (14, "is_resolved"),
+    Parked: (7, "deferral"),
+    Reply: (22, "held"),
+    OutcomeMessage: (19, "has_no_caller"),
+}
+ABORTS = {
+    Reason.STEP_TIMEOUT: f"{reasons.TIMED_OUT}step 'pay' was waiting",
+    Reason.SIXTH_CALL: f"{reasons.SIXTH_CALL}: step 'pay' failed at cards",
+    Reason.ENDED_TRY: subflows.end_try(RuleName.DEADLINE, ErrorCode.TIMEOUT, "late").message,
+    Reason.RESOLVED: reasons.RESOLVED,
+    Reason.UNKNOWN_KEY: reasons.UNKNOWN_KEY,
+    Reason.OTHER: "cancelled on request",
+}
+PARKINGS = [
+    Parked.run_again("t", 1),
+    Parked.wait("t", "pay", 1, reason=AWAITS_TURN, service="cards", reason_code=Reason.RATE_LIMIT),
+    Parked.wait("t", "pay", 1, reason="in review", service="cards"),
+    Parked.park(
+        "t", "", 1, code="E_SERVICE_ERROR", message="step 'pay' failed at a: no", failed_step="pay"
+    ),
+    Parked.park(
+        "t", "", 1, code="E_FAILOVER", message="retry with --served a@0f; or", confirmation="a@0f"
+    ),
+]
+
+
+def through_previous_release(value):
+    """Return a value as release 0.8.0 would pass it on."""
+    kind = type(value)
+    place, last = LAST_FIELDS[kind]
+    fields = [(field.name, field.type) for field in msgspec.structs.fields(kind)[: place + 1]]
+    assert fields[-1][0] == last
+    earlier = msgspec.defstruct("Earlier", fields, bases=(Wire,), tag=kind.__struct_config__.tag)
+    return decode(encode(decode(encode(value), type=earlier)), type=kind)
+
+
+def abort(code, message, reason):
+    fields = {"keys": KeyCount(1, 1, True), "reason_code": reason}
+    return OutcomeMessage(1, "t", OutcomeStatus.ABORTED, [], code, message, **fields)
+
+
+def error(message, reason):
+    attempt = "t", "pay", Kind.PREPARE, 1
+    return Reply(*attempt, Status.ERROR, ErrorCode.SERVICE_ERROR, message, reason_code=reason)
+
+
+@pytest.mark.parametrize(("reason", "message"), ABORTS.items())
+def test_an_abort_keeps_its_reason_through_the_previous_release(reason, message):
+    decided = Decided("t", Decision.ABORT, 1, ErrorCode.TIMEOUT, message, reason_code=reason)
+    assert through_previous_release(decided) == replace(decided, reason_code=None)
+    passed_on = through_previous_release(abort(decided.code, message, reason))
+    assert (passed_on.reason_code, passed_on.abort_reason) == (None, reason)
+
+
+@pytest.mark.parametrize("record", PARKINGS)
+def test_a_parking_keeps_its_facts_through_the_previous_release(record):
+    assert through_previous_release(record) == record
+
+
+def test_an_error_keeps_its_reason_through_the_previous_release():
+    outage = error(f"OSError{PROVIDER_IS_DOWN}", Reason.PASSING_ERROR)
+    assert through_previous_release(outage).is_passing_error
+    assert not through_previous_release(error("KeyError: 'sku'", Reason.OTHER)).is_passing_error
+
+
+@pytest.mark.parametrize(
+    ("code", "reason", "sequel"),
+    [
+        (ErrorCode.TIMEOUT, Reason.STEP_TIMEOUT, tries.Sequel.FAIL_STEP),
+        (ErrorCode.TIMEOUT, Reason.ENDED_TRY, tries.Sequel.TRY_AGAIN),
+        (ErrorCode.TIMEOUT, Reason.OTHER, tries.Sequel.ABORT_ORDER),
+        (ErrorCode.TIMEOUT, "of_a_later_release", tries.Sequel.ABORT_ORDER),
+        (ErrorCode.SERVICE_UNAVAILABLE, Reason.SIXTH_CALL, tries.Sequel.ABORT_ORDER),
+        (ErrorCode.SERVICE_UNAVAILABLE, Reason.OTHER, tries.Sequel.FAIL_STEP),
+    ],
+)
+def test_the_reason_decides_what_follows_a_try_whatever_the_message_says(code, reason, sequel):
+    for message in ABORTS.values():
+        end = decode(encode(abort(code, message, reason)), type=OutcomeMessage)
+        assert tries.after_do(end, ChildTerms(), has_no_caller=False) is sequel
+
+
+def test_a_text_that_only_resembles_a_reason_means_nothing():
+    assert not error(f"KeyError{PROVIDER_IS_DOWN}", Reason.OTHER).is_passing_error
+    fault = Parked.park("t", "", 1, code=ErrorCode.FLOW_FAILED, message=PARKINGS[0].message)
+    assert decode(encode(fault), type=Parked).kind is ParkedKind.PARKED
