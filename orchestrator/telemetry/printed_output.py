@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from raytx.lending import patches
 from raytx.orchestrator.telemetry.event_log import FILE_BYTES_MAX, drop_old_files, relay_printed
 
 # Ray prints these in a worker to label the output for its own log monitor.
@@ -24,10 +25,11 @@ def keep_printed_output(role: str, logs: Path) -> None:
         logs.mkdir(mode=0o700, parents=True, exist_ok=True)
         drop_old_files(role, logs, "out")
     path = logs / f"{role}-{os.getpid()}.out"
-    for stream, relay in ((sys.stdout, None), (sys.stderr, _WholeLines())):
+    for name, relay in (("stdout", None), ("stderr", _WholeLines())):
         # Change the streams in place, since the app's logging handlers already refer to them.
         with suppress(AttributeError):
-            stream.write = partial(_write_copies, stream.write, path, relay)  # type: ignore[method-assign]
+            write = partial(_write_copies, getattr(sys, name).write, path, relay)
+            patches.install(f"sys:{name}.write", write)
 
 
 class _WholeLines:

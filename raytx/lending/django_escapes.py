@@ -14,6 +14,7 @@ from asgiref.sync import SyncToAsync
 from django.db.backends.utils import CursorWrapper
 
 from ..editions.hazards import Hazard
+from . import patches
 from .app_errors import whole_stack
 from .loan import LOAN, Loan
 from .reads.fresh_rows import cursor_for
@@ -69,7 +70,7 @@ def watch_other_connections() -> None:
             options["executor"] = partial(_read, loan, cursor, options["executor"])
         return own(cursor, sql, params, *values, **options)
 
-    CursorWrapper._execute_with_wrappers = execute  # noqa: SLF001
+    patches.install("django.db.backends.utils:CursorWrapper._execute_with_wrappers", execute)
     watch_threads()
 
 

@@ -11,6 +11,7 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from ..editions.hazards import Hazard
+from . import patches
 from .app_errors import whole_stack
 from .loan import LOAN, Loan
 from .reads.fresh_rows import cursor_for
@@ -60,8 +61,7 @@ def watch_engines() -> None:
 def _listen() -> None:
     from sqlalchemy import engine, event  # noqa: PLC0415 - an extra
 
-    kind: Any = engine.Connection
-    own = kind._execute_context  # noqa: SLF001 - every statement passes through it
+    own = engine.Connection._execute_context  # noqa: SLF001 - every statement passes through it
 
     # Listeners on all engines would slow every statement of the app down.
     @wraps(own)
@@ -76,7 +76,7 @@ def _listen() -> None:
             event.listen(connection, "rollback", _before_rollback)
         return own(connection, *values, **options)
 
-    kind._execute_context = execute  # noqa: SLF001
+    patches.install("sqlalchemy.engine:Connection._execute_context", execute)
 
 
 def _before_statement(connection: Any, _cursor: Any, statement: str, *_: Any) -> None:

@@ -7,6 +7,7 @@ from functools import cache, partial, wraps
 from threading import Event, Thread, current_thread, local
 from typing import Any, Final, NoReturn
 
+from . import patches
 from .loan import ABANDONED, LOAN, Loan
 
 # Unlike `LOAN`, this also reaches threads that get no copy of the handler's context.
@@ -41,8 +42,8 @@ def watch_threads() -> None:
         # The pool may start a thread now, which will also run the jobs of other code.
         return watching(None, own_submit, pool, run, _inherited(), job, *values, **options)
 
-    Thread.start = start  # type: ignore[method-assign,assignment]
-    ThreadPoolExecutor.submit = submit  # type: ignore[method-assign]
+    patches.install("threading:Thread.start", start)
+    patches.install("concurrent.futures:ThreadPoolExecutor.submit", submit)
 
 
 def watching(loan: Loan | None, call: Callable[..., Any], /, *values: Any, **options: Any) -> Any:

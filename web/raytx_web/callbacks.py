@@ -8,6 +8,7 @@ from functools import cache, partial, wraps
 from inspect import isawaitable
 from typing import Any, Final
 
+from .lending import patches
 from .lending.loan import LOAN, Loan
 from .lending.watched_threads import LISTENER, WATCHED, refuse_abandoned_work
 
@@ -69,8 +70,9 @@ def _hook_into(module: Any) -> None:
 
         return call
 
-    for kind in (module.BackgroundTask, module.BackgroundTasks):
-        kind.__call__ = held(kind.__call__)
+    for name in ("BackgroundTask", "BackgroundTasks"):
+        own_call = getattr(module, name).__call__
+        patches.install(f"{module.__name__}:{name}.__call__", held(own_call))
 
 
 def _variables() -> list[ContextVar[Loan | None]]:

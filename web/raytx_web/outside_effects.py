@@ -20,6 +20,7 @@ from weakref import WeakKeyDictionary
 
 from .envelope import OutsideEffect, Request, Response
 from .inner_requests import Budget
+from .lending import patches
 from .lending.app_errors import whole_stack
 from .lending.audit_events import listen_to
 from .lending.loan import Loan
@@ -106,7 +107,8 @@ def _install() -> None:
     # These have no events, and a client's pool may have connected long before.
     for kind in (socket.socket, ssl.SSLSocket):
         for name in ("send", "sendall"):
-            setattr(kind, name, _noting(getattr(kind, name)))
+            target = f"{kind.__module__}:{kind.__name__}.{name}"
+            patches.install(target, _noting(getattr(kind, name)))
 
 
 def _noting(own: Callable[..., Any]) -> Callable[..., Any]:

@@ -12,6 +12,7 @@ from contextvars import ContextVar
 from functools import cache, partial, wraps
 from typing import Any, Final
 
+from .lending import patches
 from .lending.loan import LOAN
 
 # How long a job waits for the loop's default executor, which the app may have customized.
@@ -53,7 +54,7 @@ def _hook_into_anyio(to_thread: Any) -> None:
             options["limiter"] = _LIMITER.get()
         return await own(*values, **options)
 
-    to_thread.run_sync = run_sync
+    patches.install("anyio.to_thread:run_sync", run_sync)
 
 
 def _run_in_executor(

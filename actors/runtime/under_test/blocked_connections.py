@@ -18,6 +18,7 @@ from threading import get_ident
 from typing import Any
 from weakref import WeakSet
 
+from raytx.lending import patches
 from raytx.lending.audit_events import listen_to
 from raytx.orchestrator.errors import OutsideCall
 
@@ -114,15 +115,16 @@ def _guard_psycopg() -> None:
     """Guard psycopg's `wait`, which runs every statement, even on connections opened earlier."""
     psycopg: Any = import_module("psycopg")
     for kind in (psycopg.Connection, psycopg.AsyncConnection):
-        kind.connect = classmethod(_guarded(kind.connect.__func__, "psycopg"))
-        kind.wait = _guarded(kind.wait, "psycopg")
-    psycopg.connect = psycopg.Connection.connect
+        connect = classmethod(_guarded(kind.connect.__func__, "psycopg"))
+        patches.install(f"psycopg:{kind.__name__}.connect", connect)
+        patches.install(f"psycopg:{kind.__name__}.wait", _guarded(kind.wait, "psycopg"))
+    patches.install("psycopg:connect", psycopg.Connection.connect)
 
 
 def _guard_psycopg2() -> None:
     """Guard `_connect`, which `connect` always looks up. The connection class is compiled."""
     psycopg2: Any = import_module("psycopg2")
-    psycopg2._connect = _guarded(psycopg2._connect, "psycopg2")  # noqa: SLF001
+    patches.install("psycopg2:_connect", _guarded(psycopg2._connect, "psycopg2"))  # noqa: SLF001
 
 
 def _guarded(function: Callable[..., Any], driver: str) -> Callable[..., Any]:

@@ -9,8 +9,10 @@ from typing import Any, Final
 
 from ray._private import worker
 
+from raytx.lending import patches
 from raytx.orchestrator.telemetry.event_log import has_explained_exit, log_event
 
+_PRINTER: Final = "ray._private.worker:print_to_stdstream"
 _EXIT: Final = re.compile(r"A worker died.*?Worker PID: (\d+)", re.DOTALL)
 
 
@@ -25,5 +27,5 @@ def report_lost_actors() -> Callable[[], None]:
             message = f"process {pid} was killed or has crashed, and Ray restarts its actor"
             log_event("actor_lost", level="WARNING", message=message)
 
-    setattr(worker, "print_to_stdstream", report)  # noqa: B010 - mypy refuses the assignment
-    return lambda: setattr(worker, "print_to_stdstream", printer)
+    patches.install(_PRINTER, report)
+    return lambda: patches.install(_PRINTER, printer)

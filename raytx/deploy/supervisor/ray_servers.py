@@ -16,6 +16,7 @@ from ray._private.parameter import RayParams
 
 from raytx.deploy.record import START_S_MAX, poll
 from raytx.deploy.supervisor import ray_worker, worker_setup
+from raytx.lending import patches
 
 # How many consecutive ports to try, starting at the preferred port.
 _TRIES = 100
@@ -153,12 +154,9 @@ class RayServers(Node):  # type: ignore[misc]  # Ray is untyped
         (home / "ray_bootstrap_config.yaml").write_text("{}")
         # Packages from `pip install --user` must still be found in the real home directory.
         variables = {"HOME": str(home), "PYTHONUSERBASE": site.getuserbase()}
-        start_process = services.start_ray_process
-        services.start_ray_process = partial(start_process, env_updates=variables)
-        try:
+        start_process = partial(services.start_ray_process, env_updates=variables)
+        with patches.installed("ray._private.services:start_ray_process", start_process):
             super().start_api_server(include_dashboard=True, raise_on_failure=True)
-        finally:
-            services.start_ray_process = start_process
 
     def _get_unused_port(self, _allocated_ports: object = None) -> int:
         """Choose a port and reserve it.

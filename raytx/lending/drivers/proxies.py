@@ -5,16 +5,18 @@ from functools import cache, wraps
 from pkgutil import resolve_name
 from typing import Any, Final, Self
 
+from .. import patches
+
 SENDERS: Final = frozenset(
     {"execute", "executemany", "callproc", "copy", "stream", "copy_from", "copy_to", "copy_expert"}
 )
 # These functions hand a connection or a cursor to compiled code, which rejects a proxy.
 _COMPILED: Final = (
-    ("psycopg2.extensions", "quote_ident"),
-    ("psycopg2.extensions", "register_type"),
-    ("psycopg2._json", "register_type"),
-    ("psycopg2._range", "register_type"),
-    ("psycopg2.sql:Literal", "as_string"),
+    "psycopg2.extensions:quote_ident",
+    "psycopg2.extensions:register_type",
+    "psycopg2._json:register_type",
+    "psycopg2._range:register_type",
+    "psycopg2.sql:Literal.as_string",
 )
 
 
@@ -26,8 +28,8 @@ def let_psycopg2_take_proxies() -> None:
     def unwrapping(function: Callable[..., Any]) -> Callable[..., Any]:
         return wraps(function)(lambda *values, **options: function(*map(real, values), **options))
 
-    for path, name in _COMPILED:
-        setattr(owner := resolve_name(path), name, unwrapping(getattr(owner, name)))
+    for target in _COMPILED:
+        patches.install(target, unwrapping(resolve_name(target)))
 
 
 class Proxy:

@@ -15,6 +15,8 @@ from sqlalchemy import event, inspect
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session
 
+from .. import patches
+
 _STANDS_IN: Final = "raytx_stands_in"
 # This is set only in the context of a callback.
 _CURRENT: Final[ContextVar["CallbackObjects | None"]] = ContextVar("raytx_objects", default=None)
@@ -81,10 +83,9 @@ def _give_back(session: Session, *_: object) -> None:
 
 @cache
 def let_sessions_take_over() -> None:
-    kind: Any = Session
     # Both checks of an object's owner come before any public event.
-    own = kind._before_attach  # noqa: SLF001
-    own_validate = kind._validate_persistent  # noqa: SLF001
+    own = Session._before_attach  # noqa: SLF001
+    own_validate = Session._validate_persistent  # noqa: SLF001
 
     @wraps(own)
     def before_attach(session: Session, state: Any, instance: object) -> Any:
@@ -97,6 +98,6 @@ def let_sessions_take_over() -> None:
         _give_back(session)
         own_validate(session, state)
 
-    kind._before_attach = before_attach  # noqa: SLF001
-    kind._validate_persistent = validate  # noqa: SLF001
+    patches.install("sqlalchemy.orm:Session._before_attach", before_attach)
+    patches.install("sqlalchemy.orm:Session._validate_persistent", validate)
     event.listen(Session, "after_transaction_create", _give_back)

@@ -10,6 +10,7 @@ from sqlalchemy import Connection, Pool, event
 from sqlalchemy.orm import Session, SessionTransaction
 
 from ...editions.hazards import Hazard
+from .. import patches
 from ..app_errors import summary_of
 from ..engine_links import EngineLink
 from ..loan import LOAN, Loan
@@ -133,7 +134,7 @@ def _install_hooks(kind: _Kind) -> None:
         return own_connect(pool)
 
     # Copies of an engine share its pool, and `dispose` replaces the pool, so the class is changed.
-    Pool.connect = connect  # type: ignore[method-assign,assignment]
+    patches.install("sqlalchemy.pool:Pool.connect", connect)
     event.listen(Session, "after_transaction_create", partial(_on_transaction, kind))
     event.listen(Session, "after_begin", partial(_on_connection, kind))
     event.listen(Session, "after_transaction_end", _on_end)

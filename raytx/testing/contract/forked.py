@@ -12,8 +12,8 @@ from io import StringIO
 from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from typing import NoReturn, TypeVar
-from unittest.mock import patch
 
+from raytx.lending import patches
 from raytx.orchestrator.app_code.user_code import describe_failure
 
 T = TypeVar("T")
@@ -50,7 +50,7 @@ def _send_all(results: Iterable[object], writer: Connection) -> NoReturn:
         # The parent's garbage may own files and connections, which only the parent may close.
         gc.freeze()
         # The threads of the app's executors do not exist in this process.
-        patch.object(ThreadPoolExecutor, "submit", ThreadPoolExecutor().submit).start()
+        patches.install("concurrent.futures:ThreadPoolExecutor.submit", ThreadPoolExecutor().submit)
         sys.stdout = sys.stderr = StringIO()
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.alarm(SILENCE_S_MAX)

@@ -8,12 +8,12 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from importlib import import_module
 from typing import Any, Final
-from unittest.mock import patch
 
 import psycopg
 from psycopg.conninfo import make_conninfo
 
 from raytx.actors.runtime.under_test.blocked_connections import exempting
+from raytx.lending import patches
 from raytx.lending.link import Link
 
 # Every write gives a row another transaction id, or removes the row.
@@ -60,19 +60,25 @@ def _psycopg_to(options: Mapping[str, Any], kind: Any) -> Any:
     def parameters(conninfo: str, **given: Any) -> Any:
         return own(_moved(make_conninfo(conninfo, **given), options))
 
-    return patch.object(kind, "_get_connection_params", staticmethod(parameters))
+    return patches.installed(
+        f"psycopg:{kind.__name__}._get_connection_params", staticmethod(parameters)
+    )
 
 
 def _psycopg2_to(options: Mapping[str, Any]) -> Any:
-    own = (module := import_module("psycopg2"))._connect
-    return patch.object(module, "_connect", lambda dsn, **rest: own(_moved(dsn, options), **rest))
+    own = import_module("psycopg2")._connect
+    return patches.installed(
+        "psycopg2:_connect", lambda dsn, **rest: own(_moved(dsn, options), **rest)
+    )
 
 
 def _asyncpg_to(options: Mapping[str, Any]) -> Any:
-    own = (module := import_module("asyncpg.connect_utils"))._connect
+    own = import_module("asyncpg.connect_utils")._connect
     address = {name: options.get(name) for name in ("host", "port", "user", "password")}
     address |= {"dsn": None, "database": options["dbname"], "ssl": options.get("sslmode")}
-    return patch.object(module, "_connect", lambda **given: own(**given | address))
+    return patches.installed(
+        "asyncpg.connect_utils:_connect", lambda **given: own(**given | address)
+    )
 
 
 def _moved(conninfo: str, options: Mapping[str, Any]) -> str:

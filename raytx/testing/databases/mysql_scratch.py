@@ -24,6 +24,7 @@ from raytx.actors.runtime.databases.mysql.link import MysqlLink
 from raytx.actors.runtime.databases.mysql.options import OF_SESSION, driver_options, options_of
 from raytx.actors.runtime.databases.mysql.statements import NOT_CODE
 from raytx.actors.runtime.under_test.blocked_connections import outside_call
+from raytx.lending import patches
 from raytx.lending.loan import Loan
 from raytx.lending.watched_threads import WATCHED
 from raytx.orchestrator.errors import DefiniteError, config_error
@@ -73,7 +74,7 @@ class MysqlScratch:
                 raise outside_call(connection.host_info)
             return own(connection, *arguments)
 
-        with patch.object(pymysql.Connection, "_execute_command", execute):
+        with patches.installed("pymysql:Connection._execute_command", execute):
             yield
 
     def digests(self) -> None:

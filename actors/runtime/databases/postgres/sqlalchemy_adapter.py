@@ -27,6 +27,7 @@ from raytx.actors.runtime.databases.adapters.lender import SQL_SERVICE
 from raytx.actors.runtime.databases.adapters.orm_objects import load_objects, objects_in
 from raytx.actors.runtime.handlers.operation import NotYet, Refused
 from raytx.editions.hazards import Hazard
+from raytx.lending import patches
 from raytx.lending.app_errors import whole_stack
 from raytx.lending.drivers.driver_errors import unwrapped
 from raytx.lending.engine_links import EngineLink
@@ -195,7 +196,7 @@ def _watch_bound_sessions() -> None:
         if (loan := LOAN.get()) and loan.orm:
             loan.orm.separate(session)
 
-    Session.__init__ = initialize  # type: ignore[method-assign,assignment]
+    patches.install("sqlalchemy.orm:Session.__init__", initialize)
     event.listen(Session, "after_commit", _on_commit)
 
 
