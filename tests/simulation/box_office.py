@@ -42,16 +42,64 @@ _LIMITS = {
 }
 
 
-class Script(BaseModel):
-    """A word is a sleep in seconds, a seat in upper case, or a call such as `poll:timeout`."""
+class Action(BaseModel):
+    """One thing that an order does. Build it with the functions and constants below."""
 
-    words: str
+    kind: str
+    name: str = ""
+    seconds: int = 0
+    limit: str = ""
+    other_seat: str = ""
+
+
+def sleep_s(seconds: int) -> Action:
+    return Action(kind="sleep", seconds=seconds)
+
+
+def take_seat(seat: str, *, otherwise: str = "") -> Action:
+    return Action(kind="take", name=seat, other_seat=otherwise)
+
+
+def take_seat_or_abort(seat: str) -> Action:
+    return Action(kind="take or abort", name=seat)
+
+
+def with_timeout(call: Action) -> Action:
+    return call.model_copy(update={"limit": "timeout"})
+
+
+def without_retries(call: Action) -> Action:
+    return call.model_copy(update={"limit": "once"})
+
+
+# The courier gets this call, and the bank gets the others.
+SHIP = Action(kind="call", name="ship")
+PAY = Action(kind="call", name="pay")
+CHECK_CARD = Action(kind="call", name="check")
+# These calls have their trouble until `World.is_healed`.
+DECLINED_CALL = Action(kind="call", name="decline")
+POLLED_CALL = Action(kind="call", name="poll")
+RAISING_CALL = Action(kind="call", name="raise")
+CALL_IN_OUTAGE = Action(kind="call", name="down")
+VIOLATING_CALL = Action(kind="call", name="violate")
+SHIP_IF_POSSIBLE = Action(kind="ship if possible")
+PAY_AND_SHIP_TOGETHER = Action(kind="pay and ship")
+# Both are SQL steps. After `INSERT`, the calls send its generated id, which changes in a rerun.
+INSERT = Action(kind="insert")
+SQL_WRITE = Action(kind="write")
+# The flow itself raises these until `World.is_healed`.
+ABORT = Action(kind="abort")
+BUG = Action(kind="bug")
+
+
+class Script(BaseModel):
+    actions: list[Action] = []
     key: str = "order"
     kind: str = "submitted"
     in_subflow: bool = True
     catches: bool = False
-    # With these words, the order aborts after its subflow.
-    undo: str = ""
+    # The actions of the subflow's undo. If there are any, the order aborts after its subflow.
+    undo: list[Action] = []
 
 
 class World:
@@ -66,12 +114,12 @@ class Bank(Service):
 
     async def prepare_call(self, call: Call, what: tuple[str, str, int]) -> NotYet | Refused | None:
         World.keys[what[:2]].add(call.key)
-        word = "" if World.is_healed else what[1]
-        if word == "raise":
+        trouble = "" if World.is_healed else what[1]
+        if trouble == "raise":
             raise KeyError("broken")
-        if word == "down":
+        if trouble == "down":
             raise ConnectionError("refused")
-        return {"poll": NotYet("clearing", 2_000), "decline": Refused("DECLINED")}.get(word)
+        return {"poll": NotYet("clearing", 2_000), "decline": Refused("DECLINED")}.get(trouble)
 
     async def commit_call(self, call: Call, what: tuple[str, str, int], result: None) -> None: ...
 
@@ -90,51 +138,54 @@ class Seats(SerializableService):
 
 
 async def book(tx: Tx, script: Script) -> Script:
-    generated = 0
-    for word, _, limit in (word.partition(":") for word in script.words.split()):
-        if word.isdigit():
-            await tx.sleep(timedelta(seconds=int(word)))
-        elif word.isupper():
-            await _take(tx, word, otherwise=limit)
-        elif word == "insert":
-            generated = (await tx.step("tables.run", Program(ops=[Op("insert", "")]))).digest
-        elif word == "write":
-            await tx.step("tables.run", Program(ops=[Op("insert", "")]))
-        elif word == "either":
-            with suppress(StepError):
-                await tx.step("courier.call", (script.key, "ship", 0))
-        elif word == "both":
-            first = tx.step("bank.call", (script.key, "pay", 0))
-            await tx.gather(first, tx.step("courier.call", (script.key, "ship", 0)))
-        elif word not in ("abort", "bug"):
-            handler = "courier.call" if word == "ship" else "bank.call"
-            await tx.step(handler, (script.key, word, generated), name=word, **_LIMITS[limit])
-        elif not World.is_healed:
-            raise Abort("NO") if word == "abort" else KeyError("bug")
+    generated_id = 0
+    for action in script.actions:
+        match action.kind:
+            case "sleep":
+                await tx.sleep(timedelta(seconds=action.seconds))
+            case "take" | "take or abort":
+                await _take(tx, action)
+            case "insert":
+                generated_id = (await tx.step("tables.run", Program(ops=[Op("insert", "")]))).digest
+            case "write":
+                await tx.step("tables.run", Program(ops=[Op("insert", "")]))
+            case "ship if possible":
+                with suppress(StepError):
+                    await tx.step("courier.call", (script.key, "ship", 0))
+            case "pay and ship":
+                first = tx.step("bank.call", (script.key, "pay", 0))
+                await tx.gather(first, tx.step("courier.call", (script.key, "ship", 0)))
+            case "call":
+                handler = "courier.call" if action.name == "ship" else "bank.call"
+                request = script.key, action.name, generated_id
+                await tx.step(handler, request, name=action.name, **_LIMITS[action.limit])
+            case "abort" | "bug" if not World.is_healed:
+                raise Abort("NO") if action == ABORT else KeyError("bug")
     return script
 
 
-async def _take(tx: Tx, seat: str, otherwise: str) -> None:
+async def _take(tx: Tx, action: Action) -> None:
     try:
-        await tx.step("seats.take", seat)
+        await tx.step("seats.take", action.name)
     except StepError:
-        if not otherwise:
-            raise
-        if otherwise == "abort":
+        if action.kind == "take or abort":
             raise Abort("TAKEN") from None
-        await tx.step("seats.take", otherwise)
+        if not action.other_seat:
+            raise
+        await tx.step("seats.take", action.other_seat)
 
 
 async def book_without_bugs(tx: Tx, script: Script) -> Script:
-    return await book(tx, script.model_copy(update={"words": script.words.replace("bug", "")}))
+    actions = [action for action in script.actions if action != BUG]
+    return await book(tx, script.model_copy(update={"actions": actions}))
 
 
 async def refund(tx: Tx, script: Script) -> None:
-    await book(tx, script.model_copy(update={"words": script.undo}))
+    await book(tx, script.model_copy(update={"actions": script.undo}))
 
 
 async def refund_without_bugs(tx: Tx, script: Script) -> None:
-    await book_without_bugs(tx, script.model_copy(update={"words": script.undo}))
+    await book_without_bugs(tx, script.model_copy(update={"actions": script.undo}))
 
 
 FIXES = {"book": book_without_bugs, "refund": refund_without_bugs}
@@ -159,8 +210,10 @@ async def start(tx: Tx, script: Script) -> None:
 
 
 class BoxOffice(Driven):
-    def order(self, words: str, kind: str = "submitted", *, then_s: float = 0.3, **more) -> None:
-        script = Script(words=words, kind=kind, **more)
+    def order(
+        self, actions: list[Action], kind: str = "submitted", *, then_s: float = 0.3, **more
+    ) -> None:
+        script = Script(actions=actions, kind=kind, **more)
         flow = "start" if kind == "started" else "order"
         self.submit(flow, script, f"start {script.key}" if kind == "started" else script.key)
         if kind == "late":
@@ -169,8 +222,8 @@ class BoxOffice(Driven):
             self.run_for(1_000)
         self.run_for(round(then_s * 1_000))
 
-    def rival(self, words: str, then_s: float = 1.5) -> None:
-        self.order(words, "started", key="rival", in_subflow=False, then_s=then_s)
+    def rival(self, actions: list[Action], then_s: float = 1.5) -> None:
+        self.order(actions, "started", key="rival", in_subflow=False, then_s=then_s)
 
     def disturb_courier(self, fault: str) -> None:
         self.pending[ProviderFault("courier", fault, 1, 70_000)] = 1
@@ -212,8 +265,9 @@ class BoxOffice(Driven):
         self.check()
         return self.state()
 
-    def keys(self, word: str = "pay") -> int:
-        return len(World.keys["order", word])
+    def keys(self, call: str = "pay") -> int:
+        """Count the idempotency keys under which the order has made a call."""
+        return len(World.keys["order", call])
 
     def child(self, flow: str = "book") -> str:
         return self.begun(flow)[-1].key
@@ -226,14 +280,17 @@ def box_office(*, parent=(), do=(), has_sql=False, has_fix=False, frees_rows=Fal
     def flow(run, services, **more):
         return Flow(input=Script, run=run, services=services, **{"name": run.__name__} | more)
 
-    services = [Bank(), Courier(), Seats(), *[Tables("tables", "READ COMMITTED")] * has_sql]
+    services = [Bank(), Courier(), Seats()]
+    if has_sql:
+        services.append(Tables("tables", "READ COMMITTED"))
     services[2].frees_rows_in_outages = frees_rows
     booking = Subflow(do=flow(book, services, **dict(do)), undo=flow(refund, services))
     flows = [
         flow(order, [*services, booking], **dict(parent)),
-        flow(start, [], example=lambda _: {"words": ""}),
-        *[flow(book_without_bugs, services, name="book", version=2)] * has_fix,
+        flow(start, [], example=lambda _: Script()),
     ]
+    if has_fix:
+        flows.append(flow(book_without_bugs, services, name="book", version=2))
     with opened(App(flows=flows)) as office:
         yield office
 

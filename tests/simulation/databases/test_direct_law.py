@@ -17,7 +17,27 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.testing.simulation.sweeps.scripted_cluster import ProviderFault
 from rules_page import table
 from simulation import box_office
-from simulation.box_office import KINDS, Bank, Courier, Script, Seats, opened
+from simulation.box_office import (
+    ABORT,
+    BUG,
+    CALL_IN_OUTAGE,
+    DECLINED_CALL,
+    INSERT,
+    KINDS,
+    PAY,
+    POLLED_CALL,
+    RAISING_CALL,
+    SHIP,
+    VIOLATING_CALL,
+    Bank,
+    Courier,
+    Script,
+    Seats,
+    opened,
+    sleep_s,
+    take_seat,
+    with_timeout,
+)
 from simulation.databases.lanes import ConstraintError, SimulatedDatabase
 from simulation.databases.server import OpenTransaction, Savepoint
 from simulation.generated_sql import Tables
@@ -55,11 +75,7 @@ def office_with(*services, **options):
     services = [*services, Courier(), Seats()]
     order = Flow(name="order", input=Script, run=box_office.order, services=services, **options)
     start = Flow(
-        name="start",
-        input=Script,
-        run=box_office.start,
-        services=[],
-        example=lambda _: {"words": ""},
+        name="start", input=Script, run=box_office.start, services=[], example=lambda _: Script()
     )
     return opened(App(flows=[order, start]))
 
@@ -91,23 +107,29 @@ def locked_row(office):
     return nullcontext()
 
 
-ASLEEP, PARKED, RUNNING = "A 900000", "A 1 bug", "A 1 ship"
-# For each row: the order's words, a rival's words, and the trouble at the bank.
+ASLEEP = [take_seat("A"), sleep_s(900_000)]
+PARKED = [take_seat("A"), sleep_s(1), BUG]
+RUNNING = [take_seat("A"), sleep_s(1), SHIP]
+# For each row: the order's actions, a rival's actions, and the trouble at the bank.
 CAUSES = {
-    "A service refuses a step.": ("decline", "", nullcontext),
-    "The flow raises `Abort`.": ("pay abort", "", nullcontext),
-    "A step reaches its `timeout` of 5 s.": ("pay:timeout", "", silence),
-    "The flow raises another exception.": ("pay bug", "", nullcontext),
-    "A handler keeps raising an exception.": ("raise", "", nullcontext),
-    "A service does not answer.": ("pay", "", silence),
-    "A service does not answer, and the order has locks.": ("A pay", "", silence),
-    "A sleeping flow holds a key that the order needs.": ("pay A", ASLEEP, nullcontext),
-    "A parked flow holds that key.": ("pay A", PARKED, nullcontext),
-    "A running flow holds that key for minutes.": ("pay A", RUNNING, nullcontext),
+    "A service refuses a step.": ([DECLINED_CALL], [], nullcontext),
+    "The flow raises `Abort`.": ([PAY, ABORT], [], nullcontext),
+    "A step reaches its `timeout` of 5 s.": ([with_timeout(PAY)], [], silence),
+    "The flow raises another exception.": ([PAY, BUG], [], nullcontext),
+    "A handler keeps raising an exception.": ([RAISING_CALL], [], nullcontext),
+    "A service does not answer.": ([PAY], [], silence),
+    "A service does not answer, and the order has locks.": ([take_seat("A"), PAY], [], silence),
+    "A sleeping flow holds a key that the order needs.": (
+        [PAY, take_seat("A")],
+        ASLEEP,
+        nullcontext,
+    ),
+    "A parked flow holds that key.": ([PAY, take_seat("A")], PARKED, nullcontext),
+    "A running flow holds that key for minutes.": ([PAY, take_seat("A")], RUNNING, nullcontext),
     # The page has no rows for these.
-    "The service is down.": ("down", "", outage),
-    "A constraint is violated.": ("violate", "", nullcontext),
-    "Another program has locked the row.": ("pay", "", locked_row),
+    "The service is down.": ([CALL_IN_OUTAGE], [], outage),
+    "A constraint is violated.": ([VIOLATING_CALL], [], nullcontext),
+    "Another program has locked the row.": ([PAY], [], locked_row),
 }
 ONLY_DATABASES = ("A constraint is violated.", "Another program has locked the row.")
 # No step at a database can meet these, as the two tests of `NotYet` and `rate_limit` show.
@@ -140,13 +162,13 @@ DIFFERENCES = {
 
 
 def ending(bank, cause, kind):
-    words, rival, trouble = CAUSES[cause]
+    actions, rival, trouble = CAUSES[cause]
     with office_with(bank()) as office:
         if rival:
             office.disturb_courier("never")
             office.rival(rival)
         with trouble(office):
-            office.order(words, kind, in_subflow=False)
+            office.order(actions, kind, in_subflow=False)
             # The simulated provider is silent only for its first call, which ends after 60 s.
             is_answered_later = bank is Provider and cause == "A service does not answer."
             return office.watch(65 if trouble is silence and not is_answered_later else 35)
@@ -211,7 +233,7 @@ def test_how_long_rows_stay_locked(order):
     def locked_s(bank):
         with office_with(bank(), **options) as office:
             office.disturb_courier("never")
-            office.order("pay ship", kind, in_subflow=False)
+            office.order([PAY, SHIP], kind, in_subflow=False)
             assert office.state() == "waits"
             began_ms = office.now_ms
             while office.databases["bank"].holder_of("account"):
@@ -229,7 +251,7 @@ def test_when_a_fallback_is_offered(holder, kind):
         with office_with(bank()) as office:
             office.disturb_courier("never")
             office.rival(holder)
-            office.order("pay A:B", kind, in_subflow=False)
+            office.order([PAY, take_seat("A", otherwise="B")], kind, in_subflow=False)
             return office.watch(20)
 
     direct = run(Direct)
@@ -250,7 +272,7 @@ def test_how_often_a_provider_is_called():
 
     def run(tables):
         with office_with(Bank(), tables, deadline_ms=600_000) as office:
-            office.order("insert pay poll", in_subflow=False)
+            office.order([INSERT, PAY, POLLED_CALL], in_subflow=False)
             for _ in range(12):
                 if office.watch(4)[0] == "waits":
                     office.restart()

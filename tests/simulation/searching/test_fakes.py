@@ -33,7 +33,10 @@ DAY, PAST = timedelta(days=1), datetime(2000, 1, 1, tzinfo=UTC)
 
 
 class Script(BaseModel):
-    text: str = ""
+    """A step is "wait", a handler's name, or a handler's name and how the step should go."""
+
+    steps: list[str | tuple[str, str]] = []
+    child_steps: list[str | tuple[str, str]] = []
 
 
 class Shop(WebService):
@@ -105,11 +108,10 @@ class Card(Service):
 
 
 async def follow(tx: Tx, script: Script) -> None:
-    own, _, later = script.text.partition(">")
-    if later:
-        tx.start("follow", Script(text=later), key="child")
-    for word in own.split():
-        step, _, how = word.partition(":")
+    if script.child_steps:
+        tx.start("follow", Script(steps=script.child_steps), key="child")
+    for item in script.steps:
+        step, how = (item, "") if isinstance(item, str) else item
         if step == "wait":
             await tx.wait(go, timeout=3 * DAY)
         elif step == "archive.tell":
@@ -124,53 +126,54 @@ async def follow(tx: Tx, script: Script) -> None:
                         raise Abort("UNDONE")
 
 
-def flow_of(name, text):
-    example = (lambda _: Script(text=text)) if text else None
+def flow_of(name, steps):
+    example = (lambda _: Script(steps=steps)) if steps else None
     return Flow(
         name=name, input=Script, run=follow, services=services, events=[go], example=example
     )
 
 
 go, services = Event("go", Script), [Shop(), OpenShop(), Tables(), Archive(), Card(), Fake("own")]
-local, remote = flow_of("local", "own.buy"), flow_of("remote", "shop.buy")
-real = App(services, [flow_of("follow", ""), local, remote])
+local, remote = flow_of("local", ["own.buy"]), flow_of("remote", ["shop.buy"])
+real = App(services, [flow_of("follow", []), local, remote])
 faked = with_fakes(real, Fake(), Fake("open"), Fake("tables"), FakeArchive())
 pair = [services[0], services[-1]]
 small = App(pair, [replace(flow, services=pair) for flow in (local, remote)])
 small_faked = with_fakes(small, Fake())
 
 
-def scenario(text, app=faked, **options):
-    return given(app).submitted("follow", {"text": text}, **options)
+def scenario(steps=(), app=faked, *, child_steps=(), **options):
+    return given(app).submitted("follow", Script(steps=steps, child_steps=child_steps), **options)
 
 
 @pytest.mark.parametrize(
-    ("text", "code"),
+    ("steps", "code"),
     [
-        ("shop.look shop.look shop.buy archive.tell", ""),
-        ("shop.buy:no shop.buy:undone shop.buy", ""),
-        ("open.buy open.look open.buy:twice tables.buy:twice", ""),
-        ("shop.buy shop.buy", "E_SERVICE_DEFINITION"),
-        ("shop.buy card.pay shop.look", "E_SERVICE_DEFINITION"),
-        ("shop.buy:twice", "E_SERVICE_DEFINITION"),
-        ("shop.look wait", "E_FLOW_FAILED"),
-        ("open.buy wait", "E_FLOW_FAILED"),
-        ("tables.buy card.pay own.buy wait", "E_FLOW_FAILED"),
-        ("own.buy wait", "E_WAIT_TIMEOUT"),
+        (["shop.look", "shop.look", "shop.buy", "archive.tell"], ""),
+        ([("shop.buy", "no"), ("shop.buy", "undone"), "shop.buy"], ""),
+        (["open.buy", "open.look", ("open.buy", "twice"), ("tables.buy", "twice")], ""),
+        (["shop.buy", "shop.buy"], "E_SERVICE_DEFINITION"),
+        (["shop.buy", "card.pay", "shop.look"], "E_SERVICE_DEFINITION"),
+        ([("shop.buy", "twice")], "E_SERVICE_DEFINITION"),
+        (["shop.look", "wait"], "E_FLOW_FAILED"),
+        (["open.buy", "wait"], "E_FLOW_FAILED"),
+        (["tables.buy", "card.pay", "own.buy", "wait"], "E_FLOW_FAILED"),
+        (["own.buy", "wait"], "E_WAIT_TIMEOUT"),
     ],
 )
-def test_a_fake_keeps_the_limits_of_its_service(text, code):
-    scenario(text).expect("ABORTED" if code else "COMMITTED", code)
+def test_a_fake_keeps_the_limits_of_its_service(steps, code):
+    scenario(steps).expect("ABORTED" if code else "COMMITTED", code)
 
 
 @pytest.mark.parametrize(
-    ("text", "says"), [("shop.buy wait", "cannot wait after"), ("shop.buy shop.buy", "stays_open")]
+    ("steps", "says"),
+    [(["shop.buy", "wait"], "cannot wait after"), (["shop.buy", "shop.buy"], "stays_open")],
 )
-def test_a_broken_limit_fails_a_child_and_the_contract_check(text, says):
+def test_a_broken_limit_fails_a_child_and_the_contract_check(steps, says):
     with pytest.raises(AssertionError, match=says) as raised:
-        scenario(f">{text}").lasting(DAY).run()
+        scenario(child_steps=steps).lasting(DAY).run()
     assert str(raised.value).splitlines()[0].count("test_fakes.py, line") == 1
-    app = with_fakes(App(services, [flow_of("one", text)]), Fake())
+    app = with_fakes(App(services, [flow_of("one", steps)]), Fake())
     assert says in str(check_app(app, examples=1, cases=1)[-1].findings[0])
 
 
@@ -197,18 +200,26 @@ def test_a_fake_must_match_its_service(name, members, says):
         with_fakes(real, type("Wrong", (Fake,), members)(name))
 
 
-@pytest.mark.parametrize("text", ["shop.buy", "tables.buy", "archive.tell", ">own.buy shop.look"])
-def test_only_a_flow_that_calls_the_service_needs_a_fake(text):
-    app = replace(real, opening=[("follow", {"text": one}) for one in ("shop.buy", "own.buy")])
-    assert scenario("own.buy", app).expect("COMMITTED").stored("own") == {"bought": 2}
+@pytest.mark.parametrize(
+    "script",
+    [
+        {"steps": ["shop.buy"]},
+        {"steps": ["tables.buy"]},
+        {"steps": ["archive.tell"]},
+        {"child_steps": ["own.buy", "shop.look"]},
+    ],
+)
+def test_only_a_flow_that_calls_the_service_needs_a_fake(script):
+    app = replace(real, opening=[("follow", {"steps": [one]}) for one in ("shop.buy", "own.buy")])
+    assert scenario(["own.buy"], app).expect("COMMITTED").stored("own") == {"bought": 2}
     with pytest.raises(DefiniteError, match="with_fakes"):
-        scenario(text, app).run()
+        scenario(app=app, **script).run()
 
 
 def test_the_fixtures_leave_out_a_service_without_settings(raytx_connect):
     client = raytx_connect(with_fakes(real, FakeArchive(), Fake("tables")))
-    assert client.submit(local, {"text": "own.buy tables.buy"}).outcome().committed
-    assert "RAYTX_SHOP_BASE_URL" in client.submit(local, {"text": "shop.buy"}).outcome().message
+    assert client.submit(local, {"steps": ["own.buy", "tables.buy"]}).outcome().committed
+    assert "RAYTX_SHOP_BASE_URL" in client.submit(local, {"steps": ["shop.buy"]}).outcome().message
 
 
 @pytest.mark.slow
@@ -221,28 +232,30 @@ def test_the_command_sweeps_flows_with_fakes_and_flows_that_need_none():
             check()
 
 
-@pytest.mark.parametrize("last", ["wait", "card.pay:down", "card.pay:busy", "shop.buy:down"])
+@pytest.mark.parametrize(
+    "last", ["wait", ("card.pay", "down"), ("card.pay", "busy"), ("shop.buy", "down")]
+)
 def test_a_scenario_can_end_while_a_flow_has_holds(last):
-    first = scenario(f"card.pay own.buy {last}", at=PAST)
+    first = scenario(["card.pay", "own.buy", last], at=PAST)
     ended = (
-        first.submitted(local, {"text": "own.buy"}, after=DAY).lasting(2 * DAY).expect("WAITING")
+        first.submitted(local, {"steps": ["own.buy"]}, after=DAY).lasting(2 * DAY).expect("WAITING")
     )
     assert ended.stored("own") == {"bought": 1}
 
 
 @pytest.mark.parametrize("how", ["down", "busy"])
 def test_a_scenario_can_end_before_an_after_commit_step(how):
-    scenario(f"archive.tell:{how}").lasting(DAY).expect("COMMITTED", tell="")
+    scenario([("archive.tell", how)]).lasting(DAY).expect("COMMITTED", tell="")
 
 
 @pytest.mark.parametrize("step", ["own.buy", "card.pay", "archive.tell"])
 def test_a_bug_is_not_taken_for_an_outage(step):
     with pytest.raises(AssertionError, match="KeyError"):
-        scenario(f">{step}:bug").lasting(DAY).run()
+        scenario(child_steps=[(step, "bug")]).lasting(DAY).run()
 
 
 def test_nothing_happens_after_the_end():
-    signalled = scenario("wait shop.buy").signalled(go, after=2 * DAY)
+    signalled = scenario(["wait", "shop.buy"]).signalled(go, after=2 * DAY)
     signalled.lasting(DAY).expect("WAITING")
     assert signalled.expect("COMMITTED").stored("shop") == {"bought": 1}
 
@@ -250,6 +263,6 @@ def test_nothing_happens_after_the_end():
 def test_a_scenario_accepts_what_a_client_accepts():
     app = App(services, [local, replace(local, version=2)])
     given(app).submitted(local, Script(), key=None, deadline_ms=DAY).expect("COMMITTED")
-    ended = scenario(">own.buy wait").cancelled("child", after=DAY).run()
+    ended = scenario(child_steps=["own.buy", "wait"]).cancelled("child", after=DAY).run()
     ended.expect("child", "ABORTED", "E_CANCELLED")
-    scenario("", at=datetime(2024, 1, 1, tzinfo=UTC)).lasting(DAY).expect("WAITING")
+    scenario([], at=datetime(2024, 1, 1, tzinfo=UTC)).lasting(DAY).expect("WAITING")

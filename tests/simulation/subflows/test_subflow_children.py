@@ -9,7 +9,22 @@ import pytest
 from raytx.orchestrator.core.policy import tries
 from raytx.orchestrator.wire.messages import ActKind
 from raytx.testing.simulation.checks.subflows import excess_keys
-from simulation.box_office import World, box_office
+from simulation.box_office import (
+    BUG,
+    DECLINED_CALL,
+    INSERT,
+    PAY,
+    POLLED_CALL,
+    RAISING_CALL,
+    SQL_WRITE,
+    World,
+    box_office,
+    sleep_s,
+    take_seat,
+    take_seat_or_abort,
+    with_timeout,
+    without_retries,
+)
 
 TIMED = {"deadline_ms": 1_000}
 
@@ -21,24 +36,24 @@ def no_pauses():
 
 
 @pytest.mark.parametrize(
-    ("words", "kind", "end"),
+    ("actions", "kind", "end"),
     [
-        ("raise:once", "submitted", "caught E_SERVICE_UNAVAILABLE"),
-        ("poll:timeout", "started", "caught E_TIMEOUT"),
-        ("bug", "submitted", "E_FLOW_FAILED"),
+        ([without_retries(RAISING_CALL)], "submitted", "caught E_SERVICE_UNAVAILABLE"),
+        ([with_timeout(POLLED_CALL)], "started", "caught E_TIMEOUT"),
+        ([BUG], "submitted", "E_FLOW_FAILED"),
     ],
 )
-def test_a_failure_after_a_charge_gets_no_second_try(words, kind, end):
+def test_a_failure_after_a_charge_gets_no_second_try(actions, kind, end):
     with box_office() as office:
-        office.order(f"pay {words}", kind, catches=True)
+        office.order([PAY, *actions], kind, catches=True)
         assert (office.watch(10)[0], office.keys()) == (end, 1)
         office.check()
 
 
-@pytest.mark.parametrize("trouble", ["bug", "raise", "raise:once"])
+@pytest.mark.parametrize("trouble", [BUG, RAISING_CALL, without_retries(RAISING_CALL)])
 def test_a_parked_child_parks_its_parent_and_both_recover_with_the_same_keys(trouble):
     with box_office(parent={"deadline_ms": 3_000}) as office:
-        office.order(f"pay {trouble}", "started")
+        office.order([PAY, trouble], "started")
         assert office.watch(20)[0] == "parked"
         assert "KeyError" in office.stored("order").parked[0].message
         assert (office.heal(), office.keys()) == ("booked", 1)
@@ -46,15 +61,15 @@ def test_a_parked_child_parks_its_parent_and_both_recover_with_the_same_keys(tro
 
 def test_no_timer_reruns_a_child_whose_sql_steps_would_change_its_call():
     with box_office(has_sql=True) as office:
-        office.order("insert pay bug", "started", then_s=20)
+        office.order([INSERT, PAY, BUG], "started", then_s=20)
         assert (office.state(), office.keys()) == ("parked", 1)
 
 
 @pytest.mark.parametrize("kind", ["woken", "started"])
-@pytest.mark.parametrize("words", ["pay write bug", "write pay bug"])
-def test_a_child_with_sql_steps_outlasts_a_passing_exception(words, kind):
+@pytest.mark.parametrize("actions", [[PAY, SQL_WRITE, BUG], [SQL_WRITE, PAY, BUG]])
+def test_a_child_with_sql_steps_outlasts_a_passing_exception(actions, kind):
     with box_office(has_sql=True) as office:
-        office.order(words, kind, then_s=10)
+        office.order(actions, kind, then_s=10)
         assert office.state() == "parked"
         World.is_healed = True
         office.run_for(40_000)
@@ -63,7 +78,7 @@ def test_a_child_with_sql_steps_outlasts_a_passing_exception(words, kind):
 
 def test_only_an_operator_replaces_a_call_that_rests_on_an_sql_result():
     with box_office(has_sql=True) as office:
-        office.order("insert pay bug", "started", then_s=10)
+        office.order([INSERT, PAY, BUG], "started", then_s=10)
         World.is_healed = True
         office.run_for(20_000)
         (parked,) = office.stored(office.child()).parked
@@ -78,15 +93,15 @@ def test_only_an_operator_replaces_a_call_that_rests_on_an_sql_result():
 
 def test_a_caller_learns_what_the_child_was_waiting_for():
     with box_office(parent={"deadline_ms": 3_000}) as office:
-        office.order("poll", then_s=4)
+        office.order([POLLED_CALL], then_s=4)
         assert office.stored("order").decided.message.endswith("waited for bank: clearing")
 
 
 @pytest.mark.parametrize("kind", ["started", "late"])
 def test_work_without_a_caller_outwaits_a_sleeper_without_new_charges(kind):
     with box_office(has_sql=True, do=TIMED) as office:
-        office.rival("A 900000")
-        office.order("pay A", kind, then_s=15)
+        office.rival([take_seat("A"), sleep_s(900_000)])
+        office.order([PAY, take_seat("A")], kind, then_s=15)
         stored = office.stored("order")
         assert office.state() == "waits"
         assert "is held by transaction" in stored.waits[0].message
@@ -98,9 +113,9 @@ def test_work_without_a_caller_outwaits_a_sleeper_without_new_charges(kind):
 
 def test_a_child_behind_a_sleeper_steps_aside_for_other_orders():
     with box_office() as office:
-        office.rival("A 900000")
-        office.order("INVOICE pay A", "started", then_s=3)
-        office.order("INVOICE", key="other", in_subflow=False, then_s=3)
+        office.rival([take_seat("A"), sleep_s(900_000)])
+        office.order([take_seat("INVOICE"), PAY, take_seat("A")], "started", then_s=3)
+        office.order([take_seat("INVOICE")], key="other", in_subflow=False, then_s=3)
         assert (office.state("other"), office.state()) == ("booked", "waits")
         assert (office.heal(), office.keys()) == ("booked", 2)
 
@@ -113,8 +128,8 @@ def test_a_parent_with_a_caller_gets_its_fallback_behind_a_running_holder(
     kind, deadline_ms, after_s
 ):
     with box_office(parent={"deadline_ms": deadline_ms}) as office:
-        office.rival("A 1 poll")
-        office.order("pay A", kind, catches=True)
+        office.rival([take_seat("A"), sleep_s(1), POLLED_CALL])
+        office.order([PAY, take_seat("A")], kind, catches=True)
         end, taken_s = office.watch(35)
         assert (end, office.keys()) == ("caught E_HELD", 1)
         assert after_s <= taken_s <= after_s + 2
@@ -122,16 +137,16 @@ def test_a_parent_with_a_caller_gets_its_fallback_behind_a_running_holder(
 
 def test_a_do_that_gives_up_on_a_key_leaves_the_choice_to_its_parent():
     with box_office() as office:
-        office.rival("A 900000")
-        office.order("A:abort", "started", catches=True)
+        office.rival([take_seat("A"), sleep_s(900_000)])
+        office.order([take_seat_or_abort("A")], "started", catches=True)
         assert office.state() == "caught TAKEN"
 
 
 @pytest.mark.parametrize("kind", ["submitted", "woken", "started"])
-@pytest.mark.parametrize("trouble", ["poll", "raise"])
+@pytest.mark.parametrize("trouble", [POLLED_CALL, RAISING_CALL])
 def test_the_deadline_of_do_ends_each_try(kind, trouble):
     with box_office(do=TIMED) as office:
-        office.order(f"pay {trouble}", kind, then_s=3)
+        office.order([PAY, trouble], kind, then_s=3)
         assert office.keys() > 1
         assert office.heal() == "booked"
 
@@ -139,13 +154,13 @@ def test_the_deadline_of_do_ends_each_try(kind, trouble):
 @pytest.mark.parametrize(("frees_rows", "keys"), [(False, 11), (True, 5)])
 def test_a_submitted_order_aborts_when_its_tries_have_used_up_the_keys(no_pauses, frees_rows, keys):
     with box_office(do={"deadline_ms": 100}, frees_rows=frees_rows) as office:
-        office.order("pay poll", catches=True)
+        office.order([PAY, POLLED_CALL], catches=True)
         assert (office.watch(30)[0], office.keys()) == ("E_FINGERPRINT", keys)
 
 
 def test_each_retry_allows_a_declined_undo_one_more_key(no_pauses):
     with box_office() as office:
-        office.order("A", undo="decline", then_s=40)
+        office.order([take_seat("A")], undo=[DECLINED_CALL], then_s=40)
         office.restart()
         assert office.keys("decline") == 11
         office.retry("order")
@@ -159,19 +174,19 @@ def test_each_retry_allows_a_declined_undo_one_more_key(no_pauses):
 
 def test_pauses_keep_a_short_outage_from_using_up_the_keys():
     with box_office() as office:
-        office.order("A", undo="decline", then_s=40)
+        office.order([take_seat("A")], undo=[DECLINED_CALL], then_s=40)
         assert office.keys("decline") == 7
 
 
 def test_a_slow_undo_keeps_its_key():
     with box_office() as office:
-        office.order("A", undo="poll", then_s=40)
+        office.order([take_seat("A")], undo=[POLLED_CALL], then_s=40)
         assert (office.heal(), office.keys("poll")) == ("REJECTED", 1)
 
 
 def test_an_undo_ends_when_an_operator_has_done_its_work_by_hand():
     with box_office() as office:
-        office.order("A", undo="raise", then_s=75)
+        office.order([take_seat("A")], undo=[RAISING_CALL], then_s=75)
         parent = office.stored("order").begun.transaction
         office.run_as(office.client, office.client.act, ActKind.RESOLVE, parent, "book", "ops", "x")
         office.run_for(300)
@@ -184,7 +199,7 @@ def test_an_undo_ends_when_an_operator_has_done_its_work_by_hand():
 def test_a_retry_moves_a_parked_child_to_the_version_that_fixes_it(retries_parent):
     with box_office(has_fix=True) as office:
         office.pin(1)
-        office.order("pay bug", "started", then_s=3)
+        office.order([PAY, BUG], "started", then_s=3)
         office.pin(2)
         office.run_for(8_000)
         assert (office.state(), office.keys()) == ("parked", 1)
@@ -199,7 +214,7 @@ def test_a_retry_moves_a_parked_child_to_the_version_that_fixes_it(retries_paren
 )
 def test_a_child_moves_by_itself_only_if_a_deploy_replaces_its_version(versions, end, keys):
     with box_office() as office:
-        office.order("pay bug", "started", then_s=3)
+        office.order([PAY, BUG], "started", then_s=3)
         office.deploy(*versions)
         office.run_for(10_000)
         assert (office.state(), office.keys()) == (end, keys)
@@ -210,7 +225,7 @@ def test_a_replaced_child_moves_to_the_pinned_version():
         office.deploy(1, 2)
         office.run_for(2_000)
         office.pin(1)
-        office.order("pay bug", "started", then_s=3)
+        office.order([PAY, BUG], "started", then_s=3)
         office.pin(2)
         office.deploy(2, 3)
         office.check()
@@ -219,7 +234,7 @@ def test_a_replaced_child_moves_to_the_pinned_version():
 
 def test_a_child_that_an_outage_has_parked_does_not_move():
     with box_office() as office:
-        office.order("pay raise", "started", then_s=20)
+        office.order([PAY, RAISING_CALL], "started", then_s=20)
         office.deploy(2)
         office.run_for(10_000)
         assert (office.state(), office.keys()) == ("parked", 1)
@@ -227,17 +242,17 @@ def test_a_child_that_an_outage_has_parked_does_not_move():
 
 def test_the_deploy_of_a_fix_counts_as_one_retry():
     with box_office() as office, patch.object(tries, "is_out_of_keys", lambda *_, **__: True):
-        office.order("A", undo="pay bug decline", then_s=5)
+        office.order([take_seat("A")], undo=[PAY, BUG, DECLINED_CALL], then_s=5)
         office.deploy(2)
         office.run_for(20_000)
         assert [begun.version for begun in office.begun("refund")] == [1, 2]
 
 
-@pytest.mark.parametrize("trouble", ["bug", "A"])
+@pytest.mark.parametrize("trouble", [BUG, take_seat("A")])
 def test_a_cancel_ends_a_child_that_is_parked_or_waiting(trouble):
     with box_office() as office:
-        office.rival("A 900000")
-        office.order(f"pay {trouble}", "started", then_s=3)
+        office.rival([take_seat("A"), sleep_s(900_000)])
+        office.order([PAY, trouble], "started", then_s=3)
         office.cancel("order")
         assert office.state() == office.state(office.child()) == "E_CANCELLED"
         office.check()

@@ -3,25 +3,46 @@
 import pytest
 
 from rules_page import table
-from simulation.box_office import KINDS, box_office
+from simulation.box_office import (
+    ABORT,
+    BUG,
+    CHECK_CARD,
+    DECLINED_CALL,
+    INSERT,
+    KINDS,
+    PAY,
+    POLLED_CALL,
+    RAISING_CALL,
+    SHIP,
+    box_office,
+    sleep_s,
+    take_seat,
+    with_timeout,
+)
 
 pytestmark = pytest.mark.slow
-ASLEEP, PARKED, RUNNING = "A 900000", "A 1 raise", "A 1 poll"
-# For each row: the order's words, a rival's words, and a fault of the courier.
+ASLEEP = [take_seat("A"), sleep_s(900_000)]
+PARKED = [take_seat("A"), sleep_s(1), RAISING_CALL]
+RUNNING = [take_seat("A"), sleep_s(1), POLLED_CALL]
+# For each row: the order's actions, a rival's actions, and a fault of the courier.
 CAUSES = {
-    "A service refuses a step.": ("decline", "", ""),
-    "The flow raises `Abort`.": ("abort", "", ""),
-    "A step reaches its `timeout` of 5 s.": ("ship:timeout", "", "never"),
-    "The flow raises another exception.": ("bug", "", ""),
-    "A handler keeps raising an exception.": ("raise", "", ""),
-    "A service does not answer.": ("ship", "", "never"),
-    "A service does not answer, and the order has locks.": ("A check ship", "", "never"),
-    "A handler keeps answering `NotYet`.": ("poll", "", ""),
-    "The same, and the flow sets `deadline_ms=30_000` itself.": ("poll", "", ""),
-    "A call waits under the service's `rate_limit`.": ("ship", "ship", "paused"),
-    "A sleeping flow holds a key that the order needs.": ("A", ASLEEP, ""),
-    "A parked flow holds that key.": ("A", PARKED, ""),
-    "A running flow holds that key for minutes.": ("A", RUNNING, ""),
+    "A service refuses a step.": ([DECLINED_CALL], [], ""),
+    "The flow raises `Abort`.": ([ABORT], [], ""),
+    "A step reaches its `timeout` of 5 s.": ([with_timeout(SHIP)], [], "never"),
+    "The flow raises another exception.": ([BUG], [], ""),
+    "A handler keeps raising an exception.": ([RAISING_CALL], [], ""),
+    "A service does not answer.": ([SHIP], [], "never"),
+    "A service does not answer, and the order has locks.": (
+        [take_seat("A"), CHECK_CARD, SHIP],
+        [],
+        "never",
+    ),
+    "A handler keeps answering `NotYet`.": ([POLLED_CALL], [], ""),
+    "The same, and the flow sets `deadline_ms=30_000` itself.": ([POLLED_CALL], [], ""),
+    "A call waits under the service's `rate_limit`.": ([SHIP], [SHIP], "paused"),
+    "A sleeping flow holds a key that the order needs.": ([take_seat("A")], ASLEEP, ""),
+    "A parked flow holds that key.": ([take_seat("A")], PARKED, ""),
+    "A running flow holds that key for minutes.": ([take_seat("A")], RUNNING, ""),
 }
 EXCEPTIONS = {
     ("A service does not answer, and the order has locks.", "woken"): "parked",
@@ -40,7 +61,7 @@ def directly_and_in_a_subflow(run):
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(("cause", "cells"), table("Cause").items())
 def test_when_an_order_aborts(cause, cells, kind):
-    words, rival, fault = CAUSES[cause]
+    actions, rival, fault = CAUSES[cause]
 
     def run(in_subflow):
         with box_office(parent={"deadline_ms": 30_000} if "deadline" in cause else {}) as office:
@@ -48,7 +69,7 @@ def test_when_an_order_aborts(cause, cells, kind):
                 office.disturb_courier(fault)
             if rival:
                 office.rival(rival, then_s=12 if rival == PARKED else 1.5)
-            office.order(f"pay {words}", kind, in_subflow=in_subflow)
+            office.order([PAY, *actions], kind, in_subflow=in_subflow)
             return *office.watch(65 if "locks" in cause else 45), office.keys()
 
     (direct, direct_s, direct_keys), (inside, inside_s, keys) = directly_and_in_a_subflow(run)
@@ -65,7 +86,7 @@ def test_how_long_locks_last(order):
     def run(in_subflow):
         with box_office(parent={"deadline_ms": 600_000} if has_longer_deadline else {}) as office:
             office.disturb_courier("never")
-            office.order("A check ship", kind, in_subflow=in_subflow)
+            office.order([take_seat("A"), CHECK_CARD, SHIP], kind, in_subflow=in_subflow)
             key, began_ms = office.child() if in_subflow else "order", office.now_ms
             while office.state(key) == "waits":
                 office.run_for(500)
@@ -80,7 +101,7 @@ def test_when_a_fallback_is_offered(holder, kind):
     def run(in_subflow):
         with box_office() as office:
             office.rival(holder, then_s=12 if holder == PARKED else 1.5)
-            office.order("pay A:B", kind, in_subflow=in_subflow)
+            office.order([PAY, take_seat("A", otherwise="B")], kind, in_subflow=in_subflow)
             return office.watch(20)
 
     (direct, direct_s), (inside, inside_s) = directly_and_in_a_subflow(run)
@@ -93,7 +114,7 @@ def test_how_often_a_provider_is_called(frees_rows, keys):
     def run(in_subflow):
         options = {"parent": {"deadline_ms": 600_000}, "frees_rows": frees_rows}
         with box_office(has_sql=True, **options) as office:
-            office.order("insert pay poll", in_subflow=in_subflow)
+            office.order([INSERT, PAY, POLLED_CALL], in_subflow=in_subflow)
             while office.watch(4)[0] == "waits":
                 office.restart()
             return office.state(), office.keys()
