@@ -1,7 +1,7 @@
 """Inspects a run from outside, measuring its processes and files and checking its validity."""
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from datetime import datetime
 from pathlib import Path
@@ -12,13 +12,14 @@ import psutil
 
 from benchmarks.run_plan import Measured
 from raytx.admin.audit.auditor import AuditReport, audit
-from raytx.loadgen.clients.cpu_usage import Statuses, status_of
+from raytx.loadgen.clients.cpu_usage import status_of
 from raytx.loadgen.workloads.workload import PLACE_ORDER
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.database import open_reader
 from raytx.orchestrator.wire.ids import began_ms_of, oldest_id
 from raytx.orchestrator.wire.records import TransactionState
+from raytx.orchestrator.wire.statuses import ActorStatus
 
 MB = 1 << 20
 LOG_ROLE = "log"
@@ -45,14 +46,14 @@ class CounterReading(msgspec.Struct, frozen=True):
     oldest_ms: dict[str, int]
 
 
-def look(statuses: Statuses, data: Path, app: App) -> CounterReading:
+def look(statuses: Sequence[ActorStatus], data: Path, app: App) -> CounterReading:
     rss = {}
     written = {}
     for status in statuses:
-        if status["pid"] is not None:
-            process = psutil.Process(status["pid"])
-            rss[status["name"]] = process.memory_info().rss
-            written[status["name"]] = process.io_counters().write_bytes
+        if status.pid is not None:
+            process = psutil.Process(status.pid)
+            rss[status.name] = process.memory_info().rss
+            written[status.name] = process.io_counters().write_bytes
     directory = DataDirectory(data)
     services = {name: directory.service_path(name) for name in app.by_service}
     commits = {}
@@ -115,7 +116,7 @@ def size_of(data: Path) -> int:
     return sum(file.stat().st_size for file in files)
 
 
-def daemons(servers: Iterable[int]) -> Statuses:
+def daemons(servers: Iterable[int]) -> Sequence[ActorStatus]:
     """Return Ray's servers and their child processes, without the workers, for a CPU meter."""
     pids = []
     for pid in servers:

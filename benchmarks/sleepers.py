@@ -36,6 +36,7 @@ from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.records import TransactionState
+from raytx.orchestrator.wire.statuses import read_statuses
 
 # With the default delay, a short load would be over before the startup inquiries began.
 INQUIRE_AFTER_MS = 1_000
@@ -140,7 +141,7 @@ def _count(place: Place) -> tuple[int, int]:
 
 def _inquiries_are_over(client: Client) -> bool:
     """Whether the services have asked about every hold; they ask about a sleeper's only once."""
-    metrics = MetricsWindow.between((), client.deployment.statuses(STATUS_S))
+    metrics = MetricsWindow.between((), read_statuses(client.deployment.statuses(STATUS_S)))
     return (metrics.total("inquiries") or 0) >= (metrics.total("held") or 0)
 
 

@@ -4,6 +4,7 @@ import itertools
 import os
 import signal
 import time
+from collections.abc import Sequence
 from decimal import Decimal
 from pathlib import Path
 
@@ -16,12 +17,12 @@ from raytx.deploy.connection.attachment import Deployment
 from raytx.deploy.in_process.hosts import InProcessDeployment
 from raytx.loadgen.chaos.find_processes import require_unused
 from raytx.loadgen.chaos.recovery_times import Kill, RecoveryTimer
-from raytx.loadgen.clients.cpu_usage import Statuses
 from raytx.loadgen.evidence import Evidence
 from raytx.loadgen.load import LoadSession
 from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
 from raytx.loadgen.results.summary import Summary
 from raytx.orchestrator.errors import unreachable_error
+from raytx.orchestrator.wire.statuses import ActorStatus, read_statuses
 
 ORDERS = 2_000
 CONCURRENCY = 64
@@ -36,8 +37,10 @@ REASONS = {"OUT_OF_STOCK": "out of stock", "SIMULATED_DECLINE": "payment decline
 class KillAndRecover:
     """Kills one shard midway, and measures the time until the shard answers a new order."""
 
-    def __init__(self, deployment: Deployment, statuses: Statuses, console: Console) -> None:
-        pid = next(status["pid"] for status in statuses if status["name"] == KILLED)
+    def __init__(
+        self, deployment: Deployment, statuses: Sequence[ActorStatus], console: Console
+    ) -> None:
+        pid = next(status.pid for status in statuses if status.name == KILLED)
         if pid is None:
             raise unreachable_error(f"cannot find the pid of {KILLED}, because it does not answer")
         self._pid = pid
@@ -93,7 +96,7 @@ def run_demo(
         console.print(_panel_of_plan(prepared))
         began_s = time.monotonic()
         with LoadSession(plan, console, evidence) as session:
-            statuses = session.deployment.statuses()
+            statuses = read_statuses(session.deployment.statuses())
             console.print(_panel_of_actors(statuses, time.monotonic() - began_s))
             recovery = KillAndRecover(session.deployment, statuses, console)
             session.run(plan, prepared, recovery.watch)
@@ -117,10 +120,10 @@ def _panel_of_plan(prepared: Prepared) -> Panel:
     return Panel(text, title="demo", title_align="left")
 
 
-def _panel_of_actors(statuses: Statuses, took_s: float) -> Panel:
+def _panel_of_actors(statuses: Sequence[ActorStatus], took_s: float) -> Panel:
     table = Table("actor", "pid", "state", box=None)
     for status in statuses:
-        table.add_row(status["name"], str(status["pid"]), status["state"])
+        table.add_row(status.name, str(status.pid), status.state)
     return Panel(table, title=f"deployed in {took_s:.1f} s", title_align="left")
 
 

@@ -1,13 +1,14 @@
 """One run of the load generator: connect, load seed data, place orders, wait, audit, check."""
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Final, Self
 
+import msgspec
 from rich.console import Console
 from rich.markup import escape
 from rich.progress import BarColumn, TimeElapsedColumn
@@ -21,7 +22,7 @@ from raytx.loadgen.chaos.during_load import ChaosSummary, inject_during_load
 from raytx.loadgen.checker.check import RECOVERED, Limits, check
 from raytx.loadgen.checker.replay import read_state_before
 from raytx.loadgen.checker.report import CheckReport, verdict
-from raytx.loadgen.clients.cpu_usage import CLIENT, Meter, Statuses
+from raytx.loadgen.clients.cpu_usage import CLIENT, Meter
 from raytx.loadgen.clients.history import HistoryWriter, RecordedClient, histories, read_history
 from raytx.loadgen.clients.measurements import Progress, Tally, Watch
 from raytx.loadgen.clients.snapshot_reader import SnapshotWatcher
@@ -38,6 +39,7 @@ from raytx.orchestrator.errors import RaytxError, config_error
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
+from raytx.orchestrator.wire.statuses import ActorStatus, read_statuses
 
 END_WAIT_S_MAX = 30.0
 EARLY_END_WAIT_S_MAX = 5.0
@@ -166,7 +168,7 @@ class LoadSession:
         return summary
 
     def _measure(
-        self, place_all: Callable[..., PlacedOrders], drivers: Statuses = ()
+        self, place_all: Callable[..., PlacedOrders], drivers: Sequence[ActorStatus] = ()
     ) -> PlacedOrders:
         plan = self._prepared.plan
         history = self._client.history
@@ -174,7 +176,7 @@ class LoadSession:
         meter = Meter(lambda: [*self._actor_statuses(), *drivers])
         total = None if plan.is_timed else self._prepared.workload.orders
         watcher = SnapshotWatcher(plan.data, self.deployment.app, history)
-        before = self.deployment.statuses()
+        before = read_statuses(self.deployment.statuses())
         began_s = time.monotonic()
         with _shown(self._console, total, meter) as show, watcher if plan.watch else nullcontext():
             self._placed = place_all(progress=show)
@@ -182,7 +184,7 @@ class LoadSession:
         # outcome is still part of an order's cost.
         meter.end_clients()
         took_s = time.monotonic() - began_s
-        after = self.deployment.statuses()
+        after = read_statuses(self.deployment.statuses())
         self._all_ended = self._wait_until_ended(stretched(END_WAIT_S_MAX), began_ms)
         self._usage = meter.stop()
         generator_cores = self._usage.cpu_s.get(CLIENT, 0) / took_s / plan.processes
@@ -191,12 +193,12 @@ class LoadSession:
             history.note(RECOVERED)
         return self._placed
 
-    def _actor_statuses(self) -> Statuses:
-        statuses = self.deployment.statuses()
+    def _actor_statuses(self) -> Sequence[ActorStatus]:
+        statuses = read_statuses(self.deployment.statuses())
         if not self.deployment.record.is_without_ray:
             return statuses
         # The actors share one process, so their CPU times cannot be told apart.
-        return [status | {"role": "process"} for status in statuses]
+        return [msgspec.structs.replace(status, role="process") for status in statuses]
 
     def _wait_until_ended(self, limit_s: float, since_ms: int) -> bool:
         limit_s = min(self._plan.patience_s, limit_s)

@@ -27,6 +27,7 @@ from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
 from raytx.loadgen.workloads.baskets import Baskets
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError, unreachable_error
+from raytx.orchestrator.wire.statuses import ActorStatus
 
 SEED_CONCURRENCY: Final = 8
 READY_S_MAX: Final = 300.0
@@ -104,7 +105,7 @@ class MultiProcessRun:
     def __init__(self, children: Sequence[_Child]) -> None:
         self._children = children
 
-    def statuses(self) -> list[dict[str, Any]]:
+    def statuses(self) -> list[ActorStatus]:
         return [status_of(CLIENT, child.name, child.process.pid) for child in self._children]
 
     def place(self, progress: Progress) -> PlacedOrders:

@@ -73,6 +73,13 @@ from raytx.orchestrator.wire.messages import (
     decode_batch,
 )
 from raytx.orchestrator.wire.records import encode
+from raytx.orchestrator.wire.statuses import (
+    ActorRefusal,
+    LockWaitReport,
+    NoRateLimit,
+    SentStatus,
+    status_fields,
+)
 
 if TYPE_CHECKING:
     from raytx.actors.runtime.tracing import ServiceSpans
@@ -232,24 +239,23 @@ class ServiceActor(Actor):
         return queries_of(self._service, self._store.tables)
 
     async def status(self) -> bytes:
-        """Report role, name, pid, node, epoch, state, restarts, detail and metrics, as msgpack.
-
-        `lock_waits` lists the oldest steps that are waiting for a lock, each with the lock's key
-        and holder. While `is_migrating` is true, `detail` has the progress of a state migration.
-        """
+        """Return the service's `ActorStatus`, even if it is not serving."""
         opened = self._state == "serving"
-        return self._status(
-            self._spec.name,
-            epoch=self._store.tables.epoch if opened else 0,
-            restarts=self._store.tables.restarts if opened else 0,
+        own = status_fields(
             waiting_for=self._store.tables.waiting_for if opened else "",
             lock_waits=self._oldest_waits() if opened else [],
             **self._locks_in_memory(),
             is_migrating=self._is_migrating,
-            breakers={name: report._asdict() for name, report in self._provider.report().items()},
-            rate_limit=self._async_calls.rate_report() if opened else {},
-            warnings=self._process.warnings,
+            breakers=self._provider.report(),
+            rate_limit=self._async_calls.rate_report() if opened else NoRateLimit(),
+            warnings=list(self._process.warnings),
             external_calls=len(self._async_calls) if opened else 0,
+        )
+        return self._status(
+            self._spec.name,
+            epoch=self._store.tables.epoch if opened else 0,
+            restarts=self._store.tables.restarts if opened else 0,
+            **own,
         )
 
     def _metrics(self) -> dict[str, Any]:
@@ -257,15 +263,15 @@ class ServiceActor(Actor):
         self._meter.is_provider_down = bool(self._provider.report())
         return self._meter.snapshot(store, self._in_doubt, len(self._pending), self._locking)
 
-    def _locks_in_memory(self) -> dict[str, Any]:
+    def _locks_in_memory(self) -> SentStatus:
         if self._state != "serving" or self._locking is None:
             return {}
         locks = self._locking.locks
         now_ms = _in_ms(self._monotonic_s())
         refusals = self._held_refusals.report(locks.holds, now_ms)
-        return {"carried_locks": carried_locks(locks), "held_refusals": refusals}
+        return status_fields(carried_locks=carried_locks(locks), held_refusals=refusals)
 
-    def _oldest_waits(self) -> list[dict[str, Any]]:
+    def _oldest_waits(self) -> list[LockWaitReport]:
         return self._wounds.oldest_waits(is_batch_running=self._running) if self._wounds else []
 
     async def close(self) -> None:
@@ -689,7 +695,7 @@ class ServiceActor(Actor):
     def _refuse(self, error: DefiniteError) -> None:
         self._detail = str(error)
         self._state = "refused"
-        self._refusal = {"code": error.code, "message": error.message, "field": error.field}
+        self._refusal = ActorRefusal(error.code, error.message, error.field)
         self._pending.clear()
         self._opened.set()
         log_event(

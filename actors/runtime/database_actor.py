@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.databases.lanes.job_runner import Database, JobRunner
@@ -45,6 +46,7 @@ from raytx.orchestrator.wire.messages import (
     first_ticket,
 )
 from raytx.orchestrator.wire.runs import is_replica
+from raytx.orchestrator.wire.statuses import DatabaseReport, SentStatus, status_fields
 
 # A silent shard must not make the calls with inquiries pile up.
 INQUIRY_CALLS_MAX: Final = 64
@@ -192,22 +194,26 @@ class DatabaseActor(ServiceActor):
     def _queries(self) -> Mapping[str, Query]:
         return queries_of(self._service, self._lanes)
 
-    def _locks_in_memory(self) -> dict[str, Any]:
-        if self._state != "serving":
-            return {}
+    def _locks_in_memory(self) -> SentStatus:
+        return status_fields(database=self._database_report()) if self._state == "serving" else {}
+
+    def _database_report(self) -> DatabaseReport:
         self._core.now_ms = int(self._monotonic_s() * 1_000)
-        report = {"name": self._database.name, **self._sweeper.report(), **self._database.report()}
-        committed = self._core.votes.keys() & report.pop("committed")
-        report["prepared"] -= len(committed)
-        report["votes"] = [
-            vote
-            for vote in report["votes"]
-            if (vote["transaction"], vote["execution"]) not in committed
-        ]
-        return {"database": report}
+        report = self._sweeper.report()
+        lanes = self._database.report()
+        committed = self._core.votes.keys() & lanes["committed"]
+        votes = [one for one in report.votes if (one.transaction, one.execution) not in committed]
+        return replace(
+            report,
+            name=self._database.name,
+            prepared=report.prepared - len(committed),
+            votes=votes,
+            warnings=lanes["warnings"],
+            callbacks=lanes["callbacks"],
+        )
 
     def _metrics(self) -> dict[str, Any]:
-        self._meter.database = self._locks_in_memory().get("database")
+        self._meter.database = self._database_report() if self._state == "serving" else None
         return super()._metrics()
 
     def _may_purge_by(self, batch: CommandBatch) -> bool:

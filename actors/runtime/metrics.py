@@ -11,6 +11,7 @@ from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 from raytx.orchestrator.wire.messages import Kind, Status
+from raytx.orchestrator.wire.statuses import DatabaseReport
 
 _KINDS = list(Kind)
 _STATUSES = list(Status)
@@ -33,7 +34,7 @@ class ServiceMeter:
         self.began_s = 0.0
         self.is_provider_down = False
         # The status of the service's own database, if it has one.
-        self.database: Mapping[str, Any] | None = None
+        self.database: DatabaseReport | None = None
         self._service = service
         self._refused = refused
 
@@ -86,11 +87,11 @@ class ServiceMeter:
                     metrics.value("answers", count, service=service, **labels)
         return metrics.plain()
 
-    def _add_votes(self, metrics: MetricsSnapshot, database: Mapping[str, Any]) -> None:
-        labels = {"service": self._service, "database": database["name"]}
-        metrics.value("database_votes", database["prepared"], **labels)
-        votes = database["votes"]
-        oldest, age_ms = (votes[0]["transaction"], votes[0]["age_ms"]) if votes else ("", 0)
+    def _add_votes(self, metrics: MetricsSnapshot, database: DatabaseReport) -> None:
+        labels = {"service": self._service, "database": database.name}
+        metrics.value("database_votes", database.prepared, **labels)
+        votes = database.votes
+        oldest, age_ms = (votes[0].transaction, votes[0].age_ms) if votes else ("", 0)
         # Each named transaction is a series of its own, so only the rare old ones are named.
         labels["transaction"] = oldest if age_ms >= VOTE_AGE_MS_MAX else ""
         metrics.value("database_vote_age_ms", age_ms, **labels)

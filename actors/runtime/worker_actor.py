@@ -21,6 +21,7 @@ from raytx.orchestrator.runtime.actor import Actor
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
+from raytx.orchestrator.wire.statuses import ActorRefusal, status_fields
 
 
 class WorkerSpec(msgspec.Struct, frozen=True):
@@ -66,7 +67,10 @@ class DatabaseWorker(Actor):
             return self._status(self._role, epoch=0, restarts=0)
         epoch = worker.generation.epoch if worker.generation else 0
         return self._status(
-            self._role, epoch=epoch, restarts=worker.restarts, detail=worker.problem
+            self._role,
+            epoch=epoch,
+            restarts=worker.restarts,
+            **status_fields(detail=worker.problem),
         )
 
     def _metrics(self) -> dict[str, Any]:
@@ -116,6 +120,6 @@ class DatabaseWorker(Actor):
     def _refuse(self, error: DefiniteError) -> None:
         self._detail = str(error)
         self._state = "refused"
-        self._refusal = {"code": error.code, "message": error.message, "field": error.field}
+        self._refusal = ActorRefusal(error.code, error.message, error.field)
         self._opened.set()
         log_event("refused", level="ERROR", code=error.code, message=error.message)

@@ -26,6 +26,7 @@ from raytx.orchestrator.telemetry.event_log import configure_logging
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.statuses import ActorStatus, read_statuses
 from raytx.testing.disk.sync_shim import count_recorded
 
 APPS = {
@@ -81,7 +82,7 @@ def metered(
     client: Client, drive: Callable[[], Tally], counters: Iterable[str] = ()
 ) -> tuple[Tally, Measured]:
     """Measure a load's CPU time by role, and how much some counters increase per order."""
-    statuses = partial(client.deployment.statuses, STATUS_S)
+    statuses = partial(_statuses_of, client)
     before = MetricsWindow.between((), statuses())
     meter = Meter(statuses)
     tally = drive()
@@ -104,7 +105,7 @@ class _Run:
         self._plan = plan
         self._data = data
         self._workload = orders.workload_of(plan)
-        self._statuses = partial(client.deployment.statuses, STATUS_S)
+        self._statuses = partial(_statuses_of, client)
         self.all_ended = True
         self.committed = orders.warm_up(client, self._workload, plan)
         self._wait_until_ended()
@@ -137,7 +138,7 @@ class _Run:
 
     def measure_kill(self) -> Measured:
         """Keep all orders open by suspending a service, and then kill the orders' shard."""
-        pids = {status["name"]: status["pid"] for status in self._statuses()}
+        pids = {status.name: status.pid for status in self._statuses() if status.pid}
         before = self._look()
         meter = Meter(self._statuses)
         with ThreadPoolExecutor(1, "bench-placing") as thread:
@@ -226,3 +227,7 @@ def served_again(data: Path, after_s: float) -> float:
         if at_s > after_s:
             return at_s
     raise TimeoutError(f"{KILLED} did not resume serving")
+
+
+def _statuses_of(client: Client) -> list[ActorStatus]:
+    return read_statuses(client.deployment.statuses(STATUS_S))

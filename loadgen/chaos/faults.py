@@ -67,6 +67,7 @@ from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.records import Decided
+from raytx.orchestrator.wire.statuses import read_statuses
 from raytx.testing.disk.sync_shim import SyncShim, can_build
 from raytx.testing.postgres_server import PostgresServer, url_of_all
 
@@ -455,8 +456,8 @@ class KilledNodes(Fault):
 
     def _choose(self, kind: str) -> tuple[str, list[str]]:
         actors: dict[str, list[str]] = defaultdict(list)
-        for status in self._deployment.statuses():
-            actors[status["node"]].append(status["name"].removeprefix("service-"))
+        for status in read_statuses(self._deployment.statuses()):
+            actors[status.node or ""].append(status.name.removeprefix("service-"))
         supervisor = self._deployment.record.host
         others = (ip for ip in self._cluster.workers if ip != supervisor)
         fullest = max(others, key=lambda ip: len(actors[ip]))

@@ -11,7 +11,8 @@ from raytx.loadgen.chaos.ray_cluster import MachineCluster
 from raytx.loadgen.chaos.recovery_times import OUTCOME_S_MAX, InjectedFault
 from raytx.orchestrator.patience import Patience, stretched
 from raytx.orchestrator.rpc.transport import service_of_worker
-from raytx.orchestrator.telemetry.metrics import Status, total
+from raytx.orchestrator.telemetry.metrics import total
+from raytx.orchestrator.wire.statuses import ActorStatus, read_statuses
 
 _POLL_S = 0.5
 
@@ -41,38 +42,38 @@ class WorkerFaults:
         if self._nodes_max == 1:
             yield "all workers ran on the same node"
 
-    def _await_working(self, number: int) -> list[Status]:
+    def _await_working(self, number: int) -> list[ActorStatus]:
         """Wait until every worker runs steps, which shows that the last victims have rejoined."""
         patience = Patience(OUTCOME_S_MAX)
-        first = dict[tuple[str, int], float]()
+        first = dict[tuple[str, int | None], float]()
         while True:
-            statuses = self._deployment.statuses()
+            statuses = read_statuses(self._deployment.statuses())
             idle = []
-            workers: list[Status] = [s for s in statuses if service_of_worker(s["name"])]
+            workers: list[ActorStatus] = [s for s in statuses if service_of_worker(s.name)]
             for worker in workers:
-                steps = total(worker.get("figures"), "worker_steps")
-                if steps == first.setdefault((worker["name"], worker["pid"]), steps):
-                    idle.append(worker["name"])
+                steps = total(worker.figures, "worker_steps")
+                if steps == first.setdefault((worker.name, worker.pid), steps):
+                    idle.append(worker.name)
             if not idle:
-                self._nodes_max = max(self._nodes_max, len({worker["node"] for worker in workers}))
+                self._nodes_max = max(self._nodes_max, len({worker.node for worker in workers}))
                 return workers
             if patience.is_over():
                 self._problems.append(f"round {number}: {', '.join(idle)} ran no steps")
                 return []
             time.sleep(_POLL_S)
 
-    def _strike(self, number: int, worker: Status, kind: FaultKind) -> None:
+    def _strike(self, number: int, worker: ActorStatus, kind: FaultKind) -> None:
         at_ns = time.monotonic_ns()
         is_hit = self._signal(worker, kind.name)
         counter = "workers_killed" if kind is FaultKind.KILL else "workers_frozen"
         self._run.counts[counter] += 1 if is_hit else 0
         self._run.campaign.record(
-            InjectedFault(number, kind, worker["role"], at_ns, missed=not is_hit, waited=False)
+            InjectedFault(number, kind, worker.role, at_ns, missed=not is_hit, waited=False)
         )
 
-    def _signal(self, worker: Status, name: str) -> bool:
+    def _signal(self, worker: ActorStatus, name: str) -> bool:
         """Send a signal from within the worker's machine, where alone its pid is valid."""
-        machine = self._cluster.machines[worker["node"]]
-        command = f"kill -{name} {worker['pid']:d}"
+        machine = self._cluster.machines[str(worker.node)]
+        command = f"kill -{name} {worker.pid:d}"
         ended = machine.run("bash", "-c", command, environment=self._cluster.environment)
         return ended.returncode == 0

@@ -8,16 +8,16 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
-from typing import Any
 
 import psutil
+
+from raytx.orchestrator.wire.statuses import ActorStatus
 
 CLIENT = "client"
 # A machine counts as full if its processors were this busy on average.
 FULL_SHARE = 0.8
 # The kernel counts CPU time in units of 1/100 s, so shares of a shorter time mean little.
 SAMPLED_S_MIN = 0.2
-Statuses = Sequence[Mapping[str, Any]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,12 +90,12 @@ class Meter:
     function on its own thread.
     """
 
-    def __init__(self, statuses: Callable[[], Statuses]) -> None:
+    def __init__(self, statuses: Callable[[], Sequence[ActorStatus]]) -> None:
         self._statuses = statuses
         self._usage = Usage()
         # The executor starts its thread only when an actor first disappears.
         self._executor = ThreadPoolExecutor(1, "raytx-meter")
-        self._requested: Future[Statuses] | None = None
+        self._requested: Future[Sequence[ActorStatus]] | None = None
         self._watched: dict[int, _Watched] = {}
         self._missing: set[str] = set()
         # Number of restarted processes.
@@ -152,15 +152,15 @@ class Meter:
             cpu_s[watched.role] += watched.last_s - watched.start_s
         return cpu_s
 
-    def _watch(self, statuses: Statuses, *, from_birth: bool) -> None:
+    def _watch(self, statuses: Sequence[ActorStatus], *, from_birth: bool) -> None:
         here = socket.gethostname()
         for status in statuses:
-            pid = status["pid"]
-            role = status["role"]
-            name = status["name"]
+            pid = status.pid
+            role = status.role
+            name = status.name
             if pid is None or pid in self._watched:
                 continue
-            if status.get("node", here) != here:
+            if status.node not in (None, here):
                 self._note(f"{name} runs on another node: its CPU is not counted")
                 self._missing.discard(name)
                 continue
@@ -184,10 +184,10 @@ class Meter:
             self._usage.notes.append(note)
 
 
-def status_of(role: str, name: str, pid: int | None) -> dict[str, Any]:
+def status_of(role: str, name: str, pid: int | None) -> ActorStatus:
     """Return a status that lets a meter measure a process that is not an actor."""
-    return {"role": role, "name": name, "pid": pid, "restarts": 0}
+    return ActorStatus(role=role, name=name, pid=pid)
 
 
-def _restarts(statuses: Statuses) -> int:
-    return sum(status["restarts"] or 0 for status in statuses)
+def _restarts(statuses: Sequence[ActorStatus]) -> int:
+    return sum(status.restarts or 0 for status in statuses)

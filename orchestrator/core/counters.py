@@ -5,6 +5,8 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import defaultdict, deque
 
+from raytx.orchestrator.wire.statuses import RecentDecision
+
 # Bucket bounds, used for both milliseconds and sizes.
 BOUNDS = (
     1,
@@ -96,7 +98,7 @@ class Counts:
         decided: ms from submit, or from the last wake, to decision, by (saga, code); the code
             of a commit is empty.
         ended: ms from decision to end, by (saga, code).
-        recent: the time (Unix ms), code and transaction of each saga's latest decisions.
+        recent: each saga's latest decisions.
         returned_refused: for each flow whose function has returned `Refused`, the last transaction.
         returned_not_yet: the same for `NotYet`.
         caught_mistakes: for each flow that has caught E_SERVICE_DEFINITION, the first warning.
@@ -105,9 +107,7 @@ class Counts:
     def __init__(self) -> None:
         self.decided: dict[tuple[str, str], Histogram] = {}
         self.ended: dict[tuple[str, str], Histogram] = {}
-        self.recent = defaultdict[str, deque[tuple[int, str, str]]](
-            lambda: deque(maxlen=RECENT_MAX)
-        )
+        self.recent = defaultdict[str, deque[RecentDecision]](lambda: deque(maxlen=RECENT_MAX))
         self.returned_refused: dict[str, str] = {}
         self.returned_not_yet: dict[str, str] = {}
         self.caught_mistakes: dict[str, str] = {}

@@ -24,6 +24,7 @@ from raytx.orchestrator.rpc.transport import RETRY_S, ActorPort, MakePort
 from raytx.orchestrator.storage.processes import identify
 from raytx.orchestrator.storage.system import this_host
 from raytx.orchestrator.wire.address import ActorAddress
+from raytx.orchestrator.wire.statuses import SentStatus
 
 # The gateway allows larger frames, because it carries payloads that are too long for a connection
 # between actors.
@@ -62,7 +63,7 @@ class Gateway:
     def __init__(
         self,
         transport: Callable[[], MakePort],
-        statuses: Callable[[float], list[dict[str, Any]]],
+        statuses: Callable[[float], list[SentStatus]],
         scrape: Callable[[float], str],
         unused: Callable[[], None] | None = None,
         *,

@@ -9,6 +9,7 @@ from raytx.orchestrator.core.counters import OTHER, Histogram
 from raytx.orchestrator.core.load.circuit_breaker import BreakerState
 from raytx.orchestrator.shard.scheduler import Scheduler
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
+from raytx.orchestrator.wire.statuses import RefusedSubmits
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -38,8 +39,7 @@ class ShardMeter:
 
     Attributes:
         fenced: how often a service or the log refused this shard's epoch.
-        refusals: for each code, the number of refused requests, and the time (Unix ms) and message
-            of the latest refusal.
+        refusals: the refused requests, by code.
     """
 
     def __init__(self, refused: Mapping[str, int]) -> None:
@@ -47,7 +47,7 @@ class ShardMeter:
         self.since_ms = time.time_ns() // 1_000_000
         self.fenced = 0
         self._noticed: dict[tuple[str, str, str], int] = {}
-        self.refusals: dict[str, tuple[int, int, str]] = {}
+        self.refusals: dict[str, RefusedSubmits] = {}
 
     def notice(self, notice: LogEvent) -> None:
         """Count an event that the core reported."""
@@ -60,8 +60,8 @@ class ShardMeter:
 
     def rejected(self, code: str, message: str) -> None:
         """Count a request that was refused before anything was begun."""
-        count = self.refusals.get(code, (0,))[0] + 1
-        self.refusals[code] = count, time.time_ns() // 1_000_000, message
+        count = self.refusals[code].count + 1 if code in self.refusals else 1
+        self.refusals[code] = RefusedSubmits(count, time.time_ns() // 1_000_000, message)
 
     def snapshot(
         self,
@@ -101,8 +101,8 @@ class ShardMeter:
 
     def _events(self, figures: MetricsSnapshot) -> None:
         figures.value("fenced", self.fenced)
-        for code, (count, *_) in self.refusals.items():
-            figures.value("rejected", count, code=code)
+        for code, refused in self.refusals.items():
+            figures.value("rejected", refused.count, code=code)
         by_service: dict[tuple[str, str], int] = {}
         for (event, service, code), count in self._noticed.items():
             if event == "retry":

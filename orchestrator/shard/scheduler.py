@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from itertools import islice, takewhile
-from typing import Any
 
 from raytx.orchestrator.application.cron import MINUTE_MS, tick_text
 from raytx.orchestrator.application.schedule import Schedule
@@ -24,6 +23,7 @@ from raytx.orchestrator.wire.identities import tick_identity
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.log_messages import ScheduleMove, ScheduleState, SkipCause
 from raytx.orchestrator.wire.messages import OutcomeStatus, SubmitRequest, Tick
+from raytx.orchestrator.wire.statuses import RunningSchedule
 
 # More missed ticks than this hold the schedule, because the clock may be wrong.
 MISSED_MAX = 1_000
@@ -74,16 +74,16 @@ class Scheduler:
         self._input_retry_at_s = 0.0
         self._input_pause_s = 0.0
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> RunningSchedule:
         """Return the schedule's entry in the shard's status."""
-        return {
-            "name": self._schedule.name,
-            "saga": self._saga.name,
-            "next_ms": self.next_ms,
-            "code": self.code,
-            "message": redact(self.message),
-            "behind": self.behind,
-        }
+        return RunningSchedule(
+            name=self._schedule.name,
+            saga=self._saga.name,
+            next_ms=self.next_ms,
+            code=self.code,
+            message=redact(self.message),
+            behind=self.behind,
+        )
 
     async def run(self) -> None:
         while state := await self._move():

@@ -2,10 +2,11 @@
 
 import os
 import time
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import psutil
+
+from raytx.orchestrator.wire.statuses import ActorStatus, CpuReading
 
 
 class CpuUse(NamedTuple):
@@ -15,19 +16,17 @@ class CpuUse(NamedTuple):
     machine: float
 
 
-def cpu_reading() -> dict[str, float]:
-    """`idle_s` is the mean idle time of the machine's cores."""
+def cpu_reading() -> CpuReading:
     machine = psutil.cpu_times()
     idle_s = (machine.idle + getattr(machine, "iowait", 0)) / (os.cpu_count() or 1)
-    return {"at_s": time.monotonic(), "used_s": time.process_time(), "idle_s": idle_s}
+    return CpuReading(time.monotonic(), time.process_time(), idle_s)
 
 
-def cpu_between(before: Mapping[str, Any], after: Mapping[str, Any]) -> CpuUse | None:
+def cpu_between(before: ActorStatus, after: ActorStatus) -> CpuUse | None:
     """Compare two statuses. Return None unless the same process has answered both times."""
-    then = before.get("cpu")
-    now = after.get("cpu")
-    is_same = all(before.get(name) == after.get(name) for name in ("node", "pid"))
-    if not (then and now and is_same) or (seconds := now["at_s"] - then["at_s"]) <= 0:
+    then = before.cpu
+    now = after.cpu
+    is_same = (before.node, before.pid) == (after.node, after.pid)
+    if not (then and now and is_same) or (seconds := now.at_s - then.at_s) <= 0:
         return None
-    used, idle = ((now[name] - then[name]) / seconds for name in ("used_s", "idle_s"))
-    return CpuUse(used, 1 - idle)
+    return CpuUse((now.used_s - then.used_s) / seconds, 1 - (now.idle_s - then.idle_s) / seconds)

@@ -17,6 +17,7 @@ from typing import Any
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.telemetry.metric_names import METRICS
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.statuses import ActorStatus
 
 LABEL_LENGTH_MAX = 64
 QUANTILES = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "max": 1.0}
@@ -25,7 +26,6 @@ Series = dict[str, Any]
 MetricValues = dict[str, Any]
 # Two readings of an actor's metrics. The earlier one is None if the actor did not answer.
 Readings = tuple[MetricValues | None, MetricValues]
-Status = Mapping[str, Any]
 
 
 class MetricsSnapshot:
@@ -90,13 +90,13 @@ class MetricsWindow:
         self._readings = readings
 
     @classmethod
-    def between(cls, before: Iterable[Status], after: Iterable[Status]) -> MetricsWindow:
-        earlier = {status["name"]: status.get("figures") for status in before}
-        answered = [status for status in after if status.get("figures")]
+    def between(cls, before: Iterable[ActorStatus], after: Iterable[ActorStatus]) -> MetricsWindow:
+        earlier = {status.name: status.figures for status in before}
         return cls(
             {
-                status["name"]: (earlier.get(status["name"]), status["figures"])
-                for status in answered
+                status.name: (earlier.get(status.name), status.figures)
+                for status in after
+                if status.figures
             }
         )
 

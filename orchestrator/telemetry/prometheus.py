@@ -18,6 +18,7 @@ from raytx.orchestrator.telemetry.metric_names import (
     deployment_label,
     described,
 )
+from raytx.orchestrator.wire.statuses import ActorStatus
 
 # This file in the data directory lists the agents while a deployment runs on its own Ray head.
 TARGETS = "prometheus.json"
@@ -61,18 +62,18 @@ def own_lines(text: str) -> str:
     return "".join(f"{line}\n" for line in text.splitlines() if line.startswith(starts))
 
 
-def to_text(statuses: Iterable[Mapping[str, Any]], namespace: str) -> str:
+def to_text(statuses: Iterable[ActorStatus], namespace: str) -> str:
     deployment = {DEPLOYMENT: deployment_label(namespace)}
     return _written(
         (
             f"{RAY_PREFIX}{name}_total" if rises else RAY_PREFIX + name,
             described(name.removeprefix(PREFIX))[0],
             "counter" if rises else "gauge",
-            {**labels, ACTOR: status["name"], **deployment},
+            {**labels, ACTOR: status.name, **deployment},
             value,
         )
         for status in statuses
-        for name, labels, value, rises in samples((status.get("figures") or {}).get("metrics", {}))
+        for name, labels, value, rises in samples((status.figures or {}).get("metrics", {}))
     )
 
 

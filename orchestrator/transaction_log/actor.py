@@ -10,6 +10,7 @@ from secrets import token_hex
 from typing import Any
 
 import msgspec
+from msgspec.structs import asdict
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, invalid_input
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, call_until_answered
@@ -38,6 +39,7 @@ from raytx.orchestrator.wire.log_messages import (
 from raytx.orchestrator.wire.messages import ActKind
 from raytx.orchestrator.wire.records import RECORD_SCHEMA, Act, StoredTransaction
 from raytx.orchestrator.wire.runs import is_reload, is_replica, of_start
+from raytx.orchestrator.wire.statuses import LoggedSchedule, UndoneReport, status_fields
 
 PURGE_EVERY_S = 10.0
 STANDBYS_EVERY_S = 5.0
@@ -382,15 +384,17 @@ class TransactionLog(Actor):
         """Return the log's part of `raytx status`, even if the actor is not serving."""
         serving = self._state == "serving"
         undone = self._store.undone.recent(self._process.wall_ms()) if serving else []
+        schedules = self._store.schedules if serving else ()
+        own = status_fields(
+            waiting_for=self._waiting_for(),
+            schedule_states=[LoggedSchedule(**asdict(state)) for state in schedules],
+            undone=[UndoneReport(**asdict(group)) for group in undone],
+        )
         return self._status(
             "log",
             epoch=self._store.tables.epoch if serving else 0,
             restarts=self._store.tables.restarts if serving else 0,
-            waiting_for=self._waiting_for(),
-            schedule_states=[*map(msgspec.structs.asdict, self._store.schedules)]
-            if serving
-            else [],
-            undone=[*map(msgspec.structs.asdict, undone)],
+            **own,
         )
 
     def _waiting_for(self) -> str:

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.application.cron import Cron, tick_text
 from raytx.orchestrator.storage.tables import LogChanges, LogTables
-from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, Undone, UndoneWork
-from raytx.orchestrator.wire.log_messages import ScheduleMove, ScheduleState, SkipCause
+from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, UndoneWork
+from raytx.orchestrator.wire.log_messages import ScheduleMove, ScheduleState, SkipCause, Undone
 from raytx.orchestrator.wire.messages import Tick
 from raytx.orchestrator.wire.records import Decided
 

@@ -60,7 +60,7 @@ from raytx.orchestrator.transaction_log.sleeper_counts import (
     deferred_by_outlet,
     without_deferred,
 )
-from raytx.orchestrator.transaction_log.undone_work import Undone, UndoneWork, is_failure
+from raytx.orchestrator.transaction_log.undone_work import UndoneWork, is_failure
 from raytx.orchestrator.transaction_log.wake_order import WakeOrder
 from raytx.orchestrator.transaction_log.wake_queues import WakeQueues
 from raytx.orchestrator.transaction_log.watermark import Watermark
@@ -84,6 +84,7 @@ from raytx.orchestrator.wire.log_messages import (
     ScheduleState,
     TakeReply,
     TakeRequest,
+    Undone,
 )
 from raytx.orchestrator.wire.messages import SCHEMA_VERSION, ActKind, Committing, Parent, Position
 from raytx.orchestrator.wire.records import (

@@ -12,7 +12,7 @@ import msgspec
 
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import LogChanges, LogTables
-from raytx.orchestrator.wire.log_messages import SkipCause
+from raytx.orchestrator.wire.log_messages import Undone
 from raytx.orchestrator.wire.records import StoredTransaction
 
 HOUR_MS: Final = 3_600_000
@@ -21,23 +21,6 @@ KEPT_DAYS: Final = 7
 # The number of skipped ticks that are counted at once, since counting blocks the log.
 COUNTED_MAX: Final = 1_000
 _NAME: Final = "undone"
-
-
-class Undone(msgspec.Struct, frozen=True, array_like=True):
-    """The aborts of one saga with one code, or the skipped ticks of one schedule, in one hour."""
-
-    # The saga or the schedule.
-    name: str
-    # Empty for skipped ticks.
-    code: str
-    count: int
-    # When the log stored the latest one, in Unix ms.
-    at_ms: int
-    # The id of the latest transaction, or the time of the latest tick that was counted.
-    example: str
-    cause: SkipCause = SkipCause.UNKNOWN
-    # For skipped ticks, the transaction of the last tick that had started.
-    previous: str = ""
 
 
 def is_failure(code: str) -> bool:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from enum import IntEnum
 
+import msgspec
+
 from raytx.orchestrator.wire.deciders import Decider
 from raytx.orchestrator.wire.messages import Wire
 from raytx.orchestrator.wire.records import Act, Begun, Decided, Record, StoredTransaction
@@ -267,3 +269,21 @@ class TakeReply(Wire, frozen=True):
     deciders: tuple[Decider, ...] = ()
     # Higher than every epoch from before the latest loss, even if that loss is closed.
     loss_epoch: int = 0
+
+
+class Undone(msgspec.Struct, frozen=True, array_like=True):
+    """The aborts of one saga with one code, or the skipped ticks of one schedule, in one hour."""
+
+    # The saga or the schedule.
+    name: str
+    # Empty for skipped ticks.
+    code: str
+    count: int
+    # When the log stored the latest one, in Unix ms.
+    at_ms: int
+    # The id of the latest transaction, or the time of the latest tick that was counted.
+    example: str
+    # A `SkipCause`, which may be one of a later release.
+    cause: int = SkipCause.UNKNOWN
+    # For skipped ticks, the transaction of the last tick that had started.
+    previous: str = ""

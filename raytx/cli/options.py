@@ -26,6 +26,7 @@ from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.postgres.url import find_url, has_password, is_url
 from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery, check_query
 from raytx.orchestrator.values.labels import parse_labels
+from raytx.orchestrator.wire.statuses import ActorStatus, SentStatus, read_statuses
 
 DATA_DEFAULT = Path("raytx-data")
 SECONDS_MAX = 86_400.0
@@ -239,7 +240,7 @@ def open_client(data: Path) -> Client:
     return Client(attach(data))
 
 
-def actor_statuses(data: Path, timeout_s: float | None) -> list[dict[str, Any]]:
+def actor_statuses(data: Path, timeout_s: float | None) -> list[SentStatus]:
     deployment = attach(data)
     try:
         return deployment.statuses(timeout_s)
@@ -247,10 +248,12 @@ def actor_statuses(data: Path, timeout_s: float | None) -> list[dict[str, Any]]:
         deployment.stop()
 
 
-def statuses_if_running(place: Place) -> list[dict[str, Any]]:
+def statuses_if_running(place: Place) -> list[ActorStatus]:
     """Return the actors' statuses for a command that also works without a running deployment."""
     try:
-        return actor_statuses(place.path, stretched(_STATUS_S)) if place.running() else []
+        return read_statuses(
+            actor_statuses(place.path, stretched(_STATUS_S)) if place.running() else []
+        )
     except RaytxError as error:
         print_note(f"lock waits and failing steps are unknown: {error.message}")
         return []

@@ -36,6 +36,7 @@ from raytx.orchestrator.extras import beyond_slim
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.statuses import ActorStatus
 
 EXIT_BAD = 1
 EXIT_WRONG_USE = 2
@@ -215,13 +216,13 @@ def deployment_text(record: DeploymentRecord, data: str) -> Text:
     return Text("\n".join(lines))
 
 
-def actors_table(actors: Sequence[Mapping[str, Any]]) -> Table:
+def actors_table(actors: Sequence[ActorStatus]) -> Table:
     table = make_table("actor", "role", "state", "pid", "node", "epoch", "restarts", "detail")
     for actor in actors:
-        role = "shard" if actor["role"] == "orchestrator" else actor["role"]
-        role = "worker" if service_of_worker(actor["name"]) else role
-        values = (_or_dash(actor.get(name)) for name in ("pid", "node", "epoch", "restarts"))
-        table.add_row(actor["name"], role, styled_state(actor["state"]), *values, _detail(actor))
+        role = "shard" if actor.role == "orchestrator" else actor.role
+        role = "worker" if service_of_worker(actor.name) else role
+        values = map(_or_dash, (actor.pid, actor.node, actor.epoch, actor.restarts))
+        table.add_row(actor.name, role, styled_state(actor.state), *values, _detail(actor))
     return table
 
 
@@ -368,8 +369,8 @@ def _or_dash(value: Any) -> str:
     return "-" if value is None else str(value)
 
 
-def _detail(actor: Mapping[str, Any]) -> Text:
-    detail = "waiting for the database" if actor.get("waiting_for") else actor.get("detail")
+def _detail(actor: ActorStatus) -> Text:
+    detail = "waiting for the database" if actor.waiting_for else actor.detail
     if isinstance(detail, dict):
         return Text(", ".join(f"{name} {value}" for name, value in detail.items()))
-    return Text(str(detail or ""))
+    return Text(detail)

@@ -1,11 +1,12 @@
 """`raytx status` and `raytx metrics`: the state, problems and metrics of a running deployment."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from importlib.resources import files
 from pathlib import Path
 from typing import Annotated, Any
 
+import msgspec
 import typer
 from rich.console import Group, RenderableType
 from rich.table import Table
@@ -43,6 +44,7 @@ from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metric_names import METRICS
 from raytx.orchestrator.telemetry.prometheus import has_samples, of_deployment, to_text
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.statuses import SentStatus, read_statuses
 
 _STYLES = {Severity.BAD: "bold red", Severity.WARN: "yellow"}
 FALLBACK = "# read from the actors: Ray's metrics agent has none of their metrics"
@@ -67,11 +69,11 @@ def status(
 
     Example: raytx status --data orders
     """
-    actors = _statuses(data, timeout)
+    sent = _statuses(data, timeout)
     place = place_at(data)
     record = place.record()
     assert record is not None
-    observed = observe(place, record, actors)
+    observed = observe(place, record, read_statuses(sent))
     code = read_code(place.path, record.code) if record.code else None
     changed = code.changed() if code is not None else []
     about_code = []
@@ -89,7 +91,7 @@ def status(
             "folders": code.folders if code else [],
             "deploying": observed.deploying,
         },
-        **_state_json(place, observed, [*advise(observed), *about_code]),
+        **_state_json(place, observed, sent, [*advise(observed), *about_code]),
     }
     if observed.replicas is not None:
         result["replicas"] = [replica._asdict() for replica in observed.replicas]
@@ -101,12 +103,14 @@ def status(
         _state_text(observed, [*apply_rules(observed), *about_code]),
     )
     print_result(result, text, as_json=as_json)
-    is_ready = all(actor["state"] == "serving" for actor in actors)
+    is_ready = all(actor.state == "serving" for actor in observed.actors)
     if (check and not result["healthy"]) or (ready and not is_ready):
         raise typer.Exit(output.EXIT_BAD)
 
 
-def _state_json(place: Place, observed: Observed, advice: Sequence[Advice]) -> dict[str, Any]:
+def _state_json(
+    place: Place, observed: Observed, sent: Sequence[SentStatus], advice: Sequence[Advice]
+) -> dict[str, Any]:
     actors = observed.actors
     return {
         "healthy": is_healthy(observed, advice),
@@ -116,13 +120,13 @@ def _state_json(place: Place, observed: Observed, advice: Sequence[Advice]) -> d
         "pinned": _pins_json(observed),
         "losses": [loss._asdict() for loss in observed.losses],
         "advice": [item.to_json() for item in advice],
-        "actors": [_without_keys(actor) for actor in actors],
+        "actors": [_without_keys(actor) for actor in sent],
         "sleeping": [
             {"saga": saga, "version": version, "transactions": count}
             for (saga, version), count in sorted(observed.backlog.sleepers.items())
         ],
         "deferred": dict(observed.backlog.deferred),
-        "databases": database_reports(actors),
+        "databases": msgspec.to_builtins(database_reports(actors)),
         "awaited_deciders": {name: len(ids) for name, ids in awaited_deciders(actors).items()},
         "holds": holds_by_service(actors),
         "lock_waits": [waiter._asdict() for waiter in lock_waiters(actors)],
@@ -135,7 +139,7 @@ def _state_text(observed: Observed, advice: Sequence[Advice]) -> RenderableType:
     return Group("", output.actors_table(observed.actors), "", *backlog, advice_text(advice))
 
 
-def _statuses(data: Path, timeout_s: float | None) -> list[dict[str, Any]]:
+def _statuses(data: Path, timeout_s: float | None) -> list[SentStatus]:
     """Ask the actors. If none are running, the error also names the rows that stay locked."""
     try:
         record = (place := place_at(data)).running()
@@ -219,7 +223,7 @@ def backlog_lines(observed: Observed) -> Iterator[str]:
     yield from lock_wait_lines(observed.actors, observed.now_ms)
 
 
-def _without_keys(actor: Mapping[str, Any]) -> dict[str, Any]:
+def _without_keys(actor: SentStatus) -> SentStatus:
     """Remove the lock waits, whose keys are not redacted yet, and the data for other reports."""
     left_out = ("lock_waits", "carried_locks", "recent_decisions", "awaited_deciders")
     return {name: value for name, value in actor.items() if name not in left_out}
@@ -268,7 +272,7 @@ def metrics(
     if prometheus:
         output.print_plain(_prometheus_text(deployment), newline=False)
         return
-    metrics_of = {status["name"]: status.get("figures") for status in deployment.statuses()}
+    metrics_of = {status.name: status.figures for status in read_statuses(deployment.statuses())}
     print_result({"actors": metrics_of}, tables(metrics_of), as_json=as_json)
 
 
@@ -299,4 +303,5 @@ def _prometheus_text(deployment: Deployment) -> str:
     scraped = of_deployment(deployment.scrape(), deployment.namespace)
     if has_samples(scraped):
         return scraped
-    return f"{FALLBACK}\n{scraped}{to_text(deployment.statuses(), deployment.namespace)}"
+    own = to_text(read_statuses(deployment.statuses()), deployment.namespace)
+    return f"{FALLBACK}\n{scraped}{own}"

@@ -10,6 +10,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Annotated, Any
 
+import msgspec
 import typer
 from rich.console import Group, RenderableType
 from rich.live import Live
@@ -29,8 +30,9 @@ from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.telemetry.event_log import iso
-from raytx.orchestrator.telemetry.metrics import MetricsWindow, Status
+from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.statuses import ActorStatus, read_statuses
 
 LOG = "log"
 ORCHESTRATOR = "orchestrator"
@@ -157,14 +159,14 @@ class StatusReader:
     def close(self) -> None:
         self._deployment.stop()
 
-    def _read(self) -> tuple[Sequence[Status], int | None, list[str]]:
+    def _read(self) -> tuple[Sequence[ActorStatus], int | None, list[str]]:
         """Return the statuses, the number of sleeping flows, and remarks."""
         try:
             record = self.place.record()
             if record is not None and record.run != self._deployment.run:
                 self._deployment.stop()
                 self._deployment = attach(self.place.path)
-            statuses = self._deployment.statuses(self._timeout_s)
+            statuses = read_statuses(self._deployment.statuses(self._timeout_s))
             with open_log(self.place) as log:
                 paused = [f"paused: {describe_pause(pause)}" for pause in log.pauses().paused]
                 return statuses, sum(log.sleeper_counts().values()), paused
@@ -173,7 +175,7 @@ class StatusReader:
 
 
 def frame(
-    before: Sequence[Status], after: Sequence[Status], sleeping: int | None = None
+    before: Sequence[ActorStatus], after: Sequence[ActorStatus], sleeping: int | None = None
 ) -> dict[str, Any]:
     """Compute the output of `top --json`; rates are per second, and unknown values are None."""
     window = MetricsWindow.between(before, after)
@@ -191,16 +193,14 @@ def frame(
         "services": [
             _service(status, window)
             | {
-                "breaker": breakers.get(status["role"]),
-                "workers": _workers(status["role"], after, window),
+                "breaker": msgspec.to_builtins(breakers.get(status.role)),
+                "workers": _workers(status.role, after, window),
             }
             for status in after
-            if status["role"] not in (LOG, ORCHESTRATOR) and not service_of_worker(status["name"])
+            if status.role not in (LOG, ORCHESTRATOR) and not service_of_worker(status.name)
         ],
-        "shards": [_shard(status, window) for status in after if status["role"] == ORCHESTRATOR],
-        "log": next(
-            (_log(status, window.of(LOG)) for status in after if status["role"] == LOG), None
-        ),
+        "shards": [_shard(status, window) for status in after if status.role == ORCHESTRATOR],
+        "log": next((_log(status, window.of(LOG)) for status in after if status.role == LOG), None),
     }
 
 
@@ -231,9 +231,9 @@ def _saga(name: str, own: MetricsWindow) -> dict[str, Any]:
     }
 
 
-def _service(status: Status, window: MetricsWindow) -> dict[str, Any]:
-    name = status["role"]
-    own = window.of(status["name"])
+def _service(status: ActorStatus, window: MetricsWindow) -> dict[str, Any]:
+    name = status.role
+    own = window.of(status.name)
     shards = window.shards
     return {
         **_process(status),
@@ -252,20 +252,22 @@ def _service(status: Status, window: MetricsWindow) -> dict[str, Any]:
     }
 
 
-def _workers(service: str, statuses: Sequence[Status], window: MetricsWindow) -> list[Status]:
+def _workers(
+    service: str, statuses: Sequence[ActorStatus], window: MetricsWindow
+) -> list[dict[str, Any]]:
     return [
         {
             **_process(status),
-            "steps_per_s": window.of(status["name"]).rate("worker_steps"),
-            "open": window.of(status["name"]).total("worker_transactions"),
+            "steps_per_s": window.of(status.name).rate("worker_steps"),
+            "open": window.of(status.name).total("worker_transactions"),
         }
         for status in statuses
-        if service_of_worker(status["name"]) == service
+        if service_of_worker(status.name) == service
     ]
 
 
-def _shard(status: Status, window: MetricsWindow) -> dict[str, Any]:
-    own = window.of(status["name"])
+def _shard(status: ActorStatus, window: MetricsWindow) -> dict[str, Any]:
+    own = window.of(status.name)
     return {
         **_process(status),
         **{name: own.total(name) for name in ("partitions", "open", "append_queue", "fenced")},
@@ -275,7 +277,7 @@ def _shard(status: Status, window: MetricsWindow) -> dict[str, Any]:
     }
 
 
-def _log(status: Status, own: MetricsWindow) -> dict[str, Any]:
+def _log(status: ActorStatus, own: MetricsWindow) -> dict[str, Any]:
     return {
         **_process(status),
         "records_per_s": own.rate("log_records"),
@@ -287,8 +289,14 @@ def _log(status: Status, own: MetricsWindow) -> dict[str, Any]:
     }
 
 
-def _process(status: Status) -> dict[str, Any]:
-    return {name: status.get(name) for name in ("name", "state", "pid", "epoch", "restarts")}
+def _process(status: ActorStatus) -> dict[str, Any]:
+    return {
+        "name": status.name,
+        "state": status.state,
+        "pid": status.pid,
+        "epoch": status.epoch,
+        "restarts": status.restarts,
+    }
 
 
 def _outcome_rates(window: MetricsWindow) -> dict[str, float | None]:

@@ -10,13 +10,14 @@ import math
 import threading
 from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from raytx.admin.number_text import format_duration, plain_number, plural, short_number
 from raytx.admin.timeline.chart import Scale, TimelineTrack, TrackPhase, times_of, tracks
 from raytx.admin.timeline.history import Timeline
 from raytx.orchestrator.telemetry.event_log import Traceback
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
+from raytx.orchestrator.wire.statuses import ActorStatus
 
 # Rates and percentiles are computed over a window of this length.
 WINDOW_MS = 5_000
@@ -51,7 +52,7 @@ _FAILED_MARKS_MAX = 100
 
 class ChartSample(NamedTuple):
     at_ms: int
-    statuses: list[dict[str, Any]]
+    statuses: list[ActorStatus]
 
 
 class Point(NamedTuple):

@@ -18,6 +18,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
+from raytx.orchestrator.wire.statuses import read_statuses
 
 SAMPLE_S = 1.0
 # How long a sample waits for the slowest actor.
@@ -119,7 +120,7 @@ class ConsoleConnection:
         if self._deployment is None or not self._deployment.serves():
             self._attach()
         if self._deployment is not None:
-            statuses = self._deployment.statuses(stretched(STATUS_S_MAX))
+            statuses = read_statuses(self._deployment.statuses(stretched(STATUS_S_MAX)))
             self.metrics.add(ChartSample(_now_ms(), statuses))
 
     def _attach(self) -> None:

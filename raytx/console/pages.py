@@ -11,6 +11,7 @@ from urllib.parse import urlencode
 
 from jinja2 import Environment
 from markupsafe import Markup, escape
+from msgspec.structs import asdict
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
@@ -45,6 +46,7 @@ from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.transaction_log.names import unknown_code_hint
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.statuses import ActorStatus
 from raytx.web_safety.pages import templates_of
 
 # The browser's time zone, stored by the pages' script.
@@ -95,7 +97,7 @@ class Site:
         return self.connection.status.state is ConnectionState.ATTACHED
 
     @property
-    def statuses(self) -> list[dict[str, Any]]:
+    def statuses(self) -> list[ActorStatus]:
         """The actors' latest statuses; empty unless they are recent."""
         sample = self.connection.latest()
         return sample.statuses if sample else []
@@ -274,7 +276,7 @@ def services(site: Site, request: Request) -> Response:
     return site.render(
         request,
         "services.html",
-        statuses={status["role"]: status for status in site.statuses},
+        statuses={status.role: status for status in site.statuses},
         workers={name: _worker_rows(site, window, name) for name in deployed.services},
         deployed=deployed,
         pauses=site.queries.pauses(),
@@ -288,7 +290,7 @@ def services(site: Site, request: Request) -> Response:
 
 def shards(site: Site, request: Request) -> Response:
     window = site.connection.window()
-    statuses = [status for status in site.statuses if status["role"] in ("log", "orchestrator")]
+    statuses = [status for status in site.statuses if status.role in ("log", "orchestrator")]
     with open_log(site.queries.place) as log:
         return site.render(
             request,
@@ -298,8 +300,7 @@ def shards(site: Site, request: Request) -> Response:
             epochs=log.epochs(),
             metrics=_log_metrics(window.of("log")) if statuses else {},
             rows={
-                status["name"]: _shard_metrics(window.shards.of(status["name"]))
-                for status in statuses
+                status.name: _shard_metrics(window.shards.of(status.name)) for status in statuses
             },
         )
 
@@ -384,12 +385,12 @@ def _service_metrics(window: MetricsWindow, name: str, *, has_locks: bool) -> di
 def _worker_rows(site: Site, window: MetricsWindow, service: str) -> list[dict[str, object]]:
     return [
         {
-            **status,
-            "steps": number(window.of(status["name"]).rate("worker_steps")),
-            "open": number(window.of(status["name"]).total("worker_transactions")),
+            **asdict(status),
+            "steps": number(window.of(status.name).rate("worker_steps")),
+            "open": number(window.of(status.name).total("worker_transactions")),
         }
         for status in site.statuses
-        if service_of_worker(status["name"]) == service
+        if service_of_worker(status.name) == service
     ]
 
 

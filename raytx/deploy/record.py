@@ -3,7 +3,7 @@
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -15,6 +15,7 @@ from raytx.orchestrator.storage.owner_lock import DEV_LOCK, is_in_development
 from raytx.orchestrator.storage.place import UNCONFIRMED, Definitions, DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_local
 from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.wire.statuses import SentStatus, status_fields
 
 START_S_MAX = 120.0
 _DEV_RESTART_S_MAX = 3.0
@@ -183,18 +184,18 @@ def with_definitions(record: DeploymentRecord, new: Definitions) -> DeploymentRe
     return replace(record, definitions=new, previous_code=previous)
 
 
-def unreachable(name: str, why: str) -> dict[str, Any]:
+def unreachable(name: str, why: str) -> SentStatus:
     role = "orchestrator" if name.startswith("shard-") else name.removeprefix("service-")
-    return {
-        "role": role,
-        "name": name,
-        "pid": None,
-        "node": None,
-        "epoch": None,
-        "state": "unreachable",
-        "restarts": None,
-        "detail": why,
-    }
+    return status_fields(
+        role=role,
+        name=name,
+        pid=None,
+        node=None,
+        epoch=None,
+        state="unreachable",
+        restarts=None,
+        detail=why,
+    )
 
 
 def log_serving(record: DeploymentRecord) -> None:

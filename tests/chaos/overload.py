@@ -35,6 +35,7 @@ from raytx.loadgen.clients.cpu_usage import Meter
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.clients.open_loop import OpenLoop, Second
 from raytx.loadgen.workloads.workload import Answer, OrderFeed, Work
+from raytx.orchestrator.wire.statuses import read_statuses
 
 GOODPUT_SHARE_MIN = 0.80
 RECOVERED_SHARE = 0.95
@@ -105,7 +106,7 @@ def capacity(
 ) -> tuple[float, dict[str, float]]:
     """Measure committed orders/s in a warmed-up closed loop, and CPU time per order by role."""
     Driver(client, TimedFeed(feed, WARM_S), concurrency=concurrency, patience_s=PATIENCE_S).run()
-    meter = Meter(lambda: client.deployment.statuses(5.0))
+    meter = Meter(lambda: read_statuses(client.deployment.statuses(5.0)))
     tally = Driver(
         client, TimedFeed(feed, seconds), concurrency=concurrency, patience_s=PATIENCE_S
     ).run()
@@ -206,7 +207,7 @@ def experiment(client: Client, feed: OrderFeed, options: argparse.Namespace) -> 
         progress=print_progress,
     )
     with measured(client) as memory:
-        meter = Meter(lambda: client.deployment.statuses(5.0))
+        meter = Meter(lambda: read_statuses(client.deployment.statuses(5.0)))
         tally = loop.run()
         cost_us = cpu_us(meter, tally)
     during, after = (

@@ -39,6 +39,7 @@ from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.workloads.workload import Answer, OrderFeed
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.wire.statuses import read_statuses
 
 BEFORE_S, AFTER_S = 5, 15
 OPENED_S_MAX = 8.0
@@ -112,9 +113,9 @@ class Watcher:
             thread.join()
 
     def _look(self, at_s: float) -> None:
-        actors = self._client.deployment.statuses(ANSWER_S)
-        reports = [actor["breakers"].get(self._service) for actor in actors if "breakers" in actor]
-        states = [str(report["state"]) for report in reports if report]
+        actors = read_statuses(self._client.deployment.statuses(ANSWER_S))
+        reports = [actor.breakers.get(self._service) for actor in actors]
+        states = [report.state for report in reports if report]
         record = self._directory.record()
         assert record is not None
         observed = observe(self._directory, record, actors)

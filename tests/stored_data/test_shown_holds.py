@@ -18,6 +18,7 @@ from raytx.cli.status import backlog_lines
 from raytx.client.changes import read_page
 from raytx.client.json_forms import json_commit
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.wire.statuses import read_statuses
 from stored_data import theatre
 from stored_data.theatre import asleep, lock_rows, pay, run, start
 
@@ -51,7 +52,7 @@ def test_a_sleeper_shows_its_held_keys_and_warns_of_refusals(data) -> None:
 
         def observed():
             place = place_at(data)
-            return observe(place, place.record(), client.deployment.statuses())
+            return observe(place, place.record(), read_statuses(client.deployment.statuses()))
 
         assert "1 flow with holds at hall" in backlog_lines(observed())
         (warning,) = (one for one in advise(observed()) if "refused" in one.what)
@@ -98,7 +99,9 @@ def test_carried_locks_come_from_the_service(data, monkeypatch) -> None:
         transaction = client.submit("both", {}).accepted().answer(WAIT_S)
 
         def live_steps():
-            return with_live_state(shown(data, transaction), client.deployment.statuses()).steps
+            return with_live_state(
+                shown(data, transaction), read_statuses(client.deployment.statuses())
+            ).steps
 
         (step,) = until(live_steps)
         assert (step.step, step.state, step.locks) == (

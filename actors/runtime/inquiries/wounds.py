@@ -4,11 +4,10 @@ A wound asks a younger transaction to give up its locks, because an older transa
 those locks.
 """
 
-from typing import Any
-
 from raytx.actors.runtime.inquiries.service_parts import ServiceParts
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.orchestrator.wire.messages import Inquiry
+from raytx.orchestrator.wire.statuses import LockWaitReport
 
 # The status lists at most this many steps that wait for a lock.
 WAITS_SHOWN_MAX = 100
@@ -24,7 +23,7 @@ class WoundSender:
         self._is_sending = False
         self._is_repeating = False
         # The steps that were waiting when the wounds were last resent.
-        self._waits: list[dict[str, Any]] = []
+        self._waits: list[LockWaitReport] = []
 
     def send_new(self) -> None:
         """Send the wounds of the batch that has just finished."""
@@ -38,7 +37,7 @@ class WoundSender:
         if len(self._runner.locks.entries) > 1:
             self._parts.spawn(self._repeat())
 
-    def oldest_waits(self, *, is_batch_running: bool) -> list[dict[str, Any]]:
+    def oldest_waits(self, *, is_batch_running: bool) -> list[LockWaitReport]:
         """List the steps that wait for a lock; during a batch, the list may be out of date."""
         if not self._runner.locks.waiting:
             return []

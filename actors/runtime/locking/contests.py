@@ -7,12 +7,12 @@ An inquiry *wounds* a holder if an older transaction is waiting for that holder.
 from collections.abc import Iterator, Mapping
 from heapq import nsmallest
 from operator import attrgetter
-from typing import Any
 
 from raytx.actors.runtime.handler_state.quantities import shown
 from raytx.actors.runtime.steps.locks import NOTHING, Blocker, Entry, LockTable
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import Inquiry
+from raytx.orchestrator.wire.statuses import LockWaitReport, OwnLockWait
 
 
 class Contests:
@@ -71,17 +71,17 @@ class Contests:
             for holder, (key, wounds) in found.items()
         ]
 
-    def waits(self, limit: int) -> list[dict[str, Any]]:
+    def waits(self, limit: int) -> list[LockWaitReport]:
         """List the oldest waiters, for the service's status."""
         waiters = nsmallest(limit, self._locks.waiters.values(), key=attrgetter("age"))
         return [
-            {
-                "transaction": waiter.transaction,
-                "step": waiter.works[-1].command.step,
-                "since_ms": waiter.since_ms,
-                "key": shown(waiter.blocker.key),
-                "holder": waiter.blocker.entry.transaction,
-            }
+            OwnLockWait(
+                transaction=waiter.transaction,
+                step=waiter.works[-1].command.step,
+                since_ms=waiter.since_ms,
+                key=shown(waiter.blocker.key),
+                holder=waiter.blocker.entry.transaction,
+            )
             for waiter in waiters
             if waiter.blocker is not None
         ]

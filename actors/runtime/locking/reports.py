@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterable
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
 from raytx.actors.runtime.handler_state.holds import Holds
 from raytx.actors.runtime.handler_state.quantities import shown
@@ -13,6 +13,7 @@ from raytx.actors.runtime.steps.work import Handled
 from raytx.actors.runtime.stored_state.store_reader import lock_modes
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import BUILT_IN, LockWait
+from raytx.orchestrator.wire.statuses import CarriedLock, HoldReport
 
 # The status lists at most this many carried rows, the oldest first, and this many keys of each.
 ROWS_SHOWN_MAX: Final = 200
@@ -22,7 +23,7 @@ REFUSALS_MAX: Final = 10_000
 _HELD: Final = ErrorCode.HELD.value
 
 
-def carried_locks(locks: LockTable) -> list[dict[str, Any]]:
+def carried_locks(locks: LockTable) -> list[CarriedLock]:
     """Describe the oldest carried rows. A batch may be running in another thread."""
     # Copying a dict's values is atomic, and lock rows are immutable.
     entries = list(locks.entries.values())
@@ -34,16 +35,16 @@ def carried_locks(locks: LockTable) -> list[dict[str, Any]]:
         modes = lock_modes(lock)
         first = islice(modes.items(), KEYS_SHOWN_MAX)
         found.append(
-            {
-                "transaction": row.transaction,
-                "step": row.step,
-                "operation": row.operation,
-                "state": row.state.name,
-                "code": row.code,
-                "prepared_ms": row.prepared_ms,
-                "locks": [(key and shown(key), mode) for key, mode in first],
-                "lock_count": len(modes),
-            }
+            CarriedLock(
+                transaction=row.transaction,
+                step=row.step,
+                operation=row.operation,
+                state=row.state.name,
+                code=row.code,
+                prepared_ms=row.prepared_ms,
+                locks=[(key and shown(key), mode) for key, mode in first],
+                lock_count=len(modes),
+            )
         )
     return found
 
@@ -64,7 +65,7 @@ class HeldRefusals:
                 if len(self._recent) > REFUSALS_MAX:
                     del self._recent[next(iter(self._recent))]
 
-    def report(self, holds: Holds, now_ms: int) -> dict[str, Any] | None:
+    def report(self, holds: Holds, now_ms: int) -> HoldReport | None:
         """Describe the hold that has refused the most steps, among those that still exist."""
         self._recent = {
             k: refusal for k, refusal in self._recent.items() if now_ms - refusal[0] < REFUSALS_MS
@@ -73,5 +74,5 @@ class HeldRefusals:
             key = repr(hold.key)
             holder = hold.holder
             if holder in holds.executions:
-                return {"steps": count, "within_ms": REFUSALS_MS, "key": key, "holder": holder}
+                return HoldReport(steps=count, within_ms=REFUSALS_MS, key=key, holder=holder)
         return None

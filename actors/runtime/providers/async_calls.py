@@ -49,6 +49,7 @@ from raytx.orchestrator.telemetry.watchdog import LoopProbe
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import Command, Kind
 from raytx.orchestrator.wire.reasons import Reason
+from raytx.orchestrator.wire.statuses import NoRateLimit, RateReport
 
 # The default limit on a service's concurrent external calls.
 CALLS_AT_ONCE_MAX = 256
@@ -175,7 +176,7 @@ class AsyncCalls:
         key = (command.transaction, command.step)
         return self._calls.reports_of(key, _now_ms(), is_limited=True)
 
-    def rate_report(self) -> dict[str, Any]:
+    def rate_report(self) -> RateReport:
         """Describe the rate limit and its queue for operators; empty if nothing limits calls."""
         queued_ms = [
             call.since_ms[0]
@@ -188,11 +189,11 @@ class AsyncCalls:
             )
         ]
         if not (queued_ms or self._turns.has_limit):
-            return {}
+            return NoRateLimit()
         waited_ms = _now_ms() - min(queued_ms) if queued_ms else 0
         report = self._turns.report()
-        report["paused_ms"] = max(report["paused_ms"], self._shared_limit.paused_ms)
-        return report | {"waiting": len(queued_ms), "waited_ms": waited_ms}
+        paused_ms = max(report.paused_ms, self._shared_limit.paused_ms)
+        return RateReport(report.calls_per_s, paused_ms, len(queued_ms), waited_ms)
 
     async def close(self) -> None:
         calls = [*self._running.values(), *self._seconds.values()]

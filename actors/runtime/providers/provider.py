@@ -12,9 +12,9 @@ from raytx.actors.runtime.providers.call_errors import (
 )
 from raytx.actors.runtime.providers.rate_limits import RateLimit
 from raytx.orchestrator.core.load.circuit_breaker import QUIET_PROBES, Breaker, BreakerState
-from raytx.orchestrator.core.load.service_limits import BreakerReport
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.wire.statuses import BreakerReport
 
 # The maximum number of failing transactions to remember.
 FAILING_MAX = 65_536

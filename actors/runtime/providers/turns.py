@@ -10,9 +10,10 @@ import asyncio
 import math
 from collections import OrderedDict, defaultdict, deque
 from enum import IntEnum, auto
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raytx.actors.runtime.providers.rate_limits import RateLimit
+from raytx.orchestrator.wire.statuses import RateReport
 
 # Calls stay this far below the limit, because the network brings some of them closer together.
 HEADROOM: Final = 1.05
@@ -158,11 +159,11 @@ class Turns:
         self._paused_until_s = max(self._paused_until_s, until_s)
         self._next_s = max(self._next_s, until_s)
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> RateReport:
         """Return the declared rate (0 for none), and the time that is left of a pause."""
         paused_s = max(self._paused_until_s - asyncio.get_running_loop().time(), 0)
         rate = float(self._limit.calls_per_s) if self._limit else 0
-        return {"calls_per_s": rate, "paused_ms": int(paused_s * 1_000)}
+        return RateReport(rate, int(paused_s * 1_000))
 
     def _set_timer(self) -> None:
         if self._timer is None:

@@ -24,6 +24,7 @@ from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode, InvariantViolation
 from raytx.orchestrator.wire.reasons import RESOLVED, Reason
 from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd
+from raytx.orchestrator.wire.statuses import RecentDecision
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _ABORT = Decision.ABORT
@@ -90,7 +91,9 @@ class Decisions:
             counts = self._finishing.counts
             saga = txn.begun.saga
             counts.decide(saga, decided.code, awake_ms)
-            counts.recent[saga].append((decided.at_ms, decided.code, decided.transaction))
+            counts.recent[saga].append(
+                RecentDecision(decided.at_ms, decided.code, decided.transaction)
+            )
         txn.apply_decision(decided, self._call.now_ms + self._finishing.apply_wait_ms)
         self._parking.clear_fault(txn)
         if decided.decision is _ABORT:

@@ -15,6 +15,7 @@ from raytx.orchestrator.definitions.limit_policies import ServiceLimitsPolicy
 from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.retry import RetryBudget, RetryPolicy, spread_ms
 from raytx.orchestrator.wire.messages import Kind
+from raytx.orchestrator.wire.statuses import BreakerReport
 
 # A reply counts as late after this multiple of the average response time.
 SLOW_FACTOR = 3
@@ -41,21 +42,6 @@ class Overload(NamedTuple):
     service: str
     why: str
     is_moving: bool = False
-
-
-class BreakerReport(NamedTuple):
-    """The state of a circuit breaker, as shown to operators.
-
-    The last three fields are empty while the breaker is closed.
-
-    `since_ms` is when it last opened or closed, in Unix ms, and 0 if it never did.
-    """
-
-    state: str
-    since_ms: int
-    cause: str
-    last_error: str
-    retry_after_ms: int
 
 
 class ServiceLimits:

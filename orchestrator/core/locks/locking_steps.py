@@ -44,6 +44,7 @@ from raytx.orchestrator.wire.messages import (
     seal_name,
 )
 from raytx.orchestrator.wire.records import Decided, Part
+from raytx.orchestrator.wire.statuses import LockWaitReport
 
 # A sleeping flow loses its execution counter, so each wake raises the first execution number by
 # this amount.
@@ -56,23 +57,6 @@ class LockPlan(NamedTuple):
 
     locking: frozenset[str]
     gated: frozenset[str]
-
-
-class LockWaitReport(NamedTuple):
-    """A step that waits for a lock, as operators see it.
-
-    `key` is None for a step that has voted, but whose vote rests on the undecided transaction
-    `holder`. `since_ms` is Unix ms.
-    """
-
-    transaction: str
-    saga: str
-    step: str
-    service: str
-    key: str | None
-    holder: str
-    since_ms: int
-    stands_aside: bool = False
 
 
 class Executions:
@@ -400,15 +384,32 @@ def lock_waits(transactions: Iterable[Transaction], clock_step_ms: int) -> list[
             step = progress.step
             waiter = execution_of(txn).waiters.get(progress.step.name)
             since_ms = waiter.since_ms if waiter else progress.first_sent_ms + clock_step_ms
-            where = txn.id, txn.begun.saga, step.name, step.service
-            found.append(LockWaitReport(*where, lock.key, lock.holder, since_ms))
+            found.append(
+                LockWaitReport(
+                    transaction=txn.id,
+                    saga=txn.begun.saga,
+                    step=step.name,
+                    service=step.service,
+                    key=lock.key,
+                    holder=lock.holder,
+                    since_ms=since_ms,
+                )
+            )
     return sorted(found, key=lambda report: report.since_ms)
 
 
 def _report_aside(txn: Transaction, wait: HoldWait, clock_step_ms: int) -> LockWaitReport:
-    where = txn.id, txn.begun.saga, wait.refusal.step, wait.terms.service
     since_ms = wait.limits.since_ms + clock_step_ms
-    return LockWaitReport(*where, wait.lock.key, wait.lock.holder, since_ms, stands_aside=True)
+    return LockWaitReport(
+        transaction=txn.id,
+        saga=txn.begun.saga,
+        step=wait.refusal.step,
+        service=wait.terms.service,
+        key=wait.lock.key,
+        holder=wait.lock.holder,
+        since_ms=since_ms,
+        stands_aside=True,
+    )
 
 
 def describe_locks(txn: Transaction) -> str:

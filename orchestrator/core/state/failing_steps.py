@@ -1,27 +1,15 @@
 """Reports the steps that keep failing, but are not parked yet."""
 
 from collections.abc import Iterable, Iterator
-from typing import Final, NamedTuple
+from typing import Final
 
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.orchestrator.wire.statuses import FailingStep
 
 # A step that has failed less often than this usually succeeds before anybody can look at it.
 TRIES_MIN: Final = 3
-
-
-class FailingStep(NamedTuple):
-    """A step, with the error of its latest attempt."""
-
-    transaction: str
-    step: str
-    service: str
-    attempts: int
-    code: str
-    message: str
-    is_decided: bool = True
-    is_locking: bool = False
 
 
 def failing_steps(transactions: Iterable[Transaction]) -> Iterator[FailingStep]:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_of_worker
 from raytx.orchestrator.telemetry.cpu_time import CpuUse, cpu_between
-from raytx.orchestrator.telemetry.metrics import Status
+from raytx.orchestrator.wire.statuses import ActorStatus
 
 # Python runs on one core at a time, and a process at its limit still waits for some syncs.
 SATURATED_CORES: Final = 0.7
@@ -29,14 +29,14 @@ class Bottleneck(NamedTuple):
     advice: str
 
 
-def cpu_by_actor(before: Sequence[Status], after: Sequence[Status]) -> dict[str, CpuUse]:
-    earlier = {status["name"]: status for status in before}
-    uses = ((now["name"], cpu_between(earlier.get(now["name"], {}), now)) for now in after)
+def cpu_by_actor(before: Sequence[ActorStatus], after: Sequence[ActorStatus]) -> dict[str, CpuUse]:
+    earlier = {status.name: status for status in before}
+    uses = ((now.name, cpu_between(earlier.get(now.name, ActorStatus()), now)) for now in after)
     return {name: use for name, use in uses if use}
 
 
 def find_bottleneck(
-    before: Sequence[Status], after: Sequence[Status], generator_cores: float = 0.0
+    before: Sequence[ActorStatus], after: Sequence[ActorStatus], generator_cores: float = 0.0
 ) -> Bottleneck | None:
     """Judge the time between two readings. Return None if the deployment was idle."""
     uses = cpu_by_actor(before, after)
@@ -45,7 +45,7 @@ def find_bottleneck(
         return None
     (cores, machine) = uses[name]
     (setting, remedy) = _remedy(name, after)
-    if len({(status.get("node"), status["pid"]) for status in after}) == 1:
+    if len({(status.node, status.pid) for status in after}) == 1:
         name = "the deployment's one process"
         setting = ""
         remedy = f"{_NEITHER}: run it on Ray"
@@ -69,14 +69,14 @@ def find_bottleneck(
     return Bottleneck(name, round(cores, 2), setting, advice)
 
 
-def _remedy(actor: str, statuses: Sequence[Status]) -> tuple[str, str]:
+def _remedy(actor: str, statuses: Sequence[ActorStatus]) -> tuple[str, str]:
     if actor.startswith("shard-"):
         return "shards", "raise the setting `shards`"
     if actor == LOG_ACTOR:
         return "", f"{_NEITHER}; use one deployment for each group of tenants ({_GUIDE})"
-    own = next(status for status in statuses if status["name"] == actor)
-    service = service_of_worker(actor) or own["role"]
-    has_workers = any(service_of_worker(status["name"]) == service for status in statuses)
-    if service_of_worker(actor) or (own.get("database") and not has_workers):
+    own = next(status for status in statuses if status.name == actor)
+    service = service_of_worker(actor) or own.role
+    has_workers = any(service_of_worker(status.name) == service for status in statuses)
+    if service_of_worker(actor) or (own.database and not has_workers):
         return "workers", f"raise `workers` in the class of service {service}"
     return "", f"{_NEITHER}; divide service {service} by key ({_GUIDE})"

@@ -4,8 +4,7 @@ A counted loss of commits makes the deployment unhealthy for a day, and is then 
 operator closes it. A loss that is only possible is a warning from the start.
 """
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
 
 from raytx.admin.health.advice import Advice, Severity, problem, warning
 from raytx.admin.health.observation import Observed
@@ -16,6 +15,7 @@ from raytx.orchestrator.storage.tables import NO_ANSWER
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.erasure import COMPACTION
+from raytx.orchestrator.wire.statuses import ActorStatus
 
 FREE_BYTES_MIN = 1 << 30
 RESTARTS_MAX = 5
@@ -38,17 +38,18 @@ def describe_loss(loss: Loss) -> Advice:
 
 
 def database_away(observed: Observed) -> Iterator[Advice]:
-    waiting = [actor for actor in observed.actors if actor.get("waiting_for")]
-    if waiting and waiting[0]["waiting_for"] == COMPACTION:
+    waiting = [actor for actor in observed.actors if actor.waiting_for]
+    awaited = next((actor.waiting_for for actor in waiting), None) or ""
+    if awaited == COMPACTION:
         yield problem(
             f"{log_role(waiting[0])} is waiting for {COMPACTION}",
             "wait: transactions continue when `raytx forget` has rebuilt that database",
             disrupts=[STORAGE],
         )
-    elif waiting and waiting[0]["waiting_for"].endswith(NO_ANSWER):
+    elif awaited.endswith(NO_ANSWER):
         yield problem(
             f"the database does not answer: {', '.join(map(log_role, waiting))} "
-            f"waiting for {waiting[0]['waiting_for']}",
+            f"waiting for {awaited}",
             "raytx replaces a dead connection within seconds. If this lasts, look for a lock, a "
             "missing synchronous standby or a server that hangs (`raytx doctor`). "
             "Leave the deployment running: transactions continue automatically",
@@ -57,7 +58,7 @@ def database_away(observed: Observed) -> Iterator[Advice]:
     elif waiting:
         yield problem(
             f"the database is unavailable or full: {', '.join(map(log_role, waiting))} "
-            f"waiting for {waiting[0]['waiting_for']}",
+            f"waiting for {awaited}",
             "start the server, promote its standby or free disk space (`raytx doctor`). "
             "Leave the deployment running: transactions continue automatically",
             disrupts=[STORAGE],
@@ -97,7 +98,7 @@ def unreachable(observed: Observed) -> Iterator[Advice]:
         return
     for actor in silent:
         yield problem(
-            f"{actor['name']} does not answer",
+            f"{actor.name} does not answer",
             "a killed process is restarted within seconds; if this persists, read "
             f"logs/{log_role(actor)}-*.jsonl, then `raytx down` and `raytx up`",
             disrupts=[part_of(actor)],
@@ -108,9 +109,9 @@ def unreachable(observed: Observed) -> Iterator[Advice]:
 def refused(observed: Observed) -> Iterator[Advice]:
     deploy = "run `raytx reload`" if observed.replicas is None else "replace the replica"
     for actor in _in_state(observed, "refused"):
-        is_code = (actor.get("refusal") or {}).get("code") == ErrorCode.CONFIG
+        is_code = actor.refusal.code == ErrorCode.CONFIG
         yield problem(
-            f"{actor['name']} is not serving: {actor.get('detail') or 'it refused its database'}",
+            f"{actor.name} is not serving: {actor.detail or 'it refused its database'}",
             f"its data is intact: remove the cause, and {deploy}"
             if is_code
             else "restore the newest backup of the whole data directory, never a part of it, "
@@ -148,12 +149,12 @@ def deploying(observed: Observed) -> Iterator[Advice]:
 
 def recovering(observed: Observed) -> Iterator[Advice]:
     for actor in _in_state(observed, "recovering"):
-        detail = actor.get("detail")
+        detail = actor.detail
         yield warning(
-            f"{actor['name']} is recovering"
+            f"{actor.name} is recovering"
             f"{f': {detail}' if isinstance(detail, str) and detail else ''}",
             f"wait; if this persists, read logs/{log_role(actor)}-*.jsonl",
-            brief=f"{actor['name']} is recovering",
+            brief=f"{actor.name} is recovering",
             depends_on=[STORAGE],
         )
 
@@ -166,9 +167,9 @@ def restarting(observed: Observed) -> Iterator[Advice]:
             "find the cause in logs/keeper.log, logs/ray and the system's log",
         )
     for actor in observed.actors:
-        if (actor.get("restarts") or 0) >= RESTARTS_MAX:
+        if (actor.restarts or 0) >= RESTARTS_MAX:
             yield warning(
-                f"{actor['name']} was restarted {actor['restarts']} times",
+                f"{actor.name} was restarted {actor.restarts} times",
                 f"find the cause in logs/{log_role(actor)}-*.jsonl (events stuck, crashed, fatal) "
                 "and in Ray's logs",
             )
@@ -227,5 +228,5 @@ def unauthenticated(observed: Observed) -> Iterator[Advice]:
         )
 
 
-def _in_state(observed: Observed, state: str) -> list[Mapping[str, Any]]:
-    return [actor for actor in observed.actors if actor["state"] == state]
+def _in_state(observed: Observed, state: str) -> list[ActorStatus]:
+    return [actor for actor in observed.actors if actor.state == state]

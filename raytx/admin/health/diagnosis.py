@@ -60,6 +60,6 @@ def apply_rules(observed: Observed) -> Iterator[Advice]:
 
 def is_healthy(observed: Observed, advice: Sequence[Advice]) -> bool:
     """Whether `raytx status --check` passes. It fails even while an actor is only recovering."""
-    return all(actor["state"] == "serving" for actor in observed.actors) and not any(
+    return all(actor.state == "serving" for actor in observed.actors) and not any(
         item.severity is Severity.BAD for item in advice
     )

@@ -6,12 +6,13 @@ app's own codes, or E_CANCELLED, E_TOO_LITTLE, E_HELD or E_WAIT_TIMEOUT.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
 
 from raytx.admin.health.abort_kinds import AbortKind, abort_kind
 from raytx.admin.message_details import unavailable_service_in
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.statuses import ActorStatus, RecentDecision
 
 RECENT_MINUTES: Final = 15
 # The same share as in the alert RaytxFailing.
@@ -47,21 +48,22 @@ class FailingSaga(NamedTuple):
         )
 
 
-def failing_sagas(statuses: Sequence[Mapping[str, Any]], now_ms: int) -> Iterator[FailingSaga]:
+def failing_sagas(statuses: Sequence[ActorStatus], now_ms: int) -> Iterator[FailingSaga]:
     """Every deploy replaces the shards, so all of their decisions belong to the running release."""
-    recent: defaultdict[str, list[tuple[int, str, str]]] = defaultdict(list)
+    recent: defaultdict[str, list[RecentDecision]] = defaultdict(list)
     for status in statuses:
-        for saga, decisions in (status.get("recent_decisions") or {}).items():
+        for saga, decisions in status.recent_decisions.items():
             recent[saga] += [
                 decision
                 for decision in decisions
-                if abs(now_ms - decision[0]) < RECENT_MINUTES * 60_000
+                if abs(now_ms - decision.at_ms) < RECENT_MINUTES * 60_000
             ]
     for saga, decisions in sorted(recent.items()):
-        failed = [decision[1:] for decision in sorted(decisions) if _is_technical(decision[1])]
+        failed = [decision for decision in sorted(decisions) if _is_technical(decision.code)]
         if len(failed) > FAILED_SHARE_MAX * len(decisions):
-            codes = [code for code, _ in Counter(code for code, _ in failed).most_common()]
-            yield FailingSaga(saga, len(failed), len(decisions), codes, dict(failed)[codes[0]])
+            codes = [code for code, _ in Counter(one.code for one in failed).most_common()]
+            latest = next(one for one in reversed(failed) if one.code == codes[0])
+            yield FailingSaga(saga, len(failed), len(decisions), codes, latest.transaction)
 
 
 def _is_technical(code: str) -> bool:

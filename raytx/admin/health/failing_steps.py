@@ -1,13 +1,14 @@
 """Reads the steps that keep failing but are not parked yet, which only running shards know."""
 
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Iterable
 
-from raytx.orchestrator.core.state.failing_steps import FailingStep
+from msgspec.structs import asdict
+
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.statuses import ActorStatus, FailingStep
 
 
-class Failing(FailingStep):
+class Failing(FailingStep, frozen=True):
     """A failing step whose message is redacted."""
 
     def describe(self) -> str:
@@ -17,9 +18,9 @@ class Failing(FailingStep):
         )
 
 
-def failing_in(statuses: Iterable[Mapping[str, Any]]) -> list[Failing]:
+def failing_in(statuses: Iterable[ActorStatus]) -> list[Failing]:
     return [
-        Failing(**step | {"message": redact(step["message"])})
+        Failing(**asdict(step) | {"message": redact(step.message)})
         for status in statuses
-        for step in status.get("failing") or ()
+        for step in status.failing
     ]

@@ -6,7 +6,6 @@ import time
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 from raytx.admin.deployed import open_log
 from raytx.admin.health.abort_jumps import AbortJump, abort_jumps
@@ -31,6 +30,7 @@ from raytx.orchestrator.transaction_log.queries import NO_BACKLOG, Backlog
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.log_messages import Pause, Pin
 from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.orchestrator.wire.statuses import ActorStatus, BreakerReport
 
 _AFTER_THE_DECISION = ("after_commit", "after_abort")
 
@@ -46,7 +46,7 @@ class Observed:
     without a token. `is_inspected` is true if the deployment was started with `--paused`.
     """
 
-    actors: Sequence[Mapping[str, Any]]
+    actors: Sequence[ActorStatus]
     backlog: Backlog = NO_BACKLOG
     now_ms: int = 0
     without_reserve: Sequence[str] = ()
@@ -79,9 +79,7 @@ class Observed:
     refused_without: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
 
-def observe(
-    place: Place, record: DeploymentRecord, actors: Sequence[Mapping[str, Any]]
-) -> Observed:
+def observe(place: Place, record: DeploymentRecord, actors: Sequence[ActorStatus]) -> Observed:
     now_ms = time.time_ns() // 1_000_000
     guardian = record.guardian
     releases = record.definitions.releases if record.definitions else []
@@ -89,8 +87,8 @@ def observe(
         with open_log(place) as log:
             backlog = log.backlog(now_ms)
             pauses = log.pauses()
-            reports = filter(None, (actor.get("held_refusals") for actor in actors))
-            holders = list(filter(None, (log.stored(report["holder"]) for report in reports)))
+            reports = filter(None, (actor.held_refusals for actor in actors))
+            holders = list(filter(None, (log.stored(report.holder) for report in reports)))
             sagas = [
                 saga._replace(message=found.message, began_ms=found.began_ms, service=found.service)
                 if (found := log.lookup(saga.example))
@@ -156,20 +154,20 @@ def unauthenticated_address(record: DeploymentRecord, environment: Mapping[str, 
     return "" if secured or not host or is_loopback(host) else record.address
 
 
-def breakers_of(statuses: Sequence[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
+def breakers_of(statuses: Sequence[ActorStatus]) -> dict[str, BreakerReport]:
     """Return, for each service, the worst circuit breaker state that any shard reports.
 
     If several shards report the same state, the oldest report is used.
     """
-    worst: dict[str, Mapping[str, Any]] = {}
+    worst: dict[str, BreakerReport] = {}
     for status in statuses:
-        for service, report in (status.get("breakers") or {}).items():
+        for service, report in status.breakers.items():
             worst[service] = max(worst.get(service, report), report, key=_badness)
     return worst
 
 
-def _badness(report: Mapping[str, Any]) -> tuple[int, int]:
-    return ("closed", "half_open", "open").index(report["state"]), -report["since_ms"]
+def _badness(report: BreakerReport) -> tuple[int, int]:
+    return ("closed", "half_open", "open").index(report.state), -report.since_ms
 
 
 def refused_without(definitions: Definitions | None, pins: Iterable[Pin]) -> dict[str, list[str]]:

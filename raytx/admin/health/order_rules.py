@@ -125,12 +125,11 @@ def _way_back(observed: Observed, good: DeployedRelease | None = None) -> str:
 
 
 def returned_non_results(observed: Observed) -> Iterator[Advice]:
-    def latest(field: str) -> list[tuple[str, str]]:
-        return sorted(ChainMap(*(actor.get(field) or {} for actor in observed.actors)).items())
-
-    for flow, transaction in latest("returned_not_yet"):
+    not_yet = ChainMap(*(actor.returned_not_yet for actor in observed.actors))
+    refused = ChainMap(*(actor.returned_refused for actor in observed.actors))
+    for flow, transaction in sorted(not_yet.items()):
         yield warning(f"flow {flow} {RETURNED_NOT_YET}, as in {transaction}", WAIT_INSTEAD)
-    for flow, transaction in latest("returned_refused"):
+    for flow, transaction in sorted(refused.items()):
         what = f"flow {flow} {RETURNED_REFUSED}, as in {transaction}"
         yield warning(tagged(Hazard.RETURNED_REFUSAL, what), RAISE_ABORT)
 
@@ -140,9 +139,7 @@ def overdue(observed: Observed) -> Iterator[Advice]:
         return
     late = f"more than {OVERDUE_MS // 1_000} s after the deadline"
     what = f"{plural(count, 'transaction')} still undecided {late}"
-    ages_ms = (
-        actor.get("serving_ms") for actor in observed.actors if actor["name"].startswith("shard-")
-    )
+    ages_ms = (actor.serving_ms for actor in observed.actors if actor.name.startswith("shard-"))
     brief = f"{plural(count, 'transaction')} past the deadline"
     # Deadlines also pass while a shard is down, so a new shard gets the same time to react.
     has_new_shard = any(age_ms is not None and age_ms < OVERDUE_MS for age_ms in ages_ms)
@@ -167,7 +164,7 @@ def overdue(observed: Observed) -> Iterator[Advice]:
 
 def aborting(observed: Observed) -> Iterator[Advice]:
     release = f" under release {observed.release}" if observed.release else ""
-    ages_ms = (actor.get("serving_ms") for actor in observed.actors)
+    ages_ms = (actor.serving_ms for actor in observed.actors)
     restarted_ms = max((observed.now_ms - age for age in ages_ms if age is not None), default=0)
     for saga in observed.failing_sagas:
         cause = f"If this began with a deploy, {_way_back(observed)}"
@@ -199,10 +196,10 @@ def refusals(observed: Observed) -> Iterator[Advice]:
     latest: dict[str, tuple[int, str]] = {}
     counts = Counter[str]()
     for actor in observed.actors:
-        overloaded |= actor.get("overloaded") or {}
-        for code, (count, at_ms, message) in (actor.get("refusals") or {}).items():
-            counts[code] += count
-            latest[code] = max(latest.get(code, (0, "")), (at_ms, message))
+        overloaded |= actor.overloaded
+        for code, refused in actor.refusals.items():
+            counts[code] += refused.count
+            latest[code] = max(latest.get(code, (0, "")), (refused.at_ms, refused.message))
     for saga, why in sorted(overloaded.items()):
         yield warning(
             f"new transactions of {saga} are refused ({ErrorCode.OVERLOADED}): {why}",
@@ -262,7 +259,7 @@ def failing(observed: Observed) -> Iterator[Advice]:
     reports = database_reports(observed.actors)
     stalled = {one.transaction: one for one in failures if one.is_locking and not one.is_decided}
     for service, report in reports.items():
-        if found := [stalled[one] for one in report.get("blocking", ()) if one in stalled]:
+        if found := [stalled[one] for one in report.blocking if one in stalled]:
             yield warning(
                 f"ordinary requests to {service} wait for the rows of {plural(len(found), 'flow')} "
                 f"that {found[0].service} is holding up",
@@ -287,7 +284,7 @@ def deferred(observed: Observed) -> Iterator[Advice]:
 
 
 def crowded(observed: Observed) -> Iterator[Advice]:
-    for saga in sorted({saga for actor in observed.actors for saga in actor.get("crowded") or ()}):
+    for saga in sorted({saga for actor in observed.actors for saga in actor.crowded}):
         yield warning(
             f"no more sleeping flows of {saga} can wake, because too many are awake and unfinished",
             f"`raytx list --flow {saga} --state open --no-sleeping` lists them; fix their "

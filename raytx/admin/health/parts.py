@@ -1,11 +1,9 @@
 """Names the parts of a deployment that a problem can disrupt or depend on."""
 
-from collections.abc import Mapping
-from typing import Any
-
 from raytx.admin.health.failing_steps import failing_in
 from raytx.admin.health.observation import Observed, breakers_of
 from raytx.deploy.databases.open_votes import database_reports
+from raytx.orchestrator.wire.statuses import ActorStatus
 
 SERVICE_ACTOR_PREFIX = "service-"
 # The parts on which every transaction depends. The others are services, flows and databases.
@@ -16,9 +14,9 @@ LOSS = "loss"
 
 def outages(observed: Observed) -> list[str]:
     """Return the parts that may hold up any transaction, if they are disrupted."""
-    down = [name for name, one in breakers_of(observed.actors).items() if one["state"] != "closed"]
-    down += [name for name, one in database_reports(observed.actors).items() if one["problem"]]
-    silent = [actor for actor in observed.actors if actor["state"] != "serving"]
+    down = [name for name, one in breakers_of(observed.actors).items() if one.state != "closed"]
+    down += [name for name, one in database_reports(observed.actors).items() if one.problem]
+    silent = [actor for actor in observed.actors if actor.state != "serving"]
     return [STORAGE, ACTORS, *map(service_part, down), *map(part_of, silent)]
 
 
@@ -48,11 +46,9 @@ def aborts_part(saga: str, code: str) -> str:
     return f"aborts of {saga} with {code}"
 
 
-def part_of(actor: Mapping[str, Any]) -> str:
-    return (
-        service_part(log_role(actor)) if actor["name"].startswith(SERVICE_ACTOR_PREFIX) else ACTORS
-    )
+def part_of(actor: ActorStatus) -> str:
+    return service_part(log_role(actor)) if actor.name.startswith(SERVICE_ACTOR_PREFIX) else ACTORS
 
 
-def log_role(actor: Mapping[str, Any]) -> str:
-    return str(actor["name"]).removeprefix(SERVICE_ACTOR_PREFIX)
+def log_role(actor: ActorStatus) -> str:
+    return actor.name.removeprefix(SERVICE_ACTOR_PREFIX)

@@ -1,11 +1,12 @@
 """The state of each schedule, combined from the statuses of the log and of shard 0."""
 
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from raytx.orchestrator.application.cron import needs_both_days, tick_text
 from raytx.orchestrator.errors import ErrorCode, invalid_input
 from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.wire.statuses import ActorStatus, LoggedSchedule, RunningSchedule
 
 
 class ScheduleReport(NamedTuple):
@@ -42,20 +43,16 @@ class ScheduleReport(NamedTuple):
         return f"schedule {self.name} ({self.rule}{note}): {following}, last tick {last}"
 
 
-def schedule_reports(statuses: Sequence[Mapping[str, Any]]) -> list[ScheduleReport]:
-    running = {
-        schedule["name"]: schedule
-        for status in statuses
-        for schedule in status.get("schedules") or ()
-    }
+def schedule_reports(statuses: Sequence[ActorStatus]) -> list[ScheduleReport]:
+    running = {schedule.name: schedule for status in statuses for schedule in status.schedules}
     return [
-        _report(state, running.get(state["name"], {}))
+        _report(state, running.get(state.name, RunningSchedule(state.name)))
         for status in statuses
-        for state in status.get("schedule_states") or ()
+        for state in status.schedule_states
     ]
 
 
-def stuck_tick(statuses: Sequence[Mapping[str, Any]], schedule: str, tick: str) -> int:
+def stuck_tick(statuses: Sequence[ActorStatus], schedule: str, tick: str) -> int:
     """Return the time of the tick at which a schedule is stuck, given as its time or its key.
 
     The operator names the tick, so that a repeated command cannot drop a second one.
@@ -79,16 +76,16 @@ def stuck_tick(statuses: Sequence[Mapping[str, Any]], schedule: str, tick: str) 
     raise invalid_input(f"skip_tick: schedule {schedule} cannot drop {tick!r}, because {problem}")
 
 
-def _report(state: Mapping[str, Any], running: Mapping[str, Any]) -> ScheduleReport:
+def _report(state: LoggedSchedule, running: RunningSchedule) -> ScheduleReport:
     return ScheduleReport(
-        name=state["name"],
-        rule=state["rule"],
-        saga=running.get("saga", ""),
-        next_ms=running.get("next_ms", 0),
-        last_ms=state["tick_ms"],
-        transaction=state["transaction"],
-        outcome=state["outcome"] or ("OPEN" if state["transaction"] else ""),
-        code=running.get("code", ""),
-        message=running.get("message", ""),
-        behind=running.get("behind", ""),
+        name=state.name,
+        rule=state.rule,
+        saga=running.saga,
+        next_ms=running.next_ms,
+        last_ms=state.tick_ms,
+        transaction=state.transaction,
+        outcome=state.outcome or ("OPEN" if state.transaction else ""),
+        code=running.code,
+        message=running.message,
+        behind=running.behind,
     )

@@ -1,8 +1,7 @@
 """The health rules for services: their outages, limits, databases and locks."""
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
 
 from raytx.admin.health.advice import Advice, problem, warning
 from raytx.admin.health.failing_steps import failing_in
@@ -24,6 +23,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
 from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.wire.sends import OWN_SERVICE
+from raytx.orchestrator.wire.statuses import BreakerReport
 
 LOCK_WAIT_MS_MAX = 10_000
 # A shorter wait for a rate limit is the ordinary smoothing of a burst.
@@ -32,20 +32,20 @@ _REFERENCE = "see docs/reference/editions.md"
 
 
 def breakers(observed: Observed) -> Iterator[Advice]:
-    reports_of: defaultdict[str, list[Mapping[str, Any]]] = defaultdict(list)
+    reports_of: defaultdict[str, list[BreakerReport]] = defaultdict(list)
     for actor in observed.actors:
-        for service, report in (actor.get("breakers") or {}).items():
+        for service, report in actor.breakers.items():
             # A silent shard is reported as such, and not as the service of starts and signals.
-            if report["state"] != "closed" and service != OWN_SERVICE:
+            if report.state != "closed" and service != OWN_SERVICE:
                 reports_of[service].append(report)
     for service, reports in sorted(reports_of.items()):
-        since_ms = min(report["since_ms"] for report in reports)
+        since_ms = min(report.since_ms for report in reports)
         since_s = max((observed.now_ms - since_ms) // 1_000, 0)
         effect = "steps that need it wait, including after-commit steps"
         if sagas := ", ".join(observed.refused_without.get(service, ())):
             effect = f"new transactions of {sagas} are refused ({ErrorCode.UNAVAILABLE})"
         yield problem(
-            f"{service} has been down for {since_s} s ({reports[0]['last_error']}): {effect}",
+            f"{service} has been down for {since_s} s ({reports[0].last_error}): {effect}",
             f"read logs/{service}-*.jsonl and fix the service; its circuit breaker then closes "
             "automatically, and open transactions continue",
             since_ms,
@@ -58,12 +58,12 @@ def breakers(observed: Observed) -> Iterator[Advice]:
 
 def rate_limits(observed: Observed) -> Iterator[Advice]:
     for actor in observed.actors:
-        report = actor.get("rate_limit")
-        if not report or report["waited_ms"] + report["paused_ms"] < TURN_WAIT_MS_MAX:
+        report = actor.rate_limit
+        if report.waited_ms + report.paused_ms < TURN_WAIT_MS_MAX:
             continue
-        rate = report["calls_per_s"]
-        paused_s = -(-report["paused_ms"] // 1_000)
-        what = f"{actor['role']} has {plural(report['waiting'], 'call')} waiting for a rate limit"
+        rate = report.calls_per_s
+        paused_s = -(-report.paused_ms // 1_000)
+        what = f"{actor.role} has {plural(report.waiting, 'call')} waiting for a rate limit"
         what += f" of {rate:g} per second" if rate else ""
         what += f"; its provider has asked for a pause of another {paused_s} s" if paused_s else ""
         yield warning(
@@ -77,13 +77,13 @@ def rate_limits(observed: Observed) -> Iterator[Advice]:
 
 def own_databases(observed: Observed) -> Iterator[Advice]:
     for service, report in database_reports(observed.actors).items():
-        if report["problem"]:
+        if report.problem:
             yield problem(
-                report["problem"],
+                report.problem,
                 "see docs/how-to/operate-databases.md",
                 disrupts=[database_part(service), service_part(service)],
             )
-        for text in report.get("warnings", ()):
+        for text in report.warnings:
             yield warning(f"service {service}: {text}", "see docs/how-to/own-databases.md")
         if old := [vote for vote in votes_in({service: report}) if vote.age_ms >= VOTE_AGE_MS_MAX]:
             more = f", as do {len(old) - 1} more" if old[1:] else ""
@@ -98,7 +98,7 @@ def own_databases(observed: Observed) -> Iterator[Advice]:
 
 def in_doubt(observed: Observed) -> Iterator[Advice]:
     for actor in observed.actors:
-        count = int(total(actor.get("figures"), "in_doubt"))
+        count = int(total(actor.figures, "in_doubt"))
         if count:
             yield warning(
                 f"{count} prepared but undecided at {log_role(actor)} for longer than "
@@ -136,9 +136,9 @@ def lock_waits(observed: Observed) -> Iterator[Advice]:
 def held_keys(observed: Observed) -> Iterator[Advice]:
     holders = {stored.begun.transaction: stored for stored in observed.holders}
     for actor in observed.actors:
-        if not (found := actor.get("held_refusals")):
+        if not (found := actor.held_refusals):
             continue
-        holder = found["holder"]
+        holder = found.holder
         about = ""
         if (stored := holders.get(holder)) is not None:
             if not (wait := stored.flow and stored.flow.wait):
@@ -147,8 +147,8 @@ def held_keys(observed: Observed) -> Iterator[Advice]:
             waited = format_duration(max(observed.now_ms - wait.since_ms, 0))
             about = f" ({stored.begun.saga}, waiting for {awaited(wait)} for {waited})"
         yield warning(
-            f"{log_role(actor)} refused {plural(found['steps'], 'step')} in "
-            f"{found['within_ms'] // 60_000} min: {holder}{about} holds key {found['key']}",
+            f"{log_role(actor)} refused {plural(found.steps, 'step')} in "
+            f"{found.within_ms // 60_000} min: {holder}{about} holds key {found.key}",
             f"if this is a count, use state.take and state.add; `raytx cancel {holder}` frees it",
         )
 
@@ -158,17 +158,17 @@ def hazards(observed: Observed) -> Iterator[Advice]:
     found: defaultdict[str, list[str]] = defaultdict(list)
     mistakes: dict[str, str] = {}
     for actor in observed.actors:
-        mistakes |= actor.get("caught_mistakes") or {}
-        for flow in actor.get("returned_refused") or ():
+        mistakes |= actor.caught_mistakes
+        for flow in actor.returned_refused:
             found[flow].append(tagged(Hazard.RETURNED_REFUSAL, ""))
-        for text in actor.get("warnings") or ():
-            found[actor["role"]].append(text)
-            yield warning(f"service {actor['role']}: {text}", _REFERENCE)
+        for text in actor.warnings:
+            found[actor.role].append(text)
+            yield warning(f"service {actor.role}: {text}", _REFERENCE)
     for flow, text in sorted(mistakes.items()):
         found[flow].append(text)
         yield warning(text, _REFERENCE)
     for service, report in database_reports(observed.actors).items():
-        found[service] += report.get("warnings", ())
+        found[service] += report.warnings
     # A single warning already ends with its hazard's name.
     if len(names := refused_names(found)) > 1:
         yield warning(preview(names), f"fix or allow each of them, and {DECLARE_EDITION}")

@@ -1,13 +1,13 @@
 """Describes the recent work that was left undone without a caller hearing of it."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterator, Sequence
 
 from raytx.admin.number_text import plural
 from raytx.orchestrator.telemetry.event_log import iso
-from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, KEPT_DAYS, Undone
-from raytx.orchestrator.wire.log_messages import SkipCause
+from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, KEPT_DAYS
+from raytx.orchestrator.wire.log_messages import SkipCause, Undone
+from raytx.orchestrator.wire.statuses import ActorStatus
 
 _RESUBMIT = "submit the work that is still wanted"
 _INSPECT = "`raytx show {previous}` says why it took so long"
@@ -24,18 +24,17 @@ _CAUSES = {
 }
 
 
-def undone_work(statuses: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, str]]:
+def undone_work(statuses: Sequence[ActorStatus]) -> Iterator[tuple[str, str]]:
     """Yield what happened and what to do, for each of the `undone_groups`."""
     for entries in undone_groups(statuses):
         yield _aborted(entries) if entries[0].code else _skipped(entries)
 
 
-def undone_groups(statuses: Sequence[Mapping[str, Any]]) -> list[list[Undone]]:
+def undone_groups(statuses: Sequence[ActorStatus]) -> list[list[Undone]]:
     """Group the entries by saga and code, or by schedule and cause."""
     groups: defaultdict[tuple[str, str, int], list[Undone]] = defaultdict(list)
     for status in statuses:
-        for fields in status.get("undone") or ():
-            one = Undone(**fields)
+        for one in status.undone:
             groups[one.name, one.code, one.cause].append(one)
     return [entries for _, entries in sorted(groups.items())]
 
@@ -62,4 +61,4 @@ def _skipped(entries: Sequence[Undone]) -> tuple[str, str]:
         f"schedule {last.name} skipped {at_least}{plural(count, 'tick')} in the last {KEPT_DAYS} "
         f"days, including that of {last.example}"
     )
-    return what, _CAUSES[last.cause].format(previous=last.previous)
+    return what, _CAUSES[SkipCause(last.cause)].format(previous=last.previous)

@@ -4,10 +4,10 @@ No record of the log names a rule. The past comes from the event log, and the pr
 running shards and from the recorded waits.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raytx.admin.message_details import blames_provider
 from raytx.admin.timeline.rule_texts import EXPLANATIONS
@@ -15,6 +15,7 @@ from raytx.orchestrator.core.policy.verdicts import RuleName
 from raytx.orchestrator.telemetry.event_log import iso, logged_rules
 from raytx.orchestrator.wire.reasons import Reason
 from raytx.orchestrator.wire.records import Parked
+from raytx.orchestrator.wire.statuses import ActorStatus
 
 
 class RuleEffect(StrEnum):
@@ -70,9 +71,9 @@ def stored_rules(waits: Iterable[Parked]) -> list[AppliedRule]:
     ]
 
 
-def stopping_rule(statuses: Iterable[Mapping[str, Any]], transaction: str) -> str:
+def stopping_rule(statuses: Iterable[ActorStatus], transaction: str) -> str:
     """Return the rule that has paused or parked a transaction in its shard, or ""."""
-    rules = (status.get("stopped_by", {}).get(transaction) for status in statuses)
+    rules = (status.stopped_by.get(transaction) for status in statuses)
     return next(filter(None, rules), "")
 
 

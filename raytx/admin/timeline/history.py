@@ -73,6 +73,7 @@ from raytx.orchestrator.wire.records import (
     TransactionState,
     Woken,
 )
+from raytx.orchestrator.wire.statuses import ActorStatus
 from raytx.orchestrator.wire.trace_context import parse
 
 LOG_SOURCE = "log"
@@ -241,7 +242,7 @@ class Timeline(msgspec.Struct, frozen=True):
             for parked in self.waiting
         ]
         plain["lock_waits"] = [waiter._asdict() for waiter in self.lock_waits]
-        plain["failing"] = [failure._asdict() for failure in self.failing]
+        plain["failing"] = [msgspec.structs.asdict(failure) for failure in self.failing]
         plain["rules"] = [applied._asdict() for applied in self.rules]
         if self.flow is not None:
             plain["flow"]["wait"] = wait_json(self.flow.wait)
@@ -369,7 +370,7 @@ def _parent_of(begun: Begun) -> str:
     return cause.transaction if cause else ""
 
 
-def with_live_state(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> Timeline:
+def with_live_state(view: Timeline, statuses: Sequence[ActorStatus]) -> Timeline:
     """Add what only the running actors know: carried locks, lock waits, failing steps, a rule."""
     waiters = [] if view.ended_ms else lock_waiters(statuses)
     own = [waiter for waiter in waiters if waiter.transaction == view.transaction]
@@ -393,7 +394,7 @@ def with_live_state(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> Ti
     return replace(view, rules=merged(view.rules, _live_rule(view, statuses)))
 
 
-def _live_rule(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> AppliedRule | None:
+def _live_rule(view: Timeline, statuses: Sequence[ActorStatus]) -> AppliedRule | None:
     if view.ended_ms:
         return None
     if name := stopping_rule(statuses, view.transaction):
@@ -415,16 +416,19 @@ def _with_step(wait: Parked) -> Parked:
     return msgspec.structs.replace(wait, step=wait.deferral.step, message=message, deferral=None)
 
 
-def _with_carried_locks(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> list[StepView]:
+def _with_carried_locks(view: Timeline, statuses: Sequence[ActorStatus]) -> list[StepView]:
     steps = {(step.step, step.service): step for step in view.steps}
     for status in statuses:
-        for lock in status.get("carried_locks") or ():
-            if lock["transaction"] == view.transaction:
-                key = lock["step"], status["role"]
+        for lock in status.carried_locks:
+            if lock.transaction == view.transaction:
+                key = lock.step, status.role
                 steps[key] = replace(
-                    steps.get(key) or StepView(*key, lock["operation"]),
-                    locks=[GrantedLock(*granted) for granted in lock["locks"]],
-                    **{name: lock[name] for name in ("state", "code", "prepared_ms", "lock_count")},
+                    steps.get(key) or StepView(*key, lock.operation),
+                    locks=[GrantedLock(*granted) for granted in lock.locks],
+                    state=lock.state,
+                    code=lock.code,
+                    prepared_ms=lock.prepared_ms,
+                    lock_count=lock.lock_count,
                 )
     return sorted(steps.values(), key=lambda step: bool(view.flow and step.is_performed))
 

@@ -4,7 +4,7 @@ Lock waiters exist only in the memory of a running service. Keys and event items
 so they are redacted here.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from raytx.admin.number_text import format_duration, plural
@@ -14,6 +14,7 @@ from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.ids import is_id
 from raytx.orchestrator.wire.messages import A_CONNECTION, A_ROW, A_WORKER, FlowWait
+from raytx.orchestrator.wire.statuses import ActorStatus
 
 _LINES_MAX = 5
 _QUOTED_CHARS_MAX = 80
@@ -59,66 +60,66 @@ class LockWaiter(NamedTuple):
         )
 
 
-def lock_waiters(statuses: Iterable[Mapping[str, Any]]) -> list[LockWaiter]:
+def lock_waiters(statuses: Iterable[ActorStatus]) -> list[LockWaiter]:
     """Return the waiters that the actors report, the longest wait first.
 
     Shards report more waiters than services do. If a shard and a service report the same waiter,
     the service's report is used, because the service knows the current holder.
     """
     found = {}
-    for status in sorted(statuses, key=lambda status: status["name"].startswith("service-")):
-        for wait in status.get("lock_waits") or ():
-            found[wait["transaction"], wait["step"]] = LockWaiter(
-                wait.get("service", status["role"]),
-                wait["transaction"],
-                wait["step"],
-                redact(wait["key"]),
-                wait["holder"],
-                wait["since_ms"],
-                wait.get("stands_aside", False),
+    for status in sorted(statuses, key=lambda status: status.name.startswith("service-")):
+        for wait in status.lock_waits:
+            found[wait.transaction, wait.step] = LockWaiter(
+                wait.service or status.role,
+                wait.transaction,
+                wait.step,
+                redact(wait.key),
+                wait.holder,
+                wait.since_ms,
+                wait.stands_aside,
             )
     return sorted(found.values(), key=lambda wait: wait.since_ms)
 
 
-def lock_wait_lines(statuses: Sequence[Mapping[str, Any]], now_ms: int) -> list[str]:
+def lock_wait_lines(statuses: Sequence[ActorStatus], now_ms: int) -> list[str]:
     waiters = lock_waiters(statuses)
     if not waiters:
         return []
     count = max(
-        int(sum(total(status.get("figures"), "lock_waiters") for status in statuses)), len(waiters)
+        int(sum(total(status.figures, "lock_waiters") for status in statuses)), len(waiters)
     )
     longest = f"; the {_LINES_MAX} longest waits" if count > _LINES_MAX else ""
     lines = [f"  {waiter.describe(now_ms)}" for waiter in waiters[:_LINES_MAX]]
     return [f"{plural(count, 'step')} waiting for a lock{longest}:", *lines]
 
 
-def hold_lines(statuses: Iterable[Mapping[str, Any]]) -> list[str]:
+def hold_lines(statuses: Iterable[ActorStatus]) -> list[str]:
     counts = sorted(holds_by_service(statuses).items())
     return [f"{plural(count, 'flow')} with holds at {service}" for service, count in counts]
 
 
-def database_lines(statuses: Iterable[Mapping[str, Any]]) -> list[str]:
+def database_lines(statuses: Iterable[ActorStatus]) -> list[str]:
     return [
-        f"{service} uses {database['name']}: {database['open']} open, {database['waiting']} "
-        f"waiting, {database['prepared']} prepared"
+        f"{service} uses {database.name}: {database.open} open, {database.waiting} "
+        f"waiting, {database.prepared} prepared"
         for service, database in database_reports(statuses).items()
     ]
 
 
-def awaited_deciders(statuses: Iterable[Mapping[str, Any]]) -> dict[str, list[str]]:
+def awaited_deciders(statuses: Iterable[ActorStatus]) -> dict[str, list[str]]:
     """Return the transactions that wait for the answer of each service with `commits_last`."""
     found: dict[str, list[str]] = {}
     for status in statuses:
-        for service, transactions in (status.get("awaited_deciders") or {}).items():
+        for service, transactions in status.awaited_deciders.items():
             found.setdefault(service, []).extend(transactions)
     return dict(sorted(found.items()))
 
 
-def decider_lines(statuses: Sequence[Mapping[str, Any]]) -> list[str]:
+def decider_lines(statuses: Sequence[ActorStatus]) -> list[str]:
     reports = database_reports(statuses)
     lines = []
     for service, transactions in awaited_deciders(statuses).items():
-        address = f" ({reports[service]['name']})" if service in reports else ""
+        address = f" ({reports[service].name})" if service in reports else ""
         count = plural(len(transactions), "transaction")
         lines.append(f"{count} waiting for {describe_decider(service + address)}")
     return lines
@@ -128,8 +129,8 @@ def describe_decider(service: str) -> str:
     return f"the database of {service}, which commits last and must first say whether it has"
 
 
-def holds_by_service(statuses: Iterable[Mapping[str, Any]]) -> dict[str, int]:
-    counts = {status["role"]: int(total(status.get("figures"), "holds")) for status in statuses}
+def holds_by_service(statuses: Iterable[ActorStatus]) -> dict[str, int]:
+    counts = {status.role: int(total(status.figures, "holds")) for status in statuses}
     return {service: count for service, count in counts.items() if count}
 
 

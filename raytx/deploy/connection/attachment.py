@@ -57,6 +57,7 @@ from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import ask_to_end, is_local, wait_for_exit
 from raytx.orchestrator.storage.system import require_ray_support
 from raytx.orchestrator.telemetry.event_log import tell_program
+from raytx.orchestrator.wire.statuses import SentStatus
 
 # How long an embedded deployment may take to stop after its last user has left.
 END_S_MAX = 40.0
@@ -177,7 +178,7 @@ class Deployment:
         """
         return self._ask([("call", encode(ForwardedCall(*call))) for call in calls], timeout_s)
 
-    def statuses(self, timeout_s: float | None = None) -> list[dict[str, Any]]:
+    def statuses(self, timeout_s: float | None = None) -> list[SentStatus]:
         """Return {role, name, pid, node, epoch, state, restarts, detail} for each actor.
 
         An actor that does not answer in time has the state "unreachable". By default, the
@@ -187,7 +188,7 @@ class Deployment:
         (answer,) = self._ask(
             [("statuses", int(timeout_s * 1000))], timeout_s + stretched(_ANSWER_S)
         )
-        found: list[dict[str, Any]] = [] if answer is None else msgspec.msgpack.decode(answer)
+        found: list[SentStatus] = [] if answer is None else msgspec.msgpack.decode(answer)
         return found or [
             unreachable(name, silence_of(self.record, "the deployment"))
             for name in self.actor_names

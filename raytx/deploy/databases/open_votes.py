@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -21,6 +21,7 @@ from raytx.orchestrator.rpc.transport import service_actor, shard_actor
 from raytx.orchestrator.shard.waiting_submits import Freeze
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.wire.statuses import ActorStatus, DatabaseReport
 
 # How long a stop waits for the votes, and for an actor's answer; see `Patience`.
 VOTES_S_MAX: Final = 7.0
@@ -59,7 +60,7 @@ def finish_votes(place: Place, record: DeploymentRecord) -> None:
     reports = live_reports(record)
     call_actors(record, map(service_actor, reports), "save_mark", b"")
     votes = votes_in(reports)
-    known = [name for name in reports if is_quiet and not reports[name]["problem"]]
+    known = [name for name in reports if is_quiet and not reports[name].problem]
     left = [vote.describe() for vote in votes]
     left += [
         f"{at} may have prepared transactions" for n, at in databases.items() if n not in known
@@ -83,22 +84,24 @@ def await_callbacks(record: DeploymentRecord, keep_frozen: Callable[[], object])
         time.sleep(_CALLBACKS_POLL_S)
 
 
-def live_reports(record: DeploymentRecord) -> dict[str, Mapping[str, Any]]:
+def live_reports(record: DeploymentRecord) -> dict[str, DatabaseReport]:
     limit_s = stretched(ANSWER_S_MAX)
     (answer,) = ask(record.gateway, [("statuses", int(limit_s * 1_000))], 2 * limit_s)
-    return database_reports(msgspec.msgpack.decode(answer) if answer else ())
+    return database_reports(
+        msgspec.msgpack.decode(answer, type=list[ActorStatus]) if answer else ()
+    )
 
 
-def database_reports(statuses: Iterable[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
+def database_reports(statuses: Iterable[ActorStatus]) -> dict[str, DatabaseReport]:
     """Return what each serving `DatabaseService` says about its database."""
-    return {status["role"]: status["database"] for status in statuses if status.get("database")}
+    return {status.role: status.database for status in statuses if status.database}
 
 
-def votes_in(reports: Mapping[str, Mapping[str, Any]]) -> list[OpenVote]:
+def votes_in(reports: Mapping[str, DatabaseReport]) -> list[OpenVote]:
     return [
-        OpenVote(service, report["name"], vote["transaction"], vote["age_ms"])
+        OpenVote(service, report.name, vote.transaction, vote.age_ms)
         for service, report in reports.items()
-        for vote in report["votes"]
+        for vote in report.votes
     ]
 
 

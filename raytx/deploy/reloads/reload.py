@@ -37,6 +37,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error, un
 from raytx.orchestrator.patience import Patience
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_alive, is_local
+from raytx.orchestrator.wire.statuses import read_statuses
 
 Report = Callable[[str], None]
 
@@ -263,7 +264,7 @@ def _is_changed(record: DeploymentRecord, wanted: DeployedCode, checker: Checker
 def _has_refused(place: Place, record: DeploymentRecord) -> bool:
     """Whether an actor has refused to start. The same code may start now that the cause is gone."""
     statuses = Deployment(place, record, AppOutline(record)).statuses()
-    return any(status["state"] == "refused" for status in statuses)
+    return any(status.state == "refused" for status in read_statuses(statuses))
 
 
 def _check(place: Place, checker: Checker, warn: Report) -> None:

@@ -1,12 +1,13 @@
 """What a replica tells its probes, and when it gives up on its actors."""
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.place import Place, ReplicaRole
+from raytx.orchestrator.wire.statuses import ActorStatus
 
 # These limits do not grow with the load, because rows may be locked meanwhile.
 ACTORS_LOOK_S: Final = 3.0
@@ -30,9 +31,9 @@ class SilentActors:
         self._place = place
         self._missed = Counter[str]()
 
-    def reason_to_exit(self, statuses: Iterable[Mapping[str, Any]], *, has_lease: bool) -> str:
+    def reason_to_exit(self, statuses: Iterable[ActorStatus], *, has_lease: bool) -> str:
         """Count one look at the actors. The active replica gives up only if a standby is ready."""
-        silent = (one["name"] for one in statuses if one["state"] in ("unreachable", "failed"))
+        silent = (one.name for one in statuses if one.state in ("unreachable", "failed"))
         self._missed = Counter({name: self._missed[name] + 1 for name in silent})
         lost = [name for name, looks in self._missed.items() if looks >= SILENT_LOOKS_MAX]
         with suppress(RaytxError):

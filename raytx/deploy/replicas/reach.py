@@ -6,7 +6,7 @@ see would otherwise halt every rollout, including the one that is meant to end t
 
 # ruff: noqa: PLC0415 - the client for web services is an extra
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import closing
 from typing import Any, Final, NamedTuple
 
@@ -23,6 +23,7 @@ from raytx.orchestrator.storage.postgres.place import PostgresPlace
 from raytx.orchestrator.storage.postgres.reader_pool import login_problem
 from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.wire.statuses import DatabaseReport
 
 # Each look opens a connection to every database, and sends an empty envelope to every web service.
 LOOK_EVERY_S = 5.0
@@ -149,16 +150,16 @@ class Reach:
 
 
 def _is_expected(
-    active: DeploymentRecord, report: Mapping[str, Any] | None, name: str, own: _Unreached
+    active: DeploymentRecord, report: DatabaseReport | None, name: str, own: _Unreached
 ) -> bool | None:
     """Return None if the active replica cannot say. One of release 0.6.0 has only the report."""
     if report is None:
         return None
-    if own.is_database and not report["problem"]:
+    if own.is_database and not report.problem:
         return True
     (answer,) = ask(active.gateway, [(EXPECTS, name.encode())], stretched(_ANSWER_S_MAX))
     if answer is None:
-        return False if report["problem"] else None
+        return False if report.problem else None
     return bool(msgspec.msgpack.decode(answer))
 
 

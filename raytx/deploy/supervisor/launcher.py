@@ -51,6 +51,7 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, Place
 from raytx.orchestrator.storage.sqlite.file_system import check_nodes
 from raytx.orchestrator.wire.runs import is_reload, is_upgrade
+from raytx.orchestrator.wire.statuses import ActorStatus, SentStatus, read_status, status_fields
 
 # The interval between status calls to a starting actor. Polling is needed because Ray provides no
 # event when the actor is ready.
@@ -70,7 +71,7 @@ Polled = Callable[[Collection[str]], None]
 Node = dict[str, Any]
 
 
-def statuses_of(record: DeploymentRecord, timeout_s: float) -> list[dict[str, Any]]:
+def statuses_of(record: DeploymentRecord, timeout_s: float) -> list[SentStatus]:
     names = actor_names(record)
     handles = {}
     for name in names:
@@ -250,7 +251,8 @@ class Launcher:
                     patience.renew()
                 if patience.is_over():
                     slow = ", ".join(
-                        f"{actor} ({_describe(last.get(actor, {}))})" for actor in waiting
+                        f"{actor} ({_describe(last.get(actor, ActorStatus()))})"
+                        for actor in waiting
                     )
                     raise unreachable_error(
                         f"these actors are not serving after {START_S_MAX:.0f} s: {slow}"
@@ -260,7 +262,7 @@ class Launcher:
                             else ""
                         )
                     )
-                is_silent = any(n not in last or last[n]["state"] == "unreachable" for n in waiting)
+                is_silent = any(n not in last or last[n].state == "unreachable" for n in waiting)
                 if answer is None and is_silent:
                     probe = ray.remote(ImportProbe).options(**self._options(Shard)).remote()
                     stack.callback(ray.kill, probe)
@@ -270,13 +272,11 @@ class Launcher:
                 time.sleep(_POLL_S)
 
     def _report_migrations(
-        self, statuses: Mapping[str, dict[str, Any]], progress: Callable[[str], None]
+        self, statuses: Mapping[str, ActorStatus], progress: Callable[[str], None]
     ) -> bool:
         """Show the progress of state migrations, and return whether any is running."""
         lines = [
-            f"{name} is {status['detail']}"
-            for name, status in statuses.items()
-            if status.get("is_migrating")
+            f"{name} is {status.detail}" for name, status in statuses.items() if status.is_migrating
         ]
         if lines and time.monotonic() >= self._report_due_s:
             self._report_due_s = time.monotonic() + PROGRESS_S
@@ -285,17 +285,18 @@ class Launcher:
 
     def _ask_waiting(
         self, waiting: dict[str, Any], state: str, progress: Callable[[str], None]
-    ) -> Iterator[tuple[str, dict[str, Any]]]:
+    ) -> Iterator[tuple[str, ActorStatus]]:
         """Yield the statuses of the actors that have not reached a state yet.
 
         The other actors are removed from `waiting`.
         """
-        for name, status in _ask(waiting, stretched(STATUS_S)):
-            if status["state"] == "refused":
+        for name, sent in _ask(waiting, stretched(STATUS_S)):
+            status = read_status(sent)
+            if status.state == "refused":
                 raise _refusal(name, status)
-            if status["state"] == "failed":
+            if status.state == "failed":
                 raise unreachable_error(f"{name} failed to start: {_describe(status)}")
-            if status["state"] == state:
+            if status.state == state:
                 del waiting[name]
                 count = len(self._handles)
                 rest = f"; waiting for {next(iter(waiting))}" if waiting else ""
@@ -354,10 +355,9 @@ def _remote_class(actor_class: type) -> Any:
     return ray.remote(actor_class)
 
 
-def _refusal(name: str, status: dict[str, Any]) -> DefiniteError:
-    found = status.get("refusal", {})
-    is_app = found.get("field") == "app"
-    return _fails_in_actor(found["message"]) if is_app else refusal_of(name, status)
+def _refusal(name: str, status: ActorStatus) -> DefiniteError:
+    is_app = status.refusal.field == "app"
+    return _fails_in_actor(status.refusal.message) if is_app else refusal_of(name, status)
 
 
 def _import_problem(answer: Any) -> str:
@@ -378,7 +378,7 @@ def _fails_in_actor(message: str) -> DefiniteError:
     )
 
 
-def _ask(handles: Mapping[str, Any], timeout_s: float) -> Iterator[tuple[str, dict[str, Any]]]:
+def _ask(handles: Mapping[str, Any], timeout_s: float) -> Iterator[tuple[str, SentStatus]]:
     end_s = time.monotonic() + timeout_s
     asked = {handle.status.remote(): name for name, handle in handles.items()}
     while asked:
@@ -389,14 +389,14 @@ def _ask(handles: Mapping[str, Any], timeout_s: float) -> Iterator[tuple[str, di
         try:
             yield name, msgspec.msgpack.decode(ray.get(ready[0]))
         except RayActorError as error:
-            failed = {"state": "failed"} if error.actor_init_failed else {}
+            failed = status_fields(state="failed") if error.actor_init_failed else {}
             yield name, unreachable(name, _last_line(error)) | failed
         except RayError as error:
             yield name, unreachable(name, first_line(error))
 
 
-def _describe(status: dict[str, Any]) -> str:
-    return str(status.get("detail") or status.get("state") or "no answer")
+def _describe(status: ActorStatus) -> str:
+    return str(status.detail or status.state or "no answer")
 
 
 def _last_line(error: Exception) -> str:

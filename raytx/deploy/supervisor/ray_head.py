@@ -58,6 +58,7 @@ from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import ProcessId
 from raytx.orchestrator.telemetry.prometheus import TARGETS, agents_of, scrape, write_targets
 from raytx.orchestrator.wire.runs import of_start
+from raytx.orchestrator.wire.statuses import ActorStatus
 
 PROBE_S_MAX = 10.0
 # After this many failed starts in a row, the error names the cause and Ray's logs are kept.
@@ -441,10 +442,12 @@ def serves_other_data(place: Place, record: DeploymentRecord) -> bool:
     """Whether a record's log is serving from other files, so that this data is only their copy."""
     try:
         asked = find_actor(record.namespace, LOG_ACTOR).status.remote()
-        status = msgspec.msgpack.decode(ray.get(asked, timeout=stretched(PROBE_S_MAX)))
+        status = msgspec.msgpack.decode(
+            ray.get(asked, timeout=stretched(PROBE_S_MAX)), type=ActorStatus
+        )
     except (IndefiniteError, RayError):
         return False
-    return status["state"] == "serving" and not place.has_open_log()
+    return status.state == "serving" and not place.has_open_log()
 
 
 def remove_actors(record: DeploymentRecord) -> None:

@@ -3,7 +3,7 @@
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
 from msgspec.structs import replace
 
@@ -18,6 +18,7 @@ from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.postgres.lease import LEASE_S
 from raytx.orchestrator.telemetry.event_log import ProcessSink
 from raytx.orchestrator.telemetry.watchdog import LoopProbe, formatted_stack
+from raytx.orchestrator.wire.statuses import SentStatus
 
 _LOOK_S: Final = 0.25
 
@@ -49,7 +50,7 @@ class InProcessActors:
     def ports(self) -> MakePort:
         return self._group.ports_of_other_loop()
 
-    def statuses(self, timeout_s: float) -> list[dict[str, Any]]:
+    def statuses(self, timeout_s: float) -> list[SentStatus]:
         return self._group.statuses(timeout_s) if self._is_opened else []
 
     def scrape(self, timeout_s: float) -> str:  # noqa: ARG002 - only Ray has agents to ask

@@ -3,7 +3,7 @@
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from msgspec.structs import replace
 
@@ -19,6 +19,7 @@ from raytx.orchestrator.rpc.ray_calls import RelayTransport
 from raytx.orchestrator.rpc.transport import MakePort
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.wire.statuses import SentStatus
 
 
 class RayActors:
@@ -43,7 +44,7 @@ class RayActors:
         settings = Settings.model_validate(self._record.all_settings)
         return RelayTransport(self._record.namespace, settings.transport)
 
-    def statuses(self, timeout_s: float) -> list[dict[str, Any]]:
+    def statuses(self, timeout_s: float) -> list[SentStatus]:
         return statuses_of(self._record, timeout_s)
 
     def scrape(self, timeout_s: float) -> str:

@@ -88,7 +88,7 @@ def test_a_running_callback_locks_nothing_and_is_waited_for(rig):
     rig.submit(deposit, 0)
     assert begun.wait(WAIT_S)
     report = live_reports(record := place_at(rig.data).record())["east"]
-    assert (report["prepared"], report["votes"], report["callbacks"]) == (0, [], 1)
+    assert (report.prepared, report.votes, report.callbacks) == (0, [], 1)
     await_callbacks(record, may_end.set)
     assert ended.is_set()
 

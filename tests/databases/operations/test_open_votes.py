@@ -9,6 +9,7 @@ from raytx import App, DefiniteError, connect
 from raytx.admin.transactions.waits import lock_waiters
 from raytx.deploy.databases.open_votes import finish_votes
 from raytx.doctor.own_databases import examine_own_databases
+from raytx.orchestrator.wire.statuses import read_statuses
 
 pytestmark = pytest.mark.each_dialect
 
@@ -46,7 +47,7 @@ def test_a_flow_that_returns_during_a_stop_is_not_sealed(rig, ops, impatient):
     with rig.dialect.transaction(rig.urls[0]) as other:
         other.execute("SELECT 1 FROM accounts FOR UPDATE")
         handle = rig.submit(late, key="order")
-        until(lambda: lock_waiters(rig.client.deployment.statuses()))
+        until(lambda: lock_waiters(read_statuses(rig.client.deployment.statuses())))
         for view in (["status"], ["show", "order"]):
             wait = "for a row or table at east, held by another program"
             assert wait in ops.command(*view, as_json=False)

@@ -18,6 +18,7 @@ from raytx.admin.health.observation import observe
 from raytx.orchestrator import Outcome, Settings
 from raytx.orchestrator.errors import RefusedForNowError
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.wire.statuses import read_statuses
 
 SETTINGS = Settings(breaker_failures=5, breaker_silent_ms=300, breaker_probe_ms=200)
 
@@ -54,7 +55,9 @@ def test_a_deployment_recovers_when_a_frozen_service_resumes(shop_of: Callable[.
             200,
         )
         directory = DataDirectory(shop.deployment.data_dir)
-        observed = observe(directory, directory.record(), shop.deployment.statuses(3))
+        observed = observe(
+            directory, directory.record(), read_statuses(shop.deployment.statuses(3))
+        )
         assert [
             one.what.split()[:4] for one in advise(observed) if one.severity is Severity.BAD
         ] == [["service-payment", "does", "not", "answer"], ["payment", "has", "been", "down"]]

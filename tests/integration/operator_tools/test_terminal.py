@@ -14,6 +14,7 @@ from raytx.cli.main import cli
 from raytx.cli.top import frame, view
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.transaction_log.reader import LogFollower, TransactionQuery
+from raytx.orchestrator.wire.statuses import read_statuses
 
 
 def test_top_shows_current_activity(shop: Shop) -> None:
@@ -26,7 +27,7 @@ def test_top_shows_current_activity(shop: Shop) -> None:
         .committed
     )
     after = shop.statuses()
-    found = frame(before, after)
+    found = frame(read_statuses(before), read_statuses(after))
     then, now = (
         [one["figures"]["at_ms"] for one in read if one["role"] == "orchestrator"]
         for read in (before, after)

@@ -10,6 +10,7 @@ from raytx import DefiniteError
 from raytx.orchestrator.shard import scheduler
 from raytx.orchestrator.wire.messages import ActKind, Tick
 from raytx.orchestrator.wire.records import Act, Begun
+from raytx.orchestrator.wire.statuses import RunningSchedule
 from raytx.testing import given
 from raytx.testing.simulation.checks.starts import missing_ticks
 from raytx.testing.simulation.horizon import schedule_states
@@ -22,7 +23,7 @@ def days_started(cluster: Driven) -> list[int]:
     return [int(one.key.partition("/")[2][8:10]) for one in cluster.begun("booking")]
 
 
-def report_of(cluster: Driven) -> dict:
+def report_of(cluster: Driven) -> RunningSchedule:
     return cluster.roles["shard-0"].actor._schedulers[0].report()
 
 
@@ -129,12 +130,12 @@ def test_too_many_missed_ticks_hold_the_schedule(remedy, days, monkeypatch) -> N
     monkeypatch.setattr(scheduler, "MISSED_MAX", 2)
     with driven(app_of(schedule_of()), NOON, LATER) as cluster:
         cluster.restart(after=6 * DAY)
-        assert (days_started(cluster), report_of(cluster)["code"]) == ([], "E_SCHEDULE_HELD")
+        assert (days_started(cluster), report_of(cluster).code) == ([], "E_SCHEDULE_HELD")
         if remedy == "clock":
             cluster.jump(-6 * DAY)
         else:
             move(cluster, **{"through_ms" if remedy == "skip" else "confirmed_ms": cluster.wall_ms})
-        assert (days_started(cluster), report_of(cluster)["code"]) == (days, "")
+        assert (days_started(cluster), report_of(cluster).code) == (days, "")
         cluster.jump(DAY)
         assert days_started(cluster) == [*days, 2 if remedy == "clock" else 8]
 
@@ -146,9 +147,9 @@ def test_a_clock_that_was_a_year_ahead_changes_nothing(missed, cron, restarts) -
     with driven(app_of(schedule_of(cron, missed=missed)), NOON, LATER) as cluster:
         set_clock = cluster.restart if restarts else cluster.jump
         set_clock(365 * DAY)
-        assert report_of(cluster)["code"] == ("" if missed == "none" else "E_SCHEDULE_HELD")
+        assert report_of(cluster).code == ("" if missed == "none" else "E_SCHEDULE_HELD")
         set_clock(-365 * DAY)
-        assert (days_started(cluster), report_of(cluster)["code"]) == ([], "")
+        assert (days_started(cluster), report_of(cluster).code) == ([], "")
         cluster.jump(14 * HOUR)
         assert [one.key for one in cluster.begun("booking")] == ["nightly/2030-01-02T02:00:00Z"]
         assert cluster.roles["log"].actor._store.undone.recent(in_ms(NOON), days=400) == []
@@ -160,11 +161,11 @@ def test_a_schedule_that_ran_ahead_asks_and_then_repeats_no_tick(missed, early) 
         cluster.jump(3 * DAY)
         cluster.jump(-3 * DAY)
         report = report_of(cluster)
-        assert (days_started(cluster), report["code"]) == (early, "E_SCHEDULE_HELD")
-        assert "already reached 2030-01-04T02:00:00Z" in report["message"]
+        assert (days_started(cluster), report.code) == (early, "E_SCHEDULE_HELD")
+        assert "already reached 2030-01-04T02:00:00Z" in report.message
         assert cluster.roles["shard-0"].actor._metrics()["metrics"]["stuck_schedules"][0]["value"]
         confirm_clock(cluster)
-        assert report_of(cluster)["code"] == ""
+        assert report_of(cluster).code == ""
         for _ in range(4):
             cluster.jump(DAY)
         assert sorted(days_started(cluster)) == [2, 3, 4, 5]
@@ -173,7 +174,7 @@ def test_a_schedule_that_ran_ahead_asks_and_then_repeats_no_tick(missed, early) 
 def test_a_schedule_that_was_deployed_under_a_wrong_clock_returns_when_confirmed() -> None:
     with driven(app_of(schedule_of()), NOON + 365 * DAY, LATER) as cluster:
         cluster.restart(after=-365 * DAY)
-        assert report_of(cluster)["code"] == "E_SCHEDULE_HELD"
+        assert report_of(cluster).code == "E_SCHEDULE_HELD"
         confirm_clock(cluster)
         cluster.jump(DAY)
         assert [one.key for one in cluster.begun("booking")] == ["nightly/2030-01-02T02:00:00Z"]
@@ -217,8 +218,8 @@ def test_the_ticks_behind_a_dropped_tick_start_at_once() -> None:
     app = app_of(schedule_of(input=lambda at: Entry(name=str(1 // (at.day - 2)))))
     with driven(app, NOON, LATER) as cluster:
         cluster.jump(3 * DAY)
-        move(cluster, through_ms=report_of(cluster)["next_ms"])
-        assert (days_started(cluster), report_of(cluster)["code"]) == ([3, 4], "")
+        move(cluster, through_ms=report_of(cluster).next_ms)
+        assert (days_started(cluster), report_of(cluster).code) == ([3, 4], "")
 
 
 @pytest.mark.parametrize("change", ["expression", "removal"])
@@ -253,8 +254,8 @@ def test_a_failing_input_function_harms_only_its_schedule(build, problem: str) -
     with driven(app, NOON, LATER) as cluster:
         cluster.jump(DAY)
         assert [one.key for one in cluster.begun("booking")] == ["other/2030-01-02T02:00:00Z"]
-        assert problem in report_of(cluster)["message"].partition("test_schedules.py, line")[0]
-        assert "test_schedules.py, line" in report_of(cluster)["message"]
+        assert problem in report_of(cluster).message.partition("test_schedules.py, line")[0]
+        assert "test_schedules.py, line" in report_of(cluster).message
         cluster.horizon.end_at(app_of(schedule_of()), in_ms(LATER))
         cluster.restart()
         assert cluster.stored("nightly/2030-01-02T02:00:00Z").decided.code == ""
@@ -275,8 +276,8 @@ def test_a_hanging_input_function_is_interrupted_and_rarely_retried() -> None:
         cluster.jump(DAY)
         cluster.run_for(20_000)
         assert len(calls) == 1
-        assert "did not return within 1 s" in report_of(cluster)["message"]
-        assert "test_schedules.py, line" in report_of(cluster)["message"]
+        assert "did not return within 1 s" in report_of(cluster).message
+        assert "test_schedules.py, line" in report_of(cluster).message
 
 
 @pytest.mark.parametrize(

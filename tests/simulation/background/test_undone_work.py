@@ -9,6 +9,7 @@ from raytx import Abort, App, Event, Flow, Tx
 from raytx.admin.health import observation, order_rules
 from raytx.admin.health.undone_work import undone_work
 from raytx.orchestrator.wire.records import Act, ActKind
+from raytx.orchestrator.wire.statuses import ActorStatus
 from simulation.club import Entry
 from simulation.club_cluster import driven
 from simulation.scheduled_apps import DAY, HOUR, LATER, NOON, app_of, move, schedule_of
@@ -31,12 +32,12 @@ question = Flow(name="question", input=Entry, run=ask, services=[], events=[repl
 survey = Flow(name="survey", input=Entry, run=ask_all, services=[])
 
 
-def status_of(cluster, role: str = "log") -> dict:
+def status_of(cluster, role: str = "log") -> ActorStatus:
     loop, tasks = cluster.client.loop, []
     status = cluster.roles[role].actor.status()
     cluster.run_as(cluster.client, loop.run, lambda: tasks.append(loop.create_task(status)))
     cluster.run_for(10)
-    return msgspec.msgpack.decode(tasks[0].result())
+    return msgspec.msgpack.decode(tasks[0].result(), type=ActorStatus)
 
 
 def findings(cluster) -> list[str]:
@@ -44,7 +45,7 @@ def findings(cluster) -> list[str]:
 
 
 def gauge(cluster, name: str) -> int:
-    (series,) = status_of(cluster)["figures"]["metrics"][name]
+    (series,) = status_of(cluster).figures["metrics"][name]
     return series["value"]
 
 

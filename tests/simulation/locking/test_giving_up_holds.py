@@ -9,6 +9,7 @@ from raytx.orchestrator.core.locks import holders
 from raytx.orchestrator.core.locks.holders import Holders
 from raytx.orchestrator.core.locks.locking_steps import Executions
 from raytx.orchestrator.wire.messages import Holder
+from raytx.orchestrator.wire.statuses import ActorStatus
 from simulation.held_shop import (
     ABORT,
     BROKEN,
@@ -242,8 +243,8 @@ def test_status_lists_a_flow_that_stands_aside(shop):
     holder = shop.order([write("a"), sleep_ms(1), SLOW_CALL])
     waiter = stand_aside(shop, [write("b"), CHARGE, write("a")])
     cores = [shop.roles[role].core for role in shop.shard_roles]
-    waits = [wait._asdict() for core in cores for wait in core.lock_waits]
-    lines = lock_wait_lines([{"name": "shard", "role": "shard", "lock_waits": waits}], shop.wall_ms)
+    waits = [wait for core in cores for wait in core.lock_waits]
+    lines = lock_wait_lines([ActorStatus(name="shard", lock_waits=waits)], shop.wall_ms)
     assert lines[1].startswith(f"  {shop.stored(waiter).begun.transaction} step ")
     assert lines[1].endswith(
         f'"a" at left, held by {shop.stored(holder).begun.transaction}, and stands aside'

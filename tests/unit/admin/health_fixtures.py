@@ -4,6 +4,7 @@ from typing import Any
 
 from raytx.admin.health.observation import Observed
 from raytx.orchestrator.transaction_log.queries import Backlog
+from raytx.orchestrator.wire.statuses import ActorStatus, read_status
 
 NOW_MS = 1_000_000
 LOCK_WAIT = {"transaction": "a", "step": "pay", "key": "ann", "holder": "b", "since_ms": 988_000}
@@ -12,11 +13,11 @@ DATABASE = {"name": "shop", "problem": "", "votes": [{"transaction": "a", "age_m
 FAILING = {"transaction": "a", "step": "mail", "service": "post", "attempts": 14, "code": "BOUNCED"}
 
 
-def actor(name: str = "service-payment", state: str = "serving", **more: Any) -> dict[str, Any]:
-    return {"name": name, "role": name, "state": state, "restarts": 0, "detail": "", **more}
+def actor(name: str = "service-payment", state: str = "serving", **more: Any) -> ActorStatus:
+    return read_status({"name": name, "role": name, "state": state, "restarts": 0, **more})
 
 
-def shard(**reports: str) -> dict[str, Any]:
+def shard(more: dict[str, Any] | None = None, **reports: str) -> ActorStatus:
     breakers = {
         service: {
             "state": state,
@@ -27,7 +28,7 @@ def shard(**reports: str) -> dict[str, Any]:
         }
         for service, state in reports.items()
     }
-    return actor("shard-0", breakers=breakers, detail={"open": 3})
+    return actor("shard-0", breakers=breakers, detail={"open": 3}, **more or {})
 
 
 WELL = Observed(

@@ -11,24 +11,27 @@ from rich.console import Console
 from raytx.cli.top import frame, view
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
+from raytx.orchestrator.wire.statuses import ActorStatus, read_status
 
 SILENT = {"pid": None, "epoch": None, "restarts": None, "state": "unreachable"}
 
 
 def status(
     name: str, role: str, figures: MetricsSnapshot | None, at_ms: int, **more: Any
-) -> dict[str, Any]:
+) -> ActorStatus:
     plain = None if figures is None else figures.plain() | {"at_ms": at_ms}
-    return {
-        "name": name,
-        "role": role,
-        "pid": 1,
-        "epoch": 3,
-        "state": "serving",
-        "restarts": 0,
-        "figures": plain,
-        **more,
-    }
+    return read_status(
+        {
+            "name": name,
+            "role": role,
+            "pid": 1,
+            "epoch": 3,
+            "state": "serving",
+            "restarts": 0,
+            "figures": plain,
+            **more,
+        }
+    )
 
 
 def histogram(*values: float) -> Histogram:
@@ -46,7 +49,7 @@ def shard(
     at_ms: int,
     *,
     since_ms: int = 5,
-) -> dict[str, Any]:
+) -> ActorStatus:
     figures = MetricsSnapshot(since_ms)
     figures.value("transactions", committed, saga="order", outcome="committed", code="")
     figures.value("transactions", aborted, saga="order", outcome="aborted", code="NONE_LEFT")
@@ -77,8 +80,8 @@ def service(answers: int, at_ms: int) -> dict[str, Any]:
     return status("service-stock", "stock", figures, at_ms)
 
 
-def readings() -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
-    log = status("log", "log", None, 0) | SILENT
+def readings() -> tuple[list[ActorStatus], list[ActorStatus]]:
+    log = status("log", "log", None, 0, **SILENT)
     before = [
         log,
         service(100, 1_000),

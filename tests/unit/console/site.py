@@ -22,6 +22,7 @@ from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.wire.records import Act, Begun, Decided, Decision, Ended, Parked, Record
+from raytx.orchestrator.wire.statuses import ActorStatus, read_status
 
 # 2025-11-22T18:40:00Z
 BEGAN_MS = 1_763_836_800_000
@@ -39,7 +40,7 @@ class FakeConnection:
         self.signals: list[tuple[Any, ...]] = []
         self.metrics = RecentMetrics()
 
-    def attach(self, *statuses: dict[str, Any], at_ms: int = BEGAN_MS) -> None:
+    def attach(self, *statuses: ActorStatus, at_ms: int = BEGAN_MS) -> None:
         self.status = ConnectionStatus(ConnectionState.ATTACHED, BEGAN_MS, "")
         self.metrics.add(ChartSample(at_ms, list(statuses)))
 
@@ -62,8 +63,8 @@ class FakeConnection:
         self.signals.append((transaction, event.name, body, item, who))
 
 
-def status_of(name: str, role: str = "", state: str = "serving", **more: Any) -> dict[str, Any]:
-    return {
+def status_of(name: str, role: str = "", state: str = "serving", **more: Any) -> ActorStatus:
+    sent = {
         "role": role or name.removeprefix("service-"),
         "name": name,
         "pid": 1,
@@ -74,9 +75,10 @@ def status_of(name: str, role: str = "", state: str = "serving", **more: Any) ->
         "detail": "",
         **more,
     }
+    return read_status(sent)
 
 
-def shard_status(at_ms: int, committed: int, saga: str = "s") -> dict[str, Any]:
+def shard_status(at_ms: int, committed: int, saga: str = "s") -> ActorStatus:
     """The status of a shard with a given number of commits, and two aborts."""
     metrics = MetricsSnapshot(0)
     metrics.value("transactions", committed, saga=saga, outcome="committed", code="")

@@ -20,6 +20,7 @@ from raytx.console.charts import (
 from raytx.console.pages import saga_metrics
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, MetricsWindow
+from raytx.orchestrator.wire.statuses import ActorStatus
 from unit.growth import LINEAR, growth
 
 
@@ -61,7 +62,7 @@ def shard_status(at_ms, committed, since_ms=0, name="shard-0", slow=0):
     figures.value("transactions", committed, saga="s", outcome="committed", code="")
     figures.value("open", 7)
     figures.histogram("decide_ms", took_ms, saga="s", outcome="committed")
-    return {"name": name, "figures": figures.plain() | {"at_ms": at_ms}}
+    return ActorStatus(name=name, figures=figures.plain() | {"at_ms": at_ms})
 
 
 def test_rates_and_percentiles_cover_the_last_few_seconds():
@@ -97,7 +98,7 @@ def test_shard_metrics_add_up_and_a_restarted_shard_counts_from_zero():
 def test_an_unreported_metric_is_unknown_and_not_zero():
     metrics = RecentMetrics()
     assert metrics.window().total("open") is None
-    metrics.add(ChartSample(10_000, [{"name": "shard-0", "state": "unreachable"}]))
+    metrics.add(ChartSample(10_000, [ActorStatus(name="shard-0", state="unreachable")]))
     point = metrics.points()[-1]
     assert (point.values["committed"], point.values["p50"], point.values["open"]) == (
         None,
@@ -159,7 +160,7 @@ def test_the_cost_of_the_saga_table_grows_linearly():
                 labels = {"saga": f"s{saga:03}", "outcome": "aborted"}
                 figures.value("transactions", saga * at_ms // 1_000, **labels, code=f"NO_{saga}")
                 figures.histogram("decide_ms", took_ms, **labels)
-            status = {"name": "shard-0", "figures": figures.plain() | {"at_ms": at_ms}}
+            status = ActorStatus(name="shard-0", figures=figures.plain() | {"at_ms": at_ms})
             return [status]
 
         recent = MetricsWindow.between(sample(1_000), sample(2_000))

@@ -112,7 +112,7 @@ def test_the_worst_breaker_state_among_the_shards_is_shown():
             )
         )
     ]
-    assert breakers_of(shards)["payment"]["since_ms"] == 10
+    assert breakers_of(shards)["payment"].since_ms == 10
     assert breakers_of([status_of("log")]) == {}
 
 

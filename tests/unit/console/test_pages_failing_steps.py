@@ -11,6 +11,7 @@ from raytx.cli.main import cli
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.records import Decided, Decision, Ended
+from raytx.orchestrator.wire.statuses import read_status
 from unit.console.site import BEGAN_MS, begun, transaction_id, write_log
 
 FAILING = {
@@ -30,7 +31,7 @@ def run(tmp_path, monkeypatch):
     directory = DataDirectory(tmp_path / "data")
     decisions = [Decided(transaction_id(one), Decision.COMMIT, BEGAN_MS) for one in (0, 1)]
     write_log(directory, [begun(0), begun(1), *decisions, Ended(transaction_id(1), BEGAN_MS + 1)])
-    statuses = [{"name": "shard-0", "role": "orchestrator", "failing": [FAILING]}]
+    statuses = [read_status({"name": "shard-0", "role": "orchestrator", "failing": [FAILING]})]
     for command in ("show", "transactions"):
         monkeypatch.setattr(f"raytx.cli.{command}.statuses_if_running", lambda _: statuses)
 

@@ -48,7 +48,7 @@ def test_any_event_of_a_receive_can_be_sent_with_its_own_item(site) -> None:
 
 
 def test_the_overview_shows_each_schedule_and_its_problem(site) -> None:
-    state = {"name": "payouts", "rule": "0 2 * * * UTC", "tick_ms": BEGAN_MS}
+    state = {"name": "payouts", "rule": "0 2 * * * UTC", "through_ms": 0, "tick_ms": BEGAN_MS}
     state |= {"transaction": PARENT, "outcome": "NO_FUNDS"}
     running = {"name": "payouts", "saga": "checkout", "next_ms": LATER_MS}
     running |= {"code": "E_INVALID_INPUT", "message": "its `input` function raised KeyError"}

@@ -3,6 +3,7 @@
 from raytx.console.security import Access
 from raytx.deploy.record import unreachable
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.wire.statuses import read_status
 from unit.console.site import HOSTILE, ConsoleSite, status_of, usual_records, write_log
 
 
@@ -12,7 +13,7 @@ def test_workers_follow_their_service(tmp_path):
     site.link.attach(
         status_of("service-inventory"),
         status_of("service-inventory-worker-0", detail=HOSTILE),
-        unreachable("service-inventory-worker-1", ""),
+        read_status(unreachable("service-inventory-worker-1", "")),
     )
     page = site.browser().get("/services").text
     rows = page.partition("?service=inventory")[2].partition("?service=")[0]

@@ -1,10 +1,19 @@
 """The lanes as an actor sees them. The simulator has an implementation of its own."""
 
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, Protocol, TypedDict
 
-from raytx.actors.runtime.databases.protocol.jobs import Job
+from raytx.actors.runtime.databases.protocol.jobs import Job, Vote
 from raytx.actors.runtime.handlers.quarantine import CrashMarks
+
+
+class LanesReport(TypedDict):
+    # Faults in the app's code.
+    warnings: list[str]
+    # The number of votes with `on_commit` callbacks that have not finished, and those among them
+    # that lock nothing any more.
+    callbacks: int
+    committed: list[Vote]
 
 
 class JobRunner(Protocol):
@@ -17,12 +26,8 @@ class JobRunner(Protocol):
     def run(self, lane: int, job: Job, done: Callable[[Any], None]) -> None:
         """Queue a job. `done` later receives the result on the event loop."""
 
-    def report(self) -> dict[str, Any]:
-        """Return what only the lanes know.
-
-        "warnings" describes faults in the app's code. "callbacks" counts the votes with `on_commit`
-        callbacks that have not finished, and "committed" lists those that lock nothing any more.
-        """
+    def report(self) -> LanesReport:
+        """Return what only the lanes know."""
 
     def close(self) -> None:
         """Drop the queued jobs, and close the connections, without waiting."""

@@ -20,6 +20,7 @@ from raytx.actors.runtime.databases.adapters.errors import (
 )
 from raytx.actors.runtime.databases.attributes import ignored_attributes, isolation_of, refusal_for
 from raytx.actors.runtime.databases.connector import Connector
+from raytx.actors.runtime.databases.lanes.job_runner import LanesReport
 from raytx.actors.runtime.databases.port import (
     Attempted,
     Diagnosis,
@@ -160,7 +161,7 @@ class Shared:
         unused = self.connector.unused
         return f" (the present `engine` is ignored: {unused})" if unused else ""
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> LanesReport:
         """See `Database.report`."""
         with self.lock:
             waiting = {vote for vote, (_, callbacks) in self.sealed.copy().items() if callbacks}

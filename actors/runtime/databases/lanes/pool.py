@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.msgpack import encode
 
-from raytx.actors.runtime.databases.lanes.job_runner import Database
+from raytx.actors.runtime.databases.lanes.job_runner import Database, LanesReport
 from raytx.actors.runtime.databases.lanes.worker_messages import (
     PENDING,
     PING_S,
@@ -129,7 +129,7 @@ class WorkerPool:
         if len(placed.queue) == 1:
             self._send(placed)
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> LanesReport:
         """See `JobRunner.report`. The workers' parts are as old as their last pings."""
         found = self._local.report()
         for link in self._links.values():
@@ -139,7 +139,8 @@ class WorkerPool:
             if link.is_up:
                 found["callbacks"] += link.report.callbacks
                 found["committed"] += link.report.committed
-        return found | {"warnings": list(dict.fromkeys(found["warnings"]))}
+        found["warnings"] = list(dict.fromkeys(found["warnings"]))
+        return found
 
     async def refresh(self) -> bool:
         """Bring the report up to date. Return False if a worker has been too slow to answer."""

@@ -8,6 +8,7 @@ from contextvars import copy_context
 from queue import SimpleQueue
 from typing import Any, Literal
 
+from raytx.actors.runtime.databases.lanes.job_runner import LanesReport
 from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.handlers.quarantine import CrashMarks
@@ -69,7 +70,7 @@ class ThreadedDatabase:
             if self._is_closed:
                 self._close_readers()
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> LanesReport:
         return self._shared.report()
 
     def use_marks(self, marks: CrashMarks) -> None:

@@ -29,6 +29,7 @@ from raytx.orchestrator.wire.messages import (
     Status,
     seal_name,
 )
+from raytx.orchestrator.wire.statuses import DatabaseReport, VoteReport
 
 TICK_MS: Final = 50
 SWEEP_MS: Final = 1_000
@@ -104,23 +105,28 @@ class Sweeper:
             sealed = [entry for entry in core.by_lane.values() if entry.is_sealed]
             self._watch(jobs.Survey(), partial(self._on_survey, core.mark, set(core.votes), sealed))
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> DatabaseReport:
         """Describe the database for the service's status."""
         core = self._core
         unsealed = [entry for entry in core.entries.values() if entry.vote not in core.votes]
         oldest = sorted(core.votes, key=core.votes.__getitem__)[:VOTES_SHOWN_MAX]
-        return {
-            "open": sum(entry.lane is not None for entry in unsealed),
-            "waiting": sum(entry.is_queued or entry.lock is not None for entry in unsealed),
-            "prepared": len(core.votes),
-            "votes": [
-                vote._asdict() | {"age_ms": core.now_ms - core.votes[vote]} for vote in oldest
+        return DatabaseReport(
+            open=sum(entry.lane is not None for entry in unsealed),
+            waiting=sum(entry.is_queued or entry.lock is not None for entry in unsealed),
+            prepared=len(core.votes),
+            votes=[
+                VoteReport(
+                    transaction=vote.transaction,
+                    execution=vote.execution,
+                    age_ms=core.now_ms - core.votes[vote],
+                )
+                for vote in oldest
             ],
-            "problem": (core.problem() or ("", ""))[1] or self._delay(),
-            "has_lost": core.has_lost,
-            "mark": core.mark,
-            "blocking": [] if self._frees_rows else self._blocking,
-        }
+            problem=(core.problem() or ("", ""))[1] or self._delay(),
+            has_lost=core.has_lost,
+            mark=core.mark,
+            blocking=[] if self._frees_rows else self._blocking,
+        )
 
     def _delay(self) -> str:
         core = self._core

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from pydantic import BaseModel
 
 from raytx.actors.runtime.database_actor import DatabaseActor
+from raytx.actors.runtime.databases.lanes.job_runner import LanesReport
 from raytx.actors.runtime.databases.lanes.lane import Shared
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.barriers import owner_of, seal_after
@@ -134,7 +135,7 @@ class _Lanes:
         if len(queue) == 1:
             self._begin(lane)
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> LanesReport:
         return self._shared.report()
 
     def use_marks(self, marks: object) -> None:

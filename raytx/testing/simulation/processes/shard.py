@@ -137,9 +137,9 @@ class SimulatedShard(SimulatedProcess):
     def schedule_errors(self) -> list[str]:
         reports = (scheduler.report() for scheduler in self.actor._schedulers)
         return [
-            "{code}: schedule {name}: {message}".format(**report)
+            f"{report.code}: schedule {report.name}: {report.message}"
             for report in reports
-            if report["code"]
+            if report.code
         ]
 
     def dying(self, _when: str) -> None:

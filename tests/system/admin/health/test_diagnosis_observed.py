@@ -10,6 +10,7 @@ from raytx import App, Call, Flow, Saga, Service, Step, Tx, connect
 from raytx.admin.health.diagnosis import advise
 from raytx.admin.health.observation import observe
 from raytx.orchestrator.storage.processes import this_process
+from raytx.orchestrator.wire.statuses import read_status
 from system.client.club import Member
 
 
@@ -53,7 +54,7 @@ def client(tmp_path_factory):
 
 def advice_for(client, record=None, **status):
     place, shard = client.deployment.place, {"name": "shard-0", "state": "serving", **status}
-    found = advise(observe(place, record or place.record(), [shard]))
+    found = advise(observe(place, record or place.record(), [read_status(shard)]))
     return " ".join(f"{advice.what}; {advice.do}" for advice in found)
 
 

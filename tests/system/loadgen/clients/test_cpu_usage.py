@@ -10,6 +10,7 @@ import time
 import pytest
 
 from raytx.loadgen.clients.cpu_usage import Meter
+from raytx.orchestrator.wire.statuses import read_status
 
 BUSY = """
 import sys, time
@@ -22,13 +23,15 @@ for line in sys.stdin:
 
 
 def status(name, pid, *, restarts=0, node=None, role="orchestrator"):
-    return {
-        "role": role,
-        "name": name,
-        "pid": pid,
-        "node": node or socket.gethostname(),
-        "restarts": restarts,
-    }
+    return read_status(
+        {
+            "role": role,
+            "name": name,
+            "pid": pid,
+            "node": node or socket.gethostname(),
+            "restarts": restarts,
+        }
+    )
 
 
 @pytest.fixture

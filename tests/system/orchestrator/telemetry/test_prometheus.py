@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from concurrent.futures import ThreadPoolExecutor
 
+import msgspec
 import pytest
 from typer.testing import CliRunner
 
@@ -42,7 +43,9 @@ def test_an_agent_that_disconnects_during_its_answer_is_named() -> None:
 
 
 def test_the_actors_are_queried_if_the_agents_have_no_metrics(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(Deployment, "statuses", lambda _: [status_of_a_shard()])
+    monkeypatch.setattr(
+        Deployment, "statuses", lambda _: [msgspec.to_builtins(status_of_a_shard())]
+    )
     with in_a_process(tmp_path, 1):
         printed = CliRunner().invoke(cli, ["metrics", "--prometheus", "--data", str(tmp_path)])
     assert printed.stdout.splitlines()[0] == FALLBACK

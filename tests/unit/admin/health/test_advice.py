@@ -32,7 +32,7 @@ WALLET = actor(
 REFUSALS = {"E_UNAVAILABLE": [7, NOW_MS, ERROR]}
 OUTAGE = replace(
     WELL,
-    actors=[shard(payment="open") | {"failing": [FAILURE], "refusals": REFUSALS}, WALLET],
+    actors=[shard({"failing": [FAILURE], "refusals": REFUSALS}, payment="open"), WALLET],
     failing_sagas=[FailingSaga("pay", 9, 40, ["E_SERVICE_UNAVAILABLE"], "a", service="payment")],
     backlog=Backlog(unfinished=4, deferred={"payment.refund": 2}),
 )

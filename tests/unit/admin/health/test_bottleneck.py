@@ -1,10 +1,12 @@
 """The advice names the busiest process, and a setting only if that would help."""
 
 import pytest
+from msgspec.structs import replace
 
 from raytx.admin.health.bottleneck import GENERATOR, find_bottleneck
 from raytx.deploy.record import unreachable
 from raytx.orchestrator.telemetry.cpu_time import cpu_between, cpu_reading
+from raytx.orchestrator.wire.statuses import ActorStatus, read_status
 
 DATABASES = ("service-books", "service-orders")
 ACTORS = ("log", "shard-0", "service-stock", *DATABASES, "service-orders-worker-0")
@@ -14,8 +16,8 @@ def readings(busiest, cores=0.9, machine=0.5, **more):
     def status(name, at_s):
         used_s = at_s * (cores if name == busiest else 0.01)
         cpu = {"at_s": at_s, "used_s": used_s, "idle_s": at_s * (1 - machine)}
-        own = {"pid": ACTORS.index(name), "cpu": cpu, "database": name in DATABASES}
-        return unreachable(name, "") | own | more
+        own = {"pid": ACTORS.index(name), "cpu": cpu, "database": {} if name in DATABASES else None}
+        return read_status(unreachable(name, "") | own | more)
 
     return [[status(name, at_s) for name in ACTORS] for at_s in (10, 12)]
 
@@ -54,11 +56,11 @@ def test_the_generator_may_be_the_limit():
 def test_idle_silent_and_restarted_actors_are_not_judged():
     before, after = readings("log")
     assert find_bottleneck([], after) is None
-    for log in (unreachable("log", ""), after[0] | {"pid": 99}):
+    for log in (read_status(unreachable("log", "")), replace(after[0], pid=99)):
         assert find_bottleneck(before, [log, *after[1:]]) is None
 
 
 def test_a_reading_measures_this_process():
-    before = {"cpu": cpu_reading()}
+    before = ActorStatus(cpu=cpu_reading())
     sum(range(200_000))
-    assert cpu_between(before, {"cpu": cpu_reading()}).cores > 0
+    assert cpu_between(before, ActorStatus(cpu=cpu_reading())).cores > 0

@@ -23,7 +23,7 @@ from unit.admin.health_fixtures import DATABASE, FAILING, LOCK_WAIT, NOW_MS, WEL
 
 HELD_REFUSALS = {"steps": 412, "within_ms": 300_000, "key": "'tea'", "holder": "01ab"}
 HELD = {"name": "payouts", "rule": "", "tick_ms": 0, "transaction": "", "outcome": ""}
-HELD |= {"code": "E_SCHEDULE_HELD"}
+HELD |= {"through_ms": 0, "code": "E_SCHEDULE_HELD"}
 UNDONE = {"name": "pay", "code": "E_TIMEOUT", "count": 2, "at_ms": 1, "example": "0" * 32}
 PAUSE = {"calls_per_s": 0, "paused_ms": 8_200, "waiting": 3, "waited_ms": 10}
 TYPO = FailingSaga("pay", 54, 100, ["E_FLOW_FAILED"], "01ab", "amout")

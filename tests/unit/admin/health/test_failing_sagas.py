@@ -3,23 +3,24 @@
 import pytest
 
 from raytx.admin.health.failing_sagas import FailingSaga, failing_sagas
+from raytx.orchestrator.wire.statuses import ActorStatus, read_status
 
 NOW_MS = 10_000_000
 
 
-def shard(age_ms: int = 0, **codes: list[str]) -> dict:
+def shard(age_ms: int = 0, **codes: list[str]) -> ActorStatus:
     recent = {
         saga: [[NOW_MS - age_ms, code, f"{age_ms}-{code}"] for code in some]
         for saga, some in codes.items()
     }
-    return {"recent_decisions": recent}
+    return read_status({"recent_decisions": recent})
 
 
 def test_a_rare_saga_is_judged_by_itself_across_all_shards() -> None:
     statuses = [
         shard(1, order=[""] * 100, refund=["E_FLOW_FAILED", ""]),
         shard(2, refund=["E_TIMEOUT", "E_FLOW_FAILED"]),
-        {"name": "log"},
+        ActorStatus(name="log"),
     ]
     expected = FailingSaga("refund", 3, 4, ["E_FLOW_FAILED", "E_TIMEOUT"], "1-E_FLOW_FAILED")
     assert list(failing_sagas(statuses, NOW_MS)) == [expected]
@@ -33,5 +34,5 @@ def test_a_rare_saga_is_judged_by_itself_across_all_shards() -> None:
         shard(15 * 60_000, order=["E_FLOW_FAILED"]),
     ],
 )
-def test_business_outcomes_and_rare_or_old_failures_do_not_count(status: dict) -> None:
+def test_business_outcomes_and_rare_or_old_failures_do_not_count(status: ActorStatus) -> None:
     assert list(failing_sagas([status], NOW_MS)) == []

@@ -8,6 +8,7 @@ from raytx.console.security import Access
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.policy.verdicts import RuleName
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.wire.statuses import read_status
 from unit.console.site import BEGAN_MS, ConsoleSite, begun, transaction_id, write_log
 
 ORDER = transaction_id(0)
@@ -30,7 +31,7 @@ def directory(tmp_path):
 
 
 def status(**fields):
-    return {"name": "shard-0", "role": "orchestrator", "state": "serving", **fields}
+    return read_status({"name": "shard-0", "role": "orchestrator", "state": "serving", **fields})
 
 
 def test_every_rule_that_can_be_shown_is_explained():

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import astuple
 
 from raytx import RetryPolicy
 from raytx.orchestrator.core.counters import CODES_MAX, OTHER, Counts, Histogram
 from raytx.orchestrator.core.effects import Effects, LogEvent
-from raytx.orchestrator.core.load.service_limits import BreakerReport
-from raytx.orchestrator.core.state.failing_steps import TRIES_MIN, FailingStep
+from raytx.orchestrator.core.state.failing_steps import TRIES_MIN
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.wire.log_messages import Pause, Pauses
@@ -21,6 +21,7 @@ from raytx.orchestrator.wire.messages import (
     Status,
 )
 from raytx.orchestrator.wire.records import Ended
+from raytx.orchestrator.wire.statuses import BreakerReport, FailingStep
 from unit.orchestrator.core.chain_bench import ChainBench
 from unit.orchestrator.core.coordinator_bench import (
     CALLER,
@@ -232,7 +233,7 @@ def test_lock_waits_are_listed_longest_first_and_counted_once() -> None:
     for prepare in (second, first, second):
         bench.now_ms += 10
         bench.reply(prepare, Status.WORKING, lock=lock, ticket=1)
-    assert bench.core.lock_waits == [
+    assert [astuple(wait) for wait in bench.core.lock_waits] == [
         (prepare.transaction, "sample", "a", "A", "key", "holder", since_ms, False)
         for prepare, since_ms in ((second, 1_010), (first, 1_020))
     ]

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
+from raytx.orchestrator.wire.statuses import ActorStatus
 
 
-def status_of_a_shard() -> dict:
+def status_of_a_shard() -> ActorStatus:
     figures, histogram = MetricsSnapshot(0), Histogram()
     figures.value("transactions", 7, saga="buy", outcome="aborted", code='said "no"\\')
     figures.value("open", 2)
     histogram.observe(4)
     figures.histogram("append_ms", histogram)
-    return {"name": "shard-0", "figures": figures.plain()}
+    return ActorStatus(name="shard-0", figures=figures.plain())

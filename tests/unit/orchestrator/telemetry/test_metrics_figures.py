@@ -13,6 +13,7 @@ from raytx.orchestrator.telemetry.metrics import (
     series,
     total,
 )
+from raytx.orchestrator.wire.statuses import ActorStatus
 
 
 def reading(
@@ -91,7 +92,7 @@ def test_labels_are_short_ascii_and_colliding_labels_are_summed() -> None:
 
 def window(before: dict | None, after: dict) -> MetricsWindow:
     return MetricsWindow.between(
-        *([{"name": "shard-0", "figures": one}] for one in (before, after))
+        *([ActorStatus(name="shard-0", figures=one)] for one in (before, after))
     )
 
 

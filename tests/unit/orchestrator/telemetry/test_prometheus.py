@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 
+from msgspec.structs import replace
 from rich.console import Console
 from typer.testing import CliRunner
 
@@ -18,6 +19,7 @@ from raytx.orchestrator.telemetry.prometheus import (
     to_text,
     write_targets,
 )
+from raytx.orchestrator.wire.statuses import ActorStatus
 from unit.orchestrator.telemetry.prometheus_fixtures import status_of_a_shard
 
 NAMESPACE = "raytx-5a579b33-623dd8d120a0"
@@ -25,7 +27,7 @@ NAMESPACE = "raytx-5a579b33-623dd8d120a0"
 
 def test_a_sample_is_one_line_with_its_type_before_it() -> None:
     lines = to_text(
-        [status_of_a_shard(), {"name": "log", "state": "unreachable"}], NAMESPACE
+        [status_of_a_shard(), ActorStatus(name="log", state="unreachable")], NAMESPACE
     ).splitlines()
     counted = lines.index(
         r'ray_raytx_transactions_total{saga="buy",outcome="aborted",code="said \"no\"\\",'
@@ -47,7 +49,7 @@ def test_a_sample_is_one_line_with_its_type_before_it() -> None:
 
 
 def test_without_actors_there_is_no_text() -> None:
-    assert to_text([], "") == to_text([{"name": "log"}], "") == ""
+    assert to_text([], "") == to_text([ActorStatus(name="log")], "") == ""
 
 
 def test_only_raytx_metrics_are_kept_from_a_scrape() -> None:
@@ -63,7 +65,7 @@ def test_only_raytx_metrics_are_kept_from_a_scrape() -> None:
 
 def test_only_one_deployments_metrics_are_read_from_a_shared_clusters_agents() -> None:
     first = status_of_a_shard()
-    second = first | {"name": "shard-1"}
+    second = replace(first, name="shard-1")
     theirs, silent = to_text([first], "raytx-0badcafe-1"), "# no answer from a node\n"
     scraped = theirs + to_text([first], NAMESPACE) + silent + to_text([second], NAMESPACE)
     assert of_deployment(scraped, NAMESPACE) == silent + to_text([first, second], NAMESPACE)
@@ -72,7 +74,7 @@ def test_only_one_deployments_metrics_are_read_from_a_shared_clusters_agents() -
 
 def test_the_table_shows_values_and_quantiles() -> None:
     console = Console(width=200, file=io.StringIO())
-    console.print(tables({"shard-0": status_of_a_shard()["figures"], "log": None}))
+    console.print(tables({"shard-0": status_of_a_shard().figures, "log": None}))
     shown = console.file.getvalue()
     (line,) = [line for line in shown.splitlines() if line.startswith("transactions")]
     assert line.split()[:2] == ["transactions", "shard-0"]

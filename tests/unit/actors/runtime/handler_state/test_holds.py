@@ -48,10 +48,10 @@ def test_the_status_names_the_hold_that_refuses_the_most_steps(rig):
     refusals = HeldRefusals()
     refusals.note([Handled(None, reply) for reply in replies], NOW_MS)
     found = refusals.report(rig.runner.locks.holds, NOW_MS)
-    assert (found["steps"], found["key"], found["holder"]) == (2, "'desk'", txn(2))
+    assert (found.steps, found.key, found.holder) == (2, "'desk'", txn(2))
     rig.send(rollback(2, "(resume)"))
-    assert refusals.report(rig.runner.locks.holds, NOW_MS)["holder"] == txn(1)
-    assert refusals.report(rig.runner.locks.holds, NOW_MS + found["within_ms"]) is None
+    assert refusals.report(rig.runner.locks.holds, NOW_MS).holder == txn(1)
+    assert refusals.report(rig.runner.locks.holds, NOW_MS + found.within_ms) is None
 
 
 def test_a_scan_that_stops_before_a_held_key_is_not_refused(rig):

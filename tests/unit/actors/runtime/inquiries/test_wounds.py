@@ -12,6 +12,7 @@ from raytx.actors.runtime.batches.batch import run_batch
 from raytx.actors.runtime.inquiries.wounds import WoundSender
 from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.wire.messages import Inquiry
+from raytx.orchestrator.wire.statuses import OwnLockWait
 from unit.actors.runtime.locking.locking_rig import chained, rig_with
 from unit.actors.scripted_services import NOW_MS, commit, prepare, rollback, txn
 
@@ -84,7 +85,7 @@ async def test_new_wounds_are_sent_one_call_at_a_time_and_repeated() -> None:
             await jobs.pop()
     assert (calls, obeyed, parts.meter.wounds) == ([[txn(7), txn(8)], [txn(9)]], [1, 2], 3)
     waits = sender.oldest_waits(is_batch_running=False)
-    first = {"transaction": txn(1), "step": "s", "since_ms": NOW_MS, "key": "a", "holder": txn(7)}
+    first = OwnLockWait(transaction=txn(1), step="s", since_ms=NOW_MS, key="a", holder=txn(7))
     assert (waits[0], len(waits), sender.oldest_waits(is_batch_running=True)) == (first, 3, [])
     for _ in range(2):
         sender.repeat()

@@ -20,6 +20,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX
 from raytx.orchestrator.storage.tables import ServiceChanges, StoreFullError
 from raytx.orchestrator.wire.messages import Caution, Committing, Inquiry, Position, first_execution
+from raytx.orchestrator.wire.statuses import OwnLockWait
 from raytx.testing.benches import ServiceBench
 from unit.actors.runtime.locking.locking_rig import LockingRig
 from unit.actors.runtime.locking.locking_stories import (
@@ -179,7 +180,7 @@ def test_only_younger_holders_are_wounded_but_all_holders_get_an_inquiry(rig) ->
         wound,
     ]
     assert contests.waits(1) == [
-        {"transaction": txn(2), "step": "s", "key": "a", "holder": txn(1), "since_ms": NOW_MS}
+        OwnLockWait(transaction=txn(2), step="s", key="a", holder=txn(1), since_ms=NOW_MS)
     ]
 
 
@@ -189,9 +190,7 @@ def test_a_key_is_reported_shortened_and_without_secrets(rig) -> None:
     ((_, _, shown, _),) = rig.send(prepare(1, f"get {key}"))
     assert "4242" not in shown
     assert len(shown) == 256
-    assert (
-        rig.runner.contests.new_wounds({})[0].key == rig.runner.contests.waits(1)[0]["key"] == shown
-    )
+    assert rig.runner.contests.new_wounds({})[0].key == rig.runner.contests.waits(1)[0].key == shown
 
 
 def test_a_new_execution_replaces_the_whole_entry(rig) -> None:

@@ -26,6 +26,7 @@ from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.rpc.http_connections import HttpAnswer, UnknownEffectError
 from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.orchestrator.wire.statuses import ActorStatus, NoRateLimit
 
 EMPTY = encode_plain({})
 
@@ -87,7 +88,7 @@ def test_commits_and_rollbacks_overtake_more_prepares_than_there_are_slots() -> 
 
 
 def test_a_service_without_a_limit_has_no_limiter() -> None:
-    assert serve(service := Metered(), [Kind.PREPARE] * 50, None) == {}
+    assert serve(service := Metered(), [Kind.PREPARE] * 50, None) == NoRateLimit()
     assert list(service.served.values()) == [0] * 50
 
 
@@ -111,8 +112,8 @@ def test_a_commit_that_is_always_rejected_does_not_starve_the_others() -> None:
 
 def test_status_names_the_limit_and_the_waiting_calls() -> None:
     report = serve(Metered(), [Kind.PREPARE] * 30, RateLimit(1), for_s=10)
-    actor = {"name": "service-cards", "role": "cards", "state": "serving", "restarts": 0}
-    (advice,) = advise(Observed(actors=[actor | {"rate_limit": report}]))
+    actor = ActorStatus(name="service-cards", role="cards", state="serving", rate_limit=report)
+    (advice,) = advise(Observed(actors=[actor]))
     assert advice.what == "cards has 20 calls waiting for a rate limit of 1 per second"
 
 

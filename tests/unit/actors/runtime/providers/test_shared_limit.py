@@ -108,7 +108,7 @@ def test_operators_see_the_pause() -> None:
         desk.send(f"busy {number}", 0)
     desk.loop.call_at(2, lambda: reports.append(desk.calls.rate_report()))
     desk.run(3)
-    assert (reports[0]["paused_ms"], reports[0]["waiting"]) == (6_000, 3)
+    assert (reports[0].paused_ms, reports[0].waiting) == (6_000, 3)
 
 
 def test_surplus_performs_wait_in_their_shard_and_lose_no_attempt(monkeypatch) -> None:

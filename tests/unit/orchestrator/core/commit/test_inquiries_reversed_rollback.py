@@ -11,6 +11,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import Inquiry, Kind, Reply, Status, SubmitRequest
 from raytx.orchestrator.wire.records import Begun, Decided, Decision
+from raytx.orchestrator.wire.statuses import FailingStep
 
 
 class Nothing(BaseModel):
@@ -67,7 +68,9 @@ def test_a_rollback_that_keeps_failing_is_reported_with_its_error() -> None:
         reply = Reply(transaction, "b", Kind.ROLLBACK, attempt, Status.ERROR, "E_MINE", "a bug")
         core.receive([reply], attempt * 1_000)
         core.tick(attempt * 1_000 + 999)
-    assert list(core.failing_steps) == [(transaction, "b", "s", 3, "E_MINE", "a bug", True, False)]
+    assert list(core.failing_steps) == [
+        FailingStep(transaction, "b", "s", 3, "E_MINE", "a bug", True, False)
+    ]
 
 
 def test_an_inquiry_rolls_a_step_back_once_the_later_steps_have_acknowledged() -> None:

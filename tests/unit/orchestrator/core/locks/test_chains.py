@@ -37,9 +37,10 @@ def test_a_chain_waits_for_its_first_transaction_and_is_logged_in_one_append(kin
 
 def test_a_waiting_vote_is_reported_with_the_transaction_ahead() -> None:
     bench = behind_an_undecided(COUNT, second=COUNT)
-    assert [(one.transaction, *one[2:6]) for one in bench.core.lock_waits] == [
-        (bench.ids["second"], "s0", "left", None, bench.ids["first"])
-    ]
+    assert [
+        (one.transaction, one.step, one.service, one.key, one.holder)
+        for one in bench.core.lock_waits
+    ] == [(bench.ids["second"], "s0", "left", None, bench.ids["first"])]
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.core.policy.isolation import RESTARTS_BEFORE_STRICT
@@ -125,7 +125,7 @@ def test_waiting_steps_are_reported_and_count_towards_their_operations_limit() -
     prepares = [commands(bench.begun(key=key))[0] for key in "xy"]
     for prepare in prepares:
         wait(bench, prepare)
-    assert bench.core.lock_waits == [
+    assert [astuple(wait) for wait in bench.core.lock_waits] == [
         (one.transaction, "sample", "a", "A", "account/7", HOLDER, 1_000, False) for one in prepares
     ]
     assert bench.core.overloaded == {"sample": "2 transactions are waiting for locks in 'a' of A"}

@@ -36,7 +36,7 @@ def leave_old_without_a_lane(rig):
     rig.answer(jobs.Suspend, b"cookies")
     rig.answer(jobs.Finish, jobs.Finished(0))
     rig.answer(jobs.Begin, jobs.Began(None, 0, jobs.Answer(b"")))
-    assert (rig.sweeper.report()["open"], rig.sweeper.report()["waiting"]) == (1, 0)
+    assert (rig.sweeper.report().open, rig.sweeper.report().waiting) == (1, 0)
     rig.send(YOUNG, Kind.ROLLBACK)
     rig.answer(jobs.Finish, jobs.Finished(0))
 

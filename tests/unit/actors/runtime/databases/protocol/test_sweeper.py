@@ -126,8 +126,8 @@ def test_the_status_reports_a_database_that_does_not_answer():
     rig = DatabaseCoreRig()
     rig.sweeper.sweep()
     rig.tick(1_000)
-    assert rig.sweeper.report()["problem"] == ""
+    assert rig.sweeper.report().problem == ""
     rig.tick(4_000)
-    assert rig.sweeper.report()["problem"].endswith("'bank' has not answered for 5 s")
+    assert rig.sweeper.report().problem.endswith("'bank' has not answered for 5 s")
     rig.answer(jobs.Survey, jobs.Surveyed({}, [], 0, 10))
-    assert rig.sweeper.report()["problem"] == ""
+    assert rig.sweeper.report().problem == ""
