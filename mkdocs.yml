@@ -2,9 +2,13 @@
 site_name: raytx
 site_description: Transactions across services for Ray
 site_dir: build/site
+# The three Markdown files only forward the readers of messages in earlier releases.
 exclude_docs: |
   /*.py
   __pycache__/
+  /how-to/failover.md
+  /how-to/tracing.md
+  /reference/example-shop.md
 extra_css: [site.css]
 
 theme:
@@ -33,67 +37,52 @@ plugins:
 nav:
   - Start:
       - index.md
-      - tutorial/first-transaction.md
-      - tutorial/choose-a-service.md
-      - tutorial/break-it.md
+      - tutorial/install.md
+      - tutorial/how-raytx-works.md
+      - tutorial/choose.md
+      - tutorial/first-app.md
   - Build:
+      - Flows:
+          - how-to/write-a-flow.md
+          - how-to/wait-for-approval.md
+          - how-to/long-lived-order.md
+          - how-to/subflows.md
+          - how-to/start-and-schedule.md
+          - how-to/recipes.md
       - Services:
-          - how-to/write-a-service.md
-          - how-to/web-services.md
           - how-to/own-databases.md
           - how-to/mysql.md
           - how-to/call-a-provider.md
-          - how-to/charge-and-refund.md
           - how-to/http-service.md
-      - Flows:
-          - how-to/write-a-flow.md
-          - how-to/retry-and-poll.md
-          - how-to/wait-for-approval.md
-          - how-to/start-and-schedule.md
-          - how-to/long-lived-order.md
-          - how-to/subflows.md
-          - how-to/recipes.md
+          - how-to/web-services.md
+          - how-to/write-a-service.md
       - Clients:
           - how-to/submit.md
           - how-to/serve-http.md
           - how-to/queues.md
-          - how-to/follow-changes.md
-          - how-to/use-with-ray.md
       - Development:
           - how-to/develop.md
-          - how-to/in-process.md
           - how-to/test.md
-          - how-to/check-amounts.md
-          - how-to/older-styles.md
   - Operate:
       - Deploy:
           - how-to/production.md
-          - how-to/kubernetes.md
-          - how-to/run.md
+          - how-to/postgres.md
           - how-to/upgrade.md
-          - how-to/roll-back.md
-          - how-to/redrive.md
-          - how-to/migrate-state.md
       - Observe:
           - how-to/monitor.md
-          - how-to/tracing.md
           - how-to/troubleshoot.md
       - Data:
           - how-to/back-up.md
           - how-to/recover.md
           - how-to/operate-databases.md
           - how-to/find-and-erase.md
-          - how-to/postgres.md
-          - how-to/failover.md
       - Scale:
-          - how-to/cluster.md
+          - how-to/use-with-ray.md
           - how-to/load-test.md
           - how-to/scale-up.md
   - Concepts:
       - explanation/guarantees.md
       - explanation/isolation.md
-      - explanation/rules.md
-      - explanation/overload.md
       - explanation/security.md
       - explanation/performance.md
       - explanation/alternatives.md
@@ -101,6 +90,8 @@ nav:
       - reference/python.md
       - reference/services.md
       - reference/databases.md
+      - reference/web-services.md
+      - reference/rules.md
       - reference/editions.md
       - reference/values.md
       - reference/cli.md
@@ -110,8 +101,7 @@ nav:
       - reference/telemetry.md
       - reference/web-protocol.md
       - reference/storage.md
-      - reference/load.md
-      - reference/example-shop.md
+      - reference/older-styles.md
       - reference/glossary.md
   - Contributing:
       - contributing/index.md

@@ -65,11 +65,11 @@ CODES_BY_READER: Final = {
 }
 # The page that gives the background of an error code.
 GUIDES: Final = {
-    "POSITION_EXPIRED": "how-to/follow-changes.md#start-from-an-export",
-    "POSITION_LOST": "how-to/follow-changes.md#start-from-an-export",
+    "POSITION_EXPIRED": "how-to/queues.md#start-from-an-export",
+    "POSITION_LOST": "how-to/queues.md#start-from-an-export",
     "UNAUTHORIZED": "how-to/serve-http.md#control-access",
     "FINGERPRINT": "explanation/isolation.md#reruns",
-    "BUILDER_FAILED": "how-to/older-styles.md#declare-a-saga",
+    "BUILDER_FAILED": "reference/older-styles.md#declare-a-saga",
     "STORE_REFUSED": "how-to/recover.md",
     "FAILOVER": "how-to/recover.md",
 }
@@ -142,7 +142,7 @@ def limits_table() -> str:
                 f"{DEADLINE_MS_MAX // 3_600_000} h",
                 "`E_INVALID_INPUT`",
             ),
-            ("idempotency key", f"{KEY_BYTES_MAX} bytes of UTF-8", "`E_INVALID_KEY`"),
+            ("transaction key", f"{KEY_BYTES_MAX} bytes of UTF-8", "`E_INVALID_KEY`"),
             ("encoded input", f"{INPUT_BYTES_MAX // 1024**2} MiB", "`E_TOO_LARGE`"),
             ("open transactions per shard (`open_transactions_max`)", open_max, "`E_OVERLOADED`"),
             ("pending requests per client", f"shards x {open_max}", "`E_OVERLOADED`"),
@@ -268,7 +268,7 @@ TABLES: Final[dict[Path, dict[str, Callable[[], str]]]] = {
     REFERENCE / "editions.md": {"hazards": hazards_table},
     REFERENCE / "errors.md": {"errors": errors_table},
     REFERENCE.parent / "how-to" / "troubleshoot.md": {"parked": parked_table},
-    REFERENCE.parent / "explanation" / "rules.md": {"rules": rules_table},
+    REFERENCE / "rules.md": {"rules": rules_table},
     REFERENCE / "telemetry.md": {"metrics": metrics_table, "events": events_table},
     PROTOCOL: {
         "transaction": transaction_table,

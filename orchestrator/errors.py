@@ -207,7 +207,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         parked_remedy="deploy code whose models accept the stored data, then run `raytx retry ID`",
     ),
     ErrorCode.INVALID_KEY: CatalogueEntry(
-        "the idempotency key is invalid",
+        "the transaction key is invalid",
         "use 1 to 256 bytes of UTF-8 text without control characters",
         field="key",
     ),

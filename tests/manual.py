@@ -7,7 +7,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-TEXT = "\n".join(page.read_text() for page in PAGES)
+# The tutorial's blocks build on each other, so one test follows all of them in order.
+TUTORIAL = (ROOT / "docs/tutorial/first-app.md").read_text()
+TEXT = "\n".join(page.read_text() for page in PAGES if page.name != "first-app.md")
 
 
 def blocks(language: str, text: str = TEXT) -> list[str]:
@@ -21,9 +23,10 @@ def other_blocks(text: str = TEXT) -> list[str]:
 
 
 def block_with(fragment: str, text: str = TEXT) -> str:
-    found = [block for block in other_blocks(text) if fragment in block]
+    """The one block that contains a fragment. The README and the front page may both have it."""
+    found = {block for block in other_blocks(text) if fragment in block}
     assert len(found) == 1, f"{len(found)} blocks of the manual contain {fragment!r}"
-    return found[0]
+    return found.pop()
 
 
 # The examples by module name, which is taken from the comment in their first line.
@@ -32,6 +35,7 @@ EXAMPLES = {
 }
 # These are linked instead of shown.
 LINKED = {file.stem: file.read_text() for file in ROOT.glob("docs/examples/trip/*.py")}
+LINKED["two_banks"] = (ROOT / "docs/examples/two_banks.py").read_text()
 EXAMPLES |= LINKED
 # The lines that a script prints, by module name
 OUTPUTS = {
@@ -66,6 +70,10 @@ def write_examples(folder: Path) -> None:
 def patched(source: str, page: str) -> str:
     """An example after the change that a page shows as its only diff."""
     (diff,) = blocks("diff", page)
+    return with_diff(source, diff)
+
+
+def with_diff(source: str, diff: str) -> str:
     for hunk in diff.split("@@\n"):
         before, after = (
             "".join(line[1:] for line in hunk.splitlines(keepends=True) if line[0] != other)

@@ -15,12 +15,19 @@ from manual import block_with, write_examples
 from polling import WAIT_S
 
 
+def shows(printed: str, shown: str) -> bool:
+    """Whether a command has printed the lines that a page shows, in the same order."""
+    lines = iter(printed.splitlines())
+    return all(line in lines for line in shown.splitlines() if line != "[...]")
+
+
 class Shell(ExitStack):
     """A shell session in a folder that has the manual's examples."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, has_examples: bool = True) -> None:
         super().__init__()
-        write_examples(folder)
+        if has_examples:
+            write_examples(folder)
         self.folder = folder
         self.environment = {
             name: value

@@ -1,4 +1,4 @@
-# Two replicas of raytx: see docs/how-to/kubernetes.md
+# Two instances of raytx: see docs/how-to/production.md
 x-replica: &replica
   image: example.com/orders:1
   environment:

@@ -1,4 +1,4 @@
-# Two replicas of raytx: see docs/how-to/kubernetes.md
+# Two instances of raytx: see docs/how-to/production.md
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -138,7 +138,7 @@ class TransactionQuery(msgspec.Struct, frozen=True):
         parked: True for only parked transactions, or False to leave them out.
         sleeping: True for only sleeping flows, or False to leave them out.
         business_key: a value of the flow's `business_key` function.
-        key: a business key or an idempotency key.
+        key: a business key or a transaction key.
         labels: the values of labels by name, all of which a transaction must have.
     """
 
@@ -162,7 +162,7 @@ class TransactionSummary(msgspec.Struct, frozen=True):
 
     Attributes:
         transaction: the transaction's id.
-        key: its idempotency key.
+        key: its transaction key.
         saga: the name of its flow.
         version: the flow's version.
         state: "preparing" (undecided or asleep), "committing", "committed", "aborting" or

@@ -58,7 +58,7 @@ class Change:
 
     @property
     def key(self) -> str:
-        """The idempotency key."""
+        """The transaction key."""
         return self._commit.begun.key
 
     @property

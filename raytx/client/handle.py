@@ -69,7 +69,7 @@ class Outcome(Generic[ValueT]):
 
     Attributes:
         transaction: the transaction's id.
-        key: the caller's idempotency key, empty if the caller asked by id.
+        key: the transaction key, empty if the caller asked by id.
         status: COMMITTED or ABORTED.
         code: why the transaction aborted, as a stable code.
         message: why the transaction aborted, as human-readable text.

@@ -12,7 +12,7 @@ import pytest
 from pydantic import BaseModel, Field, SecretStr
 from typer.testing import CliRunner
 
-from manual import ROOT, blocks
+from manual import block_with
 from polling import WAIT_S, until
 from raytx import Abort, App, DefiniteError, Flow, Operator, Settings, TransactionQuery, Tx, connect
 from raytx.admin import redrive as redrive_module
@@ -480,7 +480,7 @@ def test_a_bug_that_is_still_there_parks_the_attempt_until_a_deploy_fixes_it(dat
 
 def test_the_manuals_commands_work_as_written(tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
-    (block,) = blocks("console", (ROOT / "docs/how-to/redrive.md").read_text())
+    block = block_with("raytx redrive")
     pharmacy.reset(minimum=5)
     app = App(pharmacy.services, [pharmacy.flow("place", pharmacy.fill)])
     with connect("orders", app=app, in_process=True) as client:

@@ -30,6 +30,29 @@ PAGES = [
     *sorted((ROOT / "tests").rglob("*.md")),
 ]
 CODE = re.compile(r"\bE_[A-Z][A-Z_]*[A-Z]\b")
+PAGE_LINK = re.compile(r"(?:docs|\.\.)/([a-z-]+/[a-z-]+\.md(?:#[a-z0-9-]+)?)")
+# The pages that the source of a release from 0.2.0 on sends its users to. None of them may move.
+RELEASED_LINKS = {
+    "explanation/isolation.md",
+    "how-to/back-up.md",
+    "how-to/develop.md#find-bugs",
+    "how-to/failover.md#survive-the-loss-of-a-zone",
+    "how-to/http-service.md",
+    "how-to/long-lived-order.md",
+    "how-to/operate-databases.md",
+    "how-to/own-databases.md",
+    "how-to/postgres.md",
+    "how-to/recover.md",
+    "how-to/scale-up.md",
+    "how-to/tracing.md",
+    "how-to/troubleshoot.md",
+    "how-to/web-services.md",
+    "reference/editions.md",
+    "reference/errors.md",
+    "reference/example-shop.md",
+    "reference/storage.md",
+    "reference/web-protocol.md",
+}
 
 
 @pytest.fixture(scope="module")
@@ -134,6 +157,15 @@ def test_every_link_has_a_target(path: Path) -> None:
     assert links(path) == []
 
 
+def test_every_link_in_the_source_and_in_released_messages_has_a_target(tmp_path: Path) -> None:
+    files = [*SOURCES, *ROOT.glob("orchestrator/**/*.yaml"), *ROOT.glob("web/raytx_web/**/*.py")]
+    named = {link for path in files for link in PAGE_LINK.findall(path.read_text())}
+    assert "how-to/recover.md" in named
+    page = tmp_path / "page.md"
+    page.write_text("".join(f"[a]({ROOT}/docs/{link})" for link in sorted(named | RELEASED_LINKS)))
+    assert links(page) == []
+
+
 def test_a_broken_link_is_found(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text("# A title\n[a](#a-title) [b](#another) [c](page.md) [d](none.md)")
@@ -142,7 +174,7 @@ def test_a_broken_link_is_found(tmp_path: Path) -> None:
 
 def test_every_exemption_quotes_the_guarantees() -> None:
     page = (ROOT / "docs/contributing/verification.md").read_text()
-    pages = (ROOT / "docs/explanation" / name for name in ("guarantees.md", "rules.md"))
+    pages = (ROOT / "docs" / name for name in ("explanation/guarantees.md", "reference/rules.md"))
     guarantees = "\n".join(path.read_text() for path in pages)
     text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", " ".join(guarantees.split()))
     assert (quotes := re.findall(r'(?m)\| "(.+)" \|$', page))

@@ -1,4 +1,4 @@
-"""Each row of the tables in `docs/explanation/rules.md` is run, and gives what the page says."""
+"""Each row of the tables in `docs/reference/rules.md` is run, and gives what the page says."""
 
 from datetime import timedelta
 from functools import partial
@@ -10,7 +10,7 @@ from raytx import Abort, Saga, Step
 from raytx.orchestrator.core.policy import locks, yielding
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.messages import Kind, Status, Tick
-from rules_page import PAGE, table
+from rules_page import PAGE, lock_times, table
 from simulation.held_shop import (
     BROKEN,
     BROKEN_CALL,
@@ -144,15 +144,15 @@ CAUSES = {
     "The flow raises another exception.": scripted(raising(KeyError("bug"))),
     "A handler keeps raising an exception.": scripted(take, EXCEPTION),
     "A service does not answer.": scripted(take, SILENCE),
-    "A service does not answer, and the order has locks.": scripted(lock_and_call, SILENCE),
+    "A service does not answer, and the flow has locks.": scripted(lock_and_call, SILENCE),
     "A handler keeps answering `NotYet`.": scripted(take, NOT_YET),
     "The same, and the flow sets `deadline_ms=30_000` itself.": scripted(
         take, NOT_YET, deadline_ms=30_000
     ),
     "A call waits under the service's `rate_limit`.": scripted(take, RATE_LIMIT),
-    "A sleeping flow holds a key that the order needs.": partial(behind, "asleep"),
-    "A parked flow holds that key.": partial(behind, "parked"),
-    "A running flow holds that key for minutes.": partial(behind, "running"),
+    "A sleeping flow has reserved a state key that a step needs.": partial(behind, "asleep"),
+    "A parked flow has reserved that key.": partial(behind, "parked"),
+    "A running flow keeps that key reserved for minutes.": partial(behind, "running"),
 }
 
 
@@ -170,7 +170,7 @@ def test_a_wait_ends_after_a_day(kind, end, answer):
     assert round((bench.now_ms - began_ms) / DAY_MS, 2) == 1
 
 
-@pytest.mark.parametrize(("order", "cells"), table("Order").items())
+@pytest.mark.parametrize(("order", "cells"), lock_times().items())
 def test_how_long_locks_last(order, cells):
     kind, _, has_longer_deadline = order.partition(",")
     options = {"deadline_ms": 600_000} if has_longer_deadline else {}
@@ -317,11 +317,12 @@ def test_when_a_fallback_is_offered(holder, actions):
             assert shop.end(key) == "COMMITTED"
             return describe(shop.stored(key), began_ms).removeprefix("aborts ")
 
-    assert [seconds("follow"), seconds("start")] == table("The holder")[holder]
+    assert [seconds("follow"), seconds("start")] == table("The flow with the reservation")[holder]
 
 
 def test_the_other_times_are_those_of_the_rules():
     text = " ".join(PAGE.split())
     assert f"frees its rows after {locks.STALL_MS_MAX // 1_000} s" in text
     aside_s = yielding.RUNNING_HOLDER_MS // 1_000, yielding.SLOW_HOLDER_MS / 1_000
-    assert "After {} s, or {} s if".format(*aside_s) in text
+    sentences = "After {} s, her order releases the invoice number. It does so after only {} s if"
+    assert sentences.format(*aside_s) in text

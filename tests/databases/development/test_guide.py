@@ -67,7 +67,7 @@ def test_the_example(server, tmp_path, monkeypatch):
     for schema in blocks("sql", PAGE):
         (file := tmp_path / schema.split()[1]).write_text(schema)
         monkeypatch.setenv(f"RAYTX_{file.stem.upper()}_URL", new_database(server, schema))
-    shown, test = blocks("console", PAGE)
+    shown, _, test = blocks("console", PAGE)
     assert (
         run(tmp_path, "two_databases.py") == shown.partition("two_databases.py\n")[2].splitlines()
     )

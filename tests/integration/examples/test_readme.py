@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from integration.user_programs import run
-from manual import EXAMPLES, OUTPUTS, ROOT, TEXT, blocks, patched, write_examples
+from manual import EXAMPLES, OUTPUTS, ROOT, TEXT, block_with, blocks, patched, write_examples
+from manual_shell import Shell, shows
 from polling import WAIT_S
 from raytx import Operator, RefusedForNowError, connect
 
@@ -60,18 +61,18 @@ def test_the_manual_shows_the_output_of_its_scripts() -> None:
 
 
 @pytest.mark.slow
-def test_the_tutorial_app_runs_and_serves_its_clients(tmp_path: Path) -> None:
+def test_the_airline_app_runs_and_serves_its_clients(tmp_path: Path) -> None:
     write_examples(tmp_path)
-    # The deployment is running already, so the script connects to it as the tutorial describes.
+    # The deployment is running already, so the script connects to it as its page describes.
     (tmp_path / "travel.py").write_text(EXAMPLES["travel"].replace(", in_process=True", ""))
     booked = "{'booked': True, 'code': ''}"
     assert run(tmp_path, "-c", TRIPS) == [*OUTPUTS["travel"], booked, "FULL", "7"]
 
 
 @pytest.mark.slow
-def test_the_tutorial_commands_print_the_output_shown(tmp_path: Path) -> None:
+def test_the_commands_on_ray_print_the_output_shown(tmp_path: Path) -> None:
     write_examples(tmp_path)
-    page = (ROOT / "docs/tutorial/first-transaction.md").read_text().partition("## Move to Ray")[2]
+    page = (ROOT / "docs/how-to/use-with-ray.md").read_text()
     _, *commands = "".join(blocks("console", page)).split("$ raytx ")
     assert [one.split()[0] for one in commands] == ["up", "list", "show", "query", "down"]
     run(tmp_path, "travel.py")
@@ -133,7 +134,7 @@ def test_the_recipes_for_a_new_flow_version_and_an_operator_script_run(tmp_path:
 
 
 @pytest.mark.slow
-def test_one_trip_of_the_tutorial_commits_under_load(tmp_path: Path) -> None:
+def test_one_trip_commits_under_load(tmp_path: Path) -> None:
     write_examples(tmp_path)
     (command,) = re.findall(r"^\$ raytx (load --data trip-load .*)", TEXT, re.MULTILINE)
     printed = run(tmp_path, *RAYTX, *command.split(), "--json")
@@ -152,6 +153,16 @@ def test_the_shop_example_prints_the_same_output_twice_and_serves_the_outcome(
 
 
 @pytest.mark.slow
-def test_the_readme_example_runs_on_ray(tmp_path: Path) -> None:
+def test_the_travel_agency_runs_on_ray(tmp_path: Path) -> None:
     write_examples(tmp_path)
     assert run(tmp_path, "trip.py") == OUTPUTS["trip"]
+
+
+@pytest.mark.slow
+def test_the_readme_runs_the_shop_on_ray_under_load(tmp_path: Path) -> None:
+    block = block_with("--orders 1000")
+    with Shell(tmp_path) as shell:
+        shell.stop_later("shop-data")
+        printed = shell.follow("--orders 1000", {"1000": "50"})
+    assert shows(printed, re.sub(r"(?m)^\$ .*\n", "", block)), printed
+    assert "dashboard   http://127.0.0.1:" in printed

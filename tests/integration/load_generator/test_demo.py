@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 
 import pytest
 
+from manual import block_with
+from manual_shell import shows
 from polling import WAIT_S
 
 # Runs `raytx demo` with fewer orders, because the default 2,000 take half a minute.
@@ -15,6 +18,11 @@ from raytx.loadgen import cli, demo
 demo.ORDERS = 400
 cli.main()
 """
+
+
+def without_numbers(text):
+    """Remove the figures, and the padding that depends on them."""
+    return re.sub(r"[\d ]+", "", text)
 
 
 @pytest.mark.slow
@@ -37,6 +45,8 @@ def test_the_demo_kills_a_shard_and_passes_its_audit(tmp_path):
         "no caller got a wrong outcome",
     ):
         assert text in " ".join(ended.stdout.split())
+    shown = re.sub(r"(?m)^\$ .*\n", "", block_with("raytx demo  "))
+    assert shows(without_numbers(ended.stdout), without_numbers(shown)), ended.stdout
     assert "_minor" not in ended.stdout
     # Ray reports the killed actor on stderr, so stdout contains only the result.
     assert "raylet" not in ended.stdout

@@ -1,4 +1,4 @@
-"""The tables of `docs/explanation/rules.md`, with a direct step in place of each other kind.
+"""The tables of `docs/reference/rules.md`, with a direct step in place of each other kind.
 
 Every difference is listed here with its reason. `databases/direct/test_direct_restores.py` does the
 same for the stories of restores.
@@ -15,7 +15,7 @@ from raytx.actors.runtime.databases.attributes import ignored_attributes
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.orchestrator.errors import ErrorCode
 from raytx.testing.simulation.sweeps.scripted_cluster import ProviderFault
-from rules_page import table
+from rules_page import lock_times, table
 from simulation import box_office
 from simulation.box_office import (
     ABORT,
@@ -118,14 +118,18 @@ CAUSES = {
     "The flow raises another exception.": ([PAY, BUG], [], nullcontext),
     "A handler keeps raising an exception.": ([RAISING_CALL], [], nullcontext),
     "A service does not answer.": ([PAY], [], silence),
-    "A service does not answer, and the order has locks.": ([take_seat("A"), PAY], [], silence),
-    "A sleeping flow holds a key that the order needs.": (
+    "A service does not answer, and the flow has locks.": ([take_seat("A"), PAY], [], silence),
+    "A sleeping flow has reserved a state key that a step needs.": (
         [PAY, take_seat("A")],
         ASLEEP,
         nullcontext,
     ),
-    "A parked flow holds that key.": ([PAY, take_seat("A")], PARKED, nullcontext),
-    "A running flow holds that key for minutes.": ([PAY, take_seat("A")], RUNNING, nullcontext),
+    "A parked flow has reserved that key.": ([PAY, take_seat("A")], PARKED, nullcontext),
+    "A running flow keeps that key reserved for minutes.": (
+        [PAY, take_seat("A")],
+        RUNNING,
+        nullcontext,
+    ),
     # The page has no rows for these.
     "The service is down.": ([CALL_IN_OUTAGE], [], outage),
     "A constraint is violated.": ([VIOLATING_CALL], [], nullcontext),
@@ -145,7 +149,7 @@ DIFFERENCES = {
     ("A service does not answer.", "woken late", Locking): ("E_TIMEOUT after 62 s", "waits"),
     # A direct step cannot follow a transact_ step, so the flow fails like any other with a bug.
     **{
-        ("A service does not answer, and the order has locks.", kinds, other): ends
+        ("A service does not answer, and the flow has locks.", kinds, other): ends
         for other in (Provider, Locking)
         for kinds, ends in {
             "submitted": ("E_TIMEOUT after 30 s", "E_FLOW_FAILED after 0 s"),
@@ -223,7 +227,7 @@ def test_a_rate_limit_of_a_database_is_ignored_with_a_warning():
     assert "`rate_limit` is ignored" in " ".join(ignored_attributes(Limited()))
 
 
-@pytest.mark.parametrize("order", [order for order in table("Order") if "client" not in order])
+@pytest.mark.parametrize("order", [order for order in lock_times() if "client" not in order])
 @pytest.mark.gate_sample(1)
 def test_how_long_rows_stay_locked(order):
     """A direct step has committed before the next call hangs, so it differs in every row."""
@@ -240,7 +244,7 @@ def test_how_long_rows_stay_locked(order):
                 office.run_for(500)
             return f"{round((office.now_ms - began_ms) / 1_000)} s"
 
-    assert (locked_s(Locking), locked_s(Direct)) == (table("Order")[order][0], "0 s")
+    assert (locked_s(Locking), locked_s(Direct)) == (lock_times()[order][0], "0 s")
 
 
 @pytest.mark.parametrize("kind", KINDS)

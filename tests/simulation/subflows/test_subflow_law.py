@@ -1,8 +1,8 @@
-"""The tables of `docs/explanation/rules.md` hold in a subflow, but for the page's exceptions."""
+"""The tables of `docs/reference/rules.md` hold in a subflow, but for the page's exceptions."""
 
 import pytest
 
-from rules_page import table
+from rules_page import lock_times, table
 from simulation.box_office import (
     ABORT,
     BUG,
@@ -32,7 +32,7 @@ CAUSES = {
     "The flow raises another exception.": ([BUG], [], ""),
     "A handler keeps raising an exception.": ([RAISING_CALL], [], ""),
     "A service does not answer.": ([SHIP], [], "never"),
-    "A service does not answer, and the order has locks.": (
+    "A service does not answer, and the flow has locks.": (
         [take_seat("A"), CHECK_CARD, SHIP],
         [],
         "never",
@@ -40,16 +40,16 @@ CAUSES = {
     "A handler keeps answering `NotYet`.": ([POLLED_CALL], [], ""),
     "The same, and the flow sets `deadline_ms=30_000` itself.": ([POLLED_CALL], [], ""),
     "A call waits under the service's `rate_limit`.": ([SHIP], [SHIP], "paused"),
-    "A sleeping flow holds a key that the order needs.": ([take_seat("A")], ASLEEP, ""),
-    "A parked flow holds that key.": ([take_seat("A")], PARKED, ""),
-    "A running flow holds that key for minutes.": ([take_seat("A")], RUNNING, ""),
+    "A sleeping flow has reserved a state key that a step needs.": ([take_seat("A")], ASLEEP, ""),
+    "A parked flow has reserved that key.": ([take_seat("A")], PARKED, ""),
+    "A running flow keeps that key reserved for minutes.": ([take_seat("A")], RUNNING, ""),
 }
 EXCEPTIONS = {
-    ("A service does not answer, and the order has locks.", "woken"): "parked",
-    ("A service does not answer, and the order has locks.", "late"): "parked",
-    ("A sleeping flow holds a key that the order needs.", "late"): "waits",
-    ("A sleeping flow holds a key that the order needs.", "started"): "waits",
-    ("A parked flow holds that key.", "late"): "waits",
+    ("A service does not answer, and the flow has locks.", "woken"): "parked",
+    ("A service does not answer, and the flow has locks.", "late"): "parked",
+    ("A sleeping flow has reserved a state key that a step needs.", "late"): "waits",
+    ("A sleeping flow has reserved a state key that a step needs.", "started"): "waits",
+    ("A parked flow has reserved that key.", "late"): "waits",
 }
 COLUMNS = {"submitted": 0, "woken": 1, "late": 1, "started": 2}
 
@@ -79,7 +79,7 @@ def test_when_an_order_aborts(cause, cells, kind):
         assert abs(inside_s - direct_s) <= 2
 
 
-@pytest.mark.parametrize("order", [order for order in table("Order") if "client" not in order])
+@pytest.mark.parametrize("order", [order for order in lock_times() if "client" not in order])
 def test_how_long_locks_last(order):
     kind, _, has_longer_deadline = order.partition(",")
 
@@ -92,7 +92,7 @@ def test_how_long_locks_last(order):
                 office.run_for(500)
             return f"{round((office.now_ms - began_ms) / 1_000)} s"
 
-    assert set(directly_and_in_a_subflow(run)) == {table("Order")[order][0]}
+    assert set(directly_and_in_a_subflow(run)) == {lock_times()[order][0]}
 
 
 @pytest.mark.parametrize("kind", KINDS)

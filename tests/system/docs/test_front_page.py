@@ -1,22 +1,61 @@
-"""The README's first example, which needs PostgreSQL."""
+"""The flow of the README and the front page, and the two banks. Both need PostgreSQL."""
 
 import re
 
 import pytest
 
 from integration.user_programs import run
-from manual import EXAMPLES, OUTPUTS, write_examples
+from manual import EXAMPLES, OUTPUTS, ROOT, blocks, write_examples
 
 pytestmark = pytest.mark.usefixtures("postgres_installed")
+README = (ROOT / "README.md").read_text()
+BEFORE_THE_FLOW = """
+from psycopg import Connection
+from pydantic import BaseModel
+from cards import Charge, cards
+from raytx import App, DatabaseService, Flow, Refused, Tx
+from raytx.testing import given
+
+class Order(BaseModel):
+    sku: str
+    card: str
+"""
+AFTER_THE_FLOW = """
+shop = given(App(flows=[buy], edition=2027), schema="shop.sql")
+for sku in ("lamp", "piano"):
+    ended = shop.submitted(buy, Order(sku=sku, card="visa")).run()
+    [(left,)] = ended.database("stock").execute("SELECT sum(count) FROM stock")
+    print(ended.outcome(), left, ended.captured("cards"))
+"""
+# The fake provider declines the price of the piano.
+STOCK = """
+CREATE TABLE stock (sku text, count int, cents int);
+INSERT INTO stock VALUES ('lamp', 1, 4000), ('piano', 1, 900000);
+"""
 
 
-def test_it_commits_and_aborts_in_two_databases(tmp_path):
+def test_the_front_page_has_the_code_of_the_readme():
+    front_page = (ROOT / "docs/index.md").read_text()
+    assert blocks("py", front_page) == blocks("py", README)
+    assert blocks("console", front_page) == blocks("console", README)[:2]
+
+
+@pytest.mark.slow
+def test_a_declined_card_rolls_the_update_back(tmp_path):
+    (flow,) = blocks("py", README)
+    write_examples(tmp_path)
+    (tmp_path / "shop.sql").write_text(STOCK)
+    (tmp_path / "sale.py").write_text(BEFORE_THE_FLOW + flow + AFTER_THE_FLOW)
+    assert run(tmp_path, "sale.py") == ["COMMITTED 1 4000", "ABORTED 2 0"]
+
+
+def test_the_banks_commit_and_abort_in_two_databases(tmp_path):
     (tmp_path / "two_banks.py").write_text(EXAMPLES["two_banks"])
     assert run(tmp_path, "two_banks.py") == OUTPUTS["two_banks"]
 
 
 @pytest.mark.slow
-def test_it_passes_a_strict_test(tmp_path):
+def test_the_banks_pass_a_strict_test(tmp_path):
     write_examples(tmp_path)
     (tmp_path / "bank.sql").write_text(re.search('SCHEMA = "(.*)"', EXAMPLES["two_banks"])[1])
     options = "--app", "two_banks:app", "--schema", "bank.sql", "--strict"

@@ -1,4 +1,4 @@
-"""The files of docs/how-to/kubernetes.md fit their schemas, and raytx accepts their commands."""
+"""The files of docs/how-to/production.md fit their schemas, and raytx accepts their commands."""
 
 import os
 import shutil

@@ -111,9 +111,10 @@ def test_a_broken_link_fails_the_build(tmp_path: Path, target: str) -> None:
 
 
 def test_the_navigation_lists_every_page() -> None:
-    navigation = (ROOT / "mkdocs.yml").read_text().partition("\nnav:")[2]
+    settings, _, navigation = (ROOT / "mkdocs.yml").read_text().partition("\nnav:")
+    forwarding = re.findall(r"(?m)^  /(\S+\.md)$", settings)
     pages = [path.relative_to(ROOT / "docs").as_posix() for path in (ROOT / "docs").rglob("*.md")]
-    assert sorted(re.findall(r"\S+\.md", navigation)) == sorted(pages)
+    assert sorted(re.findall(r"\S+\.md", navigation) + forwarding) == sorted(pages)
 
 
 def test_the_markdown_matches_the_docstrings() -> None:

@@ -1,7 +1,7 @@
 """Every block of the manual has a test that runs it, or a reason why none does.
 
 Python examples have their own list, in tests/system/docs/test_examples.py. Here, a block is
-identified by a fragment of its text.
+identified by a fragment of its text. The tutorial's blocks all run in test_tutorial.py.
 """
 
 from manual import ROOT, TEXT, block_with, other_blocks
@@ -39,15 +39,16 @@ RUN_BY = {
         "show trip-grace",
         "query north seats",
         "--data trip-load",
+        "--orders 1000",
         "python order.py",
         "python freeze.py",
         "withdraw_with_fee",
     ],
     "system/docs/test_front_page.py": ["python two_banks.py"],
-    "system/cli/test_new.py": ["raytx new shop", "raytx new journeys"],
+    "system/cli/test_new.py": ["raytx new ../shop"],
     "system/cli/test_dev_migrations.py": ["database_variable ="],
     "smoke/test_readme.py": ["python trip.py"],
-    "integration/load_generator/test_demo.py": ["raytx demo\n", "raytx demo  "],
+    "integration/load_generator/test_demo.py": ["raytx demo  "],
     "system/docs/test_examples.py": ["+from datetime", "use tx.now"],
     "system/orchestrator/storage/test_system_without_linux.py": ["single crashes"],
     "replicas/test_on_ray.py": ["--listen $POD_IP"],
@@ -97,6 +98,7 @@ NOT_RUN = {
     "needs Kubernetes or Docker": ["-- raytx status", "docker compose up"],
     "needs a PostgreSQL primary with a standby": ["target_session_attrs=standby"],
     "runs twenty failovers, which takes minutes": ["--failovers 10"],
+    "installs packages, as .ci/run does": ["[dev,postgres]'\n"],
     "installs and runs this test suite": ["pre-commit install"],
     "shows output, not commands": ["lost 412 decisions", "7.pdf", '"transaction.committed"'],
 }

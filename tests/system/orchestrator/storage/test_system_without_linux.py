@@ -95,13 +95,13 @@ def python(tmp_path: Path):
 
 
 @pytest.mark.slow
-def test_the_readme_example_the_commands_and_the_console_work(python) -> None:
+def test_the_travel_agency_the_commands_and_the_console_work(python) -> None:
     assert python("trip.py", RAYTX_IN_PROCESS="1").splitlines() == OUTPUTS["trip"]
     assert "without Ray" in python("-c", BESIDE)
 
 
 @pytest.mark.slow
-def test_the_tutorials_app_passes_raytx_test(python) -> None:
+def test_the_airline_app_passes_raytx_test(python) -> None:
     command = block_with("single crashes").splitlines()[0].replace("200", "5 --pairs 1")
     assert "simulator" in python("-m", "raytx.cli.main", *command.removeprefix("$ raytx").split())
 
