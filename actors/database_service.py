@@ -85,7 +85,7 @@ class DatabaseService(Service):
         workers: how many processes run the handlers, from 1 (the default) to 64. They share
             `connections_max`.
         queries_max: how many queries may run at once, each on its own connection; 4 by default.
-        commits_last: if True, this database commits once all other services of a flow have voted,
+        commits_last: if True, this database commits once all other services of a flow have agreed,
             and so needs no prepared transactions. A flow can have one such service. Deploying it
             converts raytx's data to a format that releases before 0.9.0 refuse.
         frees_rows_in_outages: if True, a flow that waits to retry a failing step always frees its

@@ -31,7 +31,7 @@ arguments, whose messages say what to change.
 
 *Plain data* means dictionaries and lists in place of models; inputs and bodies may be either.
 The [glossary](glossary.md) explains
-the other terms, such as *shard*, *prepare*, *hold*, *ledger* and *parked*."""
+the other terms, such as *shard*, *prepare*, *hold*, *quantity*, *ledger* and *parked*."""
 ADVANCED_INTRODUCTION: Final = "Python's `help` shows the arguments and attributes of these names."
 SECTIONS: Final = {
     "Clients": """connect Client Handle Outcome OutcomeKind AnswerHandle QueryHandle Waiting

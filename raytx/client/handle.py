@@ -205,7 +205,7 @@ class Waiting:
 
     @property
     def results(self) -> dict[str, Any]:
-        """The result of each step so far as plain data, by step name. Nothing is committed yet."""
+        """The result of each step so far as plain data, by step name. The flow may yet abort."""
         return {item.step: decode_for_caller(item.result) for item in self.encoded}
 
 
