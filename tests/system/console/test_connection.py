@@ -48,7 +48,7 @@ def test_the_console_follows_a_reload_a_stop_and_a_new_start(link, tmp_path, mon
         try:
             reaches(link, ConnectionState.ATTACHED)
             samples_again(link)
-            assert [one["name"] for one in link.latest().statuses] == ["log", "shard-0"]
+            assert [one.name for one in link.latest().statuses] == ["log", "shard-0"]
             deployment.begin_restart()
             reaches(link, ConnectionState.STARTING)
             with pytest.raises(DefiniteError, match="nothing was done: the deployment is starting"):
