@@ -11,6 +11,7 @@ from raytx import Abort, RetryPolicy, RollbackOrder, Step, StepFailed
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.wire.log_messages import Pause, Pauses
 from raytx.orchestrator.wire.messages import ActKind, Inquiry, Kind, LockWait, Status
+from raytx.orchestrator.wire.reasons import Reason
 from raytx.orchestrator.wire.records import TransactionState
 from unit.orchestrator.core.flows.flow_bench import (
     FlowBench,
@@ -344,3 +345,32 @@ def test_a_step_with_the_longest_name_can_be_resolved() -> None:
     bench.submit()
     bench.tick(120_000)
     assert bench.said(bench.act(ActKind.RESOLVE, f"{name}.2")) == ("ACTED", "")
+
+
+@pytest.mark.parametrize(
+    ("is_refused", "handling", "reason"),
+    [
+        (False, "uncaught", Reason.STEP_TIMEOUT),
+        (False, "raised as Abort", Reason.STEP_TIMEOUT),
+        (False, "reworded", Reason.OTHER),
+        (True, "uncaught", Reason.OTHER),
+    ],
+)
+def test_an_abort_says_whether_a_step_has_timed_out(is_refused, handling, reason) -> None:
+    async def impatient(tx, order) -> None:
+        try:
+            await take(tx, order.n, name="late", timeout=timedelta(seconds=5))
+        except StepFailed as error:
+            if handling == "uncaught":
+                raise
+            message = "too slow" if handling == "reworded" else error.message
+            raise Abort(error.code, message) from None
+
+    bench = FlowBench(impatient)
+    bench.silent.add("late")
+    number = bench.submit()
+    if is_refused:
+        bench.reply(bench.sent[0], Status.NO, code="E_TIMEOUT", message="the provider was slow")
+    bench.tick(25_000)
+    outcome = bench.answers[number]
+    assert (outcome.code, outcome.reason_code) == ("E_TIMEOUT", reason)
