@@ -192,13 +192,15 @@ def latency(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
         f"open loop, {rate:,.0f}/s": replace(plan, rate_per_s=rate),
     }
     latencies = (f"latency_ms.{name}" for name in ("mean", "p50", "p90", "p99", "p999"))
-    return Comparison(sides, "", ("orders_per_s", *latencies, "lateness_ms.p99", "syncs_per_order"))
+    return Comparison(
+        sides, base="", shown=("orders_per_s", *latencies, "lateness_ms.p99", "syncs_per_order")
+    )
 
 
 def memory(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
     """Measure each actor's resident memory after N orders and after 10 N."""
     plan = replace(asked.plan, further=9 * (asked.plan.orders + asked.plan.warm_up))
-    return Comparison({"raytx": plan}, "", ("orders_per_s", "rss_growth_most"))
+    return Comparison({"raytx": plan}, base="", shown=("orders_per_s", "rss_growth_most"))
 
 
 def recovery(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
@@ -208,7 +210,7 @@ def recovery(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
         *("restart_to_last_driven_s", "restart_to_last_outcome_s", "kill_to_last_outcome_s"),
         *("restart_to_rest_s", "rss_bytes_per_open.shard-0"),
     )
-    return Comparison({"raytx": replace(asked.plan, kill=True)}, "", shown)
+    return Comparison({"raytx": replace(asked.plan, kill=True)}, base="", shown=shown)
 
 
 def steps(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
@@ -272,7 +274,8 @@ def _others(asked: BenchmarkOptions, known: Sequence[System]) -> list[System]:
 
 
 def _valid_run(plan: Plan) -> Measured:
-    if not (found := execute(plan)).ok:
+    found = execute(plan)
+    if not found.ok:
         notes = "; ".join(found.notes)
         raise FailedRunError(f"the run that measures the capacity is not valid: {notes}")
     return found

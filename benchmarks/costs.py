@@ -79,7 +79,8 @@ def listing(folder: Path, scaled: Scaled) -> str:
         saga = "return_items" if number else PLACE_ORDER
         return _ended(msgspec.structs.replace(begun, saga=saga), Decision.ABORT)
 
-    _write_log(place, count := buckets * BUCKET_MS, history)
+    count = buckets * BUCKET_MS
+    _write_log(place, count, history)
     with closing(place.read_log()) as sql:
         assert len([*buckets_with(sql, [saga_term(PLACE_ORDER), ABORTED], "f", "")]) == buckets
     for _ in range(REPEATS):
@@ -204,7 +205,8 @@ def expiry(folder: Path, scaled: Scaled) -> str:
 
     # The server may run as another user, who cannot enter the temporary folder.
     with PostgresServer(str(folder.parent)) as server:
-        _write_log(place := place_at(server.url), 2 * count, history)
+        place = place_at(server.url)
+        _write_log(place, 2 * count, history)
         server.sql("VACUUM ANALYZE")
         with closing(LogStore(place.open_log(""), "", DAY_MS, clock=lambda: now_ms)) as log:
             for _ in range(5):
@@ -261,8 +263,20 @@ def _write_log(place: Place, count: int, history: Callable[[int, Begun], list[Re
         for first in range(0, count, GROUP):
             batch = []
             for number in range(first, min(first + GROUP, count)):
-                txn = make_id(at_ms := MIDNIGHT_MS + number, 0, epoch, number)
-                begun = Begun(txn, txn, b"", PLACE_ORDER, 1, payload, at_ms, at_ms, 1, txn)
+                at_ms = MIDNIGHT_MS + number
+                txn = make_id(at_ms, 0, epoch, number)
+                begun = Begun(
+                    txn,
+                    txn,
+                    fingerprint=b"",
+                    saga=PLACE_ORDER,
+                    version=1,
+                    input=payload,
+                    began_ms=at_ms,
+                    deadline_ms=at_ms,
+                    duration_ms=1,
+                    business_key=txn,
+                )
                 batch += [
                     log_messages.EpochRecord(epoch, record) for record in history(number, begun)
                 ]

@@ -38,7 +38,10 @@ Place = Callable[[list[Order], int], tuple[float, float]]
 @contextmanager
 def on_raytx(app: str, urls: list[str], *, in_process: bool) -> Iterator[Place]:
     def place(orders: list[Order], in_flight: int) -> tuple[float, float]:
-        works = [Work(0, "order", str(order.number), order.model_dump()) for order in orders]
+        works = [
+            Work(number=0, saga="order", key=str(order.number), input=order.model_dump())
+            for order in orders
+        ]
         tally = place_all(client, works, in_flight)
         return len(orders) / tally.wall_s, tally.latency_ms()["p50"]
 

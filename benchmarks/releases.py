@@ -108,7 +108,8 @@ def source_of(release: str, folder: Path) -> Path:
     """Return the source tree of a release, which is unpacked into `folder` if necessary."""
     if release == CURRENT:
         return _ROOT
-    if not (tree := folder / release).exists():
+    tree = folder / release
+    if not tree.exists():
         tree.mkdir()
         packed = subprocess.check_output(["git", "archive", release], cwd=_ROOT)  # noqa: S603, S607 - a commit
         subprocess.run(["tar", "-x"], cwd=tree, input=packed, check=True)  # noqa: S607 - on the PATH

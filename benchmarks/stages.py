@@ -116,7 +116,11 @@ class Stages:
     def _encode_submits(self, inputs: Sequence[dict[str, Any]]) -> bytes:
         submits = [
             SubmitRequest(
-                number, data["order_id"], self._saga.name, self._saga.encode_input(data), 0
+                number,
+                data["order_id"],
+                self._saga.name,
+                self._saga.encode_input(data),
+                duration_ms=0,
             )
             for number, data in enumerate(inputs)
         ]

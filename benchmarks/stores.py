@@ -131,11 +131,21 @@ class BaselineStores:
         epoch = self.epochs[partition_of_key(key)]
         for step in saga.steps:
             request = encode_plain(step.request(Context(txn, model, {})))
-            prepare = Command(txn, step.name, Kind.PREPARE, 1, epoch, step.operation, request)
+            prepare = Command(
+                txn,
+                step.name,
+                Kind.PREPARE,
+                attempt=1,
+                epoch=epoch,
+                operation=step.operation,
+                request=request,
+            )
             self._handle(step.service, prepare, Status.YES)
         self.append([Decided(txn, Decision.COMMIT, self.now_ms())])
         for step in saga.steps:
-            commit = Command(txn, step.name, Kind.COMMIT, 1, epoch, step.operation)
+            commit = Command(
+                txn, step.name, Kind.COMMIT, attempt=1, epoch=epoch, operation=step.operation
+            )
             self._handle(step.service, commit, Status.ACK)
         self.append([Ended(begun.transaction, self.now_ms())])
 

@@ -53,7 +53,7 @@ class KillAndRecover:
     def watch(self, key: str, began_ns: int, ended_ns: int) -> None:
         self._timer.see(key, began_ns, ended_ns, committed=False)
         if next(self._outcomes) == ORDERS * KILL_AT_PERCENT // 100:
-            self._timer.add(Kill(0, KILLED, time.perf_counter_ns()))
+            self._timer.add(Kill(number=0, actor=KILLED, at_ns=time.perf_counter_ns()))
             self._console.print(f"{self._kill()}, orders in flight")
 
     def _kill(self) -> str:

@@ -298,13 +298,19 @@ def prepare(plan: LoadPlan, run: str = "", baskets: Baskets | None = None) -> Pr
     plan.check()
     run = run or new_run()
     if baskets is not None:
-        return Prepared(plan, _replay(plan, baskets, run), None, None)
+        return Prepared(plan, _replay(plan, baskets, run), trace=None, unmatched_return_lines=None)
     if plan.trace is not None:
         trace = read_trace(
             plan.trace, skip_bad=plan.skip_bad, orders_max=plan.trace_orders, form=plan.table
         )
         return _from_trace(plan, trace, run)
-    return Prepared(plan, _generated(plan, run), None, None, _event_bodies(plan))
+    return Prepared(
+        plan,
+        _generated(plan, run),
+        trace=None,
+        unmatched_return_lines=None,
+        event_bodies=_event_bodies(plan),
+    )
 
 
 def _event_bodies(plan: LoadPlan) -> dict[str, Any]:
@@ -340,7 +346,8 @@ def app_for(
 
     `serializable` and `flow` choose among the example apps.
     """
-    if (place := place_at(data)).running():
+    place = place_at(data)
+    if place.running():
         prefer_deployed_code(place)
     example = example_app(workload, chosen, serializable=serializable, flow=flow)
     if ":" in workload:

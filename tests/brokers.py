@@ -54,7 +54,10 @@ class Program:
     """A process that can be killed together with its children, and started again."""
 
     def __init__(self, command, folder, port=0, **variables):
-        self._command, self._folder, self._port, self._variables = command, folder, port, variables
+        self._command = command
+        self._folder = folder
+        self._port = port
+        self._variables = variables
 
     def __enter__(self):
         self.start()
@@ -95,7 +98,8 @@ def script(name, folder):
 @contextmanager
 def restarted(name, folder):
     """Run a script as a service manager would; yield the list of its processes so far."""
-    runs, stop = [], threading.Event()
+    runs = []
+    stop = threading.Event()
 
     def keep():
         while not stop.wait(1 if runs else 0):
@@ -105,7 +109,8 @@ def restarted(name, folder):
                     pass
                 process.kill()
 
-    (thread := threading.Thread(target=keep)).start()
+    thread = threading.Thread(target=keep)
+    thread.start()
     try:
         yield until(lambda: runs)
     finally:
@@ -124,7 +129,8 @@ def redis_server(folder, monkeypatch):
 
 @contextmanager
 def rabbitmq_server(folder, monkeypatch):
-    port, names = free_port(), free_port()
+    port = free_port()
+    names = free_port()
     monkeypatch.setenv("AMQP_URL", f"amqp://127.0.0.1:{port}/")
     erlang = {"HOME": str(folder), "ERL_EPMD_PORT": str(names), "ERL_EPMD_ADDRESS": "127.0.0.1"}
     options = {
@@ -162,7 +168,8 @@ def shop(folder, monkeypatch, definitions="handlers = []"):
 @contextmanager
 def joined(folder):
     """Connect, and afterwards forget the examples that the client has imported."""
-    path, modules = list(sys.path), set(sys.modules)
+    path = list(sys.path)
+    modules = set(sys.modules)
     try:
         with connect(folder / "data", start=False) as client:
             yield client

@@ -14,7 +14,8 @@ import psutil
 from child_processes import ChildProcess
 from polling import WAIT_S, until
 
-RUNNING, STOPPED = "is running. Save", "The app has stopped"
+RUNNING = "is running. Save"
+STOPPED = "The app has stopped"
 
 
 @contextmanager
@@ -38,8 +39,12 @@ def are_gone(processes):
 
 class DevTerminal:
     def __init__(self, folder, process, terminal):
-        self.folder, self.process, self._terminal = folder, process, terminal
-        self._bytes, self._seen, self._ended = b"", 0, False
+        self.folder = folder
+        self.process = process
+        self._terminal = terminal
+        self._bytes = b""
+        self._seen = 0
+        self._ended = False
         threading.Thread(target=self._read, daemon=True).start()
 
     @property

@@ -53,11 +53,13 @@ class Tickets(SerializableService):
         return state.get("events", [])
 
     def _move(self, state: State, ticket: str, to: str) -> None:
-        state[ticket], state["events"] = to, [*state.get("events", []), f"{ticket} {to}"]
+        state["events"] = [*state.get("events", []), f"{ticket} {to}"]
+        state[ticket] = to
 
 
 class Till(Service):
-    name, call_ms_max = "till", 2_000
+    name = "till"
+    call_ms_max = 2_000
 
     async def prepare_hold(self, call: Call, cents: int) -> None:
         provider_books().hold(call.key, call.request_key)
@@ -90,7 +92,9 @@ async def jam(tx: Tx, meal: Meal) -> None:
     await tx.step(tickets.transact_jam, bool(meal.dish))
 
 
-tickets, till, verdict = Tickets(), Till(), Event("verdict", bool)
+tickets = Tickets()
+till = Till()
+verdict = Event("verdict", bool)
 
 
 def diner(run=dine, *, do=open_ticket, undo=cancel_ticket, **options) -> App:

@@ -14,7 +14,8 @@ import pytest
 TESTS = Path(__file__).resolve().parent
 # Every process collects all tests, so the quick tier gets only one for each of two cores. A whole
 # run gets more, because many of its tests wait for disks and timers.
-QUICK_PROCESSES, PROCESSES = 2, 4
+QUICK_PROCESSES = 2
+PROCESSES = 4
 CORES_PER_DEPLOYMENT = 2
 # The slow tests of these folders need no marker `on_ray` of their own.
 RAY_FOLDERS = frozenset({"integration", "release", "replicas"})

@@ -28,7 +28,9 @@ async def async_until(read, expected=_ANY_TRUE_VALUE, *, timeout_s=WAIT_S):
 
 class _Wait:
     def __init__(self, expected, timeout_s):
-        self._expected, self._timeout_s, self._began_s = expected, timeout_s, time.monotonic()
+        self._expected = expected
+        self._timeout_s = timeout_s
+        self._began_s = time.monotonic()
         self._reads = 0
 
     def is_over(self, value):

@@ -41,7 +41,8 @@ def chosen(test, variants):
         variant: {(at, one) for at, one in enumerate(variant) if not is_setup[at]}
         for variant in sorted(variants, key=lambda ids: sha256(f"{test}{ids}".encode()).digest())
     }
-    kept, missing = [], set(chain(*cases.values()))
+    kept = []
+    missing = set(chain(*cases.values()))
     while missing or not kept:
         kept.append(max(cases, key=lambda variant: len(cases[variant] & missing)))
         missing -= cases[kept[-1]]

@@ -118,7 +118,8 @@ class Payment(SerializableService):
     def transact_refund(
         self, state: State, request: payment.RefundRequest
     ) -> payment.Refunded | Refused:
-        if isinstance(claimed := payment.claim_refund(state, request), Refused):
+        claimed = payment.claim_refund(state, request)
+        if isinstance(claimed, Refused):
             return claimed
         state.add(f"balance/{request.account}", request.amount_minor)
         state.add(f"refunded/{request.account}", request.amount_minor)

@@ -45,14 +45,16 @@ def with_datasources(*urls: str) -> tuple[Step, Step]:
 def with_steps(stock: str, wallets: str) -> tuple[Step, Step]:
     @DBOS.step()
     def pay(number: int, amount: int) -> None:
-        with (db := _connection(wallets, threading.get_ident())).transaction():
+        db = _connection(wallets, threading.get_ident())
+        with db.transaction():
             move = "INSERT INTO moves VALUES (%s, %s) ON CONFLICT DO NOTHING"
             if db.execute(move, (number, amount)).rowcount:
                 db.execute(PAY, (amount, number % ROWS))
 
     @DBOS.step()
     def sell(number: int, item: int) -> None:
-        with (db := _connection(stock, threading.get_ident())).transaction():
+        db = _connection(stock, threading.get_ident())
+        with db.transaction():
             is_new = db.execute(f"{INSERT} ON CONFLICT DO NOTHING", (number, item)).rowcount
             if is_new and not db.execute(SELL, (item,)).rowcount:
                 raise NoItemError

@@ -118,7 +118,8 @@ class Side:
 
     def _create_database(self, schema: str) -> str:
         self._net.server.sql(f"CREATE DATABASE {(name := f'run_{uuid4().hex}')}")
-        with psycopg.connect(url := self._net.url_of(name)) as db:
+        url = self._net.url_of(name)
+        with psycopg.connect(url) as db:
             db.execute(schema.encode())
         return url
 

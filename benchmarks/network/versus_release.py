@@ -54,7 +54,8 @@ def main() -> None:
     with network(options.delay_ms, options.dir) as net:
         for name, release in ("this", CURRENT), ("other", options.against):
             side = Side(net, command, release=release)
-            if not Path(source := side.ask("source")[0]).parents[1].samefile(side.tree):
+            source = side.ask("source")[0]
+            if not Path(source).parents[1].samefile(side.tree):
                 raise SystemExit(f"the services run {source}, and not the source in {side.tree}")
             # The first run only warms the deployment up.
             load(side, size // 20 + 1 if load is wakes else size * 3)

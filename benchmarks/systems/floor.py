@@ -266,11 +266,11 @@ def _row(one: _Placed, step: str, state: RowState) -> Row:
         fingerprint_of(operation, payload),
         payload,
         _encode(result),
-        "",
-        "",
-        1,
-        one.at_ms,
-        0 if state is PREPARED else one.at_ms,
+        code="",
+        message="",
+        attempts=1,
+        prepared_ms=one.at_ms,
+        finished_ms=0 if state is PREPARED else one.at_ms,
     )
 
 

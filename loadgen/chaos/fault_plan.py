@@ -222,7 +222,7 @@ def make_plan(
         raise invalid_input(f"no fault fits into {budget_s:.0f} s: allow more time")
     victims = _victims(draw, actors)
     steps = (
-        PlannedFault(number, kind, 0)
+        PlannedFault(number, kind, pause_ms=0)
         if kind in DEPLOYS
         else _step(draw, number, kind, actors, victims)
         for number, kind in enumerate(order, 1)

@@ -552,7 +552,8 @@ class LostReplicas(Fault):
         for process in self._replicas.active().processes():
             campaign.measure_memory("replica", process.pid)
         with self._replicas.takeover(kind) as at_ns:
-            campaign.record(fault := InjectedFault(number, kind, "active replica", at_ns))
+            fault = InjectedFault(number, kind, "active replica", at_ns)
+            campaign.record(fault)
             # The answers of the old replica prove no recovery.
             if (took_ms := campaign.recovery_ms(now_ns := time.monotonic_ns())) is not None:
                 fault.took_ms = took_ms + (now_ns - at_ns) / 1e6

@@ -137,7 +137,8 @@ class FaultInjector:
             case FaultKind.DRIVER:
                 self._record(step, "driver", at_ns, missed=not self._load.kill())
             case FaultKind.KEEPER:
-                self._kill(step, "keeper", (record := targets.record()).owner)
+                record = targets.record()
+                self._kill(step, "keeper", record.owner)
                 if record.guardian is None:
                     self._bring_up()
                 else:

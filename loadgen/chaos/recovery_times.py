@@ -69,7 +69,8 @@ class Load(ABC):
 
     def watch_recovery(self, actor: str, at_ns: int) -> int:
         """Watch for the first outcome after a kill; return an id to pass to `took_ms`."""
-        self._watch(kill := Kill(next(self._numbers), actor, at_ns))
+        kill = Kill(next(self._numbers), actor, at_ns)
+        self._watch(kill)
         return kill.number
 
     def took_ms(self, number: int, limit_s: float) -> float | None:

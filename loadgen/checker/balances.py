@@ -33,11 +33,11 @@ _EXAMPLE_PACKAGES: Final = ("raytx.actors.shop.", "raytx.actors.bank.")
 BANKS: Final = ("north_bank", "south_bank")
 # How each kind of transition changes a balance, per unit. `_CREDITS` lists the operations that
 # credit a balance at commit.
-_HOLD = Balance(0, 1, 0, 0, 0)
-_RELEASE = Balance(0, -1, 0, 0, 0)
-_SELL = Balance(-1, -1, 1, 0, 0)
-_RETURN = Balance(1, 0, 0, 1, 0)
-_RECEIVE = Balance(1, 0, 0, 0, 1)
+_HOLD = Balance(on_hand=0, held=1, sold=0, returned=0, received=0)
+_RELEASE = Balance(on_hand=0, held=-1, sold=0, returned=0, received=0)
+_SELL = Balance(-1, -1, sold=1, returned=0, received=0)
+_RETURN = Balance(on_hand=1, held=0, sold=0, returned=1, received=0)
+_RECEIVE = Balance(on_hand=1, held=0, sold=0, returned=0, received=1)
 _CREDITS: Final = {
     ("inventory", "restock"): _RETURN,
     ("inventory", "receive"): _RECEIVE,
@@ -73,13 +73,13 @@ def transitions_of(service: str, row: LedgerRow) -> Iterator[Transition]:
     if row.state in ("ASKED", "REFUSED", "DONE") or not isinstance(row.request, dict):
         return
     if HOLDS.get(service) == row.operation:
-        yield Transition(row.prepared_ms, False, _HOLD, HELD)
+        yield Transition(row.prepared_ms, last=False, per_unit=_HOLD, phase=HELD)
         if row.state == "COMMITTED":
-            yield Transition(row.finished_ms, True, _SELL, SETTLED)
+            yield Transition(row.finished_ms, last=True, per_unit=_SELL, phase=SETTLED)
         elif row.state != "PREPARED":
-            yield Transition(row.finished_ms, True, _RELEASE, ABSENT)
+            yield Transition(row.finished_ms, last=True, per_unit=_RELEASE, phase=ABSENT)
     elif row.state == "COMMITTED" and (service, row.operation) in _CREDITS:
-        yield Transition(row.finished_ms, True, _CREDITS[service, row.operation])
+        yield Transition(row.finished_ms, last=True, per_unit=_CREDITS[service, row.operation])
 
 
 class Totals(msgspec.Struct, gc=False):

@@ -146,9 +146,9 @@ def _transitions(row: LedgerRow, before: str) -> Iterator[_Transition]:
     if row.state in ("ASKED", "REFUSED", before) or not isinstance(row.request, dict):
         return
     if before in ("", "ASKED"):
-        yield _Transition(row.prepared_ms, False, row.transaction, row.step)
+        yield _Transition(row.prepared_ms, last=False, transaction=row.transaction, step=row.step)
     if row.state not in ("PREPARED", "DONE"):
-        yield _Transition(row.finished_ms, True, row.transaction, row.step)
+        yield _Transition(row.finished_ms, last=True, transaction=row.transaction, step=row.step)
 
 
 class _RowsAhead:

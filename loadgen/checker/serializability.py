@@ -112,4 +112,6 @@ def _snapshot(number: int, snapshot: SnapshotRead) -> Observed:
         if answer.service in SIDES
         for key, values in zip(answer.request["keys"], answer.answer["lists"], strict=True)
     ]
-    return Observed(f"snapshot {number}", reads, True, snapshot.began_us, snapshot.mono_us)
+    return Observed(
+        f"snapshot {number}", reads, committed=True, began=snapshot.began_us, ended=snapshot.mono_us
+    )

@@ -104,7 +104,7 @@ class Meter:
         first = statuses()
         self._restarts = _restarts(first)
         self._watch([*first, status_of(CLIENT, CLIENT, os.getpid())], from_birth=False)
-        self._usage.samples.append(CpuSample(time.perf_counter_ns(), self._spent(), 0.0))
+        self._usage.samples.append(CpuSample(time.perf_counter_ns(), self._spent(), busy=0.0))
 
     def sample(self) -> None:
         """Read the CPU times, and look for the successor of any process that has exited.

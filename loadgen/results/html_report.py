@@ -264,7 +264,8 @@ def _throughput(axes: Axes, result: LoadResult) -> None:
     if shown := {kind: values for kind, values in outcomes.items() if any(values)}:
         colours = [COLOURS[kind] for kind in shown]
         axes.stackplot(times, *shown.values(), labels=list(shown), colors=colours, step="post")
-    if any(offered := _steps(result, attrgetter("offered"))):
+    offered = _steps(result, attrgetter("offered"))
+    if any(offered):
         axes.step(times, offered, where="post", color="black", linewidth=0.9, label="offered")
     axes.set_ylim(bottom=0)
     _legend(axes)

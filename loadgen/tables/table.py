@@ -97,9 +97,11 @@ def _quoted(first: str, lines: _Lines, separator: str, number: int) -> tuple[lis
     try:
         cells = next(csv.reader(take(), delimiter=separator, strict=True, skipinitialspace=True))
     except csv.Error as error:
-        return taken, TableRow(number, [], OPEN_QUOTE if len(taken) > 1 else f"not CSV ({error})")
+        return taken, TableRow(
+            number, cells=[], problem=OPEN_QUOTE if len(taken) > 1 else f"not CSV ({error})"
+        )
     if any(_is_row(line, cells, separator) for line in taken[1:]):
-        return taken, TableRow(number, [], OPEN_QUOTE)
+        return taken, TableRow(number, cells=[], problem=OPEN_QUOTE)
     return taken, TableRow(number, cells)
 
 

@@ -322,7 +322,7 @@ class _Sorter:
     def _sale(self, invoice: str, customer: str, country: str, line: Line) -> None:
         order = self._orders.get(invoice)
         if order is None:
-            order = self._orders[invoice] = Basket(invoice, customer, country, [])
+            order = self._orders[invoice] = Basket(invoice, customer, country, lines=[])
             self.trace.baskets.append(order)
         elif order.customer != customer:
             raise _BadRowError(f"invoice {invoice} has two customers", "CustomerID")
@@ -331,7 +331,7 @@ class _Sorter:
     def _credit(self, invoice: str, customer: str, line: Line) -> None:
         note = self._notes.get(invoice)
         if note is None:
-            note = self._notes[invoice] = CreditNote(invoice, customer, len(self._orders), [])
+            note = self._notes[invoice] = CreditNote(invoice, customer, len(self._orders), lines=[])
             self.trace.credit_notes.append(note)
         if note.customer == customer:
             note.lines.append(line)

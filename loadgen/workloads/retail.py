@@ -139,7 +139,7 @@ class _Even:
 
     def line(self, draw: random.Random) -> Line:
         number = draw.randrange(len(self._skus))
-        return Line(self._skus[number], 1, self._prices[number])
+        return Line(self._skus[number], quantity=1, unit_price_minor=self._prices[number])
 
 
 class _Shop:

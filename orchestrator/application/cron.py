@@ -80,18 +80,32 @@ _MONTHS: Final = (
     *("JUL", "AUG", "SEP", "OCT", "NOV", "DEC"),
 )
 _FIELDS: Final = (
-    _Field("minute", 0, 59, 60, "`*`, `5`, `0,30`, `0-10` or `*/15`"),
-    _Field("hour", 0, 23, 24, "`*`, `2`, `6,18`, `9-17` or `*/6`"),
-    _Field("day of month", 1, 31, 31, "`*`, `1,15`, `1-7` or `L` (the last)", special="LW?"),
-    _Field("month", 1, 12, 12, "`*`, `JAN,JUL`, `4-9` or `*/3`", _MONTHS),
+    _Field("minute", first=0, last=59, period=60, examples="`*`, `5`, `0,30`, `0-10` or `*/15`"),
+    _Field("hour", first=0, last=23, period=24, examples="`*`, `2`, `6,18`, `9-17` or `*/6`"),
+    _Field(
+        "day of month",
+        first=1,
+        last=31,
+        period=31,
+        examples="`*`, `1,15`, `1-7` or `L` (the last)",
+        special="LW?",
+    ),
+    _Field(
+        "month",
+        first=1,
+        last=12,
+        period=12,
+        examples="`*`, `JAN,JUL`, `4-9` or `*/3`",
+        names=_MONTHS,
+    ),
     _Field(
         "day of week",
-        0,
-        7,
-        7,
-        "`*`, `SAT,SUN`, `MON-FRI`, `MON#1` (the first Monday) or `5L` (the last Friday)",
-        _DAYS,
-        rf"0*[0-7]L|(0*[0-7]|{'|'.join(_DAYS)})#0*[1-5]",
+        first=0,
+        last=7,
+        period=7,
+        examples="`*`, `SAT,SUN`, `MON-FRI`, `MON#1` (the first Monday) or `5L` (the last Friday)",
+        names=_DAYS,
+        special=rf"0*[0-7]L|(0*[0-7]|{'|'.join(_DAYS)})#0*[1-5]",
     ),
 )
 

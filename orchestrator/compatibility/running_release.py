@@ -22,6 +22,7 @@ def forward(name: str) -> None:
         # A loaded package still has its old folder, and `lending` was rewritten when it moved.
         if not old.startswith("raytx.orchestrator.") or old == name or hasattr(module, "__path__"):
             continue
-        if not (new := current_name(old)).startswith("raytx.lending."):
+        new = current_name(old)
+        if not new.startswith("raytx.lending."):
             sys.modules.setdefault(new, module)
     sys.modules[name] = import_module(current_name(name))

@@ -99,7 +99,8 @@ class HttpAnswer(NamedTuple):
             raise ValueError(f"with more than {RESULT_BYTES_MAX:,} bytes")
         detail = ""
         try:
-            if isinstance(found := read_document(self.content), dict):
+            found = read_document(self.content)
+            if isinstance(found, dict):
                 return found
         except DefiniteError as error:
             # Give details only for content that looks like JSON. Otherwise the message could quote

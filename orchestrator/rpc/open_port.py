@@ -82,7 +82,13 @@ class OpenPort:
         self._handshake = frame(Handshake(SCHEMA_VERSION, endpoint.incarnation, endpoint.token))
         self._accepting = self._loop.create_task(self._accept())
         host, port = self._advertised or self._listener.getsockname()[:2]
-        return ActorAddress(endpoint.incarnation, endpoint.token, "", host, port, self._fingerprint)
+        return ActorAddress(
+            endpoint.incarnation,
+            endpoint.token,
+            host=host,
+            port=port,
+            fingerprint=self._fingerprint,
+        )
 
     def from_inside(self, address: ActorAddress) -> ActorAddress:
         """Adapt the result of `serve` to this machine, which may not reach what it advertises."""
@@ -90,7 +96,8 @@ class OpenPort:
         return replace(address, host=_LOOPBACK_OF.get(host, host), port=port)
 
     async def close(self) -> None:
-        for task in (tasks := [self._accepting, *self._visitors]):
+        tasks = [self._accepting, *self._visitors]
+        for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
         self._listener.close()
@@ -261,7 +268,8 @@ def parse_advertised(advertise: str) -> tuple[str, int]:
     """Split HOST:PORT, or raise E_CONFIG. Only the clients need be able to resolve the host."""
     host, _, port = advertise.rpartition(":")
     try:
-        is_host = not ipaddress.ip_address(host := host.strip("[]")).is_unspecified
+        host = host.strip("[]")
+        is_host = not ipaddress.ip_address(host).is_unspecified
     except ValueError:
         is_host = bool(_HOST_NAME.fullmatch(host))
     if not (is_host and port.isdecimal() and 0 < int(port) <= _PORT_MAX):

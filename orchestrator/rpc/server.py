@@ -127,7 +127,8 @@ class Endpoint:
 
     def adopt(self, transport: asyncio.Transport, received: bytes) -> None:
         """Serve a connection that another listener has accepted and begun to read."""
-        transport.set_protocol(session := _Session(self))
+        session = _Session(self)
+        transport.set_protocol(session)
         session.connection_made(transport)
         session.data_received(received)
 

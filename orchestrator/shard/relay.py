@@ -159,10 +159,25 @@ def _request_of(number: int, command: Command) -> RelayedRequest:
         identity = child_identity(parent.transaction, command.identity or parent.transaction, step)
         parent = msgspec.structs.replace(parent, identity=identity)
         return SubmitRequest(
-            number, step.key, step.saga, step.input, 0, origin=parent, start_ms=step.at_ms
+            number,
+            step.key,
+            step.saga,
+            step.input,
+            duration_ms=0,
+            origin=parent,
+            start_ms=step.at_ms,
         )
     sender = f"transaction {command.transaction}"
-    return SignalRequest(number, step.key, "", step.event, step.item, step.body, sender, parent)
+    return SignalRequest(
+        number,
+        step.key,
+        transaction="",
+        event=step.event,
+        item=step.item,
+        body=step.body,
+        sender=sender,
+        origin=parent,
+    )
 
 
 def _reply_to(command: Command, outcome: OutcomeMessage) -> Reply:

@@ -205,7 +205,9 @@ class Scheduler:
         key = schedule.key_of(tick_ms)
         origin = Tick(schedule.name, tick_ms, identity)
         answer = await self._relay.submit(
-            SubmitRequest(0, key, self._saga.name, payload, 0, origin=origin)
+            SubmitRequest(
+                number=0, key=key, saga=self._saga.name, input=payload, duration_ms=0, origin=origin
+            )
         )
         if answer.status is OutcomeStatus.ACCEPTED:
             # The log has not moved the schedule if the tick has joined an existing transaction.

@@ -64,7 +64,9 @@ class LongFlows:
         """Return the records of flows, given the (txn, sequence, data) that the cache lacks."""
         found = {txn: self._flows[txn] for txn in transactions if txn in self._flows}
         for txn, rows in groupby(sorted(chain(*results)), itemgetter(0)):
-            found[txn] = (found.get(txn) or _Flow(FlowRecords(), 0, 0)).extended(list(rows))
+            found[txn] = (found.get(txn) or _Flow(FlowRecords(), last_sequence=0, size=0)).extended(
+                list(rows)
+            )
         for txn, flow in found.items():
             if flow.length >= RECORDS_MIN or flow.size >= BYTES_MIN:
                 self._keep(txn, flow)

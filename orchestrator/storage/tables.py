@@ -523,7 +523,7 @@ class LogTables(Tables):
 
     def look_up(self, keys: Sequence[str], transactions: Sequence[str]) -> LookedUp:  # noqa: ARG002
         """Look up keys. A remote engine also reads the transactions, if all of them are small."""
-        return LookedUp(self.bound_to(keys), None, Counter())
+        return LookedUp(self.bound_to(keys), stored=None, sizes=Counter())
 
     @abstractmethod
     def begun_records(self, transactions: Sequence[str]) -> list[Begun]:

@@ -376,7 +376,17 @@ class AppendBatch:
                 return FULL
             at_ms = record.at_ms
             self._store_begun(
-                Begun(record.transaction, record.key, b"", "", 0, b"", at_ms, at_ms, 0)
+                Begun(
+                    record.transaction,
+                    record.key,
+                    fingerprint=b"",
+                    saga="",
+                    version=0,
+                    input=b"",
+                    began_ms=at_ms,
+                    deadline_ms=at_ms,
+                    duration_ms=0,
+                )
             )
             self._decided(
                 Decided(
@@ -648,7 +658,9 @@ class AppendBatch:
         flow = self._flows[txn]
         stored = self._loss.woken(self._with_findings(txn), record.at_ms)
         if record.known_events is not None:
-            flow = FlowRecords([], flow.wakes[-1:], flow.events[record.known_events :])
+            flow = FlowRecords(
+                stages=[], wakes=flow.wakes[-1:], events=flow.events[record.known_events :]
+            )
         return AppendResult(AppendStatus.STORED, stored=stored.with_records(flow))
 
     def _remove_sleeper(self, txn: str, deadline_ms: int) -> None:
@@ -673,7 +685,9 @@ class AppendBatch:
         """Remember that an aborted flow has refused an event; return its successor, or ""."""
         acts = self._acts_on(record.transaction)
         if all(act.kind not in (ActKind.LATE_EVENT, ActKind.REDRIVE) for act in acts):
-            self._store_act(Act(record.transaction, ActKind.LATE_EVENT, "", "", record.at_ms))
+            self._store_act(
+                Act(record.transaction, ActKind.LATE_EVENT, who="", reason="", at_ms=record.at_ms)
+            )
         return successor(acts)
 
     def _store_event(self, record: Signalled) -> AppendResult:
@@ -876,7 +890,7 @@ def _flow_records(known: Mapping[str, StoredTransaction]) -> dict[str, FlowRecor
     for txn, stored in known.items():
         if stored.woken_ms:
             stages = [stored.begun.delay(), *stored.replacements]
-            flows[txn] = FlowRecords(stages, [Woken(txn, 0, stored.woken_ms)])
+            flows[txn] = FlowRecords(stages, [Woken(txn, stage=0, at_ms=stored.woken_ms)])
     return flows
 
 

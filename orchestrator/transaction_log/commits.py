@@ -73,7 +73,8 @@ def read_commits(
     """
     with closing(place.read_log()) as log:
         positions = Positions(log)
-        positions.check(start := after or positions.oldest)
+        start = after or positions.oldest
+        positions.check(start)
         if not start.branch and start.sequence and place.losses():
             raise DefiniteError(
                 ErrorCode.POSITION_LOST,

@@ -154,7 +154,9 @@ class Eraser:
                 obstacle = str(error)
             if not obstacle:
                 return
-            blocked = ErasureProgress(self.progress.finished, f"{where}: {obstacle}", True)
+            blocked = ErasureProgress(
+                self.progress.finished, f"{where}: {obstacle}", is_blocked=True
+            )
             if blocked != self.progress:
                 log_event("erasure_blocked", level="WARNING", message=blocked.detail)
             self.progress = blocked

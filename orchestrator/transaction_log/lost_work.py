@@ -120,7 +120,8 @@ class LastLoss(NamedTuple):
 
         That is not so after a loss that a running actor has witnessed and counted.
         """
-        return (decided := stored.decided) is not None and any(
+        decided = stored.decided
+        return decided is not None and any(
             decided.at_ms < loss.at_ms and not loss.is_counted for loss in self.losses
         )
 
@@ -131,7 +132,9 @@ class LastLoss(NamedTuple):
         assert decided is not None
         if self.may_have_run(parent):
             earliest_ms = min(self.earliest_ms(parent), decided.at_ms)
-            return Doubt(earliest_ms, (), decided.at_ms if self.is_inherited else 0)
+            return Doubt(
+                earliest_ms, doubted_sagas=(), decided_ms=decided.at_ms if self.is_inherited else 0
+            )
         if self.needs_check(parent):
             return Doubt(decided.at_ms, (*begun.doubted_sagas, begun.saga))
         return None

@@ -109,7 +109,17 @@ class ScheduleStates:
             count = len(skipped)
             last = tick_text(skipped[-1])
             self._undone.add(
-                [Undone(state.name, "", count, now_ms, last, cause, state.transaction)]
+                [
+                    Undone(
+                        state.name,
+                        code="",
+                        count=count,
+                        at_ms=now_ms,
+                        example=last,
+                        cause=cause,
+                        previous=state.transaction,
+                    )
+                ]
             )
 
     def _set(self, states: dict[str, ScheduleState]) -> None:

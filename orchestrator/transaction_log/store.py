@@ -117,7 +117,7 @@ REPLY_BYTES_MAX = 32 * 1024 * 1024
 TAKE_BYTES_MAX = 4 * REPLY_BYTES_MAX
 # For these record types, the rules may need data that is not kept in memory.
 _READ_TABLES = frozenset({Act, Staged, Woken, Signalled})
-_NO_SHARD = ShardProgress("", "", 0, 0)
+_NO_SHARD = ShardProgress(run="", incarnation="", takes=0, last_sequence=0)
 
 
 class StaleMemoryError(Exception):
@@ -250,7 +250,14 @@ class LogStore:
         """
         latest = self._memory.shards.get(request.shard, _NO_SHARD).incarnation
         if request.deployment_run != self.run or (request.after and latest != request.incarnation):
-            return TakeReply(SCHEMA_VERSION, [], [], self._watermark.ms, 0, self._watermark.exempt)
+            return TakeReply(
+                SCHEMA_VERSION,
+                epochs=[],
+                open=[],
+                watermark_ms=self._watermark.ms,
+                restarts=0,
+                exempt=self._watermark.exempt,
+            )
         return self._on_reserved_space(lambda: self._take(request, now_ms))
 
     def start_from_backup(self, taken_ms: int, now_ms: int) -> bool:
@@ -381,7 +388,7 @@ class LogStore:
         try:
             statuses, last_act = self.erasures.store(part, self._unsettled, last_act, now_ms)
         except StoreRejectedError as error:
-            return ForgetReply([], self.erasures.stored, str(error))
+            return ForgetReply(statuses=[], number=self.erasures.stored, rejection=str(error))
         self._memory = self._memory._replace(last_act=last_act)
         self.tables.drop_cached_records()
         return ForgetReply(statuses, self.erasures.stored)
@@ -436,7 +443,13 @@ class LogStore:
             self._save_sequences(requests, changes)
             if failed := {row[-1]: row[4] for row in changes.aborted if is_failure(row[4])}:
                 self.undone.add(
-                    Undone(begun.saga, failed[begun.transaction], 1, now_ms, begun.transaction)
+                    Undone(
+                        begun.saga,
+                        failed[begun.transaction],
+                        count=1,
+                        at_ms=now_ms,
+                        example=begun.transaction,
+                    )
                     for begun in self._begun_records(failed.keys(), requests)
                     if begun.has_no_caller
                 )
@@ -795,7 +808,8 @@ class LogStore:
     def _may_be_late_event(self, record: object) -> bool:
         if type(record) is not Signalled:
             return False
-        return (flow := self._open.get(record.transaction)) is None or flow.decided is not None
+        flow = self._open.get(record.transaction)
+        return flow is None or flow.decided is not None
 
     def _count_take(self, request: TakeRequest, changes: LogChanges) -> int:
         """Count a shard's incarnations that took partitions in this run; return its restarts."""
@@ -814,7 +828,7 @@ class LogStore:
         """Assign the partitions to the incarnation, raising the epoch if the owner changes."""
         owners = {}
         for partition in request.partitions:
-            owner = self._owners.get(partition) or Owner(-1, 0, "")
+            owner = self._owners.get(partition) or Owner(-1, epoch=0, incarnation="")
             if (owner.shard, owner.incarnation) != (request.shard, request.incarnation):
                 owner = Owner(request.shard, owner.epoch + 1, request.incarnation)
             owners[partition] = owner

@@ -149,7 +149,8 @@ class _Search:
         rows = {row.transaction: row for row in page}
         records = self._tables.begun_records(list(rows))
         for begun in records:
-            if self._test(begun, (row := rows[begun.transaction]).stage):
+            row = rows[begun.transaction]
+            if self._test(begun, row.stage):
                 self._found[row.transaction] = row
         return sum(len(begun.input) for begun in records)
 

@@ -118,7 +118,8 @@ def extends_any(codec: Codec, new: bytes, is_old: Callable[[bytes], bool], marks
     is_spare: dict[Member, bool] = {}
     for record, own, _ in records:
         for key in own:
-            if is_spare.get(member := (type(record), key), True):
+            member = (type(record), key)
+            if is_spare.get(member, True):
                 is_spare[member] = _mark(*member) not in known and _is_spare(record, own, key)
     limit = max(min(GUESSES_MAX, GUESSED_BYTES_MAX // len(new)), GUESSES_MIN)
     for added in islice(_guesses([member for member, spare in is_spare.items() if spare]), limit):
@@ -238,7 +239,8 @@ def _guesses(members: Sequence[Member]) -> Iterator[Sequence[Member]]:
             yield (neighbours := own[start : start + size])
             # A base class gives its new fields to several classes.
             keys = {key for _, key in neighbours}
-            if len(namesakes := [member for member in members if member[1] in keys]) > size:
+            namesakes = [member for member in members if member[1] in keys]
+            if len(namesakes) > size:
                 yield namesakes
     ends = ([own[start:] for start in range(len(own), -1, -1)] for own in by_class.values())
     for appended in islice(product(*ends), GUESSES_MAX // 8):

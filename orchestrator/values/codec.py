@@ -156,7 +156,8 @@ class Codec:
         plain, defaults = self._split_defaults(value)
         if (notes := self._notes_by_defaults.get(defaults)) is not None:
             with suppress(ValidationError):
-                return (payload := join_notes(plain, notes)), self.decode(payload)
+                payload = join_notes(plain, notes)
+                return payload, self.decode(payload)
         found = self._search(value, is_result=is_result, sorts_numbers=sorts_numbers)
         if plain and len(self._notes_by_defaults) < _DEFAULTS_MAX:
             stored, notes = split_notes(found[0])
@@ -333,7 +334,8 @@ def encode_request(request: Any, targets: Collection[Codec]) -> bytes:
     (target,) = targets
     if not target.is_open and (payload := target.shortcut(request)):
         return with_notes(payload, Notes(layouts=target.layouts)) if target.layouts else payload
-    if type(request := boxed(target.model, request)) is target.model:
+    request = boxed(target.model, request)
+    if type(request) is target.model:
         return target.encode(request)[0]
     return encode_data(request, keeps_types=target.is_open, layouts=target.layouts)
 
@@ -483,7 +485,8 @@ class _Search:
                 # Cache the error, because retrying for each form would take exponential time in
                 # nested models.
                 self._instances[id(part)] = part, error
-        if isinstance(found := self._instances[id(part)][1], ValueError):
+        found = self._instances[id(part)][1]
+        if isinstance(found, ValueError):
             raise found
         return found
 

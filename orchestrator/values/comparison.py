@@ -137,7 +137,9 @@ class Comparison:
                 parts = part, getattr(read, name)
                 if not _is_computed(read, name) and not _have_same_content(*parts):
                     sent_data, read_data = map(_content, parts)
-                    difference = Difference((*self._path, name), sent_data, read_data, True)
+                    difference = Difference(
+                        (*self._path, name), sent_data, read_data, is_attribute=True
+                    )
                     self.differences.append(difference)
 
     def _maps(self, sent: dict[Any, Any], read: dict[Any, Any]) -> FieldsSet:

@@ -63,7 +63,8 @@ def grouped(results: Iterable[RedriveResult]) -> list[ResultGroup]:
 
 def refuse_older_deployment(place: Place) -> None:
     """Raise E_NOT_REDRIVABLE if the running release would not understand the request."""
-    if (running := data_version(place)).data_format < FIRST_FORMAT:
+    running = data_version(place)
+    if running.data_format < FIRST_FORMAT:
         raise DefiniteError(
             ErrorCode.NOT_REDRIVABLE,
             f"the deployment runs {running.describe()}, which cannot redrive: upgrade the "

@@ -419,7 +419,9 @@ class _Attempt:
         self._logged = logged
         self._ends_part = logged.decided is None
         # A part is compared like a commit.
-        self._decided = logged.decided or Decided(logged.begun.transaction, Decision.COMMIT, 0)
+        self._decided = logged.decided or Decided(
+            logged.begun.transaction, Decision.COMMIT, at_ms=0
+        )
         self._commits = self._decided.decision is Decision.COMMIT
         self._committed = states
         self._holds = holds

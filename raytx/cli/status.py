@@ -142,7 +142,8 @@ def _state_text(observed: Observed, advice: Sequence[Advice]) -> RenderableType:
 def _statuses(data: Path, timeout_s: float | None) -> list[SentStatus]:
     """Ask the actors. If none are running, the error also names the rows that stay locked."""
     try:
-        record = (place := place_at(data)).running()
+        place = place_at(data)
+        record = place.running()
         if record and record.crash and record.state == "starting":
             output.print_note(describe_restart(place, record))
         return actor_statuses(data, timeout_s)
@@ -194,7 +195,8 @@ def advice_text(advice: Sequence[Advice]) -> RenderableType:
     if not advice:
         return Text("no problems found", "green")
     table = Table(box=None, pad_edge=False, show_header=False)
-    for incident in (found := incidents(advice)):
+    found = incidents(advice)
+    for incident in found:
         severity = Text(incident.severity, _STYLES[incident.severity])
         what = "\n- ".join([incident.headline, *incident.counts])
         table.add_row(severity, Text(what), Text(complete_commands(incident.remedy)))

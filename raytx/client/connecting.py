@@ -142,7 +142,8 @@ def _check_deployment(deployment: Deployment, *, may_deploy: bool) -> None:
 
 
 def _join(directory: Path, app: str | App | None, *, is_lazy: bool) -> Client:
-    if is_hosted(place := place_at(directory)):
+    place = place_at(directory)
+    if is_hosted(place):
         return connect_in_process(directory, None, None)
     path, found = app_in_process(app)
     try:

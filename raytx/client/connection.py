@@ -352,7 +352,8 @@ class Connection:
         return self.follower.start(partial(self._snapshots.read, queries, timeout_s))
 
     def send_question(self, make: Callable[[int], Question]) -> int:
-        _check_sendable(request := make(next(self._numbers)))
+        request = make(next(self._numbers))
+        _check_sendable(request)
         with self._lock:
             self._queue.append(request)
             wake = not self._woken
@@ -429,7 +430,8 @@ class Connection:
         self._full_until_s.clear()
         self._down_until_s.clear()
         for caller in before:
-            self._closing.add(task := self._loop.create_task(caller.close()))
+            task = self._loop.create_task(caller.close())
+            self._closing.add(task)
             task.add_done_callback(self._closing.discard)
         self._in_doubt.update(map(_NUMBER, operations))
         self._send(operations)

@@ -113,7 +113,8 @@ class Room:
         if self._free:
             self._free -= 1
             return
-        self._waiters.append(waiter := asyncio.get_running_loop().create_future())
+        waiter = asyncio.get_running_loop().create_future()
+        self._waiters.append(waiter)
         try:
             await waiter
         except asyncio.CancelledError:
@@ -126,7 +127,8 @@ class Room:
 
     def _release(self) -> None:
         while self._waiters:
-            if not (waiter := self._waiters.popleft()).done():
+            waiter = self._waiters.popleft()
+            if not waiter.done():
                 waiter.set_result(None)
                 return
         self._free += 1
@@ -241,7 +243,8 @@ class Follower:
 
     def _spawn(self, work: Callable[[], Any]) -> None:
         if not self._failure:
-            self._tasks.add(task := self._loop.create_task(work()))
+            task = self._loop.create_task(work())
+            self._tasks.add(task)
             task.add_done_callback(self._ended)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
@@ -290,7 +293,11 @@ class Follower:
             delays = backoff(RETRY_S_MIN, RETRY_S_MAX)
             while (message := await self._look_up(transaction)) is None:  # noqa: ASYNC110 - a retry
                 await asyncio.sleep(next(delays))
-            _deliver(handle, _Goal(transaction, handle.key, handle._value_type, False), message)
+            _deliver(
+                handle,
+                _Goal(transaction, handle.key, handle._value_type, needs_applied=False),
+                message,
+            )
         if handle._done:
             handle._get()
             return None
@@ -392,7 +399,9 @@ class Follower:
 
         None means that the caller should retry.
         """
-        message, _ = await self._ask(lambda number: LookupRequest(number, "", transaction))
+        message, _ = await self._ask(
+            lambda number: LookupRequest(number, key="", transaction=transaction)
+        )
         assert message is not None
         is_refused = message.status is OutcomeStatus.REJECTED and message.code != ErrorCode.UNKNOWN
         return None if is_refused or message.status is OutcomeStatus.RETRY else message
@@ -460,7 +469,7 @@ def _deliver(handle: Pending[Any], goal: _Goal, message: OutcomeMessage) -> None
 def _until_accepted(request: Request, number: int) -> LookupRequest:
     if isinstance(request, SubmitRequest):
         fingerprint = input_fingerprint(request.saga, request.input)
-        return LookupRequest(number, request.key, "", fingerprint, Until.ACCEPTED)
+        return LookupRequest(number, request.key, fingerprint=fingerprint, until=Until.ACCEPTED)
     key = "" if isinstance(request, ActRequest) else request.key
     return LookupRequest(number, key, request.transaction, until=Until.ACCEPTED)
 

@@ -165,7 +165,8 @@ def json_snapshot(
     answers = {}
     refused = {}
     for label, (service, name, _) in queries.items():
-        if isinstance(one := found[label], Refused):
+        one = found[label]
+        if isinstance(one, Refused):
             refused[label] = {"code": one.code, "message": redact(one.message)}
         else:
             models = _answer_models(app, service, name)

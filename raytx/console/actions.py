@@ -121,7 +121,15 @@ class ActionPages:
             result = ActionReport(action, who, reason, value)
         except RaytxError as error:
             definite = not isinstance(error, IndefiniteError)
-            result = ActionReport(action, who, reason, None, error.message, error.code, definite)
+            result = ActionReport(
+                action,
+                who,
+                reason,
+                value=None,
+                error=error.message,
+                code=error.code,
+                definite=definite,
+            )
         number = next(self._numbers)
         self._results[number] = result
         self._results.pop(number - RESULTS_MAX, None)

@@ -215,7 +215,9 @@ def picture(found: Timeline, now_ms: int, failed: Sequence[Traceback]) -> Pictur
     if found.decided_ms:
         ending = TrackPhase.COMMIT if found.decision == "COMMIT" else TrackPhase.ROLLBACK
         whole.append(_bar(scale, decided_ms, until_ms, ending, going=not found.ended_ms))
-    own = DrawnTrack("transaction", "log", whole, [], ", ".join(bar.title for bar in whole))
+    own = DrawnTrack(
+        "transaction", "log", whole, marks=[], summary=", ".join(bar.title for bar in whole)
+    )
     rows = [_with_failures(own, scale, by_step[""], found.began_ms)]
     for track in drawn:
         row = _drawn_track(scale, track, found.began_ms)

@@ -52,7 +52,7 @@ class ConsoleConnection:
     """
 
     def __init__(self, place: Place, points: Sequence[Point] = ()) -> None:
-        self.status = ConnectionStatus(ConnectionState.DOWN, _now_ms(), "")
+        self.status = ConnectionStatus(ConnectionState.DOWN, _now_ms(), reason="")
         self.metrics = RecentMetrics(points)
         self._place = place
         self._deployment: Deployment | None = None

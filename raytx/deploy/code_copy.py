@@ -429,7 +429,8 @@ def _relink(copy: Path, before: DeployedCode, code: DeployedCode) -> None:
     """Point a copy at the present neighbours of its code, which may now be in another folder."""
     for place, target in code.links.items() - before.links.items():
         with suppress(OSError):
-            (draft := copy / f"{DRAFT}{os.getpid()}").symlink_to(target)
+            draft = copy / f"{DRAFT}{os.getpid()}"
+            draft.symlink_to(target)
             draft.replace(copy / place)
     # The copy itself is complete, so a full disk must not keep it from starting.
     with suppress(DefiniteError):

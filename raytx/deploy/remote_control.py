@@ -38,13 +38,15 @@ def stop_remotely(place: Place, progress: Callable[[str], None]) -> None:
 def requested_code(place: Place) -> str:
     """Return the digest of the code that a reload has requested, or ""."""
     assert isinstance(place, PostgresPlace)
-    return "" if (request := read_lease(place.url).request) == STOP else request
+    request = read_lease(place.url).request
+    return "" if request == STOP else request
 
 
 def request_on_cluster(place: Place, code: DeployedCode) -> bool:
     """Ask a cluster's supervisor to deploy a copy; return False if it has another request."""
     assert isinstance(place, PostgresPlace)
-    if not (state := read_lease(place.url)).is_taken(LEASE_S):
+    state = read_lease(place.url)
+    if not state.is_taken(LEASE_S):
         raise unreachable_error(
             f"the deployment on {place.data} has no supervisor: start one (`raytx up --address`)"
         )

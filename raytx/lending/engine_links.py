@@ -214,7 +214,8 @@ class _LibpqLink(EngineLink):
         else:
             driver = native
             native.prepare_threshold = None
-            follow_psycopg(native, activity := Activity())
+            activity = Activity()
+            follow_psycopg(native, activity)
             if self.is_async:
                 driver = sys.modules["psycopg"].Connection(native.pgconn)
                 driver.autocommit = True

@@ -475,7 +475,8 @@ class HttpApi:
         return _data_response(json_forms.json_snapshot(app, queries, found))
 
     def _require_query(self, caller: Caller, service: str, name: str) -> None:
-        caller.require("queries", full_name := f"{service}.{name}")
+        full_name = f"{service}.{name}"
+        caller.require("queries", full_name)
         if caller.token is not None and full_name not in caller.token.queries:
             query = json_forms.query_of(self._client.deployment.app, service, name)
             if query is not None and query.request is NoRequest:

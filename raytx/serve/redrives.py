@@ -29,7 +29,8 @@ def operator_of(caller: Caller) -> str:
 async def redrive(client: Client, request: Request, who: str, timeout_s: float) -> Redriven:
     reason, include = requests.redrive_of(request)
     # An operator may also give a key, but the caller's right was checked for an id.
-    if not is_id(transaction := request.path_params["transaction"]):
+    transaction = request.path_params["transaction"]
+    if not is_id(transaction):
         raise invalid_input("transaction: must be an id of 32 hexadecimal digits", "transaction")
     (result,) = await asyncio.to_thread(
         Operator(client, timeout_s).redrive, [transaction], who=who, reason=reason, include=include

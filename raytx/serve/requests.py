@@ -116,7 +116,8 @@ def start_of(request: Request) -> datetime | None:
     if "at" not in request.query_params:
         return None
     with suppress(ValueError):
-        if (at := datetime.fromisoformat(_single_text(request, "at"))).tzinfo is not None:
+        at = datetime.fromisoformat(_single_text(request, "at"))
+        if at.tzinfo is not None:
             return at
     raise _invalid_parameter("at", "must be a time with a zone, such as 2030-01-02T09:00:00Z")
 

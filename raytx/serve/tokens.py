@@ -84,7 +84,8 @@ class Token:
             )
         object.__setattr__(self, "secret", tuple(secrets))
         for right in _VERBS:
-            if not _is_texts(names := getattr(self, right)):
+            names = getattr(self, right)
+            if not _is_texts(names):
                 raise config_error(
                     f'token {self.name!r}: `{right}` must be a list of names, or ["*"] for all'
                 )

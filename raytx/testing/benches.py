@@ -200,7 +200,15 @@ class ServiceBench:
             raise KeyError(f"{name} of {transaction} already has a ledger row")
         operation = self._operations[name]
         payload = _encoded(request, operation.request_codec)
-        command = Command(transaction, name, _RUN_KINDS[state], 1, 1, name, payload)
+        command = Command(
+            transaction,
+            name,
+            _RUN_KINDS[state],
+            attempt=1,
+            epoch=1,
+            operation=name,
+            request=payload,
+        )
         run = self._transact if operation.locks else self._start
         try:
             return unboxed(fresh_context().run(run, operation, command, state))
@@ -236,7 +244,13 @@ class ServiceBench:
         committed = self.state.layer()
         locks.committed = committed.value
         entry = locks.entries.get(transaction) or Entry(
-            transaction, 0, transaction, (0, "", transaction), "", Caution.ALONE, 0
+            transaction,
+            execution=0,
+            order=transaction,
+            age=(0, "", transaction),
+            peer="",
+            caution=Caution.ALONE,
+            ticket=0,
         )
         if transaction in self._holds and not entry.rows and (waits := self._resume(entry)):
             return waits
@@ -333,7 +347,7 @@ class ServiceBench:
             raise KeyError(f"{name} of {transaction} is {row.state}, not PREPARED")
         operation = self._operations[name]
         kind = Kind.COMMIT if state == "COMMITTED" else Kind.ROLLBACK
-        command = Command(transaction, name, kind, 1, 1, name)
+        command = Command(transaction, name, kind, attempt=1, epoch=1, operation=name)
         sent, returned = self._payloads[transaction, name]
         if operation.is_async:
             call = call_outside(operation, replace(command, request=sent), returned)

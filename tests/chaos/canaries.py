@@ -87,7 +87,8 @@ class Raytx:
     """
 
     def __init__(self, work: Path, environment: Mapping[str, str]) -> None:
-        self.data, self.answers = work / "data", work / "answers"
+        self.data = work / "data"
+        self.answers = work / "answers"
         self.answers.mkdir()
         self.environment = dict(environment)
         self._number = 0
@@ -269,7 +270,8 @@ def crawl(raytx: Raytx, first: str, pages_max: int = 60) -> None:
     """Follow links within one site."""
     site = re.match(r"http://[^/]+", first)
     assert site is not None
-    waiting, seen = [first], {first}
+    waiting = [first]
+    seen = {first}
     while waiting and len(seen) < pages_max * 3:
         address = waiting.pop(0)
         text = fetch(address)
@@ -337,7 +339,8 @@ def main() -> int:
     )
     parser.add_argument("--keep", action="store_true", help="leave the directory for looking into")
     options = parser.parse_args()
-    work, word = Path(tempfile.mkdtemp(prefix="raytx-canaries-")), f"CANARY{secrets.token_hex(6)}"
+    work = Path(tempfile.mkdtemp(prefix="raytx-canaries-"))
+    word = f"CANARY{secrets.token_hex(6)}"
     python_path = os.pathsep.join([str(TESTS), str(TESTS.parent), os.environ.get("PYTHONPATH", "")])
     raytx = Raytx(
         work,

@@ -79,7 +79,7 @@ class Vault(Service):
     """Accepts most payments, refuses some, and fails on the first attempt for others."""
 
     name = "vault"
-    failed: set[int] = set()  # noqa: RUF012 - of this process
+    failed: set[int] = set()
 
     def prepare_charge(self, state: State, request: Payment) -> Shown | Refused:
         """Charge the card, and write secrets to the log and to errors."""

@@ -59,10 +59,8 @@ class Occurrences:
         for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1):
             try:
                 found = json.loads(line)
-                by, counts = (
-                    str(found["by"]),
-                    {str(row): int(times) for row, times in found["marks"].items()},
-                )
+                by = str(found["by"])
+                counts = {str(row): int(times) for row, times in found["marks"].items()}
             except (ValueError, TypeError, KeyError, AttributeError):
                 raise ValueError(f"{path}:{number} is no line of marks") from None
             self.add(by, counts)

@@ -15,7 +15,9 @@ from raytx.orchestrator.storage.engines import place_at
 
 
 def test_a_client_survives_a_cut_off_node_a_reload_and_a_lost_head(site: Site) -> None:
-    head, worker, place = site.head, site.worker, place_at(site.url)
+    head = site.head
+    worker = site.worker
+    place = place_at(site.url)
     site.plug_in(worker)
     site.write_app(worker, "red")
     up = "up --address auto --app ticket_desk:app --shards 1 --working-dir source"
@@ -25,7 +27,9 @@ def test_a_client_survives_a_cut_off_node_a_reload_and_a_lost_head(site: Site) -
     site.plug_in(head)
     first = json.loads(site.raytx(worker, up).stdout)
     second = json.loads(site.raytx(head, "up --address auto").stdout)
-    assert (second["run"], second["host"], second["data"]) == (first["run"], worker, site.url)
+    assert second["run"] == first["run"]
+    assert second["host"] == worker
+    assert second["data"] == site.url
     with connect(site.url) as client:
         assert {one["node"] for one in client.deployment.statuses()} == {head, worker}
         cut_off = draw(client, 1)["node"]
@@ -55,8 +59,11 @@ def test_a_client_survives_a_cut_off_node_a_reload_and_a_lost_head(site: Site) -
 
 
 def test_no_supervisor_starts_code_that_would_change_an_open_transaction(site: Site) -> None:
-    head, worker, place = site.head, site.worker, place_at(site.url)
-    up, refusal = "up --address auto --app ticket_desk:app", "step 'draw' was removed or renamed"
+    head = site.head
+    worker = site.worker
+    place = place_at(site.url)
+    up = "up --address auto --app ticket_desk:app"
+    refusal = "step 'draw' was removed or renamed"
     renamed = APP.replace('Step(name="draw",', 'Step(name="pull", operation="draw",')
     waiting = APP.replace("import App,", "import App, NotYet,").replace(
         "-> Ticket:\n", "-> Ticket | NotYet:\n        return NotYet()\n"

@@ -51,9 +51,11 @@ def open_count(place):
 
 class Orders:
     def __init__(self, client):
-        self.client, self.numbers = client, itertools.count()
+        self.client = client
+        self.numbers = itertools.count()
         self.workload = make_workload("away", 1, ORDERS, parse_lines("1-2"))
-        self.accepted, self.refused = [], []
+        self.accepted = []
+        self.refused = []
         for books in self.workload.seed_inputs():
             assert client.submit("open_books", books).outcome(WAIT_S).committed
 
@@ -126,7 +128,8 @@ def check(place, orders):
     audit = raytx("audit", place)
     # This proves that no refused order was started.
     assert audit["committed"] + audit["aborted"] == outcomes.total()
-    assert (audit["committed"], audit["losses"]) == (outcomes["COMMITTED"], [])
+    assert audit["committed"] == outcomes["COMMITTED"]
+    assert audit["losses"] == []
     restarts = [one["restarts"] for one in raytx("status", place)["actors"]]
     print(f"audit ok: {dict(outcomes)}, {len(orders.refused)} refused; restarts {restarts}")
     assert max(restarts) <= 1

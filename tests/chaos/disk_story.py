@@ -75,11 +75,17 @@ class Story(NamedTuple):
 def log_story(seed: int, steps: int, reserved: int = RESERVED) -> Story:
     """A script that begins, decides, parks and ends transactions, takes partitions and purges."""
     draw = random.Random(f"log story {seed}")
-    counter, sequence = itertools.count(1), itertools.count(1)
+    counter = itertools.count(1)
+    sequence = itertools.count(1)
     undecided: list[str] = []
     unended: list[str] = []
     script: list[Callable[[LogStore], object]] = [
-        lambda store: store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
+        lambda store: store.take(
+            TakeRequest(
+                schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+            ),
+            NOW,
+        )
     ]
 
     def batch(now_ms: int) -> list[Record]:
@@ -99,7 +105,7 @@ def log_story(seed: int, steps: int, reserved: int = RESERVED) -> Story:
                 if draw.random() < 0.8
                 else [
                     Parked(txn, "pay", "E_X", "no", now_ms),
-                    Parked(txn, "pay", "", "", now_ms),
+                    Parked(txn, "pay", code="", message="", at_ms=now_ms),
                     Ended(txn, now_ms),
                 ]
             )
@@ -113,7 +119,11 @@ def log_story(seed: int, steps: int, reserved: int = RESERVED) -> Story:
             script.append(lambda store, number=number: store.register_store("vault", "u", number))  # type: ignore[misc]
         else:
             request = AppendRequest(
-                1, 0, "first", next(sequence), [EpochRecord(1, record) for record in batch(now_ms)]
+                schema=1,
+                shard=0,
+                incarnation="first",
+                sequence=next(sequence),
+                records=[EpochRecord(1, record) for record in batch(now_ms)],
             )
             script.append(
                 lambda store, request=request, now_ms=now_ms: store.append([request], now_ms)
@@ -204,7 +214,9 @@ class Lives:
     """
 
     def __init__(self, story: Story, states: list[State], disk: SimulatedDisk) -> None:
-        self.story, self.states, self.disk = story, states, disk
+        self.story = story
+        self.states = states
+        self.disk = disk
         # The number of steps that are known to be durable.
         self.done = 0
         self.lives = 0

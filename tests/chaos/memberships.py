@@ -24,8 +24,11 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.testing.postgres_server import PostgresServer
 
-MEMBERS, RENEWALS, MONTH = 1_000, 12, timedelta(seconds=4)
-DECLINED_IN, CANCELLED_IN = 5, 9
+MEMBERS = 1_000
+RENEWALS = 12
+MONTH = timedelta(seconds=4)
+DECLINED_IN = 5
+CANCELLED_IN = 9
 
 
 class Month(BaseModel):

@@ -49,8 +49,10 @@ class TimedFeed:
     """A feed that ends after some time, for a closed loop of a given duration."""
 
     def __init__(self, feed: OrderFeed, seconds: float) -> None:
-        self._feed, self._until_s = feed, time.monotonic() + seconds
-        self.work, self.settle = feed.work, feed.settle
+        self._feed = feed
+        self._until_s = time.monotonic() + seconds
+        self.work = feed.work
+        self.settle = feed.settle
 
     def take(self) -> Work | None:
         """See `Feed.take`."""
@@ -84,7 +86,8 @@ def measured(client: Client) -> Iterator[Memory]:
     statuses = client.deployment.statuses(5.0)
     processes = {status["name"]: psutil.Process(status["pid"]) for status in statuses}
     processes["client"] = psutil.Process(os.getpid())
-    memory, done = Memory(), threading.Event()
+    memory = Memory()
+    done = threading.Event()
 
     def watch() -> None:
         while not done.wait(SAMPLE_S):
@@ -115,7 +118,8 @@ def capacity(
 
 def cpu_us(meter: Meter, tally: Tally) -> dict[str, float]:
     """CPU time per committed order, by role; other load on the machine does not affect it."""
-    used, committed = meter.stop().cpu_s, max(tally.orders.outcomes[Answer.COMMITTED], 1)
+    used = meter.stop().cpu_s
+    committed = max(tally.orders.outcomes[Answer.COMMITTED], 1)
     costs = {role: round(seconds * 1e6 / committed, 1) for role, seconds in sorted(used.items())}
     return {**costs, "total": round(sum(used.values()) * 1e6 / committed, 1)}
 
@@ -210,10 +214,8 @@ def experiment(client: Client, feed: OrderFeed, options: argparse.Namespace) -> 
         meter = Meter(lambda: read_statuses(client.deployment.statuses(5.0)))
         tally = loop.run()
         cost_us = cpu_us(meter, tally)
-    during, after = (
-        loop.seconds[: options.seconds],
-        loop.seconds[options.seconds : options.seconds + options.after],
-    )
+    during = loop.seconds[: options.seconds]
+    after = loop.seconds[options.seconds : options.seconds + options.after]
     goodput = [second.outcomes[Answer.COMMITTED] for second in during]
     return {
         "capacity_per_s": round(peak, 1),

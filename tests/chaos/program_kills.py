@@ -43,10 +43,12 @@ Reported = dict[str, list[str]]
 def place_orders(data: str, mode: str, prefix: str) -> None:
     """Place orders until this process is killed, and print each outcome."""
     os.write(1, b"[]\n")
-    client, waiting = connect(data, app=APP, in_process=mode == "in-process"), deque()
+    client = connect(data, app=APP, in_process=mode == "in-process")
+    waiting = deque()
     assert client.submit("open_books", BOOKS, key="books").outcome(WAIT_S).committed
     for number in itertools.count():
-        key, account = f"{prefix}-{number}", POOR if number % 10 == 0 else "13047"
+        key = f"{prefix}-{number}"
+        account = POOR if number % 10 == 0 else "13047"
         waiting.append(client.submit("place_order", order(key, account=account), key=key))
         if len(waiting) == IN_FLIGHT:
             outcome = waiting.popleft().outcome(WAIT_S)
@@ -72,7 +74,8 @@ def kill_once(data: str, mode: str, prefix: str, draw: random.Random) -> Reporte
 
 
 def lost_outcomes(client: Client, reported: Reported) -> list[str]:
-    lost, handles = [], []
+    lost = []
+    handles = []
     for number, (key, expected) in enumerate(reported.items()):
         if not handles:
             keys = itertools.islice(reported, number, number + LOOKUPS_AT_ONCE)
@@ -87,7 +90,8 @@ def lost_outcomes(client: Client, reported: Reported) -> list[str]:
 
 
 def run(data: str, modes: list[str], kills: int, seed: int) -> dict[str, object]:
-    draw, reported = random.Random(seed), Reported()
+    draw = random.Random(seed)
+    reported = Reported()
     try:
         for number, mode in zip(range(kills), itertools.cycle(modes)):
             reported |= kill_once(data, mode, f"{seed}-{number}", draw)

@@ -41,7 +41,8 @@ from raytx.loadgen.workloads.workload import Answer, OrderFeed
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.wire.statuses import read_statuses
 
-BEFORE_S, AFTER_S = 5, 15
+BEFORE_S = 5
+AFTER_S = 15
 OPENED_S_MAX = 8.0
 CLOSED_S_MAX = 5.0
 # The minimum share of committed orders among those that arrived in the final seconds.
@@ -87,7 +88,9 @@ class Watcher:
         self.moments: list[Moment] = []
         # The breaker's state changes, with their times in monotonic seconds.
         self.turned: list[tuple[float, str]] = []
-        self._client, self._service, self._tally = client, service, tally
+        self._client = client
+        self._service = service
+        self._tally = tally
         self._directory = DataDirectory(client.deployment.data_dir)
         self._began_s = time.monotonic()
         self._counted: Counter[str] = Counter()
@@ -142,7 +145,8 @@ class Watcher:
         refused = Counter(tally.orders.rejected_by_code)
         moment.answers = dict(answers - self._counted)
         moment.refused = dict(refused - self._refused)
-        self._counted, self._refused = answers, refused
+        self._counted = answers
+        self._refused = refused
 
 
 def judge(report: dict[str, Any]) -> list[str]:

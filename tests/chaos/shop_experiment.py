@@ -64,7 +64,9 @@ def run_on_shop(
         plan = Plan(data=data, app=SHOP_APP, shards=options.shards, open_max=options.open_max)
         workload = ShopWorkload(make_baskets(BASKETS, plan.seed), orders=orders, run=new_run())
         with connected(plan) as client:
-            load_seed_data(client, Prepared(plan, workload, None, None))
+            load_seed_data(
+                client, Prepared(plan, workload, trace=None, unmatched_return_lines=None)
+            )
             report = experiment(client, workload.feed(), options)
             wait_until_finished(DataDirectory(data), PATIENCE_S)
             app = client.deployment.app

@@ -21,7 +21,9 @@ from release.envelopes import banks_server
 from web_services.three_banks import NAMES
 from web_services.web_banks import _GRANTS, BAD_GATEWAY, Site
 
-OUTAGE_S, ORDERS, ORDERS_PER_S = 20, 120, 4
+OUTAGE_S = 20
+ORDERS = 120
+ORDERS_PER_S = 4
 
 
 def longest_wait_s(site, has_ended):
@@ -50,9 +52,11 @@ def fail(site, kind, is_down):
 
 @pytest.mark.parametrize("kind", ["502", "500", "refused"])
 def test_an_outage_stays_where_it_is(kind, tmp_path, monkeypatch):
-    (charges := tmp_path / "charges").mkdir()
+    charges = tmp_path / "charges"
+    charges.mkdir()
     monkeypatch.setenv("CHARGES", str(charges))
-    is_down, has_ended = threading.Event(), threading.Event()
+    is_down = threading.Event()
+    has_ended = threading.Event()
     with banks_server() as server, ExitStack() as stack:
         urls = [new_database(server) for _ in NAMES]
         sites = [stack.enter_context(Site(url, workers=24)) for url in urls]
@@ -65,7 +69,8 @@ def test_an_outage_stays_where_it_is(kind, tmp_path, monkeypatch):
         pool = stack.enter_context(ThreadPoolExecutor(5))
         stack.callback(has_ended.set)
         waits = [pool.submit(longest_wait_s, site, has_ended) for site in sites[:2] * 2]
-        outage, began_s = pool.submit(fail, sites[2], kind, is_down), time.monotonic()
+        outage = pool.submit(fail, sites[2], kind, is_down)
+        began_s = time.monotonic()
         for number in range(ORDERS):
             client.start("checkout", {"number": number}, key=str(number)).answer(WAIT_S)
             time.sleep(1 / ORDERS_PER_S)
@@ -79,4 +84,5 @@ def test_an_outage_stays_where_it_is(kind, tmp_path, monkeypatch):
         )
         assert all(outcome.committed for outcome in ended)
         assert [sql(url, "SELECT count(*) FROM entries") for url in urls] == [ORDERS] * 3
-        assert (wait_s <= 4, most <= 5) == (True, True)
+        assert wait_s <= 4
+        assert most <= 5

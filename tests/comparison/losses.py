@@ -9,7 +9,8 @@ from typing import NamedTuple
 from tests.comparison.figures import Figures
 
 # Timing alone moves charges and delays by about this factor, and a delay also by these seconds.
-SLACK, SLACK_S = 1.15, 2
+SLACK = 1.15
+SLACK_S = 2
 # Timing also decides a few outcomes, so a total of many mixes may lack this share of its commits.
 TOTAL_COMMITS_SLACK = 0.01
 MANUAL = "the manual"

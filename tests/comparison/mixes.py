@@ -26,7 +26,8 @@ def mix(seed: int) -> Workload:
     holders = draw.choice(
         [(), (), (slow_holder(keys[0], draw.choice([2_000, 8_000])),), outage(keys[0], 12)]
     )
-    spread_s, started_share = draw.choice([0.5, 2, 8]), draw.choice([0, 0.3, 1])
+    spread_s = draw.choice([0.5, 2, 8])
+    started_share = draw.choice([0, 0.3, 1])
     orders = (
         Order(
             round(draw.uniform(0, spread_s), 2),

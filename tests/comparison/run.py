@@ -28,7 +28,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if not rows:
         parser.error(f"no workload matches; choose from: {'; '.join(offered)}")
     names = list(dict.fromkeys(name for row in rows for name in ROWS[row]))
-    releases, problems = {}, []
+    releases = {}
+    problems = []
     for release in COMMITS:
         recorded = read_recording(recording_of(release))
         wanted = [name for name in names if options.rerun or name not in recorded]
@@ -83,7 +84,8 @@ def _cells(names: Sequence[str], releases: Releases) -> Iterator[str]:
 
 
 def _cell(runs: Sequence[Figures]) -> str:
-    commits, charges = sum(len(run.commits_s) for run in runs), sum(run.charges for run in runs)
+    commits = sum(len(run.commits_s) for run in runs)
+    charges = sum(run.charges for run in runs)
     seconds = sum(max((run.aborts_s, *run.commits_s)) for run in runs)
     failures = sum(bool(run.failure) for run in runs)
     return f"{commits} / {charges} / {seconds:.0f}" + f" ({failures} failed)" * bool(failures)

@@ -100,7 +100,8 @@ class OtherBooks(Books):
 class Database(SerializableService):
     """Stands in for a `DatabaseService`, which `given` cannot run. A rerun gets a new id."""
 
-    name, frees_rows_in_outages = "database", True
+    name = "database"
+    frees_rows_in_outages = True
 
     def __init__(self) -> None:
         super().__init__()
@@ -113,14 +114,16 @@ class Database(SerializableService):
 
 class Provider(Service):
     # The simulator adds a latency of up to `call_ms_max` to each request.
-    name, call_ms_max = "provider", 100
+    name = "provider"
+    call_ms_max = 100
 
     def __init__(self, outside: Outside) -> None:
         super().__init__()
         self._outside = outside
 
     async def prepare_call(self, call: Call, request: Request) -> NotYet | Refused | None:
-        outside, action = self._outside, request.action
+        outside = self._outside
+        action = request.action
         if action.verb is Verb.PAY_BROKEN and not outside.is_repaired:
             raise ConnectionError("down")
         if action.verb in (Verb.PAY, Verb.PAY_BROKEN, Verb.PAY_LIMITED, Verb.DECLINE):
@@ -141,11 +144,13 @@ class Provider(Service):
 
 
 class LimitedProvider(Provider):
-    name, rate_limit = "limited_provider", RateLimit(calls_per_s=20)
+    name = "limited_provider"
+    rate_limit = RateLimit(calls_per_s=20)
 
 
 class Mailer(Service):
-    name, call_ms_max = "mailer", 100
+    name = "mailer"
+    call_ms_max = 100
 
     def __init__(self, outside: Outside) -> None:
         super().__init__()
@@ -317,7 +322,8 @@ def _scenario(workload: Workload, outside: Outside) -> Scenario:
         if order.deadline_s == NO_CALLER:
             started[order.at_s].append(script)
         else:
-            after, deadline_ms = timedelta(seconds=order.at_s), 1_000 * order.deadline_s
+            after = timedelta(seconds=order.at_s)
+            deadline_ms = 1_000 * order.deadline_s
             scenario = scenario.submitted(
                 "follow", script, key=key, after=after, deadline_ms=deadline_ms
             )

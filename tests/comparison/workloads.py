@@ -21,7 +21,9 @@ from tests.comparison.orders import (
 )
 
 Orders = tuple[Order, ...]
-DECLINE, INSERT, PAY_LIMITED = Action(Verb.DECLINE), Action(Verb.INSERT), Action(Verb.PAY_LIMITED)
+DECLINE = Action(Verb.DECLINE)
+INSERT = Action(Verb.INSERT)
+PAY_LIMITED = Action(Verb.PAY_LIMITED)
 OUTAGE = outage("ann", until_s=40)
 
 
@@ -196,7 +198,8 @@ _MOVED = (
     "backlog, callers overtake",
 )
 _SLEEPER = Order(0, (write("ann"), sleep(60_000)), NO_CALLER, Goal.NONE)
-_SLOW, _REPAIR = slow_holder("ann", 70_000), OUTAGE[1]
+_SLOW = slow_holder("ann", 70_000)
+_REPAIR = OUTAGE[1]
 _PAY_AND_FAIL = pay(100), Action(Verb.CALL_BROKEN)
 MOVED_TO_SUBFLOWS = {f"subflow: {name}": in_subflows(_DIRECT[name]) for name in _MOVED}
 SUBFLOWS = {

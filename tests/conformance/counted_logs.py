@@ -18,7 +18,8 @@ class CountedSqlite(RealFiles):
     """Counts the instructions of SQLite's virtual machine."""
 
     def __init__(self, place) -> None:
-        self._path, self._count = place.log_path, 0
+        self._path = place.log_path
+        self._count = 0
 
     def connect(self, path, mode):
         connection = super().connect(path, mode)

@@ -17,7 +17,8 @@ from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServ
 from raytx.orchestrator.transaction_log.reader import LogReader
 
 RUN = "run"
-HOUR_MS, DAY_MS = 3_600_000, 86_400_000
+HOUR_MS = 3_600_000
+DAY_MS = 86_400_000
 # Ten seconds before midnight
 START_MS = 19_700 * DAY_MS - 10_000
 # Strings that an engine might escape, truncate, case-fold or sort differently.
@@ -47,7 +48,8 @@ class MemoryEngine:
     has_zombies = True
 
     def __init__(self) -> None:
-        self._log, self._service = Journal("log"), Journal(SHELF.name)
+        self._log = Journal("log")
+        self._service = Journal(SHELF.name)
 
     def open_log(self):
         return MemoryLogTables(self._log, RUN)
@@ -65,7 +67,8 @@ class MemoryEngine:
 
 
 class SqliteEngine:
-    purge_lag_ms, has_zombies = 0, False
+    purge_lag_ms = 0
+    has_zombies = False
 
     def __init__(self) -> None:
         self._directory = memory_directory()
@@ -92,7 +95,8 @@ class SqliteEngine:
 
 
 class PostgresEngine:
-    purge_lag_ms, has_zombies = DAY_MS + HOUR_MS, True
+    purge_lag_ms = DAY_MS + HOUR_MS
+    has_zombies = True
 
     def __init__(self, server_url: str) -> None:
         self._place = place_at(f"{server_url}&schema=t{uuid.uuid4().hex[:12]}")

@@ -58,11 +58,24 @@ def flow_begun(txn: str):
 
 
 def step(txn: str, number: int = 0) -> Staged:
-    return Staged(txn, number, NOW, [], [LoggedStep(f"take.{number}", "stock", "take", b"f" * 16)])
+    return Staged(
+        txn,
+        number,
+        NOW,
+        answers=[],
+        steps=[LoggedStep(f"take.{number}", "stock", "take", b"f" * 16)],
+    )
 
 
 def wait(txn: str, number: int = 0, until_ms: int = NOW + WEEKS_MS) -> Staged:
-    return Staged(txn, number, NOW, [], [], FlowWait("ok", "", NOW, until_ms))
+    return Staged(
+        txn,
+        number,
+        NOW,
+        answers=[],
+        steps=[],
+        wait=FlowWait("ok", item="", since_ms=NOW, until_ms=until_ms),
+    )
 
 
 def event(txn: str, body: bytes = b"yes", item: str = "") -> Signalled:

@@ -67,7 +67,9 @@ class LogBatches:
     """
 
     def __init__(self, engine, rng: Random, retention_ms: int) -> None:
-        self.engine, self.rng, self.retention_ms = engine, rng, retention_ms
+        self.engine = engine
+        self.rng = rng
+        self.retention_ms = retention_ms
         self.model = LogModel()
         self.model.now_ms = START_MS
         self.records = Records(rng, self.model)
@@ -76,21 +78,29 @@ class LogBatches:
         self.store = self._open()
         self._sent: list[AppendRequest] = []
         self._takes: Counter[int] = Counter()
-        self._sequence = self._registered = 0
+        self._sequence = 0
+        self._registered = 0
 
     def take(self, partitions: list[int] | None = None) -> None:
-        rng, model = self.rng, self.model
-        shard, partitions = (
-            rng.randrange(2),
-            partitions or rng.sample(PARTITIONS, rng.randint(1, 2)),
-        )
+        rng = self.rng
+        model = self.model
+        shard = rng.randrange(2)
+        partitions = partitions or rng.sample(PARTITIONS, rng.randint(1, 2))
         self._takes[shard] += not self._takes[shard] or rng.random() < 0.7
         incarnation = f"{shard}-{self._takes[shard]}"
         # Like a real shard, a successor takes over all of its predecessor's partitions.
         inherited = [one for one, (owner, _, _) in model.owners.items() if owner == shard]
         partitions = list(dict.fromkeys(partitions + inherited))
         reply = self.store.take(
-            TakeRequest(1, shard, incarnation, partitions, 1, RUN), model.now_ms
+            TakeRequest(
+                schema=1,
+                shard=shard,
+                incarnation=incarnation,
+                partitions=partitions,
+                pid=1,
+                deployment_run=RUN,
+            ),
+            model.now_ms,
         )
         self._follow_watermark()
         same("taken", reply.open, model.take(shard, incarnation, partitions))
@@ -100,7 +110,8 @@ class LogBatches:
         same("exempt", reply.exempt, model.exempt())
 
     def append(self, requests: list[AppendRequest] | None = None) -> None:
-        model, requests = self.model, requests or self._requests()
+        model = self.model
+        requests = requests or self._requests()
         model.now_ms += 700
         replies = self.store.append(requests, model.now_ms)
         self._follow_watermark()
@@ -119,7 +130,8 @@ class LogBatches:
 
     def fail(self) -> None:
         """Check that an uncommitted write transaction leaves no trace and can be retried."""
-        requests, tables = self._requests(), self.store.tables
+        requests = self._requests()
+        tables = self.store.tables
         with (
             patch.object(tables, "commit", side_effect=StoreFullError),
             patch.object(tables, "make_room", return_value=False),
@@ -129,11 +141,11 @@ class LogBatches:
         self.append(self.rng.choice([requests, None]))
 
     def pause(self) -> None:
-        rng, model, before = self.rng, self.model, self.model.pauses
-        kind, what = (
-            rng.choice([ActKind.PAUSE, ActKind.RESUME]),
-            rng.choice([(SAGAS[1], ""), ("", "pay")]),
-        )
+        rng = self.rng
+        model = self.model
+        before = self.model.pauses
+        kind = rng.choice([ActKind.PAUSE, ActKind.RESUME])
+        what = rng.choice([(SAGAS[1], ""), ("", "pay")])
         act = Act("", kind, "who", rng.choice(TEXTS), model.now_ms, "", *what)
         model.pause(act)
         same("changed", self.store.pause(act, model.now_ms), model.pauses is not before)
@@ -165,7 +177,8 @@ class LogBatches:
 
     def purge(self) -> None:
         """Check that a purge deletes the expired data and nothing else."""
-        model, due_ms = self.model, self.model.watermark_ms - self.engine.purge_lag_ms
+        model = self.model
+        due_ms = self.model.watermark_ms - self.engine.purge_lag_ms
         while self.store.purge(model.now_ms, PURGE_LIMIT) == PURGE_LIMIT:
             pass
         self._follow_watermark()
@@ -188,7 +201,8 @@ class LogBatches:
         self.purge()
 
     def check_contents(self) -> None:
-        model, tables = self.model, self.store.tables
+        model = self.model
+        tables = self.store.tables
         expected = [model.stored(txn) for txn in sorted(model.transactions)]
         same("stored", sorted(tables.stored(self.records.ids), key=id_of), expected)
         same("keys", tables.bound_to(self.records.keys), model.keys)
@@ -209,7 +223,7 @@ class LogBatches:
         for request in (
             DueRequest([*PARTITIONS], now_ms, 99),
             DueRequest([3], now_ms + DAY_MS, 1),
-            DueRequest([*PARTITIONS], now_ms + DAY_MS, 2, {SAGAS[0]: 0}),
+            DueRequest([*PARTITIONS], now_ms + DAY_MS, limit=2, limits={SAGAS[0]: 0}),
         ):
             found = self.store.due(request) if self.store.may_be_due(request.now_ms) else []
             same("due", found, self.model.due(request))
@@ -220,11 +234,13 @@ class LogBatches:
         )
 
     def _follow_watermark(self) -> None:
-        model, found = self.model, self.store.watermark_ms
+        model = self.model
+        found = self.store.watermark_ms
         highest = model.highest_watermark_ms(self.retention_ms)
         assert model.watermark_ms <= found <= highest, "the watermark falls, or rises too far"
         if found > model.watermark_ms:
-            model.watermark_ms, model.published = found, set()
+            model.published = set()
+            model.watermark_ms = found
 
     def _requests(self) -> list[AppendRequest]:
         rng = self.rng
@@ -242,26 +258,33 @@ class LogBatches:
         shard, epoch, incarnation = self.model.owners[home]
         self._sequence += 1
         items = [EpochRecord(epoch - stale, record) for record in records]
-        return AppendRequest(1, shard, incarnation, self._sequence, items)
+        return AppendRequest(
+            schema=1, shard=shard, incarnation=incarnation, sequence=self._sequence, records=items
+        )
 
 
 class Records:
     """Generates mostly plausible random records, often several for the same transaction."""
 
     def __init__(self, rng: Random, model: LogModel) -> None:
-        self._rng, self._model = rng, model
+        self._rng = rng
+        self._model = model
         self.ids: list[str] = []
         self.keys = list(TEXTS)
 
     def some(self, home: int) -> list[Record]:
-        rng, known = self._rng, self._model.transactions
+        rng = self._rng
+        known = self._model.transactions
         mine = [txn for txn in known if partition_of(txn) == home]
         held = [txn for txn in mine if not known[txn].ended or known[txn].resolved]
         if not held or rng.random() < 0.4:
             first = self._first(home, self._key())
-            records, txn, key = [first], first.transaction, first.key
+            records = [first]
+            txn = first.transaction
+            key = first.key
         else:
-            records, txn = [], rng.choice(rng.choice([held[-3:], held, mine, self.ids]))
+            records = []
+            txn = rng.choice(rng.choice([held[-3:], held, mine, self.ids]))
             key = known[txn].begun.key if txn in known else self._key()
         way = self._way(txn)
         if rng.random() < 0.5:
@@ -274,36 +297,63 @@ class Records:
         return records
 
     def closing(self, home: int) -> list[Record]:
-        now_ms, records = self._model.now_ms, []
+        now_ms = self._model.now_ms
+        records = []
         for txn, entry in self._model.transactions.items():
             if partition_of(txn) == home and not (entry.ended or entry.asleep or entry.wakes):
                 ending = [self._decided(txn), Ended(txn, now_ms)]
                 records += (
-                    ending if self._rng.random() < 0.8 else [Parked(txn, "", "E_X", "", now_ms)]
+                    ending
+                    if self._rng.random() < 0.8
+                    else [Parked(txn, step="", code="E_X", message="", at_ms=now_ms)]
                 )
         return records
 
     def _first(self, home: int, key: str) -> Begun | CancelledKey:
-        rng, at_ms = self._rng, self._time_ms()
+        rng = self._rng
+        at_ms = self._time_ms()
         txn = make_id(
             at_ms, home, self._model.owners[home][1] - (rng.random() < 0.1), len(self.ids)
         )
         self.ids.append(txn)
         if rng.random() < 0.15:
             return CancelledKey(txn, key, at_ms)
-        mark, saga, data = (
-            rng.choice([b"", b"x" * 16, b"\0" * 16]),
-            rng.choice(SAGAS),
-            rng.randbytes(9),
+        mark = rng.choice([b"", b"x" * 16, b"\0" * 16])
+        saga = rng.choice(SAGAS)
+        data = rng.randbytes(9)
+        return Begun(
+            txn,
+            key,
+            mark,
+            saga,
+            version=1,
+            input=data,
+            began_ms=at_ms,
+            deadline_ms=at_ms + 9,
+            duration_ms=9,
+            business_key=rng.choice(["", *TEXTS]),
         )
-        return Begun(txn, key, mark, saga, 1, data, at_ms, at_ms + 9, 9, rng.choice(["", *TEXTS]))
 
     def _way(self, txn: str) -> list[Record]:
         """Return a transaction's longest record sequence, which chance would rarely produce."""
-        rng, at_ms, decided = self._rng, self._time_ms(), self._decided(txn)
-        steps, text = rng.choices(STEPS, k=2), rng.choice(TEXTS)
+        rng = self._rng
+        at_ms = self._time_ms()
+        decided = self._decided(txn)
+        steps = rng.choices(STEPS, k=2)
+        text = rng.choice(TEXTS)
         return [
-            *(Parked(txn, step, "", rng.choice(["", text]), at_ms, step, True) for step in steps),
+            *(
+                Parked(
+                    txn,
+                    step,
+                    code="",
+                    message=rng.choice(["", text]),
+                    at_ms=at_ms,
+                    service=step,
+                    is_wait=True,
+                )
+                for step in steps
+            ),
             decided,
             *(Parked(txn, step, rng.choice(CODES), text, at_ms, step) for step in steps),
             Act(txn, rng.choice([ActKind.RETRY, ActKind.CANCEL]), "who", "\0", START_MS),
@@ -312,11 +362,12 @@ class Records:
                 for step in steps
             ),
             Ended(txn, at_ms),
-            *(Parked(txn, step, "", "", at_ms) for step in steps),
+            *(Parked(txn, step, code="", message="", at_ms=at_ms) for step in steps),
         ]
 
     def _decided(self, txn: str) -> Decided:
-        rng, at_ms = self._rng, self._time_ms()
+        rng = self._rng
+        at_ms = self._time_ms()
         if rng.random() < 0.5:
             return Decided(txn, Decision.COMMIT, at_ms, attempts=2)
         why = [rng.choice(one) for one in (CODES, TEXTS, STEPS, STEPS)]
@@ -337,10 +388,13 @@ class FlowTraffic:
     """Generates flow records: usually the next in order, but often duplicate, early or late."""
 
     def __init__(self, rng: Random, model: LogModel, records: Records) -> None:
-        self._rng, self._model, self._records = rng, model, records
+        self._rng = rng
+        self._model = model
+        self._records = records
 
     def some(self) -> list[tuple[int, list[Record]]]:
-        rng, known = self._rng, self._model.transactions
+        rng = self._rng
+        known = self._model.transactions
         flows = [txn for txn, entry in known.items() if entry.begun.is_flow]
         going = [txn for txn in flows if not known[txn].ended]
         if not going or rng.random() < 0.15:
@@ -353,8 +407,10 @@ class FlowTraffic:
 
     def _family(self) -> list[tuple[int, list[Record]]]:
         """Try to start children before a parent's commit, repeatedly, and after its end."""
-        parent, now_ms = self._begun(), self._model.now_ms
-        txn, found = parent.transaction, []
+        parent = self._begun()
+        now_ms = self._model.now_ms
+        txn = parent.transaction
+        found = []
         for record in parent, Decided(txn, Decision.COMMIT, now_ms), Ended(txn, now_ms):
             found.append((partition_of(txn), [record]))
             for step in self._rng.choices(["start", "start-2"], k=2):
@@ -363,15 +419,29 @@ class FlowTraffic:
         return found
 
     def _begun(self) -> Begun:
-        home, now_ms = self._rng.choice(PARTITIONS), self._model.now_ms
+        home = self._rng.choice(PARTITIONS)
+        now_ms = self._model.now_ms
         txn = make_id(now_ms, home, self._model.owners[home][1], len(self._records.ids))
         self._records.ids.append(txn)
         self._records.keys.append(txn)
         saga = self._rng.choice(SAGAS)
-        return Begun(txn, txn, b"x" * 16, saga, 1, b"", now_ms, now_ms + 9, 9, is_flow=True)
+        return Begun(
+            txn,
+            txn,
+            b"x" * 16,
+            saga,
+            version=1,
+            input=b"",
+            began_ms=now_ms,
+            deadline_ms=now_ms + 9,
+            duration_ms=9,
+            is_flow=True,
+        )
 
     def _next(self, txn: str, stages: int) -> list[Record]:
-        rng, now_ms, records = self._rng, self._model.now_ms, []
+        rng = self._rng
+        now_ms = self._model.now_ms
+        records = []
         for _ in range(rng.randint(1, 4)):
             event, item = rng.choice([("ok", ""), ("ok", "é\0"), ("no", "")])
             wait = FlowWait(event, item, now_ms, now_ms + rng.choice([0, 0, 2_000, 2 * DAY_MS]))
@@ -382,11 +452,11 @@ class FlowTraffic:
                     txn,
                     number,
                     now_ms,
-                    [],
-                    [],
-                    rng.choice([wait, wait, None]),
-                    False,
-                    rng.choice([[], [], ["pay"]]),
+                    answers=[],
+                    steps=[],
+                    wait=rng.choice([wait, wait, None]),
+                    reversed_rollback=False,
+                    abandoned=rng.choice([[], [], ["pay"]]),
                 ),
                 7: Woken(
                     txn, max(number - 1, 0), now_ms, rng.random() < 0.5, rng.choice([None, 0, 1])
@@ -394,8 +464,8 @@ class FlowTraffic:
                 4: Signalled(txn, event, item, rng.choice([b"a", b"b"]), "who", now_ms),
                 0.7: Decided(txn, decision, now_ms, "E_X" * decision, execution=5, commits=["pay"]),
                 1.5: Ended(txn, now_ms),
-                0.5: Act(txn, ActKind.CANCEL, "who", "", now_ms),
-                0.4: Parked(txn, "", rng.choice(["", "E_X"]), "", now_ms),
+                0.5: Act(txn, ActKind.CANCEL, "who", reason="", at_ms=now_ms),
+                0.4: Parked(txn, step="", code=rng.choice(["", "E_X"]), message="", at_ms=now_ms),
                 1: CancelledKey(txn[:-10] + "f" * 10, txn, now_ms),
             }
             records += rng.choices(list(choices.values()), list(choices))

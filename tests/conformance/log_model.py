@@ -204,7 +204,8 @@ class LogModel:
     def stored(self, txn: str) -> StoredTransaction:
         """Return a transaction as the log returns it."""
         entry = self.transactions[txn]
-        events, sent = [*entry.events.values()], [*entry.sent.values()]
+        events = [*entry.events.values()]
+        sent = [*entry.sent.values()]
         flow = FlowRecords([*entry.stages], [*entry.wakes], events, entry.wake_ms, sent)
         return StoredTransaction(
             entry.begun,
@@ -258,15 +259,19 @@ class LogModel:
     def _progress(self, entry: Entry, record: Decided | Ended | Parked) -> None:
         if isinstance(record, Decided):
             if entry.decided is None:
-                entry.decided, entry.progress = record, True
+                entry.decided = record
+                entry.progress = True
         elif isinstance(record, Ended):
-            entry.ended, entry.parked, entry.asleep = self._end_ms(record.at_ms), {}, None
+            entry.ended = self._end_ms(record.at_ms)
+            entry.parked = {}
+            entry.asleep = None
         elif record.is_wait:
             entry.waits.pop(record.step, None)
             entry.waits |= {record.step: record} if record.message else {}
             entry.progress = True
         elif record.code != entry.codes.get(record.step, ""):
-            entry.codes[record.step], entry.progress = record.code, True
+            entry.codes[record.step] = record.code
+            entry.progress = True
             entry.parked.pop(record.step, None)
             if record.code:
                 entry.parked[record.step] = record
@@ -279,7 +284,8 @@ class LogModel:
             return AppendResult(AppendStatus.REFUSED)
         del entry.parked[record.step]
         entry.codes.pop(record.step, None)
-        entry.resolved[record.step], entry.progress = record, True
+        entry.resolved[record.step] = record
+        entry.progress = True
         self.acts.append(
             Act(
                 record.transaction,
@@ -320,7 +326,9 @@ class LogModel:
                 replace(record, by_event=entry.asleep in entry.events, known_events=None)
             )
             entry.closed.add(entry.asleep)
-            entry.asleep, entry.recoveries, entry.progress = None, 0, True
+            entry.asleep = None
+            entry.recoveries = 0
+            entry.progress = True
         if entry.asleep or record.stage not in [one.stage for one in entry.wakes[-1:]]:
             return AppendResult(AppendStatus.REFUSED)
         stored = self._bound(record.transaction)
@@ -339,7 +347,8 @@ class LogModel:
             is_late = entry.asleep == name and record.at_ms > entry.stages[-1].wait.until_ms
             if is_late or name in entry.closed:
                 return AppendResult(AppendStatus.BETWEEN_WAITS)
-            entry.events[name], entry.progress = record, True
+            entry.events[name] = record
+            entry.progress = True
         is_same = entry.events[name].body == record.body
         return AppendResult(AppendStatus.STORED if is_same else AppendStatus.CONFLICT)
 
@@ -347,7 +356,9 @@ class LogModel:
         is_aborted = entry.decided and entry.decided.decision is Decision.ABORT
         kinds = {act.kind for act in self.acts if act.transaction == record.transaction}
         if is_aborted and ActKind.LATE_EVENT not in kinds:
-            self.acts.append(Act(record.transaction, ActKind.LATE_EVENT, "", "", record.at_ms))
+            self.acts.append(
+                Act(record.transaction, ActKind.LATE_EVENT, who="", reason="", at_ms=record.at_ms)
+            )
 
     def _begun(self, record: Begun) -> AppendResult:
         bound = self.keys.get(record.key)
@@ -368,7 +379,8 @@ class LogModel:
         if origin := record.origin:
             parent = self.transactions[origin.transaction]
             sent = Sent(origin.transaction, origin.step, record.transaction, record.began_ms)
-            parent.sent[origin.step], parent.progress = sent, True
+            parent.sent[origin.step] = sent
+            parent.progress = True
         return AppendResult(AppendStatus.STORED)
 
     def _may_start(self, origin: Parent) -> bool:
@@ -382,7 +394,15 @@ class LogModel:
         if bound is not None and bound != record.transaction:
             return AppendResult(AppendStatus.BOUND, stored=self._bound(bound))
         begun = Begun(
-            record.transaction, record.key, b"", "", 0, b"", record.at_ms, record.at_ms, 0
+            record.transaction,
+            record.key,
+            fingerprint=b"",
+            saga="",
+            version=0,
+            input=b"",
+            began_ms=record.at_ms,
+            deadline_ms=record.at_ms,
+            duration_ms=0,
         )
         if bound is None and self._begun(begun).status is AppendStatus.FENCED:
             return AppendResult(AppendStatus.FENCED)

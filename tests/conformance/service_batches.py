@@ -51,7 +51,8 @@ class ServiceModel:
         self.retention = Retention()
 
     def expired(self, retention: Retention, lag_ms: int = 0) -> set[Key]:
-        before_ms, exempt = retention.watermark_ms - lag_ms, retention.exempt
+        before_ms = retention.watermark_ms - lag_ms
+        exempt = retention.exempt
         return {
             key
             for key, row in self.rows.items()
@@ -69,10 +70,12 @@ class WatchedStore(Store):
 
     def __init__(self, tables, model: ServiceModel) -> None:
         super().__init__(tables)
-        self._model, self.reads = model, []
+        self._model = model
+        self.reads = []
 
     def load(self, keys):
-        found, model = super().load(keys), self._model
+        found = super().load(keys)
+        model = self._model
         for key in {*keys} - model.expired(self.retention) | found.keys():
             self.reads.append((f"row {key}", found.get(key), model.rows.get(key)))
         return found
@@ -104,7 +107,9 @@ class ServiceBatches:
     """
 
     def __init__(self, engine, rng: Random) -> None:
-        self.engine, self.rng, self.now_ms = engine, rng, START_MS
+        self.engine = engine
+        self.rng = rng
+        self.now_ms = START_MS
         self.model = ServiceModel()
         self.replies = []
         self.seen: Counter[str] = Counter()
@@ -138,7 +143,8 @@ class ServiceBatches:
 
     def reopen(self) -> None:
         """Check that a successor has all acknowledged data and its predecessor cannot reply."""
-        runner, works = self._runner, self._works()
+        runner = self._runner
+        works = self._works()
         with ExitStack() as life:
             old = life.enter_context(closing(self.store))
             if not self.engine.has_zombies:
@@ -173,7 +179,8 @@ class ServiceBatches:
         self._runner = BatchRunner(SHELF.name, SHELF.bound, self.store)
 
     def _check_tables(self) -> None:
-        model, tables = self.model, self.store.tables
+        model = self.model
+        tables = self.store.tables
         rows = {tuple(one[:2]): row_of(one) for one in tables.ledger_rows(self.ids)}
         for key in model.expired(model.retention) - rows.keys():
             del model.rows[key]
@@ -196,7 +203,8 @@ class ServiceBatches:
         same("audit", (audit.totals, audit.violations), (totals, sorted(model.values)))
 
     def _works(self) -> list[Work]:
-        rng, works = self.rng, []
+        rng = self.rng
+        works = []
         for _ in range(rng.randint(1, 5)):
             is_new = not self._steps or rng.random() < 0.4
             txn, step, operation, request = (

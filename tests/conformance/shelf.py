@@ -7,7 +7,9 @@ from pydantic import BaseModel
 from raytx.actors.service import NotYet, Refused, Service, State
 from raytx.orchestrator.application.participant import ServiceAudit
 
-POISON, LATER, REFUSE = 7, 6, 5
+POISON = 7
+LATER = 6
+REFUSE = 5
 
 
 class Take(BaseModel):

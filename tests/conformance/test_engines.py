@@ -74,7 +74,8 @@ def test_service_replies_and_readers_agree_across_engines(engine, name, seed) ->
     same("answers", read, [answer for answer in expected if answer[0] in methods])
 
 
-LOG, SERVICE = "memory.log_tables:LogContents", "memory.service_tables:ServiceContents"
+LOG = "memory.log_tables:LogContents"
+SERVICE = "memory.service_tables:ServiceContents"
 PURGE = "memory.service_tables:MemoryServiceTables.purge"
 BROKEN = [
     (run_log, f"{LOG}.write", "in changes.shards", "in ()"),
@@ -137,11 +138,10 @@ def answer(reader, method: str, arguments: tuple) -> object:
 
 def log_calls(batches) -> dict[str, list[tuple]]:
     """The arguments to try, by method of `LogReader`."""
-    rng, model = batches.rng, batches.model
-    ids, keys = (
-        [*rng.sample(list(model.transactions), 8), "0" * 32],
-        [*list(model.keys)[:5], *TEXTS],
-    )
+    rng = batches.rng
+    model = batches.model
+    ids = [*rng.sample(list(model.transactions), 8), "0" * 32]
+    keys = [*list(model.keys)[:5], *TEXTS]
     texts = [*keys, *ids[-2:], ids[0][:6], ids[0].upper(), "", "\ud800"]
     times = [START_MS + day * DAY_MS for day in range(4)]
     choices = {

@@ -36,16 +36,20 @@ def test_stages_are_stored_once_in_order_and_before_the_decision(log) -> None:
     log.reopen()
     assert log.says(step(txn), step(txn, 1), decided(txn, ABORT)) == ["STORED"] * 3
     late = only(log.append(step(txn, 2)))
-    assert (late.status.name, late.decided) == ("REFUSED", decided(txn, ABORT))
+    assert late.status.name == "REFUSED"
+    assert late.decided == decided(txn, ABORT)
     assert only(log.take("second").open).flow.stages == [step(txn), step(txn, 1)]
 
 
 def test_an_event_makes_a_sleeper_due_and_only_a_woken_record_resumes_it(log) -> None:
     (txn,) = log.sleepers(1)
-    assert (log.due(), log.says(Woken(txn, 1, NOW))) == ([], ["REFUSED"])
+    assert log.due() == []
+    assert log.says(Woken(txn, 1, NOW)) == ["REFUSED"]
     assert log.says(event(txn, item="other"), event(txn)) == ["STORED", "STORED"]
     log.reopen()
-    assert (log.take().open, log.store.open_count, log.due()) == ([], 0, [txn])
+    assert log.take().open == []
+    assert log.store.open_count == 0
+    assert log.due() == [txn]
     log.sequence = 100
     assert log.says(Woken(txn, 0, NOW)) == ["REFUSED"]
     first, again = (only(log.append(Woken(txn, 1, NOW))) for _ in range(2))
@@ -55,8 +59,12 @@ def test_an_event_makes_a_sleeper_due_and_only_a_woken_record_resumes_it(log) ->
 
 
 def test_a_wake_record_says_whether_the_flow_was_retried_after_a_failover(log) -> None:
-    retried, other = log.flow(), log.flow()
-    log.append(Parked(retried, "", "E_FAILOVER", "why", NOW), Parked(retried, "", "", "", NOW))
+    retried = log.flow()
+    other = log.flow()
+    log.append(
+        Parked(retried, step="", code="E_FAILOVER", message="why", at_ms=NOW),
+        Parked(retried, step="", code="", message="", at_ms=NOW),
+    )
     log.append(wait(retried), wait(other), event(retried), event(other))
     woken = [one.stored for one in log.append(Woken(retried, 0, NOW), Woken(other, 0, NOW))]
     assert [one.retried_after_loss for one in woken] == [True, False]
@@ -77,20 +85,24 @@ def test_a_late_event_is_not_stored_until_the_flow_waits_for_it_again(log) -> No
     txn = log.flow()
     late = replace(event(txn), at_ms=NOW + 6)
     log.append(wait(txn, 0, NOW + 5))
-    assert (log.says(late), log.due(NOW + 4), log.due(NOW + 5)) == (["BETWEEN_WAITS"], [], [txn])
+    assert log.says(late) == ["BETWEEN_WAITS"]
+    assert log.due(NOW + 4) == []
+    assert log.due(NOW + 5) == [txn]
     woken = only(log.append(Woken(txn, 0, NOW + 5, by_event=True)))
     assert not woken.stored.flow.wakes[0].by_event
-    timer = replace(wait(txn, 1), wait=FlowWait("", "", NOW, NOW))
+    timer = replace(wait(txn, 1), wait=FlowWait(event="", item="", since_ms=NOW, until_ms=NOW))
     assert log.says(late, timer, late) == ["BETWEEN_WAITS", "STORED", "REFUSED"]
     assert log.says(Woken(txn, 1, NOW), wait(txn, 2), late) == ["STORED"] * 3
 
 
 def test_each_saga_has_its_own_limit_of_wakes(log) -> None:
-    crowd, other = log.sleepers(3), log.id()
+    crowd = log.sleepers(3)
+    other = log.id()
     log.append(replace(flow_begun(other), saga="other"), wait(other, 0, NOW + WEEKS_MS + 1))
-    saga, now_ms = flow_begun(other).saga, NOW + WEEKS_MS + 1
+    saga = flow_begun(other).saga
+    now_ms = NOW + WEEKS_MS + 1
     for limits, expected in ({}, [*crowd[:2], other]), ({saga: 0}, [other]):
-        due = log.store.due(DueRequest([7], now_ms, 2, limits))
+        due = log.store.due(DueRequest([7], now_ms, limit=2, limits=limits))
         assert [one.transaction for one in due] == expected
 
 
@@ -104,7 +116,8 @@ def test_an_event_does_not_read_the_earlier_records_of_a_long_flow(log, monkeypa
     assert [log.says(one) for one in sent] == [["CONFLICT"], ["CONFLICT"], ["STORED"]]
     assert log.due() == [txn]
     flow = only(log.append(Woken(txn, 1, NOW, known_events=201))).stored.flow
-    assert (flow.stages, flow.events) == ([], [event(txn)])
+    assert flow.stages == []
+    assert flow.events == [event(txn)]
     assert decoded.call_count <= 3
 
 
@@ -118,7 +131,8 @@ def test_cancelled_sleepers_bypass_the_wake_limit_and_events_precede_timeouts(lo
 
 
 def test_a_full_disk_refuses_events_and_wakes_only_cancelled_sleepers(log) -> None:
-    txn, (cancelled,) = log.flow(), log.sleepers(1)
+    txn = log.flow()
+    (cancelled,) = log.sleepers(1)
     log.append(event(txn))
     with patch.object(log.store.tables, "has_room", return_value=False):
         sent = event(txn, item="new"), event(txn), step(txn), wait(txn, 1)
@@ -131,7 +145,8 @@ def test_a_full_disk_refuses_events_and_wakes_only_cancelled_sleepers(log) -> No
 def test_the_number_of_events_per_flow_is_limited(engine) -> None:
     one = engine("memory")
     log = FlowLog(lambda _: one.open_log())
-    large, many = log.flow(), log.flow()
+    large = log.flow()
+    many = log.flow()
     sent = event(large, bytes(FLOW_BYTES_MAX)), event(large, item="more")
     assert log.says(*sent) == ["STORED", "TOO_LARGE"]
     sent = (event(many, item=str(number)) for number in range(EVENTS_MAX + 1))
@@ -140,18 +155,22 @@ def test_the_number_of_events_per_flow_is_limited(engine) -> None:
 
 def test_a_sleeper_older_than_the_retention_period_is_not_purged_when_it_wakes(log) -> None:
     txn, other = log.sleepers(2)
-    log.append(decided(gone := log.begin("gone"), COMMIT), Ended(gone, NOW))
+    gone = log.begin("gone")
+    log.append(decided(gone, COMMIT), Ended(gone, NOW))
     log.purge(LATER)
     before = log.reply(event(txn), now_ms=LATER)
-    assert (before.watermark_ms, before.exempt) == (LATER - 1_000, [])
+    assert before.watermark_ms == LATER - 1_000
+    assert before.exempt == []
     assert log.store.tables.stored([gone]) == []
     woken = log.reply(Woken(txn, 1, LATER), now_ms=LATER)
-    assert (woken.watermark_ms, woken.exempt) == (before.watermark_ms, [txn])
+    assert woken.watermark_ms == before.watermark_ms
+    assert woken.exempt == [txn]
     assert only(woken.results).stored.flow.stages == [step(txn), wait(txn, 1)]
     # The sleeper does not hold back the watermark, even after a restart.
     log.reopen()
     risen = log.reply(now_ms=LATER + DAY)
-    assert (risen.watermark_ms, risen.exempt) == (LATER + DAY - 1_000, [txn])
+    assert risen.watermark_ms == LATER + DAY - 1_000
+    assert risen.exempt == [txn]
     # The transaction leaves the exempt list only when the watermark rises.
     assert log.reply(wait(txn, 2), now_ms=LATER + DAY).exempt == [txn]
     assert log.reply(Woken(txn, 2, LATER), now_ms=LATER + DAY).exempt == [txn]
@@ -159,7 +178,8 @@ def test_a_sleeper_older_than_the_retention_period_is_not_purged_when_it_wakes(l
     log.purge(LATER + 3 * DAY)
     assert [one.begun.transaction for one in log.store.tables.stored([txn, other])] == [other]
     if reader := log.engine.read_log():
-        assert (reader.verify(), len(list(reader.records()))) == ([], 3)
+        assert reader.verify() == []
+        assert len(list(reader.records())) == 3
         reader.close()
 
 
@@ -170,17 +190,22 @@ def test_a_blocked_watermark_advances_to_keep_the_exempt_list_short(log) -> None
         records = decided(txn, ABORT), Woken(txn, 1, LATER)
         held = log.reply(*records, now_ms=LATER)
     log.append(*(Ended(txn, LATER) for txn in ids), now_ms=LATER)
-    assert (held.watermark_ms, held.exempt) == (NOW + DAY, ids)
+    assert held.watermark_ms == NOW + DAY
+    assert held.exempt == ids
     risen = log.reply(now_ms=LATER + 1_000)
-    assert (risen.watermark_ms, risen.exempt) == (NOW + DAY + 1, [holding])
+    assert risen.watermark_ms == NOW + DAY + 1
+    assert risen.exempt == [holding]
 
 
 def test_only_the_current_log_owner_reports_a_position(log) -> None:
     txn = log.begin("open")
     stamp = log.reply(decided(txn, COMMIT), now_ms=NOW).stamp
-    position, taken = log.store.position(), log.take()
-    assert (position.sequence, position.history) == (stamp, taken.history)
-    assert (taken.stamp, [one.transaction for one in position.committing]) == (2, [txn])
+    position = log.store.position()
+    taken = log.take()
+    assert position.sequence == stamp
+    assert position.history == taken.history
+    assert taken.stamp == 2
+    assert [one.transaction for one in position.committing] == [txn]
     if log.engine.has_zombies:
         log.engine.open_log().close()
         with pytest.raises(SupersededError):

@@ -37,7 +37,9 @@ def pages(reader, query: TransactionQuery) -> list[str]:
 
 
 def test_pages_of_labelled_transactions_equal_a_filter_over_all(log) -> None:
-    rng, records, facts = random.Random(1), [], {}
+    rng = random.Random(1)
+    records = []
+    facts = {}
     for number in range(700):
         labels = {"show": "hamlet", "customer": rng.choices(AWKWARD, [1, 30, 1, 1, 1, 1])[0]}
         saga = rng.choices(["order", "refund"], [50, 1])[0]
@@ -88,7 +90,8 @@ def test_a_rare_filter_is_found_without_reading_all_of_a_common_label(log) -> No
     )
     for more in ({"labels": {"a": "common", "b": "rare"}}, {"saga": "refund"}, {"state": "open"}):
         with closing(log.engine.read_log()) as reader:
-            statements, rows = [], reader._sql.rows
+            statements = []
+            rows = reader._sql.rows
             reader._sql.rows = lambda *given, s=statements, r=rows: s.append(given) or r(*given)
             found = reader.find(TransactionQuery(**{"labels": {"a": "common"}} | more))
         assert [one.transaction for one in found] == [rare.transaction]
@@ -96,7 +99,8 @@ def test_a_rare_filter_is_found_without_reading_all_of_a_common_label(log) -> No
 
 
 def test_labels_are_purged_with_their_transaction_and_a_sleeper_keeps_its_own(log) -> None:
-    ended, asleep = labelled(log, customer="ann"), labelled(log, customer="ann")
+    ended = labelled(log, customer="ann")
+    asleep = labelled(log, customer="ann")
     txn = ended.transaction
     log.append(ended, asleep, wait(asleep.transaction), decided(txn, COMMIT), Ended(txn, NOW))
     log.purge(NOW + 5 * DAY)

@@ -63,7 +63,9 @@ def test_a_sleeper_larger_than_the_reply_limit_wakes_alone(log, monkeypatch) -> 
 
 @pytest.mark.parametrize("kind", ["wake", "repeated key"])
 async def test_an_append_is_answered_in_parts(log, kind) -> None:
-    ids, sizes, results = large_sleepers(log), [], asyncio.Queue()
+    ids = large_sleepers(log)
+    sizes = []
+    results = asyncio.Queue()
     records = [
         Woken(txn, 0, NOW + WEEKS_MS) if kind == "wake" else replace(flow_begun(log.id()), key=txn)
         for txn in ids
@@ -89,7 +91,9 @@ async def test_an_append_is_answered_in_parts(log, kind) -> None:
 
 async def test_open_transactions_are_loaded_in_parts(log, monkeypatch) -> None:
     monkeypatch.setattr(store, "TAKE_BYTES_MAX", BYTES_MAX)
-    ids, sizes, rivals = large_sleepers(log), [], ["rival"]
+    ids = large_sleepers(log)
+    sizes = []
+    rivals = ["rival"]
     for txn in ids:
         log.append(Woken(txn, 0, NOW + WEEKS_MS))
 
@@ -101,11 +105,14 @@ async def test_open_transactions_are_loaded_in_parts(log, monkeypatch) -> None:
         return answer
 
     remote = RemoteLog(lambda *_: SimpleNamespace(call=take))
-    request = TakeRequest(1, 0, "second", [7], 1, "run")
+    request = TakeRequest(
+        schema=1, shard=0, incarnation="second", partitions=[7], pid=1, deployment_run="run"
+    )
     assert (await remote.take(request)).epochs == []
     assert log.store.owner(7).incarnation == "rival"
     # A late copy of the first request can win the partition back
-    sizes[:], rivals[:] = [], ["second", "rival"]
+    sizes[:] = []
+    rivals[:] = ["second", "rival"]
     # The first part may be stale once another incarnation has owned the partition
     with pytest.raises(IndefiniteError, match="changed owner"):
         await remote.take(request)
@@ -114,9 +121,11 @@ async def test_open_transactions_are_loaded_in_parts(log, monkeypatch) -> None:
 
 
 async def test_a_large_load_request_is_answered_in_parts(tmp_path) -> None:
-    place, sizes = place_at(tmp_path), []
+    place = place_at(tmp_path)
+    sizes = []
     place.create_stores(())
-    with closing((log := FlowLog(place.open_log)).store):
+    log = FlowLog(place.open_log)
+    with closing(log.store):
         ids = large_sleepers(log)
     spec = actor.LogSpec(str(tmp_path), "", "run", Settings().pack())
 

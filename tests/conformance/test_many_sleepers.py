@@ -95,7 +95,8 @@ def test_purging_does_not_rewrite_an_expired_daily_table_that_is_full_of_sleeper
     assert log.store.tables.rows("SELECT rewrites FROM days") == [(0,)]
     log.store.close()
     with closing(LogReader(place_at(postgres_url).read_log())) as reader:
-        assert (reader.verify(), reader.by_key(first)) == ([], None)
+        assert reader.verify() == []
+        assert reader.by_key(first) is None
         assert sum(1 for _ in reader.records()) == 3 * len(others)
         assert reader.sleeper_counts() == {("order", 1): len(others)}
 

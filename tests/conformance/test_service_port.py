@@ -25,7 +25,8 @@ def commit(tables, **changes) -> None:
 
 def test_lock_rows_are_written_replaced_and_deleted(engine, name) -> None:
     one = engine(name)
-    first, second = lock_row(IDS[0], "é\0", 1, 0, b""), lock_row(IDS[0], "B", 1, 1, b"\0\xff")
+    first = lock_row(IDS[0], "é\0", 1, 0, b"")
+    second = lock_row(IDS[0], "B", 1, 1, b"\0\xff")
     other = lock_row(IDS[1], "a", (1 << 63) - 1, 0, b"x" * (4 << 20))
     newer = lock_row(IDS[0], "B", 2, 0, b"new")
     with closing(one.open_service()) as tables:
@@ -37,7 +38,8 @@ def test_lock_rows_are_written_replaced_and_deleted(engine, name) -> None:
         tables.rollback()
     with closing(one.open_service()) as tables:
         assert tables.lock_rows() == [newer, other]
-        assert (tables.lock_rows([IDS[0], IDS[2]]), tables.lock_rows([])) == ([newer], [])
+        assert tables.lock_rows([IDS[0], IDS[2]]) == [newer]
+        assert tables.lock_rows([]) == []
         assert all(map(is_whole_lock, tables.lock_rows()))
         damaged = [(*newer[:at], "x", *newer[at + 1 :]) for at in range(len(newer))]
         assert not any(map(is_whole_lock, damaged))

@@ -30,17 +30,21 @@ def start(txn: str, at_ms: int = NOW):
 def test_random_histories_wake_in_order_of_urgency(log, monkeypatch, remembered_max) -> None:
     monkeypatch.setattr(wake_order, "PAGE_ROWS", 3)
     monkeypatch.setattr(wake_order, "REMEMBERED_MAX", remembered_max)
-    rng, ranks = random.Random(1), {}
+    rng = random.Random(1)
+    ranks = {}
     for _ in range(60):
         for rank in rng.choices([0, 1, 2, 2], k=3):
-            txn, at_ms = log.id(NOW), NOW + rng.randrange(20)
+            txn = log.id(NOW)
+            at_ms = NOW + rng.randrange(20)
             submitted = [flow_begun(txn), wait(txn, 0, at_ms)]
             begun = [start(txn), Woken(txn, 0, NOW), wait(txn, 1, at_ms)]
             log.append(*(submitted, begun, [start(txn, at_ms)])[rank])
             ranks[txn] = rank
-        if ranks[txn := rng.choice(list(ranks))] in (0, 1) and log.says(event(txn)) == ["STORED"]:
+        txn = rng.choice(list(ranks))
+        if ranks[txn] in (0, 1) and log.says(event(txn)) == ["STORED"]:
             ranks[txn] = -1
-        limit, starts = rng.randint(1, 3), rng.randint(0, 2)
+        limit = rng.randint(1, 3)
+        starts = rng.randint(0, 2)
         due = log.store.due(DueRequest([7], LATER, limit, starts={start(txn).saga: starts}))
         best = sorted(ranks.values())[:limit]
         expected = [rank for rank in best if rank < 2] + [2] * min(best.count(2), starts)
@@ -57,8 +61,10 @@ def test_a_backlog_is_read_once_and_in_portions(name, request, monkeypatch) -> N
     counted = (CountedSqlite if name == "sqlite" else CountedPostgres)(new_place(data))
     flows = FlowLog(counted.open_log)
     flows.append(*(start(flows.id(NOW)) for _ in range(2_000)))
-    flows.append(wait(customer := flows.flow(), 0, NOW + 1))
-    found, work = [], [counted.work(flows)]
+    customer = flows.flow()
+    flows.append(wait(customer, 0, NOW + 1))
+    found = []
+    work = [counted.work(flows)]
     for _ in range(3):
         (first,) = flows.store.due(DueRequest([7], LATER, 1, starts={start(customer).saga: 1}))
         found.append(first.transaction == customer)

@@ -20,7 +20,8 @@ from polling import until
 from raytx.testing.postgres_server import PostgresServer
 
 TRANSFERS = int(os.environ.get("RAYTX_TRANSFERS", "150"))
-CALLERS, PATIENCE_S = 12, 600
+CALLERS = 12
+PATIENCE_S = 600
 
 
 def order_of(number: int) -> Transfer:
@@ -61,7 +62,8 @@ class BankRun(ExitStack):
 
     def __init__(self, new_mysql, folder, monkeypatch):
         super().__init__()
-        self.code, self.codes = folder / "code", {}
+        self.code = folder / "code"
+        self.codes = {}
         self.code.mkdir()
         shutil.copy(Path(__file__).with_name("mixed_banks.py"), self.code)
         # Even a killed process loses what it has not written, so these servers keep their defaults.
@@ -82,7 +84,8 @@ class BankRun(ExitStack):
         """Make all transfers, and call `cause` with each fault, at even intervals."""
 
         def place(number):
-            order, limit_ms = order_of(number).model_dump(), PATIENCE_S * 1_000
+            order = order_of(number).model_dump()
+            limit_ms = PATIENCE_S * 1_000
             handle = client.submit("transfer", order, key=str(number), deadline_ms=limit_ms)
             self.codes[number] = handle.applied().answer(PATIENCE_S).code
 

@@ -31,7 +31,8 @@ ONCE = RetryPolicy(attempts_max=1, attempt_timeout_ms=WAIT_S * 1_000)
 
 class Bank(DatabaseService):
     def __init__(self, name: str, url) -> None:
-        self.name, self.calls = name, 0
+        self.name = name
+        self.calls = 0
         super().__init__(url)
 
     def transact_add(self, db: psycopg.Connection, request: tuple[int, int]) -> int | Refused:
@@ -76,7 +77,8 @@ class Cards(Service):
 
     def __init__(self) -> None:
         super().__init__()
-        self.calls, self.during = [], lambda: None
+        self.calls = []
+        self.during = lambda: None
 
     async def prepare_charge(self, call: Call, request: str) -> str | Refused:
         self.calls.append(f"prepare {request}")
@@ -111,13 +113,20 @@ class BanksRig(ExitStack):
 
     def __init__(self, server, data) -> None:
         super().__init__()
-        self.server, self.data, self.settings, self._client = server, data, None, None
+        self.server = server
+        self.data = data
+        self.settings = None
+        self._client = None
         self.urls = [new_database(server), new_database(server)]
         self.dialect = on(server.url)
         kind = MysqlBank if isinstance(self.dialect, OnMysql) else Bank
-        self.east, self.west = kind("east", self.urls[0]), kind("west", self.urls[1])
-        self.cards, self.points, self.functions = Cards(), Points(), {}
-        self.deadline_ms, self.app_options = 100_000, {}
+        self.east = kind("east", self.urls[0])
+        self.west = kind("west", self.urls[1])
+        self.cards = Cards()
+        self.points = Points()
+        self.functions = {}
+        self.deadline_ms = 100_000
+        self.app_options = {}
         self.events = []
         self.flow_options = {}
         self.callback(self.stop)
@@ -146,7 +155,8 @@ class BanksRig(ExitStack):
         return self._client
 
     def stop(self) -> None:
-        client, self._client = self._client, None
+        client = self._client
+        self._client = None
         if client is not None:
             client.close()
 

@@ -12,7 +12,9 @@ from pydantic import BaseModel
 
 from raytx import App, Call, DatabaseService, Flow, Service, Tx, connect
 
-CALLERS, ROWS, PATIENCE_S = 8, 10, 120
+CALLERS = 8
+ROWS = 10
+PATIENCE_S = 120
 SCHEMA = f"""
 CREATE TABLE counters AS SELECT id, 0 AS uses FROM generate_series(1, {ROWS}) id;
 CREATE TABLE orders (id serial PRIMARY KEY, number int UNIQUE, payment text);
@@ -46,7 +48,8 @@ def provider() -> psycopg.Connection:
 class Acquirer(Service):
     """Kills the program right after it has authorised an order whose id is at least KILL_AT."""
 
-    name, call_ms_max = "acquirer", 2_000
+    name = "acquirer"
+    call_ms_max = 2_000
 
     async def prepare_charge(self, call: Call, order_id: int) -> str:
         insert = "INSERT INTO payments VALUES (%s, %s, 'open') ON CONFLICT DO NOTHING"

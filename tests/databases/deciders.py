@@ -26,7 +26,8 @@ def tombstones(rig):
 @contextmanager
 def instead_of_first_commit(replacement):
     """Pass the first deciding seal to a function, together with one that really runs it."""
-    real, seen = DatabaseLane.do, []
+    real = DatabaseLane.do
+    seen = []
 
     def do(lane, job):
         if isinstance(job, jobs.Seal) and job.decides and not seen:
@@ -55,7 +56,9 @@ def in_doubt(ops, function, *, commits):
 
     Either the database has committed, or the COMMIT is kept back until the end of the block.
     """
-    reached, released, results = threading.Event(), threading.Event(), []
+    reached = threading.Event()
+    released = threading.Event()
+    results = []
 
     def run(_lane, commit):
         if commits:

@@ -46,7 +46,8 @@ OTHER_TEXTS = dict.fromkeys(("23505", "1062", "1452", "1146"), f"{TEXT}.raytx_re
     "1399": "in the ROLLBACK ONLY state",
     "1644": "two\nlines",
 }
-_ID, _STORE = make_id(1, 0, 0, 0), "0" * 32
+_ID = make_id(1, 0, 0, 0)
+_STORE = "0" * 32
 _VARYING = re.compile(r" \([^()]*, line \d+.*|^ .*\n?|\w+ on /[^\s:]+", re.MULTILINE)
 
 
@@ -130,7 +131,8 @@ class Recorder(ExitStack):
             yield self._line(f"{code} {way} query", result)
 
     def _in_jobs(self, failing):
-        lane, self._service.work = self._lane, lambda _: None
+        lane = self._lane
+        self._service.work = lambda _: None
         seal = jobs.Seal(jobs.Receipt(_ID, _ID, 1, 1, b"\x80"), None)
         for job in (_run("plain", 1), jobs.Undo(0), seal):
             with self._transaction():
@@ -153,7 +155,8 @@ class Recorder(ExitStack):
 
     @contextmanager
     def _transaction(self):
-        assert isinstance(began := self._lane.do(jobs.Begin(1, _ID)), jobs.Began), began
+        began = self._lane.do(jobs.Begin(1, _ID))
+        assert isinstance(began, jobs.Began), began
         yield
         self._lane.do(jobs.Finish(_ID))
 
@@ -161,7 +164,8 @@ class Recorder(ExitStack):
         """Fail the first of raytx's statements that contains `within`."""
         kind = MysqlDriver if self._is_mysql else PsycopgLink
         names = ("send", "send_together") if self._is_mysql else ("rows",)
-        send, unsent = getattr(kind, names[0]), [statement]
+        send = getattr(kind, names[0])
+        unsent = [statement]
 
         def replacing(own):
             def replaced(link, sql, **options):
@@ -183,7 +187,8 @@ class Recorder(ExitStack):
             parts += result
         elif isinstance(result, Exception | bool):
             parts.append(result)
-        parts, self._seen = [*parts, *self._seen], []
+        parts = [*parts, *self._seen]
+        self._seen = []
         return f"{case}: {[_VARYING.sub('', str(part)) for part in parts]}\n"
 
 
@@ -194,7 +199,8 @@ def _run(operation: str, position: int = 0) -> jobs.Run:
 
 
 def _raise_copy(error: Exception, _execute) -> None:
-    vars(copy := type(error)(*error.args)).update(vars(error))
+    copy = type(error)(*error.args)
+    vars(copy).update(vars(error))
     raise copy
 
 

@@ -36,7 +36,9 @@ class Incidents:
     """Adds an operator's tools to a `BanksRig`, and makes its app importable for commands."""
 
     def __init__(self, rig, monkeypatch, folder) -> None:
-        self.rig, self._patch, self._folder = rig, monkeypatch, folder
+        self.rig = rig
+        self._patch = monkeypatch
+        self._folder = folder
         monkeypatch.setattr("raytx.admin.deployed.load_app", lambda _: rig.app)
 
     @property

@@ -7,7 +7,8 @@ from sqlalchemy.orm import Session
 
 from raytx import App, DatabaseService, Flow, Refused, Tx
 
-ACCOUNTS, OPENING = 20, 1_000
+ACCOUNTS = 20
+OPENING = 1_000
 SCHEMA = f"""CREATE TABLE accounts (id int PRIMARY KEY, balance int NOT NULL);
 INSERT INTO accounts VALUES {", ".join(f"({one}, {OPENING})" for one in range(ACCOUNTS))};
 CREATE TABLE entries (number int NOT NULL, account int NOT NULL, amount int NOT NULL)"""
@@ -29,7 +30,8 @@ class Transfer(BaseModel):
 
 
 class OnPostgres(DatabaseService):
-    name, frees_rows_in_outages = "postgres", True
+    name = "postgres"
+    frees_rows_in_outages = True
 
     def transact_book(self, db: psycopg.Connection, entry: Entry) -> Refused | None:
         db.execute("INSERT INTO entries VALUES (%(number)s, %(account)s, %(amount)s)", dict(entry))
@@ -38,8 +40,10 @@ class OnPostgres(DatabaseService):
 
 
 class OnMysql(DatabaseService):
-    name, frees_rows_in_outages = "mysql", True
-    transaction_isolation, workers = "READ COMMITTED", 2
+    name = "mysql"
+    frees_rows_in_outages = True
+    transaction_isolation = "READ COMMITTED"
+    workers = 2
 
     def transact_book(self, db: Session, entry: Entry) -> Refused | None:
         db.execute(text("INSERT INTO entries VALUES (:number, :account, :amount)"), dict(entry))

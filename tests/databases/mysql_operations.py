@@ -155,7 +155,8 @@ def at_level(level):
     return lambda db: db.connection(execution_options={"isolation_level": level}).closed
 
 
-READ, WRITE = orm("SELECT 1"), orm("UPDATE items SET count = 5")
+READ = orm("SELECT 1")
+WRITE = orm("UPDATE items SET count = 5")
 SECOND = second_session(lambda db: db.get_bind())
 SQLALCHEMY = {
     "unchanged update": WRITE,
@@ -177,14 +178,18 @@ SQLALCHEMY = {
 @cache
 def items():
     class Item(models.Model):  # noqa: DJ008
-        name, count = models.CharField(max_length=8), models.IntegerField(null=True)
+        name = models.CharField(max_length=8)
+        count = models.IntegerField(null=True)
         price = models.DecimalField(max_digits=9, decimal_places=2, null=True)
-        day, seen = models.DateField(null=True), models.DateTimeField(null=True)
-        opens, data = models.TimeField(null=True), models.JSONField(null=True)
+        day = models.DateField(null=True)
+        seen = models.DateTimeField(null=True)
+        opens = models.TimeField(null=True)
+        data = models.JSONField(null=True)
         picture = models.BinaryField(null=True)
 
         class Meta:
-            app_label, db_table = "shop", "items"
+            app_label = "shop"
+            db_table = "items"
 
     return Item.objects
 
@@ -244,7 +249,8 @@ PROBE = in_turn(
 
 
 def options_to_try(folder):
-    (file := folder / "my.cnf").write_text("[client]\ninit-command = \"SET @own = '#'\"\n")
+    file = folder / "my.cnf"
+    file.write_text("[client]\ninit-command = \"SET @own = '#'\"\n")
     conversions = import_module("django.db.backends.mysql.base").django_conversions
     return {
         "init_command": {"init_command": "SET sql_mode = 'STRICT_ALL_TABLES', @own = ';'"},
@@ -271,7 +277,9 @@ def outcome_of(work, db):
 
 
 class OnPymysql(DatabaseService):
-    name, transaction_isolation, mysql_row_counts = "shop", "READ COMMITTED", "changed"
+    name = "shop"
+    transaction_isolation = "READ COMMITTED"
+    mysql_row_counts = "changed"
 
     def transact_work(self, db: pymysql.Connection, name: str) -> str:
         return outcome_of(self.works[name], db)
@@ -283,7 +291,8 @@ class OnPymysql(DatabaseService):
 
 
 class OnSqlalchemy(DatabaseService):
-    name, transaction_isolation = "shop", "READ COMMITTED"
+    name = "shop"
+    transaction_isolation = "READ COMMITTED"
 
     def transact_work(self, db: Session, name: str) -> str:
         return outcome_of(self.works[name], db)
@@ -320,7 +329,8 @@ def compare(service, works, folder, as_root):
         as_root(ROWS)
         return run(), repr(as_root("TABLE items"))
 
-    service.works, service.connections_max = works, 1
+    service.works = works
+    service.connections_max = 1
     flow = Flow(name="run", input=RootModel[str], run=run, services=[service])
     with connect(folder / "data", app=App(flows=[flow]), in_process=True) as client:
         for name, work in works.items():
@@ -332,7 +342,8 @@ def main(socket, folder, driver):
         found = compare(service, works, folder, as_root)
         results.update({f"{group}: {name}": pair for name, *pair in found})
 
-    url, results = f"mysql://compared@/compared?unix_socket={socket}", {}
+    url = f"mysql://compared@/compared?unix_socket={socket}"
+    results = {}
     as_root = partial(OnMysql().rows, url.replace("compared@", "root@"))
     if driver == "pymysql":
         pymysql.install_as_MySQLdb()

@@ -30,7 +30,8 @@ def calls_of(seed: int) -> list[tuple[str, str]]:
 
 
 def use_session(session, calls) -> list:
-    seen, nested = [], []
+    seen = []
+    nested = []
     for call, name in calls:
         try:
             if call in ("add", "orphan"):
@@ -60,7 +61,8 @@ def use_blocks(db, block, calls, *, may_end: bool) -> list:
         if call == "add":
             db.cursor().execute(INSERT, [name, None])
         elif call == "read":
-            (cursor := db.cursor()).execute("TABLE notes")
+            cursor = db.cursor()
+            cursor.execute("TABLE notes")
             seen.append(sorted(cursor.fetchall()))
         elif call == "duplicate":
             with suppress(psycopg.IntegrityError, IntegrityError), block():
@@ -81,7 +83,8 @@ def compare(steps, outside, inside, calls_of=calls_of, seeds=SEEDS) -> None:
     kept = 0
     for seed in seeds:
         calls = calls_of(seed)
-        seen, rows = outside(calls), steps.take_notes()
+        seen = outside(calls)
+        rows = steps.take_notes()
         for end, expected in ((steps.commit, rows), (steps.abort, [])):
             if seed % 2:
                 steps.run(lambda _: None)
@@ -103,7 +106,9 @@ def compare_sessions(steps, outside, inside=None) -> None:
 
 
 def use_django(calls, _db=None):
-    calls, seen, block = iter(calls), [], partial(transaction.atomic, "east")
+    calls = iter(calls)
+    seen = []
+    block = partial(transaction.atomic, "east")
     for _ in range(5):
         with suppress(KeyError), block():
             seen += use_blocks(connections["east"], block, calls, may_end=False)
@@ -137,7 +142,8 @@ class Unit(NamedTuple):
 def units_of(seed: int) -> list[list[Unit]]:
     def unit(name):
         inner = groups(name) if len(name) < 3 and chance.random() < 0.35 else []
-        way, commits = chance.choice(WAYS), chance.random() < 0.7
+        way = chance.choice(WAYS)
+        commits = chance.random() < 0.7
         # A rollback of writes around another transaction's commit is refused.
         writes = way != "read only" and (commits or not inner)
         return Unit(name, way, chance.choice(("", *SETTERS)), writes, commits, inner)
@@ -155,7 +161,8 @@ class Program:
     """Runs units whose result does not depend on the order of their tasks."""
 
     def __init__(self, engine, groups, db=None) -> None:
-        self.engine, self.bind = engine, db.connection() if db else engine
+        self.engine = engine
+        self.bind = db.connection() if db else engine
         self.run_all(groups)
         with Session(engine) as session, session.begin():
             self.balance = session.scalar(sa.text("SELECT sum(balance) FROM purses"))
@@ -218,7 +225,8 @@ def driver_block(raw):
     def execute(statement):
         if hasattr(db, "fetchval"):
             return done(db.fetchval(statement))
-        done((cursor := db.cursor()).execute(statement))
+        cursor = db.cursor()
+        done(cursor.execute(statement))
         return done(cursor.fetchone())[0] if cursor.description else None
 
     db = raw.driver_connection

@@ -75,8 +75,11 @@ class Steps(ExitStack):
 
     def __init__(self, service: DatabaseService, url: str, rules=NO_EDITION) -> None:
         super().__init__()
-        self.service, self.shared = service, Shared(service, uuid4().hex, service.bound, rules)
-        self._lane, self._numbers, self._position = DatabaseLane(self.shared), count(1), 0
+        self.service = service
+        self.shared = Shared(service, uuid4().hex, service.bound, rules)
+        self._lane = DatabaseLane(self.shared)
+        self._numbers = count(1)
+        self._position = 0
         self._reruns = False
         self.callback(self._lane.close)
         self._do(jobs.Survey())
@@ -87,7 +90,8 @@ class Steps(ExitStack):
             self._id = self._id if self._reruns else make_id(next(self._numbers), 0, 0, 0)
             self._reruns = False
             self._do(jobs.Begin(1, self._id))
-        self.service.work, step = work, (self._id, "work", Kind.PREPARE, 1, 1, "work")
+        self.service.work = work
+        step = (self._id, "work", Kind.PREPARE, 1, 1, "work")
         command = Command(*step, encode_plain(0), execution=1, position=self._position)
         self._position += 1
         return self._lane.do(jobs.Run(command))
@@ -126,4 +130,5 @@ class Steps(ExitStack):
         return self.take_notes()
 
     def _do(self, job: jobs.Job) -> None:
-        assert not isinstance(result := self._lane.do(job), jobs.Failure), result
+        result = self._lane.do(job)
+        assert not isinstance(result, jobs.Failure), result

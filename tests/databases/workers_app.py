@@ -14,13 +14,15 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from raytx import App, DatabaseService, DjangoService, Flow
 
 ENGINE_WORKERS = 1
-URL, FOLDER = os.environ["RAYTX_SITE_URL"], Path(os.environ["CALLBACKS"])
+URL = os.environ["RAYTX_SITE_URL"]
+FOLDER = Path(os.environ["CALLBACKS"])
 settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "x"}})
 django.setup()
 
 
 class Site(DjangoService):
-    name, workers = "site", 2
+    name = "site"
+    workers = 2
 
     def transact_announce(self, db, name: str) -> int:
         def call_back():
@@ -35,9 +37,10 @@ class Site(DjangoService):
 
 
 class Notes(DatabaseService):
-    name, workers = "notes", ENGINE_WORKERS
+    name = "notes"
+    workers = ENGINE_WORKERS
     engine = create_async_engine(URL.replace("postgresql:", "postgresql+asyncpg:"))
-    refusals = {LookupError: "UNWANTED"}  # noqa: RUF012
+    refusals = {LookupError: "UNWANTED"}
 
     async def transact_add(self, db: AsyncSession, name: str) -> int:
         async with self.engine.begin() as own:

@@ -19,7 +19,9 @@ from raytx import App, Client, Settings, TransactionQuery, connect
 
 class Billing:
     def __init__(self, folder: Path, server_url: str, patch: pytest.MonkeyPatch) -> None:
-        self._folder, self._server_url, self.days_ahead = folder, server_url, 0.0
+        self._folder = folder
+        self._server_url = server_url
+        self.days_ahead = 0.0
         self.data = self.new_location()
         real_ns = time.time_ns
         patch.setattr(time, "time_ns", lambda: real_ns() + int(self.days_ahead * 86_400e9))
@@ -44,7 +46,8 @@ class Billing:
         return json.loads(done.stdout)
 
     def back_up(self) -> Path:
-        self.ask("backup", backup := self._folder / f"backup-{uuid.uuid4().hex}")
+        backup = self._folder / f"backup-{uuid.uuid4().hex}"
+        self.ask("backup", backup)
         return backup
 
     def restore(self, backup: Path) -> None:

@@ -65,7 +65,8 @@ async def run_announce(tx: Tx, bill: Bill) -> None:
 async def run_nothing(tx: Tx, bill: Bill) -> None: ...
 
 
-cards, mail = Cards(), Mail()
+cards = Cards()
+mail = Mail()
 collect = Flow(name="collect", input=Bill, run=run_collect, services=[cards])
 renew = Flow(name="renew", input=Bill, run=run_renew, services=[])
 later = Flow(name="later", input=Bill, run=run_later, services=[])

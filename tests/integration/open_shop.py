@@ -8,7 +8,8 @@ from raytx import Abort, App, Flow, Tx
 
 
 class Inventory(checkout.Inventory):
-    stays_open, connections_max = True, 4
+    stays_open = True
+    connections_max = 4
 
 
 async def check_out(tx: Tx, order: checkout.Order) -> None:

@@ -47,7 +47,8 @@ class Cards(Service):
         return 0
 
     async def commit_charge(self, call: Call, cents: int, result: int) -> None:
-        assert (cents, result) == (110, 0)
+        assert cents == 110
+        assert result == 0
 
     async def rollback_charge(self, call: Call, cents: int, result: int | None) -> None: ...
 
@@ -64,7 +65,10 @@ async def buy(tx: Tx, basket: Basket) -> str:
     return repr([nothing, line, await tx.wait(agreed), await tx.wait(ping)])
 
 
-hall, cards, agreed, ping = Hall(), Cards(), Event("agreed", bool), Event("ping", None)
+hall = Hall()
+cards = Cards()
+agreed = Event("agreed", bool)
+ping = Event("ping", None)
 flow = Flow(
     name="buy",
     input=Basket,

@@ -111,7 +111,9 @@ class Releases:
     """The folder of the app, whose module is named `module`, and the data that it runs on."""
 
     def __init__(self, folder: Path, data: Path | str, module: str) -> None:
-        self.folder, self.data, self.module = folder, str(data), module
+        self.folder = folder
+        self.data = str(data)
+        self.module = module
         self.place = place_at(self.data)
         # How to run a command on another machine.
         self.prefix: Sequence[str] = ()
@@ -177,7 +179,9 @@ def pids_of(client: Client) -> dict[str, int]:
 @contextmanager
 def callers(client: Client) -> Iterator[None]:
     """Submit and query without a pause, and check that no call fails and none counts twice."""
-    done, problems, key = threading.Event(), [], f"caller-{time.monotonic_ns()}"
+    done = threading.Event()
+    problems = []
+    key = f"caller-{time.monotonic_ns()}"
 
     def call() -> None:
         count = 0

@@ -10,7 +10,8 @@ from pydantic import BaseModel
 
 from raytx import App, Call, Event, Flow, Schedule, Service, Tx
 
-PERIOD, PERIODS = timedelta(hours=9), 3
+PERIOD = timedelta(hours=9)
+PERIODS = 3
 
 
 @dataclass
@@ -50,7 +51,9 @@ class Cards(Service):
     books = Books()
 
     async def prepare_charge(self, call: Call, request: Fee) -> Fee:
-        books, what, now_s = self.books, f"{request.who}/{request.period}", time.time_ns() / 1e9
+        books = self.books
+        what = f"{request.who}/{request.period}"
+        now_s = time.time_ns() / 1e9
         known = books.by_key.get(call.key)
         if known is None or now_s - known.at_s > books.keys_kept_s:
             books.payments.append(Payment(what, now_s))
@@ -62,7 +65,8 @@ class Cards(Service):
         return request
 
     async def commit_charge(self, call: Call, request: Fee, result: Fee) -> None:
-        if (payment := self.books.by_key[call.key]).state == "held":
+        payment = self.books.by_key[call.key]
+        if payment.state == "held":
             payment.state = "captured"
 
     async def rollback_charge(self, call: Call, request: Fee, result: Fee | None) -> None:
@@ -108,7 +112,8 @@ async def authorised(tx: Tx, fee: Fee) -> None:
     await tx.wait(approval, timeout=3 * PERIOD)
 
 
-cards, approval = Cards(), Event("approval", Fee)
+cards = Cards()
+approval = Event("approval", Fee)
 flows = [
     Flow(
         name=run.__name__,

@@ -25,7 +25,8 @@ class Balances(SerializableService):
 
 
 class Clearing(Service):
-    name, call_ms_max = "clearing", 5_000
+    name = "clearing"
+    call_ms_max = 5_000
 
     async def prepare_clear(self, call: Call, transfer: Transfer) -> None:
         await asyncio.sleep(0.02)

@@ -55,8 +55,10 @@ class Site:
     """A cluster in which each machine reaches the database through a link on its own disk."""
 
     def __init__(self, cluster: MachineCluster, server: PostgresServer, url: str) -> None:
-        self.cluster, self._server = cluster, server
-        self.head, self.worker = cluster.head, cluster.workers[0]
+        self.cluster = cluster
+        self._server = server
+        self.head = cluster.head
+        self.worker = cluster.workers[0]
         link = cluster.machines[self.head].disk / "database"
         link.symlink_to(server.directory)
         self.url = url.replace(str(server.directory), str(link))
@@ -76,7 +78,8 @@ class Site:
             )
 
     def write_app(self, ip: str, colour: str, more: str = "") -> None:
-        (folder := self.home(ip) / "source").mkdir(exist_ok=True)
+        folder = self.home(ip) / "source"
+        folder.mkdir(exist_ok=True)
         (folder / "ticket_desk.py").write_text(APP + more)
         (folder / "colour.txt").write_text(colour)
 

@@ -21,7 +21,8 @@ from _pytest.runner import runtestprotocol
 
 TEST_S_MAX = 30
 # A test hangs if it takes this much longer than it did without the mutant.
-HANG_S, HANG_FACTOR = 3, 5
+HANG_S = 3
+HANG_FACTOR = 5
 
 
 @dataclass(frozen=True, eq=False)

@@ -53,7 +53,8 @@ class Mutant:
 
 def mutants_of(path: Path) -> Iterator[Mutant]:
     wrapper = MetadataWrapper(cst.parse_module(path.read_text()))
-    places, module = wrapper.resolve(PositionProvider), wrapper.module
+    places = wrapper.resolve(PositionProvider)
+    module = wrapper.module
 
     def below(node: cst.CSTNode, function: str, first_line: int) -> Iterator[Mutant]:
         if m.matches(node, _UNCHANGED):

@@ -81,7 +81,9 @@ class Trial:
     """A pytest plugin that runs the collected tests on each mutant instead of once."""
 
     def __init__(self, paths: list[Path], mutants: list[Mutant], seconds: float) -> None:
-        self._paths, self._mutants, self._seconds = paths, mutants, seconds
+        self._paths = paths
+        self._mutants = mutants
+        self._seconds = seconds
         self._tests: list[Test] = []
         # The tests that caught other mutants of a function are the likeliest to catch the next.
         self._catchers: defaultdict[str, set[pytest.Item]] = defaultdict(set)
@@ -103,7 +105,8 @@ class Trial:
 
     def _measured(self, session: pytest.Session) -> list[Test]:
         """Return the tests that pass, and measure those that the last run did not know."""
-        known, sources = session.config.cache.get("mutation/tests", {}), _digest(*self._paths)
+        known = session.config.cache.get("mutation/tests", {})
+        sources = _digest(*self._paths)
         keys = {item: f"{sources} {_digest(item.path)} {item.nodeid}" for item in session.items}
         new = [item for item, key in keys.items() if key not in known]
         for test in measure(new, self._paths):
@@ -134,8 +137,11 @@ class Trial:
 
         The files share the time evenly, and each begins with its quickest tests.
         """
-        path, lines, catchers = str(mutant.path), set(mutant.lines), self._catchers[mutant.function]
-        spent, ranks = Counter[Path](), {}
+        path = str(mutant.path)
+        lines = set(mutant.lines)
+        catchers = self._catchers[mutant.function]
+        spent = Counter[Path]()
+        ranks = {}
         for test in self._tests:
             if not lines.isdisjoint(test.lines.get(path, ())):
                 spent[test.item.path] += test.seconds

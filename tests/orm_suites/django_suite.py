@@ -26,7 +26,9 @@ recorder = Recorder(SkipTest, passes_through=TransactionManagementError)
 
 
 class Suite(DjangoService):
-    name, alias, refusals = "suite", "default", REFUSALS
+    name = "suite"
+    alias = "default"
+    refusals = REFUSALS
 
     def transact_run(self, db: psycopg.Connection, number: int) -> Refused | None:
         with connection.execute_wrapper(note_statement):
@@ -85,7 +87,8 @@ def main(apps):
     django.setup()
     # A TestCase then commits its fixtures, so that the step can see them.
     TestCase._databases_support_transactions = classmethod(lambda _: False)
-    TransactionTestCase._callSetUp, TransactionTestCase._callTestMethod = set_up, call_test
+    TransactionTestCase._callSetUp = set_up
+    TransactionTestCase._callTestMethod = call_test
     return Runner(verbosity=2).run_tests(apps)
 
 

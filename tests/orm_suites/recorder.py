@@ -46,10 +46,14 @@ class Recorder:
     """The service's handler `transact_run` must call `handle`."""
 
     def __init__(self, skip, passes_through=()):
-        self._skip, self._passes_through = skip, passes_through
-        self._stack, self._count = ExitStack(), 0
-        self._body = self._raised = None
-        self.has_joined, self._warnings = False, []
+        self._skip = skip
+        self._passes_through = passes_through
+        self._stack = ExitStack()
+        self._count = 0
+        self._body = None
+        self._raised = None
+        self.has_joined = False
+        self._warnings = []
 
     def start(self, service):
         self._db = self._stack.enter_context(psycopg.connect(URL, autocommit=True))
@@ -71,10 +75,14 @@ class Recorder:
         self._stack.close()
 
     def record(self, test, body):
-        self._body, self._raised, self.has_joined = body, None, False
+        self._body = body
+        self._raised = None
+        self.has_joined = False
         self._count += 1
         self._warnings.clear()
-        before, code, message = self._tables(), "", ""
+        before = self._tables()
+        code = ""
+        message = ""
         if IS_IN_STEP:
             code, message = self._run_flow()
         else:
@@ -99,7 +107,8 @@ class Recorder:
         return None
 
     def _call(self):
-        body, self._body = self._body, None
+        body = self._body
+        self._body = None
         try:
             body()
         except BaseException as error:  # noqa: BLE001 - pytest's verdicts are not Exceptions

@@ -34,7 +34,8 @@ def main():
     parser.add_argument("--suite", action="append", choices=SUITES, help="default: all")
     arguments = parser.parse_args()
     with PostgresServer(max_prepared_transactions="64", fsync="off") as server:
-        folder, suites = arguments.folder.resolve(), arguments.suite or SUITES
+        folder = arguments.folder.resolve()
+        suites = arguments.suite or SUITES
         problems = [problem for suite in suites for problem in check(suite, server, folder)]
     print(*problems, f"{len(problems)} problems", sep="\n")
     return 1 if problems else 0
@@ -42,7 +43,8 @@ def main():
 
 def check(suite, server, folder):
     source = source_of("django" if suite == "django" else "sqlalchemy", folder)
-    shutil.rmtree(output := folder / suite, ignore_errors=True)
+    output = folder / suite
+    shutil.rmtree(output, ignore_errors=True)
     output.mkdir()
     problems = []
     plain, step = (run(suite, server, source, output / way, problems) for way in ("plain", "step"))
@@ -67,7 +69,8 @@ def run(suite, server, source, output, problems):
     database = f"{suite}_{output.name}"
     server.sql(f"CREATE DATABASE {database}")
     address = f"{USER}@/{database}?host={server.directory}"
-    results, log = output.with_suffix(".jsonl"), output.with_suffix(".log")
+    results = output.with_suffix(".jsonl")
+    log = output.with_suffix(".log")
     results.touch()
     environment = os.environ | {
         "ORM_SUITE_URL": f"postgresql://{address}",
@@ -77,7 +80,8 @@ def run(suite, server, source, output, problems):
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
     }
     if suite == "django":
-        command, source = ["orm_suites.django_suite", *DJANGO_APPS], source / "tests"
+        command = ["orm_suites.django_suite", *DJANGO_APPS]
+        source = source / "tests"
     else:
         command = ["pytest", "-p", "orm_suites.sqlalchemy_suite", *SQLALCHEMY_FILES[suite]]
         command += ["--dburi", f"postgresql+{suite}://{address}"]

@@ -19,7 +19,9 @@ def pytest_collection_finish():
     from sqlalchemy.testing import config  # noqa: PLC0415 - needs SQLAlchemy's own plugin
 
     class Suite(DatabaseService):
-        name, engine, refusals = "suite", config.db, REFUSALS
+        name = "suite"
+        engine = config.db
+        refusals = REFUSALS
 
         def transact_run(self, db: Connection, number: int) -> Refused | None:
             return recorder.handle()

@@ -11,7 +11,8 @@ from contextlib import contextmanager, suppress
 
 from raytx.testing.postgres_server import PORT
 
-TO_SERVER, TO_CLIENT = 0, 1
+TO_SERVER = 0
+TO_CLIENT = 1
 SOCKET = f".s.PGSQL.{PORT}"
 # The server ends each round trip with this message, ReadyForQuery.
 READY = b"Z\0\0\0\5"
@@ -22,8 +23,11 @@ class Proxy(socketserver.ThreadingUnixStreamServer):
 
     def __init__(self, directory, target):
         super().__init__(f"{directory}/{SOCKET}", None)
-        self.directory, self.target = directory, target
-        self.passed, self.cuts, self.plan = [0, 0], 0, None
+        self.directory = directory
+        self.target = target
+        self.passed = [0, 0]
+        self.cuts = 0
+        self.plan = None
         self._trips = 0
 
     def round_trips(self, work):
@@ -51,7 +55,8 @@ class Proxy(socketserver.ThreadingUnixStreamServer):
                 cut_direction, at = self.plan or (None, 0)
                 is_cut = direction == cut_direction and self.passed[direction] + len(data) >= at
                 if is_cut and data:
-                    data, self.plan = data[: at - self.passed[direction]], None
+                    data = data[: at - self.passed[direction]]
+                    self.plan = None
                     self.cuts += 1
                 self.passed[direction] += len(data)
                 self._trips += direction == TO_CLIENT and data[-6:-1] == READY

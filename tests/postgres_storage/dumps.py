@@ -9,7 +9,8 @@ from raytx.testing.postgres_server import find_programs
 
 def dump(stores, *tables):
     """Dump the schema or some of its tables, and return a function that restores the dump."""
-    url, programs = stores.place.url, find_programs()
+    url = stores.place.url
+    programs = find_programs()
     chosen = [f"--table={url.schema}.{one}" for one in tables] or [f"--schema={url.schema}"]
     script = subprocess.check_output([programs / "pg_dump", *chosen, url.conninfo])
     drop = f"TABLE {url.schema}.{tables[0]}" if tables else f"SCHEMA {url.schema} CASCADE"

@@ -14,7 +14,8 @@ from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.wire.records import Begun, Decided, Decision
 
-NOW, PARTITION = 1_700_000_000_000, 7
+NOW = 1_700_000_000_000
+PARTITION = 7
 _NUMBERS = itertools.count(1)
 
 
@@ -26,7 +27,15 @@ class Log:
         self.store = LogStore(self.tables, "run", 7 * DAY_MS)
         self.shard = f"shard-{next(_NUMBERS)}"
         (self.epoch,) = self.store.take(
-            TakeRequest(1, 0, self.shard, [PARTITION], 1, "run"), NOW
+            TakeRequest(
+                schema=1,
+                shard=0,
+                incarnation=self.shard,
+                partitions=[PARTITION],
+                pid=1,
+                deployment_run="run",
+            ),
+            NOW,
         ).epochs
 
     def turn(self, day=0, payload=b"input"):
@@ -34,11 +43,30 @@ class Log:
         txn = make_id(NOW + day * DAY_MS, PARTITION, self.epoch, number)
         records = [
             EpochRecord(
-                self.epoch, Begun(txn, txn, bytes(16), "order", 1, payload, NOW, NOW + 1, 1, "")
+                self.epoch,
+                Begun(
+                    txn,
+                    txn,
+                    bytes(16),
+                    "order",
+                    version=1,
+                    input=payload,
+                    began_ms=NOW,
+                    deadline_ms=NOW + 1,
+                    duration_ms=1,
+                    business_key="",
+                ),
             ),
-            EpochRecord(self.epoch, Decided(txn, Decision.COMMIT, NOW, "")),
+            EpochRecord(self.epoch, Decided(txn, Decision.COMMIT, NOW, code="")),
         ]
-        self.store.append([AppendRequest(1, 0, self.shard, number, records)], NOW)
+        self.store.append(
+            [
+                AppendRequest(
+                    schema=1, shard=0, incarnation=self.shard, sequence=number, records=records
+                )
+            ],
+            NOW,
+        )
         return txn
 
     @staticmethod

@@ -26,7 +26,10 @@ from raytx.orchestrator.wire.messages import Command, Kind, Status
 from sql_example import own_tables
 
 NOW_MS = 1_800_000_000_000
-YES, NO, ACK, ERROR = Status.YES, Status.NO, Status.ACK, Status.ERROR
+YES = Status.YES
+NO = Status.NO
+ACK = Status.ACK
+ERROR = Status.ERROR
 # `effects` has no primary key, so that a step that ran twice leaves two rows.
 TABLES = """
 CREATE TABLE effects (number int, part text);
@@ -72,14 +75,16 @@ class Scripted(SqlService):
     def prepare_z(self, db: Connection, request: Job, answer: str) -> Done:
         return self._write(db, request, answer)
 
-    commit_z, rollback_z = commit_x, rollback_x
+    commit_z = commit_x
+    rollback_z = rollback_x
 
     def query_q(self, db: Connection, request: Job) -> Done:
         return self._follow(db, request)
 
     def audit(self, db, rows, *, purged=False) -> ServiceAudit:
         self._follow(db, Job(number=-1))
-        (effects,), steps = db.execute("SELECT count(*) FROM effects").fetchone(), len(list(rows))
+        (effects,) = db.execute("SELECT count(*) FROM effects").fetchone()
+        steps = len(list(rows))
         return ServiceAudit({"steps": steps}, [] if effects == steps else [f"{effects} effects"])
 
     def _write(self, db: Connection, request: Job, part: str) -> Any:
@@ -94,8 +99,13 @@ class Scripted(SqlService):
 
 
 def work(number, kind=Kind.PREPARE, operation="x", day=0, **more) -> Work:
-    txn, request = make_id(NOW_MS + day * DAY_MS, 0, 1, number), encode_plain({"number": number})
-    return Work(Command(txn, "step", kind, 1, 1, operation, request), "shard", **more)
+    txn = make_id(NOW_MS + day * DAY_MS, 0, 1, number)
+    request = encode_plain({"number": number})
+    return Work(
+        Command(txn, "step", kind, attempt=1, epoch=1, operation=operation, request=request),
+        "shard",
+        **more,
+    )
 
 
 class SqlOwner:

@@ -31,7 +31,8 @@ requests = st.one_of(
 @settings(max_examples=80, deadline=None)
 @given(data=st.data(), steps=st.integers(1, 25))
 def test_the_books_balance_after_every_step_and_no_hold_remains(data, steps):
-    bench, open_ = ServiceBench(Accounts("a_bank")), []
+    bench = ServiceBench(Accounts("a_bank"))
+    open_ = []
     for number in range(steps):
         if open_ and data.draw(st.booleans()):
             transaction, operation = open_.pop(data.draw(st.integers(0, len(open_) - 1)))
@@ -45,7 +46,8 @@ def test_the_books_balance_after_every_step_and_no_hold_remains(data, steps):
         data.draw(st.sampled_from([bench.commit, bench.rollback]))(transaction, operation)
     audit = bench.audit()
     assert audit.violations == []
-    assert (audit.totals["held_minor"], audit.totals["announced_minor"]) == (0, 0)
+    assert audit.totals["held_minor"] == 0
+    assert audit.totals["announced_minor"] == 0
     moved = (
         audit.totals["opened_minor"] + audit.totals["received_minor"] - audit.totals["sent_minor"]
     )

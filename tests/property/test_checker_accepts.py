@@ -65,7 +65,9 @@ def test_the_checker_accepts_every_correct_run_of_the_shop(plan):
             operation = operation_of(shop, f"s-{number}", place(shop, number, step, lost))
             # The answer was lost.
             if forgotten:
-                operation.outcome, operation.transaction, operation.code = Answer.UNKNOWN, "", ""
+                operation.outcome = Answer.UNKNOWN
+                operation.transaction = ""
+                operation.code = ""
             operations.append(operation)
         shop.close()
         report = check(History(operations), shop.path, app)

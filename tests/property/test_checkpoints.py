@@ -40,7 +40,8 @@ class Reader:
     """A process that holds an old snapshot for several steps; only a power loss stops it."""
 
     def __init__(self, disk: SimulatedDisk, path: Path, seed: int) -> None:
-        self._disk, self._path = disk, path
+        self._disk = disk
+        self._path = path
         self._draw = random.Random(f"reader {seed}")
         self._connection: sqlite3.Connection | None = None
 
@@ -53,7 +54,8 @@ class Reader:
             self.end()
 
     def end(self) -> None:
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         with contextlib.suppress(Crashed):
             if connection is not None:
                 connection.close()

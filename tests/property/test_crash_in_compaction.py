@@ -45,13 +45,27 @@ def open_late(disk: SimulatedDisk) -> LogStore:
 
 
 def fill_log(store: LogStore) -> None:
-    store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
+    store.take(
+        TakeRequest(
+            schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+        ),
+        NOW,
+    )
     records = []
     for number in range(1, TRANSACTIONS + 1):
         txn = make_id(NOW, 7, 1, number)
         records += [begun(txn, f"key {txn}"), decided(txn, Decision.COMMIT, ""), Ended(txn, NOW)]
     store.append(
-        [AppendRequest(1, 0, "first", 1, [EpochRecord(1, record) for record in records])], NOW
+        [
+            AppendRequest(
+                schema=1,
+                shard=0,
+                incarnation="first",
+                sequence=1,
+                records=[EpochRecord(1, record) for record in records],
+            )
+        ],
+        NOW,
     )
 
 
@@ -95,7 +109,8 @@ FORGETS = {"log": "transactions", "service": "ledger"}
 def test_a_crash_during_compaction_leaves_the_old_or_the_new_data(
     kind: str, power: bool, occurred: Callable[..., None]
 ) -> None:
-    story, states = STORIES[kind], states_of(STORIES[kind])
+    story = STORIES[kind]
+    states = states_of(STORIES[kind])
     counts = [len(state[FORGETS[kind]]) for state in states]
     assert counts[1] == TRANSACTIONS
     # A complete purge leaves nothing to delete.

@@ -68,7 +68,7 @@ def quantity(number):
 
 def message(number, kind, attempt):
     request = encode_plain({"quantity": quantity(number)}) if kind is Kind.PREPARE else b""
-    return Command(txn(number), "take", kind, attempt, 1, "take", request)
+    return Command(txn(number), "take", kind, attempt, epoch=1, operation="take", request=request)
 
 
 MESSAGES = st.tuples(st.integers(0, TRANSACTIONS - 1), st.sampled_from(KINDS), st.integers(1, 3))
@@ -134,7 +134,8 @@ class Interleavings(RuleBasedStateMachine):
         state = OperationState(BatchState(self.store.value, self.store.sorted_keys))
         held = sum(quantity(n) for n in range(TRANSACTIONS) if states.get(txn(n)) == "PREPARED")
         sold = sum(quantity(n) for n in range(TRANSACTIONS) if states.get(txn(n)) == "COMMITTED")
-        assert (state.get("reserved", 0), state.get("sold", 0)) == (held, sold)
+        assert state.get("reserved", 0) == held
+        assert state.get("sold", 0) == sold
         assert held + sold <= STOCK
         for transaction, kind in self.final.items():
             assert states[transaction] == (

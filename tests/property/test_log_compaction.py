@@ -33,7 +33,9 @@ class Compaction(RuleBasedStateMachine):
         self.directory = memory_directory()
         self.path = Path(self.directory.name) / "log.sqlite"
         create_log(self.path)
-        self.now_ms, self.sequence, self.counter = NOW, 0, 0
+        self.now_ms = NOW
+        self.sequence = 0
+        self.counter = 0
         # The number of records by transaction.
         self.records: dict[str, int] = {}
         self.parked: set[str] = set()
@@ -43,7 +45,12 @@ class Compaction(RuleBasedStateMachine):
 
     @initialize()
     def take(self) -> None:
-        self.store.take(TakeRequest(1, 0, "first", [7], 1, "run"), self.now_ms)
+        self.store.take(
+            TakeRequest(
+                schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+            ),
+            self.now_ms,
+        )
 
     @rule(count=st.integers(1, 6), late_ms=st.sampled_from([0, 0, 3_000, 40_000]))
     def begin(self, count: int, late_ms: int) -> None:
@@ -54,7 +61,17 @@ class Compaction(RuleBasedStateMachine):
             self.open.append(txn)
             self.records[txn] = 2
             self.append(
-                Begun(txn, txn, b"", "order", 1, b"", began_ms_of(txn), NOW, 1),
+                Begun(
+                    txn,
+                    txn,
+                    fingerprint=b"",
+                    saga="order",
+                    version=1,
+                    input=b"",
+                    began_ms=began_ms_of(txn),
+                    deadline_ms=NOW,
+                    duration_ms=1,
+                ),
                 Decided(txn, Decision.COMMIT, self.now_ms),
             )
 
@@ -65,7 +82,7 @@ class Compaction(RuleBasedStateMachine):
             code = "" if txn in self.parked else "E_X"
             self.parked ^= {txn}
             self.records[txn] += 1
-            self.append(Parked(txn, "a", code, "", self.now_ms))
+            self.append(Parked(txn, "a", code, message="", at_ms=self.now_ms))
 
     @rule(pick=PICK, count=st.integers(1, 6))
     def end(self, pick: int, count: int) -> None:
@@ -126,7 +143,11 @@ class Compaction(RuleBasedStateMachine):
     def append(self, *records: Record) -> None:
         self.sequence += 1
         request = AppendRequest(
-            1, 0, "first", self.sequence, [EpochRecord(1, record) for record in records]
+            schema=1,
+            shard=0,
+            incarnation="first",
+            sequence=self.sequence,
+            records=[EpochRecord(1, record) for record in records],
         )
         self.store.append([request], self.now_ms)
 

@@ -11,12 +11,10 @@ from raytx.actors.shop.payment import Payment
 from raytx.actors.shop.shipping import Shipping
 from raytx.testing.benches import ServiceBench
 
-SKUS, ORDERS, RETURNS, ACCOUNTS = (
-    ["A", "B", "C"],
-    ["o1", "o2", "o3", "o4"],
-    ["r1", "r2"],
-    ["ada", "bob"],
-)
+SKUS = ["A", "B", "C"]
+ORDERS = ["o1", "o2", "o3", "o4"]
+RETURNS = ["r1", "r2"]
+ACCOUNTS = ["ada", "bob"]
 CARD = "0" * 32
 
 units = st.lists(st.tuples(st.sampled_from(SKUS), st.integers(1, 5)), min_size=1, max_size=3)
@@ -112,7 +110,9 @@ shipping_requests = st.tuples(
 )
 
 # Services keep nothing outside their state, so all examples can share these instances.
-INVENTORY, PAYMENT, NOTIFICATION = Inventory(), Payment(), Notification()
+INVENTORY = Inventory()
+PAYMENT = Payment()
+NOTIFICATION = Notification()
 SERVICES = {
     "inventory": (INVENTORY, inventory_requests),
     "payment": (PAYMENT, payment_requests),

@@ -28,7 +28,8 @@ class Mailbox:
     def __init__(self) -> None:
         self.messages: list[EmailMessage] = []
         self.envelopes: list[Any] = []
-        self.received, self.may_answer = asyncio.Event(), asyncio.Event()
+        self.received = asyncio.Event()
+        self.may_answer = asyncio.Event()
         self.may_answer.set()
         self.goodbye = "221 Bye"
         self.refused: dict[str, str] = {}

@@ -43,7 +43,9 @@ CANCELABLE = ("requires_payment_method", "requires_capture")
 FAULTS = ("lost", "late", "twice", "500", "down", "html", "busy")
 # The last version is the account's default.
 VERSIONS = ("2026-08-26.dahlia", "2026-09-30.endive")
-KEY_CHARS_MAX, AMOUNT_MAX, PAGE_MAX = 255, 99_999_999, 100
+KEY_CHARS_MAX = 255
+AMOUNT_MAX = 99_999_999
+PAGE_MAX = 100
 # The required and the optional parameters, by method and path.
 ENDPOINTS = {
     "POST payment_methods": ("type card[token]", ""),
@@ -74,7 +76,8 @@ def rejection(method: str, path: str, given: dict, headers: Mapping[str, str]) -
     endpoint = f"{method} {re.sub(r'/pi_[^/]+', '/ID', path)}"
     required, optional = (set(names.split()) for names in ENDPOINTS.get(endpoint, ("", "")))
     version = headers.get("stripe-version", VERSIONS[-1])
-    unknown, missing = given.keys() - required - optional, required - given.keys()
+    unknown = given.keys() - required - optional
+    missing = required - given.keys()
     checks = [
         (headers.get("authorization") != f"Bearer {SECRET_KEY}", 401, "", "Invalid API key"),
         (version not in VERSIONS, 400, "", f"Invalid API version: {version}"),
@@ -125,7 +128,8 @@ class PaymentProvider:
         self.fault = fault
         self.payments: dict[str, dict] = copy.deepcopy(earlier.payments) if earlier else {}
         self.refunds: list[dict] = []
-        self.refund_status, self.search_lags = "succeeded", False
+        self.refund_status = "succeeded"
+        self.search_lags = False
         self.requests: list[tuple[str, str, dict, str]] = []
         self._cards: dict[str, str] = {}
         self._answers: dict[str, tuple[tuple[str, dict], tuple[int, dict]]] = {}
@@ -275,7 +279,8 @@ class PaymentProvider:
         return 200, payment
 
     def _refund(self, given: dict) -> tuple[int, dict]:
-        payment, amount = self.payments.get(given["payment_intent"]), int(given["amount"])
+        payment = self.payments.get(given["payment_intent"])
+        amount = int(given["amount"])
         if payment is None:
             return invalid("resource_missing", "No such payment", param="payment_intent")
         refunded = sum(

@@ -22,10 +22,12 @@ _NUMBERS = count(1)
 class ScriptedFitness:
     """Gives the `answers` in turn, and then repeats the last. Without any, its code is deployed."""
 
-    problem, is_replaced = "", False
+    problem = ""
+    is_replaced = False
 
     def __init__(self, *answers):
-        self.answers, self.is_deployed = list(answers or [True]), not answers
+        self.answers = list(answers or [True])
+        self.is_deployed = not answers
 
     def follow(self, _deployed):
         pass
@@ -43,10 +45,12 @@ class Contender(ExitStack):
 
     def __init__(self, url, *answers, process=None):
         super().__init__()
-        self.place, number = place_at(url), next(_NUMBERS)
+        self.place = place_at(url)
+        number = next(_NUMBERS)
         if not self.place.exists():
             self.place.create_stores(())
-        self.process, self.freed = process or ProcessId("another boot", "pid:[1]", number, 1), 0
+        self.process = process or ProcessId("another boot", "pid:[1]", number, started=1)
+        self.freed = 0
         self.presence = self.enter_context(
             closing(Presence(self.place.url, self.process, f"far:{number}"))
         )

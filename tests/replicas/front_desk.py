@@ -17,7 +17,8 @@ def shop():
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s %(message)s")
     # Release 0.6.0 has no lazy clients.
     options = {} if raytx.__version__ == "0.6.0" else {"lazy": True}
-    app, client = flask.Flask("shop"), raytx.connect(os.environ["DESK_URL"], start=False, **options)
+    app = flask.Flask("shop")
+    client = raytx.connect(os.environ["DESK_URL"], start=False, **options)
 
     @app.post("/orders/<int:number>")
     def order(number):
@@ -45,7 +46,8 @@ def till():
 
 
 def bank():
-    app, engine = flask.Flask("bank"), sqlalchemy.create_engine(os.environ["BANK_URL"])
+    app = flask.Flask("bank")
+    engine = sqlalchemy.create_engine(os.environ["BANK_URL"])
 
     @app.post("/entries")
     def enter():

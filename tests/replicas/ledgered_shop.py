@@ -29,5 +29,6 @@ async def checkout(tx: Tx, order: Order) -> None:
     await tx.step(bank.transact_enter, order)
 
 
-bank, books = Bank(), Books()
+bank = Bank()
+books = Books()
 app = App([bank, books], [Flow(name="checkout", input=Order, run=checkout, services=[bank, books])])

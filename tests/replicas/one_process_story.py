@@ -82,7 +82,8 @@ class SmallSite(ExitStack):
 
     def take_active(self):
         """Return the active replica, which no longer counts as one of `replicas`."""
-        self.replicas.remove(active := self.await_active())
+        active = self.await_active()
+        self.replicas.remove(active)
         return active
 
     def await_active(self):
@@ -117,7 +118,8 @@ class SmallSite(ExitStack):
 
     def _code_of(self, release):
         """Return the folder of a release, whose source differs from that of every other."""
-        if not (folder := self.folder / f"code-{release}").exists():
+        folder = self.folder / f"code-{release}"
+        if not folder.exists():
             folder.mkdir()
             source = Path(rollout_shop.__file__).read_text()
             (folder / "rollout_shop.py").write_text(f"{source}\nRELEASE = {release}\n")
@@ -159,7 +161,8 @@ class WebShop(RolloutShop):
     def open_tills(self):
         self._tills = []
         for version in self.site.paths:
-            self._tills.append(till := WebTier(self.site, "till"))
+            till = WebTier(self.site, "till")
+            self._tills.append(till)
             till.deploy(version)
 
     def buy(self):
@@ -168,12 +171,14 @@ class WebShop(RolloutShop):
         self.commits[name := f"order-{number}"] = True
         till = self._tills[number % len(self._tills)]
         answer = self.site.http.post(f"{till.url}/orders/{name}")
-        assert (answer.status_code, answer.text) == (200, "COMMITTED")
+        assert answer.status_code == 200
+        assert answer.text == "COMMITTED"
 
 
 @pytest.fixture
 def shop(postgres_installed, tmp_path, monkeypatch):
-    (charges := tmp_path / "charges").mkdir()
+    charges = tmp_path / "charges"
+    charges.mkdir()
     with PostgresServer(fsync="off", max_prepared_transactions="64") as server:
         server.sql(rollout_shop.SCHEMA)
         monkeypatch.setenv("CHARGES", str(charges))

@@ -36,7 +36,9 @@ GRANT CREATE ON SCHEMA public TO finisher"""
 
 class Operations(ExitStack):
     def start(self, folder):
-        self.folder, self.numbers, self.replicas = folder, count(), []
+        self.numbers = count()
+        self.folder = folder
+        self.replicas = []
         self.http = self.enter_context(httpx2.Client(trust_env=False, timeout=PATIENCE_S))
         self.paths = {
             __version__: path_of(ROOT),
@@ -50,7 +52,8 @@ class Operations(ExitStack):
         rules = "local all postgres trust\nlocal all all scram-sha-256\n"
         (self.server.directory / "data/pg_hba.conf").write_text(rules)
         self.server.sql("SELECT pg_reload_conf()")
-        self.bank, self.shop = WebTier(self, "bank"), WebTier(self, "shop")
+        self.bank = WebTier(self, "bank")
+        self.shop = WebTier(self, "shop")
         bank, books = self.databases
         self.variables = {
             "RAYTX_DATA": self.url("shop:first"),
@@ -81,7 +84,8 @@ class Operations(ExitStack):
         return "starting"
 
     def add_replica(self, version=__version__):
-        self.replicas.append(new := self.start_replica(version))
+        new = self.start_replica(version)
+        self.replicas.append(new)
         until(lambda: self.probe(new) in ("active", "standby"), timeout_s=PATIENCE_S)
 
     def roll_out(self, version=__version__):
@@ -113,8 +117,10 @@ class Customers(threading.Thread):
 
     def __init__(self, site):
         super().__init__(daemon=True)
-        self._site, self.has_left = site, threading.Event()
-        self.started, self.failed = [], []
+        self._site = site
+        self.has_left = threading.Event()
+        self.started = []
+        self.failed = []
 
     def run(self):
         for number in count():
@@ -153,7 +159,8 @@ def test_an_upgrade_a_rotation_a_restart_and_a_wrong_url_lose_no_order(site):
     with psycopg.connect(site.variables["RAYTX_DATA"]) as db:
         db.execute(CLIENT_RIGHTS)
     site.shop.deploy(PREVIOUS_VERSION)
-    (customers := Customers(site)).start()
+    customers = Customers(site)
+    customers.start()
     site.callback(customers.has_left.set)
     customers.await_commits("on the previous release")
 
@@ -196,6 +203,7 @@ def test_an_upgrade_a_rotation_a_restart_and_a_wrong_url_lose_no_order(site):
     site.raytx("pause", "--flow", "checkout", "--reason", "maintenance")
     until(lambda: site.raytx("list", "--state", "open", "--json").count("checkout"), 0)
     site.stop_replicas()
-    assert (site.entries(), customers.failed) == ([customers.started] * 2, [])
+    assert site.entries() == [customers.started] * 2
+    assert customers.failed == []
     assert site.services.sql("SELECT count(*) FROM pg_prepared_xacts") == 0
     site.raytx("audit")

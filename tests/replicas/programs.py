@@ -23,7 +23,8 @@ class Program:
 
     def __init__(self, site, name, command, variables, **options):
         self.name = f"{name}-{next(site.numbers)}"
-        self.log, home = site.folder / f"{self.name}.log", site.folder / self.name
+        self.log = site.folder / f"{self.name}.log"
+        home = site.folder / self.name
         environment = os.environ | site.variables | {"XDG_STATE_HOME": str(home)} | variables
         with self.log.open("wb") as output:
             self.process = subprocess.Popen(
@@ -49,7 +50,9 @@ class WebTier:
     """gunicorn on one socket, which its replacement shares for a while, as behind a balancer."""
 
     def __init__(self, site, name):
-        self._site, self._name, self._running = site, name, None
+        self._site = site
+        self._name = name
+        self._running = None
         self._socket = site.enter_context(socket.create_server(("127.0.0.1", 0)))
         self.url = f"http://127.0.0.1:{self._socket.getsockname()[1]}"
 
@@ -58,10 +61,8 @@ class WebTier:
         command = ["gunicorn", "-b", f"fd://{number}", "-w", "4", f"front_desk:{self._name}()"]
         command += ["--timeout", str(PATIENCE_S)]
         variables = self._site.paths[version]
-        old, self._running = (
-            self._running,
-            Program(self._site, self._name, command, variables, pass_fds=[number]),
-        )
+        old = self._running
+        self._running = Program(self._site, self._name, command, variables, pass_fds=[number])
         until(lambda: self._site.http.get(f"{self.url}/version").text, version)
         if old:
             old.stop()

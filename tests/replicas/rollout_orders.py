@@ -22,8 +22,12 @@ class RolloutShop:
     """Places orders, and remembers whether each must commit."""
 
     def __init__(self, site, server, charges):
-        self.site, self.server, self._charges = site, server, charges
-        self.place, self.commits, self._numbers = place_at(site.data), {}, count()
+        self.site = site
+        self.server = server
+        self._charges = charges
+        self.place = place_at(site.data)
+        self.commits = {}
+        self._numbers = count()
         self.order_file = str(charges.with_name("order.json"))
         Path(self.order_file).write_text('{"key": "x", "input": {"name": "x"}}')
 
@@ -55,7 +59,8 @@ class RolloutShop:
             yield
             self.buy()
             time.sleep(2)
-        found, pause_s = data_version(self.place).describe(), longest_gap(orders_s)
+        found = data_version(self.place).describe()
+        pause_s = longest_gap(orders_s)
         say(f"{step}: {len(orders_s)} orders, longest pause {pause_s:.1f} s; {found}")
 
     def check_books(self, *, has_subflow=False, other_entries=()):

@@ -38,7 +38,8 @@ class Sales(raytx.SerializableService):
 class FiledCards(raytx.Service):
     """Leaves a file for each distinct call."""
 
-    name, call_ms_max = "cards", 5_000
+    name = "cards"
+    call_ms_max = 5_000
 
     async def prepare_charge(self, call: Call, name: str) -> None:
         _note(call, name, "authorized")
@@ -85,7 +86,8 @@ def _flow(run, services, **options):
 
 
 entries = Entries()
-do, undo = _flow(reserve, [entries]), _flow(release, [entries])
+do = _flow(reserve, [entries])
+undo = _flow(release, [entries])
 # Release 0.6.0 has no subflows.
 subflows = [raytx.Subflow(do=do, undo=undo)] if os.environ.get("HAS_SUBFLOW") else []
 services = [entries, Sales(), FiledCards(), *subflows]

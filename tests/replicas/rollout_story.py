@@ -63,7 +63,8 @@ LEFT_OUT = {"up", "dev", "serve", "load", "chaos", "demo", "new", "test", "conso
 
 @pytest.fixture
 def shop(postgres_installed, request, tmp_path, monkeypatch):
-    (charges := tmp_path / "charges").mkdir()
+    charges = tmp_path / "charges"
+    charges.mkdir()
     with PostgresServer(fsync="off", max_prepared_transactions="64") as server:
         server.sql(rollout_shop.SCHEMA)
         data = (
@@ -80,7 +81,8 @@ def test_replicas_roll_forward_from_the_previous_release_and_back(shop, monkeypa
     monkeypatch.setenv("HAS_SUBFLOW", "1")
     (old,) = shop.site.add(PREVIOUS)
     shop.connect()
-    of_old, before = shop.sleepers(), data_version(shop.place)
+    of_old = shop.sleepers()
+    before = data_version(shop.place)
     (new,) = shop.site.add(CURRENT)
     with shop.under_load("forward"):
         assert old.stop() == 0
@@ -128,16 +130,20 @@ def test_only_a_fit_replica_converts_older_data_and_the_old_standby_exits(shop):
 @pytest.mark.parametrize("shop", ["directory", "postgres"], indirect=True)
 def test_the_older_release_starts_after_every_command(shop, tmp_path, monkeypatch):
     assert {line.split()[0] for line in COMMANDS} == get_command(cli).commands.keys() - LEFT_OUT
-    site, copy = shop.site, f"{shop.server.url}&schema=copied"
+    site = shop.site
+    copy = f"{shop.server.url}&schema=copied"
     monkeypatch.setenv("RAYTX_DATA", site.data)
     site.callback(site.raytx, CURRENT, "down")
     site.raytx(OLDER_FORMAT, "up", "--no-dashboard", "--app", site.app_path)
     shop.connect()
-    sleepers, before, unexpected = shop.sleepers(), data_version(shop.place), []
+    sleepers = shop.sleepers()
+    before = data_version(shop.place)
+    unexpected = []
     shop.client.submit("release", {"name": "y"}, key="ended").applied().answer(WAIT_S)
     shop.client.close()
     for at, state in enumerate(("running", "stopped")):
-        (folder := tmp_path / state).mkdir()
+        folder = tmp_path / state
+        folder.mkdir()
         for line, exit_codes in COMMANDS.items():
             words = line.format(
                 sleeper=sleepers[0], order=shop.order_file, folder=folder, data=site.data, copy=copy

@@ -130,7 +130,8 @@ class Orders(ExitStack):
         # When each committed order was placed, and when it had been applied.
         self.committed = {}
         for _ in range(CUSTOMERS):
-            (customer := threading.Thread(target=self._place, daemon=True)).start()
+            customer = threading.Thread(target=self._place, daemon=True)
+            customer.start()
             self.callback(customer.join, PATIENCE_S)
         self.callback(self._has_ended.set)
 

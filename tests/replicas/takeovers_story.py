@@ -50,16 +50,19 @@ def lose_zone(replicas, primary, standby):
 
 
 def test_orders_go_through_takeovers_and_the_loss_of_a_zone(tmp_path, monkeypatch):
-    (charges := tmp_path / "charges").mkdir()
+    charges = tmp_path / "charges"
+    charges.mkdir()
     monkeypatch.setenv("CHARGES", str(charges))
     kinds = list(islice(cycle(TAKEOVERS), ROUNDS))
     kinds.insert(min(ROUNDS, len(TAKEOVERS)), FaultKind.FAILOVER)
     with ExitStack() as stack:
-        urls = start_banks(stack, banks := stack.enter_context(banks_server()), monkeypatch)
+        banks = stack.enter_context(banks_server())
+        urls = start_banks(stack, banks, monkeypatch)
         primary = stack.enter_context(PostgresServer(fsync="off"))
         standby = stack.enter_context(PostgresServer(empty=True))
         standby.follow(primary, synchronous=True)
-        url, options = url_of_all(primary, standby), ["--set", "synchronous_failover=true"]
+        url = url_of_all(primary, standby)
+        options = ["--set", "synchronous_failover=true"]
         replicas = ReplicaSet(url, "web_checkout:app", tmp_path, options, [primary, standby])
         stack.enter_context(replicas).add(2)
         client = stack.enter_context(connect(url, start=False))
@@ -96,19 +99,23 @@ def test_orders_go_through_takeovers_and_the_loss_of_a_zone(tmp_path, monkeypatc
             for what in ("authorized", "captured", "voided")
         )
         say(f"{dict(codes)}, books {books}, {len(captured)} captures, {len(ticks)} ticks")
-        assert (codes, books) == ({"committed": ORDERS}, [ORDERS] * 4)
+        assert codes == {"committed": ORDERS}
+        assert books == [ORDERS] * 4
         assert sorted(int(charge.split()[0]) for charge in captured) == list(range(ORDERS))
         assert authorized - voided == captured
         assert [keys[str(n)] for n in range(ORDERS)] == [1] * ORDERS
         assert sorted(ticks) == list(range(min(ticks), max(ticks) + 1))
-        assert (replicas.problems_after_down(), replicas.place.losses()) == ([], [])
+        assert replicas.problems_after_down() == []
+        assert replicas.place.losses() == []
         assert audit(replicas.place.path, client.deployment.app).ok
 
 
 def test_simultaneous_first_starts_all_succeed(postgres, tmp_path):
     for number in range(FIRST_STARTS):
-        (folder := tmp_path / str(number)).mkdir()
-        with ReplicaSet(url := f"{postgres.url}&schema=s{number}", "tallies:app", folder) as pair:
+        folder = tmp_path / str(number)
+        folder.mkdir()
+        url = f"{postgres.url}&schema=s{number}"
+        with ReplicaSet(url, "tallies:app", folder) as pair:
             pair.add(2)
             with connect(url, start=False) as client:
                 assert client.submit("add", {}).outcome(WAIT_S).value == 1

@@ -97,8 +97,11 @@ def test_nothing_in_a_copy_leads_to_the_original(
     )
     copy = environments.enter_copy(kind)
     for found in filter(None, (copy.running(), copy.record())):
-        assert (found.gateway, found.address, found.namespace) == (None, "", "")
-        assert (found.processes, found.guardian) == ([], None)
+        assert found.gateway is None
+        assert found.address == ""
+        assert found.namespace == ""
+        assert found.processes == []
+        assert found.guardian is None
     with pytest.raises(IndefiniteError, match="no deployment runs"):
         connect(URL, start=False)
     with (
@@ -121,7 +124,8 @@ def test_a_copy_on_the_originals_machine_needs_a_directory_of_its_own(
         on_cluster=has_replicas, surroundings=place.surroundings()
     )
     place.prepare()
-    written, copy = (place.path / "deployment.json").read_bytes(), environments.enter_copy("dump")
+    written = (place.path / "deployment.json").read_bytes()
+    copy = environments.enter_copy("dump")
     with patch.object(remote_control, "LEASE_S", 0):
         bring_down(copy)
     with pytest.raises(DefiniteError, match="set XDG_STATE_HOME"):
@@ -198,7 +202,8 @@ def test_a_log_that_a_command_opens_confirms_nothing(environments, contender):
 def test_a_standby_outlives_a_restart_that_the_active_replica_does_not(
     environments, contender, monkeypatch, is_stopped
 ):
-    active, standby = contender(url=URL).lead(), contender(url=URL)
+    active = contender(url=URL).lead()
+    standby = contender(url=URL)
     standby.look()
     environments.restart()
     assert standby.look() is Ballot.HELD

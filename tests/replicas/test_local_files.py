@@ -12,26 +12,33 @@ from raytx.orchestrator.storage.engines import place_at
 
 
 def test_only_the_files_of_a_killed_replica_are_removed(tmp_path):
-    first, second = ReplicaFolder(tmp_path), ReplicaFolder(tmp_path)
+    first = ReplicaFolder(tmp_path)
+    second = ReplicaFolder(tmp_path)
     assert first.token_path != second.token_path
-    (head := tmp_path / f"{HEAD_PREFIX}1").mkdir()
+    head = tmp_path / f"{HEAD_PREFIX}1"
+    head.mkdir()
     second.note_head(head)
-    assert (first.code_of_others(), head.exists()) == (None, True)
+    assert first.code_of_others() is None
+    assert head.exists() is True
     second.note_code("abc")
-    assert (first.code_of_others(), head.exists()) == ({"abc"}, True)
+    assert first.code_of_others() == {"abc"}
+    assert head.exists() is True
     second.lock.release()
     assert (first.code_of_others(), head.exists()) == (set(), False)
     first.lock.release()
 
 
 def test_stored_code_has_no_hidden_files_but_finds_those_of_its_machine(tmp_path, postgres_url):
-    (package := tmp_path / "project" / "store").mkdir(parents=True)
+    package = tmp_path / "project" / "store"
+    package.mkdir(parents=True)
     (package / "__init__.py").write_text(Path(__file__).with_name("tallies.py").read_text())
-    for path in (files := [package / ".env", package.parent / "prices.csv"]):
+    files = [package / ".env", package.parent / "prices.csv"]
+    for path in files:
         path.write_text("first machine")
     with closing(CodeCopier(tmp_path, "store:app", [str(package.parent)])) as copier:
         code = copier.wait()
-    (place := place_at(postgres_url)).create_stores(())
+    place = place_at(postgres_url)
+    place.create_stores(())
     place.store_code(code.digest, pack_code(tmp_path, code, with_hidden=False))
     for path in files:
         path.write_text("second machine")

@@ -104,7 +104,8 @@ def roll_out_and_freeze(replicas, folder, hooks):
             web_server("serve", "--no-start", "--webhook", f"add={hooks.url}")
         )
         until(lambda: "unfit" in new.probe()[1])
-        assert (new.probe()[0], new.probe("/live")[0]) == (503, 200)
+        assert new.probe()[0] == 503
+        assert new.probe("/live")[0] == 200
         client.cancel(key="nap").outcome(WAIT_S)
         until(new.probe, (200, "standby"))
         assert raytx("status")["replicas"]
@@ -144,8 +145,10 @@ def test_a_successor_on_the_same_machine_brings_its_migration_and_settings(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RAYTX_DATA", postgres_url)
     up = [*RAYTX, "up", "--foreground", "--app", f"{MODULE}:app", "--listen", "127.0.0.1:0"]
-    source, place = Path(__file__).with_name("tallies.py").read_text(), place_at(postgres_url)
-    (module := tmp_path / f"{MODULE}.py").write_text(source)
+    source = Path(__file__).with_name("tallies.py").read_text()
+    place = place_at(postgres_url)
+    module = tmp_path / f"{MODULE}.py"
+    module.write_text(source)
     with ChildProcess(up) as old:
         until(place.running)
         with connect(postgres_url, start=False) as client:
@@ -158,7 +161,8 @@ def test_a_successor_on_the_same_machine_brings_its_migration_and_settings(
                 assert old.wait(WAIT_S) == 0
                 assert client.submit("add", {}).outcome(WAIT_S).value == 101
                 new.terminate()
-    assert (new.returncode, (last := place.running()).shards) == (0, 2)
+    assert new.returncode == 0
+    assert (last := place.running()).shards == 2
     assert not Path(last.temp_dir).exists()
     assert raytx("down")["stopped"]
 

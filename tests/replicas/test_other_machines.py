@@ -38,7 +38,8 @@ async def test_a_client_leaves_a_replaced_replica_that_never_hangs_up(
 ):
     monkeypatch.setattr(gateway_client, "LEADS_S", 0.01)
     monkeypatch.setattr(gateway_client, "CONNECT_S_MAX", 3_600)
-    is_well, runs = threading.Event(), []
+    is_well = threading.Event()
+    runs = []
     with (
         gateway(is_well.is_set if fault == "cut off" else is_well.wait) as old,
         gateway(lambda: True) as new,
@@ -62,7 +63,8 @@ async def test_a_client_leaves_a_replaced_replica_that_never_hangs_up(
 
 
 def test_requests_wait_while_a_standby_may_be_taking_over():
-    doubts, ports = [False, True, True], Mock()
+    doubts = [False, True, True]
+    ports = Mock()
     ports().call = AsyncMock(side_effect=lambda _: b"early" if doubts else b"after the wait")
     with closing(Gateway(lambda: ports, lambda _: [], str, may_be_replaced=doubts.pop)) as relay:
         call = encode(ForwardedCall("shard-0", "exchange", b""))
@@ -102,7 +104,8 @@ def test_new_replicas_are_paused_until_the_inspection_is_stopped(
     contender, monkeypatch, state, is_paused
 ):
     monkeypatch.setattr("signal.signal", lambda *_: None)
-    monkeypatch.setattr("raytx.deploy.start_stop.bring_up", start := Mock(side_effect=SystemExit))
+    start = Mock(side_effect=SystemExit)
+    monkeypatch.setattr("raytx.deploy.start_stop.bring_up", start)
     first = contender().lead(state=state, later_settings={"paused": True})
     CliRunner().invoke(cli, [*UP, "--app", "tallies:app", "--data", first.place.data])
     _, _, settings = start.call_args.args
@@ -121,7 +124,8 @@ def test_a_replica_names_the_settings_of_the_last_start(  # noqa: PLR0917
     contender, monkeypatch, capfd, words, shards, told
 ):
     monkeypatch.setattr("signal.signal", lambda *_: None)
-    monkeypatch.setattr("raytx.deploy.start_stop.bring_up", start := Mock(side_effect=SystemExit))
+    start = Mock(side_effect=SystemExit)
+    monkeypatch.setattr("raytx.deploy.start_stop.bring_up", start)
     first = contender().lead(settings={"shards": 3, "log_level": "OFF", "metrics_ms": 5_000})
     CliRunner().invoke(cli, [*UP, *words, "--data", first.place.data])
     assert start.call_args.args[2].shards == shards
@@ -131,7 +135,8 @@ def test_a_replica_names_the_settings_of_the_last_start(  # noqa: PLR0917
 def test_clients_get_the_advertised_address_which_the_replica_itself_does_not_need():
     port = OpenPort("127.0.0.1:0", {}, advertise="orders.invalid:7400")
     with closing(Gateway(ExitStack, lambda _: [], str, port=port)) as relay:
-        assert (relay.address.host, relay.address.port) == ("orders.invalid", 7400)
+        assert relay.address.host == "orders.invalid"
+        assert relay.address.port == 7400
         inside = port.from_inside(relay.address)
         by_name = replace(inside, host="localhost")
         for address in (inside, by_name):
@@ -140,7 +145,8 @@ def test_clients_get_the_advertised_address_which_the_replica_itself_does_not_ne
 
 def test_serve_can_be_kept_from_starting_a_deployment(postgres_url):
     result = CliRunner().invoke(cli, ["serve", "--no-start", "--port", "0", "--data", postgres_url])
-    assert (result.exit_code, "no deployment runs" in result.output) == (3, True)
+    assert result.exit_code == 3
+    assert "no deployment runs" in result.output
 
 
 def test_status_warns_until_a_fit_standby_exists(contender):
@@ -180,7 +186,8 @@ def prepared(rig, ops, postgres_url):
 def test_settle_does_not_wait_for_a_lost_machine_to_decide(
     rig, ops, contender, monkeypatch, has_replicas
 ):
-    last, lost = ops.place.record(), contender()
+    last = ops.place.record()
+    lost = contender()
     lost.record = replace(lost.record, definitions=last.definitions, services=last.services)
     lost.lead(on_cluster=has_replicas)
     monkeypatch.setattr(lease, "LEASE_S", 0)
@@ -195,6 +202,9 @@ def test_settle_does_not_wait_for_a_lost_machine_to_decide(
 
 def test_unfit_code_frees_the_rows_without_losing_the_order(prepared, rig, ops):
     assert free_rows(ops.place, rig.app)
-    assert (rig.prepared(), rig.balances()) == ([0, 0], [100, 100])
-    assert (rig.run(purchase, key="order").value, rig.balances()) == ([110, 90], [90, 110])
-    assert (rig.cards.calls.count("commit card"), ops.violations()) == (1, [])
+    assert rig.prepared() == [0, 0]
+    assert rig.balances() == [100, 100]
+    assert rig.run(purchase, key="order").value == [110, 90]
+    assert rig.balances() == [90, 110]
+    assert rig.cards.calls.count("commit card") == 1
+    assert ops.violations() == []

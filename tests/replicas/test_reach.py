@@ -41,7 +41,8 @@ class ActiveSide(ExitStack):
         question = {EXPECTS: lambda name: self.reach.expects(name.decode())}
         gateway = Gateway(ExitStack, deployment.statuses, str, questions=question)
         self.enter_context(closing(gateway))
-        self.place, self.record = place_at(url), replace(deployment.record, gateway=gateway.address)
+        self.place = place_at(url)
+        self.record = replace(deployment.record, gateway=gateway.address)
         return self
 
     def standby(self, **changes):
@@ -82,7 +83,8 @@ def test_a_standby_with_a_wrong_setting_is_not_ready(active, mistake):
 def test_one_look_leaves_a_new_standby_undecided(active):
     reach = active.standby(url=NOWHERE)
     reach.look(active.record)
-    assert (reach.is_known, reach.missing) == (False, [])
+    assert reach.is_known is False
+    assert reach.missing == []
 
 
 def test_an_outage_of_a_web_app_that_both_see_makes_nobody_unfit(active):
@@ -101,7 +103,8 @@ def test_an_active_replica_with_a_wrong_setting_excuses_no_standby(active):
 
 
 def test_a_standby_is_unfit_only_until_the_active_replica_fails_too(active):
-    reach, name = active.standby(url=NOWHERE), active.rig.urls[0].split("/")[3].partition("?")[0]
+    reach = active.standby(url=NOWHERE)
+    name = active.rig.urls[0].split("/")[3].partition("?")[0]
     assert active.verdict(reach) == ["east"]
     server = active.rig.server
     server.sql(f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
@@ -112,7 +115,8 @@ def test_a_standby_is_unfit_only_until_the_active_replica_fails_too(active):
 
 
 def test_a_silent_active_replica_leaves_a_standby_as_ready_as_it_was(active):
-    silent, ready = replace(active.record, gateway=None), active.standby()
+    silent = replace(active.record, gateway=None)
+    ready = active.standby()
     assert active.verdict(ready) == []
     active.rig.site.faults.extend([lambda _: BAD_GATEWAY] * 100)
     assert active.verdict(ready, silent) == []
@@ -128,8 +132,10 @@ def test_a_service_that_the_active_replica_lacks_halts_no_rollout(active):
 def test_a_standby_that_misses_a_service_takes_only_a_vacant_lease(
     contender, monkeypatch, is_known
 ):
-    old, standby = contender().lead(is_switching=True), contender()
-    standby.reach.is_known, standby.reach.missing = is_known, ["east"] * is_known
+    old = contender().lead(is_switching=True)
+    standby = contender()
+    standby.reach.is_known = is_known
+    standby.reach.missing = ["east"] * is_known
     assert standby.look() is Ballot.HELD
     assert standby.presence.role == ("unfit" if is_known else "starting")
     monkeypatch.setattr(election, "MISSING_WAITS_S", 3_600)
@@ -148,7 +154,8 @@ def test_a_standby_with_an_old_password_takes_no_lease(postgres_installed, conte
         (server.directory / "data/pg_hba.conf").write_text(rules)
         server.sql("SELECT pg_reload_conf()")
         url = server.url.replace("//postgres@", "//shop:first@")
-        old, standby = contender(url=url).lead(), stack.enter_context(contender(url=url))
+        old = contender(url=url).lead()
+        standby = stack.enter_context(contender(url=url))
         standby.look()
         server.sql("ALTER ROLE shop PASSWORD 'second'")
         outage = Reach(standby.place, has_session=lambda: False)
@@ -156,7 +163,8 @@ def test_a_standby_with_an_old_password_takes_no_lease(postgres_installed, conte
             reach.look(None)
         assert outage.problem == ""
         old.close()
-        assert (standby.look(), standby.presence.role) == (Ballot.HELD, "unfit")
+        assert standby.look() == Ballot.HELD
+        assert standby.presence.role == "unfit"
         assert "password authentication failed" in standby.reach.login_problem
         assert read_lease(standby.place.url).holder is None
         server.sql("ALTER ROLE shop PASSWORD 'first'")

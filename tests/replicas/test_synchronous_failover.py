@@ -32,7 +32,8 @@ class Zone(ExitStack):
         self.primary.copy(pristine)
         self.primary.start()
         self.standby.follow(self.primary, synchronous=True)
-        self.stores = self.enter_context(Stores(url := url_of_all(self.primary, self.standby)))
+        url = url_of_all(self.primary, self.standby)
+        self.stores = self.enter_context(Stores(url))
         self.active, self.witness = (self.enter_context(contender(url=url)) for _ in "ab")
         self.active.lead(run="run", **split_settings(Settings(synchronous_failover=True)))
         return self

@@ -103,7 +103,8 @@ def test_the_log_says_why_once_and_every_timeout_repeats_it(  # noqa: PLR0917
 
 
 def test_a_short_outage_is_not_logged_and_a_long_one_is_logged_once(caplog):
-    quick, long = WaitReason(3_600), WaitReason(-1)
+    quick = WaitReason(3_600)
+    long = WaitReason(-1)
     for reason in (quick, long):
         for _ in range(3):
             reason.note("it is down")
@@ -169,7 +170,8 @@ def test_the_smallest_role_of_the_manual_submits_but_cannot_read_the_log(own_ser
     stack.enter_context(connect(own_server.url, app=APP, in_process=True))
     url = web_role(own_server, ["deployment", "catalog", "code", "notes"])
     _close_idle()
-    stack.callback((client := connect(url, start=False)).close, timeout_s=0)
+    client = connect(url, start=False)
+    stack.callback(client.close, timeout_s=0)
     assert client.submit("add", {}, key="one").outcome(WAIT_S).value == 1
     assert client.cancel(key="one").outcome(WAIT_S).committed
     assert client.query("tally", "total").answer() == 1
@@ -182,7 +184,8 @@ def test_the_smallest_role_of_the_manual_submits_but_cannot_read_the_log(own_ser
 def test_an_unrelated_module_with_the_apps_name_is_named(contender, tmp_path, monkeypatch):
     active = contender()
     deployed = import_module("tallies")
-    (source := tmp_path / "deployed").mkdir()
+    source = tmp_path / "deployed"
+    source.mkdir()
     shutil.copy(deployed.__file__, source)
     code = copy_code(active.place.path, deployed.app, str(source))
     active.lead(code=code.digest)

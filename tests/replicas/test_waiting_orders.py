@@ -41,7 +41,8 @@ def say(text):
 class FoodRun(ExitStack):
     def __init__(self, folder, monkeypatch):
         super().__init__()
-        self.charges, self.fates = folder / "charges", dict[str, str]()
+        self.charges = folder / "charges"
+        self.fates = dict[str, str]()
         self.charges.mkdir()
         enter = self.enter_context
         options = {"max_prepared_transactions": "64", "fsync": "off"}
@@ -71,7 +72,8 @@ class FoodRun(ExitStack):
 
     def decide(self, keys):
         """Send the verdicts and cancels, and return functions that wait for their answers."""
-        cancel, signal = self.client.cancel, partial(self.client.signal, food_orders.verdict)
+        cancel = self.client.cancel
+        signal = partial(self.client.signal, food_orders.verdict)
         return [
             cancel(key=key).outcome
             if self.fates[key] == "cancel"
@@ -127,7 +129,8 @@ def _has_pid(process, pid):
 
 @pytest.mark.slow
 def test_rows_and_holds_match_the_outcomes(postgres_installed, tmp_path, monkeypatch):
-    faults, waiting = [*KILLED[:3], FaultKind.NODE, *KILLED[3:], FaultKind.ROLLOUT], []
+    faults = [*KILLED[:3], FaultKind.NODE, *KILLED[3:], FaultKind.ROLLOUT]
+    waiting = []
     with FoodRun(tmp_path, monkeypatch) as run:
         for number, fault in enumerate(faults):
             if fault is FaultKind.ROLLOUT:
@@ -135,7 +138,8 @@ def test_rows_and_holds_match_the_outcomes(postgres_installed, tmp_path, monkeyp
                 run.replicas.add()
             count = ORDERS * (number + 1) // len(faults) - len(run.fates)
             # The fault meets the subflows of new orders, and the ends of earlier orders.
-            placed, answers = run.place(count), run.decide(waiting)
+            placed = run.place(count)
+            answers = run.decide(waiting)
             if isinstance(fault, FaultKind):
                 with run.replicas.lose_active(fault):
                     pass
@@ -144,7 +148,8 @@ def test_rows_and_holds_match_the_outcomes(postgres_installed, tmp_path, monkeyp
             for answer in answers:
                 answer(PATIENCE_S)
             say(f"round {number + 1}: {fault}")
-            run.check_waiting(waiting := placed)
+            waiting = placed
+            run.check_waiting(waiting)
         run.decide(waiting)
         ended = {key: run.client.lookup(key=key).applied() for key in run.fates}
         codes = {key: handle.answer(PATIENCE_S).code for key, handle in ended.items()}

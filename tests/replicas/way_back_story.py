@@ -134,7 +134,8 @@ def test_old_standbys_with_the_same_code_never_take_over(site):
     """One of them sleeps from before the conversion until the new replica has been killed."""
     (active,) = site.add(UNAWARE)
     awake, asleep, new = site.add(UNAWARE, UNAWARE, CURRENT)
-    assert (new.log.read_text().count(NO_WAY_BACK), site.data_format()) == (1, 25)
+    assert new.log.read_text().count(NO_WAY_BACK) == 1
+    assert site.data_format() == 25
     with ExitStack() as stack:
         sleepers = family_of(asleep.process.pid)
         stack.callback(signal_all, sleepers, psutil.Process.resume)
@@ -200,4 +201,5 @@ def test_a_start_on_ray_gives_the_notice_once(site, starter, monkeypatch):
         program = [sys.executable, "-c", CONNECT, site.data]
         done = subprocess.run(program, cwd=site.code, capture_output=True, text=True, check=True)
         output = done.stderr
-    assert (output.count(NO_WAY_BACK), site.data_format()) == (1, 26)
+    assert output.count(NO_WAY_BACK) == 1
+    assert site.data_format() == 26

@@ -28,7 +28,8 @@ class Bank(WebService):
 class Cards(Service):
     """Leaves a file for each distinct call."""
 
-    name, call_ms_max = "cards", 5_000
+    name = "cards"
+    call_ms_max = 5_000
 
     async def prepare_charge(self, call: Call, request: int) -> None:
         _note(call, request, "authorized")

@@ -106,7 +106,8 @@ def hunt(bug: Bug, seeds: Iterable[int], options: Options | None = None) -> Caug
         return _hunt_log(bug)
     if bug.workload == "blackout":
         return _hunt_blackout(bug)
-    tried, count = simulator(bug.workload), 0
+    tried = simulator(bug.workload)
+    count = 0
     began = time.perf_counter()
     with bug.applied():
         for seed in seeds:

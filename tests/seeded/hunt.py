@@ -55,7 +55,8 @@ def main() -> int:
                 _save(caught[-1])
     found = [one.tried for one in caught if one.by]
     escaped = [one.bug.name for one in caught if not one.by]
-    median, most = statistics.median(found or [0]), max(found, default=0)
+    median = statistics.median(found or [0])
+    most = max(found, default=0)
     print(f"{len(found)} of {len(caught)} caught; seeds: median {median:g}, most {most}")
     print("escaped:", ", ".join(escaped) or "none")
     seeds = max((one.tried for one in caught if one.bug.workload in SCHEDULES), default=0)
@@ -77,7 +78,8 @@ def _save(one: Caught) -> None:
 
 
 def _refresh(bugs: list[Bug], seeds: range) -> int:
-    known, escaped = known_schedules(), 0
+    known = known_schedules()
+    escaped = 0
     for bug in bugs:
         one = hunt_again(bug, known.get(bug.name))
         untried = iter(seeds)

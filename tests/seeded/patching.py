@@ -135,7 +135,8 @@ def find_function(where: str) -> FunctionType:
 
 
 def _compiled(function: FunctionType, text: str) -> CodeType:
-    name, flags = f"<seeded bug in {function.__qualname__}>", __future__.annotations.compiler_flag
+    name = f"<seeded bug in {function.__qualname__}>"
+    flags = __future__.annotations.compiler_flag
     code = compile(text, name, "exec", flags, dont_inherit=True)
     scope: dict[str, Any] = {}
     exec(code, function.__globals__, scope)

@@ -40,7 +40,7 @@ def test_every_seeded_bug_applies_to_the_current_source() -> None:
 
 
 def test_an_edit_is_reverted_afterwards() -> None:
-    command = Command("0" * 32, "pay", Kind.PREPARE, 1, 1, "pay")
+    command = Command("0" * 32, "pay", Kind.PREPARE, attempt=1, epoch=1, operation="pay")
     edit = Edit(
         "raytx.actors.runtime.steps.ledger:decide",
         "if row is None:",
@@ -67,7 +67,10 @@ def test_a_second_edit_of_one_function_adds_to_the_first() -> None:
     with Bug("both", "", edits).applied():
         assert (
             decide(
-                None, Command("0" * 32, "pay", Kind.PREPARE, 1, 1, "pay"), watermark_ms=0, exempt=()
+                None,
+                Command("0" * 32, "pay", Kind.PREPARE, attempt=1, epoch=1, operation="pay"),
+                watermark_ms=0,
+                exempt=(),
             )
             is Action.ACK
         )

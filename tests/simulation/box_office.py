@@ -110,7 +110,9 @@ class World:
 
 
 class Bank(Service):
-    name, call_ms_max, rate_limit = "bank", 500, None
+    name = "bank"
+    call_ms_max = 500
+    rate_limit = None
 
     async def prepare_call(self, call: Call, what: tuple[str, str, int]) -> NotYet | Refused | None:
         World.keys[what[:2]].add(call.key)
@@ -127,7 +129,9 @@ class Bank(Service):
 
 
 class Courier(Bank):
-    name, call_ms_max, rate_limit = "courier", 60_000, RateLimit(calls_per_s=50)
+    name = "courier"
+    call_ms_max = 60_000
+    rate_limit = RateLimit(calls_per_s=50)
 
 
 class Seats(SerializableService):
@@ -226,7 +230,7 @@ class BoxOffice(Driven):
         self.order(actions, "started", key="rival", in_subflow=False, then_s=then_s)
 
     def disturb_courier(self, fault: str) -> None:
-        self.pending[ProviderFault("courier", fault, 1, 70_000)] = 1
+        self.pending[ProviderFault("courier", fault, nth=1, after_ms=70_000)] = 1
 
     def deploy(self, *versions: int) -> None:
         """Restart with these versions of `book` and `refund`. Only version 1 has bugs."""
@@ -241,7 +245,15 @@ class BoxOffice(Driven):
         self.restart()
 
     def pin(self, version: int) -> None:
-        act = Act("", ActKind.PIN, "operator", "", self.wall_ms, saga="book", version=version)
+        act = Act(
+            transaction="",
+            kind=ActKind.PIN,
+            who="operator",
+            reason="",
+            at_ms=self.wall_ms,
+            saga="book",
+            version=version,
+        )
         self.run_as(self.client, self.client.pause, act)
         self.run_for(100)
 
@@ -297,7 +309,8 @@ def box_office(*, parent=(), do=(), has_sql=False, has_fix=False, frees_rows=Fal
 
 @contextmanager
 def opened(app):
-    World.is_healed, World.keys = False, defaultdict(set)
+    World.keys = defaultdict(set)
+    World.is_healed = False
     books = Simulator(Workload(app, "start"), empty=with_empty_databases(app)).books
     cluster = BoxOffice(books, [], [], {}, 2)
     with closing(cluster.stores):

@@ -79,8 +79,10 @@ class Withdrawal(BaseModel):
     reason: str
 
 
-ledger, seats = Ledger(), Seats()
-answer, withdrawn = Event("answer", Answer), Event("withdrawn", Withdrawal)
+ledger = Ledger()
+seats = Seats()
+answer = Event("answer", Answer)
+withdrawn = Event("withdrawn", Withdrawal)
 
 
 async def renew(tx: Tx, membership: Membership) -> datetime:

@@ -31,7 +31,9 @@ class Driven(ScriptedCluster):
         self.run_for(500)
 
     def pause(self, saga: str, kind: ActKind = ActKind.PAUSE) -> None:
-        act = Act("", kind, "operator", "", self.wall_ms, saga=saga)
+        act = Act(
+            transaction="", kind=kind, who="operator", reason="", at_ms=self.wall_ms, saga=saga
+        )
         self.run_as(self.client, self.client.pause, act)
         self.run_for(100)
 

@@ -60,7 +60,8 @@ class Fingerprint:
         self.calls = 0
         self.lines: list[str] = []
         self._is_paused = False
-        self._keeps_lines, self._hash = keeps_lines, blake2b(digest_size=8)
+        self._keeps_lines = keeps_lines
+        self._hash = blake2b(digest_size=8)
 
     @property
     def digest(self) -> str:
@@ -136,7 +137,8 @@ def fingerprint_of(seed: int, variation: str = "", dump: Path | None = None) -> 
 
 def differences(before: str, after: str) -> list[str]:
     """Compare two recordings, in which each line has a digest and the name of its case."""
-    old, new = _digests_in(before), _digests_in(after)
+    old = _digests_in(before)
+    new = _digests_in(after)
     found = [f"only before: {case}" for case in old if case not in new]
     found += [f"only after: {case}" for case in new if case not in old]
     found += [f"differs: {case}" for case in old if case in new and old[case] != new[case]]
@@ -173,7 +175,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Record a test that uses a core, under a name that stays the same if its file is moved."""
-    file, dump = item.config.option.fingerprints, item.config.option.fingerprint_dump
+    file = item.config.option.fingerprints
+    dump = item.config.option.fingerprint_dump
     fingerprint = Fingerprint(keeps_lines=dump is not None)
     with fingerprint.recording():
         result = yield

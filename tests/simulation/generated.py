@@ -54,7 +54,8 @@ from simulation.programs import (
     draw_ops,
 )
 
-LOCKING, COMPENSATING = ("left", "left", "right"), ("depot", "depot", "depot", "carrier")
+LOCKING = ("left", "left", "right")
+COMPENSATING = ("depot", "depot", "depot", "carrier")
 CONFLICTS = ("put", "put", "add", "add", "pop", "need", "need", "need", "refuse")
 GUARDS = ("", "except", "attempt")
 SAGAS = 12
@@ -109,7 +110,8 @@ class Input(BaseModel):
     number: int
 
 
-NEWS, VERDICT = Event("news", Result), Event("verdict", Result)
+NEWS = Event("news", Result)
+VERDICT = Event("verdict", Result)
 
 
 class Task(NamedTuple):
@@ -146,7 +148,8 @@ class Plan(NamedTuple):
 
 @lru_cache(maxsize=4_096)
 def plan_of(saga: str, number: int) -> Plan:
-    draw, style = random.Random(f"{saga} {number}"), random.Random(number // BLOCK)
+    draw = random.Random(f"{saga} {number}")
+    style = random.Random(number // BLOCK)
     if saga != "flow":
         return _plan(draw, style, [service for service, _ in _shape(saga)], ("no",))
     if number in FOCUSED:
@@ -247,13 +250,16 @@ def _focused_plan(subjects: Sequence[str], draw: random.Random, style: random.Ra
     role = draw.choice(style.choice((("",), ("",), ("add", "look"))))
     operations = style.choice((CONFLICTS, CONFLICTS, CONFLICTS, AMOUNTS, FLOORED, ODD_AMOUNTS))
     if subjects is BRANCHES:
-        role, operations = "", style.choice((CONFLICTS, AMOUNTS, AMOUNTS, ODD_AMOUNTS))
+        role = ""
+        operations = style.choice((CONFLICTS, AMOUNTS, AMOUNTS, ODD_AMOUNTS))
     elif subjects is CROSSING:
-        role, operations = "", style.choice((CONFLICTS, ("q add", "q force", "q set", "q pop")))
+        role = ""
+        operations = style.choice((CONFLICTS, ("q add", "q force", "q set", "q pop")))
     elif subjects is RERUNS:
         # The flows with calls sell out, and the others restock.
         amounts = ("q take",) if {*services} & {*COMPENSATING} else ("q add",)
-        role, operations = "", style.choice((CONFLICTS, amounts, amounts))
+        role = ""
+        operations = style.choice((CONFLICTS, amounts, amounts))
     programs = _contending(draw, services, role, operations)
     depends = 0.7 if subjects is RERUNS else 0.3
     tasks = [
@@ -305,7 +311,8 @@ def _contending(
             ops = [Op(draw.choice(kinds), "q0", None, draw.randrange(11))]
         else:
             ops = [Op(draw.choice(CONFLICTS), "a0")]
-        salt, loops = draw.randrange(1_000), draw.random() < 0.5
+        salt = draw.randrange(1_000)
+        loops = draw.random() < 0.5
         mood = draw.choice(("yes", "yes", "no"))
         yield (
             service,
@@ -357,7 +364,8 @@ def _keeping_the_counter(plan: Plan, *, has_parts: bool) -> Plan:
 def _plan(
     draw: random.Random, style: random.Random, services: list[str], moods: Sequence[str]
 ) -> Plan:
-    keys, counts = style.choice((1, 2, 4, 8)), style.choice((0, 0.3, 1))
+    keys = style.choice((1, 2, 4, 8))
+    counts = style.choice((0, 0.3, 1))
     role = draw.choice(("add", "look")) if draw.random() < counts else ""
     amounts = style.choice(((), (), (), AMOUNTS, FLOORED, QUANTITIES, QUANTITIES))
     tasks = []
@@ -386,7 +394,9 @@ def _request(task: Task, owner: str, results: Sequence[Result]) -> Program:
 
 class _FlowRun:
     def __init__(self, tx: Tx, number: int) -> None:
-        self.tx, self.number, self.plan = tx, number, plan_of("flow", number)
+        self.tx = tx
+        self.number = number
+        self.plan = plan_of("flow", number)
         self.results: list[Result] = []
         self.holds: list[str] = []
         # Each step's place in its branch and its index, in the order in which the steps returned.
@@ -449,7 +459,8 @@ class _FlowRun:
     async def _branch(self, indexes: Sequence[int], holds: list[str]) -> list[Result]:
         results: list[Result] = []
         for index in indexes:
-            task, seen = self.plan.tasks[index], [*self.results, *results]
+            task = self.plan.tasks[index]
+            seen = [*self.results, *results]
             is_odd = sum(one.digest for one in seen) % 2
             if task.is_optional and is_odd:
                 continue
@@ -503,7 +514,8 @@ class _FlowRun:
         self.tx.after_commit("carrier.receipt", Receipt(transaction=self.tx.transaction, holds=[]))
 
     async def abort(self, stage: Stage, _index: int) -> None:
-        if (digest := stage.choice + sum(one.digest for one in self.results)) % 3:
+        digest = stage.choice + sum(one.digest for one in self.results)
+        if digest % 3:
             raise Abort("CHANGED_MIND", str(digest))
 
 
@@ -614,21 +626,21 @@ class GeneratedWorkload(Workload):
     def _draw_without_redrives(self, rng: SeededRandom) -> Options:
         if is_focused(rng.seed):
             return _focused(rng) if rng.between("one provider", 0, 15) else _calling(rng)
-        options, crowds = super().draw(rng), (1, 2, 2, 3, 3, 3, 4, 4, 6)
+        options = super().draw(rng)
+        crowds = (1, 2, 2, 3, 3, 3, 4, 4, 6)
         if rng.between("rush", 0, 5) == 0:
             # Long chains need few shards, no early aborts and few other faults.
             fault = rng.pick("in the rush", ({"lose": 0.2}, {"crash": 0.01}, {"shards": 2}))
             rush = Options(
                 spread_ms=100, delay_ms=30, late_ms=400, snapshots=3, signal=1.0, **fault
             )
-            options, crowds = replace(with_aim(rush, rng), spread_ms=100), RUSHES
+            options = replace(with_aim(rush, rng), spread_ms=100)
+            crowds = RUSHES
         elif not options.calm and rng.between("few slots", 0, 9) == 0:
             # The lanes of after-commit steps and the quota of woken flows shrink with the slots.
             options = replace(options, open_max=min(options.open_max, 8), random_limits=0.8)
-            options, crowds = (
-                replace(options, outage_ms=rng.pick("outage", (5_000, 12_000))),
-                (4, 6, 8),
-            )
+            options = replace(options, outage_ms=rng.pick("outage", (5_000, 12_000)))
+            crowds = (4, 6, 8)
         first = REPORTING if options.outage_ms else 0
         options = replace(
             options,

@@ -26,7 +26,8 @@ class DirectTables(DatabaseService):
     """Each direct step competes for a row, and returns a number that no other call gets."""
 
     def __init__(self, name: str, isolation: str = "READ COMMITTED") -> None:
-        self.name, self.transaction_isolation = name, isolation
+        self.name = name
+        self.transaction_isolation = isolation
         super().__init__()
 
     def prepare_full(self, db: OpenTransaction, program: Program) -> Result | Refused:
@@ -57,7 +58,8 @@ def plan_of(saga: str, number: int, locking: Sequence[str] = SQL) -> Plan:
         return generated.plan_of(saga, number)
     draw = random.Random(f"direct {number}")
     style = random.Random(f"direct style {number // BLOCK}")
-    rows, tasks = ROWS[: style.choice((1, 4))], []
+    rows = ROWS[: style.choice((1, 4))]
+    tasks = []
     services = style.choice((SQL[:1], SQL)) * 2 + style.choice(((), ("carrier",), ("depot",)))
     catches, attempts, waits, hurries, locks = (style.choice((0, 0.3, 0.8)) for _ in range(5))
 
@@ -65,7 +67,8 @@ def plan_of(saga: str, number: int, locking: Sequence[str] = SQL) -> Plan:
         service = draw.choice({"run": locking, "kept": SQL, "": services}[operation])
         ops = [Op("update" if operation == "run" else draw.choice(_KINDS), draw.choice(rows))]
         if service not in SQL:
-            operation, ops = "run", draw_ops(draw, len(rows))
+            operation = "run"
+            ops = draw_ops(draw, len(rows))
         mood = draw.choice(["yes"] * 5 + ["no"])
         program = Program(ops=ops, salt=draw.randrange(1_000), mood=mood)
         is_hurried = not operation and draw.random() < hurries / 3

@@ -9,7 +9,8 @@ from simulation.generated_web import WebWorkload
 
 
 class OpenTables(Tables):
-    raytx_prepares_early = stays_open = True
+    raytx_prepares_early = True
+    stays_open = True
 
 
 app = app_with([OpenTables("north"), OpenTables("south", "SERIALIZABLE")], plan_of)

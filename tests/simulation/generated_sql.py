@@ -30,7 +30,8 @@ class Tables(DatabaseService):
     """Every update changes its row in a way that depends on the order of all earlier ones."""
 
     def __init__(self, name: str, isolation: str = "READ COMMITTED") -> None:
-        self.name, self.transaction_isolation = name, isolation
+        self.name = name
+        self.transaction_isolation = isolation
         super().__init__()
 
     def transact_run(self, db: OpenTransaction, program: Program) -> Result | Refused:
@@ -53,9 +54,11 @@ def plan_of(saga: str, number: int) -> Plan:
     plan = generated.plan_of(saga, number)
     if saga != "flow":
         return plan
-    draw, style = random.Random(f"sql {number}"), random.Random(f"sql style {number // BLOCK}")
+    draw = random.Random(f"sql {number}")
+    style = random.Random(f"sql style {number // BLOCK}")
     plan = plan if draw.random() < style.choice((0, 0, 0.3, 1)) else Plan([])
-    tasks, rows = list(plan.tasks), ROWS[: style.choice((1, 2, 4))]
+    tasks = list(plan.tasks)
+    rows = ROWS[: style.choice((1, 2, 4))]
     calls = COMPENSATING[2:]
     services = SQL * 4 + style.choice(((), LOCKING, calls * 3, LOCKING + calls))
     catches, attempts, depends, hurries = (style.choice((0, 0.3, 0.9)) for _ in range(4))
@@ -130,7 +133,8 @@ class SqlWorkload(generated.GeneratedWorkload):
         Workload.__init__(self, app, "flow")
 
     def draw(self, rng: SeededRandom) -> Options:
-        options, workers = self._draw_faults(rng), rng.pick("workers", (1, 1, 2, 3))
+        options = self._draw_faults(rng)
+        workers = rng.pick("workers", (1, 1, 2, 3))
         if options.restore_after_ms:
             options = generated.with_redrives(options, rng)
         return replace(options, workers=min(workers, options.connections_max or workers))

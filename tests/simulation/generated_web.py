@@ -26,8 +26,10 @@ class WebTables(Tables):
 @lru_cache(maxsize=4_096)
 def plan_of(saga: str, number: int) -> Plan:
     """Turn most of the steps before a service's last one into reads."""
-    plan, draw = generated_sql.plan_of(saga, number), random.Random(f"web {number}")
-    tasks, last = list(plan.tasks), {task.service: at for at, task in enumerate(plan.tasks)}
+    plan = generated_sql.plan_of(saga, number)
+    draw = random.Random(f"web {number}")
+    tasks = list(plan.tasks)
+    last = {task.service: at for at, task in enumerate(plan.tasks)}
     for at, task in enumerate(tasks):
         if task.service in SQL and at < last[task.service] and draw.random() < 0.7:
             reads = [Op("select", op.key) for op in task.program.ops]

@@ -39,7 +39,8 @@ from simulation import (
 )
 
 # Only SQLite can erase data, but it is about half as fast as the stores in memory.
-ON_DISK_EVERY, FOCUSED_ON_DISK_EVERY = 32, 16
+ON_DISK_EVERY = 32
+FOCUSED_ON_DISK_EVERY = 16
 # These schedules also have services with databases of their own.
 SQL_EVERY = 4
 # Each of these workloads gets one seed in 16, by its remainder.
@@ -116,8 +117,10 @@ def hunt(
     shrink: Annotated[bool, typer.Option(help="Shrink and print failing schedules.")] = True,
 ) -> None:
     """Run at least one schedule, and exit with 1 if any fails."""
-    search, told = new_search(Case(first_seed, variation), only), 0
-    is_timed, found = minutes and not schedules, search.explored
+    search = new_search(Case(first_seed, variation), only)
+    told = 0
+    is_timed = minutes and not schedules
+    found = search.explored
     turns = by_time([search], minutes) if is_timed else by_count([search], schedules or 1)
     for _ in run_searches(turns, workers or processor_count()):
         for run in list(search.findings.values())[told:]:

@@ -111,7 +111,8 @@ class _Customer:
 
     def __init__(self, cluster) -> None:
         shop, kind = plan_of("", cluster.options.first_example)
-        self._cluster, self._server = cluster, cluster.databases[shop]
+        self._cluster = cluster
+        self._server = cluster.databases[shop]
         self._until_ms = cluster.now_ms + cluster.options.phase_ms
         goes_first = shop.startswith("yielding") or kind in ("no charge", "charge first")
         self._wait_ms_max = WAIT_MS_MAX if goes_first else 50_000

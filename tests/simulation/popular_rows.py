@@ -49,7 +49,8 @@ async def checkout(tx: Tx, data: Input) -> None:
 
 
 async def renewal(tx: Tx, data: Input) -> None:
-    plan, is_odd = plan_of("renewal", data.number), data.number % 2
+    plan = plan_of("renewal", data.number)
+    is_odd = data.number % 2
     take = Op("update", ROWS[is_odd and "two rows" in plan])
     first, last = ("depot", "shop") if is_odd and "two databases" in plan else ("shop", "shop")
     operation = "other" if is_odd and "two kinds" in plan else "run"

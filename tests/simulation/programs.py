@@ -119,7 +119,8 @@ def agreed(counters: Iterable[int | None], *, loops: bool) -> int | None:
 
 def _loop() -> NoReturn:
     """Act as an endless loop, except that its time limit passes at once."""
-    if (limit := thread_limit()).seconds < inf:
+    limit = thread_limit()
+    if limit.seconds < inf:
         limit.interrupt()
     raise ImpossibleStateError("an endless loop has no time limit")
 
@@ -130,7 +131,8 @@ def _migrate(key: str, value: Any) -> dict[str, Any]:
 
 class _Interpreter:
     def __init__(self, name: str, migrations: int = 0) -> None:
-        self.name, self.state_migrations = name, [_migrate] * migrations
+        self.name = name
+        self.state_migrations = [_migrate] * migrations
         self.tag = "+" * migrations + "="
         super().__init__()
 
@@ -149,7 +151,8 @@ class _Interpreter:
         )
 
     def interpret(self, state: State, program: Program) -> Result | Refused:
-        seen, counters = [], [program.expected]
+        seen = []
+        counters = [program.expected]
         for op in program.ops:
             digest = self.digest(seen, program.salt)
             if op.kind == "look":
@@ -165,7 +168,8 @@ class _Interpreter:
         return Result(digest=self.digest(seen), counter=counter if program.tells else None)
 
     def _apply(self, state: State, op: Op, value: str) -> Any:
-        key, prefix = op.key, op.key[0]
+        key = op.key
+        prefix = op.key[0]
 
         def take() -> list[Any]:
             taken = list(state.scan(prefix, op.after, 1, reverse=op.reverse))
@@ -180,7 +184,8 @@ class _Interpreter:
                 return short.value
 
         def keeping(remove: Any) -> Any:
-            kept, removed = dict(state.scan("z")), remove()
+            kept = dict(state.scan("z"))
+            removed = remove()
             state.update(kept)
             return removed
 
@@ -268,7 +273,8 @@ class Depot(_Interpreter, Service):
         if state.get("zsum", checksum()) != checksum():
             raise ImpossibleStateError("half of a handler's writes")
         self.interpret(state, program)
-        state["zsum"], state[f"zhold/{program.owner}"] = checksum(), self.tag + hold
+        state["zsum"] = checksum()
+        state[f"zhold/{program.owner}"] = self.tag + hold
 
 
 class Carrier(Service):

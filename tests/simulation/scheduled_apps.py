@@ -10,7 +10,8 @@ from simulation.club_cluster import Driven
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
 LATER = datetime(2040, 1, 1, tzinfo=UTC)
-DAY, HOUR = timedelta(days=1), timedelta(hours=1)
+DAY = timedelta(days=1)
+HOUR = timedelta(hours=1)
 
 
 def schedule_of(cron: str = "0 2 * * *", name: str = "nightly", **more) -> Schedule:

@@ -34,7 +34,8 @@ def strict_providers() -> Callable[[httpx2.Request], httpx2.Response]:
         if books not in by_books:
             by_books[books] = PaymentProvider(earlier=first)
             first = first or by_books[books]
-        provider, path = by_books[books], request.url.path.removeprefix("/v1/")
+        provider = by_books[books]
+        path = request.url.path.removeprefix("/v1/")
         asked = dict(parse_qsl((request.content or request.url.query).decode()))
         answer = provider.answer(request.method, path, asked, request.headers)
         entries = {

@@ -34,7 +34,8 @@ class Plan(NamedTuple):
 
 @cache
 def plan_of(_saga: str, number: int) -> Plan:
-    draw, style = random.Random(number), random.Random(f"style {number // BLOCK}")
+    draw = random.Random(number)
+    style = random.Random(f"style {number // BLOCK}")
     accounts = draw.sample(range(style.choice((3, 3, 4, 12))), draw.choice((2, 2, 2, 3)))
     features = [one for one in style.sample(FEATURES, style.randrange(3)) if draw.random() < 0.6]
     mood = "yes" if number % BLOCK else style.choice(("yes", "no", "never", "broken", "broken"))

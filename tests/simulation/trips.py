@@ -86,7 +86,9 @@ class Places(Service):
         self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False
     ) -> ServiceAudit:
         """Check that the total is conserved, and that held and taken match the ledger."""
-        free, held, taken = state.get("free", PLACES), state.get("held", 0), state.get("taken", 0)
+        free = state.get("free", PLACES)
+        held = state.get("held", 0)
+        taken = state.get("taken", 0)
         wrong = (
             []
             if free + held + taken == PLACES and min(free, held, taken) >= 0
@@ -139,7 +141,8 @@ class Purse(Service):
 
     def prepare_pay(self, state: State, request: Bill) -> Booked | Refused:
         """Hold the money."""
-        due, money = sum(request.prices), state.get("money", 1_000)
+        due = sum(request.prices)
+        money = state.get("money", 1_000)
         if money < due:
             return Refused("BROKE", "not enough money")
         state["money"] = money - due
@@ -162,7 +165,9 @@ class Purse(Service):
         self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False
     ) -> ServiceAudit:
         """Check that the balances match the ledger."""
-        held = spent = told = 0
+        held = 0
+        spent = 0
+        told = 0
         for row in rows:
             if row.operation == "tell":
                 told += row.state == "DONE"

@@ -23,7 +23,10 @@ from simulation.generated_sql import Tables
 from simulation.programs import Op, Program
 from simulation.transfers import Accounts, Screening, without_faults
 
-INVOICE, RECORD, OTHER_RECORD, SPARE = 0, 1, 2, 3
+INVOICE = 0
+RECORD = 1
+OTHER_RECORD = 2
+SPARE = 3
 FEATURES = ("sql", "sql after", "timeout", "gathers", "falls back", "is declined", "reserves")
 
 
@@ -37,7 +40,8 @@ class Plan(NamedTuple):
 
 @cache
 def plan_of(_saga: str, number: int) -> Plan:
-    draw, style = random.Random(number), random.Random(f"style {number // BLOCK}")
+    draw = random.Random(number)
+    style = random.Random(f"style {number // BLOCK}")
     role = ("holder", "waiter", "bystander", draw.choice(("waiter", "bystander")))[
         min(number % BLOCK, 3)
     ]
@@ -52,7 +56,8 @@ def _book(tx: Tx, account: int, timeout: timedelta | None = None):
 async def _hold(tx: Tx, plan: Plan) -> None:
     await tx.gather(_book(tx, RECORD), _book(tx, OTHER_RECORD))
     await tx.sleep(timedelta(milliseconds=1))
-    mood, timeout = "never" if plan.holds_s else "broken", timedelta(seconds=plan.holds_s) or None
+    mood = "never" if plan.holds_s else "broken"
+    timeout = timedelta(seconds=plan.holds_s) or None
     with suppress(StepError):
         await tx.step("carrier.run", Program(mood=mood), name="ship", timeout=timeout)
 

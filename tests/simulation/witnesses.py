@@ -21,7 +21,8 @@ SCHEDULES_MAX = 1_500
 
 def witnesses() -> list[Run]:
     """Run the known schedules, and then search until no situation is missing."""
-    runs, missing = [], set(Situation)
+    runs = []
+    missing = set(Situation)
 
     def run_one(seed: int, variation: str) -> Run:
         run = run_case(seed, variation)
@@ -39,7 +40,9 @@ def witnesses() -> list[Run]:
 
 
 def _refresh() -> None:
-    runs, missing, cases = witnesses(), set(Situation), []
+    runs = witnesses()
+    missing = set(Situation)
+    cases = []
     while missing:
         best = max(runs, key=lambda one: len(missing & {*one.reached.situations}) / len(one.trace))
         missing -= {*best.reached.situations}

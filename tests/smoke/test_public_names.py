@@ -75,7 +75,8 @@ def test_a_changed_class_is_detected() -> None:
         "E.code is gone",
         "E.retry: who is gone",
     ]
-    before, after = Enum("Kind", {"OPEN": "open", "DONE": "done"}), Enum("Kind", {"OPEN": "OPEN"})
+    before = Enum("Kind", {"OPEN": "open", "DONE": "done"})
+    after = Enum("Kind", {"OPEN": "OPEN"})
     assert broken(describe(before), describe(after), "Kind") == [
         "Kind.DONE is gone",
         "Kind.OPEN: its value has changed",

@@ -25,7 +25,8 @@ from raytx import (
 from raytx.admin.audit.auditor import audit
 from raytx.orchestrator.transaction_log.reader import LogReader, wait_until_finished
 
-ANN, BOB = "ann.lindqvist@example.org", "bob.okonkwo@example.org"
+ANN = "ann.lindqvist@example.org"
+BOB = "bob.okonkwo@example.org"
 ROOMS = 1_000
 
 
@@ -84,7 +85,9 @@ class Post(Service):
         return Note(text=f"sent to {request.email}")
 
 
-rooms, till, post = Rooms(), Till(), Post()
+rooms = Rooms()
+till = Till()
+post = Post()
 answer = Event("answer", Note)
 
 

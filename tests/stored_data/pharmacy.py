@@ -36,8 +36,12 @@ class Stock(SerializableService):
 class Insurer(Service):
     """Like a real provider, it repeats its first answer to a key."""
 
-    name, call_ms_max = "insurer", 1_000
-    minimum, answers, paid, letters = 0, {}, {}, []
+    name = "insurer"
+    call_ms_max = 1_000
+    minimum = 0
+    answers = {}
+    paid = {}
+    letters = []
 
     async def prepare_claim(self, call: Call, refill: Refill) -> Refused | None:
         is_accepted = self.answers.setdefault(call.key, refill.packs >= Insurer.minimum)
@@ -96,8 +100,10 @@ def step(operation: str, **more) -> Step:
     )
 
 
-services, approved = [Stock(), Insurer()], Event("approved", Refill)
-claim, apology = step("claim", compensation="void"), step("write", after_abort=True)
+services = [Stock(), Insurer()]
+approved = Event("approved", Refill)
+claim = step("claim", compensation="void")
+apology = step("write", after_abort=True)
 FLOWS = [
     flow("fill", fill, labels=lambda refill: {"patient": refill.patient}),
     flow("approve", fill_if_approved),

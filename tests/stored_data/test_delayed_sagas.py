@@ -33,4 +33,5 @@ def test_forget_finds_the_child_by_its_label_and_erases_its_logged_results(data)
         assert places_of(ANN, data) == []
         assert_audit_passes(client.deployment.place, app)
         outcome = client.lookup(key="child").outcome()
-    assert (outcome.committed, outcome.has_results) == (True, False)
+    assert outcome.committed is True
+    assert outcome.has_results is False

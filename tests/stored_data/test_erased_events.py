@@ -34,10 +34,12 @@ app = App(services=[clinic.rooms], sagas=[consultation])
 
 def test_received_events_are_erased_and_not_reported_as_never_taken(data) -> None:
     with connect(data, app=app, in_process=True) as client:
-        place, handle = client.deployment.place, client.submit(consultation, Visit(email=ANN))
+        place = client.deployment.place
+        handle = client.submit(consultation, Visit(email=ANN))
         handle.waiting().answer(WAIT_S)
         for number in range(2):
-            note, item = Note(text=f"{ANN} coughs"), f"{ANN}/{number}"
+            note = Note(text=f"{ANN} coughs")
+            item = f"{ANN}/{number}"
             client.signal(symptom, note, key=handle.key, item=item).answer(WAIT_S)
         ended = clinic.answered(client, handle, ANN).transaction
         settle(client)

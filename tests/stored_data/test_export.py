@@ -44,7 +44,9 @@ def test_holds_of_sleepers_are_left_out_whether_or_not_the_deployment_runs(data,
 
 
 def test_a_commit_that_no_service_has_applied_is_in_every_file(client, tmp_path, monkeypatch):
-    run, go_on, blocked = BatchRunner.run, threading.Event(), []
+    run = BatchRunner.run
+    go_on = threading.Event()
+    blocked = []
 
     def hold_commits(self, works, *arguments, **options):
         if any(work.command.kind is Kind.COMMIT for work in works):
@@ -61,7 +63,8 @@ def test_a_commit_that_no_service_has_applied_is_in_every_file(client, tmp_path,
         found = exported(client.deployment.place, tmp_path / "out")
     finally:
         go_on.set()
-    assert (found["rooms"], found["till"]) == ({"free": ROOMS - 1, "taken": 1}, {"total": "19.90"})
+    assert found["rooms"] == {"free": ROOMS - 1, "taken": 1}
+    assert found["till"] == {"total": "19.90"}
 
 
 def test_the_services_agree_in_exports_under_load(client, tmp_path) -> None:
@@ -95,11 +98,13 @@ def test_the_command_names_the_services_that_cannot_take_part(tmp_path) -> None:
 
     for service, problem in (("cards", "makes external calls"), ("room", "did you mean rooms")):
         refused = run("--service", service)
-        assert (refused.exit_code, problem in refused.output) == (2, True)
+        assert refused.exit_code == 2
+        assert problem in refused.output
     assert sorted(one.name for one in tmp_path.iterdir()) == ["data"]
     assert "left out: cards, because its operation 'charge' makes external" in run().stdout
     manifest = json.loads((tmp_path / "out/manifest.json").read_text())
-    assert (manifest["services"]["rooms"]["keys"], list(manifest["left_out"])) == (2, ["cards"])
+    assert manifest["services"]["rooms"]["keys"] == 2
+    assert list(manifest["left_out"]) == ["cards"]
     assert manifest["position"] >= 2
     assert "it is not empty" in run().output
 

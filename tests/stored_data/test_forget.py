@@ -62,11 +62,13 @@ def test_no_trace_remains_and_keys_keep_their_outcomes(client, data) -> None:
     again = visit(client, ANN, key="walk ann", notes=f"{ANN} " * 2_000)
     flow = client.submit(clinic.booking, {"email": ANN}, key="yes ann").outcome()
     for outcome in (again, flow):
-        assert (outcome.committed, outcome.has_results) == (True, False)
+        assert outcome.committed is True
+        assert outcome.has_results is False
         with pytest.raises(MissingResultsError, match="erased"):
             _ = outcome.value
     refused = visit(client, ANN, key="refused ann", fee=-1)
-    assert (refused.code, refused.message) == ("NO_ROOM", "[erased]")
+    assert refused.code == "NO_ROOM"
+    assert refused.message == "[erased]"
     with pytest.raises(DefiniteError, match="E_KEY_CONFLICT"):
         visit(client, ANN, key="walk ann")
     with pytest.raises(DefiniteError, match="E_TOO_LATE"):
@@ -213,7 +215,8 @@ def test_an_erasure_finishes_by_itself_after_a_crash_at_every_write(
     client, data, monkeypatch, is_durable
 ) -> None:
     tables = PostgresTables if "://" in data else SqliteTables
-    rewrite, crashed = tables.rewrite, set()
+    rewrite = tables.rewrite
+    crashed = set()
 
     def crash_once(self, statements, meta):
         write = self.name, tuple(meta)
@@ -296,7 +299,8 @@ def test_an_unset_shell_variable_does_not_widen_an_erasure(client, data, empty, 
     settle(client)
     ran = CliRunner().invoke(cli, ["forget", *empty, "--since", "1d", "--data", data, "--yes"])
     assert places_of(BOB, data)
-    assert (ran.exit_code, f"{field}: must not be empty" in ran.stderr) == (2, True)
+    assert ran.exit_code == 2
+    assert f"{field}: must not be empty" in ran.stderr
 
 
 @on_sqlite
@@ -307,18 +311,22 @@ def test_the_command_exits_with_1_for_an_open_match_and_show_still_works(client,
     command = ["forget", "--label", f"patient={ANN}", "--data", data, "--json"]
     assert CliRunner().invoke(cli, command, input="n\n").exit_code == 2
     ran = CliRunner().invoke(cli, [*command, "--yes"])
-    assert (ran.exit_code, json.loads(ran.stdout)["counts"]) == (1, {"refused": 1, "done": 1})
+    assert ran.exit_code == 1
+    assert json.loads(ran.stdout)["counts"] == {"refused": 1, "done": 1}
     shown = CliRunner().invoke(
         cli, ["show", ended, "--data", data, "--app", "stored_data.clinic:app"]
     )
-    assert (shown.exit_code, "[erased]" in shown.stdout, ANN in shown.stdout) == (0, True, False)
+    assert shown.exit_code == 0
+    assert "[erased]" in shown.stdout
+    assert ANN not in shown.stdout
 
 
 @pytest.mark.parametrize("action", ["forget", "cancel", "retry"])
 def test_a_misspelt_label_name_is_an_error(client, data, action) -> None:
     asleep(client, ANN)
     ran = CliRunner().invoke(cli, [action, "--label", f"pateint={ANN}", "--data", data, "--yes"])
-    assert (ran.exit_code, ran.stdout) == (2, "")
+    assert ran.exit_code == 2
+    assert ran.stdout == ""
     assert "label named 'pateint'; did you mean patient?" in ran.stderr
 
 

@@ -39,7 +39,8 @@ def test_a_travellers_trips_are_found_exported_and_erased(tmp_path, monkeypatch)
 
 def test_the_file_of_tokens_fits_the_shop(tmp_path) -> None:
     (text,) = blocks("toml", (ROOT / "docs/how-to/serve-http.md").read_text())
-    (path := tmp_path / "tokens.toml").write_text(text)
+    path = tmp_path / "tokens.toml"
+    path.write_text(text)
     tokens = read_tokens(path)
     check_rights(tokens, shop.app)
     assert [(one.name, len(one.secret)) for one in tokens] == [("shop", 1), ("desk", 2)]

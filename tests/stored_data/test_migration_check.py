@@ -68,7 +68,8 @@ def test_only_a_new_migration_that_is_not_backward_compatible_is_one_way(tmp_pat
         return {key: value}
 
     start(tmp_path).close()
-    place, harmless = place_at(tmp_path), backward_compatible(lambda key, value: {key: value})
+    place = place_at(tmp_path)
+    harmless = backward_compatible(lambda key, value: {key: value})
     assert list(one_way_warnings(place, migrating(harmless))) == []
     (text,) = one_way_warnings(place, migrating(keep))
     assert "cannot be taken back: once service 'hall' has had the migration keep" in text

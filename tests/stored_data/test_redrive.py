@@ -44,7 +44,8 @@ def redrive(client, selection=REFUSED, **options):
 def refusal(client, key: str, **options) -> str:
     """The message with which both the dry run and the redrive refuse a key."""
     (dry,), (real,) = (redrive(client, [key], dry_run=dry, **options) for dry in (True, False))
-    assert (dry, dry.done) == (real, "refused")
+    assert dry == real
+    assert dry.done == "refused"
     return real.message
 
 
@@ -55,17 +56,21 @@ def raytx(data, *arguments: str, answer: str = ""):
 def test_the_key_moves_to_a_new_attempt_and_the_id_keeps_its_outcome(client) -> None:
     old = refuse(client, "ann", "bob", "cleo")
     assert [one.done for one in redrive(client, dry_run=True)] == ["dry_run"] * 3
-    assert (Operator(client).acts(), len(client.transactions().answer())) == ([], 3)
+    assert Operator(client).acts() == []
+    assert len(client.transactions().answer()) == 3
 
     new = {one.transaction: one.redriven_as for one in redrive(client, reason="rule fixed")}
     for key, txn in zip(("ann", "bob", "cleo"), old, strict=True):
         outcome = outcome_of(client, key)
-        assert (outcome.committed, outcome.transaction, outcome.redrive_of) == (True, new[txn], txn)
+        assert outcome.committed is True
+        assert outcome.transaction == new[txn]
+        assert outcome.redrive_of == txn
         assert client.start("fill", {"patient": key}, key=key).answer(WAIT_S) == new[txn]
         assert client.lookup(transaction=txn).outcome(WAIT_S).code == "BELOW_MINIMUM"
     assert redrive(client) == []
     (repeat,) = redrive(client, old[:1])
-    assert (repeat.done, repeat.redriven_as) == ("done", new[old[0]])
+    assert repeat.done == "done"
+    assert repeat.redriven_as == new[old[0]]
     assert pharmacy.paid() == ["ann", "bob", "cleo"]
     acts = [one.act for one in Operator(client).acts()]
     assert {(act.kind.name, act.who, act.reason) for act in acts} == {
@@ -82,7 +87,8 @@ def test_racing_operators_start_one_attempt_of_each_key(client) -> None:
         runs = list(pool.map(lambda _: redrive(client, old), range(3)))
     assert len({tuple(one.redriven_as for one in results) for results in runs}) == 1
     assert all(outcome_of(client, patient).committed for patient in patients)
-    assert (pharmacy.paid(), len(client.transactions().answer())) == (patients, 40)
+    assert pharmacy.paid() == patients
+    assert len(client.transactions().answer()) == 40
 
 
 @on_sqlite
@@ -94,7 +100,8 @@ def test_an_attempt_that_is_refused_again_can_be_redriven_again(client) -> None:
     Insurer.minimum = 0
     # The abort may not have ended yet.
     (third,) = redrive(client, ["ann"])
-    assert (third.transaction, third.done) == (second.redriven_as, "done")
+    assert third.transaction == second.redriven_as
+    assert third.done == "done"
     assert outcome_of(client, "ann").committed
     assert redrive(client, [first])[0].redriven_as == third.redriven_as
     settle(client)
@@ -126,9 +133,11 @@ def test_a_cancel_by_a_replaced_id_is_refused_and_one_by_key_reaches_the_new_att
     with pytest.raises(DefiniteError, match=f"E_REDRIVEN.*{result.redriven_as}"):
         client.cancel(transaction=old).outcome(WAIT_S)
     (refused,) = Operator(client).cancel([old], who="bob")
-    assert (refused.done, refused.code) == ("refused", "E_REDRIVEN")
+    assert refused.done == "refused"
+    assert refused.code == "E_REDRIVEN"
     outcome = client.cancel(key="ann").outcome(WAIT_S)
-    assert (outcome.transaction, outcome.code) == (result.redriven_as, "E_CANCELLED")
+    assert outcome.transaction == result.redriven_as
+    assert outcome.code == "E_CANCELLED"
 
 
 @on_sqlite
@@ -147,7 +156,8 @@ def test_an_apology_needs_the_word_notified(client, flow) -> None:
     refuse(client, "ann", flow=flow)
     assert refusal(client, "ann") == "its after-abort steps have run (--include notified)"
     redrive(client, include=["notified"])
-    assert (outcome_of(client, "ann").committed, Insurer.letters) == (True, ["ann"])
+    assert outcome_of(client, "ann").committed is True
+    assert Insurer.letters == ["ann"]
 
 
 @on_sqlite
@@ -200,7 +210,8 @@ def test_an_event_that_races_the_redrive_reaches_the_new_attempt(client, monkeyp
         client.signal("approved", {"patient": "ann"}, key="ann").answer(WAIT_S)
         == result.redriven_as
     )
-    assert (stale, outcome_of(client, "ann").committed) == ([], True)
+    assert stale == []
+    assert outcome_of(client, "ann").committed is True
 
 
 @on_sqlite
@@ -241,7 +252,8 @@ def test_a_version_that_lacks_a_stored_field_is_refused_and_a_pin_is_followed(da
         assert "the field 'packs', which version 2 lacks" in refusal(client, "ann")
         Operator(client).pin("fill", 1, who="ann", reason="for the redrive")
         redrive(client)
-        assert (outcome_of(client, "ann").committed, pharmacy.paid()) == (True, ["ann"])
+        assert outcome_of(client, "ann").committed is True
+        assert pharmacy.paid() == ["ann"]
 
 
 def test_forgetting_one_attempt_erases_all_and_prevents_a_redrive(client) -> None:
@@ -314,7 +326,8 @@ def test_a_copy_keeps_the_key_with_the_newest_attempt(data, postgres_url, tmp_pa
         outcome_of(client, "ann")
     for source, target in ((data, postgres_url), (postgres_url, str(tmp_path / "back"))):
         arguments = ["copy", source, target, "--app", "stored_data.pharmacy:app"]
-        assert (copied := CliRunner().invoke(cli, arguments)).exit_code == 0, copied.output
+        copied = CliRunner().invoke(cli, arguments)
+        assert copied.exit_code == 0, copied.output
         with connect(target, app=pharmacy.app, in_process=True) as client:
             assert outcome_of(client, "ann").transaction == result.redriven_as
             assert refusal(client, "bob") == "somebody has cancelled it (--include cancelled)"
@@ -332,7 +345,8 @@ def test_a_redrive_that_a_restore_has_lost_charges_nobody_twice(client, data, tm
         (result,) = redrive(restored, ["ann"])
         until(lambda: restored.transactions(TransactionQuery(code="E_FAILOVER")).answer())
         Operator(restored).retry([result.redriven_as], who="ann", served=["claim"])
-        assert (outcome_of(restored, "ann").committed, pharmacy.paid()) == (True, ["ann"])
+        assert outcome_of(restored, "ann").committed is True
+        assert pharmacy.paid() == ["ann"]
         settle(restored)
         assert Operator(restored).close_loss(who="ann")
         assert "--include restored" in refusal(restored, "bob")
@@ -364,11 +378,14 @@ def test_the_command_asks_first_and_sums_up_a_large_redrive(client, data) -> Non
     declined = raytx(data, *command, answer="n\n")
     assert "redrive 21 transactions?" in declined.stderr
     assert "may see the same key commit later" in " ".join(declined.stderr.split())
-    assert (declined.exit_code, Operator(client).acts()) == (2, [])
+    assert declined.exit_code == 2
+    assert Operator(client).acts() == []
     dry = raytx(data, *command, "--dry-run", "--json")
-    assert (dry.exit_code, json.loads(dry.stdout)["counts"]) == (1, {"dry_run": 21, "refused": 1})
+    assert dry.exit_code == 1
+    assert json.loads(dry.stdout)["counts"] == {"dry_run": 21, "refused": 1}
     done = raytx(data, *command, answer="y\n")
-    assert (done.exit_code, done.stdout.count("fill")) == (1, 2)
+    assert done.exit_code == 1
+    assert done.stdout.count("fill") == 2
     assert len(Operator(client).acts()) == 21
     last = raytx(data, *command, "--include", "cancelled", "--yes")
     assert last.exit_code == 0
@@ -475,7 +492,8 @@ def test_a_bug_that_is_still_there_parks_the_attempt_until_a_deploy_fixes_it(dat
         until(lambda: client.transactions(TransactionQuery(parked=True)).answer())
         assert refusal(client, "ann", include=["submitted"]) == "it is still running"
     with connect(data, app=pharmacy.app, in_process=True) as client:
-        assert (outcome_of(client, "ann").committed, pharmacy.paid()) == (True, ["ann"])
+        assert outcome_of(client, "ann").committed is True
+        assert pharmacy.paid() == ["ann"]
 
 
 def test_the_manuals_commands_work_as_written(tmp_path, monkeypatch) -> None:

@@ -55,16 +55,21 @@ def test_only_a_named_token_with_the_right_may_redrive(client, call) -> None:
     assert [call(name, "POST", path).status_code for name in ("all", "other", "shop")] == [403] * 3
     assert "redrive_of" not in call("shop", "GET", "/v1/transactions?key=ann").json()
 
-    first, repeat = call("desk", "POST", path), call("desk", "POST", path)
+    first = call("desk", "POST", path)
+    repeat = call("desk", "POST", path)
     new = outcome_of(client, "ann").transaction
-    assert (first.status_code, first.headers["location"]) == (202, f"/v1/transactions/{new}")
+    assert first.status_code == 202
+    assert first.headers["location"] == f"/v1/transactions/{new}"
     assert first.json() == repeat.json() == {"transaction": new, "redrive_of": old}
     found = call("shop", "GET", "/v1/transactions?key=ann").json()
-    assert (found["status"], found["redrive_of"]) == ("COMMITTED", old)
+    assert found["status"] == "COMMITTED"
+    assert found["redrive_of"] == old
     (stored,) = Operator(client).acts()
-    assert (stored.act.who, stored.act.reason) == ("desk", "rule fixed")
+    assert stored.act.who == "desk"
+    assert stored.act.reason == "rule fixed"
     cancel = call("shop", "POST", f"/v1/transactions/{old}/cancel")
-    assert (cancel.status_code, cancel.json()["code"]) == (409, "E_REDRIVEN")
+    assert cancel.status_code == 409
+    assert cancel.json()["code"] == "E_REDRIVEN"
 
 
 def test_http_refusals_say_what_to_do(client, call) -> None:
@@ -72,16 +77,19 @@ def test_http_refusals_say_what_to_do(client, call) -> None:
     assert call("shop", "POST", "/v1/transactions/cancel?key=ann").json()["status"] == "ABORTED"
     path = f"/v1/transactions/{old}/redrive"
     refused = call("desk", "POST", path)
-    assert (refused.status_code, refused.json()["code"]) == (409, "E_NOT_REDRIVABLE")
+    assert refused.status_code == 409
+    assert refused.json()["code"] == "E_NOT_REDRIVABLE"
     assert "--include cancelled" in refused.json()["detail"]
     for query, field in (("include=all", "include"), ("dry_run=1", "dry_run")):
         wrong = call("desk", "POST", f"{path}?{query}")
-        assert (wrong.is_client_error, wrong.json()["field"]) == (True, field)
+        assert wrong.is_client_error is True
+        assert wrong.json()["field"] == field
     assert call("desk", "POST", f"/v1/transactions/{'0' * 32}/redrive").status_code == 404
     assert call("desk", "POST", "/v1/transactions/ann/redrive").status_code == 404
     Operator(client).pause(saga="fill", who="bob", reason="still broken")
     paused = call("desk", "POST", f"{path}?include=cancelled")
-    assert (paused.status_code, paused.headers["retry-after"]) == (503, "1")
+    assert paused.status_code == 503
+    assert paused.headers["retry-after"] == "1"
     Operator(client).resume(saga="fill", who="bob")
     assert call("desk", "POST", f"{path}?include=cancelled").status_code == 202
     described = call("desk", "GET", "/openapi.json").json()["paths"]
@@ -138,11 +146,14 @@ def test_the_button_redrives_one_transaction_and_the_pages_link_the_attempts(cli
     (link,) = re.findall(r'href="([^"]*)">Redrive…', browser.get(f"/transactions/{old}").text)
     page = browser.get(unescape(link)).text
     assert "may see the same key commit later" in page
-    assert (confirm(browser, page, " ").status_code, Operator(client).acts()) == (400, [])
+    assert confirm(browser, page, " ").status_code == 400
+    assert Operator(client).acts() == []
     result = confirm(browser, page).text
     new = outcome_of(client, "ann").transaction
     replaced = browser.get(f"/transactions/{old}").text
-    assert (new in result, new in replaced, "Redrive…" in replaced) == (True, True, False)
+    assert new in result
+    assert new in replaced
+    assert "Redrive…" not in replaced
     assert old in browser.get(f"/transactions/{new}").text
     assert old not in browser.get("/").text
     assert f'{new}">redriven</a>' in browser.get("/transactions?state=aborted").text

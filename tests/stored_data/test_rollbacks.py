@@ -39,7 +39,8 @@ async def parent(tx: Tx, visit: Visit) -> None:
 FIRST = Flow(name="stay", input=Visit, run=first, services=[rooms])
 SECOND = Flow(name="stay", version=2, input=Visit, run=second, services=[rooms, till])
 PARENT = Flow(name="refer", input=Visit, run=parent, services=[rooms])
-OLD, NEW = App([rooms], [FIRST]), App([rooms, till], [FIRST, SECOND, PARENT])
+OLD = App([rooms], [FIRST])
+NEW = App([rooms, till], [FIRST, SECOND, PARENT])
 
 
 def start(data, app: App = NEW):
@@ -78,7 +79,8 @@ def test_a_pin_chooses_the_version_until_it_is_lifted(data, tmp_path) -> None:
         assert [Operator(client).unpin("stay", who="ann") for _ in range(2)] == [True, False]
         assert version_run(client) == 2
         acts = [(one.act.kind.name, one.act.version) for one in Operator(client).acts()]
-        assert (acts[0], acts[-1]) == (("UNPIN", 0), ("PIN", 1))
+        assert acts[0] == ("UNPIN", 0)
+        assert acts[-1] == ("PIN", 1)
 
 
 def test_only_a_deployed_version_can_be_pinned(tmp_path) -> None:

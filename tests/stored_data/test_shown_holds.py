@@ -104,11 +104,9 @@ def test_carried_locks_come_from_the_service(data, monkeypatch) -> None:
             ).steps
 
         (step,) = until(live_steps)
-        assert (step.step, step.state, step.locks) == (
-            "seat",
-            "PREPARED",
-            [GrantedLock("A1", "exclusive")],
-        )
+        assert step.step == "seat"
+        assert step.state == "PREPARED"
+        assert step.locks == [GrantedLock("A1", "exclusive")]
         assert not client.cancel(transaction=transaction).outcome().committed
         client.deployment.stop()
 

@@ -180,7 +180,8 @@ def test_a_refused_deploy_migrates_no_service(used) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("is_durable", [False, True])
 def test_a_crash_during_or_after_the_write_migrates_nothing_twice(used, monkeypatch, is_durable):
-    rows, replace_state = migrator.Migrator._rows, migrator.Migrator._replace_state
+    rows = migrator.Migrator._rows
+    replace_state = migrator.Migrator._replace_state
 
     def crash_in_the_write(self, scratch):
         yield from rows(self, scratch)
@@ -210,7 +211,8 @@ def test_a_crash_during_or_after_the_write_migrates_nothing_twice(used, monkeypa
 def test_a_locking_step_that_is_open_takes_effect_once_in_the_new_form(
     used, monkeypatch, is_decided, caution
 ) -> None:
-    run, paid = BatchRunner.run, []
+    run = BatchRunner.run
+    paid = []
 
     def lose_messages(self, works, *arguments, **options):
         # Without the vote of `rooms`, the transaction stays undecided.

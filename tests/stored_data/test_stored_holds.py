@@ -40,7 +40,8 @@ def busy(data, monkeypatch) -> str:
         assert client.lookup(key="bob").outcome().committed
         assert client.submit("restock", {"teas": 5}).outcome().committed
         client.deployment.stop()
-    assert (state_of(data), len(votes_in(data))) == ({"tea": 10}, 2)
+    assert state_of(data) == {"tea": 10}
+    assert len(votes_in(data)) == 2
     return data
 
 
@@ -137,4 +138,5 @@ def test_an_erasure_waits_until_older_votes_have_left_the_log(data, monkeypatch)
             with pytest.raises(IndefiniteError, match=f"acknowledged the commit of {other}"):
                 Operator(client, 1.5).forget([erased], who="dpo")
         assert forget(client, [erased]) == [("done", "")]
-        assert (votes_in(data), places_of(ANN, data)) == ([], [])
+        assert votes_in(data) == []
+        assert places_of(ANN, data) == []

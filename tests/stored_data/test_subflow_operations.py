@@ -43,7 +43,8 @@ class Suite(Room):
 
 
 class Post(Service):
-    name, call_ms_max = "post", 1_000
+    name = "post"
+    call_ms_max = 1_000
 
     async def perform_send(self, call: Call, text: str) -> None:
         LETTERS[call.request_key] = text
@@ -136,7 +137,8 @@ def test_a_cancel_by_key_protects_an_aborted_order_and_one_by_label_counts_the_r
     for key in ("withdrawn", "wanted"):
         refused(client, key)
     (cancelled,) = operator.cancel(TransactionQuery(key="withdrawn"), who="support")
-    assert (cancelled.done, operator.cancel(HERS, who="support")) == ("done", [])
+    assert cancelled.done == "done"
+    assert operator.cancel(HERS, who="support") == []
     assert "1 aborted transaction left out" in caplog.text
     results = operator.redrive(["withdrawn", "wanted"], who="ops")
     assert [result.done for result in results] == ["refused", "done"]
@@ -146,7 +148,8 @@ def test_a_redrive_says_that_an_undo_has_notified_the_customer(client):
     refused(client)
     for dry_run in (True, False):
         (result,) = Operator(client).redrive(["stay"], who="ops", dry_run=dry_run)
-        assert (result.code, result.message) == ("", UNDO_HAS_NOTIFIED)
+        assert result.code == ""
+        assert result.message == UNDO_HAS_NOTIFIED
 
 
 def test_an_erasure_covers_an_attempt_that_begins_after_its_selection(client):
@@ -163,7 +166,8 @@ def test_an_erasure_covers_an_attempt_that_begins_after_its_selection(client):
 
 def test_reconcile_names_the_keys_of_an_undo_that_a_restore_has_lost(tmp_path):
     LETTERS.clear()
-    data, backup = tmp_path / "data", tmp_path / "backup"
+    data = tmp_path / "data"
+    backup = tmp_path / "backup"
     with connect(data, app=app, in_process=True) as client:
         client.submit(visit, Stay(), key="stay").waiting().answer(WAIT_S)
         raytx(data, "backup", backup)

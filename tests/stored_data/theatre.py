@@ -72,7 +72,8 @@ class Cards(Service):
     def rollback_charge(self, state: State, order: Order, result: Done) -> None: ...
 
 
-hall, cards = Hall(), Cards()
+hall = Hall()
+cards = Cards()
 paid = Event("paid", Done)
 DAY = timedelta(days=1)
 

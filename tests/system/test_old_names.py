@@ -133,7 +133,8 @@ def test_a_users_module_with_an_old_name_does_not_shadow_raytx(
 @pytest.mark.parametrize("is_installed", [False, True], ids=["no __init__", "later on the path"])
 def test_a_projects_folder_comes_before_the_old_names(is_installed: bool, tmp_path: Path) -> None:
     for name in ("actors", "orchestrator", "loadgen"):
-        (folder := tmp_path / "project" / name).mkdir(parents=True)
+        folder = tmp_path / "project" / name
+        folder.mkdir(parents=True)
         for module in ("worker", "models", *["__init__"] * is_installed):
             (folder / f"{module}.py").write_text("MINE = 1\n")
     code = """
@@ -171,7 +172,8 @@ def test_commands_import_neither_ray_nor_a_web_server(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("module", ["quantities", "stored_state.quantities"])
 def test_a_stored_value_finds_a_class_of_raytx_whose_module_has_moved(monkeypatch, module) -> None:
-    old, hold = f"raytx.actors.runtime.{module}", raytx.Hold
+    old = f"raytx.actors.runtime.{module}"
+    hold = raytx.Hold
     monkeypatch.delitem(sys.modules, old, raising=False)
     assert class_named(old, "Hold") is hold
 

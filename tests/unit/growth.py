@@ -17,7 +17,8 @@ def growth(prepare: Callable[[int], Callable[[], object]], size: int) -> float:
 
 
 def _lines_of(work: Callable[[], object]) -> int:
-    lines, before = 0, sys.gettrace()
+    before = sys.gettrace()
+    lines = 0
 
     def count(_frame, _event, _argument):
         nonlocal lines

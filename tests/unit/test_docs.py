@@ -117,7 +117,8 @@ def test_the_tests_page_lists_every_fault_starting_with_the_actor_faults() -> No
 
 def test_the_documented_tables_have_every_cell(generator: ModuleType) -> None:
     assert set(TABLE) == {(state, kind) for state in (None, *RowState) for kind in Kind}
-    ledger, transaction = generator.ledger_table(), generator.transaction_table()
+    ledger = generator.ledger_table()
+    transaction = generator.transaction_table()
     assert len(ledger.splitlines()) == 2 + 1 + len(RowState) + 1
     assert all(following.name in transaction for following in TRANSITIONS.values())
 
@@ -177,5 +178,6 @@ def test_every_exemption_quotes_the_guarantees() -> None:
     pages = (ROOT / "docs" / name for name in ("explanation/guarantees.md", "reference/rules.md"))
     guarantees = "\n".join(path.read_text() for path in pages)
     text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", " ".join(guarantees.split()))
-    assert (quotes := re.findall(r'(?m)\| "(.+)" \|$', page))
+    quotes = re.findall(r'(?m)\| "(.+)" \|$', page)
+    assert quotes
     assert [quote for quote in quotes if quote not in text] == []

@@ -33,13 +33,15 @@ class Coordinator(ExitStack):
 
     def __init__(self, url: str, http) -> None:
         super().__init__()
-        self.http, self.name = http, ""
+        self.http = http
+        self.name = ""
         self.other = self.enter_context(psycopg.connect(url, autocommit=True))
         self.own = self.enter_context(psycopg.connect(url, autocommit=True, user="raytx_shop"))
         self.callback(self._clean_up)
 
     def envelope(self, *requests: dict, **fields) -> dict:
-        self.name, number = f"raytx:'\\;{uuid4().hex}", next(_numbers)
+        self.name = f"raytx:'\\;{uuid4().hex}"
+        number = next(_numbers)
         receipt = ["st'ore", self.name, self.name, "1", str(number)]
         return {
             "claim": number,

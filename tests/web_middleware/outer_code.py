@@ -56,7 +56,8 @@ def with_outer_commit(site, place, *, flushes, whole_app):
         new = async_sessionmaker(AsyncEngine(site.engine))
         scoped = async_scoped_session(new, variable.get)
     else:
-        scoped = scoped_session(new := sessionmaker(site.engine), variable.get)
+        new = sessionmaker(site.engine)
+        scoped = scoped_session(new, variable.get)
 
     def session_of(sent):
         if place in ("variable", "scoped", "begun scoped"):

@@ -6,7 +6,8 @@ import os
 import sys
 from urllib.parse import parse_qsl, urlsplit
 
-URL, SECRET = os.environ["SHOP_URL"], os.environ["SHOP_SECRET"]
+URL = os.environ["SHOP_URL"]
+SECRET = os.environ["SHOP_SECRET"]
 ADD = "INSERT INTO notes VALUES ('{}') ON CONFLICT DO NOTHING"
 
 
@@ -48,7 +49,8 @@ def fastapi_app():
     # Behind a pooler, the app's own connections cannot keep prepared statements either.
     names = {"prepared_statement_name_func": str, "statement_cache_size": 0}
     address = URL.replace(":", "+asyncpg:", 1) + "&prepared_statement_cache_size=0"
-    app, engine = fastapi.FastAPI(), create_async_engine(address, connect_args=names)
+    app = fastapi.FastAPI()
+    engine = create_async_engine(address, connect_args=names)
 
     async def write(name):
         async with engine.begin() as db:

@@ -30,7 +30,8 @@ class OnLoop(httpx2.BaseTransport):
     """Calls an ASGI app on an event loop in another thread."""
 
     def __init__(self, app, loop) -> None:
-        self._inner, self._loop = httpx2.ASGITransport(app, raise_app_exceptions=False), loop
+        self._inner = httpx2.ASGITransport(app, raise_app_exceptions=False)
+        self._loop = loop
 
     def handle_request(self, sent):
         async def call():
@@ -55,12 +56,12 @@ class Site(ExitStack):
     ) -> None:
         super().__init__()
         self.framework, self.driver = stack.split()
-        self.works, self.found, self.loop = [], None, None
+        self.works = []
+        self.found = None
+        self.loop = None
         if self.framework == "django":
-            self.app, options["alias"] = (
-                self._django(),
-                ["east", "west"] if lends_replica else "east",
-            )
+            self.app = self._django()
+            options["alias"] = ["east", "west"] if lends_replica else "east"
             self.callback(connections.close_all)
         else:
             address = url.replace("postgres@", "shop@")
@@ -127,7 +128,8 @@ class Site(ExitStack):
         async def work(at: int) -> str:
             return await greenlet_spawn(self._work, at)
 
-        app, endpoint = fastapi.FastAPI(), work if self.engine.dialect.is_async else self._work
+        app = fastapi.FastAPI()
+        endpoint = work if self.engine.dialect.is_async else self._work
         app.add_api_route("/jobs/{at}", endpoint, methods=["GET", "POST"])
         return app
 
@@ -145,7 +147,8 @@ class Site(ExitStack):
     def _start_loop(self):
         runner = self.enter_context(asyncio.Runner(loop_factory=asyncio.SelectorEventLoop))
         self.loop = runner.get_loop()
-        (thread := Thread(target=self.loop.run_forever)).start()
+        thread = Thread(target=self.loop.run_forever)
+        thread.start()
         self.callback(thread.join)
         self.callback(self.loop.call_soon_threadsafe, self.loop.stop)
         return self.loop
@@ -158,7 +161,8 @@ def note(name: str, parent: str = "NULL") -> str:
 def assert_refused(site: Site, answer: dict, words: str) -> None:
     assert answer["outcome"] == "refused", answer
     assert words in answer["message"]
-    assert (site.raytx.prepared(), site.take_notes()) == ([], [])
+    assert site.raytx.prepared() == []
+    assert site.take_notes() == []
 
 
 def assert_joins(site: Site, path: str, expected: list[str]) -> None:

@@ -25,8 +25,11 @@ class Shop:
     """Its endpoints are `async def`. That of the flow pauses after its first write."""
 
     def __init__(self, site):
-        self.site, self.pool, self.fails = site, site.enter_context(ThreadPoolExecutor()), False
-        self.has_written, self._may_go_on = Event(), asyncio.Event()
+        self.site = site
+        self.pool = site.enter_context(ThreadPoolExecutor())
+        self.fails = False
+        self.has_written = Event()
+        self._may_go_on = asyncio.Event()
         site.callback(self.go_on)
         for endpoint in (self.add, self.lock, self.notes):
             site.app.post(f"/{endpoint.__name__}")(endpoint)
@@ -68,8 +71,10 @@ class Shop:
 def test_an_envelope_gives_way_to_a_request_that_blocks_the_loop(site_of, stack, fails):
     (shop := Shop(site_of(stack))).fails = fails
     answer = shop.stall()
-    assert (answer["outcome"], answer["warnings"]) == ("conflict", [blocked_loop.BLOCKED])
-    assert (shop.site.raytx.prepared(), shop.site.take_notes()) == ([], [])
+    assert answer["outcome"] == "conflict"
+    assert answer["warnings"] == [blocked_loop.BLOCKED]
+    assert shop.site.raytx.prepared() == []
+    assert shop.site.take_notes() == []
 
 
 @pytest.mark.parametrize("alone_s", [600, 0])
@@ -77,13 +82,15 @@ def test_after_a_stall_envelopes_run_alone_for_a_while(site_of, monkeypatch, alo
     monkeypatch.setattr(blocked_loop, "ALONE_S", alone_s)
     monkeypatch.setattr(blocked_loop, "HOLD_S_MIN", 600)
     (shop := Shop(site := site_of("fastapi psycopg"))).stall()
-    flow, customer = shop.start_flow(), shop.pool.submit(site.http.post, "/notes")
+    flow = shop.start_flow()
+    customer = shop.pool.submit(site.http.post, "/notes")
     second = site.raytx.send(lock_timeout_ms=50, prepare=None)
     assert second["outcome"] == ("conflict" if alone_s else "rolled_back")
     if not alone_s:
         customer.result()
     shop.go_on()
-    assert (flow.result()["outcome"], customer.result().json()) == ("prepared", bool(alone_s))
+    assert flow.result()["outcome"] == "prepared"
+    assert customer.result().json() == bool(alone_s)
 
 
 def test_an_envelope_that_outlasts_the_hold_gets_a_longer_one(site_of, monkeypatch):
@@ -105,7 +112,8 @@ def test_an_envelope_outlasts_a_stall_that_its_locks_have_not_caused(site_of, is
             until(lambda: site.raytx.own.execute(WAITERS).rowcount)
         time.sleep(3 * blocked_loop.STALL_S_MAX)
 
-    shop = Shop(site := site_of("fastapi psycopg"))
+    site = site_of("fastapi psycopg")
+    shop = Shop(site)
 
     @site.app.post("/slow")
     async def slow() -> None:
@@ -130,16 +138,22 @@ def test_the_loop_runs_nothing_between_the_prepare_and_the_reply(site_of, monkey
             site.loop.call_soon(look)
 
     monkeypatch.setattr(blocked_loop, "PREPARE_S_MAX", 600)
-    shop, replies, seen = Shop(site := site_of("fastapi psycopg")), [], []
+    site = site_of("fastapi psycopg")
+    shop = Shop(site)
+    replies = []
+    seen = []
     site.http._transport._inner.app = record
     flow = shop.start_flow()
     site.loop.call_soon_threadsafe(look)
     shop.go_on()
-    assert (flow.result()["outcome"], seen) == ("prepared", [])
+    assert flow.result()["outcome"] == "prepared"
+    assert seen == []
 
 
 def test_an_envelope_does_not_wait_for_the_apps_threads(site_of):
-    site, may_end, busy = site_of("fastapi psycopg"), Event(), []
+    site = site_of("fastapi psycopg")
+    may_end = Event()
+    busy = []
     site.callback(may_end.set)
 
     def occupy():
@@ -162,7 +176,8 @@ def test_an_envelope_does_not_wait_for_the_apps_threads(site_of):
     site.raytx.prepare(request("/jobs/0"), request("/add"))
     may_end.set()
     filled.result()
-    assert (site.commit(), busy) == (["a", "b"], [1, 1, 2])
+    assert site.commit() == ["a", "b"]
+    assert busy == [1, 1, 2]
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,8 @@ from web_middleware.sites import DJANGO_STACKS, STACKS, assert_refused, note
 
 
 def in_thread(work):
-    (thread := Thread(target=work)).start()
+    thread = Thread(target=work)
+    thread.start()
     thread.join()
 
 
@@ -57,7 +58,8 @@ def test_a_thread_that_outlives_its_request_causes_a_warning(site_of, stack, cap
         site.execute(note("a"))
         thread.start()
 
-    site, has_ended = site_of(stack), Event()
+    site = site_of(stack)
+    has_ended = Event()
     thread = Thread(target=lambda: has_ended.wait() and quietly(site, note("late")))
     warn_once.cache_clear()
     site.run(work)
@@ -69,7 +71,9 @@ def test_a_thread_that_outlives_its_request_causes_a_warning(site_of, stack, cap
 
 def test_a_task_that_is_not_awaited_joins_or_cannot_write(site_of, monkeypatch):
     monkeypatch.setattr(turns, "STRAGGLER_S_MAX", 0.5)
-    site, tasks, may_write = site_of("fastapi asyncpg"), [], asyncio.Event()
+    site = site_of("fastapi asyncpg")
+    tasks = []
+    may_write = asyncio.Event()
 
     async def write():
         await may_write.wait()
@@ -87,7 +91,8 @@ def test_a_task_that_is_not_awaited_joins_or_cannot_write(site_of, monkeypatch):
     assert site.commit() == []
     monkeypatch.setattr(turns, "STRAGGLER_S_MAX", 60)
     site.raytx.prepare(request("/add", "GET"))
-    assert (site.raytx.notes(), site.commit()) == ([], ["a"])
+    assert site.raytx.notes() == []
+    assert site.commit() == ["a"]
 
 
 @pytest.mark.parametrize("stack", DJANGO_STACKS)
@@ -111,7 +116,8 @@ def test_djangos_asynchronous_code_joins_only_in_the_requests_thread(site_of, st
     site = site_of(stack)
     assert_refused(site, site.attempt(partial(work, False)), "outside the flow")
     site.attempt(partial(work, True))
-    assert (site.raytx.notes(), site.commit()) == ([], ["a"])
+    assert site.raytx.notes() == []
+    assert site.commit() == ["a"]
 
 
 def test_a_second_engine_cannot_write(url, site_of):
@@ -142,19 +148,23 @@ def test_after_commit_runs_once_after_a_commit_and_at_once_outside_a_flow(site_o
         for function in (lambda: 1 / 0, lambda: calls.append(site.raytx.notes()), call_async):
             after_commit(function)
 
-    site, calls = site_of(stack), []
+    site = site_of(stack)
+    calls = []
     site.run(work)
-    assert (decided(site, "ROLLBACK"), calls) == ([], [])
+    assert decided(site, "ROLLBACK") == []
+    assert calls == []
     site.run(work)
     assert calls == []
-    assert (decided(site, "COMMIT"), calls) == (["a"], [["a"], "async"])
+    assert decided(site, "COMMIT") == ["a"]
+    assert calls == [["a"], "async"]
     assert "ZeroDivisionError" in caplog.text
     site.plainly(lambda _: (after_commit(calls.clear), after_commit(call_async)))
     until(lambda: calls == ["async"])
 
 
 def test_a_callback_does_not_run_when_another_transaction_commits_its_receipt(site_of):
-    site, calls = site_of("flask psycopg"), []
+    site = site_of("flask psycopg")
+    calls = []
     site.works = [lambda _: after_commit(lambda: calls.append("undone"))]
     envelope = site.raytx.envelope(request("/jobs/0", "GET"))
     site.raytx.claimed(envelope)
@@ -225,12 +235,14 @@ def test_a_callback_has_flasks_context_and_gives_its_connection_back(site_of):
     def callback():
         calls.append((flask.current_app.name, db.get(Note, "a")))
 
-    site, calls = site_of("flask psycopg", {"poolclass": QueuePool}), []
+    site = site_of("flask psycopg", {"poolclass": QueuePool})
+    calls = []
     site.callback(site.engine.dispose)
     db = Session(site.engine)
     site.run(lambda _: after_commit(callback))
     decided(site, "COMMIT")
-    assert (calls, site.engine.pool.checkedout()) == ([("shop", None)], 0)
+    assert calls == [("shop", None)]
+    assert site.engine.pool.checkedout() == 0
 
 
 @pytest.mark.parametrize("stack", ["flask psycopg2", "django wsgi"])
@@ -239,7 +251,8 @@ def test_the_same_code_serves_a_request_and_a_database_service(url, site_of, sta
         site.execute(note("a"))
         after_commit(lambda: calls.append("called"))
 
-    site, calls = site_of(stack), []
+    site = site_of(stack)
+    calls = []
     django = type("Site", (Plain, DjangoService), {"alias": "east"})
     with Steps(django() if site.framework == "django" else service_on(site.engine), url) as steps:
         for way in (steps, site, steps):
@@ -255,7 +268,8 @@ def test_the_same_code_serves_a_request_and_a_database_service(url, site_of, sta
 def test_the_log_record_of_an_exception_has_no_credentials(site_of, stack, caplog):
     """Error trackers and JSON formatters send a record's arguments too."""
     site = site_of(stack)
-    site.app.testing, site.works = True, [lambda _: 1 / 0]
+    site.works = [lambda _: 1 / 0]
+    site.app.testing = True
     site.raytx.send(request("/jobs/0?key=t0ps3cret", headers=[["authorization", "t0ps3cret"]]))
     (record,) = (one for one in caplog.records if one.name == "raytx_web")
     assert "POST /jobs/0 raised" in record.getMessage()

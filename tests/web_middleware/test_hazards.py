@@ -40,13 +40,16 @@ def send_two(site, first, second, **fields):
 def test_a_writing_request_cannot_leave_a_session_open(site_of, stack, flushes):
     def work(_):
         site.execute(note("kept"))
-        left.append(db := Session(site.engine))
+        db = Session(site.engine)
+        left.append(db)
         db.add(Note(name="a"))
         if flushes:
             db.flush()
 
-    site, left = site_of(stack), []
-    assert_refused(site, answer := site.attempt(work, **STRICT), "POST /jobs/0")
+    site = site_of(stack)
+    left = []
+    answer = site.attempt(work, **STRICT)
+    assert_refused(site, answer, "POST /jobs/0")
     check_refusal("east.dropped_write", answer["message"], *[HERE] * flushes)
     assert statuses(site.raytx.send(request("/jobs/0", "GET"), prepare=None, **STRICT)) == [200]
     for mode, fields in (
@@ -61,8 +64,10 @@ def test_a_writing_request_cannot_leave_a_session_open(site_of, stack, flushes):
 @pytest.mark.parametrize("place", ["state", "begun", "lazy", "variable", "scoped", "begun scoped"])
 @pytest.mark.parametrize("stack", ["fastapi psycopg", "fastapi asyncpg"])
 def test_a_write_for_an_outer_middleware_is_refused_at_once(site_of, stack, place, flushes):
-    with_outer_commit(site := site_of(stack), place, flushes=flushes, whole_app=False)
-    assert_refused(site, answer := site.raytx.send(request("/add"), **STRICT), "middleware")
+    site = site_of(stack)
+    with_outer_commit(site, place, flushes=flushes, whole_app=False)
+    answer = site.raytx.send(request("/add"), **STRICT)
+    assert_refused(site, answer, "middleware")
     check_refusal("east.dropped_write", answer["message"])
 
 
@@ -79,7 +84,8 @@ def test_allowing_dropped_writes_turns_the_guess_off(site_of):
 
 @pytest.mark.parametrize("whole_app", [None, False, True])
 def test_skipping_a_middleware_must_be_chosen(site_of, whole_app):
-    join_inside(site := site_of("fastapi psycopg"), pass_on, whole_app=whole_app)
+    site = site_of("fastapi psycopg")
+    join_inside(site, pass_on, whole_app=whole_app)
     answer = site.attempt(lambda _: site.execute(note("a")), **STRICT)
     if whole_app is None:
         assert_refused(site, answer, "(pass_on)")
@@ -95,10 +101,12 @@ def test_a_stale_read_is_refused_only_if_it_cannot_be_corrected(site_of):
             return db.scalar(sa.text("SELECT count(*) FROM notes"))
 
     site = site_of("flask psycopg")
-    assert_refused(site, answer := site.attempt(lambda _: work("REPEATABLE READ"), **STRICT), HERE)
+    answer = site.attempt(lambda _: work("REPEATABLE READ"), **STRICT)
+    assert_refused(site, answer, HERE)
     check_refusal("east.stale_read", answer["message"], "table notes")
     site.attempt(lambda _: work("READ COMMITTED"), **STRICT)
-    assert (site.found, site.commit()) == (1, ["a"])
+    assert site.found == 1
+    assert site.commit() == ["a"]
 
 
 @pytest.mark.parametrize("write", ["UPDATE totals SET n = 1", "SELECT add_up()"])
@@ -139,7 +147,8 @@ def test_a_read_that_misses_a_deferred_trigger_causes_a_warning(url, site_of, ti
     assert [
         "GET /jobs/1 has read the table totals" in one and "trigger sums" in one for one in found
     ] == [True] * count
-    assert (site.commit(), sql(url, "TABLE totals")) == (["a"], 1)
+    assert site.commit() == ["a"]
+    assert sql(url, "TABLE totals") == 1
 
 
 @pytest.mark.parametrize(("read", "count"), [("TABLE shown", 1), ("TABLE others", 0)])
@@ -154,7 +163,8 @@ def test_a_read_that_misses_a_callback_causes_a_warning(url, site_of, stack, rea
         transaction.on_commit(callback, "east") if "django" in stack else after_commit(callback)
 
     sql(url, SUMS)
-    site, done = site_of(stack), []
+    site = site_of(stack)
+    done = []
     send_two(site, register, read)
     assert site.commit() == ["a"]
     until(lambda: done, [True])

@@ -91,7 +91,8 @@ def test_a_cache_is_noticed_behind_reads_of_the_same_table(site_of, url, stack):
             run("SELECT settle()")
         run("SELECT * FROM members WHERE is_due")
 
-    site, attempts = site_of(stack), count()
+    site = site_of(stack)
+    attempts = count()
     answer = repeat(site, url, endpoint, "INSERT INTO members VALUES (false)")
     assert_refused(site, answer, "answered from a cache")
 
@@ -128,7 +129,8 @@ def test_a_repeat_is_accepted_if_the_driver_hides_its_results(site_of, url, stac
         with site.engine.begin() as db:
             work(db)
 
-    answer = repeat(site := site_of(stack), url, endpoint, "SELECT settle()")
+    site = site_of(stack)
+    answer = repeat(site, url, endpoint, "SELECT settle()")
     assert answer["outcome"] == "prepared", answer
 
 
@@ -144,7 +146,8 @@ def test_a_repeat_is_accepted_if_the_driver_hides_its_results(site_of, url, stac
     ],
 )
 def test_the_answer_shows_which_run_is_replayed(site_of, runs, outcome):
-    site, answers = site_of("flask psycopg"), (answer for answer, _ in runs)
+    site = site_of("flask psycopg")
+    answers = (answer for answer, _ in runs)
     site.app.post("/pay")(lambda: site.execute(*statements) or next(answers))
     keyed = request("/pay", headers=[["idempotency-key", uuid4().hex]])
     for answer, end in runs[:-1]:

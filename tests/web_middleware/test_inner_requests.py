@@ -21,7 +21,7 @@ def test_a_task_that_awaits_the_disconnect_is_cancelled_with_its_request():
     async def is_cancelled():
         outer = {"path": "/_raytx/", "headers": []}
         with pytest.raises(OverdueError):
-            await call_asgi(app, outer, Request("GET", "/", [], b""), Budget(100, 10))
+            await call_asgi(app, outer, Request("GET", "/", headers=[], body=b""), Budget(100, 10))
         await asyncio.wait(listeners, timeout=WAIT_S)
         return listeners[0].cancelled()
 
@@ -30,7 +30,8 @@ def test_a_task_that_awaits_the_disconnect_is_cancelled_with_its_request():
 
 def test_a_request_is_overdue_even_if_the_timer_fires_early(monkeypatch):
     """uvloop rounds to milliseconds. A mere 500 would let the request's threads commit."""
-    timeout, request = asyncio.timeout, Request("GET", "/", [], b"")
+    timeout = asyncio.timeout
+    request = Request("GET", "/", headers=[], body=b"")
     monkeypatch.setattr(asyncio, "timeout", lambda _: timeout(0))
     outer = {"path": "/_raytx/", "headers": []}
     with pytest.raises(OverdueError):

@@ -44,7 +44,8 @@ def test_a_callback_reads_the_requests_objects(url, site_of, stack, closes):
             db.close()
         return reply
 
-    site, found = site_of(stack), []
+    site = site_of(stack)
+    found = []
     reply = site.run(work)
     site.raytx.finish("COMMIT")
     site.join.close()
@@ -68,7 +69,8 @@ def test_a_callback_stores_a_change_through_any_session(site_of, stores):
 
     def work(_):
         with Session(site.engine) as db:
-            db.add(row := Note(name="a"))
+            row = Note(name="a")
+            db.add(row)
             db.commit()
             after_commit(lambda: rename(db, row))
 
@@ -77,7 +79,8 @@ def test_a_callback_stores_a_change_through_any_session(site_of, stores):
     site.run(work)
     site.raytx.finish("COMMIT")
     site.join.close()
-    assert (site.take_notes(), site.engine.pool.checkedout()) == (["ab" if stores else "a"], 0)
+    assert site.take_notes() == ["ab" if stores else "a"]
+    assert site.engine.pool.checkedout() == 0
     assert ("add the object to a session" in str(site.raytx.send())) != bool(stores)
 
 
@@ -108,7 +111,9 @@ def test_the_thread_of_an_overdue_request_commits_nothing(site_of, monkeypatch, 
         if not count:
             raise OverdueError("it took longer")
 
-    site, may_write, has_ended = site_of(stack), Event(), Event()
+    site = site_of(stack)
+    may_write = Event()
+    has_ended = Event()
     answer = site.attempt(work)
     may_write.set()
     until(has_ended.is_set)
@@ -122,10 +127,12 @@ def test_litestars_background_tasks_wait_for_the_commit(site_of, monkeypatch):
     async def run(task):
         calls.append(type(task).__name__)
 
-    module, names = ModuleType("litestar.background_tasks"), ["BackgroundTask", "BackgroundTasks"]
+    module = ModuleType("litestar.background_tasks")
+    names = ["BackgroundTask", "BackgroundTasks"]
     vars(module).update({name: type(name, (), {"__call__": run}) for name in names})
     monkeypatch.setitem(sys.modules, module.__name__, module)
-    site, calls = site_of("fastapi psycopg"), []
+    site = site_of("fastapi psycopg")
+    calls = []
 
     @site.app.get("/add")
     async def add() -> None:
@@ -157,7 +164,8 @@ def test_cacheops_is_bypassed_and_then_invalidated_before_other_callbacks(
         levels[-1]["cbs"].append((calls.append, ["invalidation"], {}))
         return levels[-1]["dirty"] and (way is steps or bool(module.transaction_states["west"]))
 
-    site, levels = site_of("django wsgi"), CacheLevels()
+    site = site_of("django wsgi")
+    levels = CacheLevels()
     module = SimpleNamespace(transaction_states=defaultdict(CacheLevels, east=levels))
     monkeypatch.setitem(sys.modules, "cacheops.transaction", module)
     with Steps(type("Site", (Plain, DjangoService), {"alias": "east"})(), url) as steps:

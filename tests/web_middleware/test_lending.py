@@ -44,7 +44,8 @@ def test_tasks_row_locks_local_settings_and_the_drivers_own_blocks(url, site_of,
         return Program(site.engine, groups).balance
 
     sql(url, f"SET ROLE shop; {PURSES}")
-    site, seeds = site_of(stack), SEEDS[ENGINE_STACKS.index(stack) :: len(ENGINE_STACKS)]
+    site = site_of(stack)
+    seeds = SEEDS[ENGINE_STACKS.index(stack) :: len(ENGINE_STACKS)]
     compare(site, lambda groups: without_raytx(partial(run, groups)), run, units_of, seeds)
 
 

@@ -46,7 +46,8 @@ def call(server, url, tmp_path):
         with served(site) as port, BanksRig(server, tmp_path / "data") as rig:
             login = url.replace("postgres@", "raytx_shop@") + "&options=-csearch_path%3Down"
             rig.east = WebBank("east", login, f"http://127.0.0.1:{port}")
-            rig.east.stays_open, rig.east.secret = True, SECRET
+            rig.east.stays_open = True
+            rig.east.secret = SECRET
             return WebBanksRig.call(rig, script)
 
     return run
@@ -71,7 +72,8 @@ def test_writes_reads_and_a_failure_share_a_transaction(site_of, call, stack, le
     site = site_of(stack, {"isolation_level": level})
     statements = note("a"), note("read", "'a'"), note("b", "'a'")
     site.works = [lambda _, one=one: site.execute(one) for one in statements]
-    assert (call(site, script).message, site.take_notes()) == ("", ["a", "b"])
+    assert call(site, script).message == ""
+    assert site.take_notes() == ["a", "b"]
 
 
 @pytest.mark.parametrize("stack", ["flask psycopg2", "fastapi asyncpg", "django asgi"])
@@ -86,9 +88,11 @@ def test_heartbeats_leave_the_transaction_whole(site_of, call, monkeypatch, stac
 
     monkeypatch.setattr(open_transaction, "HEARTBEAT_MS", 20)
     monkeypatch.setattr(mailbox.Mailbox, "after", after)
-    site, beats = site_of(stack), []
+    site = site_of(stack)
+    beats = []
     site.works = [lambda _, one=one: site.execute(one) for one in (note("a"), note("b", "'a'"))]
-    assert (call(site, script).message, site.take_notes()) == ("", ["a", "b"])
+    assert call(site, script).message == ""
+    assert site.take_notes() == ["a", "b"]
 
 
 def test_a_synchronous_driver_on_the_event_loop_is_refused(site_of, call):
@@ -99,4 +103,5 @@ def test_a_synchronous_driver_on_the_event_loop_is_refused(site_of, call):
         site.execute(note("a"))
 
     outcome = call(site, lambda web: web.post("/blocking"))
-    assert ("with `def`" in outcome.message, site.take_notes()) == (True, [])
+    assert "with `def`" in outcome.message
+    assert site.take_notes() == []

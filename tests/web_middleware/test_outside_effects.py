@@ -79,7 +79,8 @@ def test_programs_are_listed_without_their_arguments(site_of):
 def test_a_send_on_an_old_connection_or_in_a_thread_is_listed(site_of):
     def work():
         queue.sendall(b"job")
-        (thread := threading.Thread(target=lambda: stats.sendto(b"1", address))).start()
+        thread = threading.Thread(target=lambda: stats.sendto(b"1", address))
+        thread.start()
         thread.join()
 
     with (
@@ -88,7 +89,8 @@ def test_a_send_on_an_old_connection_or_in_a_thread_is_listed(site_of):
         socket.socket(type=socket.SOCK_DGRAM) as stats,
     ):
         stats.bind(("127.0.0.1", 0))
-        address, site = stats.getsockname(), site_of("flask psycopg")
+        address = stats.getsockname()
+        site = site_of("flask psycopg")
         assert effects_of(site, work) == [
             "sends to {}:{}".format(*one.getsockname()) for one in (broker, stats)
         ]

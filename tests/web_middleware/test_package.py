@@ -52,7 +52,8 @@ def test_a_foreign_import_is_caught(source):
 def test_both_packages_have_the_same_lending_and_version():
     project = tomllib.loads((WEB / "pyproject.toml").read_text())["project"]
     assert all((PACKAGE / name).samefile(WEB.parent / "raytx" / name) for name in LINKED)
-    assert (project["version"], project["dependencies"]) == (raytx.__version__, [])
+    assert project["version"] == raytx.__version__
+    assert project["dependencies"] == []
 
 
 def test_the_package_can_be_imported_without_any_other():

@@ -24,14 +24,16 @@ BOTH = ("flask psycopg", "fastapi asyncpg")
 @pytest.mark.parametrize("stack", STACKS)
 def test_a_write_is_prepared_under_raytxs_role_together_with_its_receipt(site_of, stack):
     site = site_of(stack)
-    raytx, seen = site.raytx, []
+    raytx = site.raytx
+    seen = []
 
     def work(_):
         site.execute(note("a"))
         names = "SELECT application_name FROM pg_stat_activity WHERE usename = 'shop'"
         seen.extend(raytx.other.execute(names))
 
-    assert statuses(answer := site.attempt(work)) == [200]
+    answer = site.attempt(work)
+    assert statuses(answer) == [200]
     assert (answer["outcome"], raytx.prepared(), raytx.notes()) == ("prepared", [raytx.name], [])
     assert ("raytx:it's",) in seen
     assert site.commit() == ["a"]
@@ -41,14 +43,17 @@ def test_a_write_is_prepared_under_raytxs_role_together_with_its_receipt(site_of
 
 @pytest.mark.parametrize("stack", BOTH)
 def test_late_and_repeated_copies_change_nothing(site_of, stack):
-    site, names = site_of(stack), iter("abcd")
-    site.works, raytx = [lambda _: site.execute(note(next(names)))], site.raytx
+    site = site_of(stack)
+    names = iter("abcd")
+    site.works = [lambda _: site.execute(note(next(names)))]
+    raytx = site.raytx
     envelope = raytx.envelope(request("/jobs/0"), lock_timeout_ms=50)
     assert raytx.post(envelope)["outcome"] == "unclaimed"
     assert [raytx.claimed(envelope)["outcome"] for _ in range(2)] == ["prepared", "conflict"]
     raytx.finish("COMMIT")
     assert raytx.claimed(envelope)["outcome"] == "conflict"
-    assert (raytx.prepared(), raytx.notes()) == ([], ["a"])
+    assert raytx.prepared() == []
+    assert raytx.notes() == ["a"]
 
 
 @pytest.mark.parametrize("stack", BOTH)
@@ -65,10 +70,12 @@ def test_a_message_that_is_no_signed_envelope_runs_nothing(site_of, stack):
         ("POST", b"{}", signed(b"{}"), 400),
     ):
         response = site.http.request(method, "/_raytx/v1", content=body, headers=headers)
-        assert (response.status_code, response.headers["raytx-version"]) == (status, "1")
+        assert response.status_code == status
+        assert response.headers["raytx-version"] == "1"
         assert "raytx-claim" not in response.headers
     assert site.http.post("/_raytx/v2", content=good, headers=signed(good)).status_code == 404
-    assert (site.raytx.prepared(), site.take_notes()) == ([], [])
+    assert site.raytx.prepared() == []
+    assert site.take_notes() == []
 
 
 def test_either_secret_works_during_a_rotation(url):
@@ -109,13 +116,16 @@ def test_join_does_not_start_with_a_bad_argument(options, words):
 
 
 def test_join_as_a_middleware_of_fastapi_with_an_engine_that_is_made_later(site_of):
-    site, app, state = site_of("fastapi psycopg"), fastapi.FastAPI(), {}
+    site = site_of("fastapi psycopg")
+    app = fastapi.FastAPI()
+    state = {}
     app.add_middleware(Join, engine=lambda: state["engine"], secret=SECRET)
     app.post("/add")(lambda: site.execute(note("a")))
     with TestClient(app, root_path="/shop") as site.raytx.http:
         state["engine"] = site.engine
         site.raytx.prepare(request("/add"))
-    assert (site.raytx.notes(), site.commit()) == ([], ["a"])
+    assert site.raytx.notes() == []
+    assert site.commit() == ["a"]
 
 
 def test_later_requests_see_earlier_rows_and_responses(site_of):
@@ -135,7 +145,8 @@ def test_later_requests_see_earlier_rows_and_responses(site_of):
     site.raytx.prepare(request("/notes/a"), second)
     assert site.commit() == ["a", "a 2"]
     answer = site.raytx.send(request("/notes/a"), request("/nowhere"), request("/notes/b"))
-    assert (answer["outcome"], statuses(answer)) == ("rolled_back", [200, 404])
+    assert answer["outcome"] == "rolled_back"
+    assert statuses(answer) == [200, 404]
     references[0]["field"] = ["missing"]
     assert_refused(site, site.raytx.send(request("/notes/a"), second), "no such field")
 
@@ -156,7 +167,8 @@ def test_a_lock_timeout_is_a_conflict_even_if_the_app_hides_it(site_of, stack):
     site = site_of(stack)
     assert site.attempt(work)["outcome"] == "prepared"
     answer = site.attempt(work, lock_timeout_ms=20)
-    assert (answer["outcome"], answer["sqlstate"]) == ("conflict", "55P03")
+    assert answer["outcome"] == "conflict"
+    assert answer["sqlstate"] == "55P03"
     assert site.plainly(lambda _: site.execute(note("b"))) == ["b"]
 
 
@@ -209,14 +221,16 @@ def test_nothing_is_prepared_after_the_time_limit(site_of, stack):
 
     site = site_of(stack, duration_ms_max=200)
     answer = site.attempt(work)
-    assert (answer["outcome"], site.raytx.prepared()) == ("error", [])
+    assert answer["outcome"] == "error"
+    assert site.raytx.prepared() == []
     assert "longer than 200 ms" in answer["message"]
     assert site.plainly(lambda _: site.execute(note("a"))) == ["a"]
 
 
 @pytest.mark.parametrize("stack", STACKS)
 def test_the_servers_log_stays_quiet(site_of, stack, server):
-    site, log = site_of(stack), server.directory / "log"
+    site = site_of(stack)
+    log = server.directory / "log"
     before = len(log.read_text())
     for end in (site.commit, site.abort):
         site.run(lambda _: site.execute(note("a")))

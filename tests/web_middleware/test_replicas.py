@@ -66,7 +66,8 @@ def test_a_block_can_roll_back_around_a_read_of_the_replica(site_of, stack):
         return on_replica(site, COUNT)
 
     site = site_of(stack, lends_replica=True)
-    assert (site.run(work), site.commit()) == (1, ["a"])
+    assert site.run(work) == 1
+    assert site.commit() == ["a"]
 
 
 @pytest.mark.parametrize("stack", STACKS)
@@ -95,9 +96,11 @@ def test_an_unlisted_replica_does_not_see_an_open_transaction(site_of, stack):
         return counts
 
     site = site_of(stack)
-    assert (site.plainly(work), site.found) == (["a"], [0, 1, 1])
+    assert site.plainly(work) == ["a"]
+    assert site.found == [0, 1, 1]
     assert advice_for(site) in site.attempt(work)["warnings"][0]
-    assert (site.commit(), site.found) == (["a"], [0, 1, 1])
+    assert site.commit() == ["a"]
+    assert site.found == [0, 1, 1]
 
 
 @pytest.mark.parametrize("stack", STACKS)
@@ -124,7 +127,9 @@ def test_a_standby_is_stale_only_if_its_read_cannot_be_repeated(server, site_of)
             replica = new_engine(standby.url.replace("postgres@", "shop@"), driver)
             site = site_of("flask psycopg", replica=replica)
             answer = site.attempt(lambda _, at=site: at.execute(note("a")) or on_replica(at, COUNT))
-            assert (site.found, len(answer["warnings"]), site.abort()) == (count, 1 - count, [])
+            assert site.found == count
+            assert len(answer["warnings"]) == 1 - count
+            assert site.abort() == []
 
 
 @pytest.mark.parametrize("stack", STACKS)
@@ -149,7 +154,8 @@ def test_a_read_that_cannot_be_corrected_is_not_repeated_for_its_warning(site_of
             return execute("SELECT pg_stat_get_xact_numscans('notes'::regclass)").fetchone()[0]
 
     site = site_of("flask psycopg")
-    assert (len(site.attempt(work)["warnings"]), site.found) == (1, 1)
+    assert len(site.attempt(work)["warnings"]) == 1
+    assert site.found == 1
 
 
 @pytest.mark.parametrize("stack", STACKS)
@@ -181,8 +187,10 @@ def test_a_read_never_gets_the_rows_of_the_flows_tenant(url, site_of, stack, ten
         LANGUAGE sql AS $$SELECT set_config('app.' || k, v, false)$$;
         CREATE VIEW mine AS SELECT name FROM notes WHERE name = setting('tenant')"""
     sql(url, schema)
-    answer = (site := site_of(stack)).attempt(work)
-    assert (answer["outcome"], site.found) == ("prepared", [])
+    site = site_of(stack)
+    answer = site.attempt(work)
+    assert answer["outcome"] == "prepared"
+    assert site.found == []
     assert any(advice_for(site) in text for text in answer["warnings"])
 
 
@@ -197,10 +205,12 @@ def test_a_read_causes_a_warning_if_it_depends_on_another_role(url, site_of, sta
     sql(url, "GRANT USAGE ON SCHEMA public TO PUBLIC; GRANT SELECT ON notes TO PUBLIC")
     sql(url, "CREATE POLICY only_b ON notes USING (name = 'b')")
     site = site_of(stack)
-    assert (site.run(partial(work, COUNT)), site.abort()) == (1, [])
+    assert site.run(partial(work, COUNT)) == 1
+    assert site.abort() == []
     for query in ("SELECT current_user FROM notes", COUNT):
         answer = site.attempt(partial(work, query))
-        assert (answer["outcome"], site.commit()) == ("prepared", ["a"])
+        assert answer["outcome"] == "prepared"
+        assert site.commit() == ["a"]
         assert not site.found
         assert any(advice_for(site) in text for text in answer["warnings"])
         sql(url, "ALTER TABLE notes ENABLE ROW LEVEL SECURITY")
@@ -216,7 +226,8 @@ def test_a_read_causes_a_warning_if_it_cannot_be_compared(site_of, stack):
     site = site_of(stack)
     for query in ("SELECT 1 / (1 - count(*)) FROM notes", "TABLE notes FOR UPDATE"):
         answer = site.attempt(partial(work, query))
-        assert (answer["outcome"], site.abort()) == ("prepared", [])
+        assert answer["outcome"] == "prepared"
+        assert site.abort() == []
         assert any(advice_for(site) in text for text in answer["warnings"])
 
 
@@ -263,7 +274,8 @@ def test_a_read_sees_a_write_that_changes_only_its_order(url, site_of, stack):
 
 @pytest.mark.parametrize("stack", ["flask psycopg2", "django wsgi"])
 def test_another_database_is_not_taken_for_a_replica(server, site_of, monkeypatch, stack):
-    options = conninfo_to_dict(other := new_database(server, NOTES))
+    other = new_database(server, NOTES)
+    options = conninfo_to_dict(other)
     monkeypatch.setitem(connections.settings["west"], "NAME", options["dbname"])
     monkeypatch.setitem(connections.settings["west"], "OPTIONS", options)
     site = site_of(stack, replica=new_engine(other, "psycopg2"))

@@ -30,7 +30,8 @@ def test_a_dependency_commits_after_the_response(site_of):
 
     assert_joins(site, "/add", ["a"])
     answer = site.raytx.send(request("/add?parent=nobody"))
-    assert (answer["outcome"], statuses(answer)) == ("rolled_back", [500])
+    assert answer["outcome"] == "rolled_back"
+    assert statuses(answer) == [500]
 
 
 @pytest.mark.parametrize(("end", "rows"), [(Session.commit, ["a"]), (Session.close, [])])
@@ -54,7 +55,8 @@ def test_a_session_that_is_left_open_is_rolled_back(site_of):
         db.add(Note(name="b"))
         db.flush()
 
-    db = Session((site := site_of("flask psycopg")).engine)
+    site = site_of("flask psycopg")
+    db = Session(site.engine)
     site.run(work)
     assert site.commit() == ["a"]
     assert site.plainly(lambda _: (db.add(Note(name="c")), db.commit())) == ["c"]
@@ -87,7 +89,9 @@ def test_a_streamed_body_writes_or_fails_or_never_ends(site_of, stack):
 def test_a_commit_before_an_error_response_is_discarded(site_of):
     site = site_of("flask psycopg")
     answer = site.attempt(lambda _: (site.execute(note("failed login")), flask.abort(401)))
-    assert (answer["outcome"], statuses(answer), site.take_notes()) == ("rolled_back", [401], [])
+    assert answer["outcome"] == "rolled_back"
+    assert statuses(answer) == [401]
+    assert site.take_notes() == []
 
 
 @pytest.mark.parametrize("stack", ["fastapi asyncpg", "django asgi"])
@@ -107,8 +111,10 @@ def test_an_envelope_whose_task_is_cancelled_still_ends_its_transaction(site_of,
         task = asyncio.create_task(site.join(scope, receive, None))
         await asyncio.wait([task])
 
-    site, task = site_of(stack), None
-    site.works, envelope = [work], site.raytx.envelope(request("/jobs/0"))
+    site = site_of(stack)
+    task = None
+    envelope = site.raytx.envelope(request("/jobs/0"))
+    site.works = [work]
     body = json.dumps(envelope).encode()
     site.raytx.own.execute("SELECT pg_advisory_lock(%s)", [envelope["claim"]])
     asyncio.run_coroutine_threadsafe(serve(), site.loop).result()

@@ -41,7 +41,8 @@ def test_a_commit_after_a_swallowed_error_rolls_back(site_of, stack):
             db.exec_driver_sql(note("a"))
         site.execute(note("b"))
 
-    assert_work_joins(site := site_of(stack), work, ["b"])
+    site = site_of(stack)
+    assert_work_joins(site, work, ["b"])
 
 
 @pytest.mark.parametrize("stack", ENGINE_STACKS)
@@ -51,7 +52,8 @@ def test_a_reader_is_closed_after_an_autocommit_connection_has_written(site_of, 
             reader.get(Note, "a")
             writer.execution_options(isolation_level="AUTOCOMMIT").exec_driver_sql(note("a"))
 
-    assert_work_joins(site := site_of(stack), work, ["a"])
+    site = site_of(stack)
+    assert_work_joins(site, work, ["a"])
 
 
 @pytest.mark.parametrize("stack", ["flask psycopg2", "fastapi asyncpg"])
@@ -77,9 +79,8 @@ def test_a_stricter_isolation_level_must_be_the_engines(site_of, stack):
 
     site = site_of(stack)
     assert_refused(site, site.attempt(work), 'engine with isolation_level="SERIALIZABLE"')
-    assert_work_joins(
-        site := site_of(stack, {"isolation_level": "SERIALIZABLE"}), work, ["serializable"]
-    )
+    site = site_of(stack, {"isolation_level": "SERIALIZABLE"})
+    assert_work_joins(site, work, ["serializable"])
 
 
 @pytest.mark.parametrize("stack", ENGINE_STACKS)
@@ -133,7 +134,8 @@ def test_the_app_can_catch_a_deferred_key_at_its_own_commit(url, site_of, stack)
         site.execute(note("b"))
 
     sql(url, WRITING_FUNCTION)
-    assert_work_joins(site := site_of(stack), work, ["b"])
+    site = site_of(stack)
+    assert_work_joins(site, work, ["b"])
 
 
 @pytest.mark.parametrize("stack", STACKS)
@@ -144,7 +146,8 @@ def test_a_swallowed_deadlock_is_a_conflict(site_of, stack):
         site.execute(note("a"))
 
     site = site_of(stack)
-    assert (site.attempt(work)["outcome"], site.raytx.prepared()) == ("conflict", [])
+    assert site.attempt(work)["outcome"] == "conflict"
+    assert site.raytx.prepared() == []
     assert_work_joins(site, work=lambda _: site.execute(note("a")), expected=["a"])
 
 
@@ -152,10 +155,12 @@ def test_a_swallowed_deadlock_is_a_conflict(site_of, stack):
 def test_a_commit_through_the_drivers_cursor(site_of, stack):
     def work(_):
         with closing(site.engine.raw_connection()) as raw:
-            (cursor := raw.cursor()).execute(note("a"))
+            cursor = raw.cursor()
+            cursor.execute(note("a"))
             cursor.connection.commit()
 
-    assert_work_joins(site := site_of(stack), work, ["a"])
+    site = site_of(stack)
+    assert_work_joins(site, work, ["a"])
 
 
 @pytest.mark.parametrize("stack", ["flask psycopg2", "fastapi asyncpg", "django wsgi"])
@@ -182,7 +187,8 @@ def test_advisory_locks_last_until_the_decision_and_local_settings_until_the_com
         site.execute("SELECT pg_advisory_unlock(-7)")
         site.execute("INSERT INTO notes VALUES (concat('a', current_setting('my.tenant', true)))")
 
-    site, is_free = site_of(stack), "SELECT pg_try_advisory_xact_lock(-7)"
+    site = site_of(stack)
+    is_free = "SELECT pg_try_advisory_xact_lock(-7)"
     site.run(work)
     assert site.raytx.other.execute(is_free).fetchone() == (False,)
     assert site.commit() == ["a"]

@@ -44,7 +44,9 @@ def test_a_request_passes_every_middleware_once(site_of, position, has_lifespan)
         seen.append(sent.url.path)
         return fastapi.Response(status_code=401) if sent.url.query else await call_next(sent)
 
-    site, app, seen = site_of("fastapi psycopg"), fastapi.FastAPI(), []
+    site = site_of("fastapi psycopg")
+    app = fastapi.FastAPI()
+    seen = []
     layers = [lambda: add_sessions(app, site.engine), lambda: app.middleware("http")(authenticate)]
     layers.insert(
         position,
@@ -80,7 +82,8 @@ def test_outer_middlewares_see_only_envelopes_by_default(site_of, options):
         is_allowed = sent.url.path in allowed
         return await call_next(sent) if is_allowed else fastapi.Response(status_code=403)
 
-    site, allowed = site_of("fastapi psycopg"), ["/_raytx/v1"]
+    site = site_of("fastapi psycopg")
+    allowed = ["/_raytx/v1"]
     join_inside(site, guard, **options)
     site.run(lambda _: site.execute(note("a")))
     assert site.commit() == ["a"]
@@ -113,7 +116,8 @@ def test_a_warning_names_the_skipped_middlewares(site_of, caplog, whole_app, is_
 def test_a_write_that_an_outer_middleware_commits_is_never_lost(
     site_of, stack, place, flushes, whole_app
 ):
-    with_outer_commit(site := site_of(stack), place, flushes=flushes, whole_app=whole_app)
+    site = site_of(stack)
+    with_outer_commit(site, place, flushes=flushes, whole_app=whole_app)
     if whole_app:
         assert_joins(site, "/add", ["a"])
     else:
@@ -142,7 +146,8 @@ def test_the_commit_of_a_wsgi_middleware_is_noticed(site_of):
         start(*heads[-1])
         return body
 
-    site, heads = site_of("flask psycopg"), []
+    site = site_of("flask psycopg")
+    heads = []
     site.raytx.http = httpx2.Client(transport=httpx2.WSGITransport(outer), base_url="http://shop")
     site.works = [lambda _: flask.request.environ["db"].add(Note(name="a"))]
     assert_commit_is_noticed(site, "/jobs/0")
@@ -155,7 +160,8 @@ def test_a_write_in_an_outer_block_is_refused_at_once(site_of, write):
             sent.state.db = site.db
             return await call_next(sent)
 
-    join_inside(site := site_of("fastapi psycopg"), in_block)
+    site = site_of("fastapi psycopg")
+    join_inside(site, in_block)
     answer = site.attempt(lambda _: (site.db.add(Note(name="a")), write(site.db)))
     assert_refused(site, answer, "`whole_app=True`")
 
@@ -186,7 +192,8 @@ def add_in_pipeline(driver):
 @pytest.mark.parametrize("write", [copy_a_note, add_in_pipeline, delete_softly])
 def test_a_late_commit_of_rows_that_the_driver_does_not_report_is_noticed(url, site_of, write):
     def work(_):
-        (driver := site.db.connection().connection).execute("TABLE members FOR UPDATE")
+        driver = site.db.connection().connection
+        driver.execute("TABLE members FOR UPDATE")
         write(driver)
 
     sql(
@@ -218,7 +225,8 @@ def change_nothing_in_pipeline(driver):
 def test_an_outer_middleware_may_commit_after_a_late_statement_without_rows(site_of, send):
     def work(_):
         site.execute(note("a"))
-        (driver := site.db.connection().connection).execute("TABLE notes FOR UPDATE")
+        driver = site.db.connection().connection
+        driver.execute("TABLE notes FOR UPDATE")
         send(driver)
 
     site = site_of("fastapi psycopg")
@@ -259,7 +267,8 @@ def test_a_session_that_the_endpoint_drops_is_rolled_back_as_usual(site_of, flus
         if flushes:
             db.flush()
 
-    join_inside(site := site_of("fastapi psycopg"), pass_on)
+    site = site_of("fastapi psycopg")
+    join_inside(site, pass_on)
     assert site.attempt(work)["outcome"] == "prepared"
     assert site.commit() == ["a"]
 
@@ -267,11 +276,13 @@ def test_a_session_that_the_endpoint_drops_is_rolled_back_as_usual(site_of, flus
 def test_a_session_that_the_endpoint_drops_is_freed(site_of):
     def work(_):
         site.execute(note("a"))
-        sessions.add(db := Session(site.engine))
+        db = Session(site.engine)
+        sessions.add(db)
         db.add(Note(name="draft"))
 
     sessions = weakref.WeakSet()
-    join_inside(site := site_of("fastapi psycopg"), pass_on)
+    site = site_of("fastapi psycopg")
+    join_inside(site, pass_on)
     for one in (work, lambda _: site.execute(note("a"))):
         site.attempt(one)
         site.commit()
@@ -313,7 +324,8 @@ def test_a_later_request_may_commit_a_session_that_a_flow_has_left(site_of, bloc
             db.add(Note(name="a"))
         db.commit()
 
-    join_inside(site := site_of("fastapi psycopg"), pass_on)
+    site = site_of("fastapi psycopg")
+    join_inside(site, pass_on)
     with Session(site.engine) as db:
         site.plainly(lambda _: None)
         site.attempt(lambda _: (site.execute(note("b")), db.add(Note(name="draft"))))
@@ -328,7 +340,8 @@ def test_a_session_that_outlives_its_failed_commit_stays_in_the_flow(site_of, is
         db.commit()
         return response
 
-    join_inside(site := site_of("fastapi psycopg"), commit)
+    site = site_of("fastapi psycopg")
+    join_inside(site, commit)
     with Session(site.engine) as db:
         if not is_first_call:
             site.plainly(lambda _: None)
@@ -345,14 +358,16 @@ def test_the_answer_is_sent_although_a_middleware_fails_afterwards(site_of):
             await self.app(scope, receive, send)
             raise ZeroDivisionError
 
-    join_inside(site := site_of("fastapi psycopg"), Failing)
+    site = site_of("fastapi psycopg")
+    join_inside(site, Failing)
     site.plainly(lambda _: None)
     site.attempt(lambda _: (site.execute(note("a")), Session(site.engine).add(Note(name="draft"))))
     assert site.commit() == ["a"]
 
 
 def test_the_middleware_stack_keeps_its_attributes(site_of):
-    join_inside(site := site_of("fastapi psycopg"), pass_on)
+    site = site_of("fastapi psycopg")
+    join_inside(site, pass_on)
     site.plainly(lambda _: None)
     assert site.app.middleware_stack.debug is False
 
@@ -363,7 +378,8 @@ def test_an_assignment_that_changes_nothing_is_no_lost_write(site_of):
         found = Session(site.engine).query(Note).one()
         found.name = "a"
 
-    join_inside(site := site_of("fastapi psycopg"), pass_on)
+    site = site_of("fastapi psycopg")
+    join_inside(site, pass_on)
     site.run(work)
     assert site.commit() == ["a"]
 
@@ -374,14 +390,16 @@ def test_an_outer_middleware_may_write_on_its_own_behalf(site_of):
             sent.state.db.add(Note(name="audit"))
             return await call_next(sent)
 
-    join_inside(site := site_of("fastapi psycopg"), audit)
+    site = site_of("fastapi psycopg")
+    join_inside(site, audit)
     site.run(lambda _: site.execute(note("a")))
     assert site.commit() == ["a", "audit"]
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
 def test_a_mounted_app_joins_but_not_with_a_session_of_its_parent(site_of, is_wrapped):
-    site, parent = site_of("fastapi psycopg"), fastapi.FastAPI()
+    site = site_of("fastapi psycopg")
+    parent = fastapi.FastAPI()
     add_sessions(parent, site.engine)
     site.app.post("/add")(add_note)
     if not is_wrapped:
@@ -427,7 +445,8 @@ def test_the_engines_may_come_from_an_asynchronous_function(site_of, stack):
     async def engines():
         return found
 
-    site, found = site_of(stack, engine=engines), None
+    site = site_of(stack, engine=engines)
+    found = None
     assert_refused(site, site.attempt(pytest.fail), "must be a SQLAlchemy Engine")
     found = [site.engine, new_engine("postgresql://", "psycopg2")]
     assert_refused(site, site.attempt(pytest.fail), "the same driver")

@@ -26,7 +26,8 @@ class Purchase(BaseModel):
 
 
 class CardProvider(Service):
-    name, call_ms_max = "cards", 5_000
+    name = "cards"
+    call_ms_max = 5_000
     _db: psycopg.Connection | None = None
 
     async def prepare_charge(self, call: Call, number: int) -> Refused | None:

@@ -53,12 +53,10 @@ class DepositsRig(WebBanksRig):
 
     def __init__(self, server, data) -> None:
         super().__init__(server, data)
-        self.west, self.value, self.do, self.undo = (
-            Bank("west", self.urls[1]),
-            Deposited,
-            deposit,
-            give_back,
-        )
+        self.west = Bank("west", self.urls[1])
+        self.value = Deposited
+        self.do = deposit
+        self.undo = give_back
 
     @property
     def app(self) -> App:
@@ -88,11 +86,13 @@ def rig(server, tmp_path):
 @pytest.mark.slow
 def test_the_rows_are_visible_and_unlocked_during_the_wait(rig, ops):
     rig.waiting()
-    assert (rig.balances(), rig.prepared()) == ([90, 110], [0, 0])
+    assert rig.balances() == [90, 110]
+    assert rig.prepared() == [0, 0]
     for url in rig.urls:
         sql(url, "SELECT FROM accounts FOR UPDATE NOWAIT")
     assert rig.client.cancel(key=KEY).applied().answer(WAIT_S).code == "E_CANCELLED"
-    assert (rig.balances(), ops.violations()) == ([100, 100], [])
+    assert rig.balances() == [100, 100]
+    assert ops.violations() == []
 
 
 def lose_waiting_order(rig, ops):
@@ -110,12 +110,16 @@ def test_a_lost_order_is_listed_and_takes_its_subflow_over_when_it_is_resubmitte
     ops.restore()
     assert rig.client
     (lost,) = ops.command("reconcile")["subflows"]
-    assert (lost["key"], lost["step"], lost["committed_in"]) == (KEY, "deposit", ["east", "west"])
+    assert lost["key"] == KEY
+    assert lost["step"] == "deposit"
+    assert lost["committed_in"] == ["east", "west"]
     assert f"{KEY}, step deposit" in ops.command("reconcile", as_json=False)
     rig.waiting()
-    assert (rig.balances(), ops.command("reconcile")["subflows"]) == ([90, 110], [])
+    assert rig.balances() == [90, 110]
+    assert ops.command("reconcile")["subflows"] == []
     assert rig.decide(accepts=accepts) == ("" if accepts else "REJECTED")
-    assert (rig.balances(), ops.violations()) == ([90, 110] if accepts else [100, 100], [])
+    assert rig.balances() == ([90, 110] if accepts else [100, 100])
+    assert ops.violations() == []
 
 
 @pytest.mark.parametrize("survives", [False, True])
@@ -142,7 +146,8 @@ def test_an_order_whose_lost_run_was_undone_never_commits_and_is_not_undone_agai
     assert work["otherwise"]["command"].startswith("raytx cancel")
     ops.operator.cancel([KEY], who="me")
     assert rig.client.lookup(key=KEY).applied().answer(WAIT_S).code == "E_CANCELLED"
-    assert (rig.balances(), ops.violations()) == ([100, 100], [])
+    assert rig.balances() == [100, 100]
+    assert ops.violations() == []
 
 
 def test_a_redriven_order_runs_do_again_and_a_child_cannot_be_redriven(rig, ops):
@@ -152,12 +157,15 @@ def test_a_redriven_order_runs_do_again_and_a_child_cannot_be_redriven(rig, ops)
     assert rig.client.submit("order", {"cents": 999}).applied().answer(WAIT_S).code == "NO_FUNDS"
     (child,) = ops.operator.select(TransactionQuery(saga="deposit", code="NO_FUNDS"))
     (refused,) = ops.operator.redrive([child.transaction], who="me", include=include)
-    assert (refused.done, "is a subflow of" in refused.message) == ("refused", True)
+    assert refused.done == "refused"
+    assert "is a subflow of" in refused.message
     assert ops.operator.redrive(TransactionQuery(saga="deposit"), who="me", include=include) == []
     assert ops.operator.redrive([KEY], who="me", include=include)[0].done == "done"
     until(rig.balances, [90, 110])
     assert rig.decide(accepts=False) == "REJECTED"
-    assert (rig.balances(), rig.west.calls, ops.violations()) == ([100, 100], 4, [])
+    assert rig.balances() == [100, 100]
+    assert rig.west.calls == 4
+    assert ops.violations() == []
 
 
 def test_a_parent_is_shown_and_erased_with_its_children(rig, ops):
@@ -166,7 +174,8 @@ def test_a_parent_is_shown_and_erased_with_its_children(rig, ops):
     (do,) = ops.command("show", parent)["children"]
     for dry_run in (True, False):
         (kept,) = ops.operator.forget([do["transaction"]], who="me", dry_run=dry_run)
-        assert (kept.done, kept.code) == ("refused", "E_STILL_OPEN")
+        assert kept.done == "refused"
+        assert kept.code == "E_STILL_OPEN"
     rig.decide(accepts=False)
     until(lambda: ops.stored(KEY).ended_ms)
     children = ops.command("show", parent)["children"]
@@ -174,7 +183,8 @@ def test_a_parent_is_shown_and_erased_with_its_children(rig, ops):
         ("do", "deposit"),
         ("undo", "give_back"),
     ]
-    shown, page = ops.command("show", parent, as_json=False), ops.console(f"/transactions/{parent}")
+    shown = ops.command("show", parent, as_json=False)
+    page = ops.console(f"/transactions/{parent}")
     assert f"step deposit: undo give_back: {children[1]['transaction']} COMMITTED" in shown
     assert f'<a href="/transactions/{do["transaction"]}">do of step deposit</a>' in page
     assert ops.command("show", do["transaction"])["parent"] == parent
@@ -220,8 +230,12 @@ def test_a_deploy_must_read_the_stored_value_and_its_undo_runs(rig):
 
     rig.client.abandon(rig.waiting())
     rig.stop()
-    rig.value, rig.do = Renamed, unfit
+    rig.value = Renamed
+    rig.do = unfit
     with pytest.raises(DefiniteError, match="amount"):
         assert rig.client
-    rig.value, rig.do, rig.undo = Deposited, deposit, give_back_half
-    assert (rig.decide(accepts=False), rig.balances()) == ("REJECTED", [95, 105])
+    rig.value = Deposited
+    rig.do = deposit
+    rig.undo = give_back_half
+    assert rig.decide(accepts=False) == "REJECTED"
+    assert rig.balances() == [95, 105]

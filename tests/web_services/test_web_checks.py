@@ -53,7 +53,8 @@ class Notes(WebService):
 
     def transact_add(self, web: Web, note: Note) -> int:
         web.headers["Idempotency-Key"] = note.text
-        add, number = web.build_request("POST", "/notes", json=dict(note)), web.earlier(0, "id")
+        add = web.build_request("POST", "/notes", json=dict(note))
+        number = web.earlier(0, "id")
         reply = web.build_request("POST", ["notes", number, "replies"], json={"note": number})
         return web.send_all([add, reply])[0].json()["id"]
 
@@ -88,8 +89,11 @@ class Site:
     """A database whose roles are set up as the manual says, and an app that can be served on it."""
 
     def __init__(self, server, stack, monkeypatch):
-        self.server, self._stack, self._monkeypatch = server, stack, monkeypatch
-        self.role, self.login = f"raytx_{uuid4().hex}", f"app_{uuid4().hex}"
+        self.server = server
+        self._stack = stack
+        self._monkeypatch = monkeypatch
+        self.role = f"raytx_{uuid4().hex}"
+        self.login = f"app_{uuid4().hex}"
         self.url = new_database(server, f"CREATE ROLE {self.login} LOGIN")
         sql(self.url, f"{NOTES}; ALTER TABLE notes OWNER TO {self.login}")
         grants = block_with("GRANT raytx_stock").replace("raytx_stock", self.role)
@@ -111,7 +115,8 @@ class Site:
     def serve(self, *, joins=True, secret=SECRET, before=lambda: None, **options):
         engine = create_engine(self.url_of(self.login).replace("://", "+psycopg://"))
         self._stack.callback(engine.dispose)
-        (app := flask_app(engine, **options)).before_request(before)
+        app = flask_app(engine, **options)
+        app.before_request(before)
         if joins:
             app = self._stack.enter_context(closing(Join(app, engine=engine, secret=secret)))
         http = make_server("127.0.0.1", 0, app, threaded=True)
@@ -247,7 +252,8 @@ def test_a_correct_service_passes_and_keeps_no_row(site):
     site.serve()
     report = site.report()
     assert (report.ok, report.checks[Rule.CONFORMS]) == (True, 9), report
-    assert (site.notes(), sql(site.url, "SELECT count(*) FROM raytx_receipts")) == ([], 0)
+    assert site.notes() == []
+    assert sql(site.url, "SELECT count(*) FROM raytx_receipts") == 0
     assert "write_in_get" not in str(site.report())
 
 
@@ -266,14 +272,16 @@ def test_the_guides_flow_passes(site, monkeypatch):
 def test_a_test_without_an_instance_says_what_is_missing(site):
     site.serve(joins=False)
     ended = run_test()
-    assert (ended.exit_code, "wrap the app in raytx_web.Join" in ended.output) == (2, True)
+    assert ended.exit_code == 2
+    assert "wrap the app in raytx_web.Join" in ended.output
 
 
 @pytest.mark.variant
 def test_effects_are_printed_before_anything_is_repeated(site, tmp_path):
     def cancel():
         if request.path == "/notes":
-            (invoice := tmp_path / f"{len(sent)}.pdf").unlink(missing_ok=True)
+            invoice = tmp_path / f"{len(sent)}.pdf"
+            invoice.unlink(missing_ok=True)
             with smtplib.SMTP(local_hostname="shop") as mail:
                 mail.sock = queue
                 mail.send("QUIT")
@@ -284,7 +292,8 @@ def test_effects_are_printed_before_anything_is_repeated(site, tmp_path):
     def tell(text):
         told.append((len(sent), text))
 
-    sent, told = [], []
+    sent = []
+    told = []
     for number in range(3):
         (tmp_path / f"{number}.pdf").touch()
     with (
@@ -296,7 +305,10 @@ def test_effects_are_printed_before_anything_is_repeated(site, tmp_path):
             report = check_app(site.app, databases=harnesses, flows=[], examples=2)[0]
         printed = run_test()
     ((count, text),) = told
-    assert (count, len(sent) > 10, report.ok, "cannot see" in text) == (1, True, True, True)
+    assert count == 1
+    assert len(sent) > 10
+    assert report.ok is True
+    assert "cannot see" in text
     for effect in (
         f"deletes the file {tmp_path}/0.pdf, through pathlib.unlink (test_web_checks.py, line",
         "sends an email to {}:{}, through smtplib.send (".format(*address),
@@ -310,14 +322,16 @@ def test_effects_are_printed_before_anything_is_repeated(site, tmp_path):
 def test_a_write_that_survives_the_rollback_is_reported(site):
     site.serve(escapes=True)
     (finding,) = site.report().findings
-    assert (finding.rule, finding.operation) == (Rule.CONFINED, "add")
+    assert finding.rule == Rule.CONFINED
+    assert finding.operation == "add"
     assert finding.told.startswith("POST /notes or POST /notes/")
 
 
 @pytest.mark.parametrize("escapes", [False, True])
 def test_the_later_calls_of_an_open_transaction_are_checked_too(site, tmp_path, escapes):
     class OpenNotes(Notes):
-        stays_open, connections_max = True, 2
+        stays_open = True
+        connections_max = 2
 
         def transact_add(self, web: Web, note: Note) -> int:
             web.post("/items/a/take")
@@ -341,8 +355,10 @@ def test_an_app_that_caches_its_answers_is_reported(site):
 def test_two_addresses_stop_a_test_and_make_a_deployment_warn(site, monkeypatch, attribute):
     other = {"base_url": "http://127.0.0.1:2", "url": "postgresql://127.0.0.1:2/live"}[attribute]
     monkeypatch.setattr(Notes, attribute, other)
-    words, ended = f"RAYTX_NOTES_{attribute.upper()} is ignored", run_test()
-    assert (ended.exit_code, words in " ".join(ended.output.split())) == (2, True)
+    words = f"RAYTX_NOTES_{attribute.upper()} is ignored"
+    ended = run_test()
+    assert ended.exit_code == 2
+    assert words in " ".join(ended.output.split())
     (warning,) = Shared(Notes(), "store", {}).warnings
     assert words in warning
 

@@ -13,8 +13,11 @@ def test_its_vote_follows_the_decider_through_a_kill_at_the_commit(rig, ops, com
     rig.east = Bank("east", rig.urls[0])
     rig.east.commits_last = True
     with in_doubt(ops, purchase, commits=commits):
-        assert (rig.balances(), rig.prepared()) == ([90 if commits else 100, 100], [0, 1])
+        assert rig.balances() == [90 if commits else 100, 100]
+        assert rig.prepared() == [0, 1]
         assert rig.client.lookup(key="order").applied().answer(WAIT_S).value == [110, 90]
-    assert (rig.balances(), rig.prepared(), ops.violations()) == ([90, 110], [0, 0], [])
+    assert rig.balances() == [90, 110]
+    assert rig.prepared() == [0, 0]
+    assert ops.violations() == []
     assert rig.cards.calls == ["prepare card", "commit card"]
     assert rig.east.calls == (1 if commits else 2)

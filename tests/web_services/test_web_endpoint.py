@@ -29,7 +29,9 @@ class Middleware(BaseHTTPRequestHandler):
 
 
 class FakeSite(ThreadingHTTPServer):
-    claim, body, closes = "7", b'{"outcome": "rolled_back", "later": 1}', False
+    claim = "7"
+    body = b'{"outcome": "rolled_back", "later": 1}'
+    closes = False
 
     def shutdown_request(self, request):
         super().shutdown_request(request)
@@ -40,9 +42,11 @@ class FakeSite(ThreadingHTTPServer):
 def site(monkeypatch):
     monkeypatch.setattr(wire, "_IDLE_S_MAX", 600)
     with FakeSite(("127.0.0.1", 0), Middleware) as server:
-        server.clients, server.has_closed = [], threading.Event()
+        server.has_closed = threading.Event()
+        server.clients = []
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        url, signer = f"http://127.0.0.1:{server.server_port}", Signer("c2VjcmV0" * 4)
+        url = f"http://127.0.0.1:{server.server_port}"
+        signer = Signer("c2VjcmV0" * 4)
         with closing(wire.WebEndpoint(url, signer, 120_000)) as server.endpoint:
             yield server
         server.shutdown()

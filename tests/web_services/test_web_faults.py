@@ -51,7 +51,9 @@ def test_a_lost_response_makes_the_flow_run_again_under_another_name(rig):
 
     rig.site.faults.append(lose_response)
     assert [rig.call(careless).value] == entries(rig) == ["{'entry': {'id': 2}}"]
-    assert (len(rig.site.names), len(set(rig.site.names)), rig.prepared()) == (2, 2, [0, 0])
+    assert len(rig.site.names) == 2
+    assert len(set(rig.site.names)) == 2
+    assert rig.prepared() == [0, 0]
 
 
 def test_a_flow_that_survives_a_lost_response_does_not_commit_its_write(rig):
@@ -69,7 +71,8 @@ def test_a_flow_that_survives_a_lost_response_does_not_commit_its_write(rig):
 def test_an_old_replica_runs_nothing(rig):
     rig.site.faults += [lambda deliver: deliver(rig.site.plain)] * 2
     assert rig.run(transfer, 1).committed
-    assert (rig.site.requests.count("POST /accounts/0"), rig.balances()) == (1, [99, 101])
+    assert rig.site.requests.count("POST /accounts/0") == 1
+    assert rig.balances() == [99, 101]
 
 
 def test_a_changed_envelope_runs_nothing(rig):
@@ -86,17 +89,17 @@ def test_a_late_copy_runs_nothing(rig):
     late = []
     rig.site.faults.append(lambda deliver: late.append(deliver) or BAD_GATEWAY)
     assert rig.run(transfer, 1).committed
-    assert (outcome_of(late[0]()), len(rig.site.requests), rig.prepared()) == (
-        "unclaimed",
-        1,
-        [0, 0],
-    )
+    assert outcome_of(late[0]()) == "unclaimed"
+    assert len(rig.site.requests) == 1
+    assert rig.prepared() == [0, 0]
 
 
 @pytest.fixture
 def overlapping_copy(rig):
     """Double the first envelope. The function lets the copy go on, and returns its outcome."""
-    has_begun, may_go_on, copies = threading.Event(), threading.Event(), []
+    has_begun = threading.Event()
+    may_go_on = threading.Event()
+    copies = []
 
     @rig.site.plain.before_request
     def hold_copy():
@@ -117,7 +120,8 @@ def overlapping_copy(rig):
 
 def test_an_overlapping_copy_cannot_follow_the_commit(rig, overlapping_copy):
     assert [rig.run(enter).value] == entries(rig)
-    assert (overlapping_copy(), rig.prepared()) == ("conflict", [0, 0])
+    assert overlapping_copy() == "conflict"
+    assert rig.prepared() == [0, 0]
 
 
 def test_a_copy_that_the_rollback_has_overtaken_is_swept(rig, overlapping_copy):
@@ -139,9 +143,12 @@ def test_a_copy_of_an_undone_write_does_not_commit_with_its_flow(rig, overlappin
                 raise Abort("NO")
         await tx.step("west.call", "release")
 
-    rig.east.lock_timeout_ms, rig.west.scripts["release"] = 30, lambda _: overlapping_copy()
+    rig.west.scripts["release"] = lambda _: overlapping_copy()
+    rig.east.lock_timeout_ms = 30
     assert rig.run(hesitant).committed
-    assert (overlapping_copy(), entries(rig), rig.prepared()) == ("prepared", [], [0, 0])
+    assert overlapping_copy() == "prepared"
+    assert entries(rig) == []
+    assert rig.prepared() == [0, 0]
 
 
 def test_a_copy_cannot_take_the_place_of_a_write_that_was_lost(rig, ops, overlapping_copy):
@@ -160,10 +167,21 @@ def test_a_copy_cannot_take_the_place_of_a_write_that_was_lost(rig, ops, overlap
 
 
 def test_a_successor_leaves_the_vote_of_its_predecessor_alone(rig):
-    shared, vote = Shared(rig.east, "store", rig.east.bound), jobs.Vote("a" * 32, 1)
+    shared = Shared(rig.east, "store", rig.east.bound)
+    vote = jobs.Vote("a" * 32, 1)
     request = encode_plain([0, -1])
-    step = Command(vote.transaction, "s", Kind.PREPARE, 1, 1, "add", request, execution=1)
-    rig.east.lock_timeout_ms, results = 30, []
+    step = Command(
+        vote.transaction,
+        "s",
+        Kind.PREPARE,
+        attempt=1,
+        epoch=1,
+        operation="add",
+        request=request,
+        execution=1,
+    )
+    rig.east.lock_timeout_ms = 30
+    results = []
     for ticket in (1, 2):
         with closing(DatabaseLane(shared)) as lane:
             lane.do(jobs.Survey())
@@ -208,7 +226,8 @@ def test_a_write_stays_prepared_beyond_the_time_limit_of_its_request(rig):
         await tx.step("west.call", "wait")
 
     is_old = "SELECT bool_or(now() - prepared > '0.6 s') FROM pg_prepared_xacts"
-    rig.east.lock_timeout_ms, rig.east.statement_timeout_ms = 100, 500
+    rig.east.lock_timeout_ms = 100
+    rig.east.statement_timeout_ms = 500
     rig.west.scripts["wait"] = lambda _: until(lambda: sql(rig.urls[0], is_old))
     assert rig.run(slow).committed
     assert rig.balances() == [99, 100]
@@ -231,11 +250,13 @@ def test_a_commit_needs_neither_the_app_nor_the_connections_of_the_seal(rig, mon
         sql(rig.urls[0], f"SELECT pg_terminate_backend(pid, 5000) {OWN_SESSIONS}")
         commit(*given)
 
-    site, commit = rig.enter_context(Site(rig.urls[0])), FlowDriver._commit
+    site = rig.enter_context(Site(rig.urls[0]))
+    commit = FlowDriver._commit
     rig.east.base_url = site.url
     monkeypatch.setattr(FlowDriver, "_commit", cut_and_commit)
     assert rig.run(transfer, 1).committed
-    assert (rig.balances(), rig.prepared()) == ([99, 101], [0, 0])
+    assert rig.balances() == [99, 101]
+    assert rig.prepared() == [0, 0]
 
 
 def test_a_request_that_raytx_may_not_cancel_is_left_to_finish(rig, monkeypatch):
@@ -243,9 +264,11 @@ def test_a_request_that_raytx_may_not_cancel_is_left_to_finish(rig, monkeypatch)
         interrupt(*given, **options)
         has_tried.set()
 
-    has_tried, interrupt = threading.Event(), DatabaseConnection.interrupt
+    has_tried = threading.Event()
+    interrupt = DatabaseConnection.interrupt
     monkeypatch.setattr(DatabaseConnection, "interrupt", note)
-    rig.east.lock_timeout_ms, rig.east.statement_timeout_ms = 200_000, 300_000
+    rig.east.lock_timeout_ms = 200_000
+    rig.east.statement_timeout_ms = 300_000
     with psycopg.connect(rig.urls[0]) as other:
         other.execute("UPDATE accounts SET balance = 50 WHERE id = 0")
         handle = rig.submit(transfer, 1, key="order")
@@ -255,7 +278,8 @@ def test_a_request_that_raytx_may_not_cancel_is_left_to_finish(rig, monkeypatch)
         assert sql(rig.urls[0], WAITING) == 1
     handle.applied().answer(WAIT_S)
     assert rig.run(transfer, 2).committed
-    assert (rig.balances(), rig.prepared()) == ([48, 102], [0, 0])
+    assert rig.balances() == [48, 102]
+    assert rig.prepared() == [0, 0]
 
 
 def test_a_write_outside_the_lent_connection_is_not_retried(rig):
@@ -284,7 +308,8 @@ def test_each_mistake_in_the_set_up_is_named_after_the_last_attempt(rig):
 
     rig.east.secret = SECRET.replace("c2Vj", "b3Ro")
     assert "the same secret" in message()
-    rig.east.secret, rig.east.base_url = SECRET, rig.sites[1].url
+    rig.east.base_url = rig.sites[1].url
+    rig.east.secret = SECRET
     assert "the same database" in message()
     with Site(rig.urls[0]) as gone:
         rig.east.base_url = gone.url

@@ -22,8 +22,11 @@ TAKE = {"amount": -1}
 def test_both_services_commit_or_neither(rig, ops):
     assert rig.run(transfer, 30).value == [130, 70]
     refused = rig.run(transfer, 71)
-    assert (refused.code, refused.message) == ("NO_FUNDS", "not enough")
-    assert (rig.balances(), rig.prepared(), ops.violations()) == ([70, 130], [0, 0], [])
+    assert refused.code == "NO_FUNDS"
+    assert refused.message == "not enough"
+    assert rig.balances() == [70, 130]
+    assert rig.prepared() == [0, 0]
+    assert ops.violations() == []
     with pytest.raises(psycopg.errors.InsufficientPrivilege):
         sql(rig.east.url, "SELECT * FROM accounts")
 
@@ -41,13 +44,15 @@ def test_reads_and_undone_or_refused_writes_may_precede_the_write(rig):
         return before, await tx.step("east.add", (0, -1)), await tx.step("points.earn", 2)
 
     assert list(rig.run(hesitant).value) == [100, 99, 2]
-    assert (rig.balances(), rig.prepared()) == ([99, 100], [0, 0])
+    assert rig.balances() == [99, 100]
+    assert rig.prepared() == [0, 0]
     assert rig.cards.calls == ["prepare card", "commit card"]
 
 
 def test_a_handler_that_refuses_after_its_write_undoes_it(rig):
     assert rig.call(lambda web: web.post("/accounts/0", json=TAKE) and Refused("NO")).code == "NO"
-    assert (rig.balances(), rig.prepared()) == ([100, 100], [0, 0])
+    assert rig.balances() == [100, 100]
+    assert rig.prepared() == [0, 0]
 
 
 def test_no_request_follows_a_write(rig):
@@ -63,7 +68,8 @@ def test_no_request_follows_a_write(rig):
     for outcome in (rig.run(curious), rig.call(stubborn)):
         assert outcome.code == "E_SERVICE_DEFINITION"
         assert "a later request (GET /accounts/0) could not see its rows" in outcome.message
-    assert (rig.site.requests, rig.balances()) == (["POST /accounts/0"] * 2, [100, 100])
+    assert rig.site.requests == ["POST /accounts/0"] * 2
+    assert rig.balances() == [100, 100]
 
 
 def test_a_flow_that_catches_the_refusal_of_a_later_request_runs_only_once(rig):
@@ -92,7 +98,8 @@ def test_requests_that_are_sent_together_can_use_earlier_responses(rig):
         )
         return responses[2].json()["balance"]
 
-    assert (rig.call(script).value, rig.balances(1)) == ("101", [101, 100])
+    assert rig.call(script).value == "101"
+    assert rig.balances(1) == [101, 100]
 
 
 def test_a_refusal_discards_the_requests_that_were_sent_with_it(rig):
@@ -101,7 +108,8 @@ def test_a_refusal_discards_the_requests_that_were_sent_with_it(rig):
         web.send_all(web.build_request("POST", "/accounts/0", json={"amount": n}) for n in amounts)
 
     assert rig.call(script).code == "NO_FUNDS"
-    assert (len(rig.site.requests), rig.balances()) == (2, [100, 100])
+    assert len(rig.site.requests) == 2
+    assert rig.balances() == [100, 100]
 
 
 def test_the_status_decides_between_a_refusal_and_a_retry(rig):
@@ -120,7 +128,8 @@ def test_the_status_decides_between_a_refusal_and_a_retry(rig):
         assert code == refusals.get(status, "E_SERVICE_UNAVAILABLE")
         assert ("as asked" if status in refusals else f"/status/{status} answered") in message
         assert "t0ps3cret" not in message
-    assert (rig.balances(), rig.prepared()) == ([100, 100], [0, 0])
+    assert rig.balances() == [100, 100]
+    assert rig.prepared() == [0, 0]
 
 
 def test_a_handler_can_catch_a_status_and_write_something_else(rig):
@@ -135,7 +144,8 @@ def test_a_handler_can_catch_a_status_and_write_something_else(rig):
 
 def test_a_step_sees_no_credentials_of_an_earlier_one(rig):
     def log_in(web):
-        web.headers["X-Key"], web.auth = "k", ("ann", "p")
+        web.headers["X-Key"] = "k"
+        web.auth = ("ann", "p")
         web.cookies["session"] = "s"
         web.send_all([web.build_request("GET", "/accounts/0")])
 
@@ -151,13 +161,15 @@ def test_a_handler_cannot_hide_a_conflict(rig):
         with suppress(Exception):
             return web.post("/accounts/0", json=TAKE).json()["balance"]
 
-    rig.east.lock_timeout_ms, rig.east.refusals = 30, {Exception: "ANYTHING"}
+    rig.east.lock_timeout_ms = 30
+    rig.east.refusals = {Exception: "ANYTHING"}
     with psycopg.connect(rig.urls[0]) as other, ThreadPoolExecutor() as pool:
         other.execute("UPDATE accounts SET balance = 50 WHERE id = 0")
         outcome = pool.submit(rig.call, careless)
         until(lambda: len(set(rig.site.names)) > 1)
         other.commit()
-    assert (outcome.result().value, rig.balances()) == ("49", [49, 100])
+    assert outcome.result().value == "49"
+    assert rig.balances() == [49, 100]
 
 
 def test_a_deadlock_across_services_needs_no_lock_timeout(rig):
@@ -174,7 +186,8 @@ def test_a_deadlock_across_services_needs_no_lock_timeout(rig):
 
     both = threading.Barrier(2)
     for service, site in zip((rig.east, rig.west), rig.sites, strict=True):
-        service.lock_timeout_ms, service.statement_timeout_ms = 200_000, 300_000
+        service.lock_timeout_ms = 200_000
+        service.statement_timeout_ms = 300_000
         site.faults.append(meet)
     handles = [rig.submit(opposed, direction) for direction in (1, -1)]
     assert all(handle.applied().answer(WAIT_S).committed for handle in handles)
@@ -187,8 +200,10 @@ def test_a_commit_needs_no_worker_of_the_service(rig):
         await tx.step("west.call", "wait")
 
     waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
-    may_end, site = threading.Event(), rig.enter_context(Site(rig.urls[0], workers=2))
-    rig.east.base_url, rig.west.scripts["wait"] = site.url, lambda _: may_end.wait(WAIT_S)
+    may_end = threading.Event()
+    site = rig.enter_context(Site(rig.urls[0], workers=2))
+    rig.east.base_url = site.url
+    rig.west.scripts["wait"] = lambda _: may_end.wait(WAIT_S)
     handle = rig.submit(holder)
     until(rig.prepared, [1, 0])
     with httpx2.Client(trust_env=False, timeout=WAIT_S) as http, ThreadPoolExecutor() as pool:
@@ -226,7 +241,8 @@ def test_following_a_redirect_cannot_hide_a_discarded_write(rig, target):
     outcome = rig.call(
         lambda web: web.post("/status/303", follow_redirects=True), prepare_retry=ONCE
     )
-    assert (outcome.committed, rig.balances()) == (False, [100, 100])
+    assert outcome.committed is False
+    assert rig.balances() == [100, 100]
     assert f"POST /status/303 answered 303 See Other to {target}" in outcome.message
 
 
@@ -239,7 +255,8 @@ def test_a_redirect_that_keeps_the_method_can_be_followed(rig):
         web.follow_redirects = True
         return web.get("/old").json()["balance"], web.post("/old", json=TAKE).json()["balance"]
 
-    assert (rig.call(script).value, rig.balances()) == ("(100, 99)", [99, 100])
+    assert rig.call(script).value == "(100, 99)"
+    assert rig.balances() == [99, 100]
 
 
 def test_flows_whose_authentication_writes_a_row_can_read_and_then_write(rig):
@@ -254,7 +271,9 @@ def test_flows_whose_authentication_writes_a_row_can_read_and_then_write(rig):
 
     handles = [rig.submit(careful) for _ in range(3)]
     assert all(handle.applied().answer(WAIT_S).committed for handle in handles)
-    assert (rig.balances(), rig.balances(1), rig.prepared()) == ([97, 100], [103, 100], [0, 0])
+    assert rig.balances() == [97, 100]
+    assert rig.balances(1) == [103, 100]
+    assert rig.prepared() == [0, 0]
 
 
 @pytest.mark.parametrize("second", [-2, None])
@@ -277,4 +296,5 @@ def test_the_callback_of_an_undone_write_does_not_run_with_its_successor(rig, se
     with rig.site.joined._participant._decisions._asking:
         assert rig.run(hesitant).committed
     rig.site.joined.close()
-    assert (calls, len(set(rig.site.names))) == ([second] if second else [], 1)
+    assert calls == ([second] if second else [])
+    assert len(set(rig.site.names)) == 1

@@ -23,7 +23,8 @@ def meets(rig, caplog, mode):
     """Run a handler twice. Unless the edition refuses, each flow adds `amount`."""
 
     def run(name, script, *words, amount, function=None):
-        rig.app_options, before = mode.options(name), rig.balances()[0]
+        before = rig.balances()[0]
+        rig.app_options = mode.options(name)
         for _ in range(2):
             outcome = rig.run(function) if function else rig.call(script)
             assert outcome.committed is (mode is not EditionMode.STRICT), outcome
@@ -107,7 +108,8 @@ def test_a_caught_redirect_is_judged_by_its_own_writes_and_callbacks(rig, path, 
     post = rig.site.plain.post
     post("/contact", endpoint="contact")(lambda: after_commit(list) or flask.redirect("/thanks"))
     post("/subscribe", endpoint="subscribe")(lambda: after_commit(list) or "done")
-    rig.east.stays_open, rig.app_options = True, {"edition": 2027}
+    rig.east.stays_open = True
+    rig.app_options = {"edition": 2027}
     if path == "/private":
         assert rig.call(script).committed
     else:
@@ -132,7 +134,8 @@ def test_an_old_middleware(rig, meets):
 @modes
 def test_the_check_of_the_set_up_finds_an_old_middleware_beforehand(rig, mode):
     rig.site.faults += [as_in_060] * 2
-    rules = mode.rules(name := "east.old_middleware")
+    name = "east.old_middleware"
+    rules = mode.rules(name)
     mistakes = [": ".join(one) for one in setup_check.mistakes_of(rig.east, rules)]
     assert len(mistakes) == (mode is EditionMode.STRICT)
     for mistake in mistakes:
@@ -170,8 +173,10 @@ def test_a_form_saves_if_redirects_mean_success(rig, way):
         response = web.post("/form", follow_redirects=way == "followed")
         return response.json()["balance"] - before if response.history else response.status_code
 
-    rig.east.redirects_mean_success, rig.east.stays_open = True, way == "followed"
-    rig.app_options, before = {"edition": 2027}, rig.balances()[0]
+    rig.east.redirects_mean_success = True
+    rig.east.stays_open = way == "followed"
+    before = rig.balances()[0]
+    rig.app_options = {"edition": 2027}
     assert rig.call(script).value == ("303" if way == "alone" else "1")
     assert rig.balances()[0] == before + 1
     assert way == "alone" or rig.site.seen[-1][1]["Cookie"] == "session=ann"
@@ -183,7 +188,8 @@ def test_an_old_middleware_cannot_turn_a_redirect_into_a_lost_write(rig, monkeyp
     rig.east.redirects_mean_success = True
     rig.site.faults += [as_in_060] * 2
     outcome = rig.call(lambda web: web.post("/form"))
-    assert (outcome.code, "upgrade raytx-web" in outcome.message) == ("E_SERVICE_DEFINITION", True)
+    assert outcome.code == "E_SERVICE_DEFINITION"
+    assert "upgrade raytx-web" in outcome.message
     assert "too old" in setup_check.mistakes_of(rig.east)[0].found
 
 
@@ -225,7 +231,9 @@ def test_a_silent_stream_gets_heartbeats(rig, monkeypatch):
 
     monkeypatch.setattr(open_transaction, "HEARTBEAT_MS", 20)
     monkeypatch.setattr(mailbox.Mailbox, "after", after)
-    rig.east.stays_open, beats, before = True, [], rig.balances()[0]
+    beats = []
+    before = rig.balances()[0]
+    rig.east.stays_open = True
     assert rig.call(script).value == "2"
     assert rig.site.requests == ["POST /accounts/0"] * 2
 

@@ -32,7 +32,8 @@ CIPHER = "cryptography.hazmat.primitives.ciphers.aead"
 @pytest.fixture
 def rig(rig):
     for service in (rig.east, rig.west):
-        service.stays_open, service.connections_max = True, 4
+        service.stays_open = True
+        service.connections_max = 4
     return rig
 
 
@@ -86,13 +87,16 @@ def test_each_failure_undoes_only_its_own_writes_and_callbacks(rig, ops, aborts)
         if aborts:
             raise Abort("NO")
 
-    calls, seen = [], []
+    calls = []
+    seen = []
     rig.east.scripts["failing call"] = failing_call
     rig.east.scripts["refusal"] = lambda web: add(web, 4) and add(web, 8) and Refused("NO")
     assert rig.run(busy).committed != aborts
     rig.site.joined.close()
     assert (rig.balances()[0], calls) == ((100, []) if aborts else (135, [1, 2, 32]))
-    assert (set(seen), len(rig.site.envelopes), ops.violations()) == ({103}, 1, [])
+    assert set(seen) == {103}
+    assert len(rig.site.envelopes) == 1
+    assert ops.violations() == []
     assert not sql(rig.urls[0], "SELECT 1 FROM raytx_receipts WHERE identity LIKE '(next)%'")
     assert_at_rest(rig)
 
@@ -109,7 +113,8 @@ def test_an_undo_frees_its_rows_and_that_of_the_first_write_frees_the_worker(rig
     rig.east.scripts["refusal"] = lambda web: add(web, 1, 1) and Refused("NO")
     lock = "SELECT FROM accounts WHERE id = 1 FOR UPDATE NOWAIT"
     rig.west.scripts["look"] = lambda _: sql(rig.urls[0], lock)
-    assert (rig.run(hesitant).committed, len(rig.site.names)) == (True, 1 + is_first)
+    assert rig.run(hesitant).committed is True
+    assert len(rig.site.names) == 1 + is_first
 
 
 def test_a_later_call_needs_no_free_worker(rig):
@@ -130,7 +135,8 @@ def test_if_either_side_dies_the_rows_are_free_and_the_flow_runs_again(rig, role
         sql(rig.urls[0], "UPDATE accounts SET balance = balance + 10 WHERE id = 0")
 
     once(rig, cut)
-    assert (rig.run(around).value, rig.balances()[0]) == (113, 113)
+    assert rig.run(around).value == 113
+    assert rig.balances()[0] == 113
     assert_at_rest(rig)
 
 
@@ -144,7 +150,8 @@ def test_a_reply_for_another_claim_is_not_believed(rig, monkeypatch):
     monkeypatch.setattr(WebEndpoint, "replies", repeating)
     seen = set()
     assert rig.call(lambda web: seen.add((add(web, 1), add(web, 2)))).committed
-    assert (seen, rig.balances()[0]) == ({(101, 103)}, 103)
+    assert seen == {(101, 103)}
+    assert rig.balances()[0] == 103
 
 
 def test_both_sides_may_be_behind_a_pooler_in_transaction_mode(rig):
@@ -153,7 +160,8 @@ def test_both_sides_may_be_behind_a_pooler_in_transaction_mode(rig):
         pgbouncer(rig.server, rig.urls[0], pool_mode="transaction") as pooled,
         Site(pooled) as site,
     ):
-        rig.east.url, rig.east.base_url = pooled, site.url
+        rig.east.base_url = site.url
+        rig.east.url = pooled
         handles = [rig.submit(around).applied() for _ in range(4)]
         assert {one.answer(WAIT_S).value for one in handles} == {103, 106, 109, 112}
         assert not sql(rig.urls[0], "SELECT 1 FROM pg_locks WHERE locktype = 'advisory'")
@@ -175,7 +183,8 @@ def test_a_forged_row_runs_nothing(rig, monkeypatch, fault):
         "unsigned": (Signer, "headers", unsigned),
     }
     once(rig, lambda: monkeypatch.setattr(*bugs[fault]))
-    assert (rig.run(around).value, len(rig.site.requests)) == (103, 3)
+    assert rig.run(around).value == 103
+    assert len(rig.site.requests) == 3
 
 
 @pytest.mark.variant
@@ -211,23 +220,28 @@ def test_a_deadlock_over_workers_needs_no_timeout(rig):
         met.append(add(web, 1))
         until(lambda: len(met) > 1)
 
-    met, rig.deadline_ms = [], 50_000
+    met = []
+    rig.deadline_ms = 50_000
     for service, url in zip((rig.east, rig.west), rig.urls, strict=True):
-        service.base_url, service.scripts["meet"] = rig.enter_context(Site(url, 1)).url, meet
-        service.statement_timeout_ms = service.open_timeout_ms = 60_000
+        service.base_url = rig.enter_context(Site(url, 1)).url
+        service.scripts["meet"] = meet
+        service.statement_timeout_ms = 60_000
+        service.open_timeout_ms = 60_000
     handles = [rig.submit(opposed, direction) for direction in (1, -1)]
     assert all(handle.applied().answer(WAIT_S).committed for handle in handles)
 
 
 @pytest.mark.variant
 def test_a_lack_of_workers_is_named(rig):
-    rig.east.base_url, may_end = rig.enter_context(Site(rig.urls[0], 1)).url, threading.Event()
+    rig.east.base_url = rig.enter_context(Site(rig.urls[0], 1)).url
+    may_end = threading.Event()
     rig.west.scripts["between"] = lambda _: may_end.wait(WAIT_S)
     first = rig.submit(around)
     until(lambda: sql(rig.urls[0], f"SELECT count(*) {OPEN}"), 2)
     late = rig.submit(around, deadline_ms=3_000).outcome(WAIT_S)
     may_end.set()
-    assert ("no free worker" in late.message, first.outcome(WAIT_S).committed) == (True, True)
+    assert "no free worker" in late.message
+    assert first.outcome(WAIT_S).committed is True
     assert_at_rest(rig)
     assert setup_check.warnings_of(rig.east)[0].found.endswith(
         "1 open flows, the app has no free worker"
@@ -237,7 +251,8 @@ def test_a_lack_of_workers_is_named(rig):
 @pytest.mark.variant
 def test_a_buffering_proxy_is_named(rig):
     rig.site.faults += [lambda deliver: deliver()] * 3
-    rig.east.lock_timeout_ms, rig.east.statement_timeout_ms = 500, 1_000
+    rig.east.lock_timeout_ms = 500
+    rig.east.statement_timeout_ms = 1_000
     assert "a proxy buffers" in rig.call(lambda web: add(web, 1), prepare_retry=ONCE).message
     assert "a proxy buffers" in setup_check.mistakes_of(rig.east)[0].found
     assert rig.balances() == [100, 100]
@@ -261,15 +276,19 @@ def test_an_old_middleware_takes_one_write_and_is_named(rig, monkeypatch):
     assert rig.call(lambda web: add(web, 1)).committed
     assert "middleware is too old" in rig.call(lambda web: add(web, 1) + add(web, 1)).message
     assert "middleware is too old" in setup_check.mistakes_of(rig.east)[0].found
-    assert (rig.balances(), rig.prepared()) == ([101, 100], [0, 0])
+    assert rig.balances() == [101, 100]
+    assert rig.prepared() == [0, 0]
 
 
 def test_the_second_expiry_aborts(rig):
-    worker, rig.east.open_timeout_ms = f"SELECT count(*) {OPEN} AND usename = 'app'", 50
+    worker = f"SELECT count(*) {OPEN} AND usename = 'app'"
+    rig.east.open_timeout_ms = 50
     rig.west.scripts["between"] = lambda _: until(lambda: sql(rig.urls[0], worker), 0)
     outcome = rig.run(around)
-    assert (outcome.code, "open_timeout_ms" in outcome.message) == ("E_TIMEOUT", True)
-    assert (len(rig.site.envelopes), rig.balances()) == (2, [100, 100])
+    assert outcome.code == "E_TIMEOUT"
+    assert "open_timeout_ms" in outcome.message
+    assert len(rig.site.envelopes) == 2
+    assert rig.balances() == [100, 100]
 
 
 def test_a_transaction_that_cannot_be_prepared_fails_at_the_seal(rig):
@@ -279,7 +298,8 @@ def test_a_transaction_that_cannot_be_prepared_fails_at_the_seal(rig):
             return str(db.exec_driver_sql("NOTIFY everybody"))
 
     outcome = rig.call(lambda web: add(web, 1) and web.post("/notify"))
-    assert (outcome.code, "NOTIFY" in outcome.message) == ("E_SERVICE_DEFINITION", True)
+    assert outcome.code == "E_SERVICE_DEFINITION"
+    assert "NOTIFY" in outcome.message
     assert_at_rest(rig)
 
 
@@ -295,12 +315,14 @@ def test_a_flow_survives_a_later_call_that_is_rejected(rig, value, code):
             return error.code
 
     rig.east.scripts["bad"] = lambda web: add(web, 1, headers={"X-Note": value})
-    assert (rig.run(tolerant).value, rig.balances()[0]) == (code, 101)
+    assert rig.run(tolerant).value == code
+    assert rig.balances()[0] == 101
 
 
 def test_cookies_last_for_one_flow_and_are_undone_with_their_step(rig):
     rig.site.plain.get("/jar")(lambda: (dict(flask.request.cookies), dict(flask.request.args)))
-    rig.east.connections_max, scripts = 1, rig.east.scripts
+    rig.east.connections_max = 1
+    scripts = rig.east.scripts
     scripts["a"] = lambda web: web.get("/jar?Set-Cookie=a=1").json()
     scripts["b"] = lambda web: web.get("/jar?Set-Cookie=b=1") and Refused("NO")
 

@@ -49,10 +49,12 @@ def test_a_stop_rolls_back_the_unsealed_writes(rig, ops, caplog, monkeypatch):
         )
         assert report["open"] + report["prepared"] == 1
         rig.stop()
-    assert (rig.prepared(), "votes_left" in caplog.text) == ([0, 0], False)
+    assert rig.prepared() == [0, 0]
+    assert "votes_left" not in caplog.text
     assert rig.client
     until(lambda: ops.stored().ended_ms)
-    assert (rig.balances(), ops.violations()) == ([90, 100], [])
+    assert rig.balances() == [90, 100]
+    assert ops.violations() == []
 
 
 def test_settle_frees_the_rows_of_a_killed_deployment_without_the_app(rig, ops):
@@ -60,7 +62,9 @@ def test_settle_frees_the_rows_of_a_killed_deployment_without_the_app(rig, ops):
         ops.kill()
     assert rig.prepared() == [1, 0]
     assert [vote["fate"] for vote in ops.command("settle")["votes"]] == ["roll back"]
-    assert (rig.prepared(), rig.balances(), len(rig.site.envelopes)) == ([0, 0], [100, 100], 1)
+    assert rig.prepared() == [0, 0]
+    assert rig.balances() == [100, 100]
+    assert len(rig.site.envelopes) == 1
 
 
 def test_a_restart_runs_an_unsealed_flow_again(rig, ops):
@@ -68,7 +72,9 @@ def test_a_restart_runs_an_unsealed_flow_again(rig, ops):
         ops.kill()
     assert rig.client
     until(lambda: ops.stored().ended_ms)
-    assert (rig.prepared(), rig.balances(), ops.violations()) == ([0, 0], [90, 100], [])
+    assert rig.prepared() == [0, 0]
+    assert rig.balances() == [90, 100]
+    assert ops.violations() == []
 
 
 def lose_order(rig, ops):
@@ -82,7 +88,9 @@ def lose_order(rig, ops):
 def test_after_a_restore_an_order_gets_its_old_results_without_a_request(rig, ops):
     lose_order(rig, ops)
     assert rig.run(transfer, 10, key="order").value == [110, 90]
-    assert (len(rig.site.envelopes), rig.balances(), ops.violations()) == (1, [90, 110], [])
+    assert len(rig.site.envelopes) == 1
+    assert rig.balances() == [90, 110]
+    assert ops.violations() == []
 
 
 @pytest.mark.slow

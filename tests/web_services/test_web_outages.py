@@ -23,7 +23,8 @@ def test_an_outage_is_named_and_rows_are_freed_if_the_service_says_so(rig, ops, 
     def status():
         return str(ops.command("status"))
 
-    rig.east.frees_rows_in_outages, faults = frees_rows, rig.sites[1].faults
+    faults = rig.sites[1].faults
+    rig.east.frees_rows_in_outages = frees_rows
     faults += [lambda _: BAD_GATEWAY] * 1_000
     handle = rig.submit(checkout)
     until(lambda: "undecided transactions failing at west" in status())
@@ -36,7 +37,8 @@ def test_an_outage_is_named_and_rows_are_freed_if_the_service_says_so(rig, ops, 
         faults[:] = [lambda deliver: deliver()] * 10
     assert handle.applied().answer(WAIT_S).committed
     charges = [call for call in rig.cards.calls if call.startswith("prepare")]
-    assert (rig.balances(), len(charges)) == ([98, 101], 1 + frees_rows)
+    assert rig.balances() == [98, 101]
+    assert len(charges) == 1 + frees_rows
 
 
 @pytest.mark.variant
@@ -46,7 +48,8 @@ def test_an_ordinary_request_never_replaces_a_charge_that_rests_on_a_read(rig):
         balances.append(await tx.step("east.add", (0, -1)))
         await tx.step("west.add", (0, 1))
 
-    balances, faults = [], rig.sites[1].faults
+    balances = []
+    faults = rig.sites[1].faults
     faults += [lambda _: BAD_GATEWAY] * 1_000
     handle = rig.submit(priced)
     until(lambda: balances)

@@ -19,7 +19,8 @@ class SlowCards(Service):
 
     def __init__(self) -> None:
         super().__init__()
-        self.charges, self.is_up = set(), False
+        self.charges = set()
+        self.is_up = False
 
     async def prepare_charge(self, call: Call, request: str) -> str | NotYet:
         self.charges.add(call.key)
@@ -38,7 +39,9 @@ def rig(rig, request):
 
     rig.site.plain.post("/search")(search)
     rig.site.plain.get("/jar")(lambda: (dict(flask.request.cookies), dict(flask.request.args)))
-    rig.east.stays_open, rig.east.connections_max, rig.cards = request.param, 1, SlowCards()
+    rig.east.stays_open = request.param
+    rig.east.connections_max = 1
+    rig.cards = SlowCards()
     rig.app_options = {"edition": 2027}
     rig.east.scripts.update(
         get=lambda web: web.get("/accounts/0").json(),
@@ -62,7 +65,8 @@ def overtaken(rig, function, *arguments, flows=1, other=in_cash):
     is_served = rig.run(other, deadline_ms=SHORT_MS).committed
     rig.cards.is_up = True
     outcomes = [handle.applied().answer(WAIT_S) for handle in handles]
-    assert (is_served, [outcome.code for outcome in outcomes]) == (True, [""] * flows)
+    assert is_served is True
+    assert [outcome.code for outcome in outcomes] == [""] * flows
     assert len(rig.cards.charges) == flows
     until(rig.prepared, [0, 0])
     return [outcome.value for outcome in outcomes]
@@ -79,7 +83,8 @@ def test_readers_give_way_and_go_on_without_running_again(rig, read, writes):
             await tx.step("east.add", (0, 1))
 
     overtaken(rig, by_card, flows=3)
-    assert (rig.balances()[0], len(rig.site.requests)) == (110 + 3 * writes, 4 + 3 * writes)
+    assert rig.balances()[0] == 110 + 3 * writes
+    assert len(rig.site.requests) == 4 + 3 * writes
 
 
 def test_a_charge_stays_although_the_value_behind_it_has_changed(rig):
@@ -135,7 +140,8 @@ def test_a_flow_that_has_written_keeps_its_connection(rig):
     assert rig.run(reader, deadline_ms=700).code == "E_TIMEOUT"
     rig.cards.is_up = True
     assert handle.applied().answer(WAIT_S).committed
-    assert (rig.balances()[0], rig.site.requests) == (101, ["POST /accounts/0"])
+    assert rig.balances()[0] == 101
+    assert rig.site.requests == ["POST /accounts/0"]
 
 
 @pytest.mark.slow

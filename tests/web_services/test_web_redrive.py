@@ -105,7 +105,8 @@ def test_each_order_is_captured_once_and_cancelled_ones_stay_aborted(
 ) -> None:
     deliver(client, range(ORDERS))
     until(lambda: not has_open_orders(client), timeout_s=PATIENCE_S)
-    withdrawn, racing = range(0, ORDERS, 20), range(7, ORDERS, 20)
+    withdrawn = range(0, ORDERS, 20)
+    racing = range(7, ORDERS, 20)
     for number in withdrawn:
         assert client.cancel(key=f"order-{number}").outcome(PATIENCE_S).code == "BELOW_MINIMUM"
     sql(cards, "UPDATE rule SET minimum = 0")
@@ -159,6 +160,7 @@ def test_each_order_is_captured_once_and_cancelled_ones_stay_aborted(
     print(json.dumps(report, indent=2))  # noqa: T201 - for a long run
     assert all("unknown" not in found for found in counts)
     assert sorted(number for state, number in charges if state == "captured") == sorted(wanted)
-    assert (committed, states["held"]) == (wanted, 0)
+    assert committed == wanted
+    assert states["held"] == 0
     assert sql(rig.urls[0], "SELECT sum(balance - 100) FROM accounts") == len(wanted)
     assert (audit["ok"], rig.prepared()) == (True, [0, 0]), audit["examples"]

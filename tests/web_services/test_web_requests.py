@@ -65,7 +65,8 @@ def test_a_retry_is_not_earlier_than_retry_after(rig, sender):
         times.append(time.monotonic())
         web.post("/accounts/0", json=TAKE)
 
-    times, later = [], [("Retry-After", "1")]
+    times = []
+    later = [("Retry-After", "1")]
     if sender == "app":
         rig.site.plain.before_request(lambda: ("", 429, later) if len(times) == 1 else None)
     else:
@@ -99,7 +100,8 @@ def test_a_post_that_leaves_nothing_behind_is_a_read(rig, statement, is_read):
 
     rig.east.scripts["search"] = lambda web: web.post("/search")
     assert rig.run(search_and_take).code == ("" if is_read else "E_SERVICE_DEFINITION")
-    assert (rig.balances(), rig.prepared()) == ([100 - is_read, 100], [0, 0])
+    assert rig.balances() == [100 - is_read, 100]
+    assert rig.prepared() == [0, 0]
 
 
 def test_a_post_without_the_database_may_only_lead_up_to_one_with_it(rig):
@@ -107,7 +109,8 @@ def test_a_post_without_the_database_may_only_lead_up_to_one_with_it(rig):
     alone = rig.call(lambda web: web.get("/accounts/0") and web.post("/login"))
     assert "without using the database" in alone.message
     outcome = rig.call(lambda web: [web.post("/login").text, web.post("/accounts/0", json=TAKE)][0])
-    assert (outcome.value, rig.balances()) == ("ticket", [99, 100])
+    assert outcome.value == "ticket"
+    assert rig.balances() == [99, 100]
 
 
 def test_a_handler_sees_the_responses_before_a_missing_field(rig):
@@ -124,7 +127,8 @@ def test_a_handler_sees_the_responses_before_a_missing_field(rig):
     assert rig.call(linked).code == "E_SERVICE_DEFINITION"
     assert rig.call(careful).message == "{'balance': 99}"
     rig.east.refusals = {Web.MissingFieldError: "SOLD_OUT"}
-    assert (rig.call(linked).code, rig.balances()) == ("SOLD_OUT", [100, 100])
+    assert rig.call(linked).code == "SOLD_OUT"
+    assert rig.balances() == [100, 100]
 
 
 def test_each_body_is_parsed_once_however_many_references_it_has(rig, monkeypatch):
@@ -133,9 +137,11 @@ def test_each_body_is_parsed_once_however_many_references_it_has(rig, monkeypatc
         later = [web.build_request("POST", "/entries", json=body) for _ in range(3)]
         web.send_all([web.build_request("GET", "/accounts/0"), *later])
 
-    parsed, decode = [], references._decode
+    parsed = []
+    decode = references._decode
     monkeypatch.setattr(references, "_decode", lambda body: parsed.append(body) or decode(body))
-    assert (rig.call(script).committed, len(parsed)) == (True, 4)
+    assert rig.call(script).committed is True
+    assert len(parsed) == 4
 
 
 @pytest.mark.parametrize(
@@ -146,8 +152,10 @@ def test_a_rejected_envelope_is_explained_and_not_sent_again(rig, count, headers
     outcome = rig.call(
         lambda web: web.send_all([web.build_request("GET", "/", headers=headers)] * count)
     )
-    assert (outcome.code, len(rig.site.envelopes)) == ("E_INVALID_INPUT", 1)
-    assert (words in outcome.message, "t0ps3cret" in outcome.message) == (True, False)
+    assert outcome.code == "E_INVALID_INPUT"
+    assert len(rig.site.envelopes) == 1
+    assert words in outcome.message
+    assert "t0ps3cret" not in outcome.message
 
 
 def test_a_write_that_redirects_is_not_repeated(rig):
@@ -157,13 +165,15 @@ def test_a_write_that_redirects_is_not_repeated(rig):
         return flask.redirect("/thanks")
 
     outcome = rig.call(lambda web: web.post("/form"))
-    assert (outcome.code, rig.site.requests) == ("E_SERVICE_DEFINITION", ["POST /form"])
+    assert outcome.code == "E_SERVICE_DEFINITION"
+    assert rig.site.requests == ["POST /form"]
 
 
 def test_the_clients_log_has_no_query(rig, caplog):
     with caplog.at_level(logging.INFO):
         assert rig.call(lambda web: web.get("/accounts/0?key=t0ps3cret")).committed
-    assert ("/accounts/0" in caplog.text, "t0ps3cret" in caplog.text) == (True, False)
+    assert "/accounts/0" in caplog.text
+    assert "t0ps3cret" not in caplog.text
 
 
 def test_a_client_certificate_is_presented(rig, tmp_path, monkeypatch):
@@ -200,7 +210,8 @@ def cache(rig):
 
     @rig.site.plain.post("/charges")
     def charge():
-        is_new = (key := flask.request.headers["Idempotency-Key"]) not in keys
+        key = flask.request.headers["Idempotency-Key"]
+        is_new = key not in keys
         keys.add(key)
         return execute(rig, f"INSERT INTO entries (account) SELECT 0 WHERE {is_new}")
 
@@ -229,7 +240,8 @@ def test_a_cached_answer_to_a_rolled_back_write_fails_the_step(rig, cache, rollb
         assert rig.run(charge, 1).code == "DECLINED"
         rig.stop()
     outcome = rig.run(charge_again if rollback == "attempt" else charge)
-    assert (outcome.code, "Idempotency-Key" in outcome.message) == ("E_SERVICE_DEFINITION", True)
+    assert outcome.code == "E_SERVICE_DEFINITION"
+    assert "Idempotency-Key" in outcome.message
 
 
 @pytest.mark.variant
@@ -239,5 +251,7 @@ def test_a_key_whose_write_commits_may_be_repeated(rig, ops, cache):
 
     assert rig.run(charge, 1).code == "DECLINED"
     cache.clear()
-    assert (rig.call(twice).committed, rig.run(charge).committed) == (True, True)
-    assert (sql(rig.urls[0], ENTRIES), ops.violations()) == (1, [])
+    assert rig.call(twice).committed is True
+    assert rig.run(charge).committed is True
+    assert sql(rig.urls[0], ENTRIES) == 1
+    assert ops.violations() == []

@@ -25,7 +25,8 @@ class Bank(WebBank):
 class Cards(Service):
     """Leaves a file for each charge."""
 
-    name, call_ms_max = "cards", 5_000
+    name = "cards"
+    call_ms_max = 5_000
 
     async def prepare_charge(self, call: Call, request: tuple[int, int]) -> None:
         Path(os.environ["CHARGES"], "{}.{}".format(*request)).touch()  # noqa: ASYNC240

@@ -28,10 +28,11 @@ GRANT ALL ON accounts, entries, entries_id_seq TO app"""
 class WebBank(WebService):
     """`transact_call` runs the function that a test has put in `scripts`."""
 
-    refusals = {409: "NO_FUNDS"}  # noqa: RUF012 - as in the manual
+    refusals = {409: "NO_FUNDS"}
 
     def __init__(self, name: str, url, base_url) -> None:
-        self.name, self.scripts = name, {}
+        self.name = name
+        self.scripts = {}
         super().__init__(url, base_url=base_url, secret=SECRET)
 
     def transact_add(self, web: Web, request: tuple[int, int]) -> int:
@@ -47,7 +48,8 @@ class WebBank(WebService):
 
 def bank_app(engine, seen: list) -> flask.Flask:
     """An app that knows nothing of raytx. Like many, it answers 400 for any database error."""
-    app, request = flask.Flask(__name__), flask.request
+    app = flask.Flask(__name__)
+    request = flask.request
 
     def value(statement: str, **values):
         with engine.begin() as db:
@@ -115,7 +117,9 @@ class Site(ExitStack):
             "postgresql+psycopg://", creator=lambda: psycopg.connect(login), pool_size=workers
         )
         self.callback(engine.dispose)
-        self.seen, self.envelopes, self.faults = [], [], []
+        self.seen = []
+        self.envelopes = []
+        self.faults = []
         self.plain = bank_app(engine, self.seen)
         self.joined = Join(self.plain, engine=engine, secret=SECRET)
         self.callback(self.joined.close)
@@ -154,7 +158,8 @@ class Site(ExitStack):
             return self.joined(environ | {"wsgi.input": io.BytesIO(body)}, start_response)
 
         def deliver(app=self.joined, content=body):
-            head, written = [], []
+            head = []
+            written = []
             given = environ | {"wsgi.input": io.BytesIO(content)}
             parts = app(
                 given, lambda status, headers, *_: head.extend((status, headers)) or written.append

@@ -145,7 +145,8 @@ class AsgiEndpoint:
         inner_scopes = list[Message]()
         loop = shared.loop
         run = partial(self._run, enter, scope)
-        if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
+        factory = loop.get_task_factory()
+        if not isinstance(factory, _TaskFactory):
             loop.set_task_factory(_TaskFactory(factory or plain_task))
         answer = partial(self._participant.answer, envelope)
         if self._is_django:

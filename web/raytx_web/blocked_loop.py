@@ -109,7 +109,8 @@ class SharedLoop:
     @asynccontextmanager
     async def between_envelopes(self) -> AsyncIterator[None]:
         """Surround an ordinary request."""
-        self._requests.add(ended := self.loop.create_future())
+        ended = self.loop.create_future()
+        self._requests.add(ended)
         try:
             if self._envelope:
                 await asyncio.wait([self._envelope], timeout=self._hold_s)
@@ -154,7 +155,8 @@ class LoopPause:
                 raise BlockedLoopError(BLOCKED)
 
     async def result_of(self, answer: Future[Response]) -> Response:
-        (answered := asyncio.wrap_future(answer)).add_done_callback(lambda _: self._is_due.set())
+        answered = asyncio.wrap_future(answer)
+        answered.add_done_callback(lambda _: self._is_due.set())
         try:
             await self._is_due.wait()
         finally:

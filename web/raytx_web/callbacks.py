@@ -45,7 +45,8 @@ def after_commit(function: Callable[[], object]) -> None:
     elif not isawaitable(result := function()):
         return
     elif running_loop():
-        _TASKS.add(task := asyncio.ensure_future(result))
+        task = asyncio.ensure_future(result)
+        _TASKS.add(task)
         task.add_done_callback(_TASKS.discard)
     else:
         asyncio.run(_awaited(result))
@@ -102,7 +103,8 @@ def _call_in(
 ) -> None:
     context.run(USED_SESSIONS.set, USED_SESSIONS.get())
     context.run(LISTENER.set, LISTENER.get())
-    if not isawaitable(result := context.run(function)):
+    result = context.run(function)
+    if not isawaitable(result):
         return
     if loop and loop.is_running():
         context.run(asyncio.run_coroutine_threadsafe, _awaited(result), loop).result()

@@ -82,7 +82,8 @@ class DjangoAlias:
 
     def _check_vendors(self, error: type[Exception], *allowed: str) -> None:
         for alias in self._aliases:
-            if (wrapper := connections.create_connection(alias)).vendor not in allowed:
+            wrapper = connections.create_connection(alias)
+            if wrapper.vendor not in allowed:
                 raise error(
                     f"Join: the `alias` {alias!r} is a {wrapper.display_name} database, but only "
                     "PostgreSQL can take part"

@@ -202,7 +202,7 @@ class Answer:
         """Return a part of a streamed response, which a proxy must not buffer."""
         headers = [("Content-Type", "text/event-stream"), ("X-Accel-Buffering", "no")]
         headers += [("Raytx-Version", "1"), ("Raytx-Claim", str(claim))]
-        return Response(200, headers, b"data: %b\n\n" % self._json(claim))
+        return Response(status=200, headers=headers, body=b"data: %b\n\n" % self._json(claim))
 
     def _json(self, claim: int) -> bytes:
         responses = [
@@ -214,7 +214,7 @@ class Answer:
 
 
 # A comment in the stream of events, which follows the first answer.
-HEARTBEAT: Final = Response(200, (), b":\n\n")
+HEARTBEAT: Final = Response(status=200, headers=(), body=b":\n\n")
 
 
 class Secrets:
@@ -368,7 +368,8 @@ def _number(value: object, name: str, lowest: int, highest: int) -> int:
 
 
 def _text(value: object, pattern: re.Pattern[str], name: str) -> str:
-    if not pattern.fullmatch(text := _typed(value, str, name)):
+    text = _typed(value, str, name)
+    if not pattern.fullmatch(text):
         raise MalformedError(f"{name} is empty, or has a character that is not allowed there")
     return text
 

@@ -72,7 +72,8 @@ def _with_values(request: Request, values: dict[Place, object]) -> bytes:
     try:
         root = [_decode(request.body)]
         for place, value in values.items():
-            _at(root, path := (0, *place))
+            path = (0, *place)
+            _at(root, path)
             _at(root, path[:-1])[path[-1]] = value
     except (ValueError, LookupError):
         raise CannotJoinError(f"{request} has no JSON body with the field {list(place)}") from None

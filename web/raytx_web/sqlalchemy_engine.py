@@ -70,7 +70,8 @@ class SqlAlchemyEngine:
 
     @contextmanager
     def calling_back(self, loop: Loop) -> Iterator[None]:
-        token = USED_SESSIONS.set(used := set[Any]())
+        used = set[Any]()
+        token = USED_SESSIONS.set(used)
         try:
             yield
         finally:
@@ -84,7 +85,8 @@ class SqlAlchemyEngine:
     def _find(self, loop: Loop) -> list[Engine]:
         found = [engine for one in self._given for engine in as_list(_value_of(one, loop))]
         try:
-            _check(engines := list(map(_synchronous, found or [None])), is_asgi=self._is_asgi)
+            engines = list(map(_synchronous, found or [None]))
+            _check(engines, is_asgi=self._is_asgi)
         except (TypeError, ValueError) as error:
             raise CannotJoinError(str(error)) from None
         for dialect in {one.dialect for one in engines if loop and not one.dialect.is_async}:
@@ -100,13 +102,15 @@ class SqlAlchemyEngine:
 
 
 def _value_of(given: Any, loop: Loop) -> Any:
-    if not asyncio.iscoroutine(value := given() if callable(given) else given):
+    value = given() if callable(given) else given
+    if not asyncio.iscoroutine(value):
         return value
     return asyncio.run_coroutine_threadsafe(value, loop).result() if loop else asyncio.run(value)
 
 
 def _synchronous(given: Any) -> Engine:
-    if not isinstance(engine := getattr(given, "sync_engine", given), Engine):
+    engine = getattr(given, "sync_engine", given)
+    if not isinstance(engine, Engine):
         kind = type(given).__name__
         raise TypeError(f"Join: `engine` must be a SQLAlchemy Engine or AsyncEngine, not a {kind}")
     return engine

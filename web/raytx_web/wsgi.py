@@ -33,7 +33,8 @@ def serve_wsgi(
         return str(environ.get(f"HTTP_{name.upper().replace('-', '_')}", ""))
 
     def answer(envelope: Envelope) -> Response:
-        left = LeftSessions(outer, envelope, inherited := sessions_among(environ.values()))
+        inherited = sessions_among(environ.values())
+        left = LeftSessions(outer, envelope, inherited)
         checked = partial(without_outer_changes, inherited, partial(left.checked, call))
         response = participant.answer(envelope, Server(checked, emit))
         left.watch()
@@ -49,7 +50,8 @@ def serve_wsgi(
         return writers[0]
 
     def emit(part: Response) -> None:
-        if not callable(write := start(part)):
+        write = start(part)
+        if not callable(write):
             raise CannotJoinError(_NO_STREAM)
         # If raytx has hung up, it frees its claim too.
         with suppress(OSError):

@@ -109,9 +109,9 @@ def commits_to_redo(held: Iterable[Inquiry], position: Position) -> Iterator[Com
                 inquiry.transaction,
                 inquiry.step,
                 Kind.COMMIT,
-                0,
-                inquiry.epoch,
-                "",
+                attempt=0,
+                epoch=inquiry.epoch,
+                operation="",
                 execution=inquiry.execution,
             )
 

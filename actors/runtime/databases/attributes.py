@@ -65,7 +65,8 @@ def ignored_attributes(service: object) -> Iterator[str]:
     for kind, code in _refusals_of(service).items():
         if isinstance(kind, type) and not is_code(code):
             yield f"`refusals` ignores {kind.__name__}: give it a code such as 'SOLD_OUT'"
-    if type(count := getattr(service, "queries_max", None)) is int and count < 1:
+    count = getattr(service, "queries_max", None)
+    if type(count) is int and count < 1:
         yield "`queries_max` is ignored, because it must be at least 1"
     if not isinstance(getattr(service, "settings_outlast_commits", None), bool | None):
         yield "`settings_outlast_commits` is ignored, because it must be True or False"

@@ -72,7 +72,7 @@ class Holds:
         if self._sorted_changed is None:
             self._sorted_changed = sorted(self.changers)
         written = _with_prefix(self._written_keys(), prefix)
-        writes = (Hold(key, 1, self.writers[key]) for key in written)
+        writes = (Hold(key, amount=1, transaction=self.writers[key]) for key in written)
         takes = (
             Hold(key, amount, transaction)
             for key in _with_prefix(self._sorted_changed, prefix)

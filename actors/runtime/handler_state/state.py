@@ -121,7 +121,8 @@ class State(MutableMapping[str, Any]):
             TypeError, ValueError: the amount, the floor or the key's value is not an `int`, or the
                 amount is negative.
         """
-        check_amount("take", key := checked_key(key), amount)
+        key = checked_key(key)
+        check_amount("take", key, amount)
         check_floor(key, floor)
         value = checked_quantity("take", key, self.get(key, 0))
         if amount and floor is not None and value - amount < floor:
@@ -135,7 +136,8 @@ class State(MutableMapping[str, Any]):
             TypeError, ValueError: the amount or the key's value is not an `int`, or the amount is
                 negative.
         """
-        check_amount("add", key := checked_key(key), amount)
+        key = checked_key(key)
+        check_amount("add", key, amount)
         self[key] = checked_quantity("add", key, self.get(key, 0)) + amount
 
     def held(self, key: str) -> int:

@@ -48,7 +48,8 @@ def _watching(handler: Callable[..., Any], report: Callable[[str], None]) -> Cal
     def call(state: State, *arguments: Any) -> Any:
         if next(calls) >= CALLS_MAX:
             return handler(state, *arguments)
-        result = handler(watched := _WatchedState(state), *arguments)
+        watched = _WatchedState(state)
+        result = handler(watched, *arguments)
         for line in () if isinstance(result, NoResult) else watched.lost_changes(result):
             if line not in reported:
                 reported.add(line)

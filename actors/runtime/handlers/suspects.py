@@ -120,7 +120,8 @@ class Suspects:
         """Forget the crashes of the suspects whose latest crash has one of these marks."""
         known = len(self._suspects)
         for mark in marks:
-            suspect = self._suspects.get(key := (mark.transaction, mark.step))
+            key = (mark.transaction, mark.step)
+            suspect = self._suspects.get(key)
             if suspect is not None and suspect.mark == mark:
                 del self._suspects[key]
         if len(self._suspects) < known:

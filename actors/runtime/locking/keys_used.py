@@ -81,7 +81,8 @@ class LockingState(OperationState):
 
     def take(self, key: str, amount: int, *, floor: int | None = 0) -> None:
         if type(key) is not str or type(amount) is not int or not 0 <= amount <= AMOUNT_MAX:
-            check_amount("take", key := checked_key(key), amount)
+            key = checked_key(key)
+            check_amount("take", key, amount)
         if type(floor) is not int or floor:
             check_floor(key, floor)
         try:
@@ -94,7 +95,8 @@ class LockingState(OperationState):
 
     def add(self, key: str, amount: int) -> None:
         if type(key) is not str or type(amount) is not int or not 0 <= amount <= AMOUNT_MAX:
-            check_amount("add", key := checked_key(key), amount)
+            key = checked_key(key)
+            check_amount("add", key, amount)
         if key in self._writes or not self._batch.add(key, amount):
             super().add(key, amount)
 
@@ -353,7 +355,8 @@ class KeysUsed:
         return holder != self._entry.transaction and not self._locks.rows_of(holder)
 
     def _check_unwritten(self, key: str) -> None:
-        if self._is_waiting(holder := self._holds.writers[key]):
+        holder = self._holds.writers[key]
+        if self._is_waiting(holder):
             self._refuse(key, holder)
 
     def _check_writes(self) -> None:

@@ -55,7 +55,8 @@ class HeldValues:
             # The committed value alone proves little, since a new unit leaves 0 unchanged.
             for delta in deltas:
                 future = encode_quantity(committed.get(key, 0) + delta)
-                self._check_keys(key, entries := migrate(key, future))
+                entries = migrate(key, future)
+                self._check_keys(key, entries)
                 self._check_quantity(key, future, entries)
         self.rows = [
             replace(hold, earlier=tuple(self._migrated(step, migrate) for step in hold.earlier))
@@ -66,7 +67,8 @@ class HeldValues:
         writes = dict(step.writes)
         for key, value in step.writes.items():
             if value is not None:
-                self._check_keys(key, entries := migrate(key, value))
+                entries = migrate(key, value)
+                self._check_keys(key, entries)
                 writes[key] = entries[key]
         return replace(step, writes=writes)
 

@@ -155,7 +155,8 @@ def diagnose_call(message: str, error: BaseException) -> tuple[str, Reason]:
     if reason is Reason.PASSING_ERROR or bugs == [error]:
         return message, reason
     for bug in bugs:
-        if reason_of(bug, text := describe_failure(bug)) is Reason.OTHER:
+        text = describe_failure(bug)
+        if reason_of(bug, text) is Reason.OTHER:
             return text if isinstance(error, BaseExceptionGroup) else message, Reason.OTHER
     return clipped(message + PROVIDER_IS_BUSY), Reason.PASSING_ERROR
 
@@ -213,7 +214,7 @@ def _delay_in(error: BaseException) -> Delay:
     if isinstance(error, RateLimited):
         return Delay(error.retry_after_ms, is_rejection=True, is_rate_limit=True, is_for_all=True)
     statuses = _statuses(error)
-    delay_ms = HttpAnswer(0, _headers(error), b"").retry_after_ms
+    delay_ms = HttpAnswer(status=0, headers=_headers(error), content=b"").retry_after_ms
     if _is_replay(error):
         return Delay(delay_ms)
     # Some providers, such as GitHub, report a rate limit with 403.
@@ -223,7 +224,7 @@ def _delay_in(error: BaseException) -> Delay:
 
 
 def _is_replay(error: BaseException) -> bool:
-    return HttpAnswer(0, _headers(error), b"").is_replay
+    return HttpAnswer(status=0, headers=_headers(error), content=b"").is_replay
 
 
 def _class_names(error: BaseException) -> set[str]:

@@ -64,7 +64,7 @@ class Provider:
         if breaker.state is BreakerState.CLOSED:
             return {}
         since_ms = time.time_ns() // 1_000_000 - (self._now_ms() - breaker.since_ms)
-        return {self._service: BreakerReport("open", since_ms, breaker.cause, self.problem, 0)}
+        return {self._service: BreakerReport("open", since_ms, breaker.cause, self.problem)}
 
     def is_down(self) -> bool:
         """Whether the probes keep failing, so that there is no point in waiting for them."""

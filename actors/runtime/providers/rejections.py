@@ -52,7 +52,7 @@ class Rejections:
 
     def note(self, key: Key, delay: Delay, left_ms: int) -> int:
         """Record a rejection, and return the step's wait. `left_ms` is 0 without a deadline."""
-        times, answers, _ = self._steps.get(key, _Rejected(0, self._answers, 0))
+        times, answers, _ = self._steps.get(key, _Rejected(times=0, answers=self._answers, due_s=0))
         # Under a limit for all calls, a step may be rejected twice too, but so are others between.
         is_repeat = key == self._latest or times >= REJECTIONS_MAX
         is_singled_out = is_repeat and answers < self._answers
@@ -92,4 +92,4 @@ class Rejections:
         return self._steps.peek(key, _NEVER_REJECTED).times >= REJECTIONS_MAX
 
 
-_NEVER_REJECTED: Final = _Rejected(0, 0, 0)
+_NEVER_REJECTED: Final = _Rejected(times=0, answers=0, due_s=0)

@@ -198,7 +198,8 @@ def query_named_by(handler: Any) -> tuple[str, str, type[BaseModel], type[BaseMo
     """
     service = getattr(handler, "__self__", None)
     cls: type = type(service)
-    if isinstance(service_name := getattr(service, "name", None), str):
+    service_name = getattr(service, "name", None)
+    if isinstance(service_name, str):
         # The function's own name is not used, because a decorator may have changed it.
         for name in _query_names(cls):
             if getattr(service, f"query_{name}") == handler:

@@ -102,7 +102,7 @@ class QueryServer:
         """Answer from the committed state, or from the view of a snapshot."""
         loop = asyncio.get_running_loop()
         if snapshot is None:
-            return await self._queue(_Call(queries, None, loop.create_future()))
+            return await self._queue(_Call(queries, snapshot=None, done=loop.create_future()))
         key = (snapshot.position.history, snapshot.position.sequence)
         part = queries[:PART_QUERIES_MAX]
         until_s = loop.time() + PART_S_MAX
@@ -258,4 +258,7 @@ def reply_to(
 def refuse_all(
     queries: Sequence[QueryRequest], code: str, message: str, retry_after_ms: int = 0
 ) -> list[QueryReply]:
-    return [QueryReply(query.number, b"", code, message, retry_after_ms) for query in queries]
+    return [
+        QueryReply(query.number, code=code, message=message, retry_after_ms=retry_after_ms)
+        for query in queries
+    ]

@@ -61,7 +61,9 @@ def settle_copy(
         ):
             row = msgspec.msgpack.decode(data, type=Row)
             layer = _layer(copy)
-            command = Command(row.transaction, row.step, kind, 0, 0, row.operation)
+            command = Command(
+                row.transaction, row.step, kind, attempt=0, epoch=0, operation=row.operation
+            )
             new_context().run(finish_hold, operations, layer, command, row)
             _apply(copy, layer.writes)
 

@@ -234,7 +234,9 @@ class View:
         rollbacks = [(Kind.ROLLBACK, row) for row in reversed(self.holds) if not self._commits(row)]
         new_context = context_maker()
         for kind, row in rollbacks + commits:
-            command = Command(row.transaction, row.step, kind, 0, 0, row.operation)
+            command = Command(
+                row.transaction, row.step, kind, attempt=0, epoch=0, operation=row.operation
+            )
             if quarantine is None:
                 new_context().run(self._finish, command, row)
                 continue

@@ -244,15 +244,12 @@ def vote(
         row.code,
         row.message,
         result,
-        0,
-        0,
-        command.execution,
-        None,
-        ticket,
-        after,
-        is_read_only,
-        ticket > 0,
-        carried,
+        execution=command.execution,
+        ticket=ticket,
+        after=after,
+        is_read_only=is_read_only,
+        has_locks=ticket > 0,
+        carried=carried,
     )
 
 
@@ -267,12 +264,8 @@ def ack(command: Command, row: Row | None) -> Reply:
         command.kind,
         command.attempt,
         _ACK,
-        "",
-        "",
-        result,
-        0,
-        0,
-        command.execution,
+        result=result,
+        execution=command.execution,
     )
 
 

@@ -171,7 +171,7 @@ def _summed(first: dict[str, int], second: dict[str, int]) -> dict[str, int]:
     return first | {key: first.get(key, 0) + amount for key, amount in second.items()}
 
 
-NOTHING: Final = LockSet({}, {}, {}, ())
+NOTHING: Final = LockSet({}, {}, {}, ranges=())
 
 
 class Blocker(msgspec.Struct, frozen=True):
@@ -533,7 +533,8 @@ class LockTable:
         entry.granted = replace(entry.granted, writes={}, deltas={})
         # The rows lose their writes too, or `load` would find conflicts with later scans.
         for step, lock in entry.rows.items():
-            if (was := LockSet.of(lock)).writes:
+            was = LockSet.of(lock)
+            if was.writes:
                 self.changed.setdefault((entry.transaction, step), lock)
                 modes = lock.modes | dict.fromkeys(was.writes, EXCLUSIVE)
                 entry.rows[step] = replace(

@@ -22,7 +22,9 @@ def split(hold: LockRow) -> list[LockRow]:
     for number, steps in enumerate(parts, 1):
         # Nothing in this row depends on later parts, so they need not rewrite it.
         row = replace(hold.row, step=f"(held {number})", prepared_ms=steps[-1].row.prepared_ms)
-        rows.append(LockRow(row, steps[0].execution, 0, {}, {}, earlier=steps))
+        rows.append(
+            LockRow(row, steps[0].execution, position=0, modes={}, writes={}, earlier=steps)
+        )
     return rows
 
 

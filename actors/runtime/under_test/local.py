@@ -219,7 +219,9 @@ def row_history(journal: Journal) -> Iterator[StepState]:
 
 def _watched_query(query: Query, watch: Watch) -> Query:
     def run(state: State, request: BaseModel) -> Any:
-        call = HandlerCall("query", query.name, "", "", request, None)
+        call = HandlerCall(
+            "query", query.name, transaction="", step="", request=request, result=None
+        )
         return watch(call, lambda: query.run(state, request))
 
     return replace(query, run=run)
@@ -245,7 +247,7 @@ class _WatchedOperation(Operation):
 
     def start(self, command: Command, state: State, request: BaseModel, answer: Any) -> Any:
         part = "transact" if self.locks else command.kind.name.lower()
-        call = HandlerCall(part, self.name, command.transaction, command.step, request, None)
+        call = HandlerCall(part, self.name, command.transaction, command.step, request, result=None)
         return self.watch(call, lambda: self.inner.start(command, state, request, answer))
 
     def finish(self, command: Command, state: State, request: BaseModel, result: BaseModel) -> None:

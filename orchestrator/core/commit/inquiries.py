@@ -44,7 +44,9 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
     """
     if txn.decided is not None:
         if not txn.may_finish(inquiry.step):
-            return Command(txn.id, inquiry.step, Kind.PREPARE, 0, txn.epoch, "")
+            return Command(
+                txn.id, inquiry.step, Kind.PREPARE, attempt=0, epoch=txn.epoch, operation=""
+            )
         progress = txn.steps.get(inquiry.step)
         resolved = progress.resolved if progress else inquiry.step in txn.resolved_steps
         return _identified(settle(inquiry, txn.decided, txn.epoch, resolved=resolved), txn.begun)
@@ -55,7 +57,7 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
         # The flow has abandoned this step.
         return _identified(_release(inquiry, txn.epoch), txn.begun)
     if txn.is_waiting or txn.waits_for_lock or txn.run_state is RunState.PARKED:
-        return Command(txn.id, inquiry.step, Kind.PREPARE, 0, txn.epoch, "")
+        return Command(txn.id, inquiry.step, Kind.PREPARE, attempt=0, epoch=txn.epoch, operation="")
     return None
 
 
@@ -115,9 +117,9 @@ def settle(inquiry: Inquiry, decided: Decided, epoch: int, *, resolved: bool = F
         inquiry.transaction,
         inquiry.step,
         kind,
-        0,
-        epoch,
-        "",
+        attempt=0,
+        epoch=epoch,
+        operation="",
         resolved=resolved or decided.is_resolved,
         execution=execution,
         reason=None if execution else decided.reason,

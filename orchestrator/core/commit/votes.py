@@ -151,7 +151,7 @@ class Votes:
         self._call.enforce(txn, subflows.after_report(order_facts(txn, self._call), step))
         code = subflows.FALLBACK_CODES.get(step.child)
         if code is not None and code not in wait.catches:
-            failure = StepAnswer(step.name, b"", code, step.wait_reason)
+            failure = StepAnswer(step.name, code=code, message=step.wait_reason)
             wait.catches[code] = not progress.is_unattended and txn.driver.catches(txn, failure)
 
     def _outwaits_breaker(self, txn: Transaction, progress: StepProgress, refusal: Reply) -> bool:
@@ -159,7 +159,7 @@ class Votes:
         if not subflows.may_outwait_breaker(txn.standing, refusal.code):
             return False
         if not progress.is_turned_away:
-            failure = StepAnswer(progress.step.name, b"", refusal.code, refusal.message)
+            failure = StepAnswer(progress.step.name, code=refusal.code, message=refusal.message)
             if txn.driver.catches(txn, failure):
                 return False
             progress.note_turned_away()

@@ -89,7 +89,9 @@ class Children:
 
     def report(self, txn: Transaction, caller: ReplyTo) -> None:
         state, why = _state_of(txn)
-        answer = OutcomeMessage(caller.number, txn.id, OutcomeStatus.ACCEPTED, [], str(state), why)
+        answer = OutcomeMessage(
+            caller.number, txn.id, OutcomeStatus.ACCEPTED, results=[], code=str(state), message=why
+        )
         self._call.answer(caller, answer)
 
     def ends_try(self, txn: Transaction, terms: ChildTerms) -> bool:

@@ -191,12 +191,15 @@ class Parts:
             for name in msgspec.msgpack.decode(step.request)
         ]
         part = Part(
-            0, _answered([step for step in steps if step.operation not in BUILT_IN]), undone
+            execution=0,
+            steps=_answered([step for step in steps if step.operation not in BUILT_IN]),
+            undone=undone,
         )
         self._note(stage, part)
         names = {step.name for step in revocable} - self._settled
         first = {service: name for name, service in reversed(self._held.items()) if name in names}
-        self._settle(unsettled := tuple(first.values()))
+        unsettled = tuple(first.values())
+        self._settle(unsettled)
         return msgspec.structs.replace(part, unsettled=unsettled)
 
     def _note(self, stage: int, part: Part) -> None:
@@ -236,7 +239,7 @@ def logged_step_of(step: FlowStep) -> LoggedStep:
 def final_step_of(step: FlowStep) -> LoggedStep:
     """Return a locking step for a decision. It is never replayed, so it needs no fingerprint."""
     policy = None if step.finish_retry is FINISH_RETRY else step.finish_retry
-    return LoggedStep(step.name, step.service, step.operation, b"", policy)
+    return LoggedStep(step.name, step.service, step.operation, finish_retry=policy)
 
 
 def identity_of(step: LoggedStep) -> StepIdentity:
@@ -250,4 +253,6 @@ def _answered(steps: Sequence[FlowStep]) -> list[AnsweredStep]:
 
 def _built_in(name: str, service: str, operation: str, request: bytes) -> FlowStep:
     site = CallSite(_built_in.__code__, 0)
-    return FlowStep(name, service, operation, request, True, site, FINISH_RETRY)
+    return FlowStep(
+        name, service, operation, request, locking=True, site=site, finish_retry=FINISH_RETRY
+    )

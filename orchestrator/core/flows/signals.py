@@ -68,7 +68,9 @@ class Signals:
     def look_up(self, caller: ReplyTo, request: SignalRequest, *, is_brief: bool) -> None:
         """Load a transaction that is not in memory, and pass the result to `signal`."""
         subscriber = Subscriber(caller, None)
-        lookup = Lookup(subscriber, request.key, request.transaction, None, request, is_brief)
+        lookup = Lookup(
+            subscriber, request.key, request.transaction, request=request, is_brief=is_brief
+        )
         self._call.look_up(lookup)
 
     def signal(

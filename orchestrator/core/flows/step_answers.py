@@ -15,14 +15,14 @@ NOT_NEEDED = "another step in the same gather failed first"
 
 def given_up_answers(flow: FlowProgress) -> dict[str, StepAnswer]:
     missing = (name for name, answer in flow.answers.items() if answer is None)
-    return {name: StepAnswer(name, b"", UNANSWERED, NOT_NEEDED) for name in missing}
+    return {name: StepAnswer(name, code=UNANSWERED, message=NOT_NEEDED) for name in missing}
 
 
 def answer_of(progress: StepProgress) -> StepAnswer | None:
     if progress.result is not None:
         return StepAnswer(progress.step.name, progress.result)
     refusal = progress.vote.refusal
-    return refusal and StepAnswer(progress.step.name, b"", str(refusal[0]), refusal[1])
+    return refusal and StepAnswer(progress.step.name, code=str(refusal[0]), message=refusal[1])
 
 
 def are_same_requests(steps: Sequence[FlowStep], sent: Sequence[StepProgress]) -> bool:

@@ -95,7 +95,7 @@ class Capacity:
     def _full_shard(self) -> Overload:
         """A full shard soon has room if some of its transactions only await acknowledgements."""
         is_moving = any(txn.decided and txn.is_applied for txn in self._open.by_id.values())
-        return Overload("", _SHARD_IS_FULL, is_moving)
+        return Overload(service="", why=_SHARD_IS_FULL, is_moving=is_moving)
 
     def _overload_of(self, saga: str, *, has_caller: bool = True) -> Overload | None:
         if (count := len(self._open.parents.get(saga, ()))) >= self._waiting_max * PARKED_PER_SLOT:

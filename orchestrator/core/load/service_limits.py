@@ -291,11 +291,11 @@ class ServiceLimits:
         opened = breaker.state is not BreakerState.CLOSED
         self.open_breakers += 1 if opened else -1
         event, level = ("breaker_opened", "WARNING") if opened else ("breaker_closed", "INFO")
-        self._log(LogEvent(event, level, "", service=service, message=why))
+        self._log(LogEvent(event, level, transaction="", service=service, message=why))
 
     def _report(self, breaker: Breaker) -> BreakerReport:
         if breaker.state is BreakerState.CLOSED:
-            return BreakerReport(breaker.state, breaker.since_ms, "", "", 0)
+            return BreakerReport(breaker.state, breaker.since_ms)
         return BreakerReport(
             breaker.state, breaker.since_ms, breaker.cause, breaker.last_error, self.retry_after_ms
         )

@@ -48,7 +48,8 @@ class Holders:
         """Return the awaited holder, the one that it waits for, and so on, while the holds last."""
         path: dict[str, Holder] = {}
         while wait is not None and wait.held and wait.holder not in path:
-            if (holder := self.find(wait.holder)).held != wait.held:
+            holder = self.find(wait.holder)
+            if holder.held != wait.held:
                 break
             path[wait.holder] = holder
             wait = holder.wait

@@ -139,4 +139,6 @@ def _must_end_deadlock(order: str, wait: WaitFacts, path: Sequence[Holder]) -> b
 
 def _refuse(rule: RuleName, aside: AsideFacts) -> AbortOrder:
     wait = aside.wait
-    return AbortOrder(rule, ErrorCode.HELD, aside.message, wait.terms.service, wait.step, 1)
+    return AbortOrder(
+        rule, ErrorCode.HELD, aside.message, wait.terms.service, wait.step, attempts=1
+    )

@@ -53,9 +53,9 @@ class KeyCancels:
                 subscriber.caller.number,
                 record.transaction,
                 OutcomeStatus.ABORTED,
-                [],
-                ErrorCode.CANCELLED,
-                UNKNOWN_KEY,
+                results=[],
+                code=ErrorCode.CANCELLED,
+                message=UNKNOWN_KEY,
                 applied=True,
                 reason_code=Reason.UNKNOWN_KEY,
             ),
@@ -81,4 +81,4 @@ class KeyCancels:
         if check.committed:
             why = f"{check.proof}, but the log has lost it in a failover or restore"
             if_unknown = rejection(subscriber.caller, ErrorCode.TOO_LATE, why)
-        self._call.look_up(Lookup(subscriber, key, "", if_unknown))
+        self._call.look_up(Lookup(subscriber, key, transaction="", default=if_unknown))

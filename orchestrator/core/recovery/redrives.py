@@ -82,7 +82,9 @@ class Redrives:
         if problem := problem_of(act) or redrive_rules.check_include(act.include):
             self._call.reject(caller, ErrorCode.INVALID_INPUT, problem)
         else:
-            self._call.look_up(Lookup(Subscriber(caller, None), "", act.transaction, request=act))
+            self._call.look_up(
+                Lookup(Subscriber(caller, None), key="", transaction=act.transaction, request=act)
+            )
 
     def on_loaded(self, caller: ReplyTo, act: ActRequest, old: StoredTransaction) -> None:
         if not self._open.owns(act.transaction):
@@ -126,7 +128,9 @@ class Redrives:
             self._call.ask_to_retry(caller)
         else:
             if txn not in self._held:
-                self._call.append(Act(txn, ActKind.LATE_CANCEL, "", "", self._call.wall_ms))
+                self._call.append(
+                    Act(txn, ActKind.LATE_CANCEL, who="", reason="", at_ms=self._call.wall_ms)
+                )
             self._held.setdefault(txn, []).append((caller, answer))
 
     def on_late_cancel(self, record: Act, result: AppendResult) -> None:
@@ -165,7 +169,16 @@ class Redrives:
         )
         start_ms = max(self._call.wall_ms, old.start_ms)
         saga, begun = self._begin(
-            SubmitRequest(0, old.key, old.saga, old.input, 0, old.traceparent, origin, start_ms)
+            SubmitRequest(
+                number=0,
+                key=old.key,
+                saga=old.saga,
+                input=old.input,
+                duration_ms=0,
+                traceparent=old.traceparent,
+                origin=origin,
+                start_ms=start_ms,
+            )
         )
         if problem := _lost_field(saga, old.input) or self._notified(saga, old, act.include):
             raise DefiniteError(ErrorCode.NOT_REDRIVABLE, problem)

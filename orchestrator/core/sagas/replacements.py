@@ -43,8 +43,8 @@ class SagaReplacements:
             txn.id,
             (1 if txn.begun.start_ms > 0 else 0) + len(replaced.stages),
             self._protocol.call.wall_ms,
-            [],
-            [],
+            answers=[],
+            steps=[],
             abandoned=[n for n in reversed(names) if not saga.by_name[n].is_performed],
             replaces=Replacement(0, bool(txn.fault and name in txn.fault.attempts)),
         )

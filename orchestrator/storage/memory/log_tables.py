@@ -132,7 +132,8 @@ class LogContents(Contents):
     def forget(self, purged: tuple[list[str], list[int]]) -> None:
         transactions, acts = purged
         for txn in transactions:
-            if self.keys.get(digest := digest_of_key(self.transactions.pop(txn).begun.key)) == txn:
+            digest = digest_of_key(self.transactions.pop(txn).begun.key)
+            if self.keys.get(digest) == txn:
                 del self.keys[digest]
             self._last_sequences.pop(txn)
             self._taken_sequences.pop(txn, None)

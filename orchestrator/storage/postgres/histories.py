@@ -73,7 +73,8 @@ def enter_history(connection: PostgresConnection, ended: int = -LOST_EPOCHS_MARG
         is_first = ended < 0 and not connection.value("SELECT count(*) FROM histories")
         ((highest, now_ms),) = connection.rows(_HIGHEST_EPOCH_AND_TIME, [ended])
         floor = 0 if is_first else epoch_after_loss(highest, now_ms)
-        is_lossless = is_assured(connection, lineage := _lineage(connection))
+        lineage = _lineage(connection)
+        is_lossless = is_assured(connection, lineage)
         connection.rows(f"INSERT INTO histories VALUES (?, {ORIGIN}, ?)", [floor, lineage])
         if not is_first:
             _fence_all(connection, floor)
@@ -151,7 +152,10 @@ def read_losses(connection: PostgresConnection) -> list[Loss]:
 
 def losses_as_restores(sql: Sql) -> list[Restore]:
     """Return the losses in the form in which a copy in any engine can keep them."""
-    return [Restore(at_ms, kept_ms, floor, 0) for floor, at_ms, kept_ms, *_ in sql.rows(_LOSSES)]
+    return [
+        Restore(at_ms, kept_ms, floor, sequence=0)
+        for floor, at_ms, kept_ms, *_ in sql.rows(_LOSSES)
+    ]
 
 
 def last_loss(sql: Sql) -> tuple[int, int]:

@@ -43,7 +43,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
 
     def look_up(self, keys: Sequence[str], transactions: Sequence[str]) -> LookedUp:
         if not transactions:
-            return LookedUp(self.bound_to(keys), [], Counter())
+            return LookedUp(self.bound_to(keys), stored=[], sizes=Counter())
         others, later = self._long_flows.split(transactions)
         bound, heads, *rows = self.together(
             SqlQuery(BOUND, [digest_of_key(key) for key in keys], is_in=True),
@@ -54,7 +54,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
         lengths = [(head[2], len(data)) for head in heads for data in head[:2] if data]
         limited = [length for _, length in lengths] + [len(data) for *_, data in rows[0]]
         if RECORD_BYTES_MAX in limited or len(rows[0]) == FLOW_ROWS_MAX:
-            return LookedUp(bindings_in(bound), None, Counter())
+            return LookedUp(bindings_in(bound), stored=None, sizes=Counter())
         sizes = add_sizes(lengths) + self._long_flows.sizes(transactions, rows)
         stored = complete_heads(self, heads, self._long_flows.load(transactions, rows))
         return LookedUp(bindings_in(bound), stored, sizes)

@@ -26,7 +26,8 @@ def start_watch(
         named: dict[str, Any] = {**current_options(), "application_name": "raytx/inquiry"}
         return PsycopgLink(psycopg.connect(autocommit=True, **named))
 
-    follow_psycopg(driver, activity := Activity())
+    activity = Activity()
+    follow_psycopg(driver, activity)
     key = tuple(str(options.get(name)) for name in _ADDRESS)
     route = PostgresRoute(key, connect, silence_reporter())
     return Watch(driver.fileno(), driver.pgconn.backend_pid, activity, route)

@@ -373,16 +373,18 @@ class _Audit:
         # The service's code may raise any exception if its state is damaged.
         except Exception as error:  # noqa: BLE001
             text = f"{service}: its checks raised {type(error).__name__}: {redact(str(error))}"
-            self.report.add(Violation(Check.CONSERVATION, "", text))
+            self.report.add(Violation(Check.CONSERVATION, transaction="", text=text))
             return
         for text in found.violations:
-            self.report.add(Violation(Check.CONSERVATION, "", f"{service}: {text}"))
+            self.report.add(
+                Violation(Check.CONSERVATION, transaction="", text=f"{service}: {text}")
+            )
         for name, amount in found.totals.items():
             self.report.totals[name] = self.report.totals.get(name, 0) + amount
 
     def check_log(self) -> None:
         for text in self._later.verify():
-            self.report.add(Violation(Check.TRANSACTION_LOG, "", text))
+            self.report.add(Violation(Check.TRANSACTION_LOG, transaction="", text=text))
 
     def check_keys(self) -> None:
         # Comparing hashes needs little memory. Only keys with equal hashes are read again in full.

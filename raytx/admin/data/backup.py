@@ -374,7 +374,8 @@ def _copy_code(source: Place, target: Place, digest: str) -> bytes | None:
     code = fetch_code(source, digest)
     if code is None:
         return None
-    if not (copy := target.path / FOLDER / digest).exists():
+    copy = target.path / FOLDER / digest
+    if not copy.exists():
         shutil.copytree(source.path / FOLDER / digest, copy, symlinks=True)
     return source.code_archive(digest) or pack_code(target.path, code)
 

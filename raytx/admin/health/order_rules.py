@@ -239,7 +239,8 @@ def parked(observed: Observed) -> Iterator[Advice]:
 
 def failing(observed: Observed) -> Iterator[Advice]:
     steps_of: defaultdict[tuple[str, str, bool], list[Failing]] = defaultdict(list)
-    for failure in (failures := failing_in(observed.actors)):
+    failures = failing_in(observed.actors)
+    for failure in failures:
         steps_of[failure.service, failure.code, failure.is_decided].append(failure)
     for (service, code, is_decided), steps in sorted(steps_of.items()):
         worst = max(steps, key=lambda step: step.attempts)

@@ -170,5 +170,6 @@ def hazards(observed: Observed) -> Iterator[Advice]:
     for service, report in database_reports(observed.actors).items():
         found[service] += report.warnings
     # A single warning already ends with its hazard's name.
-    if len(names := refused_names(found)) > 1:
+    names = refused_names(found)
+    if len(names) > 1:
         yield warning(preview(names), f"fix or allow each of them, and {DECLARE_EDITION}")

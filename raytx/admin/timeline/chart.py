@@ -87,7 +87,7 @@ def tracks(view: Timeline, now_ms: int) -> list[TimelineTrack]:
                 name = "start"
                 phase = TrackPhase.QUEUED
             span = _span(phase, stage.at_ms, stage.woken_ms, view.decided_ms, now_ms)
-            track = TimelineTrack(name, "wait", [span], [], stage)
+            track = TimelineTrack(name, "wait", [span], parked_ms=[], wait=stage)
             found.insert(next(later, len(view.steps)), track)
     return found
 

@@ -314,7 +314,7 @@ def join_timeline(
     ]
     events += [event for service, row in rows for event in _row_events(service, row)]
     begun = stored.begun
-    decided = stored.decided or Decided(transaction, Decision.ABORT, 0)
+    decided = stored.decided or Decided(transaction, Decision.ABORT, at_ms=0)
     place = parse(begun.traceparent)
     steps = step_views(app, stored, rows, locks)
     children = children_of(log, transaction) if stored.flow else []

@@ -73,7 +73,7 @@ def stored_definitions(place: Place) -> Definitions | None:
         )
         for key, steps in code.sagas.items()
     }
-    return Definitions(record.app, record.code, None, sagas)
+    return Definitions(record.app, record.code, source=None, sagas=sagas)
 
 
 def is_unchanged(before: Definitions | None, new: Definitions | None) -> bool:

@@ -92,7 +92,7 @@ class Outline(msgspec.Struct, frozen=True):
 def release_of(data_dir: Path, app_path: str, code: DeployedCode | None) -> Release:
     """Describe a copy of the code, or without one, the files that this process would import."""
     if code is None:
-        return Release(app_path, "", code_path())
+        return Release(app_path, digest="", entries=code_path())
     return Release(app_path, code.digest, entries_of(data_dir, code))
 
 
@@ -129,7 +129,9 @@ def obstacles_of_loaded(place: Place, app: App, definitions: Definitions) -> lis
     found: list[Obstacle] = []
     if _must_check(place, definitions):
         with (
-            closing(Checker(place, Release("", definitions.code, ()), import_path())) as checker,
+            closing(
+                Checker(place, Release(app="", digest=definitions.code, entries=()), import_path())
+            ) as checker,
             checker.previous_requests(None) as requests,
             Path(requests).open("rb") as file,
         ):

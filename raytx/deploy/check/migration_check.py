@@ -127,7 +127,8 @@ class MigrationTrials:
         for _ in range(2):
             notes.rows(_RELATED)
             keys = [key for (key,) in notes.stream("SELECT key FROM retried")]
-            with trial.migrated(items := trial.items_of(keys)) as new:
+            items = trial.items_of(keys)
+            with trial.migrated(items) as new:
                 _note_links(notes, new)
         passed = ((key, value_crc(key, value)) for key, value in items)
         notes.write("INSERT OR REPLACE INTO passed VALUES (?, ?)", passed)

@@ -249,7 +249,8 @@ def attach(data_dir: Path | str) -> Deployment:
         DefiniteError: E_DATA_DIR; E_CONFIG if another version of raytx runs on the directory.
         IndefiniteError: E_UNREACHABLE if no deployment runs on the directory.
     """
-    wait_for_deployment(place := place_at(data_dir))
+    place = place_at(data_dir)
+    wait_for_deployment(place)
     prefer_deployed_code(place)
     return _attach(place, used=False)
 

@@ -166,7 +166,8 @@ def free_rows(place: Place, app: App, *, is_takeover: bool = False) -> bool:
     ]
     if not deployed:
         return True
-    refuse_connected_original(place, app := App(deployed, []), is_takeover=is_takeover)
+    app = App(deployed, [])
+    refuse_connected_original(place, app, is_takeover=is_takeover)
     with ServiceDatabases(place, app) as databases:
         databases.ask(lambda database: database.end_sessions())
         votes, records = _plan(place, databases, {}, is_running=False)
@@ -320,7 +321,9 @@ class _Judge:
 
     def _may_be_lost(self, stored: StoredTransaction, vote: Vote) -> bool:
         if stored.sleeper is not None:
-            inquiry = Inquiry(vote.transaction, "", 1, vote.execution, is_sealed=True)
+            inquiry = Inquiry(
+                vote.transaction, step="", epoch=1, execution=vote.execution, is_sealed=True
+            )
             return answer_stored(stored, inquiry, 1) is None
         if self._is_running:
             return parked_code(stored) == ErrorCode.FAILOVER
@@ -413,7 +416,8 @@ def _chosen(
 
 def _store(place: Place, records: Sequence[Record]) -> None:
     """Append records in the name of their partitions' last owners."""
-    place.begin_run(run := of_fence(uuid4().hex))
+    run = of_fence(uuid4().hex)
+    place.begin_run(run)
     retention_ms = make_settings(**place.settings()).retention_ms
     try:
         with closing(LogStore(place.open_log(run), run, retention_ms, branch=run[:8])) as store:
@@ -427,7 +431,11 @@ def _append(store: LogStore, record: Record) -> None:
     owner = store.owner(partition_of(record.transaction))
     assert owner is not None
     request = AppendRequest(
-        SCHEMA_VERSION, _NO_SHARD, owner.incarnation, 1, [EpochRecord(owner.epoch, record)]
+        SCHEMA_VERSION,
+        _NO_SHARD,
+        owner.incarnation,
+        sequence=1,
+        records=[EpochRecord(owner.epoch, record)],
     )
     (result,) = store.append([request], _now_ms())[0].results
     is_overruled = _is_abort(record) and result.decided and not _is_abort(result.decided)

@@ -52,7 +52,8 @@ def choose_folder(record: DeploymentRecord, code: DeployedCode | None, named: st
                 f"--working-dir: {named} has no module {module}: name the folder from which "
                 f"{record.app} can be imported"
             )
-        return AppFolder(path := found or named_path(named), _moved(known, was, path))
+        path = found or named_path(named)
+        return AppFolder(path, _moved(known, was, path))
     before = _first_with(known, module)
     here = _first_with(own, module)
     if code is None:

@@ -20,8 +20,8 @@ def following(
         # Up to 0.6.0, raytx has stored no history.
         is_return = bool(previous_code) and new.code == previous_code and new.code != before.code
         source = new.source if before.source is None else before.source
-        history = [DeployedRelease(new.code, new.source, 0)] if is_return else []
-        history.append(DeployedRelease(before.code, source, 0))
+        history = [DeployedRelease(new.code, new.source, deployed_ms=0)] if is_return else []
+        history.append(DeployedRelease(before.code, source, deployed_ms=0))
     return (
         history if history[-1].identity == latest.identity else [*history, latest][-RELEASES_MAX:]
     )

@@ -129,7 +129,8 @@ class _Command:
         _refuse_unless_reloadable(place, first)
         while True:
             with reload_turn(place, self._progress):
-                _refuse_unless_reloadable(place, record := wait_for_deployment(place))
+                record = wait_for_deployment(place)
+                _refuse_unless_reloadable(place, record)
                 # Two rollbacks at once must not undo each other.
                 if self._previous and record.code == first.previous_code:
                     return Reload(_previous_code(place, first), is_changed=False)
@@ -154,7 +155,8 @@ class _Command:
         )
         shipped = folder.path if is_shipped else None
         with closing(CodeCopier(data_dir, record.app, folder.entries, shipped)) as copying:
-            refuse_other_app(folder, before, wanted := copying.wait())
+            wanted = copying.wait()
+            refuse_other_app(folder, before, wanted)
         return wanted
 
     def checker(

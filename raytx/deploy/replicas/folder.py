@@ -68,7 +68,8 @@ class ReplicaFolder:
             return None
         (path / _CODE).unlink(missing_ok=True)
         with suppress(FileNotFoundError):
-            keep_logs(temp_dir := (path / _HEAD).readlink(), self._directory)
+            temp_dir = (path / _HEAD).readlink()
+            keep_logs(temp_dir, self._directory)
             remove_head(temp_dir)
             (path / _HEAD).unlink()
         return lock

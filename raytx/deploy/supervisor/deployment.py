@@ -256,9 +256,8 @@ def start_deployment(
         progress("starting Ray" if address is None else f"joining Ray at {address}")
         head = _connect(place, record, app, address, progress, dashboard=dashboard)
         undo.callback(leave)
-        launcher = Launcher(
-            place, record := on_head(record, head, warnings), app, head, definitions
-        )
+        record = on_head(record, head, warnings)
+        launcher = Launcher(place, record, app, head, definitions)
         launcher.check_nodes(progress)
         place.write_record(record)
         _remove_last_run(place, last, check)

@@ -291,7 +291,9 @@ def _start(
         raise unreachable_error(f"Ray did not start: {first_line(error)}{details}") from error
     _Connection.ours = True
     url = f"http://{LOOPBACK}:{port}" if port else ""
-    _Connection.head = Head(address, True, temp_dir, token_path, url)
+    _Connection.head = Head(
+        address, own=True, temp_dir=temp_dir, token_path=token_path, dashboard=url
+    )
 
 
 def _connect(address: str, token_path: Path | None, working_dir: str) -> None:

@@ -35,8 +35,10 @@ def task_with_threads(create: Callable[..., Any], context: Context | None) -> An
         return create(context=context)
     owner: list[Any] = []
     if context is None:
-        (context := copy_context()).run(_OWNER.set, owner)
-    owner.append(task := _noted(create(context=context)))
+        context = copy_context()
+        context.run(_OWNER.set, owner)
+    task = _noted(create(context=context))
+    owner.append(task)
     return task
 
 

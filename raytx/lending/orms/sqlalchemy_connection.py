@@ -85,7 +85,8 @@ class LentConnection(Proxy):
         return CursorProxy(cursor, send=self.send, connection=self)
 
     def execute(self, *values: Any, **options: Any) -> CursorProxy:
-        (cursor := self.cursor()).execute(*values, **options)
+        cursor = self.cursor()
+        cursor.execute(*values, **options)
         return cursor
 
     def commit(self) -> None:

@@ -81,7 +81,8 @@ def _repeat(read: OutsideRead, own: Any) -> Any:
             link.rows(statement_for(changes, is_local=True))
         if link.rows(context) != their_context:
             return None
-        _copy_adapters(own, fresh := lent.cursor())
+        fresh = lent.cursor()
+        _copy_adapters(own, fresh)
         fresh.execute(read.text, read.parameters)
         return fresh
 

@@ -321,9 +321,9 @@ class ContractHarness:
             message.step or message.sample.operation,
             message.kind,
             self._attempts,
-            1,
-            message.sample.operation,
-            request,
+            epoch=1,
+            operation=message.sample.operation,
+            request=request,
             execution=execution if self.locks else 0,
             # The votes are stored, so that they survive `reopen`.
             caution=Caution.ALONE if self.locks else Caution.NONE,

@@ -40,7 +40,7 @@ class Rerun:
             return self._live.prepare(step, unconditional=unconditional)
         if step.name not in self._answers:
             self.may_commit = False
-        return self._answers.get(step.name) or StepAnswer(step.name, b"", ErrorCode.TIMEOUT, "")
+        return self._answers.get(step.name) or StepAnswer(step.name, code=ErrorCode.TIMEOUT)
 
     def note_refusal(self, step: FlowStep) -> None:
         """A rerun refuses no steps."""

@@ -381,7 +381,7 @@ def check_query(
     """Run a query in the initial state, and during and after each prepared operation."""
     for fork in _situations(harness, samples) if requests else ():
         for request in requests:
-            sample = Sample(f"query_{name}", False, request)
+            sample = Sample(f"query_{name}", prepares=False, request=request)
             first = fork.query(name, request)
             again = fork.query(name, request)
             failed = isinstance(first, DefiniteError) and first.code == ErrorCode.SERVICE_ERROR

@@ -22,7 +22,9 @@ class Suspicion(NamedTuple):
 
 def unchecked(service: str, subject: str, why: str) -> Suspicion:
     """A check that can only warn must not fail the test when it cannot finish."""
-    return Suspicion(service, None, "", f"{subject} were not checked completely: {why}")
+    return Suspicion(
+        service, hazard=None, place="", text=f"{subject} were not checked completely: {why}"
+    )
 
 
 def placed(place: str, text: str) -> str:
@@ -45,7 +47,15 @@ def with_warnings(
             texts.setdefault((hazard, place), tagged(hazard, placed(place, text)))
     report = replace(report, notes=(*texts.values(), *report.notes))
     findings = (
-        Finding(Rule.NO_WARNINGS, report.service, text, None, (), (), f"seed={report.seed}")
+        Finding(
+            Rule.NO_WARNINGS,
+            report.service,
+            text,
+            request=None,
+            difference=(),
+            sent=(),
+            replay=f"seed={report.seed}",
+        )
         for text in report.warnings
     )
     return replace(report, findings=(*findings, *report.findings)) if strict else report

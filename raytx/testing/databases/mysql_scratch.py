@@ -142,7 +142,8 @@ def _settings_of(service: Any) -> dict[str, Any]:
     # A function for the URL may fetch a secret.
     if not callable(service.url):
         with suppress(DefiniteError):
-            if name_in_options(own := service.connection_options()) == MYSQL:
+            own = service.connection_options()
+            if name_in_options(own) == MYSQL:
                 return {name: own[name] for name in OF_SESSION if name in own}
     return {}
 

@@ -159,7 +159,8 @@ def test_lines_may_be_fees_vouchers_and_parts_of_a_penny(shop, given):
     assert placed(shop, "return_items", whole) == "COMMITTED"
 
 
-DONE, TOO_MUCH = "COMMITTED", "REFUND_EXCEEDS"
+DONE = "COMMITTED"
+TOO_MUCH = "REFUND_EXCEEDS"
 
 
 @pytest.mark.parametrize(

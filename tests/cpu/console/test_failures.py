@@ -24,8 +24,9 @@ FIRST = 2 * RECENT_MS // 60_000
 
 def aborted(number: int, code: str, message: str) -> list:
     start = begun(number)
-    txn, at_ms = start.transaction, start.began_ms + 700
-    decided = Decided(txn, Decision.ABORT, at_ms, code, message, "inventory", "receive", 2)
+    txn = start.transaction
+    at_ms = start.began_ms + 700
+    decided = Decided(txn, Decision.ABORT, at_ms, code, message, "inventory", "receive", attempts=2)
     return [start, decided, Ended(txn, at_ms + 4)]
 
 
@@ -40,7 +41,8 @@ def directory(tmp_path_factory):
     records = aborted(0, "E_FLOW_FAILED", "the flow raised TypeError: fixed long ago")
     for number, failure in enumerate(failures, FIRST):
         records += aborted(number, *failure)
-    write_log(found := DataDirectory(tmp_path_factory.mktemp("failures") / "data"), records)
+    found = DataDirectory(tmp_path_factory.mktemp("failures") / "data")
+    write_log(found, records)
     return found
 
 

@@ -145,7 +145,9 @@ def test_an_invalid_filter_is_named_in_the_error(site, query, field):
 
 
 def test_the_next_page_starts_after_the_last_id_and_keeps_the_filter(site):
-    browser, path, found = site.browser(), "/transactions?limit=1&saga=open_books", []
+    browser = site.browser()
+    path = "/transactions?limit=1&saga=open_books"
+    found = []
     while path:
         answer = browser.get(path)
         found += rows(answer)
@@ -267,7 +269,8 @@ def test_every_page_has_a_search_box(site, path):
 
 
 def test_times_are_shown_in_the_browsers_time_zone(site):
-    browser, page = site.browser(), f"/transactions/{transaction_id(0)}"
+    browser = site.browser()
+    page = f"/transactions/{transaction_id(0)}"
     assert "2025-11-22 18:40:00 UTC" in browser.get(page).text
     browser.cookies["raytx_zone"] = "Asia/Kolkata"
     text = browser.get(page).text
@@ -483,7 +486,15 @@ def test_a_failed_action_says_whether_it_may_have_been_done(site, error, expecte
 
 def test_actions_and_pauses_are_listed(tmp_path):
     directory = DataDirectory(tmp_path / "data")
-    paused = Act("", ActKind.PAUSE, "ann", f"token=secret1 {HOSTILE}", BEGAN_MS, "", "open_books")
+    paused = Act(
+        transaction="",
+        kind=ActKind.PAUSE,
+        who="ann",
+        reason=f"token=secret1 {HOSTILE}",
+        at_ms=BEGAN_MS,
+        step="",
+        saga="open_books",
+    )
     write_log(directory, usual_records(), paused)
     text = ConsoleSite(directory, Access()).browser().get("/acts").text
     assert "Flow open_books" in text
@@ -494,7 +505,15 @@ def test_actions_and_pauses_are_listed(tmp_path):
 
 def test_a_pin_is_shown_with_its_saga_and_among_the_actions(tmp_path):
     directory = DataDirectory(tmp_path / "data")
-    pin = Act("", ActKind.PIN, "ann", HOSTILE, BEGAN_MS, saga="open_books", version=1)
+    pin = Act(
+        transaction="",
+        kind=ActKind.PIN,
+        who="ann",
+        reason=HOSTILE,
+        at_ms=BEGAN_MS,
+        saga="open_books",
+        version=1,
+    )
     write_log(directory, usual_records(), pin)
     browser = ConsoleSite(directory, Access()).browser()
     for path, shown in (("/services", "pinned to 1"), ("/acts", "flow open_books version 1")):

@@ -150,7 +150,8 @@ def test_bulk_actions_include_sleepers_only_on_request(site, query, chosen):
 
 def test_an_approval_is_sent_with_the_item_of_its_wait(site):
     answer = send(site, WITH_ITEM, "approval", {"approved": "false", "reason": HOSTILE})
-    assert (answer.status_code, answer.headers["location"]) == (303, f"/transactions/{WITH_ITEM}")
+    assert answer.status_code == 303
+    assert answer.headers["location"] == f"/transactions/{WITH_ITEM}"
     body = market.Verdict(approved=False, reason=HOSTILE)
     assert site.link.signals == [(WITH_ITEM, "approval", body, market.ITEM, "console")]
 
@@ -183,7 +184,8 @@ def test_every_kind_of_field_reaches_the_model(site):
 )
 def test_an_error_is_shown_at_its_field_and_other_values_are_kept(site, name, text, number, error):
     answer = send(site, SLEEPING, "quote", QUOTE | {name: text})
-    assert (answer.status_code, site.link.signals) == (400, [])
+    assert answer.status_code == 400
+    assert site.link.signals == []
     assert re.search(f'id="error-{number}">[^<]*{error}', answer.text)
     assert f'value="{QUOTE["price"]}"' in answer.text
     assert "canary" not in answer.text
@@ -191,7 +193,8 @@ def test_an_error_is_shown_at_its_field_and_other_values_are_kept(site, name, te
 
 def test_the_event_form_never_defaults_to_an_approval(site):
     assert " checked" not in read(site, f"/transactions/{SLEEPING}/events/approval")
-    assert (send(site, SLEEPING, "approval", {}).status_code, site.link.signals) == (400, [])
+    assert send(site, SLEEPING, "approval", {}).status_code == 400
+    assert site.link.signals == []
 
 
 @pytest.mark.parametrize(
@@ -204,7 +207,8 @@ def test_the_event_form_never_defaults_to_an_approval(site):
 )
 def test_a_misspelt_field_is_named_and_nothing_is_sent(site, body, error):
     answer = send(site, SLEEPING, "packed", {}, body=body)
-    assert (answer.status_code, site.link.signals) == (400, [])
+    assert answer.status_code == 400
+    assert site.link.signals == []
     assert f"unknown member {error}" in text_of(answer.text)
 
 
@@ -242,7 +246,8 @@ def test_a_nested_model_is_entered_as_json(site):
     assert '{ "labels": [ {} ] }' in page
     for body, error in (('{"labels": [', "line 1"), ('{"labels": [3]}', "labels.0"), ("", "JSON")):
         answer = send(site, SLEEPING, "packed", {}, body=body)
-        assert (answer.status_code, site.link.signals) == (400, [])
+        assert answer.status_code == 400
+        assert site.link.signals == []
         assert re.search(f'id="problem">.*{error}', answer.text)
         assert f"{body}</textarea>" in html.unescape(answer.text)
     assert send(site, SLEEPING, "packed", {}, body='{"labels": []}').status_code == 303
@@ -266,7 +271,8 @@ def test_a_rejection_is_shown_beside_the_form(site, error, status, text):
 
 
 def test_the_event_form_is_protected_like_other_actions(site):
-    browser, address = site.browser(), f"/transactions/{SLEEPING}/events/approval"
+    browser = site.browser()
+    address = f"/transactions/{SLEEPING}/events/approval"
     form = {"field.approved": "true", "stage": "2"}
     token = {"form_token": form_token(browser.get(address).text)}
     assert browser.post(address, data=form).status_code == 403

@@ -18,8 +18,12 @@ from unit.console.site import BEGAN_MS, ConsoleSite, begun, form_token, transact
     ],
 )
 def test_the_form_passes_on_the_operators_finding(tmp_path, fields, sent) -> None:
-    directory, txn = DataDirectory(tmp_path / "data"), transaction_id(0)
-    write_log(directory, [begun(0), Parked(txn, "", "E_FAILOVER", "why", BEGAN_MS)])
+    directory = DataDirectory(tmp_path / "data")
+    txn = transaction_id(0)
+    write_log(
+        directory,
+        [begun(0), Parked(txn, step="", code="E_FAILOVER", message="why", at_ms=BEGAN_MS)],
+    )
     site = ConsoleSite(directory, Access())
     site.link.attach()
     browser = site.browser()

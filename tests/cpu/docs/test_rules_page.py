@@ -57,7 +57,9 @@ class ScriptedBench(FlowBench):
                 await tx.sleep(timedelta(seconds=1))
             await function(tx)
 
-        self.kind, self.answer, self.runs = kind, answer, 0
+        self.kind = kind
+        self.answer = answer
+        self.runs = 0
         super().__init__(flow_of(run, **options))
 
     def begin(self) -> int:
@@ -128,7 +130,8 @@ HOLDERS = {
 def behind(holder: str, kind: str) -> str:
     with held_shop(1) as shop, patch.object(BROKEN, "is_broken", new=True):
         shop.order(HOLDERS[holder], "start", then_ms=12_000 if holder == "parked" else 300)
-        began_ms, flow = shop.wall_ms, "start" if kind == "started" else "follow"
+        began_ms = shop.wall_ms
+        flow = "start" if kind == "started" else "follow"
         key = shop.order(
             [sleep_ms(1), write("a")] if kind == "woken" else [write("a")], flow, then_ms=WATCH_MS
         )
@@ -165,7 +168,8 @@ def test_when_an_order_aborts(cause, cells):
 @pytest.mark.parametrize(("kind", "end"), [("woken", "`E_TIMEOUT`"), ("started", "is parked")])
 def test_a_wait_ends_after_a_day(kind, end, answer):
     bench = ScriptedBench(kind, take, answer)
-    bench.is_checked, began_ms = False, bench.now_ms
+    began_ms = bench.now_ms
+    bench.is_checked = False
     assert bench.watch(2 * DAY_MS).startswith(end)
     assert round((bench.now_ms - began_ms) / DAY_MS, 2) == 1
 
@@ -203,7 +207,8 @@ class UnshippedBench(ScriptedBench):
 
 def keys_in_an_outage() -> int:
     bench = ScriptedBench("started", lock_and_call, SILENCE)
-    bench.is_checked, began_ms = False, bench.begin()
+    began_ms = bench.begin()
+    bench.is_checked = False
     while bench.marks() != [("", "E_FINGERPRINT")] and bench.now_ms < began_ms + 10 * DAY_MS:
         bench.wait(600_000)
     return len(bench.keys())

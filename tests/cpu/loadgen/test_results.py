@@ -101,13 +101,11 @@ def broken():
 
 def test_a_result_fits_the_schema_and_includes_every_second():
     found = result()
-    assert (found.schema_version, found.run, found.orders, found.lines, found.units) == (
-        RESULT_SCHEMA,
-        "run",
-        5,
-        9,
-        None,
-    )
+    assert found.schema_version == RESULT_SCHEMA
+    assert found.run == "run"
+    assert found.orders == 5
+    assert found.lines == 9
+    assert found.units is None
     assert [
         (second.at_s, second.committed, second.aborted, second.rejected, second.in_flight)
         for second in found.seconds
@@ -224,7 +222,8 @@ ENCODINGS = [
 
 @pytest.mark.parametrize(("mark", "encoding"), ENCODINGS)
 def test_every_file_encoding_gives_the_same_result(tmp_path, mark, encoding):
-    path, expected = tmp_path / "result.json", LoadResult.model_validate_json(json.dumps(SAVED))
+    path = tmp_path / "result.json"
+    expected = LoadResult.model_validate_json(json.dumps(SAVED))
     for layout, text in LAYOUTS.items():
         path.write_bytes((mark + text).encode(encoding))
         assert LoadResult.read(path) == expected, layout
@@ -292,7 +291,8 @@ def test_another_schema_is_refused(tmp_path):
 
 
 def test_fields_from_a_later_version_are_kept(tmp_path):
-    path, plain = tmp_path / "a.json", summary().to_json()
+    path = tmp_path / "a.json"
+    plain = summary().to_json()
     for part in (
         plain,
         plain["seconds"][0],
@@ -445,7 +445,8 @@ def test_a_file_in_a_data_directory_that_does_not_exist_yet_is_accepted(tmp_path
 def test_the_result_is_shown_even_if_its_files_cannot_be_written(
     tmp_path, monkeypatch, found, code
 ):
-    place, page = tmp_path / "place", tmp_path / "page.html"
+    place = tmp_path / "place"
+    page = tmp_path / "page.html"
     place.mkdir()
 
     def run_load(_plan, _console):
@@ -466,14 +467,17 @@ def test_the_result_is_shown_even_if_its_files_cannot_be_written(
             "--json",
         ],
     )
-    assert (ended.exit_code, json.loads(ended.stdout)["run"]) == (code, "run")
+    assert ended.exit_code == code
+    assert json.loads(ended.stdout)["run"] == "run"
     assert "--save: " in ended.stderr
     assert "<svg" in page.read_text()
 
 
 @pytest.mark.slow
 def test_commands_compare_and_plot_saved_results(tmp_path):
-    first, second, page = tmp_path / "a.json", tmp_path / "b.json", tmp_path / "page.html"
+    first = tmp_path / "a.json"
+    second = tmp_path / "b.json"
+    page = tmp_path / "page.html"
     first.write_text(json.dumps(summary().to_json()))
     second.write_text(json.dumps(summary(tally=tally((9_000,))).to_json()))
     compared = CliRunner().invoke(cli, ["load", "compare", str(first), str(second), "--json"])
@@ -505,7 +509,8 @@ def test_the_plot_has_one_bar_per_abort_reason_and_groups_the_rarest_reasons():
     _reasons(axes, found)
     labels = [label.get_text() for label in axes.get_yticklabels()]
     assert labels[:3] == ["E_UNAVAILABLE", "LONG LONG LONG LONG LONG LO…", "E_UNAVAILABLE"]
-    assert (len(labels), labels[-1]) == (12, "492 others")
+    assert len(labels) == 12
+    assert labels[-1] == "492 others"
     assert [bar.get_width() for bar in axes.patches] == [900, 800, 700, *[2] * 8, 984]
 
 

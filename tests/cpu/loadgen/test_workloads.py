@@ -48,7 +48,9 @@ def money(source):
 @pytest.mark.parametrize("orders", [1, 7, 500, 20_001, 45_000])
 def test_transfers_are_valid_have_unique_keys_and_are_funded_in_any_commit_order(orders):
     source = Transfers(orders=orders, run="run", seed=1)
-    opened, spent, keys = money(source), Counter(), set()
+    opened = money(source)
+    spent = Counter()
+    keys = set()
     for number in range(orders):
         work = source.work(number)
         keys.add(work.key)
@@ -248,7 +250,9 @@ def test_the_shares_of_the_processes_add_up():
     assert {part.processes for part in parts} == {1}
     assert plan(processes=4).share(0).orders == 2_500
     timed = plan(processes=2, duration_s=3.0, warm_up_s=1.0, lines=LineRange(1, 1)).share(1)
-    assert (timed.orders, timed.times.duration_s, timed.times.warm_up_s) == (None, 4.0, 1.0)
+    assert timed.orders is None
+    assert timed.times.duration_s == 4.0
+    assert timed.times.warm_up_s == 1.0
     assert prepare(timed).workload.orders == timed.orders_made
     sources = [
         prepare(part, f"run{letter}").workload for part, letter in zip(parts, "abc", strict=True)

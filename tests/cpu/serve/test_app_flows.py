@@ -36,16 +36,21 @@ def refusal(response: Any) -> tuple[int, str, str]:
 
 async def test_a_flow_waits_and_is_approved(http: Any, market: Market) -> None:
     response = await http.post(PLACE, json={}, headers=KEY)
-    found, location = response.json(), response.headers["location"]
-    assert (response.status_code, found["status"], found["key"]) == (202, "OPEN", "k")
-    assert (found["waiting"]["event"], found["waiting"]["item"]) == ("approval", "")
+    found = response.json()
+    location = response.headers["location"]
+    assert response.status_code == 202
+    assert found["status"] == "OPEN"
+    assert found["key"] == "k"
+    assert found["waiting"]["event"] == "approval"
+    assert found["waiting"]["item"] == ""
     assert found["waiting"]["since"] < found["waiting"]["until"]
     assert found["results"]["pay"]["payAt"] == "https://pay.example/ann"
     assert (await http.get(location)).json() == found | {"key": None}
 
     for _ in ("once", "again"):
         response = await http.post(f"{location}/events/approval", json=YES | {"fee": "1.50"})
-        assert (response.status_code, response.headers["location"]) == (202, location)
+        assert response.status_code == 202
+        assert response.headers["location"] == location
     found = (await http.get(f"{location}?wait=10&until=applied")).json()
     assert (found["status"], found["applied"], found["waiting"]) == ("COMMITTED", True, None)
     assert found["value"] == {"totalFee": "1.50"}
@@ -59,7 +64,9 @@ async def test_polling_stops_once_a_request_is_answered(http: Any, market: Marke
     market.run(20_000)
     assert market.sent == before
     follower = market.connection.follower
-    assert (follower.polls, follower.watchers, follower.questions) == ({}, {}, {})
+    assert follower.polls == {}
+    assert follower.watchers == {}
+    assert follower.questions == {}
 
 
 async def test_each_bad_event_has_its_own_status(http: Any) -> None:
@@ -194,7 +201,8 @@ async def test_openapi_describes_each_event_and_query(http: Any) -> None:
     for path in ("/v1/transactions/{transaction}/events/approval", BY_KEY.partition("?")[0]):
         assert model(document["paths"][path]["post"]["requestBody"]) == "Verdict"
     query = document["paths"][BALANCE]["post"]
-    assert (model(query["requestBody"]), model(query["responses"]["200"])) == ("Account", "Balance")
+    assert model(query["requestBody"]) == "Account"
+    assert model(query["responses"]["200"]) == "Balance"
     page = (await http.get("/docs")).text
     assert all(path in page for path in document["paths"])
     assert "/v1/snapshots" in page

@@ -225,7 +225,8 @@ def test_random_cases_find_reproducible_bugs_that_pairs_of_requests_miss():
     assert finding.replay.startswith("seed=0, case=")
     number = int(finding.replay.rpartition("=")[2])
     (again,) = check(wrong.NeedsThree(), requests=SMALL, case=number).findings
-    assert (again.sent, again.difference) == (finding.sent, finding.difference)
+    assert again.sent == finding.sent
+    assert again.difference == finding.difference
     # The finding uses the fewest transactions that reproduce the bug.
     assert len({line.partition(":")[0] for line in finding.sent}) == 3
 

@@ -123,11 +123,13 @@ def test_a_held_transaction_refuses_others_until_it_ends(ending, parts) -> None:
     bench.hold("ann")
     assert bench.prepare("bob", "book", {}).code == "E_HELD"
     assert bench.prepare("bob", "sell", {}).code == "E_TOO_LITTLE"
-    assert (bench.query("held", {}).text, dict(bench.state)) == ("1 3", {"tea": 5})
+    assert bench.query("held", {}).text == "1 3"
+    assert dict(bench.state) == {"tea": 5}
     assert bench.audit().violations == []
     getattr(bench, ending)("ann", "book")
     assert dict(bench.state) == ({"A1": "ann", "tea": 2} if ending == "commit" else {"tea": 5})
-    assert (bench.query("held", {}).text, bench.audit().violations) == ("0 0", [])
+    assert bench.query("held", {}).text == "0 0"
+    assert bench.audit().violations == []
     assert "PREPARED" not in {row.state for row in bench.rows.values()}
     with pytest.raises(KeyError, match="no prepared transact_ operation"):
         bench.hold("ann")

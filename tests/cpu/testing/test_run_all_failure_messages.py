@@ -22,7 +22,8 @@ from raytx.testing.simulation.sweeps import crash_sweep
 from unit.testing import parcels
 from unit.testing.parcels import Parcel, Register, app_of, approval
 
-PARCEL, DAY = Parcel(to="Cork"), timedelta(days=1)
+PARCEL = Parcel(to="Cork")
+DAY = timedelta(days=1)
 LOCKING = f"{parcels.__name__}:locking"
 
 
@@ -164,7 +165,8 @@ def test_a_log_gets_the_hint_once_and_the_progress_regularly(monkeypatch) -> Non
     lines = SimpleQueue()
     with prove._progress_shown(MagicMock(is_terminal=False, print=lines.put), "a hint"):
         hint, *others = (lines.get(timeout=WAIT_S) for _ in range(3))
-    assert (hint, [line.partition(" s: ")[2] for line in others]) == ("a hint", ["starting"] * 2)
+    assert hint == "a hint"
+    assert [line.partition(" s: ")[2] for line in others] == ["starting"] * 2
 
 
 def test_an_interrupted_test_does_not_warn_about_coroutines(monkeypatch) -> None:

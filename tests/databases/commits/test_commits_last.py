@@ -69,9 +69,12 @@ def resumed(rig):
 def test_it_decides_for_another_database_a_provider_and_state(rig, ops):
     assert rig.run(purchase).value == [110, 90]
     assert rig.run(transfer, 1_000).code == "NO_FUNDS"
-    assert (rig.balances(), rig.prepared(), rig.cards.calls) == ([90, 110], [0, 0], CAPTURED)
+    assert rig.balances() == [90, 110]
+    assert rig.prepared() == [0, 0]
+    assert rig.cards.calls == CAPTURED
     assert rig.client.query("points", "total", None).answer() == 5
-    assert (ops.violations(), tombstones(rig)) == ([], 0)
+    assert ops.violations() == []
+    assert tombstones(rig) == 0
 
 
 @pytest.mark.parametrize("at_decider", ["reads", "is refused", "is undone", "is unused"])
@@ -89,14 +92,18 @@ def test_the_others_commit_although_the_decider_changes_nothing(rig, ops, at_dec
                     await tx.step("east.add", (0, -1_000))
 
     assert rig.run(order).committed
-    assert (rig.balances(), rig.prepared(), ops.violations()) == ([100, 101], [0, 0], [])
+    assert rig.balances() == [100, 101]
+    assert rig.prepared() == [0, 0]
+    assert ops.violations() == []
 
 
 @pytest.mark.parametrize(("harm", "runs"), [(lose_answer, 1), (lose_commit, 2)])
 def test_a_failed_commit_is_no_answer(rig, harm, runs):
     with instead_of_first_commit(harm):
         assert rig.run(purchase).committed
-    assert (rig.balances(), rig.east.calls, rig.cards.calls) == ([90, 110], runs, CAPTURED)
+    assert rig.balances() == [90, 110]
+    assert rig.east.calls == runs
+    assert rig.cards.calls == CAPTURED
     assert tombstones(rig) == 0
 
 
@@ -116,7 +123,9 @@ def test_a_commit_that_was_visible_but_never_confirmed_is_no_loss(rig):
         handle = rig.submit(at_east)
         until(lambda: len(codes), 2)
     assert codes == ["NO_FUNDS"] * 2
-    assert (handle.outcome(WAIT_S).committed, rig.balances()[0], rig.east.calls) == (True, 101, 4)
+    assert handle.outcome(WAIT_S).committed is True
+    assert rig.balances()[0] == 101
+    assert rig.east.calls == 4
 
 
 @pytest.mark.slow
@@ -158,18 +167,23 @@ def test_a_cancel_waits_for_a_slow_commit(rig):
 
     with instead_of_first_commit(slowly):
         assert rig.run(purchase, key="order").committed
-    assert (rig.balances(), rig.cards.calls) == ([90, 110], CAPTURED)
+    assert rig.balances() == [90, 110]
+    assert rig.cards.calls == CAPTURED
 
 
 @pytest.mark.parametrize("keeps_attribute", [True, False])
 def test_a_new_shard_copies_the_decision_without_running_the_flow(rig, ops, keeps_attribute):
     with in_doubt(ops, purchase, commits=True):
-        assert (rig.balances(), rig.prepared()) == ([90, 100], [0, 1])
+        assert rig.balances() == [90, 100]
+        assert rig.prepared() == [0, 1]
         assert ops.violations() == []
         rig.east.commits_last = keeps_attribute
         assert resumed(rig).value == [110, 90]
-    assert (rig.balances(), rig.cards.calls, ops.violations()) == ([90, 110], CAPTURED, [])
-    assert (rig.east.calls, rig.west.calls) == (1, 1)
+    assert rig.balances() == [90, 110]
+    assert rig.cards.calls == CAPTURED
+    assert ops.violations() == []
+    assert rig.east.calls == 1
+    assert rig.west.calls == 1
 
 
 @pytest.mark.parametrize("keeps_attribute", [True, False])
@@ -177,7 +191,9 @@ def test_a_late_commit_of_a_dead_shard_has_no_effect(rig, ops, keeps_attribute):
     with in_doubt(ops, purchase, commits=False):
         rig.east.commits_last = keeps_attribute
         assert resumed(rig).committed
-    assert (rig.balances(), rig.cards.calls, tombstones(rig)) == ([90, 110], CAPTURED, 0)
+    assert rig.balances() == [90, 110]
+    assert rig.cards.calls == CAPTURED
+    assert tombstones(rig) == 0
 
 
 @pytest.mark.slow
@@ -187,7 +203,8 @@ def test_a_vote_from_before_the_attribute_does_not_block_the_start(rig, ops):
         ops.kill()
     rig.east.commits_last = True
     assert resumed(rig).committed
-    assert (rig.balances(), rig.prepared()) == ([90, 110], [0, 0])
+    assert rig.balances() == [90, 110]
+    assert rig.prepared() == [0, 0]
 
 
 @pytest.mark.slow
@@ -196,7 +213,8 @@ def test_only_the_orders_in_doubt_wait_for_a_silent_decider(rig, ops):
         return await tx.step("west.add", (1, 1))
 
     with in_doubt(ops, purchase, commits=True) as transaction:
-        url, rig.east.url = rig.east.url, lambda: addresses[-1]
+        url = rig.east.url
+        rig.east.url = lambda: addresses[-1]
         addresses = [rig.dialect.NOWHERE]
         with pytest.raises(DefiniteError, match=f"{transaction} may still be"):
             rig.run(only_west)
@@ -216,15 +234,20 @@ def test_only_the_orders_in_doubt_wait_for_a_silent_decider(rig, ops):
 @pytest.mark.parametrize("commits", [True, False])
 def test_settle_asks_the_decider_and_leaves_the_order_in_doubt_without_it(rig, ops, commits):
     with in_doubt(ops, purchase, commits=commits):
-        url, rig.east.url = rig.east.url, rig.dialect.NOWHERE
+        url = rig.east.url
+        rig.east.url = rig.dialect.NOWHERE
         (vote,) = ops.command("settle", exit_code=1)["votes"]
-        assert (vote["fate"], rig.prepared()) == ("in doubt", [0, 1])
+        assert vote["fate"] == "in doubt"
+        assert rig.prepared() == [0, 1]
         rig.east.url = url
         (vote,) = ops.command("settle", "--dry-run")["votes"]
-        assert (vote["fate"] == "commit", tombstones(rig)) == (commits, 0)
+        assert (vote["fate"] == "commit") == commits
+        assert tombstones(rig) == 0
         ops.command("settle")
-    assert (rig.balances(), rig.prepared()) == ([90, 110] if commits else [100, 100], [0, 0])
-    assert (resumed(rig).committed, tombstones(rig)) == (commits, int(not commits))
+    assert rig.balances() == ([90, 110] if commits else [100, 100])
+    assert rig.prepared() == [0, 0]
+    assert resumed(rig).committed == commits
+    assert tombstones(rig) == int(not commits)
     assert ops.violations() == []
 
 
@@ -277,7 +300,8 @@ def test_settle_completes_a_commit_from_before_a_restore_while_the_deployment_is
     rig.settings = Settings(paused=True)
     assert rig.client
     ops.command("settle")
-    assert (rig.balances(), rig.prepared()) == ([90, 110], [0, 0])
+    assert rig.balances() == [90, 110]
+    assert rig.prepared() == [0, 0]
 
 
 def test_a_restore_parks_an_order_instead_of_copying_its_decision(rig, ops):
@@ -288,7 +312,9 @@ def test_a_restore_parks_an_order_instead_of_copying_its_decision(rig, ops):
     assert ops.violations() == ["durability"]
     ops.command("retry", transaction, "--yes")
     assert resumed(rig).committed
-    assert (rig.balances(), rig.east.calls, rig.prepared()) == ([90, 110], 1, [0, 0])
+    assert rig.balances() == [90, 110]
+    assert rig.east.calls == 1
+    assert rig.prepared() == [0, 0]
 
 
 @pytest.mark.slow
@@ -300,7 +326,8 @@ def test_a_decider_that_has_lost_receipts_gives_no_answer(rig, ops):
         sql(rig.urls[0], "UPDATE accounts SET balance = 100")
         assert rig.client
         until(lambda: ops.command("status")["databases"]["east"]["has_lost"])
-        assert (ops.stored().decided, rig.prepared()) == (None, [0, 1])
+        assert ops.stored().decided is None
+        assert rig.prepared() == [0, 1]
         ops.command("settle", "--accept-loss", "east")
         assert resumed(rig).committed
     assert rig.balances() == [90, 110]
@@ -316,7 +343,9 @@ def test_forget_clears_the_copy_of_the_decision(rig, ops):
     assert rows_of(rig, has_value) == 1
     until(lambda: ops.stored().ended_ms)
     ops.command("forget", outcome.transaction, "--yes", "--reason", "ticket 1")
-    assert (rows_of(rig, has_value), rows_of(rig, "execution > 0"), ops.violations()) == (0, 1, [])
+    assert rows_of(rig, has_value) == 0
+    assert rows_of(rig, "execution > 0") == 1
+    assert ops.violations() == []
 
 
 @pytest.mark.slow
@@ -328,7 +357,10 @@ def test_a_receipt_holds_a_return_value_of_five_megabytes(rig, ops):
     value = random.Random(1).randbytes(2_500_000).hex()
     with in_doubt(ops, large, commits=True):
         is_intact = resumed(rig).value == value
-    assert (is_intact, rig.balances()[0], rig.east.calls, ops.violations()) == (True, 101, 1, [])
+    assert is_intact is True
+    assert rig.balances()[0] == 101
+    assert rig.east.calls == 1
+    assert ops.violations() == []
 
 
 @pytest.mark.postgres_only
@@ -340,7 +372,9 @@ def test_it_works_behind_a_pooler_in_transaction_mode(rig, ops, commits):
             assert rig.run(transfer, 1).committed
         with in_doubt(ops, purchase, commits=commits):
             assert resumed(rig).value == [111, 89]
-        assert (rig.balances(), rig.cards.calls, ops.violations()) == ([89, 111], CAPTURED, [])
+        assert rig.balances() == [89, 111]
+        assert rig.cards.calls == CAPTURED
+        assert ops.violations() == []
         rig.stop()
 
 
@@ -353,7 +387,8 @@ def test_one_service_has_direct_steps_and_commits_last(rig, ops):
     install_till(rig).commits_last = True
     with instead_of_first_commit(lose_commit):
         assert rig.run(both).committed
-    assert (journal(rig), ops.violations()) == (["take 1", "add 5", "commit 1 (99)"], [])
+    assert journal(rig) == ["take 1", "add 5", "commit 1 (99)"]
+    assert ops.violations() == []
 
 
 def test_it_commits_while_a_direct_step_is_still_being_undone(rig, ops):
@@ -378,12 +413,14 @@ def test_it_commits_while_a_direct_step_is_still_being_undone(rig, ops):
     rig.east.hooks["release 1"] = await_proposal
     with patch.object(FlowDriver, "_commit", note_proposal):
         assert rig.run(falls_back).committed
-    assert (journal(rig), rig.balances()[0]) == (["hold 1", "release 1"], 100)
+    assert journal(rig) == ["hold 1", "release 1"]
+    assert rig.balances()[0] == 100
     assert ops.violations() == []
 
 
 def test_a_tombstone_only_rises_gives_way_to_later_executions_and_expires(rig):
-    transaction, first = make_id(1_000, 0, 1, 1), first_execution(1)
+    transaction = make_id(1_000, 0, 1, 1)
+    first = first_execution(1)
 
     def connected():
         return closing(Connector(rig.east).connect("store"))
@@ -405,7 +442,8 @@ def test_a_tombstone_only_rises_gives_way_to_later_executions_and_expires(rig):
         assert connection.fence(Vote(transaction, first + 9)) == receipt
         with pytest.raises(Exception, match="raytx_receipts"):
             insert(first + 4, 2)
-        kept, expired = make_id(1_000, 0, 1, 2), make_id(1_000, 0, 1, 3)
+        kept = make_id(1_000, 0, 1, 2)
+        expired = make_id(1_000, 0, 1, 3)
         for other in (kept, expired):
             connection.fence(Vote(other, first))
         connection.purge(Retention(receipt.sealed_ms + 600_000, frozenset({kept})), ())
@@ -426,9 +464,11 @@ def test_a_deferred_check_aborts_the_order_and_leaves_a_tombstone(rig):
         "ON doomed INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION refuse()",
     )
     outcome = rig.run(dangling)
-    assert (outcome.code, tombstones(rig)) == ("E_SERVICE_DEFINITION", 1)
+    assert outcome.code == "E_SERVICE_DEFINITION"
+    assert tombstones(rig) == 1
     assert "refused to commit" in outcome.message
-    assert (rig.balances(), rig.cards.calls) == ([100, 100], ["prepare card", "rollback card"])
+    assert rig.balances() == [100, 100]
+    assert rig.cards.calls == ["prepare card", "rollback card"]
 
 
 @pytest.mark.postgres_only
@@ -479,7 +519,8 @@ def test_a_cancelled_wait_for_a_standby_is_noticed_although_warnings_are_hidden(
         PostgresServer(client_min_messages="error") as server,
         BanksRig(server, tmp_path / "quiet") as quiet,
     ):
-        quiet.east.commits_last, quiet.west = True, rig.west
+        quiet.east.commits_last = True
+        quiet.west = rig.west
         assert quiet.run(at_east).committed
         require_standby("absent")
         handle = quiet.submit(paid)
@@ -489,7 +530,8 @@ def test_a_cancelled_wait_for_a_standby_is_noticed_although_warnings_are_hidden(
         assert quiet.cards.calls == ["prepare card"]
         require_standby("")
         assert handle.applied().answer(WAIT_S).committed
-        assert (quiet.balances()[0], quiet.cards.calls) == (102, CAPTURED)
+        assert quiet.balances()[0] == 102
+        assert quiet.cards.calls == CAPTURED
 
 
 @pytest.mark.postgres_only

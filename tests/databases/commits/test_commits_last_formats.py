@@ -37,7 +37,8 @@ def test_existing_data_is_converted_before_the_first_commit_and_for_good(rig, pl
         at_commit.append(format_of(rig.data))
         return commit()
 
-    at_commit, after_runs = [], []
+    at_commit = []
+    after_runs = []
     with instead_of_first_commit(note_format):
         for commits_last in (False, True, True, False):
             rig.east.commits_last = commits_last
@@ -56,7 +57,8 @@ def test_data_that_has_never_run_gets_no_notice(rig, plain_format, caplog):
     place.prepare()
     place.create_stores(())
     assert rig.run(transfer, 1).committed
-    assert (format_of(rig.data), caplog.text.count(NO_WAY_BACK)) == (plain_format + 2, 0)
+    assert format_of(rig.data) == plain_format + 2
+    assert caplog.text.count(NO_WAY_BACK) == 0
 
 
 @pytest.mark.slow
@@ -71,11 +73,14 @@ def test_copies_and_backups_keep_the_format_and_the_deciders(rig, ops, tmp_path)
     with in_doubt(ops, purchase, commits=True):
         deciders = deciders_in(rig.data)
     rig.east.commits_last = False
-    database, directory = new_database(rig.server, "SELECT"), str(tmp_path / "returned")
+    database = new_database(rig.server, "SELECT")
+    directory = str(tmp_path / "returned")
     copy_to(database)
     copy_to(directory)
     copies = [database, directory, tmp_path / "backup-27", tmp_path / "backup-26"]
     assert [format_of(one) for one in copies] == [27, 26, 26, 26]
     assert [deciders_in(one) for one in copies] == [deciders] * 4 != [[]] * 4
     assert rig.client.lookup(key="order").applied().answer(WAIT_S).value == [110, 90]
-    assert (rig.balances(), rig.east.calls, ops.violations()) == ([90, 110], 1, [])
+    assert rig.balances() == [90, 110]
+    assert rig.east.calls == 1
+    assert ops.violations() == []

@@ -54,7 +54,8 @@ def test_deployments_with_equal_ids_share_no_sessions_votes_or_receipts(connecti
     session.seal(Seal(RECEIPT, None))
     assert (other.votes(), other.finish(VOTE, commits=False)) == ({}, False)
     assert own.finish(VOTE, commits=True)
-    assert (other.look_up("order"), other.number_of(VOTE)) == ((None, 0), 0)
+    assert other.look_up("order") == (None, 0)
+    assert other.number_of(VOTE) == 0
     begin(other).seal(Seal(RECEIPT, None))
     assert other.finish(VOTE, commits=True)
 
@@ -68,13 +69,16 @@ def test_the_lock_timeout_ends_a_wait_before_the_statement_timeout(connections):
 
 
 def test_a_purge_spares_the_receipts_of_a_loss_that_is_open(connections):
-    (own, _), now_ms = connections, int(time.time() * 1_000)
+    (own, _) = connections
+    now_ms = int(time.time() * 1_000)
     began = {"asleep": now_ms - 2 * HOUR_MS, "later": now_ms, "newest": now_ms + 1}
     for number, (name, began_ms) in enumerate(began.items(), 1):
-        own.rows(own.insertion(Receipt(name, oldest_id(began_ms), 1, number, b"")))
+        own.rows(
+            own.insertion(Receipt(name, oldest_id(began_ms), execution=1, number=number, steps=b""))
+        )
 
     def kept(restored_ms: int) -> list[str]:
-        loss = Loss(restored_ms, now_ms - HOUR_MS, 0, 0, is_counted=False)
+        loss = Loss(restored_ms, now_ms - HOUR_MS, turns=0, decisions=0, is_counted=False)
         own.purge(Retention(now_ms + 2 * HOUR_MS), [loss])
         return [name for name in began if own.look_up(name)[0]]
 
@@ -83,10 +87,13 @@ def test_a_purge_spares_the_receipts_of_a_loss_that_is_open(connections):
 
 
 def test_a_purge_spares_a_lost_order_whose_row_was_rewritten_after_the_loss(connections):
-    (own, _), now_ms = connections, int(time.time() * 1_000)
+    (own, _) = connections
+    now_ms = int(time.time() * 1_000)
     began = {"lost": now_ms - 2 * HOUR_MS, "later": now_ms, "newest": now_ms + 1}
     for number, (name, began_ms) in enumerate(began.items(), 1):
-        own.rows(own.insertion(Receipt(name, oldest_id(began_ms), 1, number, b"")))
-    loss = Loss(now_ms - HOUR_MS, now_ms - 3 * HOUR_MS, 0, 0, is_counted=False)
+        own.rows(
+            own.insertion(Receipt(name, oldest_id(began_ms), execution=1, number=number, steps=b""))
+        )
+    loss = Loss(now_ms - HOUR_MS, now_ms - 3 * HOUR_MS, turns=0, decisions=0, is_counted=False)
     own.purge(Retention(now_ms + 2 * HOUR_MS), [loss])
     assert [name for name in began if own.look_up(name)[0]] == ["lost", "newest"]

@@ -22,7 +22,8 @@ def test_only_the_guilty_step_is_refused(rig, monkeypatch):
         await tx.step("east.add", (9, 1))
         await tx.step("east.run", ["SELECT 1"])
 
-    crashes, run = [], DatabaseLane._run
+    crashes = []
+    run = DatabaseLane._run
     monkeypatch.setattr(DatabaseLane, "_run", crash_in_run)
     handles = [rig.submit(bad), *(rig.submit(transfer, 1, account) for account in range(4))]
     codes = [handle.outcome(WAIT_S).code for handle in handles]

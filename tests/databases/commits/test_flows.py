@@ -16,7 +16,8 @@ pytestmark = pytest.mark.each_dialect
 def test_both_databases_commit_or_neither(rig):
     assert rig.run(transfer, 30).value == [130, 70]
     assert rig.run(transfer, 71).code == "NO_FUNDS"
-    assert (rig.balances(), rig.prepared()) == ([70, 130], [0, 0])
+    assert rig.balances() == [70, 130]
+    assert rig.prepared() == [0, 0]
 
 
 @pytest.mark.slow
@@ -39,7 +40,8 @@ def test_a_flow_falls_back_to_a_provider_and_returns_to_its_database(rig):
         return [await tx.step("east.add", (0, -1)), await tx.step("points.earn", 1)]
 
     assert rig.run(order).value == [98, 2]
-    assert (rig.balances(), rig.cards.calls) == ([98, 100], ["prepare visa", "commit visa"])
+    assert rig.balances() == [98, 100]
+    assert rig.cards.calls == ["prepare visa", "commit visa"]
     assert rig.east.calls == 2
 
 
@@ -101,15 +103,19 @@ def test_deadlocks_across_databases_need_no_lock_timeout(rig, connections):
         await tx.step(f"{second}.add", (0, 1))
 
     for bank in (rig.east, rig.west):
-        bank.connections_max, bank.lock_timeout_ms, bank.statement_timeout_ms = connections, 0, 0
+        bank.connections_max = connections
+        bank.lock_timeout_ms = 0
+        bank.statement_timeout_ms = 0
     handles = [rig.submit(order, direction).applied() for direction in (1, -1) * 4]
     assert {one.answer(WAIT_S).code for one in handles} == {""}
-    assert (rig.balances(), rig.cards.calls.count("prepare visa")) == ([108, 108], 8)
+    assert rig.balances() == [108, 108]
+    assert rig.cards.calls.count("prepare visa") == 8
 
 
 def test_a_flow_runs_again_until_another_program_releases_its_row(rig):
     # Without a statement timeout, only the lock timeout can end the wait.
-    rig.east.lock_timeout_ms, rig.east.statement_timeout_ms = 20, 0
+    rig.east.lock_timeout_ms = 20
+    rig.east.statement_timeout_ms = 0
     with rig.dialect.transaction(rig.urls[0]) as other:
         other.execute("UPDATE accounts SET balance = 50")
         handle = rig.submit(transfer, 5)
@@ -153,7 +159,8 @@ def test_a_statement_that_cannot_take_part_changes_nothing(rig, statements, word
     message = rig.run(order).message
     assert words in message
     assert "hunter2" not in message
-    assert (rig.balances(), rig.prepared()) == ([100, 100], [0, 0])
+    assert rig.balances() == [100, 100]
+    assert rig.prepared() == [0, 0]
 
 
 @pytest.mark.postgres_only

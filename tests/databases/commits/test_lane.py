@@ -101,4 +101,5 @@ def test_the_cursor_of_a_failed_handler_does_not_disturb_later_steps(rig):
         await tx.step("east.peek", None, prepare_retry=replace(ONCE, attempts_max=2))
 
     rig.east = Reader("east", rig.urls[0])
-    assert (rig.run(order).message, rig.east.calls) == ("", 1)
+    assert rig.run(order).message == ""
+    assert rig.east.calls == 1

@@ -27,7 +27,8 @@ def test_the_books_are_exact_and_nothing_stays_prepared(
         banks.servers[name].start()
         votes_in_crashes[name] += len(banks.votes(name))
 
-    data, victims = tmp_path / "data", VICTIMS * max(TRANSFERS // 500, 1)
+    data = tmp_path / "data"
+    victims = VICTIMS * max(TRANSFERS // 500, 1)
     votes_in_crashes = Counter()
     with BankRun(new_mysql, tmp_path, monkeypatch) as banks:
         banks.callback(banks.raytx, data, "down")

@@ -17,11 +17,14 @@ def test_a_repeated_commit_is_answered_from_its_receipt(rig, monkeypatch):
         existed.append(finish(*arguments, **options))
         return existed[-1]
 
-    acknowledge, finish = DatabaseCore._acknowledge, DatabaseConnection.finish
-    answers, existed = [], []
+    acknowledge = DatabaseCore._acknowledge
+    finish = DatabaseConnection.finish
+    answers = []
+    existed = []
     monkeypatch.setattr(DatabaseCore, "_acknowledge", acknowledge_and_repeat)
     monkeypatch.setattr(DatabaseConnection, "finish", noted_finish)
     assert rig.run(transfer, 30).committed
     until(lambda: len(answers) >= 4)
     assert not any(is_missing for _, is_missing in answers)
-    assert (existed, rig.balances()) == ([True, True], [70, 130])
+    assert existed == [True, True]
+    assert rig.balances() == [70, 130]

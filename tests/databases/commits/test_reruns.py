@@ -15,7 +15,8 @@ from databases import checkout_under_kills as program
 from databases.banks import Script, new_database, sql
 from polling import WAIT_S, until
 
-ORDERS, KILLS = int(os.environ.get("RERUN_ORDERS", "24")), int(os.environ.get("RERUN_KILLS", "1"))
+ORDERS = int(os.environ.get("RERUN_ORDERS", "24"))
+KILLS = int(os.environ.get("RERUN_KILLS", "1"))
 
 
 @pytest.mark.slow
@@ -56,7 +57,8 @@ def test_a_row_that_another_program_has_locked_costs_no_further_call(rig, key):
         return len(waits - {None}) > 3
 
     waits = set()
-    rig.functions["order"], rig.east.lock_timeout_ms = order, 400
+    rig.functions["order"] = order
+    rig.east.lock_timeout_ms = 400
     with psycopg.connect(rig.urls[0]) as other:
         other.execute("SELECT FROM accounts WHERE id = 0 FOR UPDATE")
         rig.submit(order if key == "order" else parent, key="order")
@@ -84,12 +86,11 @@ def test_another_writer_causes_at_most_five_charges_and_the_outcome_names_the_cu
     outcome = rig.submit(order).applied().answer(WAIT_S)
     calls = [call.split()[0] for call in set(rig.cards.calls)]
     if locks_first:
-        assert (outcome.committed, calls.count("prepare")) == (True, 1)
+        assert outcome.committed is True
+        assert calls.count("prepare") == 1
     else:
-        assert (outcome.code, calls.count("prepare"), calls.count("rollback")) == (
-            "E_FINGERPRINT",
-            5,
-            5,
-        )
+        assert outcome.code == "E_FINGERPRINT"
+        assert calls.count("prepare") == 5
+        assert calls.count("rollback") == 5
         assert "'east'" in outcome.message
         assert "lock those rows before the call, or leave generated ids out" in outcome.message

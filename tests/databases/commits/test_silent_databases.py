@@ -82,7 +82,8 @@ def test_a_handler_that_waits_for_a_lock_or_for_nothing_is_kept(proxy, url, step
 
 def test_a_copy_that_waits_for_its_source_is_kept(proxy, url, steps_of):
     steps = steps_through(proxy, url, steps_of, "psycopg2")
-    lines, is_ready = [b"7\n", b""], Event()
+    lines = [b"7\n", b""]
+    is_ready = Event()
 
     def read(_size):
         is_ready.wait(WAIT_S)

@@ -25,7 +25,9 @@ async def deposit(tx, account):
 
 
 def test_the_orders_for_a_locked_row_leave_connections_to_the_others(rig):
-    rig.east.connections_max, rig.east.lock_timeout_ms, rig.east.statement_timeout_ms = 3, 0, 0
+    rig.east.connections_max = 3
+    rig.east.lock_timeout_ms = 0
+    rig.east.statement_timeout_ms = 0
     with rig.dialect.transaction(rig.urls[0]) as other:
         other.execute("SELECT 1 FROM accounts WHERE id = 0 FOR UPDATE")
         blocked = [rig.submit(deposit, 0) for _ in range(6)]
@@ -69,7 +71,8 @@ def test_queries_run_side_by_side_up_to_their_limit(rig):
             pair.wait(WAIT_S)
             return db.info.backend_pid
 
-    rig.east, pair = Reports("east", rig.urls[0]), threading.Barrier(2)
+    rig.east = Reports("east", rig.urls[0])
+    pair = threading.Barrier(2)
     handles = [rig.client.query(rig.east.query_meet, number) for number in range(2)]
     assert len({handle.answer() for handle in handles}) == 2
     handles = [rig.client.query(rig.east.query_run, "SELECT pg_backend_pid()") for _ in range(20)]
@@ -87,14 +90,19 @@ def test_a_running_callback_locks_nothing_and_is_waited_for(rig):
     rig.east = Mailer("east", rig.urls[0])
     rig.submit(deposit, 0)
     assert begun.wait(WAIT_S)
-    report = live_reports(record := place_at(rig.data).record())["east"]
-    assert (report.prepared, report.votes, report.callbacks) == (0, [], 1)
+    record = place_at(rig.data).record()
+    report = live_reports(record)["east"]
+    assert report.prepared == 0
+    assert report.votes == []
+    assert report.callbacks == 1
     await_callbacks(record, may_end.set)
     assert ended.is_set()
 
 
 def test_several_locked_rows_leave_a_connection_too(rig):
-    rig.east.connections_max, rig.east.lock_timeout_ms, rig.east.statement_timeout_ms = 4, 0, 0
+    rig.east.connections_max = 4
+    rig.east.lock_timeout_ms = 0
+    rig.east.statement_timeout_ms = 0
     sql(rig.urls[0], "INSERT INTO accounts SELECT id + 1000, 0 FROM accounts WHERE id < 4")
     with ExitStack() as holders:
         for account in range(1000, 1004):
@@ -118,7 +126,8 @@ def test_an_endless_async_query_is_stopped(rig, monkeypatch, way):
                     await asyncio.sleep(0.01)
             return await db.scalar(select(1))
 
-    rig.east, is_over = Reports("east", rig.urls[0]), False
+    rig.east = Reports("east", rig.urls[0])
+    is_over = False
     assert rig.client.query(rig.east.query_loop, "").answer() == 1
     try:
         with monkeypatch.context() as patch:

@@ -42,7 +42,8 @@ def test_an_unusable_value_is_ignored_with_a_warning(workers, lanes):
 @pytest.mark.parametrize(("workers", "count"), [(None, 1), (16, 16), (property(lambda _: 2), 2)])
 def test_a_usable_value_gets_no_warning(workers, count):
     service = type("Shop", (Plain,), {"workers": workers})()
-    assert (workers_of(service), list(ignored_attributes(service))) == (count, [])
+    assert workers_of(service) == count
+    assert list(ignored_attributes(service)) == []
 
 
 def test_the_in_process_mode_starts_no_workers(rig):
@@ -53,14 +54,18 @@ def test_the_in_process_mode_starts_no_workers(rig):
 
 @pytest.mark.parametrize(("decision", "expected"), [("COMMIT", ["called"]), ("ROLLBACK", [])])
 def test_callbacks_follow_a_decision_of_another_process(url, steps_of, decision, expected):
-    steps, calls = steps_of(Plain(url)), []
+    steps = steps_of(Plain(url))
+    calls = []
     steps.run(lambda _: LOAN.get().callbacks.append(lambda: calls.append("called")))
     assert steps.seal() is None
     job = jobs.CallBack(tuple(steps.shared.sealed))
-    assert (steps._lane.do(job), calls) == (list(job.votes), [])
+    assert steps._lane.do(job) == list(job.votes)
+    assert calls == []
     gid = sql(url, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()")
     sql(url, f"{decision} PREPARED '{gid}'")
-    assert (steps._lane.do(job), steps._lane.do(job), calls) == ([], [], expected)
+    assert steps._lane.do(job) == []
+    assert steps._lane.do(job) == []
+    assert calls == expected
 
 
 @pytest.mark.slow
@@ -80,7 +85,8 @@ def test_a_reload_adds_workers_that_run_existing_code(url, tmp_path, monkeypatch
 
     monkeypatch.setenv("RAYTX_SITE_URL", url)
     monkeypatch.setenv("CALLBACKS", str(tmp_path))
-    code, posts = tmp_path / "code", []
+    code = tmp_path / "code"
+    posts = []
     code.mkdir()
     (code / "posts.py").write_text(SOURCE)
     with ExitStack() as stack:
@@ -129,7 +135,8 @@ def test_a_workers_callbacks_run_once_whatever_happens_to_a_last_commit(
         assert posted.result(WAIT_S)
 
     url = new_database(server, "CREATE TABLE posts (id serial, name text)")
-    code, callbacks = tmp_path / "code", tmp_path / "callbacks"
+    code = tmp_path / "code"
+    callbacks = tmp_path / "callbacks"
     code.mkdir()
     shutil.copy((Path(__file__).parents[1] / "deciding_site.py"), code)
     with SilencingProxy(socket_of(server)) as proxy, ExitStack() as stack:

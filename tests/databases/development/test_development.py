@@ -36,7 +36,9 @@ class Prompt(io.StringIO):
 
 
 class Desk(DatabaseService):
-    name, lock_timeout_ms, runs = "desk", 20, 0
+    name = "desk"
+    lock_timeout_ms = 20
+    runs = 0
 
     def transact_run(self, db: psycopg.Connection, statement: str) -> None:
         self.runs += 1
@@ -84,9 +86,11 @@ def test_a_breakpoint_in_any_handler_stops_the_clock(url, raytx_connect, handler
 
 
 def test_wrong_sql_fails_fast_but_a_lock_conflict_is_retried(url, raytx_connect):
-    client = raytx_connect(app_of(desk := Desk(url)), Settings(fail_fast=True))
+    desk = Desk(url)
+    client = raytx_connect(app_of(desk), Settings(fail_fast=True))
     outcome = client.submit("work", Job(handler="run", statement="TABLE ntoes")).outcome(WAIT_S)
-    assert (outcome.code, desk.runs) == ("E_SERVICE_ERROR", 1)
+    assert outcome.code == "E_SERVICE_ERROR"
+    assert desk.runs == 1
     with psycopg.connect(url) as other:
         other.execute("LOCK notes")
         handle = client.submit("work", Job(handler="run", statement="TABLE notes"))

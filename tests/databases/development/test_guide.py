@@ -65,7 +65,8 @@ def test_members_service_with_the_engine_of_members(rig, with_members):
 def test_the_example(server, tmp_path, monkeypatch):
     write_examples(tmp_path)
     for schema in blocks("sql", PAGE):
-        (file := tmp_path / schema.split()[1]).write_text(schema)
+        file = tmp_path / schema.split()[1]
+        file.write_text(schema)
         monkeypatch.setenv(f"RAYTX_{file.stem.upper()}_URL", new_database(server, schema))
     shown, _, test = blocks("console", PAGE)
     assert (

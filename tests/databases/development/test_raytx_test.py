@@ -41,8 +41,14 @@ def check(server, tmp_path, monkeypatch):
             tx.start("order", script, key=tx.transaction)
 
         def flow(function, services):
-            name, example = function.__name__, lambda _: {"name": ""}
-            return Flow(name=name, input=Script, run=function, services=services, example=example)
+            name = function.__name__
+            return Flow(
+                name=name,
+                input=Script,
+                run=function,
+                services=services,
+                example=lambda _: {"name": ""},
+            )
 
         services = [Bank("east", pytest.fail), Bank("west", pytest.fail), Cards(), Points()]
         monkeypatch.setitem(sys.modules, "banks_app", module := ModuleType("banks_app"))
@@ -58,7 +64,8 @@ def check(server, tmp_path, monkeypatch):
 def test_a_sound_flow_passes_and_the_other_flows_are_simulated(check):
     results = check(NEW_ID, parts=("contract", "simulator"))
     assert results.ok, [str(one) for one in results.contracts]
-    assert (results.unsimulated, list(results.explored)) == (["order"], ["earn"])
+    assert results.unsimulated == ["order"]
+    assert list(results.explored) == ["earn"]
 
 
 @pytest.mark.parametrize(
@@ -137,7 +144,8 @@ def test_an_escaped_write_is_found_and_misses_the_real_database(check, server, t
             with ThreadPoolExecutor() as threads:
                 threads.submit(super().write, statement).result()
 
-    Leaky.engine = new_engine(real := new_database(server), "psycopg2", poolclass=QueuePool)
+    real = new_database(server)
+    Leaky.engine = new_engine(real, "psycopg2", poolclass=QueuePool)
     Leaky.engine.connect().close()
     assert {found.rule for found in report_on(server, tmp_path, Leaky()).findings} == {
         Rule.CONFINED
@@ -188,7 +196,8 @@ def test_the_error_names_what_is_missing(check, postgres):
 
 
 def test_a_dump_may_name_roles_that_the_server_lacks(server, tmp_path):
-    (dump := tmp_path / "dump.sql").write_text("""CREATE TABLE sales (clerk text);
+    dump = tmp_path / "dump.sql"
+    dump.write_text("""CREATE TABLE sales (clerk text);
 ALTER TABLE public.sales OWNER TO shop_owner;
 INSERT INTO sales VALUES ('TO shop_owner');
 CREATE POLICY own ON public.sales TO postgres, "Night Shift" USING (true);

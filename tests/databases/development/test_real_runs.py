@@ -59,7 +59,8 @@ class Hire(BaseModel):
 
 
 class Deposits(Service):
-    name, call_ms_max = "deposits", 1_000
+    name = "deposits"
+    call_ms_max = 1_000
 
     async def prepare_take(self, call: Call, cents: int) -> None:
         await asyncio.sleep(0)
@@ -73,7 +74,8 @@ class Deposits(Service):
 
 
 class Harbour(DatabaseService):
-    name, transaction_isolation = "harbour", "READ COMMITTED"
+    name = "harbour"
+    transaction_isolation = "READ COMMITTED"
 
     def prepare_reserve(self, db: Session, hire: Hire) -> Refused | None:
         taken = db.execute(sa.text("UPDATE boats SET free = free - 1 WHERE free > 0"))
@@ -86,7 +88,8 @@ class Harbour(DatabaseService):
         db.execute(sa.text("INSERT INTO hires (boat, cents) VALUES (0, :cents)"), hire.model_dump())
 
     def audit(self, db: Session, rows, *, purged=False) -> ServiceAudit:
-        free, hired = db.scalar(FREE), db.scalar(sa.text("SELECT count(*) FROM hires"))
+        free = db.scalar(FREE)
+        hired = db.scalar(sa.text("SELECT count(*) FROM hires"))
         is_right = free >= 0 and free + hired == 3
         return ServiceAudit({"free": free}, [] if is_right else [f"{free} + {hired} boats"])
 
@@ -329,7 +332,8 @@ def test_scenarios_begin_with_the_same_rows_and_stay_readable(servers):
     paid = hire.signalled(returned, True).crash("harbour", "on receiving", what="commands", nth=2)
     first = paid.expect("COMMITTED", reserve="COMMITTED", book="COMMITTED")
     late = hire.expect("ABORTED", "E_WAIT_TIMEOUT", reserve="ROLLED_BACK", book="")
-    assert (late.totals("harbour"), late.captured("deposits")) == ({"free": 3}, 0)
+    assert late.totals("harbour") == {"free": 3}
+    assert late.captured("deposits") == 0
     again = paid.run()
     for ended in (first, again):
         rows = ended.database("harbour", sa.Connection).execute(sa.text("SELECT * FROM hires"))
@@ -375,7 +379,8 @@ def test_the_rows_are_put_back_without_firing_triggers(servers):
         db = paid.expect("COMMITTED").database("harbour")
         assert db.scalars(sa.text("SELECT name FROM names")).all() == ["2"]
         note, text = db.execute(sa.text("SELECT note, t FROM hires WHERE id = 1")).one()
-        assert (note, "100%" in str(text)) == (b"\xff'", True)
+        assert note == b"\xff'"
+        assert "100%" in str(text)
 
 
 @on_postgres

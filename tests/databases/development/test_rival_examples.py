@@ -44,7 +44,8 @@ class Enrolment(BaseModel):
 
 
 class School(DatabaseService):
-    name, transaction_isolation = "school", "READ COMMITTED"
+    name = "school"
+    transaction_isolation = "READ COMMITTED"
 
     def transact_run(
         self, db: Session, request: tuple[list[str], Enrolment]
@@ -176,7 +177,9 @@ def test_a_lock_in_one_database_can_protect_another(check, tmp_path, steps, haza
 )
 def test_direct_steps_race_within_a_step_and_between_steps(check, steps, words):
     class Direct(DatabaseService):
-        name, prepare_run, rollback_run = "school", School.transact_run, None
+        name = "school"
+        prepare_run = School.transact_run
+        rollback_run = None
 
     warnings = check(flow_of("enrol", Direct(), steps, example=example))[0].warnings
     assert len(warnings) == bool(words), warnings
@@ -190,7 +193,8 @@ def test_the_undos_of_the_last_step_race_too(check, is_direct):
     giving = [READ.replace("free", "free + 1"), WRITE.replace(" - 1", "")]
 
     class Direct(DatabaseService):
-        name, prepare_run = "school", School.transact_run
+        name = "school"
+        prepare_run = School.transact_run
 
         def rollback_run(
             self, db: Session, request: tuple[list[str], Enrolment], result: Enrolment
@@ -225,7 +229,8 @@ def test_examples_race_while_a_web_service_repeats_its_answers(server, tmp_path)
     lent = {("lend", encode_plain(0)): StepAnswer("lend", encode_plain(7))}
     harnesses = {"school": Mock(statements=[READ]), "library": Mock(answers=lent)}
     servers = Servers(find_url(server.url), "", tmp_path)
-    clean, app = [ContractReport("school", 0, 0, {}, {}, ())], App(flows=[enrol])
+    clean = [ContractReport("school", seed=0, cases=0, checks={}, answers={}, findings=())]
+    app = App(flows=[enrol])
     reports = with_races(clean, app, ["enrol"], harnesses, servers=servers, real=pytest.fail)
     assert hazards_of(reports) == "unlocked_read"
 
@@ -282,7 +287,8 @@ def test_examples_race_through_django(check):
 def test_a_schema_that_can_run_only_once_costs_a_check_but_fails_none(check, tmp_path):
     (tmp_path / "school.sql").write_text(f"CREATE ROLE teacher; {SCHEMA}")
     reports = check(flow_of("enrol", School(), [[READ, WRITE]], example=example))
-    assert (reports[0].ok, reports[0].warnings) == (True, ())
+    assert reports[0].ok is True
+    assert reports[0].warnings == ()
     assert any("not checked" in note and "already exists" in note for note in reports[0].notes)
 
 

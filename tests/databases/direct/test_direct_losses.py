@@ -47,7 +47,8 @@ def test_a_resubmitted_order_takes_its_lost_steps_over(rig, till, ops):
     assert listed(ops) == [("order", "take", "APPLIED")]
     assert "step 'take' of the order 'order' as APPLIED" in ops.audit().examples[0].text
     rig.submit(sleeper, key="order").waiting().answer(WAIT_S)
-    assert (listed(ops), ops.violations()) == ([], [])
+    assert listed(ops) == []
+    assert ops.violations() == []
     rig.client.cancel(key="order").outcome(WAIT_S)
     until(lambda: journal(rig), ["take 10", "undo 10 (90, E_CANCELLED)"])
 
@@ -64,13 +65,15 @@ def test_a_lost_paid_order_is_neither_charged_again_nor_cancelled(rig, till, ops
     ops.operator.resolve("order", who="me", reason="served")
     assert handle.applied().answer(WAIT_S).committed
     assert rig.cards.calls == ["prepare card", "commit card"]
-    assert (journal(rig), ops.violations()) == (["hold 10"], [])
+    assert journal(rig) == ["hold 10"]
+    assert ops.violations() == []
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kinds", [("hold", "add"), ("add", "hold")])
 def test_a_lost_order_is_recognised_although_its_step_has_changed_its_kind(rig, till, ops, kinds):
-    requests, (operation, later) = {"hold": 10, "add": (0, -10)}, kinds
+    requests = {"hold": 10, "add": (0, -10)}
+    (operation, later) = kinds
 
     async def changing(tx):
         await tx.step(f"east.{operation}", requests[operation], name="take")
@@ -80,7 +83,8 @@ def test_a_lost_order_is_recognised_although_its_step_has_changed_its_kind(rig, 
     operation = later
     rig.submit(changing, key="order")
     assert ops.await_parking().code == "E_FAILOVER"
-    assert (rig.cards.calls.count("commit card"), rig.balances()[0]) == (1, 90)
+    assert rig.cards.calls.count("commit card") == 1
+    assert rig.balances()[0] == 90
 
 
 @pytest.mark.slow

@@ -56,7 +56,7 @@ def book(db, account, amount):
 class OnSession(DatabaseService):
     name = "east"
     transaction_isolation = "READ COMMITTED"
-    refusals = {OverdrawnError: "NO_FUNDS"}  # noqa: RUF012
+    refusals = {OverdrawnError: "NO_FUNDS"}
 
     def prepare_pay(self, db: Session, payment: Payment) -> Paid:
         return take(db, payment)
@@ -97,7 +97,8 @@ def check_payments(rig):
     assert rig.run(pay, 10).value == 90
     assert rig.run(pay, 20, True).code == "DECLINED"
     assert rig.run(pay, 91).code == "NO_FUNDS"
-    assert (rig.balances(0)[0], rig.balances(1)[0]) == (90, 190)
+    assert rig.balances(0)[0] == 90
+    assert rig.balances(1)[0] == 190
 
 
 @pytest.mark.each_dialect
@@ -122,7 +123,8 @@ def test_on_commit_runs_once_after_the_commit_of_each_handler(rig, monkeypatch):
         hooks[handler]()
 
     class Shop(DjangoService):
-        name = alias = "east"
+        name = "east"
+        alias = "east"
 
         def prepare_take(self, db, amount: int) -> Refused | None:
             change("prepare", -amount)
@@ -163,7 +165,9 @@ def test_serializable_handlers_that_read_and_then_write_lose_no_update(rig, ops)
     install_till(rig, Careless).transaction_isolation = "SERIALIZABLE"
     handles = [rig.submit(order, number).applied() for number in range(12)]
     assert [one.answer(WAIT_S).code for one in handles] == ["", "DECLINED"] * 6
-    assert (rig.balances()[0], len(journal(rig)), ops.violations()) == (94, 24, [])
+    assert rig.balances()[0] == 94
+    assert len(journal(rig)) == 24
+    assert ops.violations() == []
 
 
 class Explaining(Cards):

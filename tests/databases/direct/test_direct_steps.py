@@ -44,7 +44,8 @@ def test_an_abort_undoes_the_steps_newest_first(rig, till, ops):
     till.hooks["undo 20 (70, DECLINED)"] = failing(2)
     assert rig.run(declined).code == "DECLINED"
     assert journal(rig)[2:] == ["undo 20 (70, DECLINED)", "undo 10 (90, DECLINED)"]
-    assert (rig.balances()[0], ops.violations()) == (100, [])
+    assert rig.balances()[0] == 100
+    assert ops.violations() == []
 
 
 @pytest.mark.slow
@@ -62,7 +63,8 @@ def test_a_refusal_has_no_effect_and_no_undo(rig, till):
         await tx.step("east.take", 101)
 
     assert rig.run(greedy).code == "NO_FUNDS"
-    assert (journal(rig), rig.balances()[0]) == ([], 100)
+    assert journal(rig) == []
+    assert rig.balances()[0] == 100
 
 
 def test_an_abandoned_step_is_undone_before_the_flow_sleeps(rig, till, ops):
@@ -106,7 +108,8 @@ def test_a_returned_value_discards_the_writes_and_parks_the_step(rig, till, ops,
     till.hooks[line] = lambda: Refused("TOO_LATE", "it has left")
     handle = rig.submit(single, key="order")
     assert "cannot refuse" in ops.await_parking().message
-    assert (journal(rig), rig.balances()[0]) == (["take 10"], 90)
+    assert journal(rig) == ["take 10"]
+    assert rig.balances()[0] == 90
     till.hooks.clear()
     ops.operator.retry(["order"], who="me")
     handle.applied().answer(WAIT_S)
@@ -143,7 +146,8 @@ def test_later_work_waits_for_a_commit_handler_until_it_is_resolved(rig, till, o
     till.hooks["commit 10 (90)"] = failing()
     rig.submit(paid, key="order")
     ops.await_parking()
-    assert (journal(rig), ops.stored("refund")) == (["take 10", "take 20", "add 5"], None)
+    assert journal(rig) == ["take 10", "take 20", "add 5"]
+    assert ops.stored("refund") is None
     assert "step take awaits east.commit_take" in ops.command("show", "order", as_json=False)
     ops.operator.resolve("order", step="take", who="me", reason="entered by hand")
     until(lambda: journal(rig)[3:], ["commit 20 (70)", "hold 1"])
@@ -212,7 +216,8 @@ def test_a_kept_step_stays_delays_no_undo_and_guards_a_redrive(rig, till, ops):
         raise Abort("NO_TRAIN")
 
     txn = rig.run(with_fee, key="order").transaction
-    assert (journal(rig), ops.violations()) == (["hold 10", "fee 1", "release 10"], [])
+    assert journal(rig) == ["hold 10", "fee 1", "release 10"]
+    assert ops.violations() == []
     until(lambda: ops.stored().ended_ms > 0)
     (refused,) = ops.operator.redrive([txn], who="me", include=["submitted"])
     assert "--include kept" in refused.message
@@ -245,7 +250,8 @@ async def kept_in_attempt(tx):
 @pytest.mark.postgres_only
 def test_a_step_in_the_wrong_place_is_refused(rig, till, function, words):
     assert words in rig.run(function).message
-    assert (journal(rig), rig.balances()[0]) == ([], 100)
+    assert journal(rig) == []
+    assert rig.balances()[0] == 100
 
 
 @pytest.mark.parametrize("is_locked_first", [False, True])
@@ -320,5 +326,6 @@ def test_a_server_with_default_settings_will_do(postgres_installed, tmp_path):
         install_till(rig, Notifying)
         rig.west = type("West", (DirectTill,), {"name": "west"})(rig.urls[1])
         assert server.sql("SHOW max_prepared_transactions") == "0"
-        assert (rig.run(order).value, rig.run(declined).code) == (70, "DECLINED")
+        assert rig.run(order).value == 70
+        assert rig.run(declined).code == "DECLINED"
         assert rig.balances()[0] == 70

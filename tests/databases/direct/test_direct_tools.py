@@ -84,7 +84,8 @@ def test_a_deploy_cannot_change_the_handlers_of_an_open_step(rig, till, kind, wo
 def test_the_doctor_counts_no_slots_for_direct_steps(rig):
     app = App([DirectTill(rig.urls[0]), rig.west], [])
     (found,) = (one.found for one in examine_servers(app) if one.check == SLOTS)
-    assert ("for west" in found, "for east" in found) == (True, False)
+    assert "for west" in found
+    assert "for east" not in found
 
 
 @pytest.fixture(scope="module")

@@ -26,7 +26,9 @@ CHILD = "INSERT INTO notes VALUES ('child', 'parent')"
 
 
 class Site(DjangoService):
-    name, alias, found = "east", "east", None
+    name = "east"
+    alias = "east"
+    found = None
 
     def transact_work(self, db: psycopg.Connection, request: int) -> Refused | None:
         return self.work(db)
@@ -71,7 +73,8 @@ def test_djangos_deferred_keys_need_hold_only_at_the_handlers_end(site_with, rea
         block(last)
         return result
 
-    site, calls = site_with(refusals=refusals), []
+    site = site_with(refusals=refusals)
+    calls = []
     for last in ("SELECT 1", "SELECT 1 / 0"):
         failed = site.attempt(lambda _, last=last: work(last))
         if react is reraise and not refusals:
@@ -83,7 +86,8 @@ def test_djangos_deferred_keys_need_hold_only_at_the_handlers_end(site_with, rea
     assert deadlock.cause is FailureCause.CONFLICT
     assert site.attempt(lambda _: work(NOTE("parent"), Refused("LATER"))).code == "LATER"
     site.run(lambda _: work(NOTE("parent")))
-    assert (site.commit(), calls) == (["a", "child", "parent"], [NOTE("parent")])
+    assert site.commit() == ["a", "child", "parent"]
+    assert calls == [NOTE("parent")]
 
 
 @pytest.mark.parametrize("outlasts", [None, False, True])
@@ -127,7 +131,8 @@ def test_only_committed_settings_of_db_outlast_their_transaction(url, steps_of):
                 own.execute(text(statement))
 
     engine = new_engine(url, "psycopg")
-    (steps := steps_of(service_on(engine, settings_outlast_commits=True))).run(work)
+    steps = steps_of(service_on(engine, settings_outlast_commits=True))
+    steps.run(work)
     assert steps.commit() == ["a"]
 
 
@@ -150,7 +155,8 @@ def test_the_asynchronous_orm_may_read_what_the_flow_has_not_changed(
 
     sql(url, "CREATE TABLE prices AS SELECT 'old' AS notes; CREATE VIEW names AS TABLE notes")
     sql(url, NOTE("old"))
-    site, found = site_with(), []
+    site = site_with()
+    found = []
     answer = site.attempt(lambda _: block(NOTE("new")) or asyncio.run(sync_to_async(read)()))
     assert (answer.code, found) == (("", [("old",)]) if is_same else ("E_SERVICE_DEFINITION", []))
 

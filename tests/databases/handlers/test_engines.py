@@ -36,7 +36,8 @@ def write(engine, name: str = "a") -> None:
 @every_driver
 def test_flows_and_queries_need_only_the_engine_and_survive_lost_connections(rig, driver):
     class Teller(DatabaseService):
-        name, refusals = "east", {ShopError: "NO_FUNDS"}
+        name = "east"
+        refusals = {ShopError: "NO_FUNDS"}
         engine = new_engine(rig.urls[0], driver)
 
         def transact_add(self, db: Session, request: tuple[int, int]) -> int:
@@ -50,13 +51,15 @@ def test_flows_and_queries_need_only_the_engine_and_survive_lost_connections(rig
         def query_balance(self, db: sa.Connection, request: None) -> int:
             return db.scalar(text("SELECT min(balance) FROM accounts"))
 
-    rig.east, codes = Teller(), []
+    rig.east = Teller()
+    codes = []
     for left in (40, 10):
         handles = [rig.submit(transfer, 30).applied() for _ in range(2)]
         codes += [handle.answer(WAIT_S).code for handle in handles]
         assert rig.client.query(rig.east.query_balance, None).answer() == left
         sql(rig.urls[0], END_OTHERS)
-    assert (sorted(codes), rig.balances()) == (["", "", "", "NO_FUNDS"], [10, 190])
+    assert sorted(codes) == ["", "", "", "NO_FUNDS"]
+    assert rig.balances() == [10, 190]
 
 
 @every_driver
@@ -100,8 +103,10 @@ def test_autocommit_raw_connections_and_streams_join_the_step(url, steps_of, dri
             raw.cursor().execute("INSERT INTO notes VALUES ('d')")
         return sorted(db.scalars(sa.select(Note.name).execution_options(yield_per=1)))
 
-    steps = steps_of(service_on(engine := new_engine(url, driver)))
-    assert (steps.run(work), steps.abort()) == (["a", "b", "c"], [])
+    engine = new_engine(url, driver)
+    steps = steps_of(service_on(engine))
+    assert steps.run(work) == ["a", "b", "c"]
+    assert steps.abort() == []
     assert steps.run(work) == steps.commit()
 
 
@@ -111,21 +116,24 @@ def test_the_tasks_of_a_handler_take_turns(url, steps_of, driver):
         async with sessions.begin() as session:
             session.add(Note(name=name))
 
-    sessions = async_sessionmaker(engine := AsyncEngine(new_engine(url, driver)))
+    engine = AsyncEngine(new_engine(url, driver))
+    sessions = async_sessionmaker(engine)
     steps = steps_of(service_on(engine))
     steps.run(lambda _: await_only(asyncio.gather(*map(add, "abc"))))
     assert steps.commit() == ["a", "b", "c"]
 
 
 def test_other_threads_use_the_engine_as_before(url, steps_of):
-    steps = steps_of(service_on(engine := new_engine(url, "psycopg")))
+    engine = new_engine(url, "psycopg")
+    steps = steps_of(service_on(engine))
     with ThreadPoolExecutor() as web:
         steps.run(lambda _: (write(engine, "step"), web.submit(write, engine, "web").result()))
     assert steps.abort() == ["web"]
 
 
 def test_a_scoped_session_carries_nothing_into_the_next_step(url, steps_of):
-    session = scoped_session(sessionmaker(engine := new_engine(url, "psycopg2")))
+    engine = new_engine(url, "psycopg2")
+    session = scoped_session(sessionmaker(engine))
     steps = steps_of(service_on(engine))
     steps.run(lambda _: session.add(Note(name="pending")))
     steps.run(lambda _: (session.add(Note(name="kept")), session.commit()))
@@ -146,7 +154,8 @@ def test_a_psycopg_connection_and_the_engine_have_separate_transactions(url, ste
         db.execute("INSERT INTO notes VALUES ('d')")
 
     (service := Plain()).engine = new_engine(url, "psycopg")
-    (steps := steps_of(service)).run(work)
+    steps = steps_of(service)
+    steps.run(work)
     assert steps.commit() == ["a", "c", "d"]
 
 
@@ -162,14 +171,17 @@ def test_a_write_through_another_engine_fails_even_if_it_is_caught(url, steps_of
             write(other)
 
     other = new_engine(url, driver, isolation_level=level)
-    (steps := steps_of(service_on(new_engine(url, driver)))).run(read)
+    steps = steps_of(service_on(new_engine(url, driver)))
+    steps.run(read)
     failure = steps.attempt(work)
-    assert (failure.cause, steps.abort()) == (FailureCause.MISFIT, [])
+    assert failure.cause == FailureCause.MISFIT
+    assert steps.abort() == []
     assert "test_engines.py, line" in failure.message
 
 
 def test_without_an_engine_such_a_write_gets_a_warning(url, steps_of):
-    (steps := steps_of(Plain(url))).run(lambda _: write(new_engine(url, "psycopg2")))
+    steps = steps_of(Plain(url))
+    steps.run(lambda _: write(new_engine(url, "psycopg2")))
     assert steps.abort() == ["a"]
     assert "test_engines.py, line" in steps.shared.report()["warnings"][0]
 
@@ -206,7 +218,8 @@ def test_a_stricter_level_than_that_of_the_step_is_never_dropped(url, steps_of, 
 
     engine = new_engine(url, driver)
     assert "transaction_isolation" in steps_of(service_on(engine)).attempt(work).message
-    (steps := steps_of(service_on(engine, transaction_isolation="SERIALIZABLE"))).run(work)
+    steps = steps_of(service_on(engine, transaction_isolation="SERIALIZABLE"))
+    steps.run(work)
     assert steps.run(lambda db: db.scalar(text("SHOW transaction_isolation"))) == "serializable"
     assert steps.commit() == ["a"]
 
@@ -223,7 +236,8 @@ def test_a_subclass_may_use_the_new_names_for_itself(url, steps_of, server):
         own = dict.fromkeys(("engine", "refusals", "transaction_isolation", "queries_max"), value)
         kind = type("Released", (Plain, type("Mixin", (), own)), {})
         assert kind.engine is value
-        (steps := steps_of(kind(url))).run(lambda db: db.execute("INSERT INTO notes VALUES ('a')"))
+        steps = steps_of(kind(url))
+        steps.run(lambda db: db.execute("INSERT INTO notes VALUES ('a')"))
         assert steps.commit() == ["a"]
 
 
@@ -262,7 +276,8 @@ def test_another_engine_has_no_other_way_to_commit(url, steps_of, level, stateme
 
     sql(url, "CREATE FUNCTION add_note() RETURNS void AS 'INSERT INTO notes SELECT 1' LANGUAGE sql")
     other = new_engine(url, "psycopg2", isolation_level=level if level.isupper() else None)
-    failure = (steps := steps_of(service_on(new_engine(url, "psycopg")))).attempt(work)
+    steps = steps_of(service_on(new_engine(url, "psycopg")))
+    failure = steps.attempt(work)
     assert steps.abort() == []
     assert "outside its step" in failure.message
 
@@ -276,7 +291,8 @@ def test_a_reader_keeps_the_writes_of_a_cursor_that_the_app_has_built(url, steps
                 psycopg.Cursor(db).execute("INSERT INTO notes VALUES (%s)", [name * 2])
 
     (service := Plain()).engine = new_engine(url, "psycopg")
-    (steps := steps_of(service)).run(work)
+    steps = steps_of(service)
+    steps.run(work)
     assert steps.commit() == ["a", "aa", "b", "bb"]
 
 
@@ -291,7 +307,8 @@ def test_a_reader_keeps_the_writes_of_a_cursor_that_the_app_has_built(url, steps
 )
 def test_a_setting_from_the_creator_lasts_if_the_schema_reads_it(url, steps_of, reader):
     def creator():
-        (connection := psycopg.connect(url)).execute("SET app.tenant = 'north'")
+        connection = psycopg.connect(url)
+        connection.execute("SET app.tenant = 'north'")
         return connection
 
     sql(url, reader.format("current_setting('app.tenant', true)"))

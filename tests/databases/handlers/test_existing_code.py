@@ -100,9 +100,12 @@ def try_to_write_in_read_only_mode(engine):
 
 
 def drop_a_session_and_keep_its_object(engine):
-    (session := Session(engine)).add(note := Note(name="a"))
+    session = Session(engine)
+    note = Note(name="a")
+    session.add(note)
     session.commit()
-    (session := Session(engine)).add(note)
+    session = Session(engine)
+    session.add(note)
     note.name = "b"
     session.commit()
 
@@ -149,7 +152,8 @@ HABITS = {
     ("habit", "driver"), [(habit, driver) for habit in HABITS for driver in HABITS[habit]]
 )
 def test_the_same_rows_remain(url, steps_of, habit, driver):
-    steps = steps_of(service_on(engine := new_engine(url, driver, pool_pre_ping=True)))
+    engine = new_engine(url, driver, pool_pre_ping=True)
+    steps = steps_of(service_on(engine))
     without_raytx(lambda: habit(engine))
     rows = steps.take_notes()
     assert rows
@@ -167,7 +171,8 @@ def test_a_rollback_never_takes_a_raw_write_with_it_in_silence(url, steps_of):
             writer.execute(sa.insert(Note).values(name="lost"))
             await_only(insert(raw.connection.driver_connection))
 
-    steps = steps_of(service_on(engine := new_engine(url, "asyncpg")))
+    engine = new_engine(url, "asyncpg")
+    steps = steps_of(service_on(engine))
     assert "would also undo" in steps.attempt(work).message
 
 
@@ -197,7 +202,8 @@ def test_a_session_may_run_inside_a_block_of_psycopg(url, steps_of):
             raise psycopg.Rollback(block)
 
     (service := Plain()).engine = new_engine(url, "psycopg")
-    (steps := steps_of(service)).run(work)
+    steps = steps_of(service)
+    steps.run(work)
     assert steps.commit() == ["a", "b"]
 
 

@@ -24,7 +24,8 @@ from raytx_web import after_commit
 
 pytestmark = pytest.mark.parametrize("mode", EditionMode, ids=lambda mode: mode.name)
 HERE = "test_hazards.py, line"
-ADD, COUNT = "INSERT INTO notes VALUES ('a')", "SELECT count(*) FROM notes"
+ADD = "INSERT INTO notes VALUES ('a')"
+COUNT = "SELECT count(*) FROM notes"
 
 
 @pytest.fixture
@@ -37,10 +38,8 @@ def meets(url, steps_of, mode):
         for _ in range(2):
             answer = steps.attempt(work)
             if mode is EditionMode.STRICT:
-                assert (answer.cause, answer.code) == (
-                    jobs.FailureCause.MISFIT,
-                    "E_SERVICE_DEFINITION",
-                )
+                assert answer.cause == jobs.FailureCause.MISFIT
+                assert answer.code == "E_SERVICE_DEFINITION"
                 check_refusal(name, answer.message, *words)
                 assert steps.abort() == []
             else:
@@ -73,7 +72,8 @@ def django_service(url, monkeypatch):
 
 
 def in_thread(job):
-    (thread := threading.Thread(target=without_errors, args=[job])).start()
+    thread = threading.Thread(target=without_errors, args=[job])
+    thread.start()
     thread.join()
 
 
@@ -167,7 +167,8 @@ def test_a_write_by_django_in_another_kind_of_service(url, meets):
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 def test_a_session_that_is_left_open(url, meets, driver, write):
     def work(_):
-        left.append(db := Session(engine))
+        db = Session(engine)
+        left.append(db)
         if write == "object":
             db.add(Note(name="a"))
         if write == "locked function":
@@ -176,7 +177,8 @@ def test_a_session_that_is_left_open(url, meets, driver, write):
             db.execute(sa.text(ADD if write == "statement" else "SELECT add_a()"))
 
     sql(url, f"CREATE FUNCTION add_a() RETURNS void LANGUAGE sql AS $${ADD}$$")
-    engine, left = new_engine(url, driver), []
+    engine = new_engine(url, driver)
+    left = []
     words = [HERE] if write == "statement" else []
     meets("dropped_write", service_on(engine), work, "commit or close", *words, kept=[])
 
@@ -193,19 +195,22 @@ def test_a_bound_session_that_is_closed_with_writes(url, meets):
 def test_a_session_may_give_its_writes_up_or_only_lock(url, is_harmless, end):
     def work(_):
         on(engine, ADD)
-        left.append(db := Session(engine))
+        db = Session(engine)
+        left.append(db)
         db.execute(sa.text("TABLE notes FOR UPDATE"))
         if end:
             db.execute(sa.text("INSERT INTO notes VALUES ('b')"))
             end(db)
 
-    engine, left = new_engine(url, "psycopg"), []
+    engine = new_engine(url, "psycopg")
+    left = []
     is_harmless(service_on(engine), work, ["a"])
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
 def test_a_read_through_a_second_engine(url, meets, driver):
-    engine, second = new_engine(url, driver), new_engine(url, driver)
+    engine = new_engine(url, driver)
+    second = new_engine(url, driver)
 
     def work(_):
         return (on(engine, ADD), without_errors(lambda: on(second, COUNT)))
@@ -243,7 +248,8 @@ def test_a_read_that_misses_nothing_is_harmless(url, is_harmless, query):
 
 @pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
 def test_an_asynchronous_read_that_misses_nothing_is_harmless(url, is_harmless, driver):
-    engine, second = new_engine(url, driver), new_engine(url, driver)
+    engine = new_engine(url, driver)
+    second = new_engine(url, driver)
     query = f"{COUNT} WHERE name = 'b'"
     is_harmless(
         service_on(engine),
@@ -272,7 +278,8 @@ def test_only_an_edition_repeats_or_plans_a_read_or_locks_its_rows(url, meets, s
     sql(url, "CREATE TABLE parent (); ALTER TABLE notes INHERIT parent")
     sql(url, "CREATE FUNCTION all_notes() RETURNS SETOF notes STABLE LANGUAGE sql AS 'TABLE notes'")
     engine = new_engine(url, "psycopg", connect_args={"cursor_factory": Recording})
-    query, sent = f"SELECT count(*) FROM {source}", []
+    query = f"SELECT count(*) FROM {source}"
+    sent = []
     service = type("Strict", (Plain,), {"transaction_isolation": "SERIALIZABLE"})(url)
     meets("stale_read", service, work, "table notes", kept=["a"])
 
@@ -283,7 +290,8 @@ def test_a_thread_may_read_while_its_handler_streams(url, is_harmless):
         for _ in db.cursor().stream("SELECT generate_series(1, 2)"):
             in_pool(lambda: found.append(on(engine, "SELECT 1").scalar()))
 
-    engine, found = new_engine(url, "psycopg"), []
+    engine = new_engine(url, "psycopg")
+    found = []
     is_harmless(Plain(url), work, ["a"])
     assert found == [1, 1]
 
@@ -303,7 +311,8 @@ def test_a_thread_may_read_while_its_handler_blocks_the_connection(
             db.connection().connection.cursor().executemany("INSERT INTO notes VALUES (%s)", rows())
 
     monkeypatch.setattr(stale_reads, "_BUSY_S_MAX", 0.01)
-    engine, second = new_engine(url, driver), new_engine(url, "psycopg")
+    engine = new_engine(url, driver)
+    second = new_engine(url, "psycopg")
     with ThreadPoolExecutor(1) as pool:
         is_harmless(service_on(engine), work, ["a", "b"])
 
@@ -393,7 +402,8 @@ def test_a_write_in_autocommit_mode_of_another_database(url, meets, mode, tmp_pa
         with engine.connect() as db:
             db.execution_options(**{} if is_of_engine else options).exec_driver_sql(ADD)
 
-    options, address = {"isolation_level": "AUTOCOMMIT"}, f"sqlite:///{tmp_path}/audit.db"
+    options = {"isolation_level": "AUTOCOMMIT"}
+    address = f"sqlite:///{tmp_path}/audit.db"
     engine = sa.create_engine(address, poolclass=sa.NullPool, **options if is_of_engine else {})
     on(engine, "CREATE TABLE notes (name text)")
     meets("outside_write", Plain(url), work, HERE, kept=[], commits=False)

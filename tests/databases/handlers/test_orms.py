@@ -48,7 +48,8 @@ class DjangoBank(DjangoService):
 @pytest.fixture
 def shop(rig, monkeypatch):
     use_in_django(rig, monkeypatch)
-    rig.east, rig.west = DjangoBank("east"), DjangoBank("west")
+    rig.east = DjangoBank("east")
+    rig.west = DjangoBank("west")
     return rig
 
 
@@ -89,19 +90,22 @@ def test_on_commit_runs_once_for_the_run_that_has_committed_last(shop, harm, run
         number = next(runs)
         transaction.on_commit(lambda: seen.append((number, accounts().get(id=0).balance)), "east")
 
-    seen, runs = [], count(1)
+    seen = []
+    runs = count(1)
     shop.east.commits_last = True
     shop.east.also = register
     with instead_of_first_commit(harm):
         assert shop.run(transfer, 10).committed
     until(lambda: seen)
     shop.stop()
-    assert (seen, shop.balances()) == ([(run, 90)], [90, 110])
+    assert seen == [(run, 90)]
+    assert shop.balances() == [90, 110]
 
 
 @pytest.mark.postgres_only
 def test_a_callback_that_waits_for_a_prepared_row_does_not_block_that_commit(shop, monkeypatch):
-    finish, failed = DatabaseConnection.finish, set()
+    finish = DatabaseConnection.finish
+    failed = set()
 
     def finish_when_up(connection, vote, *, commits):
         if len(failed) < 2:
@@ -134,7 +138,8 @@ def test_a_failing_callback_stops_only_the_later_ones_of_its_block(shop):
                 transaction.on_commit(lambda robust=robust: seen.append(robust), "east")
 
     shop.east.also = register
-    assert (shop.run(transfer, 1).code, seen) == ("", [True])
+    assert shop.run(transfer, 1).code == ""
+    assert seen == [True]
 
 
 def test_a_url_must_be_for_the_engine_of_the_alias(shop):
@@ -253,7 +258,8 @@ def test_a_message_may_be_a_translated_or_safe_text(shop, make_text):
 
     shop.east = PoliteBank("east")
     outcome = shop.run(order)
-    assert (outcome.code, outcome.message) == ("CLOSED", "so sorry")
+    assert outcome.code == "CLOSED"
+    assert outcome.message == "so sorry"
 
 
 class AlchemyBank(DatabaseService):
@@ -295,7 +301,8 @@ def test_a_url_keeps_the_server_settings_of_the_alias_unless_it_has_its_own(shop
         r"-c search_path=shop -capp.region=far\ south --work-mem=7MB -c statement_timeout=5s "
         "-c default_transaction_isolation=serializable"
     )
-    shop.east.url, seen = f"{shop.urls[0]}&options=-cwork_mem%3D9MB", []
+    shop.east.url = f"{shop.urls[0]}&options=-cwork_mem%3D9MB"
+    seen = []
     shop.east.also = lambda _: (note(), transaction.on_commit(note, "east"))
     assert [shop.run(transfer, 1).code for _ in range(2)] == ["", ""]
     assert seen == [("shop", "far south", "9MB", "serializable")] * 4

@@ -22,7 +22,8 @@ def test_the_engine_of_an_instance_with_a_url_stays_its_own(url, steps_of):
             add(log, "audit")
 
     (service := Orm(url)).engine = new_engine(url, "psycopg")
-    (steps := steps_of(service)).run(work)
+    steps = steps_of(service)
+    steps.run(work)
     assert steps.abort() == ["audit"]
     assert "class attribute" in steps.shared.warnings[0]
 

@@ -111,7 +111,8 @@ def test_tasks_row_locks_local_settings_and_the_drivers_own_blocks(url, steps_of
         return Program(engine, groups, db).balance
 
     sql(url, PURSES)
-    steps = steps_of(service_on(engine := new_engine(url, driver)))
+    engine = new_engine(url, driver)
+    steps = steps_of(service_on(engine))
     seeds = SEEDS[DRIVERS.index(driver) :: len(DRIVERS)]
     compare(steps, lambda groups: without_raytx(partial(run, groups)), run, units_of, seeds)
 

@@ -94,7 +94,8 @@ def book(steps, bookings):
 )
 def test_deferred_triggers_see_the_rows_of_all_steps(url, steps_of, bookings, notes):
     sql(url, TOTALS)
-    book(steps := steps_of(Plain(url)), bookings)
+    steps = steps_of(Plain(url))
+    book(steps, bookings)
     assert steps.commit() == notes
     assert sql(url, "SELECT count(*) FROM raytx_marks") == 0
 
@@ -105,7 +106,8 @@ def test_a_trigger_keeps_the_role_and_the_search_path_of_its_step(url, steps_of)
     sql(url, f"CREATE TABLE {role}.notes (name text, author text DEFAULT current_user)")
     sql(url, f"GRANT ALL ON SCHEMA public TO {role}")
     sql(url, f"GRANT ALL ON orders, lines, {role}.notes TO {role}")
-    steps, tenant = steps_of(Plain(url)), f"SET ROLE {role}; SET search_path = {role}, public"
+    steps = steps_of(Plain(url))
+    tenant = f"SET ROLE {role}; SET search_path = {role}, public"
     for order, setting in (("x", tenant), ("y", "SELECT 1"), ("z", tenant)):
         steps.run(running(setting, f"INSERT INTO orders VALUES ('{order}')"))
     assert steps.commit() == ["y"]
@@ -143,7 +145,8 @@ def test_without_marks_triggers_wait_for_the_seal_if_they_can(url, unmarked):
     assert unmarked.commit() == ["x a 4"]
     sql(url, f"CREATE OR REPLACE FUNCTION total() RETURNS trigger {EMPTY_BODY}")
     book(unmarked, "ax by")
-    assert (unmarked.commit(), unmarked.shared.warnings) == ([], [])
+    assert unmarked.commit() == []
+    assert unmarked.shared.warnings == []
 
 
 def test_without_marks_a_flow_with_two_tenants_commits_as_in_release_0_4(unmarked):
@@ -173,7 +176,8 @@ def test_without_marks_a_step_may_commit_or_fire_its_triggers(url, unmarked, las
     _, second = map(book_for, "ab")
     unmarked.rerun(unmarked.seal() if last == "COMMIT" else second)
     assert [book_for(tenant).code for tenant in "ab"] == ["", ""]
-    assert (unmarked.commit(), sql(url, "SELECT count(*) FROM orders")) == ([], 2)
+    assert unmarked.commit() == []
+    assert sql(url, "SELECT count(*) FROM orders") == 2
     assert "foreign" not in unmarked.shared.warnings[0]
 
 
@@ -206,7 +210,8 @@ def test_without_marks_no_trigger_writes_under_the_wrong_tenant(unmarked):
 @pytest.mark.parametrize("key", ["-5000000000", "-1, 2"])
 @pytest.mark.parametrize("then", ["1", "pg_advisory_unlock({})", "pg_advisory_unlock_all()"])
 def test_an_advisory_lock_lasts_until_the_decision(url, steps_of, key, then):
-    steps, is_free = steps_of(Plain(url)), f"SELECT pg_try_advisory_xact_lock({key})"
+    steps = steps_of(Plain(url))
+    is_free = f"SELECT pg_try_advisory_xact_lock({key})"
     steps.run(running(f"SELECT pg_advisory_lock({key})", f"SELECT {then.format(key)}"))
     steps.run(running("SELECT 1"))
     found = [sql(url, is_free), steps.seal(), sql(url, is_free), steps.abort(), sql(url, is_free)]
@@ -219,7 +224,8 @@ def test_the_timing_of_constraints_ends_with_its_step(url, steps_of):
             db.execute(twice)
 
     sql(url, "CREATE TABLE seats (number int UNIQUE DEFERRABLE)")
-    steps, twice = steps_of(Plain(url)), "INSERT INTO seats VALUES (1), (1)"
+    steps = steps_of(Plain(url))
+    twice = "INSERT INTO seats VALUES (1), (1)"
     defer = "SET CONSTRAINTS ALL DEFERRED"
     assert steps.attempt(running(defer, twice)).cause is FailureCause.CONSTRAINT
     steps.run(running(defer))
@@ -252,7 +258,8 @@ def test_an_open_connection_obeys_a_switch_to_read_only(server, url, steps_of):
         steps.abort()
         return steps.run(running("SHOW transaction_read_only"))
 
-    (steps := steps_of(Plain(url))).run(running("SELECT 1"))
+    steps = steps_of(Plain(url))
+    steps.run(running("SELECT 1"))
     steps.other.execute("SET default_transaction_read_only = off")
     for value in ("on", "off"):
         steps.other.execute(f"ALTER SYSTEM SET default_transaction_read_only = {value}")
@@ -264,7 +271,8 @@ def test_a_login_that_assumes_a_role_can_end_its_own_sessions(url, steps_of):
     role = f"role_{uuid4().hex}"
     sql(url, f"CREATE ROLE {role}; CREATE ROLE {role}_1 LOGIN IN ROLE {role}")
     sql(url, f"ALTER ROLE {role}_1 SET role = {role}; GRANT ALL ON SCHEMA public TO {role}")
-    (steps := steps_of(Plain(make_conninfo(url, user=f"{role}_1")))).run(running("SELECT 1"))
+    steps = steps_of(Plain(make_conninfo(url, user=f"{role}_1")))
+    steps.run(running("SELECT 1"))
     watcher = DatabaseConnection(steps.service.connection_options(), steps.shared.store)
     steps.callback(watcher.close)
     assert watcher.tickets() == [1]
@@ -287,7 +295,8 @@ def test_the_forms_of_a_url(given):
 
 def test_django_sets_its_connection_up_and_calls_back_with_the_tenant(url, steps_of, monkeypatch):
     def with_adapter(wrapper, parameters):
-        (opened := own(wrapper, parameters)).adapters.register_dumper(Fraction, FloatDumper)
+        opened = own(wrapper, parameters)
+        opened.adapters.register_dumper(Fraction, FloatDumper)
         return opened
 
     def note(number):
@@ -305,7 +314,8 @@ def test_django_sets_its_connection_up_and_calls_back_with_the_tenant(url, steps
     monkeypatch.setattr(DatabaseWrapper, "get_new_connection", with_adapter)
     monkeypatch.setitem(connections.settings["east"], "OPTIONS", {"host": "/missing"})
     monkeypatch.setenv("RAYTX_EAST_URL", url)
-    (steps := steps_of(type("Site", (Plain, DjangoService), {"alias": "east"})())).run(work)
+    steps = steps_of(type("Site", (Plain, DjangoService), {"alias": "east"})())
+    steps.run(work)
     assert not steps.run(lambda _: hasattr(connections["east"], "tenant"))
     assert steps.commit() == ["ab1.0", "ab2.0"]
 
@@ -313,7 +323,8 @@ def test_django_sets_its_connection_up_and_calls_back_with_the_tenant(url, steps
 @pytest.mark.parametrize("body", ["RETURN {}", "LANGUAGE sql AS 'SELECT {}'"])
 def test_the_advisory_lock_of_a_stored_function_lasts_too(url, steps_of, body):
     sql(url, f"CREATE FUNCTION take() RETURNS bool {body.format('pg_try_advisory_lock(7)')}")
-    (steps := steps_of(Plain(url))).run(running("SELECT take()", "SELECT pg_advisory_unlock(7)"))
+    steps = steps_of(Plain(url))
+    steps.run(running("SELECT take()", "SELECT pg_advisory_unlock(7)"))
     found = [steps.seal(), sql(url, "SELECT pg_try_advisory_xact_lock(7)"), steps.abort()]
     assert found == [None, False, []]
 
@@ -338,5 +349,6 @@ def test_a_callback_keeps_a_tenant_that_the_handler_has_left_since(url, steps_of
         choose(db, "public")
 
     set_up_django()
-    (steps := steps_of(type("Site", (Plain, DjangoService), {"alias": "east"})(url))).run(work)
+    steps = steps_of(type("Site", (Plain, DjangoService), {"alias": "east"})(url))
+    steps.run(work)
     assert steps.commit() == ["aa", "bb"]

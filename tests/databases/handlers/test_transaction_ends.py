@@ -40,7 +40,8 @@ def run(db, *statements):
 
 
 def assert_refused(failure, words):
-    assert (failure.cause, failure.code) == (FailureCause.MISFIT, "E_SERVICE_DEFINITION")
+    assert failure.cause == FailureCause.MISFIT
+    assert failure.code == "E_SERVICE_DEFINITION"
     assert words in failure.message
     assert "test_transaction_ends.py, line" in failure.message
 
@@ -78,14 +79,16 @@ def test_a_session_of_a_flush_listener_commits_nothing_of_db(url, steps_of):
         db.flush()
         db.rollback()
 
-    (steps := steps_of(service_on(new_engine(url, "psycopg")))).run(work)
+    steps = steps_of(service_on(new_engine(url, "psycopg")))
+    steps.run(work)
     assert steps.commit() == []
 
 
 @pytest.mark.parametrize("last", ["SELECT 1", "SET CONSTRAINTS ALL DEFERRED"])
 def test_triggers_keep_their_settings_after_an_early_check(url, steps_of, last):
     sql(url, COPIES)
-    steps, check = steps_of(service_on(new_engine(url, "psycopg"))), "SET CONSTRAINTS ALL IMMEDIATE"
+    steps = steps_of(service_on(new_engine(url, "psycopg")))
+    check = "SET CONSTRAINTS ALL IMMEDIATE"
     steps.run(lambda db: run(db, TENANT("X"), ORDER("a"), check))
     steps.run(lambda db: run(db, TENANT("Y"), ORDER("b"), check, last, ORDER("c")))
     steps.run(lambda db: run(db, TENANT("Z"), ORDER("d")))
@@ -94,7 +97,8 @@ def test_triggers_keep_their_settings_after_an_early_check(url, steps_of, last):
 
 def test_an_early_check_gives_earlier_triggers_their_own_settings(url, steps_of):
     sql(url, COPIES)
-    steps, check = steps_of(service_on(new_engine(url, "psycopg"))), "SET CONSTRAINTS ALL IMMEDIATE"
+    steps = steps_of(service_on(new_engine(url, "psycopg")))
+    check = "SET CONSTRAINTS ALL IMMEDIATE"
     steps.run(lambda db: run(db, TENANT("X"), ORDER("a")))
     steps.run(lambda db: run(db, TENANT("Y"), ORDER("b"), check, NOTE("c")))
     assert steps.commit() == ["aX", "bY", "cY"]
@@ -140,9 +144,8 @@ def test_settings_under_which_nothing_was_written_need_no_table_of_marks(url, st
     steps_of(Plain(url))
     sql(url, f"{COPIES}; CREATE ROLE {role} LOGIN; GRANT USAGE ON SCHEMA public TO {role}")
     sql(url, f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")
-    steps = steps_of(
-        service_on(engine := new_engine(url.replace("postgres@", f"{role}@"), "psycopg"))
-    )
+    engine = new_engine(url.replace("postgres@", f"{role}@"), "psycopg")
+    steps = steps_of(service_on(engine))
     for _ in range(2):
         steps.run(work)
         steps.run(lambda db: run(db, "SET LOCAL timezone = 'Asia/Tokyo'", "TABLE orders"))
@@ -155,7 +158,8 @@ def test_the_apps_own_two_phase_commit_is_refused(url, steps_of, driver):
         with Session(engine, twophase=True) as session, session.begin():
             run(session, NOTE("a"))
 
-    steps = steps_of(service_on(engine := new_engine(url, driver)))
+    engine = new_engine(url, driver)
+    steps = steps_of(service_on(engine))
     assert_refused(steps.attempt(work), "two-phase")
     assert not steps.other.execute("SELECT FROM pg_prepared_xacts WHERE gid ~ '^_sa_'").rowcount
     assert steps.abort() == []
@@ -165,7 +169,8 @@ def test_the_apps_own_two_phase_commit_is_refused(url, steps_of, driver):
     "work", [lambda db: db.tpc_begin("own"), lambda db: db.execute("PREPARE TRANSACTION 'own'")]
 )
 def test_psycopgs_two_phase_commit_is_refused(url, steps_of, work):
-    assert_refused((steps := steps_of(Plain(url))).attempt(work), "two-phase")
+    steps = steps_of(Plain(url))
+    assert_refused(steps.attempt(work), "two-phase")
     assert steps.abort() == []
 
 
@@ -200,7 +205,8 @@ def test_psycopgs_commits_and_blocks_end_their_settings(url, steps_of):
         db.execute(NOTE("c"))
         db.commit()
 
-    (steps := steps_of(Plain(url))).run(work)
+    steps = steps_of(Plain(url))
+    steps.run(work)
     with psycopg.connect(url) as plain:
         rows = steps.commit()
         work(plain)
@@ -236,7 +242,8 @@ def test_a_rollback_around_a_commit_is_refused_if_it_may_undo_writes(url, steps_
                 run(inner, NOTE("b"))
 
     sql(url, "CREATE FUNCTION add_note() RETURNS void AS 'INSERT INTO notes SELECT 1' LANGUAGE sql")
-    steps = steps_of(service_on(engine := new_engine(url, "psycopg2")))
+    engine = new_engine(url, "psycopg2")
+    steps = steps_of(service_on(engine))
     assert_refused(steps.attempt(work), "would also undo")
 
 
@@ -367,7 +374,8 @@ def write_and_close():
 
 
 def write_in_a_thread():
-    (thread := Thread(target=write_and_close)).start()
+    thread = Thread(target=write_and_close)
+    thread.start()
     thread.join()
 
 
@@ -423,7 +431,8 @@ def test_a_pool_that_a_handler_has_started_may_still_write_for_others(site):
 
     with ThreadPoolExecutor(1) as pool:
         site.run(work)
-    assert (site.abort(), site.shared.warnings) == (["a"], [])
+    assert site.abort() == ["a"]
+    assert site.shared.warnings == []
 
 
 def test_asynchronous_django_code_joins_through_async_to_sync(site):

@@ -37,7 +37,8 @@ class Shop(AsyncOrm):
 def shop(url, steps_of):
     sql(url, "CREATE TABLE purses AS SELECT 100 AS balance")
     (shop := Shop()).engine = new_engine(url, "asyncpg")
-    shop.sessions, shop.steps = async_sessionmaker(AsyncEngine(shop.engine)), steps_of(shop)
+    shop.sessions = async_sessionmaker(AsyncEngine(shop.engine))
+    shop.steps = steps_of(shop)
     return shop
 
 
@@ -101,7 +102,8 @@ def test_tasks_that_wait_for_each_other_go_on_unless_one_holds_a_lock(shop, monk
 
     async def work(_):
         async with asyncio.TaskGroup() as group:
-            group.create_task(produce(queue := asyncio.Queue(1)))
+            queue = asyncio.Queue(1)
+            group.create_task(produce(queue))
             group.create_task(consume(queue))
 
     for limit in ("IDLE_S_MAX", "LOCKED_IDLE_S_MAX"):
@@ -139,7 +141,8 @@ def test_a_task_that_the_handler_does_not_await_joins_or_fails_the_step(shop, mo
 
 
 def test_readers_that_call_a_provider_do_not_wait_for_each_other_for_long(shop, monkeypatch):
-    waiting, most = set(), []
+    waiting = set()
+    most = []
 
     async def quote(name):
         async with shop.sessions.begin() as session:

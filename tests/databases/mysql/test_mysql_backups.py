@@ -56,7 +56,9 @@ class Site:
     """A primary with the databases of two banks."""
 
     def __init__(self, new_server, rig):
-        self.new_server, self.rig, self.primary = new_server, rig, rig.server
+        self.new_server = new_server
+        self.rig = rig
+        self.primary = rig.server
         self.names = [MYSQL.sql(url, "SELECT DATABASE()") for url in rig.urls]
         self.committed = []
         for bank, name in zip((rig.east, rig.west), self.names, strict=True):
@@ -104,7 +106,9 @@ class Site:
             assert may_go_on.wait(WAIT_S)
             return finish(*values, **options)
 
-        finish, has_begun, may_go_on = MysqlConnection.finish, threading.Event(), threading.Event()
+        finish = MysqlConnection.finish
+        has_begun = threading.Event()
+        may_go_on = threading.Event()
         with patch.object(MysqlConnection, "finish", finish_later):
             try:
                 assert has_begun.wait(WAIT_S)
@@ -140,7 +144,8 @@ class Site:
         return [sorted(MYSQL.rows(server.url, f"TABLE {table}")) for table in tables]
 
     def check_recovery(self, copy):
-        rows, moment = self.rows_of(self.primary), int(time.time()) + 1
+        rows = self.rows_of(self.primary)
+        moment = int(time.time()) + 1
         until(lambda: time.time() > moment)
         assert self.rig.run(transfer, 1, 8).committed
         text = time.strftime("%F %T", time.localtime(moment))
@@ -280,7 +285,8 @@ def test_a_filtered_replica_needs_the_receipts(site):
             site.follow(replica)
         assert site.rig.run(transfer, 1, 8).committed
         assert not site.catch_up(replica)
-        own, its = site.rows_of(replica), site.rows_of(site.primary)
+        own = site.rows_of(replica)
+        its = site.rows_of(site.primary)
         assert own[1::2] == its[1::2]
         assert own[::2] != its[::2]
         by_database = "CHANGE REPLICATION FILTER REPLICATE_DO_DB = (reports)"

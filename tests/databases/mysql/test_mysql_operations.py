@@ -82,7 +82,8 @@ def test_operations_and_settings_give_their_usual_results(compared, tmp_path, dr
     subprocess.run(command, cwd=ROOT / "tests", timeout=WAIT_S, check=True)
     results = json.loads((tmp_path / "results.json").read_text())
     assert len(results) >= 60
-    assert not (found := unexplained(results, driver)), json.dumps(found, indent=1)
+    found = unexplained(results, driver)
+    assert not found, json.dumps(found, indent=1)
 
 
 def test_other_results_and_other_rows_are_noticed():

@@ -27,7 +27,9 @@ ROUTINES = {
 
 
 class Journal(DatabaseService):
-    name, transaction_isolation, mysql_row_counts = "east", "READ COMMITTED", "found"
+    name = "east"
+    transaction_isolation = "READ COMMITTED"
+    mysql_row_counts = "found"
     init_command = ""
 
     def connection_options(self):
@@ -196,7 +198,8 @@ def test_a_user_who_cannot_read_the_statements_gets_no_name(url, steps_of):
 def test_an_allowed_hazard_passes_without_a_warning(url, steps_of):
     steps = steps_of(Journal(url), HazardRules.of(None, ["swallowed_refusal"]))
     steps.run(send("CALL only_commits()"))
-    assert (steps.commit(), steps.shared.warnings) == (["note"], [])
+    assert steps.commit() == ["note"]
+    assert steps.shared.warnings == []
 
 
 @pytest.mark.parametrize(

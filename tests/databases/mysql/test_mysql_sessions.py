@@ -33,8 +33,10 @@ IGNORE = "DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END"
 
 
 class Notebook(DatabaseService):
-    name, transaction_isolation, mysql_row_counts = "east", "READ COMMITTED", "found"
-    refusals = {ZeroDivisionError: "ZERO"}  # noqa: RUF012
+    name = "east"
+    transaction_isolation = "READ COMMITTED"
+    mysql_row_counts = "found"
+    refusals = {ZeroDivisionError: "ZERO"}
 
     def transact_work(self, db: pymysql.Connection, request: int) -> Refused | None:
         self.found = self.work(db)
@@ -108,7 +110,8 @@ def test_every_flow_has_the_settings_of_a_new_connection(
         sql(url, f'SET GLOBAL init_connect = "{script}"')
     else:
         own += f"&init_command={quote(script)}"
-    (plain,), steps = MYSQL.rows(own, f"SELECT {shown}"), steps_of(Notebook(own))
+    (plain,) = MYSQL.rows(own, f"SELECT {shown}")
+    steps = steps_of(Notebook(own))
     for end in (steps.commit, steps.abort, steps.commit):
         assert repr(steps.run(rows(f"SELECT {shown}"))) == repr((1, tuple(plain)))
         end()
@@ -118,7 +121,8 @@ def test_every_flow_has_the_settings_of_a_new_connection(
 
 @pytest.mark.parametrize("statement", ["SET ROLE ALL", "/*!80000 SET ROLE ALL */"])
 def test_a_role_ends_with_its_flow(url, own, steps_of, statement):
-    role, user = uuid4().hex, options_of("", own)["user"]
+    role = uuid4().hex
+    user = options_of("", own)["user"]
     sql(url, f"CREATE ROLE '{role}'; GRANT '{role}' TO '{user}'")
     steps = steps_of(Notebook(own))
     steps.run(rows(statement))
@@ -142,7 +146,8 @@ def test_a_role_ends_with_its_flow(url, own, steps_of, statement):
 def test_a_setting_that_no_step_gets_is_named(url, own, query, init_connect, words):
     sql(url, "CREATE PROCEDURE privileged() SET binlog_row_image = 'MINIMAL'")
     sql(url, f'SET GLOBAL init_connect = "{init_connect}"')
-    (service := Notebook(f"{own}&{query}")).check_database()
+    service = Notebook(f"{own}&{query}")
+    service.check_database()
     assert words in warnings_of(service)
     assert not warnings_of(service, allow=["east.ignored_setting"])
 
@@ -228,7 +233,8 @@ def test_a_routine_that_catches_a_refusal_fails_its_query_with_an_edition(mysql,
 def test_a_routine_may_use_a_savepoint_instead(url, steps_of):
     body = f"{IGNORE}; SAVEPOINT own; {ADD}; {ADD}; ROLLBACK TO own"
     sql(url, f"CREATE PROCEDURE undoes() BEGIN {body}; END")
-    (steps := steps_of(Notebook(url))).run(rows("CALL undoes()"))
+    steps = steps_of(Notebook(url))
+    steps.run(rows("CALL undoes()"))
     assert steps.commit() == []
 
 
@@ -248,12 +254,14 @@ def test_the_deploy_says_if_the_server_does_not_count_errors(url, table, row):
 @pytest.mark.parametrize("setting", ["read_only", "super_read_only"])
 @pytest.mark.parametrize("end", [None, {"commit": 1}, {"rollbacks": (1,)}])
 def test_nothing_is_written_to_a_read_only_server(url, steps_of, setting, end):
-    (steps := steps_of(Notebook(url))).run(rows(ADD))
+    steps = steps_of(Notebook(url))
+    steps.run(rows(ADD))
     assert end is None or steps.seal() is None
     sql(url, f"SET GLOBAL {setting} = ON")
     before = MYSQL.rows(url, "SHOW BINARY LOG STATUS")
     failure = steps._lane.do(jobs.Finish(steps._id, **end)) if end else steps.seal()
-    assert (failure.code, "read-only" in failure.message) == ("E_UNAVAILABLE", True)
+    assert failure.code == "E_UNAVAILABLE"
+    assert "read-only" in failure.message
     assert MYSQL.rows(url, "SHOW BINARY LOG STATUS") == before
     sql(url, "SET GLOBAL read_only = OFF")
     assert steps._finish(commit=1) == ["hunter2"] * bool(end)
@@ -265,7 +273,8 @@ def test_the_locks_of_another_program_are_listed_at_most_once(url, steps_of):
             watcher.waits()
         return sum("engine_transaction_id =" in one for one in sent)
 
-    steps, sent = steps_of(Notebook(url)), []
+    steps = steps_of(Notebook(url))
+    sent = []
     with (
         closing(Connector(steps.service).connect(steps.shared.store)) as watcher,
         ThreadPoolExecutor() as pool,
@@ -288,7 +297,8 @@ def test_the_error_of_a_callback_quotes_no_value(url, steps_of, monkeypatch):
     steps = steps_of(Notebook(url))
     steps.run(lambda db: (rows(ADD)(db), after_commit(lambda: sql(url, ADD))))
     steps.commit()
-    assert ("duplicate entry" in str(logged), "hunter2" in str(logged)) == (True, False)
+    assert "duplicate entry" in str(logged)
+    assert "hunter2" not in str(logged)
 
 
 def test_certificates_are_loaded_only_when_they_are_new(mysql, tmp_path, monkeypatch):
@@ -298,8 +308,11 @@ def test_certificates_are_loaded_only_when_they_are_new(mysql, tmp_path, monkeyp
 
     monkeypatch.setattr(ssl.SSLContext, "load_default_certs", pytest.fail)
     assert context("").verify_mode == ssl.CERT_NONE
-    (ca := tmp_path / "ca.pem").write_text(text := (mysql.directory / "data/ca.pem").read_text())
-    assert (first := context(f"ssl_ca={ca}")) is context(f"ssl_ca={ca}")
+    ca = tmp_path / "ca.pem"
+    text = (mysql.directory / "data/ca.pem").read_text()
+    ca.write_text(text)
+    first = context(f"ssl_ca={ca}")
+    assert first is context(f"ssl_ca={ca}")
     ca.write_text(text + "\n")
     assert context(f"ssl_ca={ca}") is not first
 
@@ -311,12 +324,14 @@ def of_alias(**given):
 
 def test_an_option_file_is_read_as_by_mysqlclient(tmp_path):
     (tmp_path / "more.cnf").write_text("[shop]\nssl-mode = REQUIRED\nreconnect\n[other]\nport = 1")
-    (file := tmp_path / "my.cnf").write_text(
+    file = tmp_path / "my.cnf"
+    file.write_text(
         f'[client]\nuser = ann\npassword = "a #\\\\b" # old\n!include {tmp_path}/more.cnf'
     )
     found = of_alias(user="bob", read_default_file=str(file), read_default_group="shop")
     assert found.items() >= {"user": "bob", "password": "a #\\b", "ssl_mode": "REQUIRED"}.items()
-    assert ("port" in found, found[IGNORED]) == (False, (f"`reconnect` in {file} is ignored",))
+    assert "port" not in found
+    assert found[IGNORED] == (f"`reconnect` in {file} is ignored",)
 
 
 def test_a_url_overrides_only_the_settings_that_it_has(url, steps_of):

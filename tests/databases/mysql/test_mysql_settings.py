@@ -109,7 +109,8 @@ def test_a_ca_is_never_ignored_unless_the_url_says_so(query, mode):
     ],
 )
 def test_a_bad_url_is_refused_without_showing_its_password(given, words):
-    assert words in (message := refusal_of(given))
+    message = refusal_of(given)
+    assert words in message
     assert "hunter2" not in message
 
 
@@ -143,7 +144,8 @@ def test_tls_verifies_the_certificate_and_the_host(new_mysql, mysql):
         port = free.getsockname()[1]
     with new_mysql(port=str(port), require_secure_transport="ON") as server:
         url = new_user(server.url, password="secret").replace("@/", f"@127.0.0.1:{port}/")
-        url, ca = url.partition("?")[0], server.directory / "data/ca.pem"
+        url = url.partition("?")[0]
+        ca = server.directory / "data/ca.pem"
         with closing(
             Connector(MysqlBank("east", f"{url}?ssl_ca={ca}&ssl_mode=verify_ca")).connect()
         ) as own:
@@ -183,7 +185,10 @@ def test_an_engine_for_mysql_needs_a_url_instead():
 
 def test_a_web_service_is_refused():
     class Stock(WebService):
-        name, url, base_url, secret = "stock", MYSQL.NOWHERE, "http://127.0.0.1:9", "s" * 32
+        name = "stock"
+        url = MYSQL.NOWHERE
+        base_url = "http://127.0.0.1:9"
+        secret = "s" * 32
 
         def transact_take(self, web, sku: str) -> None: ...
 

@@ -29,7 +29,8 @@ MYSQL = OnMysql()
 
 
 class PlainMysql(DatabaseService):
-    name, transaction_isolation = "east", "READ COMMITTED"
+    name = "east"
+    transaction_isolation = "READ COMMITTED"
 
     def transact_work(self, db: pymysql.Connection, request: int) -> Refused | None:
         self.found = self.work(db)
@@ -150,7 +151,8 @@ def test_a_statement_that_the_server_would_hang_up_on_is_not_sent(mysql, url, st
         mysql.sql("SET GLOBAL max_allowed_packet = DEFAULT")
     steps.run(send(add("first"), f"DO '{'x' * 65_000}'"))
     failure = steps.attempt(send(f"DO '{'é' * 33_000}'"))
-    assert (failure.cause, "max_allowed_packet" in failure.message) == (FailureCause.INVALID, True)
+    assert failure.cause == FailureCause.INVALID
+    assert "max_allowed_packet" in failure.message
     assert steps.commit() == ["first"]
 
 
@@ -219,7 +221,8 @@ def test_a_locked_row_ends_only_its_step(url, steps_of, ending, cause):
     with MYSQL.transaction(url) as other:
         other.execute(add("taken"))
         failure = steps.attempt(send(f"SELECT * FROM notes FOR UPDATE {ending}"))
-    assert (failure.cause.name, steps.commit()) == (cause, ["first", "taken"])
+    assert failure.cause.name == cause
+    assert steps.commit() == ["first", "taken"]
 
 
 def test_a_write_that_takes_too_long_is_given_up(url, steps_of):
@@ -263,7 +266,8 @@ def test_each_flow_begins_with_the_session_of_a_new_connection(url, steps_of):
     steps = steps_of(PlainMysql(f"{url}&sql_mode=ANSI&init_command=SET @own%3D7"))
     first = steps.run(send(state))
     steps.run(meddle)
-    assert (steps.commit(), steps.run(send(state))) == ([], first)
+    assert steps.commit() == []
+    assert steps.run(send(state)) == first
     assert first.startswith("7 REAL_AS_FLOAT")
 
 
@@ -275,7 +279,8 @@ def test_an_inserted_id_survives_commits_and_steps_but_not_the_flow(steps, url):
 
     sql(url, "CREATE TABLE numbered (id serial) AUTO_INCREMENT = 41")
     latest = send("SELECT LAST_INSERT_ID()")
-    assert (steps.run(insert), steps.run(latest)) == (41, 41)
+    assert steps.run(insert) == 41
+    assert steps.run(latest) == 41
     steps.commit()
     assert steps.run(latest) == 0
 
@@ -354,7 +359,8 @@ def test_the_hazards_are_errors_without_an_edition(steps, elsewhere):
 def test_a_hazard_can_be_allowed(url, steps_of, elsewhere):
     steps = steps_of(PlainMysql(url), HazardRules.of(None, ["outside_write"]))
     steps.run(elsewhere(add("escaped")))
-    assert (steps.abort(), steps.shared.warnings) == (["escaped"], [])
+    assert steps.abort() == ["escaped"]
+    assert steps.shared.warnings == []
 
 
 def test_a_callback_of_the_web_package_waits_for_the_commit(steps):
@@ -376,8 +382,11 @@ def connect(url):
 
 def test_a_vote_belongs_to_one_service_in_one_database(mysql, steps, connect):
     steps.run(send(add("a")))
-    own, copy = connect(steps.shared.store), connect(steps.shared.store, new_database(mysql, NOTES))
-    assert (own.tickets(), copy.tickets(), connect("other").tickets()) == ([1], [], [])
+    own = connect(steps.shared.store)
+    copy = connect(steps.shared.store, new_database(mysql, NOTES))
+    assert own.tickets() == [1]
+    assert copy.tickets() == []
+    assert connect("other").tickets() == []
     assert steps.seal() is None
     (vote,) = own.votes()
     for stranger in (copy, connect("other")):
@@ -387,7 +396,8 @@ def test_a_vote_belongs_to_one_service_in_one_database(mysql, steps, connect):
 
 
 def test_a_vote_that_another_session_has_is_not_taken_for_finished(url, connect):
-    own, vote = connect("store"), Vote("a" * 32, 1)
+    own = connect("store")
+    vote = Vote("a" * 32, 1)
     with MYSQL.transaction(url, autocommit=True) as other:
         other.execute("SET xa_detach_on_prepare = OFF")
         for statement in ("XA START {}", add("a"), "XA END {}", "XA PREPARE {}"):
@@ -421,9 +431,10 @@ def test_a_holder_with_further_named_locks_is_still_known_by_its_ticket(url, con
 
 
 def test_a_purge_keeps_the_newest_receipt_and_passes_a_vote(steps, connect):
-    own, longest = connect(steps.shared.store), ChildName("p" * 64, "undo", "s" * 200, "𝄞" * 256)
+    own = connect(steps.shared.store)
+    longest = ChildName("p" * 64, "undo", "s" * 200, "𝄞" * 256)
     for number, name in enumerate(["old", "exempt", longest.encode()], 2):
-        own.insert(Receipt(name, oldest_id(number * 1_000), 1, number, b""))
+        own.insert(Receipt(name, oldest_id(number * 1_000), execution=1, number=number, steps=b""))
     steps.run(send(add("a")))
     assert steps.seal() is None
     own.purge(Retention(1 << 45, (oldest_id(3_000),)), [])

@@ -25,7 +25,9 @@ def test_the_audit_passes_under_load_and_runs_the_services_own_checks(rig, ops):
         handle.applied().answer(WAIT_S)
     rig.stop()
     report = ops.audit()
-    assert (report.ok, report.committed, report.totals["sum"]) == (True, 6, 2_000)
+    assert report.ok is True
+    assert report.committed == 6
+    assert report.totals["sum"] == 2_000
     rig.east.audit = lambda db, *_, **__: db.cursor().execute("DELETE FROM accounts")
     assert "read-only" in ops.audit().first_violation.text
 
@@ -61,7 +63,8 @@ def test_a_copy_needs_no_database_and_keeps_its_receipts(rig, ops, postgres_url)
         ops.audit()
     made = copy_deployment(ops.place, place_at(postgres_url), rig.app, lambda _: None)
     assert len(made.left_out) == 2
-    rig.west.url, rig.data = rig.urls[1], postgres_url
+    rig.west.url = rig.urls[1]
+    rig.data = postgres_url
     assert rig.run(transfer, 1).value == [111, 89]
     assert ops.violations() == []
 

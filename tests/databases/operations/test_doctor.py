@@ -33,9 +33,12 @@ def test_every_database_is_checked_before_the_first_deploy_and_left_unchanged(ri
     assert sql(rig.urls[0], "SELECT to_regclass('raytx_receipts')") is None
     rig.server.sql("CREATE ROLE guest LOGIN")
     sql(rig.urls[1], "REVOKE CREATE ON SCHEMA public FROM PUBLIC")
-    rig.east.url, rig.west.url = NOWHERE, f"{rig.urls[1]}&user=guest"
-    ((east, _),), ((west, found),) = doctor("database east"), doctor("database west")
-    assert (east, west) == ("bad", "bad")
+    rig.west.url = f"{rig.urls[1]}&user=guest"
+    rig.east.url = NOWHERE
+    ((east, _),) = doctor("database east")
+    ((west, found),) = doctor("database west")
+    assert east == "bad"
+    assert west == "bad"
     assert "raytx_receipts" in found
 
 
@@ -66,7 +69,8 @@ def test_a_dropped_table_of_receipts_is_named_with_the_way_back(rig, ops, doctor
         assert "raytx_receipts was dropped" in text
         assert "raytx settle --accept-loss east" in text
     ops.command("settle", "--accept-loss", "east")
-    assert (rig.run(transfer, 1).value, ops.violations()) == ([102, 98], [])
+    assert rig.run(transfer, 1).value == [102, 98]
+    assert ops.violations() == []
 
 
 @pytest.mark.postgres_only
@@ -95,5 +99,6 @@ def test_a_table_that_lacks_only_its_latest_receipts_has_lost_commits(rig, ops):
 )
 @pytest.mark.postgres_only
 def test_only_an_edition_needs_the_url_of_every_database(rig, doctor, url, edition, health):
-    rig.east.url, rig.app_options = url, {"edition": edition}
+    rig.east.url = url
+    rig.app_options = {"edition": edition}
     assert [found for found, _ in doctor("database east")] == [health]

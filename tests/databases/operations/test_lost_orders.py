@@ -49,7 +49,8 @@ def test_a_lost_key_with_another_input_is_parked(rig, ops, cents):
         until(lambda: "different request" in ops.await_parking().message)
         ops.operator.resolve("order", who="me", reason="served")
     assert handle.applied().answer(WAIT_S).committed
-    assert (rig.balances(), ops.violations()) == ([90, 110], [])
+    assert rig.balances() == [90, 110]
+    assert ops.violations() == []
 
 
 def lose_purchase(rig, ops, *, is_closed=False):
@@ -73,7 +74,8 @@ def test_a_lost_order_with_a_receipt_is_not_charged_twice(rig, ops, is_closed):
         parked = ops.await_parking()
         assert lost in parked.message
         (work,) = ops.command("reconcile")["parked"]
-        assert (work["provider_key"], work["if_steps_known"]) == (None, None)
+        assert work["provider_key"] is None
+        assert work["if_steps_known"] is None
         assert work["due_ms"] <= began_ms_of(lost)
         assert work["if_served"]["command"].startswith("raytx resolve")
         assert ops.operator.retry(["order"], who="me", served=served)[0].done == "done"
@@ -83,7 +85,8 @@ def test_a_lost_order_with_a_receipt_is_not_charged_twice(rig, ops, is_closed):
     ops.operator.resolve("order", who="me", reason="served")
     assert handle.applied().answer(WAIT_S).committed
     assert rig.cards.calls == ["prepare card", "commit card", "prepare card"]
-    assert (rig.balances(), ops.violations()) == ([90, 110], [])
+    assert rig.balances() == [90, 110]
+    assert ops.violations() == []
 
 
 @pytest.mark.variant
@@ -116,7 +119,8 @@ def test_a_receipt_of_release_0_3_is_found_by_key(rig, ops, monkeypatch, note):
         assert "a different input" in ops.await_parking().message
         ops.operator.retry(["order"], who="me")
     assert handle.applied().answer(WAIT_S).committed
-    assert (rig.balances(), ops.violations()) == ([90, 110], [])
+    assert rig.balances() == [90, 110]
+    assert ops.violations() == []
 
 
 @pytest.mark.slow
@@ -144,7 +148,8 @@ def test_a_child_that_begins_again_finds_its_receipt(rig, ops, monkeypatch, is_o
     until(lambda: (child := ops.stored(key)) and child.parked)
     ops.operator.retry([key], who="me", served=[])
     assert rig.client.lookup(key=key).applied().answer(WAIT_S).committed
-    assert (rig.balances(), ops.violations()) == ([90, 110], [])
+    assert rig.balances() == [90, 110]
+    assert ops.violations() == []
 
 
 @pytest.mark.slow
@@ -182,14 +187,15 @@ def test_a_child_that_begins_again_finds_the_receipt_of_its_lost_redrive(
     until(lambda: (found := ops.stored(key)) and found.parked)
     ops.operator.retry([key], who="me", served=[])
     assert rig.client.lookup(key=key).applied().answer(WAIT_S).committed
-    assert (rig.balances(), ops.violations()) == ([90, 110], [])
+    assert rig.balances() == [90, 110]
+    assert ops.violations() == []
 
 
 @pytest.mark.postgres_only
 def test_a_vote_of_release_0_3_keeps_its_order_from_being_prepared_again(rig):
     rig.run(transfer, 1)
-    old = Receipt("key+input", "a" * 32, 1, 1, b"")
-    new = Receipt("key", "b" * 32, 1, 2, b"", former=old.identity)
+    old = Receipt("key+input", "a" * 32, execution=1, number=1, steps=b"")
+    new = Receipt("key", "b" * 32, execution=1, number=2, steps=b"", former=old.identity)
     vote = Vote(old.transaction, old.execution)
     with closing(DatabaseConnection(rig.east.connection_options(), "store")) as db:
         db.rows(f"BEGIN; {db.insertion(old)}; PREPARE TRANSACTION '{db.gid(vote)}'")
@@ -218,7 +224,8 @@ def test_a_new_order_waits_for_an_unused_database_without_its_locks(rig, ops, mo
         await tx.step("cards.charge", "card")
         await tx.step("east.add", (0, 5))
 
-    cancel, cancels = Transaction.cancel, []
+    cancel = Transaction.cancel
+    cancels = []
     monkeypatch.setattr(Transaction, "cancel", lambda txn: cancels.append(cancel(txn)))
     assert rig.client
     ops.back_up()
@@ -232,7 +239,8 @@ def test_a_new_order_waits_for_an_unused_database_without_its_locks(rig, ops, mo
         until(lambda: cancels)
     rig.west.url = rig.urls[1]
     assert handle.applied().answer(WAIT_S).code == code
-    assert (rig.balances(), ops.violations()) == ([100 if code else 105, 100], [])
+    assert rig.balances() == [100 if code else 105, 100]
+    assert ops.violations() == []
     assert ("rollback card" in rig.cards.calls) == bool(code)
 
 
@@ -246,7 +254,8 @@ def test_a_lost_receipt_lasts_until_the_loss_is_closed(rig, ops, monkeypatch):
     monkeypatch.setattr(actor, "LOSSES_READ_MS", 50)
     lose_order(rig, ops)
     lost = sql(rig.urls[0], "SELECT txn FROM raytx_receipts")
-    rig.settings, restored_ms = Settings(retention_ms=1_000), time.time() * 1_000
+    rig.settings = Settings(retention_ms=1_000)
+    restored_ms = time.time() * 1_000
     until(lambda: watermark_after_other_work() > restored_ms + 1_000)
     with pytest.raises(DefiniteError, match="E_TOO_LATE"):
         rig.client.cancel(key="order").outcome(WAIT_S)
@@ -346,7 +355,8 @@ def test_settle_needs_only_the_log_and_the_urls(rig, ops, monkeypatch):
     assert "RAYTX_WEST_URL" in ops.command("settle", exit_code=1)["problems"]["west"]
     monkeypatch.setenv("RAYTX_WEST_URL", rig.urls[1])
     assert ops.command("settle")["ok"]
-    assert (rig.prepared(), rig.balances()) == ([0, 0], [90, 110])
+    assert rig.prepared() == [0, 0]
+    assert rig.balances() == [90, 110]
 
 
 @pytest.mark.slow
@@ -356,5 +366,6 @@ def test_a_seal_whose_vote_is_in_another_database_of_the_server_is_parked(rig, o
     rig.west.url = rig.urls[0]
     ops.command("settle", "--accept-loss", "west")
     parked = ops.await_parking()
-    assert (parked.step, parked.code) == ("(seal west)", "E_VIOLATION")
+    assert parked.step == "(seal west)"
+    assert parked.code == "E_VIOLATION"
     ops.roll_back_by_hand(rig.urls[1])

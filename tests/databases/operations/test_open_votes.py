@@ -33,13 +33,15 @@ def test_a_stop_under_load_leaves_no_vote(rig, ops, impatient, caplog, monkeypat
     assert "call_failed" not in caplog.text
     assert "locked" not in ops.command("down")
     assert all(rig.run(transfer, 1, n % 10, key=str(n)).committed for n in range(40))
-    assert (rig.balances(), ops.violations()) == ([96, 104], [])
+    assert rig.balances() == [96, 104]
+    assert ops.violations() == []
 
 
 @pytest.mark.slow
 def test_a_flow_that_returns_during_a_stop_is_not_sealed(rig, ops, impatient):
     returned = []
-    rig.east.lock_timeout_ms = rig.east.statement_timeout_ms = 50_000
+    rig.east.lock_timeout_ms = 50_000
+    rig.east.statement_timeout_ms = 50_000
 
     async def late(tx):
         returned.append(await transfer(tx, 1))
@@ -52,12 +54,14 @@ def test_a_flow_that_returns_during_a_stop_is_not_sealed(rig, ops, impatient):
             wait = "for a row or table at east, held by another program"
             assert wait in ops.command(*view, as_json=False)
         page = ops.console("/waiting")
-        assert ("another program" in page, "/transactions/another" in page) == (True, False)
+        assert "another program" in page
+        assert "/transactions/another" not in page
         finish_votes(ops.place, ops.place.record())
     until(lambda: returned)
     rig.client.abandon(handle)
     rig.stop()
-    assert (rig.prepared(), ops.stored().decided) == ([0, 0], None)
+    assert rig.prepared() == [0, 0]
+    assert ops.stored().decided is None
     assert rig.run(late, key="order").committed
 
 
@@ -96,7 +100,8 @@ def test_a_service_with_votes_may_move_only_together_with_its_database(rig, ops)
         assert rig.client
     rig.west.url = f"{rig.urls[1]}/."
     assert rig.run(charge_last, key="order").committed
-    assert (rig.balances(), rig.prepared()) == ([90, 110], [0, 0])
+    assert rig.balances() == [90, 110]
+    assert rig.prepared() == [0, 0]
 
 
 @pytest.mark.variant

@@ -78,7 +78,8 @@ def test_a_url_in_the_environment_reaches_the_ray_actors_and_nothing_else(server
         raytx("down")
     assert '"till": []' in (tmp_path / "data" / "votes.json").read_text()
     raytx("audit")
-    assert (sql(url, "SELECT max(balance) FROM accounts"), leaks(tmp_path)) == (121, [])
+    assert sql(url, "SELECT max(balance) FROM accounts") == 121
+    assert leaks(tmp_path) == []
 
 
 @pytest.mark.slow
@@ -92,12 +93,14 @@ def test_no_error_has_the_password(rig, ops, tmp_path, caplog):
         with pytest.raises(DefiniteError) as raised:
             assert rig.client
         texts += [raised.value, ops.command("settle", exit_code=1)]
-    rig.east.url, rig.deadline_ms = f"postgresql://a:{CANARY}@/b?host=/nonexistent", 1_000
+    rig.east.url = f"postgresql://a:{CANARY}@/b?host=/nonexistent"
+    rig.deadline_ms = 1_000
     texts += [rig.submit(purchase).outcome(WAIT_S), ops.command("status"), ops.console("/")]
     texts += [ops.command("audit", "--app", "any:app", exit_code=3, as_json=False), ops.back_up()]
     ops.kill()
     assert "/nonexistent" in str(texts)
-    assert (CANARY in f"{texts}{caplog.text}", leaks(tmp_path)) == (False, [])
+    assert CANARY not in f"{texts}{caplog.text}"
+    assert leaks(tmp_path) == []
 
 
 def test_a_password_in_the_copied_code_gets_a_warning(rig):
@@ -110,7 +113,8 @@ def test_a_password_in_the_copied_code_gets_a_warning(rig):
 
 def test_every_supervisor_opens_with_the_warning_about_a_password(server, tmp_path, monkeypatch):
     url = new_database(server).replace("@", f":{CANARY}@")
-    (folder := tmp_path / "code").mkdir()
+    folder = tmp_path / "code"
+    folder.mkdir()
     (folder / "careless_till.py").write_text(APP.replace("= Till()", f"= Till(url={url!r})"))
     monkeypatch.syspath_prepend(folder)
     place = place_at(tmp_path / "data")

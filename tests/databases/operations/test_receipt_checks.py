@@ -24,11 +24,14 @@ def test_a_half_committed_order_cannot_be_cancelled_and_its_retry_runs_no_handle
     assert ops.await_parking().code == "E_FAILOVER"
     assert ops.violations() == ["durability"]
     (work,) = ops.command("reconcile")["parked"]
-    assert (work["committed_in"], work["if_cancelled"]) == (["east"], None)
+    assert work["committed_in"] == ["east"]
+    assert work["if_cancelled"] is None
     assert ops.operator.cancel(["order"], who="me")[0].code == "E_TOO_LATE"
     assert ops.operator.retry(["order"], who="me")[0].done == "done"
     assert outcome(rig).value == [110, 90]
-    assert (rig.balances(), rig.east.calls, rig.west.calls) == ([90, 110], 1, 1)
+    assert rig.balances() == [90, 110]
+    assert rig.east.calls == 1
+    assert rig.west.calls == 1
     assert ops.violations() == []
 
 
@@ -43,7 +46,8 @@ def test_an_order_that_no_database_has_committed_is_cancelled_once_all_have_said
     rig.west.url = rig.urls[1]
     until(lambda: ops.operator.cancel(["order"], who="me")[0].done == "done")
     until(lambda: rig.prepared() == [0, 0])
-    assert (outcome(rig).code, rig.balances()) == ("E_CANCELLED", [100, 100])
+    assert outcome(rig).code == "E_CANCELLED"
+    assert rig.balances() == [100, 100]
 
 
 @pytest.mark.variant
@@ -65,7 +69,8 @@ def test_an_order_that_cannot_repeat_its_requests_is_resolved_as_committed(rig, 
         rig.stop()
     assert "rollback card" not in rig.cards.calls
     assert ops.audit().locks == 0
-    assert (ops.violations(), ops.stored().state.name) == ([], "COMMITTED")
+    assert ops.violations() == []
+    assert ops.stored().state.name == "COMMITTED"
 
 
 @pytest.mark.variant
@@ -87,7 +92,9 @@ def test_a_lost_key_neither_aborts_before_it_reaches_a_database_nor_commits_twic
     assert "has already committed" in ops.await_parking().message
     ops.operator.resolve("order", who="me", reason="served")
     assert handle.outcome(WAIT_S).committed
-    assert (rig.balances(), rig.prepared(), ops.violations()) == ([90, 110], [0, 0], [])
+    assert rig.balances() == [90, 110]
+    assert rig.prepared() == [0, 0]
+    assert ops.violations() == []
 
 
 @pytest.mark.variant
@@ -97,7 +104,9 @@ def test_a_lost_key_that_is_submitted_again_gets_its_first_results(rig, ops):
     rig.run(transfer, 10, key="order")
     ops.restore()
     again = rig.run(transfer, 10, key="order")
-    assert (again.value, rig.balances(), ops.violations()) == ([110, 90], [90, 110], [])
+    assert again.value == [110, 90]
+    assert rig.balances() == [90, 110]
+    assert ops.violations() == []
 
 
 @pytest.mark.variant
@@ -116,8 +125,11 @@ def test_a_backup_from_before_the_services_existed_finds_their_receipts_and_vote
     assert work["otherwise"]["command"].endswith("--not-served")
     ops.operator.retry(["order"], who="me", served=[])
     assert outcome(rig).value == [110, 90]
-    assert (rig.balances(0), rig.balances(1)) == ([90, 110], [95, 105])
-    assert (rig.east.calls, rig.west.calls, rig.prepared()) == (2, 2, [0, 0])
+    assert rig.balances(0) == [90, 110]
+    assert rig.balances(1) == [95, 105]
+    assert rig.east.calls == 2
+    assert rig.west.calls == 2
+    assert rig.prepared() == [0, 0]
     assert ops.violations() == []
 
 
@@ -172,4 +184,5 @@ def test_a_retry_cannot_commit_without_a_database_that_has_committed_the_order(r
     until(lambda: rig.prepared() == [0, 0])
     rig.functions["purchase"] = purchase
     ops.operator.retry(["order"], who="me")
-    assert (outcome(rig).value, rig.balances()) == ([110, 90], [90, 110])
+    assert outcome(rig).value == [110, 90]
+    assert rig.balances() == [90, 110]

@@ -27,9 +27,11 @@ def test_an_undecided_flow_is_aborted_everywhere(rig, ops, postgres_url, is_shar
         assert fates(ops.command("settle"))[0] == ("east", "running", False)
         ops.kill()
     assert "would roll back" in ops.command("settle", "--dry-run", as_json=False)
-    assert (rig.prepared(), ops.stored().decided) == ([1, 1], None)
+    assert rig.prepared() == [1, 1]
+    assert ops.stored().decided is None
     ops.command("settle")
-    assert (rig.prepared(), rig.balances()) == ([0, 0], [100, 100])
+    assert rig.prepared() == [0, 0]
+    assert rig.balances() == [100, 100]
     assert "raytx settle" in rig.run(purchase, key="order").message
     assert rig.cards.calls == ["prepare card", "rollback card"]
     assert rig.run(purchase).results["earn"] == 5
@@ -43,7 +45,8 @@ def test_settling_does_not_disturb_a_busy_deployment(rig, ops):
         ops.command("settle")
         handle.outcome(WAIT_S)
     assert all(one.applied().answer(WAIT_S).committed for one in handles)
-    assert (rig.balances(), ops.violations()) == ([94, 106], [])
+    assert rig.balances() == [94, 106]
+    assert ops.violations() == []
 
 
 @pytest.mark.slow
@@ -56,7 +59,8 @@ def test_an_unavailable_or_wrong_database_keeps_no_other_one_locked(rig, ops):
         assert rig.prepared() == [1, 0]
     rig.east.url = rig.urls[0]
     assert fates(ops.command("settle")) == [("east", "commit", True)]
-    assert (rig.run(purchase, key="order").value, rig.balances()) == ([110, 90], [90, 110])
+    assert rig.run(purchase, key="order").value == [110, 90]
+    assert rig.balances() == [90, 110]
     assert ops.violations() == []
 
 
@@ -83,7 +87,8 @@ def test_a_receipt_proves_the_commit_that_the_log_has_lost(rig, ops, is_declared
     assert fates(ops.command("settle")) == [("west", "commit", True)]
     assert ops.await_parking().code == "E_FAILOVER"
     ops.operator.retry(["order"], who="me")
-    assert (rig.run(purchase, key="order").value, rig.balances()) == ([110, 90], [90, 110])
+    assert rig.run(purchase, key="order").value == [110, 90]
+    assert rig.balances() == [90, 110]
 
 
 @pytest.mark.slow
@@ -129,7 +134,8 @@ def test_an_unknown_vote_can_be_rolled_back_while_the_deployment_runs(rig, ops):
     assert rig.client
     assert "the log does not know it" in ops.command("settle", exit_code=1, as_json=False)
     ops.command("settle", "--roll-back", transaction)
-    assert (rig.run(transfer, 1).value, ops.violations()) == ([101, 99], [])
+    assert rig.run(transfer, 1).value == [101, 99]
+    assert ops.violations() == []
 
 
 @pytest.mark.slow
@@ -145,7 +151,8 @@ def test_a_restored_database_serves_again_once_its_loss_is_accepted(rig, ops, is
     assert "--accept-loss east" in ops.command("settle", exit_code=1, as_json=False)
     ops.command("settle", "--accept-loss", "cards", exit_code=2, as_json=False)
     ops.command("settle", "--accept-loss", "east")
-    assert (rig.run(transfer, 1).value, ops.violations()) == ([111, 99], [])
+    assert rig.run(transfer, 1).value == [111, 99]
+    assert ops.violations() == []
     sql(rig.urls[0], "DELETE FROM raytx_receipts WHERE execution > 0")
     assert ops.violations() == ["atomicity"]
 
@@ -155,7 +162,8 @@ def test_a_vote_that_was_rolled_back_by_hand_parks_its_seal_until_it_is_resolved
     with ops.stalled("west"):
         ops.kill()
     ops.roll_back_by_hand(rig.urls[1])
-    assert (ops.await_parking().step, ops.violations()) == ("(seal west)", ["atomicity"])
+    assert ops.await_parking().step == "(seal west)"
+    assert ops.violations() == ["atomicity"]
     assert rig.dialect.ROLLBACK in ops.command("show", "order", as_json=False)
     ops.command("resolve", "order", "(seal west)", "--reason", "entered by hand")
     until(lambda: ops.stored().ended_ms)

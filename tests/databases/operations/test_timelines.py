@@ -26,7 +26,9 @@ def test_neither_an_sql_step_nor_its_successor_gets_a_time_that_was_not_measured
     rig.stop()
     assert phases(rig, "order") == [("east", []), ("points", ["held", "commit"])]
     step = ops.command("show", "order")["steps"][0]
-    assert (step["state"], step["prepared_ms"], step["finished_ms"]) == ("COMMITTED", 0, 0)
+    assert step["state"] == "COMMITTED"
+    assert step["prepared_ms"] == 0
+    assert step["finished_ms"] == 0
 
 
 def test_the_steps_before_an_sql_step_keep_their_times(rig):

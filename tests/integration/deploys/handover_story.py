@@ -28,7 +28,8 @@ print(len(ray.util.list_named_actors(all_namespaces=True)))
 
 
 def releases_on(site: Site, folder: Path, data: Path | str) -> Releases:
-    (folder := folder / "source").mkdir()
+    folder = folder / "source"
+    folder.mkdir()
     found = Releases(folder, data, f"counters_{uuid.uuid4().hex[:8]}")
     found.prefix = [*site.cluster.machines[site.head].command(), "env", f"--chdir={folder}"]
     found.environment = site.cluster.environment | {"RAY_ADDRESS": site.cluster.address}
@@ -39,7 +40,8 @@ def releases_on(site: Site, folder: Path, data: Path | str) -> Releases:
 def test_the_next_supervisor_finishes_or_repeats_a_reload(site: Site, tmp_path: Path) -> None:
     site.plug_in(site.head)
     site.plug_in(site.worker)
-    releases, head = releases_on(site, tmp_path, site.url), site.cluster.machines[site.head]
+    releases = releases_on(site, tmp_path, site.url)
+    head = site.cluster.machines[site.head]
 
     def kill_supervisor() -> None:
         owner = releases.place.running().owner
@@ -75,7 +77,8 @@ def test_the_next_supervisor_finishes_or_repeats_a_reload(site: Site, tmp_path: 
 def test_a_data_directory_on_a_joined_cluster_is_reloaded(site: Site, tmp_path: Path) -> None:
     releases = releases_on(site, tmp_path, tmp_path / "data")
     releases.up("--address", "auto", "--shards", "1")
-    (entries := tmp_path / "entries.jsonl").write_text("{}\n")
+    entries = tmp_path / "entries.jsonl"
+    entries.write_text("{}\n")
     releases.write(2)
     assert releases.raytx("reload")["reloaded"]
     (outcome,) = releases.raytx("submit", str(entries), "--saga", "both")["outcomes"]

@@ -55,7 +55,9 @@ def release(
             self, call: Call, request: model, result: model | None
         ) -> None: ...
 
-    stock, bank, paid = Stock(), Bank(), Event("paid", model)
+    stock = Stock()
+    bank = Bank()
+    paid = Event("paid", model)
 
     async def order(tx, request: model) -> model:
         with suppress(StepError):
@@ -119,7 +121,8 @@ async def shown(client) -> tuple[Any, ...]:
     get = caller(client).get
     (change,) = (await get("/v1/changes")).json()["changes"]
     outcome = (await get("/v1/transactions?key=order")).json()
-    assert (outcome["results"], outcome["value"]) == (change["results"], change["value"])
+    assert outcome["results"] == change["results"]
+    assert outcome["value"] == change["value"]
     assert change["input"] == change["value"] == change["results"]["charge"]
     return change["input"], change.get("reformatted"), outcome.get("reformatted")
 
@@ -140,7 +143,8 @@ async def test_the_json_of_a_commit_stays_or_is_marked(start, change) -> None:
     edits, form = CHANGES[change]
     with start(release()) as client:
         await asyncio.to_thread(finish, client)
-        assert (before := await shown(client)) == ({"totalDue": 12.5}, None, None)
+        before = await shown(client)
+        assert before == ({"totalDue": 12.5}, None, None)
     marked = form, ["input", "results.charge", "value"], ["results.charge", "value"]
     # The second start must still know of the change.
     start(release(**edits)).close()

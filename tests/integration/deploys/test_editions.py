@@ -70,7 +70,8 @@ class Gateway(Service):
 
 
 class Limited(Service):
-    name, rate_limit = "limited", 20
+    name = "limited"
+    rate_limit = 20
 
     async def perform_send(self, call: Call, n: int) -> None: ...
 
@@ -102,14 +103,16 @@ def app_of(*more, way="plain", **options):
     return App(services, [flow], **options)
 
 
-plain_app, strict_app = app_of(way="refusal"), app_of(edition=2027)
+plain_app = app_of(way="refusal")
+strict_app = app_of(edition=2027)
 
 
 @modes
 @pytest.mark.parametrize("way", ["refusal", "counter.fail", "gateway.fail", "gather", "attempt"])
 def test_a_flows_hazard_aborts_a_submitted_order_and_fails_the_contract_check(tmp_path, way, mode):
     name = "errand.returned_refusal" if way == "refusal" else "errand.caught_mistake"
-    app, is_strict = app_of(way=way, **mode.options(name)), mode is EditionMode.STRICT
+    app = app_of(way=way, **mode.options(name))
+    is_strict = mode is EditionMode.STRICT
     with connect(tmp_path, app=app, in_process=True) as client:
         outcome = client.submit("errand", Errand(way=way)).applied().answer()
         assert client.query("counter", "n").answer() == outcome.committed == (not is_strict)
@@ -200,7 +203,8 @@ def test_a_released_program_that_extends_the_example_shop_has_not_opted_in():
 
 @modes
 def test_an_unstored_change_fails_only_the_contract_check(mode):
-    app = app_of(way="counter.forget", **mode.options(name := "counter.unstored_change"))
+    name = "counter.unstored_change"
+    app = app_of(way="counter.forget", **mode.options(name))
     given(app).submitted("errand", Errand(way="counter.forget")).expect("COMMITTED")
     report = check_app(app, services=["counter"], examples=1)[0]
     mode.check_warnings(name, report.notes, HERE)

@@ -72,7 +72,8 @@ raytx.connect(sys.argv[1], start=False).cancel(key=sys.argv[2]).outcome(60)
 
 def submit(data: Path, saga: str, customer: str, *, expect: int = 0) -> None:
     order = {"saga": saga, "key": f"{saga}/{customer}", "input": {"customer": customer}}
-    (path := data.with_name("order.json")).write_text(json.dumps(order))
+    path = data.with_name("order.json")
+    path.write_text(json.dumps(order))
     raytx(data, "submit", str(path), expect=expect)
 
 
@@ -117,7 +118,8 @@ def test_the_provider_charges_nobody_twice(tmp_path: Path) -> None:
         cancel_key(data, "collect/ed")
         raytx(data, "resume", "--saga", "collect")
         submit(data, "collect", "flo")
-        until(charges, lost := [*before, "di 500", "flo 500"])
+        lost = [*before, "di 500", "flo 500"]
+        until(charges, lost)
         raytx(data, "down")
 
         shutil.copytree(backup, restored, symlinks=True)

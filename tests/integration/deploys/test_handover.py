@@ -65,8 +65,10 @@ def test_callers_are_served_through_a_reload_and_a_rollback(releases: Releases) 
             assert release_of(client) == 1
         assert finish(reload)["reloaded"]
         assert release_of(client) == 2
-        second, after = releases.place.running(), pids_of(client)
-        assert (second.owner, second.servers) == (first.owner, first.servers)
+        second = releases.place.running()
+        after = pids_of(client)
+        assert second.owner == first.owner
+        assert second.servers == first.servers
         assert [name for name in after if after[name] == before[name]] == ["log"]
         until(lambda: [name for name in before if psutil.pid_exists(before[name])] == ["log"])
 
@@ -174,7 +176,9 @@ def test_a_reload_waits_for_one_that_goes_on_after_an_interrupt(releases: Releas
         assert "waiting for the reload" in second.stderr.readline()
     assert finish(second)["reloaded"]
     code = releases.raytx("status")["code"]
-    assert (code["digest"], code["previous"], code["deploying"]) == (good, wrong, None)
+    assert code["digest"] == good
+    assert code["previous"] == wrong
+    assert code["deploying"] is None
 
 
 def test_an_entry_that_is_written_during_a_reload_cannot_break_its_migration(
@@ -196,7 +200,8 @@ def test_an_entry_that_is_written_during_a_reload_cannot_break_its_migration(
 
 def test_releases_in_folders_of_their_own_outlive_the_first(tmp_path: Path) -> None:
     def publish(number: int) -> Path:
-        (folder := tmp_path / f"08:{number}").mkdir()
+        folder = tmp_path / f"08:{number}"
+        folder.mkdir()
         current.unlink(missing_ok=True)
         current.symlink_to(folder)
         releases.write(number)

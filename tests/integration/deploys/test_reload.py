@@ -75,7 +75,8 @@ def data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 def test_deployed_code_keeps_running_until_it_is_reloaded(
     data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    gate, closed = data.with_name("gate"), data.with_name("closed")
+    gate = data.with_name("gate")
+    closed = data.with_name("closed")
     gate.touch()
     with connect(data) as client:
 

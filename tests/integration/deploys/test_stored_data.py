@@ -53,11 +53,9 @@ def exported(data: Path, name: str) -> dict:
 def test_state_is_migrated_exported_and_erased_on_ray(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    data, app, source = (
-        tmp_path / "data",
-        tmp_path / "surgery.py",
-        Path(clinic.__file__).read_text(),
-    )
+    data = tmp_path / "data"
+    app = tmp_path / "surgery.py"
+    source = Path(clinic.__file__).read_text()
     app.write_text(source)
     monkeypatch.syspath_prepend(tmp_path)
     raytx(data, "up", "--app", "surgery:app", "--no-dashboard")

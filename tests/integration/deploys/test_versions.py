@@ -22,7 +22,8 @@ from raytx.admin.timeline.history import timeline
 def test_concurrent_saga_versions_each_finish_under_their_own_definition(
     head: None, tmp_path: Path, occurred: Any
 ) -> None:
-    data, gate = tmp_path / "data", tmp_path / "gate"
+    data = tmp_path / "data"
+    gate = tmp_path / "gate"
     with running(data, "integration.versions_app:old") as client:
         client.submit("book", {"gate": str(gate)}, key="one")
         until(lambda: found(data, state="preparing"))

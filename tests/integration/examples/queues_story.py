@@ -80,7 +80,8 @@ def send(bodies):
 
 def drain(name):
     async def work(channel):
-        queue, found = await channel.declare_queue(name, durable=True), []
+        queue = await channel.declare_queue(name, durable=True)
+        found = []
         while one := await queue.get(no_ack=True, fail=False):
             found.append(one)
         return found
@@ -191,7 +192,8 @@ def test_orders_come_from_kafka_and_go_to_kafka(tmp_path, monkeypatch):
     cluster = Producer({"test.mock.num.brokers": 1})
     (broker,) = cluster.list_topics(timeout=WAIT_S).brokers.values()
     assert broker.host == "127.0.0.1"
-    monkeypatch.setenv("KAFKA_SERVERS", servers := f"{broker.host}:{broker.port}")
+    servers = f"{broker.host}:{broker.port}"
+    monkeypatch.setenv("KAFKA_SERVERS", servers)
     bad = [*BAD_MESSAGES, None]
     bodies = [*bad, *map(message, [*range(50), 1]), message("declined", DECLINED_MINOR)]
     for topic in "placed", "orders.dead":
@@ -199,7 +201,8 @@ def test_orders_come_from_kafka_and_go_to_kafka(tmp_path, monkeypatch):
     for body in bodies:
         cluster.produce("orders", body, partition=0)
     assert cluster.flush(30) == 0
-    options, seen = {"bootstrap.servers": servers, "auto.offset.reset": "earliest"}, []
+    options = {"bootstrap.servers": servers, "auto.offset.reset": "earliest"}
+    seen = []
     steps = "from to_kafka import Kafka\nhandlers = [Kafka().perform_publish]"
     with (
         shop(tmp_path, monkeypatch, steps) as client,

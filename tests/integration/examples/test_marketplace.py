@@ -115,7 +115,8 @@ def test_an_order_that_awaits_its_review_survives_a_reload_a_kill_and_a_copy(
     tmp_path, postgres_url, monkeypatch
 ):
     monkeypatch.chdir(tmp_path)
-    data, example = tmp_path / "data", tmp_path / "marketplace.py"
+    data = tmp_path / "data"
+    example = tmp_path / "marketplace.py"
     example.write_text(SOURCE)
     in_review = (202, {"waiting_for": "review", "verify_at": VERIFY_AT})
 
@@ -127,7 +128,8 @@ def test_an_order_that_awaits_its_review_survives_a_reload_a_kill_and_a_copy(
         assert webhook(http, "large", approved=False) == 409
         assert put(http, "large", LARGE) == in_review
         status, problem = put(http, "large", FORGOTTEN)
-        assert (status, problem["code"]) == (409, "E_KEY_CONFLICT")
+        assert status == 409
+        assert problem["code"] == "E_KEY_CONFLICT"
         assert put(http, "k" * 300, LARGE)[0] == 400
         assert put(http, "rival", order()) == (200, {"refused": "E_HELD"})
 

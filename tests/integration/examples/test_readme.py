@@ -119,7 +119,8 @@ def test_the_recipes_for_a_new_flow_version_and_an_operator_script_run(tmp_path:
             assert "E_CONFIG" in reload(only_second, fails=True)
             reload(second)
             withdraw("new")
-            assert (approve("old"), approve("new")) == ({"debit"}, {"fee", "debit"})
+            assert approve("old") == {"debit"}
+            assert approve("new") == {"fee", "debit"}
 
             withdraw("frozen")
             reload(only_second)
@@ -139,7 +140,8 @@ def test_one_trip_commits_under_load(tmp_path: Path) -> None:
     (command,) = re.findall(r"^\$ raytx (load --data trip-load .*)", TEXT, re.MULTILINE)
     printed = run(tmp_path, *RAYTX, *command.split(), "--json")
     result = json.loads("".join(printed))
-    assert (result["committed"], result["aborted_by_code"]) == (1, {"FULL": 99})
+    assert result["committed"] == 1
+    assert result["aborted_by_code"] == {"FULL": 99}
 
 
 def test_the_shop_example_prints_the_same_output_twice_and_serves_the_outcome(

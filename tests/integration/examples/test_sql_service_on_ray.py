@@ -66,7 +66,9 @@ def kill_under_load(client, other) -> None:
     assert all(handle.outcome(WAIT_S).committed for handle in handles)
     wait_until_finished(place_at(deployment.data_dir), WAIT_S)
     report = audit(deployment.data_dir, deployment.app)
-    assert (report.ok, report.committed, report.totals) == (True, ORDERS, {"held": 0})
+    assert report.ok is True
+    assert report.committed == ORDERS
+    assert report.totals == {"held": 0}
     level = client.query("stock", "level", {"sku": "screw"}).answer()
     assert level == {"available": 1_000_000 - ORDERS}
     sizes = [size for (size,) in other.execute("SELECT count(*) FROM changes GROUP BY transaction")]

@@ -51,8 +51,10 @@ def test_one_command_places_orders_kills_a_service_and_audits():
 
 class Faults:
     def __init__(self, servers, data):
-        self.servers, self.targets = list(servers.values()), Targets(data)
-        self.random, self.old = random.Random(1), []
+        self.servers = list(servers.values())
+        self.targets = Targets(data)
+        self.random = random.Random(1)
+        self.old = []
 
     def kill_a_worker(self):
         server = self.random.choice(self.servers)
@@ -106,7 +108,8 @@ def test_every_table_matches_the_outcomes_whatever_is_killed(shop, tmp_path, mon
         return handle.applied().answer(800)
 
     orders = [shop.checkout.example(number) for number in range(ORDERS)]
-    faults, data = Faults(shop.running, tmp_path / "data"), tmp_path / "data"
+    faults = Faults(shop.running, tmp_path / "data")
+    data = tmp_path / "data"
     with (
         connect(
             data, app=in_own_folder(app, tmp_path, monkeypatch), settings=Settings(shards=2)

@@ -39,7 +39,8 @@ async def pay(tx, order: Order) -> None:
 async def other(tx, _: Order) -> None: ...
 
 
-GO, provider = Event("go", Order), Provider()
+GO = Event("go", Order)
+provider = Provider()
 flows = [
     Flow(name="pay", input=Order, run=pay, services=[provider], events=[GO]),
     Flow(name="other", input=Order, run=other, services=[]),
@@ -50,7 +51,8 @@ def test_a_burst_waits_while_other_sagas_run(tmp_path, monkeypatch):
     monkeypatch.setattr("raytx.orchestrator.core.load.service_limits.STALLED_MS", 600_000)
     working = create_autospec(ServiceLimits.on_working, side_effect=ServiceLimits.on_working)
     monkeypatch.setattr(ServiceLimits, "on_working", working)
-    app, settings = App(services=[provider], sagas=flows), Settings(open_transactions_max=64)
+    app = App(services=[provider], sagas=flows)
+    settings = Settings(open_transactions_max=64)
     with connect(tmp_path, app=app, in_process=True, settings=settings) as client:
         handles = []
         for _ in range(6):

@@ -53,7 +53,8 @@ class Shelf(SerializableService):
 
 
 class Cards(Service):
-    name, call_ms_max = "cards", 500
+    name = "cards"
+    call_ms_max = 500
 
     async def prepare_pay(self, call: Call, order: Order) -> int | Refused | NotYet:
         return play("provider")
@@ -64,7 +65,8 @@ class Cards(Service):
     async def rollback_pay(self, call: Call, order: Order, result: int | None) -> None: ...
 
 
-shelf, cards = Shelf(), Cards()
+shelf = Shelf()
+cards = Cards()
 
 
 async def steps(tx: Tx, order: Order) -> Order:
@@ -182,7 +184,8 @@ def test_a_providers_conflict_or_lost_database_is_no_bug(raytx_connect):
         SCRIPT["provider"] = [error]
         return client.submit("plain", Order()).outcome(WAIT_S).committed
 
-    client, failed = raytx_connect(app, FAST), sqlite3.OperationalError
+    client = raytx_connect(app, FAST)
+    failed = sqlite3.OperationalError
     with HTTPError("/", 409, "Conflict", {}, None) as conflict:
         for error in answer(409), answer(408), conflict:
             assert commits_after(error), error

@@ -171,7 +171,8 @@ def test_a_token_must_name_a_query_that_may_be_a_helper(raytx_client, right, sta
 
 def test_a_query_that_may_be_a_helper_is_checked_only_if_it_is_listed():
     class Counting(SerializableService):
-        name, transact_put = "counting", Shelf.transact_put
+        name = "counting"
+        transact_put = Shelf.transact_put
 
         def query_next(self, state: State) -> int:
             state["last"] = state.get("last", 0) + 1
@@ -219,6 +220,7 @@ def test_a_script_runs_however_its_path_is_spelt(tmp_path, path):
     write_examples(tmp_path)
     script = tmp_path / "trip.py"
     script.write_text(script.read_text().replace("app=app", "app=app, in_process=True"))
-    (below := tmp_path / "below").mkdir()
+    below = tmp_path / "below"
+    below.mkdir()
     (below / "link").symlink_to(below)
     assert "ada COMMITTED" in subprocess.check_output([sys.executable, path], cwd=below, text=True)

@@ -44,7 +44,8 @@ def successor(shop: Shop, role: str, killed: int) -> dict[str, Any]:
 @pytest.mark.parametrize("role", ROLES)
 def test_orders_survive_the_kill_of_any_actor(shop: Shop, role: str) -> None:
     earlier = shop.audit()
-    done, reached = [], threading.Event()
+    done = []
+    reached = threading.Event()
 
     def count(handle) -> None:
         done.append(handle)

@@ -50,7 +50,8 @@ def test_status_fails_on_request_while_an_actor_is_silent(billing, monkeypatch, 
 @pytest.mark.variant
 def test_ticks_from_before_the_restore_wait_for_an_operator(billing: Billing) -> None:
     billing.start(scheduled).close()
-    backup, billing.days_ahead = billing.back_up(), 2
+    backup = billing.back_up()
+    billing.days_ahead = 2
     with billing.start(scheduled) as client:
         until(lambda: len(keys(client, state="committed")), 4)
         ticks = keys(client, saga="fee")
@@ -62,7 +63,8 @@ def test_ticks_from_before_the_restore_wait_for_an_operator(billing: Billing) ->
         assert [billing.run("status", flag).exit_code for flag in ("--check", "--ready")] == [1, 0]
     with billing.start(scheduled) as client:
         found = billing.ask("reconcile")
-        (loss,), taken = found["losses"], json.loads((backup / "backup.json").read_text())
+        (loss,) = found["losses"]
+        taken = json.loads((backup / "backup.json").read_text())
         assert loss["kept_ms"] == taken["taken_ms"] < found["parked"][0]["due_ms"] < loss["at_ms"]
         assert [(one["key"], one["services"]) for one in found["parked"]] == [
             (key, ["cards"]) for key in ticks
@@ -88,7 +90,8 @@ def test_ticks_from_before_the_restore_wait_for_an_operator(billing: Billing) ->
         until(lambda: billing.ask("status")["healthy"], True)
         billing.days_ahead = 3
         until(lambda: len(keys(client, saga="fee", state="committed")), 2)
-        assert (len(charges()), parked(client)) == (3, [])
+        assert len(charges()) == 3
+        assert parked(client) == []
     assert billing.run("audit").exit_code == 0
 
 
@@ -219,7 +222,8 @@ def test_a_second_restore_keeps_the_doubts_of_the_first(billing: Billing) -> Non
         billing.ask("retry", "run")
         billing.days_ahead = 4.1
         until(lambda: bool(parked(client) or charges()), True)
-        assert (parked(client), charges()) == (["fee"], [])
+        assert parked(client) == ["fee"]
+        assert charges() == []
 
 
 @pytest.mark.variant
@@ -311,7 +315,8 @@ def test_a_paused_start_answers_questions_and_continues_nothing(billing: Billing
         assert "--paused" in status["advice"][0]["what"]
         assert billing.ask("list") == before
         assert not any(one.done() for one in waiting)
-    assert (charges(), billing_app.mailed) == (["ann/1"], [])
+    assert charges() == ["ann/1"]
+    assert billing_app.mailed == []
     with billing.start(scheduled):
         until(lambda: (len(charges()), billing_app.mailed), (3, ["ann"]))
 

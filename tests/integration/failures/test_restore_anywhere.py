@@ -36,8 +36,11 @@ class History:
     """Runs a deployment, and takes a backup after every move."""
 
     def __init__(self, billing: Billing, moves: list[str], seed: int = 0) -> None:
-        self.billing, self._rng = billing, random.Random(seed)
-        self.backups, self.approved, self.cancelled = [], [], set()
+        self.billing = billing
+        self._rng = random.Random(seed)
+        self.backups = []
+        self.approved = []
+        self.cancelled = set()
         self.books = Cards.books = Books()
         with billing.start(app) as self.client:
             for number, move in enumerate(moves):

@@ -49,11 +49,9 @@ def test_a_deployment_recovers_when_a_frozen_service_resumes(shop_of: Callable[.
         waiting = [shop.client.submit("place_order", order()) for _ in range(20)]
         waiting.append(shop.client.submit("place_order", first, key="mine"))
         report = until(lambda: (now := payment_breaker(shop)).get("state") != "closed" and now)
-        assert (report["cause"], report["last_error"], report["retry_after_ms"]) == (
-            "silent",
-            "no answer",
-            200,
-        )
+        assert report["cause"] == "silent"
+        assert report["last_error"] == "no answer"
+        assert report["retry_after_ms"] == 200
         directory = DataDirectory(shop.deployment.data_dir)
         observed = observe(
             directory, directory.record(), read_statuses(shop.deployment.statuses(3))

@@ -31,7 +31,9 @@ def raytx(*arguments, timeout_s=150):
 def write_trace(path, orders=120):
     lines = [HEADER]
     for number in range(orders):
-        invoice, customer, minute = 540_000 + number, 12_400 + number % 7, number % 60
+        invoice = 540_000 + number
+        customer = 12_400 + number % 7
+        minute = number % 60
         for sku, price in (("22423", "12.75"), ("85099b", "1.95"), ("85099B", "1.65")):
             lines.append(
                 f"{invoice},{sku},,2,2011-01-05 09:{minute:02d}:00,{price},{customer},France\n"
@@ -43,7 +45,8 @@ def write_trace(path, orders=120):
 
 @pytest.mark.slow
 def test_a_trace_with_returns_can_be_replayed_twice_on_one_directory(head, tmp_path):
-    trace, data = tmp_path / "trace.csv", tmp_path / "data"
+    trace = tmp_path / "trace.csv"
+    data = tmp_path / "data"
     write_trace(trace)
     for run in (1, 2):
         with running(data, "raytx.actors.shop:app", Settings(shards=2)):
@@ -62,19 +65,22 @@ def test_a_trace_with_returns_can_be_replayed_twice_on_one_directory(head, tmp_p
             )
         assert ended.returncode == 0, ended.stderr
         plain = json.loads(ended.stdout)
-        assert (plain["orders"], plain["lines"], plain["units"]) == (200, 600, 1_200)
-        assert (plain["committed"], plain["aborted"], plain["unknown"]) == (200, 0, 0)
+        assert plain["orders"] == 200
+        assert plain["lines"] == 600
+        assert plain["units"] == 1_200
+        assert plain["committed"] == 200
+        assert plain["aborted"] == 0
+        assert plain["unknown"] == 0
         assert plain["amount_minor"] == 200 * 2 * (1_275 + 195 + 165)
-        assert (plain["returns"]["placed"], plain["returns"]["committed"]) == (20, 20)
+        assert plain["returns"]["placed"] == 20
+        assert plain["returns"]["committed"] == 20
         assert plain["rows"]["skipped"] == {"credit_note": 12}
         assert plain["wrong_outcomes"] == []
         audit = plain["audit"]
         assert (audit["ok"], audit["committed"], audit["open"]) == (True, 200 * run, 0)
-        assert (audit["units_sold"], audit["units_returned"], audit["units_on_hand"]) == (
-            1_200 * run,
-            20 * run,
-            20 * run,
-        )
+        assert audit["units_sold"] == 1_200 * run
+        assert audit["units_returned"] == 20 * run
+        assert audit["units_on_hand"] == 20 * run
         assert audit["captured_minor"] == run * plain["amount_minor"]
         assert {"client", "orchestrator", "log", "inventory", "total"} <= plain[
             "cpu_us_per_order"
@@ -114,12 +120,11 @@ def test_short_stock_and_faults_abort_orders_and_the_audit_is_ok(tmp_path):
     assert counts["refusals_compared"] > 0
     history = read_history([tmp_path / "history.jsonl"])
     told = Counter(one.outcome for one in history.operations if one.saga == "place_order")
-    assert (told[Answer.COMMITTED], told[Answer.ABORTED]) == (plain["committed"], plain["aborted"])
-    assert (len(history.operations), len(history.reads), history.killed) == (
-        counts["operations"],
-        counts["reads"],
-        [],
-    )
+    assert told[Answer.COMMITTED] == plain["committed"]
+    assert told[Answer.ABORTED] == plain["aborted"]
+    assert len(history.operations) == counts["operations"]
+    assert len(history.reads) == counts["reads"]
+    assert history.killed == []
     assert plain["committed"] + plain["aborted"] == 400
     assert plain["aborted_by_code"]["OUT_OF_STOCK"] > 0
     assert plain["aborted_by_code"]["SIMULATED_DECLINE"] > 0
@@ -127,7 +132,8 @@ def test_short_stock_and_faults_abort_orders_and_the_audit_is_ok(tmp_path):
 
 
 def test_a_broken_trace_places_no_orders(tmp_path):
-    trace, data = tmp_path / "trace.csv", tmp_path / "data"
+    trace = tmp_path / "trace.csv"
+    data = tmp_path / "data"
     trace.write_text(HEADER + "540000,22423,,two,2011-01-05 09:00:00,12.75,12400,France\n")
     ended = raytx("load", "--trace", trace, "--data", data, "--json")
     assert ended.returncode == 2

@@ -16,16 +16,15 @@ from raytx.orchestrator.application.app import load_app
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "is_isolated"), [("app", True), ("compensating_app", False)])
 def test_list_appends_are_serializable_only_with_locks(head, tmp_path, name, is_isolated):
-    data, path = tmp_path / "data", f"raytx.checkers.list_append:{name}"
+    data = tmp_path / "data"
+    path = f"raytx.checkers.list_append:{name}"
     with running(data, path):
         load = ["--workload", "append", "--flow", "--orders", 300, "--concurrency", 32]
         ended = raytx("load", "--data", data, "--app", path, *load, "--json")
     assert ended.stdout, ended.stderr
     result = LoadResult.model_validate_json(ended.stdout)
-    assert (result.ok, Invariant.ACYCLIC not in result.history["findings"]) == (
-        is_isolated,
-        is_isolated,
-    )
+    assert result.ok == is_isolated
+    assert (Invariant.ACYCLIC not in result.history["findings"]) == is_isolated
     assert result.history["counts"]["list_transactions"] == 300
     app = load_app(path)
     with open_stores(data, app) as stores:

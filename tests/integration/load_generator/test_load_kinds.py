@@ -21,11 +21,9 @@ def loaded(*arguments):
 
 @pytest.mark.slow
 def test_two_driver_processes_produce_one_combined_result(head, tmp_path):
-    saved, page, history = (
-        tmp_path / "result.json",
-        tmp_path / "report.html",
-        tmp_path / "history.jsonl",
-    )
+    saved = tmp_path / "result.json"
+    page = tmp_path / "report.html"
+    history = tmp_path / "history.jsonl"
     with running(tmp_path / "data", "raytx.actors.bank:app"):
         found = loaded(
             "--workload",
@@ -50,7 +48,10 @@ def test_two_driver_processes_produce_one_combined_result(head, tmp_path):
     assert found.model_extra == {}
     assert LoadResult.read(saved) == found
     assert page.read_text().count("<svg") >= 6
-    assert (found.workload, found.window_s, found.unknown, found.rejected) == ("bank", 2.0, 0, 0)
+    assert found.workload == "bank"
+    assert found.window_s == 2.0
+    assert found.unknown == 0
+    assert found.rejected == 0
     told = read_history([history, *(tmp_path / f"history.jsonl.{index}" for index in range(2))])
     assert {operation.process for operation in told.operations} == {"load-0", "load-1"}
     assert (

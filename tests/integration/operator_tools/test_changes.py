@@ -75,11 +75,16 @@ def test_the_feed_has_each_commit_with_its_content(
         commit(client, "bob", saga="collect")
         saga, flow = client.changes(follow=False)
         ann, bob = ({"what": name, "period": 1} for name in ("ann", "bob"))
-        assert (saga.key, saga.saga, saga.labels) == ("ann", "fee", {"what": "ann"})
-        assert (saga.input, saga.results, saga.value) == (ann, {"charge": ann}, None)
+        assert saga.key == "ann"
+        assert saga.saga == "fee"
+        assert saga.labels == {"what": "ann"}
+        assert saga.input == ann
+        assert saga.results == {"charge": ann}
+        assert saga.value is None
         assert (flow.input, flow.value, flow.results_missing) == (bob, "paid bob", False)
         outcome = client.lookup(key="bob").outcome(WAIT_S)
-        assert (flow.transaction, flow.results) == (outcome.transaction, outcome.results)
+        assert flow.transaction == outcome.transaction
+        assert flow.results == outcome.results
         assert saga.position < flow.position
         assert [keys_after(client, one.position) for one in (saga, flow)] == [["bob"], []]
     lines = [json.loads(line) for line in billing.run("changes").stdout.splitlines()]
@@ -125,7 +130,8 @@ def test_a_restore_cuts_off_later_positions_even_once_they_are_reused(billing: B
     with billing.start() as client:
         commit(client, "kept")
         until(lambda: keys(client, state="open"), [])
-        kept, backup = last_position(client), billing.back_up()
+        kept = last_position(client)
+        backup = billing.back_up()
         commit(client, "lost")
         lost = last_position(client)
     billing.restore(backup)
@@ -168,7 +174,8 @@ def test_a_restore_names_the_last_surviving_position_after_any_restarts(billing:
 def test_a_position_survives_a_thousand_restarts() -> None:
     meta = {"last_record": 1_100, EXPIRED_COMMIT: 0}
     owner = SimpleNamespace(meta=meta.get, damaged=None)
-    reader, first = SimpleNamespace(meta=meta, damaged=None), None
+    reader = SimpleNamespace(meta=meta, damaged=None)
+    first = None
     for sequence in range(1, 1_101):
         written = LogChanges(records=[(sequence, b"")])
         OwnBranch(owner, f"{sequence:08x}").save(written)
@@ -180,12 +187,12 @@ def test_a_position_survives_a_thousand_restarts() -> None:
 async def test_a_consumer_can_start_from_now(billing: Billing) -> None:
     with billing.start() as client:
         await client.submit("fee", Bill(what="old"), key="old")
-        feed, page = (
-            client.changes("now"),
-            (await caller(client).get("/v1/changes?after=now")).json(),
-        )
+        feed = client.changes("now")
+        page = (await caller(client).get("/v1/changes?after=now")).json()
         done = billing.run("changes", "--after", "now")
-        assert (page["changes"], done.exit_code, done.stdout) == ([], 0, "")
+        assert page["changes"] == []
+        assert done.exit_code == 0
+        assert done.stdout == ""
         await client.submit("fee", Bill(what="new"), key="new")
         assert keys_after(client, page["position"]) == [(await anext(feed)).key] == ["new"]
 
@@ -235,7 +242,8 @@ def test_the_results_count_towards_the_size_of_a_page(tmp_path, monkeypatch) -> 
             client.submit("scan", {}, key=key).outcome(WAIT_S)
         assert keys_after(client, None) == list("abcde")
         page = commits.read_commits(client.deployment.place, None)
-    assert (len(page.commits), page.has_more) == (2, True)
+    assert len(page.commits) == 2
+    assert page.has_more is True
 
 
 async def test_a_long_poll_ends_when_its_client_has_gone(billing: Billing) -> None:
@@ -250,7 +258,8 @@ async def test_a_long_poll_ends_when_its_client_has_gone(billing: Billing) -> No
 
 @pytest.mark.variant
 def test_a_restore_that_raytx_cannot_notice_cuts_off_positions_too(tmp_path, monkeypatch) -> None:
-    billing, positions = Billing(tmp_path, "", monkeypatch), []
+    billing = Billing(tmp_path, "", monkeypatch)
+    positions = []
     billing.start().close()
     copy = shutil.copytree(billing.data, tmp_path / "copy")
     for data in (billing.data, str(copy)):
@@ -259,7 +268,8 @@ def test_a_restore_that_raytx_cannot_notice_cuts_off_positions_too(tmp_path, mon
             commit(client, "ann", "bob")
             positions.append(next(client.changes()).position)
     done = billing.run("changes", "--after", positions[0])
-    assert (done.exit_code, "E_POSITION_LOST" in done.stderr) == (2, True)
+    assert done.exit_code == 2
+    assert "E_POSITION_LOST" in done.stderr
 
 
 def test_positions_survive_restarts_and_a_move(billing: Billing, tmp_path) -> None:
@@ -279,7 +289,8 @@ def test_only_a_position_before_an_expired_commit_has_expired(billing: Billing) 
         commit(client, "older", "old")
         older, old = (change.position for change in client.changes(follow=False))
         client.cancel(key="aborted").outcome(WAIT_S)
-    place, day_ms = place_at(billing.data), 86_400_000
+    place = place_at(billing.data)
+    day_ms = 86_400_000
     clock = [time.time_ns() // 1_000_000]
     with closing(
         LogStore(place.open_log(place.record().run), "", day_ms, clock=lambda: clock[0])
@@ -315,7 +326,9 @@ def test_an_erased_transaction_has_no_content(billing: Billing) -> None:
             for one in client.changes(follow=False)
         ] == [(key, True, {}, None, {}, None) for key in ("ann", "bob")]
     text = billing.run("changes").stdout
-    assert (text.count('"erased": true'), "period" in text, "paid" in text) == (2, False, False)
+    assert text.count('"erased": true') == 2
+    assert "period" not in text
+    assert "paid" not in text
 
 
 @pytest.mark.parametrize("after", ["", "later", -1, True, 1.5, "1-G", "9" * 30])

@@ -48,7 +48,8 @@ def test_a_flow_is_approved_in_the_console_and_another_is_cancelled(head, tmp_pa
         assert status["sleeping"] == [{"saga": "checkout", "version": 1, "transactions": 2}]
         assert command("top", "--every", "0.1")["totals"]["sleeping"] == 2
         report = audit(data, market.app)
-        assert (report.examples, report.sleeping) == ([], 2)
+        assert report.examples == []
+        assert report.sleeping == 2
 
         with (
             running_console(data) as url,
@@ -74,4 +75,7 @@ def test_a_flow_is_approved_in_the_console_and_another_is_cancelled(head, tmp_pa
         assert command("show", cancelled)["flow"]["stages"][-1]["woken_by"] == "cancel"
         assert wait_until_finished(DataDirectory(data), WAIT_S)
     report = audit(data, market.app)
-    assert (report.examples, report.committed, report.aborted, report.locks) == ([], 1, 1, 0)
+    assert report.examples == []
+    assert report.committed == 1
+    assert report.aborted == 1
+    assert report.locks == 0

@@ -50,7 +50,8 @@ def test_the_console_follows_a_deploy_and_keeps_its_sessions(releases: Releases)
     with ChildProcess(command, stdout=subprocess.PIPE, text=True) as console:
         try:
             url = re.search(r"http://\S+", console.stdout.readline())[0]
-            token, headers = console.stdout.readline().split()[1], {"Connection": "close"}
+            token = console.stdout.readline().split()[1]
+            headers = {"Connection": "close"}
             with httpx2.Client(
                 base_url=url, headers=headers, timeout=WAIT_S, trust_env=False
             ) as browser:

@@ -29,7 +29,9 @@ def test_every_actor_reports_its_metrics(shop: Shop) -> None:
         *(f"service-{name}" for name in shop.deployment.app.by_service),
     }
     assert all(total(one, "serving") == 1 for one in figures.values())
-    shard, log, payment = figures["shard-0"], figures["log"], figures["service-payment"]
+    shard = figures["shard-0"]
+    log = figures["log"]
+    payment = figures["service-payment"]
     assert committed == total(shard, "transactions", saga="place_order", outcome="committed") == 20
     assert total(shard, "transactions", saga="place_order", outcome="aborted") == 1
     assert (
@@ -54,7 +56,8 @@ def test_every_actor_reports_its_metrics(shop: Shop) -> None:
 @pytest.mark.slow
 def test_prometheus_metrics_name_their_deployment(shop: Shop) -> None:
     label = f'deployment="{shop.deployment.namespace.rpartition("-")[0]}"'
-    end_s, told = time.monotonic() + WAIT_S, set()
+    end_s = time.monotonic() + WAIT_S
+    told = set()
     while len(told) < len(shop.deployment.actor_names) and time.monotonic() < end_s:
         # Ray's workers export every 10 s, and Ray 2.52 starts a head before its agent listens
         time.sleep(0.2)

@@ -44,7 +44,8 @@ def test_an_operator_can_resolve_a_compensation_that_always_fails(
     operator = Operator(client)
     outcome = client.submit("visit", {"fixed": str(fixed)}).outcome(WAIT_S)
     txn = outcome.transaction
-    assert (outcome.committed, outcome.code) == (False, "CLOSED")
+    assert outcome.committed is False
+    assert outcome.code == "CLOSED"
     (parked,) = until(
         lambda: [one for one in _list(client, parked=True) if len(one.parked_steps) == 2]
     )
@@ -54,7 +55,8 @@ def test_an_operator_can_resolve_a_compensation_that_always_fails(
     } == {"coat", "bag"}
 
     (tried,) = operator.retry(TransactionQuery(parked=True), who=WHO, reason="once more")
-    assert (tried.done, tried.transaction) == (ActionStatus.DONE, txn)
+    assert tried.done == ActionStatus.DONE
+    assert tried.transaction == txn
     assert (
         operator.retry(TransactionQuery(parked=True), who=WHO, dry_run=True)[0].done
         is ActionStatus.DRY_RUN
@@ -74,7 +76,9 @@ def test_an_operator_can_resolve_a_compensation_that_always_fails(
     assert resolved.transaction == txn
     until(lambda: [one for one in _list(client, state="aborted") if one.transaction == txn])
     report = audited(client)
-    assert (report.open, report.parked, report.asserted) == (0, 0, 2)
+    assert report.open == 0
+    assert report.parked == 0
+    assert report.asserted == 2
     assert {(one.step, one.decision, one.who) for one in report.asserted_steps} == {
         ("coat", "ABORT", WHO),
         ("bag", "ABORT", WHO),
@@ -91,7 +95,8 @@ def test_an_operator_can_resolve_a_compensation_that_always_fails(
 
 
 def test_a_pause_is_durable_and_obeyed_by_every_shard(client: Client) -> None:
-    operator, goes = Operator(client), {"fixed": "", "refuse": False}
+    operator = Operator(client)
+    goes = {"fixed": "", "refuse": False}
     assert client.submit("visit", goes, key="before").outcome(WAIT_S).committed
     assert operator.pause(service="gate", who=WHO, reason="repairs")
     assert not operator.pause(service="gate", who=WHO, reason="repairs")

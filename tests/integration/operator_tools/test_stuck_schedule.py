@@ -25,7 +25,8 @@ app = App(services=[ledger, seats], sagas=[booking], schedules=[daily])
 
 
 def test_the_advised_command_drops_one_tick_once_and_status_reports_it(tmp_path, monkeypatch):
-    data, real_ns = tmp_path / "data", time.time_ns
+    data = tmp_path / "data"
+    real_ns = time.time_ns
     with monkeypatch.context() as patched:
         patched.setattr(time, "time_ns", lambda: real_ns() - 3 * 86_400 * 10**9)
         connect(data, app=app, in_process=True).close()
@@ -33,7 +34,8 @@ def test_the_advised_command_drops_one_tick_once_and_status_reports_it(tmp_path,
         until(lambda: raytx(data, "status")["schedules"][0]["code"])
         (advice,) = (one for one in raytx(data, "status")["advice"] if "daily" in one["what"])
         command = re.search("`raytx (catch-up [^`]*)`", advice["do"])[1].split()
-        tick, operator = command[-1], Operator(client)
+        tick = command[-1]
+        operator = Operator(client)
         for wrong, problem in (
             ({"skip_tick": ""}, f"it is stuck at {tick}"),
             ({"skip_tick": "2020-01-01T00:00:00Z"}, f"it is stuck at {tick}"),

@@ -32,10 +32,8 @@ def test_top_shows_current_activity(shop: Shop) -> None:
         [one["figures"]["at_ms"] for one in read if one["role"] == "orchestrator"]
         for read in (before, after)
     )
-    rates, (shard_ms,) = (
-        found["totals"],
-        [end - begin for begin, end in zip(then, now, strict=True)],
-    )
+    rates = found["totals"]
+    (shard_ms,) = [end - begin for begin, end in zip(then, now, strict=True)]
     assert rates["committed_per_s"] * shard_ms / 1_000 == pytest.approx(20)
     # The actors answer at different times
     assert found["seconds"] * 1_000 >= shard_ms

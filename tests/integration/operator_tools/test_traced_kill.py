@@ -18,7 +18,8 @@ from polling import WAIT_S
 from raytx.admin.timeline.history import timeline
 from raytx.orchestrator import DefiniteError, FaultSettings, Settings
 
-TRACE, DRIVER = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
+TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
+DRIVER = "00f067aa0ba902b7"
 STEPS = ["reserve", "authorize", "ship", "notify"]
 SLOW_MS = 1_500
 

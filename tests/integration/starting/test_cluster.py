@@ -38,7 +38,8 @@ def test_a_start_converts_older_data_but_a_standby_and_a_stop_do_not(site: Site)
         with borrowed(place.url) as connection:
             connection.script("UPDATE deployment SET schema = schema - 1")
 
-    (place := place_at(site.url)).create_stores(())
+    place = place_at(site.url)
+    place.create_stores(())
     make_older()
     site.plug_in(site.head)
     site.plug_in(site.worker)

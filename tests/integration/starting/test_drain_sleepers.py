@@ -39,4 +39,5 @@ def test_a_drain_leaves_sleepers_asleep(tmp_path: Path, monkeypatch) -> None:
         assert _report_lines(report)[-1].startswith("sleeping flows: 1;")
         # The supervisor waits for this before it stops an embedded deployment
         assert wait_until_finished(place, 0)
-    assert (place.running(), sleepers(place)) == (None, 1)
+    assert place.running() is None
+    assert sleepers(place) == 1

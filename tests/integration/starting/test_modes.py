@@ -30,7 +30,8 @@ def test_a_load_runs_in_process_but_without_chaos(tmp_path):
     result = json.loads(CliRunner().invoke(cli, command).stdout)
     assert (result["ok"], result["committed"], result["settings"]["in_process"]) == (True, 20, True)
     refused = CliRunner().invoke(cli, [*command, "--chaos", "usual"])
-    assert (refused.exit_code, "drop --in-process" in refused.output) == (2, True)
+    assert refused.exit_code == 2
+    assert "drop --in-process" in refused.output
 
 
 @pytest.mark.slow

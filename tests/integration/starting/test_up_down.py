@@ -103,11 +103,9 @@ def read_proc(process, name):
 
 def test_up_status_submit_and_cancel_work_together(raytx):
     told = raytx.up()
-    assert (told["data"], told["app"], told["shards"]) == (
-        str(raytx.data),
-        "raytx.actors.shop:app",
-        1,
-    )
+    assert told["data"] == str(raytx.data)
+    assert told["app"] == "raytx.actors.shop:app"
+    assert told["shards"] == 1
     status = raytx.json("status")
     assert status["deployment"]["namespace"] == told["namespace"]
     assert status["healthy"]
@@ -128,15 +126,14 @@ def test_up_status_submit_and_cancel_work_together(raytx):
         expect=1,
         given=json.dumps([ORDER, {**ORDER, "order_id": "o-2", "customer": "bob"}]),
     )
-    assert (outcomes["committed"], outcomes["aborted"]) == (1, 1)
+    assert outcomes["committed"] == 1
+    assert outcomes["aborted"] == 1
     transaction = outcomes["outcomes"][0]["transaction"]
     assert wait_until_finished(raytx.directory, WAIT_S)
     (refused,) = raytx.json("cancel", transaction, expect=1)["transactions"]
-    assert (refused["done"], refused["code"], refused["state"]) == (
-        "refused",
-        "E_TOO_LATE",
-        "committed",
-    )
+    assert refused["done"] == "refused"
+    assert refused["code"] == "E_TOO_LATE"
+    assert refused["state"] == "committed"
     raytx("up", expect=2)
     assert raytx.json("audit")["units_sold"] == 2
 
@@ -180,7 +177,8 @@ def shard_pid(deployment):
 
 
 def test_an_actor_that_dies_is_restarted_by_the_fork_server(raytx, record):
-    deployment, end_s = attach(raytx.data), time.monotonic() + WAIT_S
+    deployment = attach(raytx.data)
+    end_s = time.monotonic() + WAIT_S
     # Kill the actor often enough to use up the workers that Ray started in advance.
     for _ in range(3):
         killed = shard_pid(deployment)
@@ -292,7 +290,8 @@ def test_up_recovers_after_everything_is_killed_under_load(raytx, record, tmp_pa
     with contextlib.closing(LogReader(raytx.directory.read_log())) as log:
         for key, transaction, status in told:
             found = log.by_key(key)
-            assert (found.begun.transaction, found.state.name) == (transaction, status)
+            assert found.begun.transaction == transaction
+            assert found.state.name == status
     audit = raytx.json("audit")
     assert (audit["ok"], audit["open"]) == (True, 0)
     record = raytx.directory.record()
@@ -323,9 +322,9 @@ def test_down_under_load_keeps_acknowledged_orders_and_leaves_no_process(
     with contextlib.closing(LogReader(raytx.directory.read_log())) as log:
         for key, transaction, status in told:
             found = log.by_key(key)
-            assert (found.begun.transaction, found.decided.decision.name) == (
-                transaction,
-                {"COMMITTED": "COMMIT", "ABORTED": "ABORT"}[status],
+            assert found.begun.transaction == transaction
+            assert (
+                found.decided.decision.name == {"COMMITTED": "COMMIT", "ABORTED": "ABORT"}[status]
             )
     transaction = next(one for _, one, status in told if status == "COMMITTED")
     shown = raytx("show", transaction, "--json")

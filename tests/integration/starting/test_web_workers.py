@@ -70,7 +70,8 @@ def start_release(tmp_path: Path) -> Iterator[Callable[..., tuple[Worker, str]]]
     """Start a worker on its own copy of the app, and return it with its warnings."""
 
     def start(name: str, addition: str = "") -> tuple[Worker, str]:
-        (folder := tmp_path / name).mkdir()
+        folder = tmp_path / name
+        folder.mkdir()
         (folder / "billing_app.py").write_text(Path(billing_app.__file__).read_text() + addition)
         worker = subprocess.Popen(
             [sys.executable, "-c", RELEASE_WORKER, tmp_path / "data", name],
@@ -95,7 +96,9 @@ def order(worker: Worker) -> str:
 
 @pytest.mark.slow
 def test_a_worker_takes_over_from_one_that_exits_or_is_killed(start_worker) -> None:
-    first, second, joining = start_worker(), start_worker(), start_worker(may_start=False)
+    first = start_worker()
+    second = start_worker()
+    joining = start_worker(may_start=False)
     first.stdin.close()
     assert first.wait(WAIT_S) == 0
     assert [order(joining), order(second)] == ["COMMITTED"] * 2
@@ -112,7 +115,8 @@ def test_a_worker_takes_over_from_one_that_exits_or_is_killed(start_worker) -> N
 def test_only_an_unfit_worker_is_warned_and_it_follows_a_fit_one(start_release) -> None:
     first, _ = start_release("first")
     same, warnings = start_release("same")
-    assert (warnings, order(same)) == ("", "COMMITTED")
+    assert warnings == ""
+    assert order(same) == "COMMITTED"
     same.stdin.close()
     assert same.wait(WAIT_S) == 0
     unfit, warnings = start_release("unfit", "app = App([cards, mail], [fee])\n")

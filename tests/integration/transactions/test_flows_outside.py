@@ -46,7 +46,8 @@ def test_a_flow_can_be_run_from_the_command_line(client: Client) -> None:
     assert "1 transaction: 1 sleeping\n" in result.stdout
     result = raytx(client, "submit", "-", "--json", "--timeout", "0.5", stdin=order)
     (found,) = json.loads(result.stdout)["outcomes"]
-    assert (found["status"], found["waiting"]["event"]) == ("WAITING", "approval")
+    assert found["status"] == "WAITING"
+    assert found["waiting"]["event"] == "approval"
     assert found["results"] == {
         "pay": {"payAt": "https://pay.example/ann", "card_token": "[redacted]"}
     }
@@ -66,7 +67,8 @@ def test_a_flow_can_be_run_from_the_command_line(client: Client) -> None:
 
     result = raytx(client, "submit", "-", "--json", stdin=order)
     (found,) = json.loads(result.stdout)["outcomes"]
-    assert (result.exit_code, found["value"]) == (0, {"totalFee": "0.12345678901234567890"})
+    assert result.exit_code == 0
+    assert found["value"] == {"totalFee": "0.12345678901234567890"}
     assert 'value {"totalFee"' in raytx(client, "submit", "-", stdin=order).stdout
 
 
@@ -80,9 +82,11 @@ def test_a_snapshot_can_be_read_from_the_command_line(client: Client) -> None:
         "south.balance": {"balance": 7},
         "north.access": {"accessCode": "[redacted]"},
     }
-    assert (result.exit_code, found["refused"]["south.balance.2"]["code"]) == (1, "PRIVATE")
+    assert result.exit_code == 1
+    assert found["refused"]["south.balance.2"]["code"] == "PRIVATE"
     result = raytx(client, "query", "south", "balance", "--snapshot")
-    assert (result.exit_code, json.loads(result.stdout)["refused"]) == (0, {})
+    assert result.exit_code == 0
+    assert json.loads(result.stdout)["refused"] == {}
     assert "'north' is missing" in raytx(client, "query", "south", "balance", "{}", "north").stderr
 
 
@@ -100,17 +104,20 @@ async def test_an_http_flow_ends_with_a_webhook(client: Client, receiver: Any) -
                 await asyncio.sleep(0.01)
         headers = {"Idempotency-Key": "http"}
         response = await http.post("/v1/sagas/place/transactions", json={}, headers=headers)
-        assert (response.status_code, response.json()["waiting"]["event"]) == (202, "approval")
+        assert response.status_code == 202
+        assert response.json()["waiting"]["event"] == "approval"
         location = response.headers["location"]
         assert (await http.get(location)).json()["waiting"] == response.json()["waiting"]
         assert not receiver.got
 
-        body, headers = '{"isApproved": true, "fee": 19.90}', {"Content-Type": "application/json"}
+        body = '{"isApproved": true, "fee": 19.90}'
+        headers = {"Content-Type": "application/json"}
         response = await http.post(f"{location}/events/approval", content=body, headers=headers)
         assert response.status_code == 202
         await receiver.wait_for(1)
     data = json.loads(receiver.got[0][2])["data"]
-    assert (data["key"], data["value"]) == ("http", {"totalFee": "19.90"})
+    assert data["key"] == "http"
+    assert data["value"] == {"totalFee": "19.90"}
     assert data["results"]["pay"]["payAt"] == "https://pay.example/ann"
 
 

@@ -20,7 +20,8 @@ from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.log_messages import TakeRequest
 from simulation.club import Entry
 
-APP, DAY_MS = "integration.club_app:app", 24 * 3_600_000
+APP = "integration.club_app:app"
+DAY_MS = 24 * 3_600_000
 
 
 def raytx(data: Path, *arguments: str) -> str:
@@ -38,13 +39,22 @@ def miss_a_day(data: Path) -> None:
     """Make the log believe that the schedule was deployed a day ago."""
     with closing(LogStore(place_at(data).open_log("past"), "past", 7 * DAY_MS)) as log:
         for schedules in ({}, {often.name: often.rule}):
-            request = TakeRequest(1, 0, "past", [0], 1, "past", schedules=schedules)
+            request = TakeRequest(
+                schema=1,
+                shard=0,
+                incarnation="past",
+                partitions=[0],
+                pid=1,
+                deployment_run="past",
+                schedules=schedules,
+            )
             log.take(request, time.time_ns() // 1_000_000 - DAY_MS)
 
 
 @pytest.mark.slow
 def test_the_tools_follow_parents_children_and_ticks(head: None, tmp_path: Path) -> None:
-    data, copy = tmp_path / "data", tmp_path / "copy"
+    data = tmp_path / "data"
+    copy = tmp_path / "copy"
     settings = Settings(shards=2, tracing="integration.traced_to_files:provider")
     with running(data, APP, settings) as client:
         parent = (

@@ -54,7 +54,8 @@ def test_an_order_commits_everywhere(shop: Shop) -> None:
     assert set(outcome.results) == {"reserve", "authorize", "ship"}
     assert outcome.results["ship"]["tracking"]
     again = shop.client.lookup(key="o-1").outcome(WAIT_S)
-    assert (again.transaction, again.status) == (outcome.transaction, outcome.status)
+    assert again.transaction == outcome.transaction
+    assert again.status == outcome.status
     by_id = shop.client.lookup(transaction=outcome.transaction).outcome(WAIT_S)
     assert by_id.results == outcome.results
     assert change(before, shop.audit()) == {"committed": 1, "units_sold": 3, "captured_minor": 765}
@@ -75,7 +76,9 @@ def test_a_refusal_aborts_at_every_service_and_gives_its_reason(
 ) -> None:
     before = shop.audit()
     outcome = shop.client.submit("place_order", order(**changes)).outcome(WAIT_S)
-    assert (outcome.status, outcome.code, outcome.step) == (OutcomeKind.ABORTED, code, step)
+    assert outcome.status == OutcomeKind.ABORTED
+    assert outcome.code == code
+    assert outcome.step == step
     assert outcome.service == {"reserve": "inventory", "authorize": "payment"}[step]
     assert outcome.attempts == 1
     assert outcome.message
@@ -141,10 +144,8 @@ def test_queries_return_committed_state_without_a_transaction(shop: Shop) -> Non
         return shop.client.query(service, query, request).answer()
 
     shop.audit()
-    stock, balance = (
-        ask("inventory", "stock", sku="85123A"),
-        ask("payment", "balance", account=POOR),
-    )
+    stock = ask("inventory", "stock", sku="85123A")
+    balance = ask("payment", "balance", account=POOR)
     assert stock["reserved"] == balance["held_minor"] == 0
     outcome = shop.client.submit(
         "place_order", order("o-3", quantity=1, account=POOR), key="o-3"
@@ -181,11 +182,9 @@ def test_a_deadline_aborts_with_a_timeout_and_releases_the_holds(tmp_path: Path)
     with closing(open_shop(tmp_path / "data", settings, in_process=True)) as shop:
         outcome = shop.client.submit("place_order", order(), deadline_ms=4_000).outcome(WAIT_S)
         assert shop.audit()["totals"]["units_reserved"] == 0
-    assert (outcome.status, outcome.code, outcome.service) == (
-        OutcomeKind.ABORTED,
-        "E_TIMEOUT",
-        "shipping",
-    )
+    assert outcome.status == OutcomeKind.ABORTED
+    assert outcome.code == "E_TIMEOUT"
+    assert outcome.service == "shipping"
 
 
 def test_a_cancel_may_arrive_before_its_submit(shop: Shop, occurred) -> None:
@@ -194,7 +193,8 @@ def test_a_cancel_may_arrive_before_its_submit(shop: Shop, occurred) -> None:
     assert cancelled.code == "E_CANCELLED"
     assert cancelled.not_found
     outcome = shop.client.submit("place_order", order(), key="early").outcome(WAIT_S)
-    assert (outcome.transaction, outcome.status) == (cancelled.transaction, OutcomeKind.ABORTED)
+    assert outcome.transaction == cancelled.transaction
+    assert outcome.status == OutcomeKind.ABORTED
     assert change(before, shop.audit()) == {}
     occurred("cancel_before_submit")
 
@@ -216,7 +216,8 @@ def test_an_unknown_transaction_is_a_definite_error(shop: Shop) -> None:
 
 
 def test_one_key_submitted_fifty_times_at_once_runs_once(shop: Shop, occurred) -> None:
-    before, data = shop.audit(), order("fifty")
+    before = shop.audit()
+    data = order("fifty")
     with ThreadPoolExecutor(50) as threads:
         handles = list(
             threads.map(lambda _: shop.client.submit("place_order", data, key="fifty"), range(50))

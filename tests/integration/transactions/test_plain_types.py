@@ -26,7 +26,8 @@ def test_values_arrive_with_their_types(tmp_path):
         client.signal(agreed, False, key="k").answer(WAIT_S)
     with connect(tmp_path, app=app, in_process=True) as client:
         client.signal("ping", key="k").answer(WAIT_S)
-        outcome, line = client.lookup(key="k").applied().answer(WAIT_S), Line("1A", Decimal("1.10"))
+        outcome = client.lookup(key="k").applied().answer(WAIT_S)
+        line = Line("1A", Decimal("1.10"))
         assert outcome.value == repr([None, line, False, None])
         assert [outcome.results[one] for one in ("book", "count", "charge")] == ["1A", None, 0]
         assert [client.query(hall.query_line, one).answer() for one in ("1A", "")] == [line, None]

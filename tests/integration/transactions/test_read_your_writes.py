@@ -23,4 +23,6 @@ def test_plain_sql_sees_each_commit_at_once(head, postgres_url):
         for sold in range(1, 101):
             outcome = client.submit("sale", {"sku": "screw", "quantity": 1}).outcome(WAIT_S)
             row = other.execute("SELECT available, held FROM stock WHERE sku = 'screw'").fetchone()
-            assert (outcome.committed, outcome.applied, row) == (True, True, (STOCK - sold, 0))
+            assert outcome.committed is True
+            assert outcome.applied is True
+            assert row == (STOCK - sold, 0)

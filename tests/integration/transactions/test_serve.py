@@ -73,15 +73,18 @@ def test_orders_are_placed_through_raytx_serve(shop: Shop, monkeypatch: pytest.M
         key = {"Idempotency-Key": "http-1"}
         body = order("http-1")
         first = http.post(ORDERS, json=body, headers=key)
-        assert (first.status_code, first.json()["status"]) == (201, "COMMITTED")
+        assert first.status_code == 201
+        assert first.json()["status"] == "COMMITTED"
         assert http.post(ORDERS, json=body, headers=key).json() == first.json()
         other = http.post(ORDERS, json=order("http-2"), headers=key)
-        assert (other.status_code, other.json()["code"]) == (409, "E_KEY_CONFLICT")
+        assert other.status_code == 409
+        assert other.json()["code"] == "E_KEY_CONFLICT"
         assert http.get(first.headers["location"]).json()["results"] == first.json()["results"]
         short = http.post(
             ORDERS, json=order(quantity=2_000_000), headers={"Idempotency-Key": "http-3"}
         )
-        assert (short.status_code, short.json()["code"]) == (200, "OUT_OF_STOCK")
+        assert short.status_code == 200
+        assert short.json()["code"] == "OUT_OF_STOCK"
         got = [events.get(timeout=WAIT_S) for _ in range(2)]
         with ThreadPoolExecutor(1) as thread:
             key = {"Idempotency-Key": "http-4"}
@@ -112,7 +115,8 @@ def test_orders_are_placed_through_ray_serve(shop: Shop) -> None:
             answer = http.post(
                 ORDERS, json=order("serve-1"), headers={"Idempotency-Key": "serve-1"}
             )
-            assert (answer.status_code, answer.json()["status"]) == (201, "COMMITTED")
+            assert answer.status_code == 201
+            assert answer.json()["status"] == "COMMITTED"
             assert answer.headers["location"].startswith("/raytx/v1/transactions/")
     finally:
         serve.shutdown()

@@ -22,7 +22,8 @@ from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError
 
 APP = "integration.quick_cards_app:app"
-ORDERS, RETURNED = 160, 40
+ORDERS = 160
+RETURNED = 40
 
 without_settings = make_app(
     CardPayment(PaymentIntents("", SecretStr(""))), app.by_service["notification"]
@@ -85,11 +86,12 @@ def test_the_providers_records_match_the_ledger(shop_of, payment_port: socket.so
 
 
 def test_a_missing_setting_is_named_before_anything_is_created(tmp_path: Path) -> None:
-    path, data = f"{__name__}:without_settings", tmp_path / "data"
+    path = f"{__name__}:without_settings"
+    data = tmp_path / "data"
     with pytest.raises(DefiniteError, match="set RAYTX_PAYMENT_URL"):
         start_deployment(data, path)
     # On an existing cluster, the service's process may have a different environment.
-    spec = ParticipantSpec("cards", path, str(data), "", "", b"")
+    spec = ParticipantSpec("cards", path, str(data), deployment="", run="", settings=b"")
     with pytest.raises(DefiniteError, match="set RAYTX_PAYMENT_URL"):
         ServiceProcess().load_service(spec)
     assert not data.exists()

@@ -14,13 +14,16 @@ from polling import WAIT_S, until
 from raytx import Settings
 from raytx.admin.audit.auditor import audit
 
-APP, TRANSFERS, KILL_EVERY = "integration.transfers_app:app", 500, 50
+APP = "integration.transfers_app:app"
+TRANSFERS = 500
+KILL_EVERY = 50
 ACCOUNTS = [f"account {number}" for number in range(10)]
 
 
 @pytest.mark.slow
 def test_all_commit_without_an_operator_and_the_money_adds_up(head: None, tmp_path: Path) -> None:
-    draw, due = random.Random(0), Counter[str]()
+    draw = random.Random(0)
+    due = Counter[str]()
     with running(tmp_path, APP, Settings(shards=2)) as client:
 
         def pids() -> list[int]:
@@ -30,7 +33,8 @@ def test_all_commit_without_an_operator_and_the_money_adds_up(head: None, tmp_pa
 
         starts = []
         for number in range(TRANSFERS):
-            (payer, payee), amount = draw.sample(ACCOUNTS, 2), draw.randint(1, 999)
+            (payer, payee) = draw.sample(ACCOUNTS, 2)
+            amount = draw.randint(1, 999)
             due.update({payer: -amount, payee: amount})
             transfer = Transfer(payer=payer, payee=payee, amount=amount)
             starts.append(client.start("send", transfer, key=str(number)))

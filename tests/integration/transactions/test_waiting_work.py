@@ -27,7 +27,8 @@ def now() -> datetime:
 
 @pytest.mark.parametrize("saga", ["fee", "collect"])
 def test_a_delayed_submit_sleeps_until_its_time(billing: Billing, saga: str) -> None:
-    app, at = ONLY_SAGAS if saga == "fee" else billing_app.app, now().replace(microsecond=0) + DAY
+    app = ONLY_SAGAS if saga == "fee" else billing_app.app
+    at = now().replace(microsecond=0) + DAY
     with billing.start(app) as client:
         handle = client.submit(saga, ANN, key="first", at=at)
         assert handle.waiting().answer(WAIT_S).until == at
@@ -58,7 +59,8 @@ def test_a_start_time_is_checked(tmp_path, at) -> None:
 
 
 async def test_a_file_and_a_request_can_delay_a_submit(tmp_path, monkeypatch) -> None:
-    billing, at = Billing(tmp_path, "", monkeypatch), f"{now() + DAY:%Y-%m-%dT%H:%M:%S}.000Z"
+    billing = Billing(tmp_path, "", monkeypatch)
+    at = f"{now() + DAY:%Y-%m-%dT%H:%M:%S}.000Z"
     (tmp_path / "in.json").write_text(json.dumps({"saga": "fee", "input": {"what": "a"}, "at": at}))
     with billing.start() as client:
         (outcome,) = json.loads(billing.run("submit", tmp_path / "in.json", "--json").stdout)[
@@ -67,9 +69,11 @@ async def test_a_file_and_a_request_can_delay_a_submit(tmp_path, monkeypatch) ->
         assert outcome["waiting"]["until"] == at
         request = {"json": {"what": "b"}, "headers": {"Idempotency-Key": "b"}}
         answer = await caller(client).post(f"/v1/sagas/fee/transactions?at={at}", **request)
-        assert (answer.status_code, answer.json()["waiting"]["until"]) == (202, at)
+        assert answer.status_code == 202
+        assert answer.json()["waiting"]["until"] == at
         answer = await caller(client).post(f"/v1/sagas/fee/transactions?at={at[:-1]}", **request)
-        assert (answer.status_code, answer.json()["field"]) == (400, "at")
+        assert answer.status_code == 400
+        assert answer.json()["field"] == "at"
     assert charges() == []
 
 
@@ -83,15 +87,19 @@ def test_a_backlog_is_shown_survives_a_move_and_drains(billing: Billing, tmp_pat
         until(lambda: billing.ask("status")["deferred"].get("mail.send", 0) > 80, True)
         assert "transactions waiting for mail.send" in billing.run("status").stdout
         (series,) = billing.ask("metrics")["actors"]["log"]["metrics"]["deferred"]
-        assert (series["service"], series["value"] > 80) == ("mail", True)
-        assert (keys(client, state="committing"), keys(client, sleeping=True)) == (names, [])
+        assert series["service"] == "mail"
+        assert series["value"] > 80
+        assert keys(client, state="committing") == names
+        assert keys(client, sleeping=True) == []
         assert keys(client, state="open") == names
         assert client.submit("announce", Bill(what="n50"), key="n50").outcome(WAIT_S).committed
         assert "deferred until its service has room" in billing.run("show", "n50").stdout
         assert Operator(client).forget(["n50"], who="test", compact=False)[0].code == "E_STILL_OPEN"
     assert billing.run("audit").exit_code == 0
-    billing.ask("copy", "--move", billing.data, moved := tmp_path / "moved")
-    billing.data, billing.days_ahead = str(moved), 0.01
+    moved = tmp_path / "moved"
+    billing.ask("copy", "--move", billing.data, moved)
+    billing.data = str(moved)
+    billing.days_ahead = 0.01
     billing_app.broken.clear()
     with billing.start() as client:
         until(lambda: keys(client, state="committed"), names)

@@ -44,7 +44,8 @@ def test_a_read_is_repeated_wherever_its_connection_breaks(
         log = FlowLog(place.open_log)
         with closing(log.store):
             ids = log.sleepers(2)
-            expected, size = read(), proxy.measure(read)[direction]
+            expected = read()
+            size = proxy.measure(read)[direction]
             for at in range(0, size, size // 20):
                 proxy.cut_after(direction, at)
                 while proxy.plan:
@@ -65,7 +66,8 @@ def test_the_failed_query_is_reported_and_its_connection_stays_usable(place, pos
 def test_a_reader_notices_dropped_and_replaced_tables(place):
     place.read_service("stock").close()
     place.unload()
-    assert (place.record(), place.manifest()) == (None, None)
+    assert place.record() is None
+    assert place.manifest() is None
     place.create_stores(["stock"])
     place.read_log().close()
     with borrowed(place.url) as connection:
@@ -120,7 +122,8 @@ def test_a_libpq_without_pipelines_sends_one_query_at_a_time(log, monkeypatch):
     monkeypatch.setattr(psycopg.Pipeline, "is_supported", lambda: False)
     monkeypatch.delattr(psycopg.Connection, "pipeline")
     (txn,) = log.sleepers(1)
-    assert (log.says(event(txn)), log.due()) == (["STORED"], [txn])
+    assert log.says(event(txn)) == ["STORED"]
+    assert log.due() == [txn]
 
 
 def wake(log):

@@ -40,7 +40,8 @@ def test_a_server_may_refuse_to_show_its_write_ahead_log(postgres, state):
 def test_timeouts_that_end_a_session_are_off_for_raytx(postgres, postgres_url, setting):
     if postgres.sql(f"SELECT current_setting('{setting}', true)") is None:
         pytest.skip(f"this version of PostgreSQL has no {setting}")
-    role, seen = f"limited_{setting}", []
+    role = f"limited_{setting}"
+    seen = []
     postgres.sql(f"CREATE ROLE {role} LOGIN SUPERUSER")
     postgres.sql(f"ALTER ROLE {role} SET {setting} = '1h'")
 

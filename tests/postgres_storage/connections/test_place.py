@@ -38,7 +38,8 @@ def test_a_password_stays_in_the_environment(given, shown, password):
     place = place_at(given)
     assert place.data == shown
     for again in (place_at(place.data), place_at(place.path)):
-        assert (again.data, again.url.secrets().get("password")) == (shown, password)
+        assert again.data == shown
+        assert again.url.secrets().get("password") == password
     assert [one.read_text() for one in place.path.iterdir()] == [f"{shown}\n"]
 
 

@@ -48,7 +48,8 @@ def test_prefetching_stops_after_wrong_guesses():
 
 def test_a_batch_reads_its_values_with_one_query(store, monkeypatch):
     write(store, {f"sku/{n}": bytes([n]) for n in range(0, 100, 2)})
-    queries, values = [], store.tables.values
+    queries = []
+    values = store.tables.values
     monkeypatch.setattr(store.tables, "values", lambda keys: queries.append(keys) or values(keys))
     store.expect(encode_plain({"sku": str(n)}) for n in range(100))
     assert [store.value(f"sku/{n}") for n in range(100)] == [

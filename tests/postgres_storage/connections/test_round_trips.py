@@ -41,7 +41,8 @@ async def book(tx: Tx, order: Order) -> None:
     await tx.wait(paid, timeout=timedelta(days=1))
 
 
-seats, paid = Seats(), Event("paid", bool)
+seats = Seats()
+paid = Event("paid", bool)
 flow = Flow(name="book", input=Order, run=book, services=[seats], events=[paid])
 app = App(services=[seats], flows=[flow])
 
@@ -55,7 +56,8 @@ def proxy(postgres, postgres_url):
 
 @pytest.mark.parametrize(("flows", "for_sizes"), [(1, 0), (50, 1)])
 def test_each_stage_of_a_waiting_flow(proxy, flows, for_sizes):
-    log, spec = FlowLog(proxy.place.open_log), LogSpec(proxy.place.data, "", "", b"")
+    log = FlowLog(proxy.place.open_log)
+    spec = LogSpec(proxy.place.data, deployment="", run="", settings=b"")
 
     def append(record_of, ids):
         assert log.says(*map(record_of, ids)) == ["STORED"] * flows
@@ -109,7 +111,8 @@ def test_how_often_a_restart_reads_the_deployment(postgres_url, monkeypatch):
         threads.append(threading.current_thread())
         return use(*arguments)
 
-    use, threads = reader_pool._use, []
+    use = reader_pool._use
+    threads = []
     connect(postgres_url, app=app, in_process=True).close()
     monkeypatch.setattr(reader_pool, "_use", counted)
     with connect(postgres_url, app=app, in_process=True):
@@ -135,9 +138,11 @@ def test_a_service_reads_the_holds_of_a_batch_together(postgres_url, monkeypatch
         batches[-1].append(len(transactions))
         return lock_rows(tables, transactions)
 
-    handle_all, lock_rows = SerializableRunner._handle_all, PostgresServiceTables.lock_rows
+    handle_all = SerializableRunner._handle_all
+    lock_rows = PostgresServiceTables.lock_rows
     with connect(postgres_url, app=app, in_process=True) as client:
-        handles, batches = [client.submit("book", Order(seat=seat)) for seat in range(50)], []
+        handles = [client.submit("book", Order(seat=seat)) for seat in range(50)]
+        batches = []
         assert all(handle.waiting().answer(WAIT_S) for handle in handles)
         monkeypatch.setattr(SerializableRunner, "_handle_all", handle_batch)
         monkeypatch.setattr(PostgresServiceTables, "lock_rows", read)

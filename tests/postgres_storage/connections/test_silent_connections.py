@@ -119,7 +119,8 @@ def test_an_inquiry_that_meets_silence_is_repeated(proxy, connect, monkeypatch):
 
 
 def test_a_lock_wait_is_kept_until_its_link_falls_silent(proxy, connect, lock):
-    kept, lost = connect(), connect()
+    kept = connect()
+    lost = connect()
     waits = [in_background(partial(one.value, WAIT_FOR_LOCK)) for one in (kept, lost)]
     await_inquiries(proxy)
     proxy.links[1].silence()

@@ -54,7 +54,12 @@ def test_storage_does_not_grow_as_days_pass(postgres_url):
 
 def test_parked_unsettled_and_late_transactions_are_kept_when_their_day_expires(log):
     ended, parked, unsettled, late = map(log.decided, ["ended", "parked", "unsettled", "late"])
-    log.append(*(Parked(txn, "pay", "E_X", "", NOW) for txn in (ended, parked, unsettled, late)))
+    log.append(
+        *(
+            Parked(txn, "pay", "E_X", message="", at_ms=NOW)
+            for txn in (ended, parked, unsettled, late)
+        )
+    )
     log.append(
         Resolved(unsettled, "pay", Decision.COMMIT, "ann", "by hand", NOW),
         Ended(unsettled, NOW),
@@ -70,7 +75,9 @@ def test_parked_unsettled_and_late_transactions_are_kept_when_their_day_expires(
     log.sequence = 100
     assert statuses(log.append(begun(log.id(), "parked"))) == ["BOUND"]
     log.append(
-        Ended(parked, NOW + 3 * DAY), Parked(unsettled, "pay", "", "", NOW), now_ms=NOW + 3 * DAY
+        Ended(parked, NOW + 3 * DAY),
+        Parked(unsettled, "pay", code="", message="", at_ms=NOW),
+        now_ms=NOW + 3 * DAY,
     )
     for day in (4, 5):
         log.purge(NOW + day * DAY)
@@ -140,7 +147,10 @@ def test_query_plans_made_for_an_empty_daily_table_stay_indexed_when_it_fills_up
 
 
 def test_a_running_dump_fails_instead_of_missing_retained_rows(log):
-    log.append(Ended(log.decided("old"), NOW), Parked(log.decided("parked"), "pay", "E_X", "", NOW))
+    log.append(
+        Ended(log.decided("old"), NOW),
+        Parked(log.decided("parked"), "pay", "E_X", message="", at_ms=NOW),
+    )
     with borrowed(log.path.url) as dump:
         # Like pg_dump, take the snapshot and list the tables first, and acquire the locks
         # afterwards.

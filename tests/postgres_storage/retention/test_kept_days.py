@@ -42,10 +42,11 @@ def test_a_daily_ledger_table_is_rewritten_once_a_day_or_when_half_its_rows_expi
 
 
 def test_the_log_rewrites_daily_tables_like_a_ledger(place):
-    log, left = PostgresLog(place, retention_ms=1_000), []
+    log = PostgresLog(place, retention_ms=1_000)
+    left = []
     log.take()
     parked = [log.decided(f"key-{number}") for number in range(8)]
-    log.append(*(Parked(txn, "pay", "E_X", "", NOW) for txn in parked))
+    log.append(*(Parked(txn, "pay", "E_X", message="", at_ms=NOW) for txn in parked))
     for number, txn in enumerate(parked):
         now_ms = NOW + later_ms(number)
         log.append(Ended(txn, now_ms), now_ms=now_ms)
@@ -58,7 +59,8 @@ def test_the_log_rewrites_daily_tables_like_a_ledger(place):
 
 @pytest.mark.parametrize(("error_ms", "days"), [(-30 * DAY, 3), (30 * DAY, 4)])
 def test_after_a_clock_correction_only_future_daily_tables_remain(place, error_ms, days):
-    machine = ClockMachine(log := PostgresLog(place), error_ms)
+    log = PostgresLog(place)
+    machine = ClockMachine(log, error_ms)
     machine.run(DAY // 2)
     machine.set_right(restart=True)
     found = log.store.tables.sql.value("SELECT count(*) FROM days")

@@ -19,7 +19,8 @@ from raytx.orchestrator.wire.records import Decided, Decision, Ended, Parked
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW, begun, statuses
 
 TODAY = NOW // DAY
-PREPARED, COMMITTED = 0, 1
+PREPARED = 0
+COMMITTED = 1
 BY_DAY = ("transactions", "records", "keys", "facets", "flow_records", "raytx_labels")
 
 
@@ -47,7 +48,7 @@ def ledger(place):
 def order(log, key: str, day: int, *, stays: bool) -> str:
     now_ms = NOW + day * DAY
     txn = log.begin(key, now_ms)
-    last = Parked(txn, "pay", "E_X", "", now_ms) if stays else Ended(txn, now_ms)
+    last = Parked(txn, "pay", "E_X", message="", at_ms=now_ms) if stays else Ended(txn, now_ms)
     log.append(Decided(txn, Decision.COMMIT, now_ms), last, now_ms=now_ms)
     return txn
 
@@ -256,12 +257,14 @@ def test_an_earlier_release_can_update_that_day_in_the_same_transaction(log, led
     held = [step(day, day, PREPARED) for day in range(5)]
     write(ledger, *held)
     write(ledger, watermark_day=12)
-    table, txn = f"{ledger.prefix}ledger", held[2][0]
+    table = f"{ledger.prefix}ledger"
+    txn = held[2][0]
     turn = (
         f"INSERT INTO {table} VALUES ('{txn}', 'late', '', 0, '', '', '', '', '', 1, 0, 0, 0); "
         f"UPDATE {table} SET state = {COMMITTED} WHERE txn = '{txn}' AND step = 'step'"
     )
     create_day_like_release_8(place, "service/vault", 2, then=turn)
-    assert (layout(place), layout(place, "vault")) == ([(0, 5)], [(0, 2), (2, 3), (3, 5)])
+    assert layout(place) == [(0, 5)]
+    assert layout(place, "vault") == [(0, 2), (2, 3), (3, 5)]
     others = {(row[0], "step", PREPARED) for row in held if row[0] != txn}
     assert steps_in(ledger) == others | {(txn, "step", COMMITTED), (txn, "late", PREPARED)}

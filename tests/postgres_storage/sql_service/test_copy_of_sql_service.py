@@ -41,10 +41,42 @@ def deploy(database: Database, path: str) -> None:
 
 def begin_transaction(database: Database) -> None:
     with closing(LogStore(database.place.open_log("run"), "run", DAY_MS)) as log:
-        (epoch,) = log.take(TakeRequest(1, 0, "shard", [PARTITION], 1, "run"), NOW).epochs
-        txn, given = make_id(NOW, PARTITION, epoch, 1), encode_plain({"number": 1})
-        begun = Begun(txn, "key", bytes(16), "job", 1, given, NOW, NOW + 1, 1)
-        log.append([AppendRequest(1, 0, "shard", 1, [EpochRecord(epoch, begun)])], NOW)
+        (epoch,) = log.take(
+            TakeRequest(
+                schema=1,
+                shard=0,
+                incarnation="shard",
+                partitions=[PARTITION],
+                pid=1,
+                deployment_run="run",
+            ),
+            NOW,
+        ).epochs
+        txn = make_id(NOW, PARTITION, epoch, 1)
+        given = encode_plain({"number": 1})
+        begun = Begun(
+            txn,
+            "key",
+            bytes(16),
+            "job",
+            version=1,
+            input=given,
+            began_ms=NOW,
+            deadline_ms=NOW + 1,
+            duration_ms=1,
+        )
+        log.append(
+            [
+                AppendRequest(
+                    schema=1,
+                    shard=0,
+                    incarnation="shard",
+                    sequence=1,
+                    records=[EpochRecord(epoch, begun)],
+                )
+            ],
+            NOW,
+        )
 
 
 def raytx(*words) -> tuple[int, str]:
@@ -81,7 +113,8 @@ def test_restoring_a_backup_to_postgresql_requires_the_tables_match_flag(databas
     assert not place_at(target).exists()
 
     code, text = raytx("copy", tmp_path / "backup", target, "--tables-match", "--json")
-    assert (code, json.loads(text)["left_out"]) == (0, [LEFT_OUT])
+    assert code == 0
+    assert json.loads(text)["left_out"] == [LEFT_OUT]
 
 
 def test_a_copy_within_one_database_needs_no_flag_if_no_transaction_is_open(database):

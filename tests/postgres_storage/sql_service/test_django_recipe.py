@@ -111,7 +111,8 @@ def test_every_field_has_the_value_that_django_gives_it(bench) -> None:
 
 def run_block(entry, chance: random.Random, depth: int = 0) -> None:
     for _ in range(chance.randint(1, 4)):
-        operation, name = chance.choice(OPERATIONS), str(chance.random())
+        operation = chance.choice(OPERATIONS)
+        name = str(chance.random())
         if operation in ("create", "duplicate"):
             entry.objects.create(name=name)
         if operation == "duplicate" and depth:

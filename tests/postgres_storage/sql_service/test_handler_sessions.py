@@ -53,7 +53,8 @@ def run(request, database):
 
         yield in_a_batch
         return
-    with SqlServiceBench(service := Scripted(), database.data) as bench:
+    service = Scripted()
+    with SqlServiceBench(service, database.data) as bench:
 
         def on_the_bench(*plans):
             planned = {next(numbers): plan for plan in plans}
@@ -113,7 +114,9 @@ def change_session(db, notices: list) -> None:
     set_json_loads(lambda _: "changed", db)
     db.add_notice_handler(notices.append)
     db.add_notify_handler(notices.append)
-    db.prepare_threshold, db.prepared_max, db.tenant = None, 1, "acme"
+    db.prepare_threshold = None
+    db.prepared_max = 1
+    db.tenant = "acme"
     db.execute(
         'SELECT pg_advisory_lock(7), pg_advisory_lock(7); PREPARE "My plan" AS SELECT 1; '
         "DECLARE held CURSOR WITH HOLD FOR SELECT 1; LISTEN news"
@@ -149,16 +152,20 @@ def test_session_state_set_by_a_handler_is_reset_afterwards(database, run, resul
 
 
 def test_session_state_set_by_a_query_is_reset_afterwards(database):
-    owner, notices = database.open(), []
+    owner = database.open()
+    notices = []
     owner.plans[1] = assert_new_session
     owner.query(lambda db: change_session(db, notices))
     assert database.other.execute("SELECT pg_try_advisory_xact_lock(7)").fetchone() == (True,)
-    assert (owner.run(1), notices) == ([YES], [])
+    assert owner.run(1) == [YES]
+    assert notices == []
 
-    with SqlServiceBench(service := Scripted(), database.data) as bench:
+    service = Scripted()
+    with SqlServiceBench(service, database.data) as bench:
         service.plans |= {0: lambda db: change_session(db, notices), 1: assert_new_session}
         bench.query("q", {"number": 0})
-        assert (bench.prepare("a", "x", {"number": 1}), notices) == (Done(), [])
+        assert bench.prepare("a", "x", {"number": 1}) == Done()
+        assert notices == []
 
 
 def test_closing_all_cursors_in_one_handler_does_not_allow_the_next_handler_to_commit(database):

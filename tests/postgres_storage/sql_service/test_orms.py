@@ -26,7 +26,8 @@ from raytx_web.lending.escapes import watch_engines
 from sql_example import FILES, own_tables
 
 SCHEMA = "CREATE TABLE people (email text PRIMARY KEY, extra jsonb, seen timestamptz)"
-ANN, BOB = "ann@example.org", "bob@example.org"
+ANN = "ann@example.org"
+BOB = "bob@example.org"
 
 
 class Base(DeclarativeBase): ...
@@ -168,7 +169,8 @@ def test_no_object_outlives_its_step(bench) -> None:
 
 
 def test_the_clock_is_reported_in_a_columns_default_but_not_in_sqlalchemys_timers(bench) -> None:
-    check, seen = NondeterminismCheck(), Column("seen", DateTime, default=datetime.now)
+    check = NondeterminismCheck()
+    seen = Column("seen", DateTime, default=datetime.now)
     people = Table("people", MetaData(), Column("email", Text), seen)
     check.run(lambda: run(bench, lambda db: db.add(Person(email=ANN))))
     assert check.first_use() == ""
@@ -178,7 +180,8 @@ def test_the_clock_is_reported_in_a_columns_default_but_not_in_sqlalchemys_timer
 
 def test_the_clock_is_reported_at_the_apps_line_if_the_middleware_watches_engines(bench) -> None:
     watch_engines()
-    check, seen = NondeterminismCheck(), Column("seen", DateTime, default=datetime.now)
+    check = NondeterminismCheck()
+    seen = Column("seen", DateTime, default=datetime.now)
     people = Table("people", MetaData(), Column("email", Text), seen)
     check.run(lambda: run(bench, lambda db: db.execute(people.insert(), {"email": BOB}).close()))
     assert "the time (now) in test_orms.py" in check.first_use()

@@ -162,7 +162,8 @@ def test_handlers_may_defer_constraints_and_nest_savepoints(database, owner):
 
 
 def test_a_handler_gets_the_roles_session_settings_and_leaves_them_unchanged(database, owner):
-    everything, seen = "SELECT name, setting FROM pg_settings", []
+    everything = "SELECT name, setting FROM pg_settings"
+    seen = []
 
     def change(db):
         db.row_factory = dict_row
@@ -199,7 +200,8 @@ def test_a_handler_gets_the_roles_session_settings_and_leaves_them_unchanged(dat
 @pytest.mark.parametrize("catches", [False, True])
 @pytest.mark.slow
 def test_hundreds_of_steps_on_a_locked_row_incur_only_one_lock_timeout(database, catches):
-    owner, waits = database.open(), []
+    owner = database.open()
+    waits = []
 
     def locking(db):
         waits.extend(db.execute("SHOW lock_timeout").fetchone())
@@ -223,7 +225,8 @@ def test_a_slow_statement_fails_its_step_only(database):
 
 
 def test_a_deadlock_aborts_the_step_rather_than_the_other_session(database, owner):
-    other, mine = database.other, LOCK.replace("=", "<>")
+    other = database.other
+    mine = LOCK.replace("=", "<>")
     other.execute(f"SET deadlock_timeout = '10min'; BEGIN; {LOCK}")
     with ThreadPoolExecutor(1) as pool:
         waiting = []
@@ -246,7 +249,8 @@ def test_ask_runs_before_the_database_transaction_and_rollback_undoes_it(databas
     assert owner.run(work(1, operation="z"), work(2, operation="z")) == [None, None]
     answered = work(2, Kind.ROLLBACK, "z", answer="asked"), work(1, operation="z", answer="asked")
     assert owner.run(*answered) == [ACK, YES]
-    assert (database.effects("asked"), database.effects("rollback")) == ([1, 2], [2])
+    assert database.effects("asked") == [1, 2]
+    assert database.effects("rollback") == [2]
 
 
 def test_simulated_failures_leave_no_rows(database):
@@ -274,7 +278,8 @@ def test_a_successor_ends_the_transaction_of_a_frozen_predecessor(database, owne
     owner.plans[2] = frozen
     with ThreadPoolExecutor(1) as pool, pytest.raises(SupersededError):
         owner.run(1, 2)
-    assert (statuses, database.effects()) == ([YES, YES], [1, 2])
+    assert statuses == [YES, YES]
+    assert database.effects() == [1, 2]
 
 
 @pytest.mark.slow
@@ -293,7 +298,8 @@ def test_a_server_crash_during_a_handler_keeps_tables_and_ledger_consistent(post
 def test_a_service_survives_connections_cut_at_any_byte(database, postgres):
     # `ends` counts the cuts by direction, by whether they targeted COMMIT, and by whether handlers
     # ran again.
-    done, ends = [], Counter()
+    done = []
+    ends = Counter()
 
     def turn():
         numbers = [len(done), len(done) + 1]
@@ -429,7 +435,8 @@ def test_the_message_of_a_syntax_error_does_not_reveal_values(owner, events):
 
 
 def test_a_lock_timeout_ends_the_wait_even_if_the_handler_catches_it(database):
-    owner, waits = database.open(lock_timeout_ms=50), []
+    owner = database.open(lock_timeout_ms=50)
+    waits = []
 
     def locking(db):
         waits.extend(db.execute("SHOW lock_timeout").fetchone())

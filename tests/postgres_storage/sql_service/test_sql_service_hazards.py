@@ -39,7 +39,8 @@ async def call(tx, operation):
 @pytest.mark.parametrize("mode", EditionMode, ids=lambda mode: mode.name)
 @pytest.mark.parametrize("hazard", ["dropped_write", "outside_write"])
 def test_a_hazard_is_refused_or_warned_of(postgres, caplog, hazard, mode):
-    url, name = new_database(postgres, "CREATE TABLE notes (name text)"), f"notes.{hazard}"
+    url = new_database(postgres, "CREATE TABLE notes (name text)")
+    name = f"notes.{hazard}"
     (notes := Careless()).other = new_engine(url, "psycopg")
     flow = Flow(name="call", input=RootModel[str], run=call, services=[notes])
     with connect(url, app=App([notes], [flow], **mode.options(name)), in_process=True) as client:

@@ -59,10 +59,13 @@ class Engines:
     """Runs a function as a handler, or on an ordinary engine with a commit at its end."""
 
     def __init__(self, bench, engine) -> None:
-        self.bench, self.engine, self.steps = bench, engine, 0
+        self.bench = bench
+        self.engine = engine
+        self.steps = 0
 
     def in_step(self, kind: str, work) -> list[str]:
-        self.bench.service.work, self.steps = work, self.steps + 1
+        self.bench.service.work = work
+        self.steps = self.steps + 1
         self.bench.perform(f"step {self.steps}", kind, {})
         return sorted(one for (one,) in self.bench.db.execute("DELETE FROM entries RETURNING name"))
 
@@ -124,7 +127,8 @@ def perform(db, operation: str, name: str, nested: list) -> None:  # noqa: C901
 
 def work_of(program: Program):
     def work(db) -> None:
-        engine, nested = engine_of(db), ([], [], [])
+        engine = engine_of(db)
+        nested = ([], [], [])
         users = [db, Session(engine), engine.connect()]
         with ExitStack() as stack:
             stack.callback(lambda: (users[1].close(), users[2].close()))
@@ -137,7 +141,8 @@ def work_of(program: Program):
 
 
 def program_of(seed: int, writers: set[int]) -> Program:
-    chance, program = random.Random(seed), []
+    chance = random.Random(seed)
+    program = []
     for _ in range(chance.randint(2, 14)):
         user = chance.randrange(3)
         operation = chance.choice(READS + WRITES * 2 if user in writers else READS)
@@ -253,7 +258,8 @@ VALUES = [
 @pytest.mark.slow
 def test_every_column_type_reads_back_as_on_an_ordinary_engine(engines) -> None:
     def work(db) -> None:
-        found.append(read := {})
+        read = {}
+        found.append(read)
         for number, (kind, value) in enumerate(VALUES):
             for column, given in ((kind, value), (pg.ARRAY(kind, dimensions=1), [value])):
                 table = sa.Table(f"t{number}", sa.MetaData(), sa.Column("it", column))

@@ -45,7 +45,9 @@ class Warehouse:
     """The manual's example, with some of its source replaced."""
 
     def __init__(self, url: str, directory: Path, monkeypatch) -> None:
-        self.url, self.schema, self._monkeypatch = url, directory / "stock.sql", monkeypatch
+        self.url = url
+        self.schema = directory / "stock.sql"
+        self._monkeypatch = monkeypatch
         self.name = f"warehouse_{time.monotonic_ns()}"
         self.edit()
 
@@ -203,13 +205,15 @@ def test_crashes_and_zombies_apply_each_step_once_and_a_seed_gives_one_trace(war
     with scratch_schema(warehouse.app, find_url(warehouse.url), warehouse.schema) as empty:
         simulator = Simulator(Workload(warehouse.app, "sale"), empty=empty)
         options = Options(zombies=3, disk_error=0.2, crash=0.02)
-        runs, positions = [], []
+        runs = []
+        positions = []
         for seed in (1, 2, 3, 4, 1):
             runs.append(simulator.run(seed, options))
             positions.append(empty.stores.connection.value("SELECT last_value FROM public.numbers"))
     assert [run.violation for run in runs] == [None] * 5
     assert sum(run.committed for run in runs)
-    assert (runs[0].digest, positions[0]) == (runs[-1].digest, positions[-1])
+    assert runs[0].digest == runs[-1].digest
+    assert positions[0] == positions[-1]
 
 
 @pytest.mark.slow
@@ -274,7 +278,8 @@ def test_missing_and_unnecessary_options_are_named(warehouse, admin) -> None:
     def error(*arguments: str) -> str:
         return " ".join(CliRunner().invoke(cli, ["test", *arguments]).stderr.split())
 
-    target, schema = f"{warehouse.name}:sale", ["--schema", str(warehouse.schema)]
+    target = f"{warehouse.name}:sale"
+    schema = ["--schema", str(warehouse.schema)]
     assert "add --postgres URL and --schema FILE:" in error(target)
     assert "add --postgres URL:" in error(target, *schema)
     assert "add --schema FILE:" in error(target, "--postgres", warehouse.url)

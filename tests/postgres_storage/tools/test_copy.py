@@ -56,7 +56,8 @@ def test_data_of_earlier_releases_survives_a_copy_to_postgres_and_back(
 
 @pytest.mark.slow
 def test_open_transactions_and_keys_still_work_in_each_copy(tmp_path, postgres_url):
-    places, first = [tmp_path / "first", postgres_url, tmp_path / "back"], set()
+    places = [tmp_path / "first", postgres_url, tmp_path / "back"]
+    first = set()
     for number, data in enumerate(places):
         if number:
             assert copy(places[number - 1], data, "--app", "raytx.actors.shop:app")[0] == 0
@@ -64,12 +65,15 @@ def test_open_transactions_and_keys_still_work_in_each_copy(tmp_path, postgres_u
             first.add(shop.submit("books", "open_books", BOOKS).transaction)
             shop.submit(f"order-{number}", "place_order", order(number), until="shipping")
         report = audit(data, app)
-        assert (report.ok, report.committed, report.open) == (True, number, 1)
+        assert report.ok is True
+        assert report.committed == number
+        assert report.open == 1
     assert len(first) == 1
 
 
 def test_a_copy_repeats_no_start_and_no_tick(tmp_path, postgres_url):
-    origin, source = Parent(PARENT, "start"), tmp_path / "first"
+    origin = Parent(PARENT, "start")
+    source = tmp_path / "first"
     child = flow(CHILD, "child", origin=origin, start_ms=LATER_MS)
     records = [*parent_records("child"), child]
     write_log(DataDirectory(source), records, services=market.app.by_service)
@@ -79,18 +83,32 @@ def test_a_copy_repeats_no_start_and_no_tick(tmp_path, postgres_url):
             assert copy(places[number - 1], data, "--app", market.PATH)[0] == 0
         with closing(LogStore(place_at(data).open_log("run"), "run", 10**9)) as log:
             request = TakeRequest(
-                1, 0, str(number), [7], 1, "run", schedules={"daily": "0 2 * * * UTC"}
+                schema=1,
+                shard=0,
+                incarnation=str(number),
+                partitions=[7],
+                pid=1,
+                deployment_run="run",
+                schedules={"daily": "0 2 * * * UTC"},
             )
             (epoch,) = log.take(request, BEGAN_MS + number).epochs
             again = EpochRecord(epoch, replace(child, transaction=CHILD[:-1] + "f", key="expired"))
-            (reply,) = log.append([AppendRequest(1, 0, str(number), 1, [again])], BEGAN_MS)
+            (reply,) = log.append(
+                [
+                    AppendRequest(
+                        schema=1, shard=0, incarnation=str(number), sequence=1, records=[again]
+                    )
+                ],
+                BEGAN_MS,
+            )
             assert reply.results[0].status is AppendStatus.ALREADY_SENT
             assert [state.through_ms for state in log.schedules] == [BEGAN_MS]
             assert log.sleeper_counts == {("checkout", 1): 1}
 
 
 def test_webhooks_resume_at_their_position_in_a_copy(tmp_path, postgres_url):
-    source, target = place_at(unpack("bank", tmp_path)), place_at(postgres_url)
+    source = place_at(unpack("bank", tmp_path))
+    target = place_at(postgres_url)
     note = {"schema": 1, "log": source.manifest().log, "sequence": 7, "waiting": ["a"]}
     source.write_note(WEBHOOKS, note)
     assert copy(source.data, target.data)[0] == 0
@@ -117,7 +135,8 @@ def test_damaged_data_is_not_copied(tmp_path, postgres_url):
 
 
 def test_a_copy_that_differs_is_removed(tmp_path, postgres_url, monkeypatch):
-    source, whole = unpack("bank", tmp_path), loading.chunks_of
+    source = unpack("bank", tmp_path)
+    whole = loading.chunks_of
     with monkeypatch.context() as broken:
         broken.setattr(
             loading, "chunks_of", lambda *of: (one for one in whole(*of) if one[0].name != "epochs")
@@ -128,7 +147,8 @@ def test_a_copy_that_differs_is_removed(tmp_path, postgres_url, monkeypatch):
 
 
 def test_a_deployment_that_has_moved_does_not_start_on_a_cluster(tmp_path, postgres_url):
-    (place := place_at(postgres_url)).create_stores(())
+    place = place_at(postgres_url)
+    place.create_stores(())
     note_copy(place, place_at(tmp_path), 0, is_move=True)
     with pytest.raises(DefiniteError, match="was moved"), patch("os.fork", side_effect=OSError):
         supervise_cluster(place, None, None, None)
@@ -144,14 +164,16 @@ def test_a_backup_shows_one_moment_while_orders_run(tmp_path, postgres_url):
         one_more()
         back_up(place_at(postgres_url), tmp_path / "backup", one_more)
     report = audit(tmp_path / "backup", app)
-    assert (report.ok, report.committed) == (True, 1)
+    assert report.ok is True
+    assert report.committed == 1
     assert audit(postgres_url, app).committed == 6
 
 
 @pytest.mark.slow
 def test_a_copy_includes_the_code_but_not_the_actor_names(tmp_path, monkeypatch, postgres_url):
     app = in_own_folder("release.lending:app", tmp_path, monkeypatch)
-    source, target = place_at(unpack("bank", tmp_path)), place_at(postgres_url)
+    source = place_at(unpack("bank", tmp_path))
+    target = place_at(postgres_url)
     with closing(CodeCopier(source.path, app, import_path())) as copier:
         code = copier.wait()
     source.write_record(replace(source.record(), code=code.digest))

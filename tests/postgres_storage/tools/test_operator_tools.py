@@ -17,12 +17,13 @@ SLEEPERS = 70
 
 
 def test_sleeping_flows_are_reported_identically_on_both_engines(tmp_path, postgres_url):
-    directory, wait = (
-        DataDirectory(tmp_path / "data"),
-        FlowWait("approval", "", BEGAN_MS, 2 * BEGAN_MS),
-    )
+    directory = DataDirectory(tmp_path / "data")
+    wait = FlowWait("approval", item="", since_ms=BEGAN_MS, until_ms=2 * BEGAN_MS)
     records = [replace(begun(number, "checkout"), is_flow=True) for number in range(SLEEPERS)]
-    records += [Staged(one.transaction, 0, BEGAN_MS, [], [], wait) for one in records]
+    records += [
+        Staged(one.transaction, number=0, at_ms=BEGAN_MS, answers=[], steps=[], wait=wait)
+        for one in records
+    ]
     write_log(directory, records, services=market.app.by_service)
     code, text = copy(directory.path, postgres_url, "--app", market.PATH)
     assert code == 0, text

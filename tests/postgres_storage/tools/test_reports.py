@@ -72,10 +72,25 @@ def test_a_standby_is_checked_and_audited_and_its_loss_is_reported(postgres_inst
 @pytest.mark.parametrize(
     ("loss", "days", "severity", "text"),
     [
-        (Loss(9, 1, 5, 3, is_counted=True), 0, "bad", "lost 3 decisions in 5"),
-        (Loss(9, 1, 5, 3, is_counted=True), 400, "warn", "lost 3 decisions in 5"),
-        (Loss(9, 1, 5, 0, is_counted=False), 0, "bad", "at least 5"),
-        (Loss(9, 1, 0, 0, is_counted=False), 0, "warn", "may have lost"),
+        (
+            Loss(at_ms=9, kept_ms=1, turns=5, decisions=3, is_counted=True),
+            0,
+            "bad",
+            "lost 3 decisions in 5",
+        ),
+        (
+            Loss(at_ms=9, kept_ms=1, turns=5, decisions=3, is_counted=True),
+            400,
+            "warn",
+            "lost 3 decisions in 5",
+        ),
+        (Loss(at_ms=9, kept_ms=1, turns=5, decisions=0, is_counted=False), 0, "bad", "at least 5"),
+        (
+            Loss(at_ms=9, kept_ms=1, turns=0, decisions=0, is_counted=False),
+            0,
+            "warn",
+            "may have lost",
+        ),
     ],
 )
 def test_lost_commits_are_reported_until_the_loss_is_closed(loss, days, severity, text):

@@ -51,9 +51,11 @@ def cut_somewhere(proxy, sizes, draw):
 
 
 def cut_turns(stores, proxy, kind, cuts):
-    owner, draw = stores.open(kind, proxy.place), random.Random(kind.__name__)
+    owner = stores.open(kind, proxy.place)
+    draw = random.Random(kind.__name__)
     done = [owner.turn()]
-    commit, sizes = owner.tables.commit, []
+    commit = owner.tables.commit
+    sizes = []
 
     def cut_commit():
         if not sizes:
@@ -87,7 +89,9 @@ def test_a_store_survives_connections_cut_at_random_bytes(stores, proxy, kind):
 
 
 def test_a_store_survives_connections_cut_while_daily_tables_are_created(stores, proxy, kind):
-    owner, draw, done = stores.open(kind, proxy.place), random.Random(2), []
+    owner = stores.open(kind, proxy.place)
+    draw = random.Random(2)
+    done = []
     sizes = proxy.measure(lambda: done.append(owner.turn()))
     while proxy.cuts < 10:
         cut_somewhere(proxy, sizes, draw)
@@ -97,7 +101,9 @@ def test_a_store_survives_connections_cut_while_daily_tables_are_created(stores,
 
 
 def test_a_store_survives_connections_cut_while_it_is_opened(stores, proxy, kind):
-    draw, done, refused = random.Random(3), [], 0
+    draw = random.Random(3)
+    done = []
+    refused = 0
     sizes = proxy.measure(lambda: stores.open(kind, proxy.place))
     while proxy.cuts < 15:
         cut_somewhere(proxy, sizes, draw)
@@ -142,7 +148,9 @@ def test_an_idle_predecessor_learns_of_its_successor(stores, kind):
 
 
 def test_a_store_can_be_taken_over_while_its_owner_writes(stores, kind):
-    first, done, writes = stores.open(kind), [], threading.Event()
+    first = stores.open(kind)
+    done = []
+    writes = threading.Event()
 
     def write():
         with suppress(SupersededError):

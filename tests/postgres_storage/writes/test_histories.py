@@ -55,7 +55,9 @@ class Running:
     """The owners of both stores, each after its first write transaction."""
 
     def __init__(self, stores):
-        self.stores, self.log, self.service = stores, stores.open(Log), stores.open(Service)
+        self.stores = stores
+        self.log = stores.open(Log)
+        self.service = stores.open(Service)
         self.kept = {Log: [self.log.turn()], Service: [self.service.turn()]}
 
     def work(self):
@@ -150,7 +152,8 @@ def test_writes_missing_from_a_base_backup_are_counted(pair):
 
 
 def test_a_dump_can_be_restored_while_the_actors_are_running(stores):
-    running, restore = Running(stores), dump(stores)
+    running = Running(stores)
+    restore = dump(stores)
     running.work()
     restore()
     running.is_replaced()
@@ -159,7 +162,8 @@ def test_a_dump_can_be_restored_while_the_actors_are_running(stores):
 
 def test_after_a_restore_a_service_exits_even_if_it_lost_no_writes(stores):
     """Its next write might commit a step whose decision the log has lost."""
-    running, restore = Running(stores), dump(stores)
+    running = Running(stores)
+    restore = dump(stores)
     running.log.turn()
     restore()
     running.is_replaced()
@@ -167,17 +171,20 @@ def test_after_a_restore_a_service_exits_even_if_it_lost_no_writes(stores):
 
 
 def test_the_epoch_floor_exceeds_the_epochs_of_lost_histories(stores):
-    running, restore = Running(stores), dump(stores)
+    running = Running(stores)
+    restore = dump(stores)
     for _ in range(3):
         # Simulate a restart.
         stores.rows("UPDATE histories SET origin = ''")
-        running.log, running.service = stores.open(Log), stores.open(Service)
+        running.log = stores.open(Log)
+        running.service = stores.open(Service)
     restore()
     running.is_replaced()
 
 
 def restore_while_stopped(stores):
-    running, restore = Running(stores), dump(stores)
+    running = Running(stores)
+    restore = dump(stores)
     for _ in range(3):
         running.log = stores.open(Log)
     stores.close()
@@ -192,7 +199,8 @@ def test_a_dump_can_be_restored_while_the_deployment_is_stopped(stores):
 
 @pytest.mark.parametrize("has_started", [False, True])
 def test_a_copy_knows_that_its_source_was_restored(stores, tmp_path, has_started):
-    restore, lost_epoch = dump(stores), stores.open(Log).epoch
+    restore = dump(stores)
+    lost_epoch = stores.open(Log).epoch
     stores.close()
     restore()
     if has_started:
@@ -210,7 +218,8 @@ def test_a_copy_knows_that_its_source_was_restored(stores, tmp_path, has_started
 
 def test_a_predecessor_does_not_confirm_its_successors_writes(stores):
     predecessor = stores.open(Log)
-    running, restore = Running(stores), dump(stores)
+    running = Running(stores)
+    restore = dump(stores)
     running.work()
     restore()
     stores.open(Service)
@@ -233,7 +242,9 @@ def test_an_epoch_that_is_assigned_twice_is_detected(stores, monkeypatch):
 
 @pytest.mark.parametrize("table", ["s1_stock_state", "turns"])
 def test_a_table_that_was_restored_alone_is_refused(stores, table):
-    running, restore_all, restore = Running(stores), dump(stores), dump(stores, table)
+    running = Running(stores)
+    restore_all = dump(stores)
+    restore = dump(stores, table)
     running.work()
     stores.close()
     restore()
@@ -259,7 +270,8 @@ def test_owners_wait_for_free_disk_space(pristine, beside):
         server.copy(pristine)
         server.start()
         with Stores(server.url) as stores:
-            running, large = Running(stores), random.Random(1).randbytes(30_000)
+            running = Running(stores)
+            large = random.Random(1).randbytes(30_000)
             owners = {Log: running.log, Service: running.service}
             fill(disk)
             waiting = {kind: beside(one.turn, payload=large) for kind, one in owners.items()}

@@ -30,7 +30,7 @@ from raytx.orchestrator.storage.processes import ProcessId, this_process
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.wire.address import ActorAddress
 
-ELSEWHERE = ProcessId("another boot", "pid:[1]", 7, 1)
+ELSEWHERE = ProcessId("another boot", "pid:[1]", pid=7, started=1)
 RECORD = DeploymentRecord(
     schema=1,
     protocol=PROTOCOL_VERSION,
@@ -73,7 +73,8 @@ def far_lease(place: PostgresPlace, monkeypatch) -> Iterator[Callable[..., Lease
     def take(*must_stop: Callable[[], None]) -> Lease:
         with monkeypatch.context() as changed:
             changed.setattr(leases, "this_process", lambda: ELSEWHERE)
-            made.append(lease := Lease(place.url, *must_stop))
+            lease = Lease(place.url, *must_stop)
+            made.append(lease)
         assert lease.try_take(read_lease(place.url))
         assert lease.write(WAIT_S, record=RECORD, run=RECORD.run)
         return lease
@@ -129,7 +130,8 @@ def test_a_lease_that_expired_during_an_outage_is_not_taken_over_immediately(
 
 def test_a_silent_lease_holder_is_replaced_and_stops_writing(place, far_lease, monkeypatch) -> None:
     must_stop = threading.Event()
-    old, new = far_lease(must_stop.set), Lease(place.url)
+    old = far_lease(must_stop.set)
+    new = Lease(place.url)
     monkeypatch.setattr(leases, "LEASE_S", 0)
     state = read_lease(place.url)
     assert new.try_take(state)
@@ -177,7 +179,8 @@ def test_a_working_dir_is_uploaded_without_its_hidden_files(
     place, far_place, tmp_path: Path
 ) -> None:
     for name in ("shop.py", "data/prices.csv", ".env", ".git/config"):
-        (path := tmp_path / "source" / name).parent.mkdir(exist_ok=True)
+        path = tmp_path / "source" / name
+        path.parent.mkdir(exist_ok=True)
         path.write_text(name)
     code = code_copy.copy_code(place.path, app, str(tmp_path / "source"))
     place.store_code(code.digest, code_copy.pack_code(place.path, code))

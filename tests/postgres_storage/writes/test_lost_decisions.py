@@ -24,13 +24,41 @@ from unit.orchestrator.transaction_log.log_bench import DAY
 
 def begin(log: Log, key: str) -> None:
     txn = make_id(NOW, PARTITION, log.epoch, 0)
-    begun = Begun(txn, key, bytes(16), "order", 1, b"", NOW, NOW + 1, 1)
-    log.store.append([AppendRequest(1, 0, log.shard, 1, [EpochRecord(log.epoch, begun)])], NOW)
+    begun = Begun(
+        txn,
+        key,
+        bytes(16),
+        "order",
+        version=1,
+        input=b"",
+        began_ms=NOW,
+        deadline_ms=NOW + 1,
+        duration_ms=1,
+    )
+    log.store.append(
+        [
+            AppendRequest(
+                schema=1,
+                shard=0,
+                incarnation=log.shard,
+                sequence=1,
+                records=[EpochRecord(log.epoch, begun)],
+            )
+        ],
+        NOW,
+    )
 
 
 def flagged(stores: Stores) -> list[str]:
     """The keys of the open transactions that a new log reports as older than a loss."""
-    request = TakeRequest(1, 0, uuid.uuid4().hex, [PARTITION], 1, "run")
+    request = TakeRequest(
+        schema=1,
+        shard=0,
+        incarnation=uuid.uuid4().hex,
+        partitions=[PARTITION],
+        pid=1,
+        deployment_run="run",
+    )
     taken = stores.open(Log).store.take(request, NOW)
     return [one.begun.key for one in taken.open if one.predates_loss]
 
@@ -43,7 +71,8 @@ def test_transactions_are_flagged_only_after_a_possible_loss(
     postgres_url, loses, is_counted, expected
 ):
     with Stores(postgres_url) as stores:
-        begin(log := stores.open(Log), "old")
+        log = stores.open(Log)
+        begin(log, "old")
         restore = dump(stores)
         if loses:
             log.store.register_store("stock", "uuid", 1)
@@ -65,15 +94,20 @@ def test_a_wake_is_flagged_if_it_may_predate_a_loss_of_commits(postgres_url):
         stores.callback(lambda: log.store.close())  # noqa: PLW0108 - `reopen` replaces the store
         later_ms = int(time.time() * 1_000) + DAY
         waits = {
-            "event before": FlowWait("ok", "", NOW, later_ms),
-            "event after": FlowWait("ok", "", NOW, later_ms),
-            "no event": FlowWait("ok", "", NOW, later_ms),
-            "timer before": FlowWait("", "", NOW, NOW + 1),
-            "timer after": FlowWait("", "", NOW, later_ms),
-            "wait after": FlowWait("ok", "", later_ms, later_ms),
+            "event before": FlowWait("ok", item="", since_ms=NOW, until_ms=later_ms),
+            "event after": FlowWait("ok", item="", since_ms=NOW, until_ms=later_ms),
+            "no event": FlowWait("ok", item="", since_ms=NOW, until_ms=later_ms),
+            "timer before": FlowWait(event="", item="", since_ms=NOW, until_ms=NOW + 1),
+            "timer after": FlowWait(event="", item="", since_ms=NOW, until_ms=later_ms),
+            "wait after": FlowWait("ok", item="", since_ms=later_ms, until_ms=later_ms),
         }
         ids = {name: log.flow() for name in waits}
-        log.append(*(Staged(ids[name], 0, NOW, [], [], one) for name, one in waits.items()))
+        log.append(
+            *(
+                Staged(ids[name], number=0, at_ms=NOW, answers=[], steps=[], wait=one)
+                for name, one in waits.items()
+            )
+        )
         log.append(event(ids["event before"]))
         dump(stores)()
         log.reopen()

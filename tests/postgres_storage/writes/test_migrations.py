@@ -40,7 +40,8 @@ def stores(postgres_url):
         found.owners = found.open(Log), found.open(Service)
         for owner, day in itertools.product(found.owners, (0, 1)):
             owner.turn(day)
-        found.layout, found.digests = found.rows(_LAYOUT), digests(found)
+        found.layout = found.rows(_LAYOUT)
+        found.digests = digests(found)
         downgrade(found)
         yield found
 
@@ -64,8 +65,10 @@ def test_readers_treat_missing_tables_as_empty_and_migrate_nothing(stores) -> No
     with closing(stores.place.read_service("stock")) as service:
         assert load_lock_rows(service) == load_lock_rows(service, ["any"]) == []
     with closing(LogReader(stores.place.read_log())) as reader:
-        assert (reader.verify(), reader.sleeper_counts()) == ([], {})
-        assert (len(reader.find(TransactionQuery(state="open"))), version(stores)) == (2, 1)
+        assert reader.verify() == []
+        assert reader.sleeper_counts() == {}
+        assert len(reader.find(TransactionQuery(state="open"))) == 2
+        assert version(stores) == 1
 
 
 def test_a_reader_follows_an_upgrade(stores) -> None:
@@ -113,7 +116,8 @@ def kill_after(patched, point: int) -> None:
         return statement
 
     # An empty script only probes an idle connection, which is replaced if the probe fails.
-    script = dying(plain := PostgresConnection.script)
+    plain = PostgresConnection.script
+    script = dying(plain)
     patched.setattr(
         PostgresConnection, "script", lambda one, text: (script if text else plain)(one, text)
     )
@@ -173,7 +177,8 @@ def test_an_upgrade_fences_running_owners_and_reports_no_loss(stores) -> None:
     for owner in stores.owners:
         with pytest.raises(SupersededError):
             owner.turn(day=2)
-    assert (stores.losses(), len(Log.stored(stores))) == ([], 2)
+    assert stores.losses() == []
+    assert len(Log.stored(stores)) == 2
 
 
 def test_an_older_program_refuses_migrated_tables(stores, monkeypatch) -> None:
@@ -195,7 +200,8 @@ def test_the_end_of_a_run_fences_its_owners_and_migrates_nothing(stores, older) 
     for owner in stores.owners:
         with pytest.raises(SupersededError):
             owner.turn(day=1)
-    assert (version(stores), stores.losses()) == (older, [])
+    assert version(stores) == older
+    assert stores.losses() == []
 
 
 def test_an_actor_of_a_replaced_run_neither_migrates_nor_fences(stores) -> None:

@@ -29,7 +29,7 @@ def aborted(log, key: str = "order", **more) -> str:
 
 
 def attempt(log, old: str, key: str = "order", at_ms: int = NOW) -> Begun:
-    origin = Redrive(old, "identity", "ann", "", ("submitted",), was_submitted=True)
+    origin = Redrive(old, "identity", "ann", reason="", include=("submitted",), was_submitted=True)
     return replace(begun(log.id(at_ms), key), origin=origin, began_ms=at_ms, start_ms=at_ms)
 
 
@@ -41,16 +41,21 @@ def holder(log, key: str = "order") -> str | None:
 
 def test_of_two_redrives_in_one_write_the_first_wins_and_a_resent_one_is_stored_once(log) -> None:
     old = aborted(log)
-    first, second = attempt(log, old), attempt(log, old)
+    first = attempt(log, old)
+    second = attempt(log, old)
     won, lost = log.append(first, second)
-    assert (statuses([won, lost]), lost.redriven_as) == (["STORED", "BOUND"], first.transaction)
+    assert statuses([won, lost]) == ["STORED", "BOUND"]
+    assert lost.redriven_as == first.transaction
     assert statuses(log.append(first, second)) == ["STORED", "BOUND"]
     assert holder(log) == first.transaction
 
 
 def test_the_log_orders_a_late_cancel_and_a_redrive(log) -> None:
-    cancelled, redriven = aborted(log, "cancelled"), aborted(log)
-    late = [Act(txn, ActKind.LATE_CANCEL, "", "", NOW) for txn in (cancelled, redriven)]
+    cancelled = aborted(log, "cancelled")
+    redriven = aborted(log)
+    late = [
+        Act(txn, ActKind.LATE_CANCEL, who="", reason="", at_ms=NOW) for txn in (cancelled, redriven)
+    ]
     new = attempt(log, redriven)
     results = log.append(late[0], attempt(log, cancelled, "cancelled"), new, late[1])
     assert statuses(results) == ["STORED", "REFUSED", "STORED", "REFUSED"]
@@ -59,10 +64,16 @@ def test_the_log_orders_a_late_cancel_and_a_redrive(log) -> None:
 
 
 def test_late_events_leave_one_record_and_only_after_an_abort(log) -> None:
-    ended, aborting, committed = aborted(log), log.begin("aborting"), log.begin("committed")
+    ended = aborted(log)
+    aborting = log.begin("aborting")
+    committed = log.begin("committed")
     log.append(Decided(aborting, ABORT, NOW, "WRONG"), Decided(committed, Decision.COMMIT, NOW))
     orders = ended, aborting, committed
-    late = [Signalled(txn, event, "", b"", "", NOW) for txn in orders for event in "ab"]
+    late = [
+        Signalled(txn, event, item="", body=b"", sender="", at_ms=NOW)
+        for txn in orders
+        for event in "ab"
+    ]
     for _ in range(2):
         assert set(statuses(log.append(*late))) == {"REFUSED"}
     with closing(LogReader(log.path.read_log())) as reader:
@@ -78,15 +89,19 @@ def test_only_an_abort_that_has_ended_loses_its_key(log) -> None:
 
 
 def test_an_abort_whose_effects_may_stand_is_never_redriven(log) -> None:
-    whole, by_step = aborted(log, is_resolved=True), log.begin("step")
-    log.append(Decided(by_step, ABORT, NOW, "WRONG"), Parked(by_step, "pay", "E_X", "", NOW))
+    whole = aborted(log, is_resolved=True)
+    by_step = log.begin("step")
+    log.append(
+        Decided(by_step, ABORT, NOW, "WRONG"), Parked(by_step, "pay", "E_X", message="", at_ms=NOW)
+    )
     log.append(Resolved(by_step, "pay", ABORT, "ann", "by hand", NOW), Ended(by_step, NOW))
     for result in log.append(attempt(log, whole), attempt(log, by_step, "step")):
         assert "an operator has resolved it" in result.obstacle
 
 
 def test_purging_the_old_attempt_leaves_the_key_with_the_new_one(log) -> None:
-    old, expired = aborted(log), aborted(log, "expired")
+    old = aborted(log)
+    expired = aborted(log, "expired")
     new = attempt(log, old, at_ms=NOW + DAY)
     assert statuses(log.append(new, now_ms=NOW + DAY)) == ["STORED"]
     for day in (3, 4, 5):

@@ -20,7 +20,16 @@ from unit.orchestrator.transaction_log.log_bench import ABORT, DAY, NOW, begun, 
 
 def parent_in(log) -> str:
     parent = replace(begun(log.id(NOW), "order"), is_flow=True)
-    log.append(parent, Staged(parent.transaction, 0, NOW, [], [LoggedStep("open", "open", "open")]))
+    log.append(
+        parent,
+        Staged(
+            parent.transaction,
+            number=0,
+            at_ms=NOW,
+            answers=[],
+            steps=[LoggedStep("open", "open", "open")],
+        ),
+    )
     return parent.transaction
 
 
@@ -69,17 +78,27 @@ def test_no_label_of_an_app_makes_a_transaction_a_child(log) -> None:
 
 def test_no_do_begins_for_an_abandoned_step(log) -> None:
     parent = parent_in(log)
-    log.append(Staged(parent, 1, NOW, [], [], abandoned=["open"]))
+    log.append(Staged(parent, number=1, at_ms=NOW, answers=[], steps=[], abandoned=["open"]))
     children = child_of(log, parent), child_of(log, parent, is_undo=True)
     assert statuses(log.append(*children)) == ["ALREADY_SENT", "STORED"]
 
 
 def test_a_child_is_kept_while_its_parent_is_open(log) -> None:
     parent = parent_in(log)
-    log.append(child := child_of(log, parent))
+    child = child_of(log, parent)
+    log.append(child)
     ended(log, child.transaction)
     ended(log, log.begin("other"))
-    log.append(Staged(parent, 1, NOW, [], [], FlowWait("", "", NOW, NOW + 99 * DAY)))
+    log.append(
+        Staged(
+            parent,
+            number=1,
+            at_ms=NOW,
+            answers=[],
+            steps=[],
+            wait=FlowWait(event="", item="", since_ms=NOW, until_ms=NOW + 99 * DAY),
+        )
+    )
     assert keys_after(log, range(3, 8)) == ["do.1", "order"]
     ended(log, parent, NOW + 8 * DAY)
     assert keys_after(log, range(9, 16)) == []
@@ -87,7 +106,8 @@ def test_a_child_is_kept_while_its_parent_is_open(log) -> None:
 
 def test_a_parent_is_kept_while_the_receipts_of_a_child_with_a_fast_clock_are_valid(log) -> None:
     parent = parent_in(log)
-    log.append(child := child_of(log, parent, at_ms=NOW + 9 * DAY))
+    child = child_of(log, parent, at_ms=NOW + 9 * DAY)
+    log.append(child)
     ended(log, child.transaction)
     ended(log, parent)
     ended(log, log.begin("other"))

@@ -39,7 +39,8 @@ def lose_second_commit(server, stores, *, by_backend=False):
     with server.crashing(by_backend=by_backend):
         commit(tables, 1, sync=True)
         commit(tables, 2, sync=False)
-        assert (number_in(tables), tables.is_synced) == (2, False)
+        assert number_in(tables) == 2
+        assert tables.is_synced is False
     return tables
 
 

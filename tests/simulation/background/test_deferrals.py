@@ -11,7 +11,8 @@ from raytx.testing.simulation.world import ViolationError
 from simulation.club import Entry, ledger, seats
 from simulation.club_cluster import Driven, driven, in_ms
 
-COUNT, OPEN_MAX = 60, 16
+COUNT = 60
+OPEN_MAX = 16
 # The consumer's behaviour, and the requests that it has accepted.
 consumer = {"mode": "up"}
 published: Counter[str] = Counter()
@@ -135,7 +136,8 @@ def test_a_backlog_may_be_late_only_by_as_much_as_the_clock_was_set_back() -> No
     with driven(APPS["flow"], open_max=OPEN_MAX, shards=1) as cluster:
         submit_all(cluster)
         cluster.jump(-timedelta(hours=2))
-        consumer["mode"], cluster.set_back_ms = "up", in_ms(timedelta(hours=1))
+        cluster.set_back_ms = in_ms(timedelta(hours=1))
+        consumer["mode"] = "up"
         with pytest.raises(ViolationError, match="not at rest"):
             cluster.check()
         cluster.set_back_ms = in_ms(timedelta(hours=1))

@@ -28,7 +28,14 @@ def report_of(cluster: Driven) -> RunningSchedule:
 
 
 def confirm_clock(cluster: Driven) -> None:
-    act = Act("", ActKind.RESUME, "ann", "", cluster.wall_ms, schedule="nightly")
+    act = Act(
+        transaction="",
+        kind=ActKind.RESUME,
+        who="ann",
+        reason="",
+        at_ms=cluster.wall_ms,
+        schedule="nightly",
+    )
     move(cluster, confirmed_ms=cluster.wall_ms, act=act, rewinds=True)
 
 
@@ -81,15 +88,18 @@ def test_a_scenario_runs_schedules_only_for_a_stated_time() -> None:
 )
 @pytest.mark.parametrize("time", ["00:00", "01:45", "02:15", "03:50", "16:04", "23:00"])
 def test_a_daily_tick_keeps_its_local_time_when_clocks_change(zone: str, time: str) -> None:
-    schedule, local = schedule_of(f"{time[3:]} {time[:2]} * * *", zone=zone), ZoneInfo(zone)
-    after_ms, found = in_ms(datetime(2030, 1, 1, tzinfo=local)) - 1, []
+    schedule = schedule_of(f"{time[3:]} {time[:2]} * * *", zone=zone)
+    local = ZoneInfo(zone)
+    after_ms = in_ms(datetime(2030, 1, 1, tzinfo=local)) - 1
+    found = []
     for _ in range(365):
         # Continue from each tick, and also from the following hour, as a restarted shard would.
         tick_ms = next(schedule.ticks_after(after_ms))
         assert next(schedule.ticks_after(tick_ms + 3_000_000)) == next(
             schedule.ticks_after(tick_ms)
         )
-        found.append(datetime.fromtimestamp((after_ms := tick_ms) / 1_000, local))
+        after_ms = tick_ms
+        found.append(datetime.fromtimestamp(after_ms / 1_000, local))
     assert [one.date() for one in found] == [date(2030, 1, 1) + n * DAY for n in range(365)]
     assert sum(f"{one:%H:%M}" != time for one in found) <= 1
 
@@ -120,7 +130,8 @@ def test_missed_ticks_follow_the_policy(cause: str, missed: str, days: list[int]
         cluster.jump(14 * HOUR)
         assert days_started(cluster) == [*days, 5]
         (state,) = schedule_states(cluster.log.contents)
-        assert (state.tick_ms, state.outcome) == (in_ms(NOON + 3 * DAY + 14 * HOUR), "COMMITTED")
+        assert state.tick_ms == in_ms(NOON + 3 * DAY + 14 * HOUR)
+        assert state.outcome == "COMMITTED"
 
 
 @pytest.mark.parametrize(
@@ -130,12 +141,14 @@ def test_too_many_missed_ticks_hold_the_schedule(remedy, days, monkeypatch) -> N
     monkeypatch.setattr(scheduler, "MISSED_MAX", 2)
     with driven(app_of(schedule_of()), NOON, LATER) as cluster:
         cluster.restart(after=6 * DAY)
-        assert (days_started(cluster), report_of(cluster).code) == ([], "E_SCHEDULE_HELD")
+        assert days_started(cluster) == []
+        assert report_of(cluster).code == "E_SCHEDULE_HELD"
         if remedy == "clock":
             cluster.jump(-6 * DAY)
         else:
             move(cluster, **{"through_ms" if remedy == "skip" else "confirmed_ms": cluster.wall_ms})
-        assert (days_started(cluster), report_of(cluster).code) == (days, "")
+        assert days_started(cluster) == days
+        assert report_of(cluster).code == ""
         cluster.jump(DAY)
         assert days_started(cluster) == [*days, 2 if remedy == "clock" else 8]
 
@@ -149,7 +162,8 @@ def test_a_clock_that_was_a_year_ahead_changes_nothing(missed, cron, restarts) -
         set_clock(365 * DAY)
         assert report_of(cluster).code == ("" if missed == "none" else "E_SCHEDULE_HELD")
         set_clock(-365 * DAY)
-        assert (days_started(cluster), report_of(cluster).code) == ([], "")
+        assert days_started(cluster) == []
+        assert report_of(cluster).code == ""
         cluster.jump(14 * HOUR)
         assert [one.key for one in cluster.begun("booking")] == ["nightly/2030-01-02T02:00:00Z"]
         assert cluster.roles["log"].actor._store.undone.recent(in_ms(NOON), days=400) == []
@@ -161,7 +175,8 @@ def test_a_schedule_that_ran_ahead_asks_and_then_repeats_no_tick(missed, early) 
         cluster.jump(3 * DAY)
         cluster.jump(-3 * DAY)
         report = report_of(cluster)
-        assert (days_started(cluster), report.code) == (early, "E_SCHEDULE_HELD")
+        assert days_started(cluster) == early
+        assert report.code == "E_SCHEDULE_HELD"
         assert "already reached 2030-01-04T02:00:00Z" in report.message
         assert cluster.roles["shard-0"].actor._metrics()["metrics"]["stuck_schedules"][0]["value"]
         confirm_clock(cluster)
@@ -219,7 +234,8 @@ def test_the_ticks_behind_a_dropped_tick_start_at_once() -> None:
     with driven(app, NOON, LATER) as cluster:
         cluster.jump(3 * DAY)
         move(cluster, through_ms=report_of(cluster).next_ms)
-        assert (days_started(cluster), report_of(cluster).code) == ([3, 4], "")
+        assert days_started(cluster) == [3, 4]
+        assert report_of(cluster).code == ""
 
 
 @pytest.mark.parametrize("change", ["expression", "removal"])
@@ -307,7 +323,18 @@ def test_the_simulator_finds_a_missing_tick() -> None:
     schedule = schedule_of()
     first, _, third = islice(schedule.ticks_after(in_ms(NOON)), 3)
     records = [
-        Begun("", schedule.key_of(at), b"", "", 1, b"", 0, 0, 0, origin=Tick("nightly", at))
+        Begun(
+            transaction="",
+            key=schedule.key_of(at),
+            fingerprint=b"",
+            saga="",
+            version=1,
+            input=b"",
+            began_ms=0,
+            deadline_ms=0,
+            duration_ms=0,
+            origin=Tick("nightly", at),
+        )
         for at in (first, third)
     ]
     assert "2030-01-03T02:00:00Z was never started" in next(missing_ticks(schedule, records))

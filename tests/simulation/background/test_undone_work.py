@@ -33,7 +33,8 @@ survey = Flow(name="survey", input=Entry, run=ask_all, services=[])
 
 
 def status_of(cluster, role: str = "log") -> ActorStatus:
-    loop, tasks = cluster.client.loop, []
+    loop = cluster.client.loop
+    tasks = []
     status = cluster.roles[role].actor.status()
     cluster.run_as(cluster.client, loop.run, lambda: tasks.append(loop.create_task(status)))
     cluster.run_for(10)
@@ -59,7 +60,8 @@ def test_failures_without_a_caller_are_reported_for_a_week_despite_restarts(on_d
         cluster.run_for()
         cluster.cancel("cancelled")
         cluster.jump(HOUR / 2)
-        assert (findings(cluster), gauge(cluster, "aborted_without_caller")) == ([], 0)
+        assert findings(cluster) == []
+        assert gauge(cluster, "aborted_without_caller") == 0
         cluster.restart(after=HOUR * 0.6)
         cluster.jump(HOUR)
         cluster.restart(after=12 * HOUR)
@@ -69,7 +71,8 @@ def test_failures_without_a_caller_are_reported_for_a_week_despite_restarts(on_d
         assert cluster.stored("nightly/2030-01-01T12:30:00Z").begun.transaction in do
         assert gauge(cluster, "aborted_without_caller") == 3
         cluster.jump(DAY)
-        assert (findings(cluster), gauge(cluster, "aborted_without_caller")) == ([what], 0)
+        assert findings(cluster) == [what]
+        assert gauge(cluster, "aborted_without_caller") == 0
         cluster.jump(6 * DAY)
         assert findings(cluster) == []
 
@@ -86,7 +89,14 @@ def test_skipped_ticks_are_counted(cause: str, count: int) -> None:
             cluster.horizon.schedules[0] = schedule_of("0 3 * * *")
         cluster.restart(after=3 * DAY)
         if cause == "operator":
-            act = Act("", ActKind.CANCEL, "ann", "", cluster.wall_ms, schedule="nightly")
+            act = Act(
+                transaction="",
+                kind=ActKind.CANCEL,
+                who="ann",
+                reason="",
+                at_ms=cluster.wall_ms,
+                schedule="nightly",
+            )
             move(cluster, through_ms=cluster.wall_ms, act=act)
         cluster.restart()
         expected = (

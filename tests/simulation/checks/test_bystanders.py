@@ -61,7 +61,19 @@ def test_a_waiter_that_never_steps_aside_is_found() -> None:
     ],
 )
 def test_only_listed_reasons_may_end_work_without_a_caller(code, message, step, is_lost) -> None:
-    begun = Begun("t", "key", b"", "transfer", 1, b"", 0, 0, 0, is_flow=True, start_ms=1)
-    decided = Decided("t", Decision.ABORT, 0, code, message, step=step)
+    begun = Begun(
+        "t",
+        "key",
+        fingerprint=b"",
+        saga="transfer",
+        version=1,
+        input=b"",
+        began_ms=0,
+        deadline_ms=0,
+        duration_ms=0,
+        is_flow=True,
+        start_ms=1,
+    )
+    decided = Decided("t", Decision.ABORT, at_ms=0, code=code, message=message, step=step)
     records = [SimpleNamespace(sequence=n, record=one) for n, one in enumerate((begun, decided))]
     assert any(lost_work(SimpleNamespace(sagas={}), records)) is is_lost

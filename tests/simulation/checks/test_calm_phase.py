@@ -35,34 +35,68 @@ Sent = tuple[str, bytes]
 
 
 def submit(number: int = 1) -> Sent:
-    return "exchange", encode(ClientBatch(1, "c", [SubmitRequest(number, "key", "saga", b"", 0)]))
+    return "exchange", encode(
+        ClientBatch(1, "c", [SubmitRequest(number, "key", "saga", input=b"", duration_ms=0)])
+    )
 
 
 def command(attempt: int, kind: Kind = Kind.PREPARE) -> Sent:
-    return "commands", encode(CommandBatch(1, "", "", [Command("t", "s", kind, attempt, 1, "op")]))
+    return "commands", encode(
+        CommandBatch(
+            schema=1,
+            sender="",
+            incarnation="",
+            commands=[Command("t", "s", kind, attempt, epoch=1, operation="op")],
+        )
+    )
 
 
 def reply(status: Status) -> Sent:
-    return "replies", encode(ReplyBatch(1, [Reply("t", "s", Kind.PREPARE, 1, status)]))
+    return "replies", encode(
+        ReplyBatch(1, [Reply("t", "s", Kind.PREPARE, attempt=1, status=status)])
+    )
 
 
 OUTCOME = "outcomes", encode(OutcomeBatch(1, [OutcomeMessage(1, "t", OutcomeStatus.COMMITTED)]))
 DECIDED = (
     "append",
-    encode(AppendRequest(1, 0, "", 1, [EpochRecord(1, Decided("t", Decision.COMMIT, 0))])),
+    encode(
+        AppendRequest(
+            schema=1,
+            shard=0,
+            incarnation="",
+            sequence=1,
+            records=[EpochRecord(1, Decided("t", Decision.COMMIT, 0))],
+        )
+    ),
 )
-COMMIT, POLL, INQUIRY = command(1, Kind.COMMIT), ("poll", b""), ("owner", b"")
+COMMIT = command(1, Kind.COMMIT)
+POLL = ("poll", b"")
+INQUIRY = ("owner", b"")
 ROLLBACK = command(1, Kind.ROLLBACK)
 
 
 def replaced(number: int, step: str, transaction: str = "t") -> Sent:
-    stage = Staged(transaction, number, 0, [], [], abandoned=[step], replaces=Replacement(0, False))
-    return "append", encode(AppendRequest(1, 0, "", 1, [EpochRecord(1, stage)]))
+    stage = Staged(
+        transaction,
+        number,
+        at_ms=0,
+        answers=[],
+        steps=[],
+        abandoned=[step],
+        replaces=Replacement(0, False),
+    )
+    return "append", encode(
+        AppendRequest(
+            schema=1, shard=0, incarnation="", sequence=1, records=[EpochRecord(1, stage)]
+        )
+    )
 
 
 def reported(history: list[Sent | Command | int | str]) -> str:
     """Replay messages, pauses in ms, queued commands, and calls to the phase's methods."""
-    now_ms, texts = 0, []
+    now_ms = 0
+    texts = []
     phase = CalmPhase(lambda: now_ms, texts.append)
     for event in history:
         if isinstance(event, int):
@@ -92,7 +126,10 @@ def reported(history: list[Sent | Command | int | str]) -> str:
         (["asked", OUTCOME, 500, "answered"], "until a caller's answer"),
         ([DECIDED, 1_000, COMMIT], "undone for 1000 ms"),
         (["asked", reply(Status.WORKING), reply(Status.YES), 200, DECIDED], "undone for 200 ms"),
-        ([Command("t", "s", Kind.PREPARE, 1, 1, "op"), 300, command(1)], "queued for 300 ms"),
+        (
+            [Command("t", "s", Kind.PREPARE, attempt=1, epoch=1, operation="op"), 300, command(1)],
+            "queued for 300 ms",
+        ),
         ([submit(), POLL, POLL, POLL, POLL], "4 empty calls for 1 messages"),
         ([command(1), reply(Status.YES), INQUIRY], "asks for a decision"),
     ],
@@ -116,7 +153,8 @@ def test_a_justified_retry_or_wait_is_not_reported(history: list) -> None:
 
 
 def test_a_decision_behind_a_refused_begun_leaves_no_work() -> None:
-    now_ms, texts = 0, []
+    now_ms = 0
+    texts = []
     phase = CalmPhase(lambda: now_ms, texts.append)
     phase.sent(*DECIDED)
     phase.not_begun(["t"])
@@ -141,7 +179,15 @@ def test_only_a_lasting_cycle_of_waits_is_a_deadlock() -> None:
 
     def waits(waiter: str, holder: str, now_ms: int, execution: int = 1) -> set[str]:
         lock = LockWait("key", holder)
-        reply = Reply(waiter, "s", Kind.PREPARE, 1, Status.WORKING, execution=execution, lock=lock)
+        reply = Reply(
+            waiter,
+            "s",
+            Kind.PREPARE,
+            attempt=1,
+            status=Status.WORKING,
+            execution=execution,
+            lock=lock,
+        )
         return set(deadlocks.waits(reply, now_ms))
 
     assert waits("a", "b", 0) == waits("b", "a", 0) == waits("a", "b", 5_000) == set()
@@ -154,7 +200,14 @@ def test_a_later_step_that_waits_for_the_same_holder_begins_a_new_wait() -> None
     deadlocks = Deadlocks()
 
     def waits(waiter: str, step: str, holder: str, now_ms: int) -> set[str]:
-        reply = Reply(waiter, step, Kind.PREPARE, 1, Status.WORKING, lock=LockWait("key", holder))
+        reply = Reply(
+            waiter,
+            step,
+            Kind.PREPARE,
+            attempt=1,
+            status=Status.WORKING,
+            lock=LockWait("key", holder),
+        )
         return set(deadlocks.waits(reply, now_ms))
 
     assert waits("a", "first", "b", 0) == waits("b", "only", "a", 0) == set()
@@ -165,7 +218,8 @@ def test_a_later_step_that_waits_for_the_same_holder_begins_a_new_wait() -> None
 
 @pytest.mark.slow
 def test_the_first_seeds_of_the_shop_reach_the_rare_paths(monkeypatch: pytest.MonkeyPatch) -> None:
-    reached, findings = Counter[str](), schedule.findings
+    reached = Counter[str]()
+    findings = schedule.findings
 
     def observed(cluster):
         reached["parking"] += bool(cluster.parked)
@@ -194,7 +248,8 @@ def test_the_first_seeds_of_the_shop_reach_the_rare_paths(monkeypatch: pytest.Mo
 
 
 def test_a_late_timer_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    simulator, tick = Simulator(Workload(shop, "place_order")), Shard._tick
+    simulator = Simulator(Workload(shop, "place_order"))
+    tick = Shard._tick
     monkeypatch.setattr(
         Shard, "_tick", lambda shard: shard._process.loop.call_later(0.02, tick, shard)
     )
@@ -210,18 +265,27 @@ def test_a_transient_error_aborts_if_only_one_attempt_is_allowed() -> None:
         simulator.run(1, Options(transactions=4, transient=0.5, attempts_max=most))
         for most in (0, 1)
     )
-    assert (patient.violation, impatient.violation) == (None, None)
+    assert patient.violation is None
+    assert impatient.violation is None
     assert impatient.aborted > patient.aborted
 
 
 def test_only_parked_work_may_repeat_a_providers_prepare_and_only_once_per_execution() -> None:
     def execution(number: int) -> Sent:
-        locking = Command("t", "lock", Kind.PREPARE, 1, 1, "op", execution=number)
-        return "commands", encode(CommandBatch(1, "", "", [locking]))
+        locking = Command(
+            "t", "lock", Kind.PREPARE, attempt=1, epoch=1, operation="op", execution=number
+        )
+        return "commands", encode(
+            CommandBatch(schema=1, sender="", incarnation="", commands=[locking])
+        )
 
-    record = EpochRecord(1, Parked("t", "", "E_TIMEOUT", "too late", 0))
-    parked = "append", encode(AppendRequest(1, 0, "", 1, [record]))
-    first, second = [execution(1), command(1)], [execution(2), command(1)]
+    record = EpochRecord(1, Parked("t", step="", code="E_TIMEOUT", message="too late", at_ms=0))
+    parked = (
+        "append",
+        encode(AppendRequest(schema=1, shard=0, incarnation="", sequence=1, records=[record])),
+    )
+    first = [execution(1), command(1)]
+    second = [execution(2), command(1)]
     assert reported([*first, parked, *second]) == ""
     assert "sent twice" in reported([*first, *second])
     assert "sent twice" in reported([*first, parked, *second, command(1)])

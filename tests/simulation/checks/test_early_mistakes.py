@@ -45,7 +45,8 @@ def test_inquiries_that_never_look_up_the_owner_again_are_found() -> None:
 
 def test_a_backup_inherits_the_erasures_but_not_the_requests_for_them() -> None:
     """A request refers to the running tasks of the cluster that is backed up."""
-    erasures, request = Erasures(), threading.Lock()
+    erasures = Erasures()
+    request = threading.Lock()
     erasures.asked(request, LockTable(lambda _: None), ["order"])
     erasures.promised.add("order")
     inherited = erasures.copy()

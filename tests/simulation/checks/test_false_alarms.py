@@ -31,7 +31,8 @@ def pass_until(
     first: int = 0,
 ) -> None:
     """Require schedules to pass, up to the first one in which the situation has occurred."""
-    findings, occurred = schedule.findings, []
+    findings = schedule.findings
+    occurred = []
 
     def observed(cluster):
         yield from findings(cluster)
@@ -98,7 +99,8 @@ def test_an_outcome_may_lack_the_result_of_a_parked_step() -> None:
 
 
 def test_a_provider_may_answer_a_prepare_after_the_rollback_has_begun() -> None:
-    replied, late_votes = SimulatedService._replied, []
+    replied = SimulatedService._replied
+    late_votes = []
 
     def observed(service, sender, reply):
         step = reply.transaction, reply.step
@@ -114,4 +116,5 @@ def test_a_provider_may_answer_a_prepare_after_the_rollback_has_begun() -> None:
 def test_scripted_crashes_may_use_up_the_five_calls() -> None:
     order = Order(0, (INSERT, pay(), DECLINE), 120, Goal.ABORT)
     figures = simulate(ComparedWorkload((order,), crashes=tuple(range(2, 15, 3))))
-    assert (figures.failure, figures.order_charges_max) == ("", 5)
+    assert figures.failure == ""
+    assert figures.order_charges_max == 5

@@ -38,7 +38,7 @@ def service() -> SimulatedService:
 @pytest.mark.parametrize(("waited_ms", "alarms"), [(0, 1), (100, 1), (9_900, 0)])
 def test_the_wait_for_another_inquiry_does_not_count_as_silence(service, waited_ms, alarms) -> None:
     service._discount_wait(since_ms=10_000 - waited_ms)
-    rollback = Command("order", "hold", Kind.ROLLBACK, 1, 1, "")
+    rollback = Command("order", "hold", Kind.ROLLBACK, attempt=1, epoch=1, operation="")
     service._arrived(SimpleNamespace(unanswered={}), rollback)
     assert service.cluster.violation.call_count == alarms
 
@@ -46,17 +46,24 @@ def test_the_wait_for_another_inquiry_does_not_count_as_silence(service, waited_
 @pytest.mark.parametrize(("status", "alarms"), [(Status.YES, 0), (Status.WORKING, 1)])
 def test_a_vote_that_is_given_again_restarts_the_time(service, status, alarms) -> None:
     sender = SimpleNamespace(unanswered={})
-    service._replied(sender, Reply("order", "hold", Kind.PREPARE, 1, status))
-    service._arrived(sender, Command("order", "hold", Kind.COMMIT, 1, 1, ""))
+    service._replied(sender, Reply("order", "hold", Kind.PREPARE, attempt=1, status=status))
+    service._arrived(
+        sender, Command("order", "hold", Kind.COMMIT, attempt=1, epoch=1, operation="")
+    )
     assert service.cluster.violation.call_count == alarms
 
 
 @pytest.mark.parametrize(("execution", "alarms"), [(1, 1), (2, 0)])
 def test_an_unanswered_prepare_counts_only_within_its_execution(service, execution, alarms):
     sender = SimpleNamespace(unanswered={})
-    service._arrived(sender, Command("order", "take", Kind.PREPARE, 1, 1, "run", execution=1))
+    service._arrived(
+        sender,
+        Command("order", "take", Kind.PREPARE, attempt=1, epoch=1, operation="run", execution=1),
+    )
     service.cluster.now_ms += 60_000
-    again = Command("order", "take", Kind.PREPARE, 1, 1, "run", execution=execution)
+    again = Command(
+        "order", "take", Kind.PREPARE, attempt=1, epoch=1, operation="run", execution=execution
+    )
     service._arrived(sender, again)
     assert service.cluster.violation.call_count == alarms
 

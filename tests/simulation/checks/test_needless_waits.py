@@ -54,11 +54,15 @@ def _ten(_key: str) -> bytes:
 
 
 def _take(check: WaitCheck, txn: str, amount: int, status: Status, held: int = 0) -> None:
-    command = Command(txn, "take", Kind.PREPARE, 1, 1, "take", execution=2, held=held)
+    command = Command(
+        txn, "take", Kind.PREPARE, attempt=1, epoch=1, operation="take", execution=2, held=held
+    )
     check.arrived(command)
     check.footprint(txn).asks.add(("tea", amount, 0))
     check.ran(command, Counter(tea=amount), Counter(), _ten)
-    reply = Reply(txn, "take", Kind.PREPARE, 1, status, ticket=1, lock=LockWait("tea", "first"))
+    reply = Reply(
+        txn, "take", Kind.PREPARE, attempt=1, status=status, ticket=1, lock=LockWait("tea", "first")
+    )
     check.replied(Work(command, "shard"), reply)
 
 
@@ -87,6 +91,10 @@ def test_a_hold_ends_only_the_locks_of_its_own_execution(held, why):
     check = WaitCheck({}, {}, ())
     _take(check, "first", 4, Status.YES)
     _take(check, "second", 7, Status.WORKING)
-    late = Command("first", "take", Kind.ROLLBACK, 0, 1, "", execution=1, held=held)
-    check.replied(Work(late, ""), Reply("first", "take", Kind.ROLLBACK, 0, Status.ACK))
+    late = Command(
+        "first", "take", Kind.ROLLBACK, attempt=0, epoch=1, operation="", execution=1, held=held
+    )
+    check.replied(
+        Work(late, ""), Reply("first", "take", Kind.ROLLBACK, attempt=0, status=Status.ACK)
+    )
     assert dict(check.needless(_ten, {})).get("second") is why

@@ -57,7 +57,8 @@ class DatabaseChecks:
     def _decided(self, server: Server, commit: Prepared) -> Findings:
         """Check a commit that was not prepared, and that therefore decides its flow."""
         yield from self._prepared(server, commit)
-        vote, decided = commit.vote, commit.decision
+        vote = commit.vote
+        decided = commit.decision
         logged = self._cluster.decisions.get(vote.transaction)
         # Nothing reaches the log unless the database has committed it, or never can.
         if logged is not None and not self._has_lost(server, vote.transaction):
@@ -74,7 +75,8 @@ class DatabaseChecks:
 
     def _prepared(self, server: Server, prepared: Prepared) -> Findings:
         self._cluster.reach(Situation.SEALED)
-        if not self._is_known(txn := prepared.vote.transaction):
+        txn = prepared.vote.transaction
+        if not self._is_known(txn):
             yield Guarantee.DECIDED, f"prepares {txn}, whose Begun is not durable"
         else:
             server.contents.keys[txn] = key_of(self._cluster, txn)
@@ -94,7 +96,9 @@ class DatabaseChecks:
 
     def _is_key_reused(self, server: Server, earlier: Prepared, transaction: str) -> bool:
         """Whether a log has known the earlier order for its retention period, and forgotten it."""
-        cluster, first, contents = self._cluster, earlier.vote.transaction, server.contents
+        cluster = self._cluster
+        first = earlier.vote.transaction
+        contents = server.contents
         if first == transaction:
             return False
         if earlier.vote not in contents.unlogged:
@@ -105,7 +109,8 @@ class DatabaseChecks:
         return any(key_of(cluster, txn) == contents.keys[first] for txn in between)
 
     def _rolled_back(self, server: Server, prepared: Prepared) -> Findings:
-        vote, servers = prepared.vote, self._cluster.databases.values()
+        vote = prepared.vote
+        servers = self._cluster.databases.values()
         if self._is_decided(vote):
             yield Guarantee.ATOMIC, f"rolls back the committed {vote}"
         elif any(one.has_bound_others_to(vote) for one in servers):
@@ -114,7 +119,8 @@ class DatabaseChecks:
             yield Guarantee.DECIDED, f"rolls back {vote}, although the log has lost its decision"
 
     def _is_known(self, transaction: str) -> bool:
-        cluster, log = self._cluster, self._cluster.served_log()
+        cluster = self._cluster
+        log = self._cluster.served_log()
         if transaction in cluster.decisions or (log and transaction in log.transactions):
             return True
         return transaction in cluster.stores.read_log().transactions
@@ -141,7 +147,8 @@ class DatabaseChecks:
             if commit.vote in server.contents.unlogged
         }
         for txn, stored in self._cluster.ended.items() if lost else ():
-            first, decided = lost.get(key_of(self._cluster, txn)), stored.decided
+            first = lost.get(key_of(self._cluster, txn))
+            decided = stored.decided
             if not (first and decided and first.vote.transaction < txn):
                 continue
             is_excused = _is_entered_by_hand(server, first, decided)
@@ -159,7 +166,8 @@ def differences_from_log(server: Server, decisions: list[Decided]) -> Findings:
     """Check that a database has exactly the steps that the log commits, with the logged results."""
     commits = {one.vote.transaction: one for one in server.contents.commits}
     for decided in decisions:
-        txn, commit = decided.transaction, commits.get(decided.transaction)
+        txn = decided.transaction
+        commit = commits.get(decided.transaction)
         if decided.decision is Decision.ABORT:
             if commit and not _is_entered_by_hand(server, commit, decided):
                 yield Guarantee.KEPT, f"has committed {txn}, which is ABORTED with {decided.code}"
@@ -169,7 +177,8 @@ def differences_from_log(server: Server, decisions: list[Decided]) -> Findings:
             (commit and server.contents.steps_of(commit.receipt))
             or Vote(txn, decided.execution) not in server.lost
         ):
-            found, due = _results(server, commit), _logged_results(server.name, decided)
+            found = _results(server, commit)
+            due = _logged_results(server.name, decided)
             if sorted(found) != sorted(due):
                 yield Guarantee.ATOMIC, f"differs from the log: {txn} has {found} instead of {due}"
 

@@ -24,7 +24,8 @@ class DeadlockWatch:
     """Watches a schedule up to its first fault, after which a wound may rightly be late."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
-        self._cluster, options = cluster, cluster.options
+        self._cluster = cluster
+        options = cluster.options
         self._stuck: set[Vote] = set()
         self._since_ms = 0
         if max(options.delay_ms, options.slow_disk_ms) <= _DELAY_MS_MAX:
@@ -37,7 +38,8 @@ class DeadlockWatch:
         cluster.after(LOOK_EVERY_MS, None, self._look)
         waits = list(self._waits())
         if not (lasting := _deadlocked([one for one in waits if one[0] in self._stuck])):
-            self._stuck, self._since_ms = _deadlocked(waits), cluster.now_ms
+            self._stuck = _deadlocked(waits)
+            self._since_ms = cluster.now_ms
             if self._stuck:
                 cluster.reach(Situation.SQL_DEADLOCK)
         elif cluster.now_ms - self._since_ms > DEADLOCK_MS_MAX:

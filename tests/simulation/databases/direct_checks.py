@@ -38,7 +38,8 @@ class DirectChecks:
     def _changed(self, server: Server, event: str, commit: Prepared) -> None:
         if event != "direct":
             return
-        cluster, txn = self._cluster, commit.owner
+        cluster = self._cluster
+        txn = commit.owner
         cluster.note("database direct", f"{server.name} {commit.receipt[:3]} {len(commit.steps)}")
         cluster.reach(Situation.DIRECT_STEP)
         stored = stored_of(cluster, txn)
@@ -56,10 +57,8 @@ class DirectChecks:
         subject = f"step {effect.step} of {effect.transaction}"
         is_preparing = effect.kind is Kind.PREPARE
         history = self._history(server, stored, effect.step, is_preparing=is_preparing)
-        kinds, decided = (
-            [one.kind for one in history],
-            self._cluster.decisions.get(effect.transaction),
-        )
+        kinds = [one.kind for one in history]
+        decided = self._cluster.decisions.get(effect.transaction)
         if effect.step not in (step.name for step in stored.direct_steps):
             yield Guarantee.DECIDED, f"runs {subject}, whose stage is not durable"
         elif effect.kind is Kind.PREPARE and history:
@@ -79,7 +78,8 @@ class DirectChecks:
     def _overtaken(self, server: Server, stored: StoredTransaction, effect: Effect) -> str:
         """Name a step whose handler should have run before this one."""
         stages = {step.name: stage.number for stage in stored.flow.stages for step in stage.steps}
-        commits, abandoned = stored.decided and stored.decided.commits, stored.flow.abandoned()
+        commits = stored.decided and stored.decided.commits
+        abandoned = stored.flow.abandoned()
         for step in _steps_at(server, stored):
             is_pending = len(self._history(server, stored, step.name)) == 1
             if not is_pending or self._is_excused(server, stored, step.name):
@@ -108,10 +108,8 @@ class DirectChecks:
         commits = step.name in (stored.decided.commits or ())
         finish = Kind.COMMIT if commits else Kind.ROLLBACK
         due = [Kind.PREPARE, finish] if step.direct & _HANDLERS[finish] else [Kind.PREPARE]
-        answer, subject = (
-            answers_of(stored).get(step.name),
-            f"{step.name} of {stored.begun.transaction}",
-        )
+        answer = answers_of(stored).get(step.name)
+        subject = f"{step.name} of {stored.begun.transaction}"
         has_result = answer is not None and not answer.code
         if (history or has_result) and [one.kind for one in history] != due:
             yield Guarantee.ATOMIC, f"has {history} for the step {subject}, instead of {due}"
@@ -122,7 +120,8 @@ class DirectChecks:
         self, server: Server, stored: StoredTransaction, step: str, *, is_preparing: bool = False
     ) -> list[Effect]:
         """Return a step's effects, beginning with those of a lost run that has left changes."""
-        txn, order = stored.begun.transaction, _order_of(self._cluster, stored)
+        txn = stored.begun.transaction
+        order = _order_of(self._cluster, stored)
         effects = [one for one in server.contents.effects if (one.order, one.step) == (order, step)]
         if Vote(txn, 0) in server.contents.expired and (is_preparing or effects[2:]):
             effects = _without_expired_undo(effects)
@@ -143,7 +142,8 @@ class DirectChecks:
 
     def _is_excused(self, server: Server, stored: StoredTransaction, step: str) -> bool:
         """An operator enters what a restore has lost, and what they resolve, by hand."""
-        txn, decided = stored.begun.transaction, stored.decided
+        txn = stored.begun.transaction
+        decided = stored.decided
         if (decided and decided.is_resolved) or any(
             vote.transaction == txn for vote in server.lost
         ):

@@ -22,9 +22,11 @@ def hand_over(
     kept_contents: dict[str, Contents], paid: set[str], restored: SimulatedCluster
 ) -> None:
     for name, server in restored.databases.items():
-        server.contents, server.era = kept_contents[name], 1
+        server.contents = kept_contents[name]
+        server.era = 1
         server.ever_committed = {one.vote: one.receipt.number for one in server.contents.commits}
-        contents, votes = server.contents, frozenset(server.ever_committed)
+        contents = server.contents
+        votes = frozenset(server.ever_committed)
         kept = {
             Vote(receipt.transaction, receipt.execution) for receipt in contents.receipts.values()
         }
@@ -78,7 +80,8 @@ def _hand_over_with_late_commit(
 ) -> None:
     """Let the COMMIT of a decider outlast the disaster, if the new shard knows of its flow."""
     hand_to(restored)
-    server, stored = restored.databases[name], stored_of(restored, commit.vote.transaction)
+    server = restored.databases[name]
+    stored = stored_of(restored, commit.vote.transaction)
     if stored is None or stored.sleeper:
         return
     db = server.begin(0)

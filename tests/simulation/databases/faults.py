@@ -28,7 +28,9 @@ class DatabaseFaults:
     """Plans the faults of `Options.database_faults` and `Options.database_restores`."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
-        self._cluster, self._rng, options = cluster, cluster.rng, cluster.options
+        self._cluster = cluster
+        self._rng = cluster.rng
+        options = cluster.options
         self._servers = list(cluster.databases.values())
         self._backups = {one: [one.contents.copy()] for one in self._servers}
         self._restores_left = options.database_restores
@@ -76,12 +78,14 @@ class DatabaseFaults:
 
     def _strike_worker(self, server: Server) -> None:
         """Harm a worker, or all of a service's workers, for less or more than the ping's limit."""
-        cluster, rng = self._cluster, self._rng
+        cluster = self._cluster
+        rng = self._rng
         roles = [role for role in cluster.worker_roles if service_of_worker(role) == server.name]
         fault = rng.pick("worker fault", ("kill", "freeze", "deaf", "mute", "no database"))
         for_ms = rng.pick("worker fault for", (30, 3_000, 8_000))
         for role in rng.pick("which workers", (roles[:1], roles[-1:], roles)):
-            if not isinstance(worker := cluster.roles.get(role), SimulatedWorker):
+            worker = cluster.roles.get(role)
+            if not isinstance(worker, SimulatedWorker):
                 continue
             cluster.note("worker fault", f"{worker} {fault}, {for_ms} ms")
             if fault == "kill":
@@ -143,7 +147,8 @@ class DatabaseFaults:
             db.wait = RowWait(rows[0], retry, partial(db.server.end, db))
             return
         # Half of the programs are other deployments, whose votes survive a crash.
-        db.wait, db.is_detached = None, len(rows) == 1 and self._rng.pick("votes", (False, True))
+        db.is_detached = len(rows) == 1 and self._rng.pick("votes", (False, True))
+        db.wait = None
         self._cluster.after(self._length_ms(), None, partial(self._lock, db, rows[1:]))
 
     def _length_ms(self) -> int:

@@ -62,7 +62,8 @@ class ConstraintError(Exception):
 
 def may_insert(db: OpenTransaction, seal: jobs.Seal) -> bool:
     """Lock both unique keys of a receipt, and return whether the seal may store it."""
-    contents, new = db.server.contents, seal.receipt
+    contents = db.server.contents
+    new = seal.receipt
     db.lock(f"receipt {new.identity}")
     db.lock(f"txn {new.transaction}")
     old = contents.receipts.get(new.identity)
@@ -99,9 +100,12 @@ class SimulatedDatabase:
     def __init__(
         self, process: SimulatedProcess, operations: Mapping[str, Operation], service: Any
     ) -> None:
-        self.name, self._process, self._cluster = process.role, process, process.cluster
+        self.name = process.role
+        self._process = process
+        self._cluster = process.cluster
         self._server = process.cluster.databases[service_of_worker(process.role) or process.role]
-        self._operations, self._lock_timeout_ms = operations, service.lock_timeout_ms
+        self._operations = operations
+        self._lock_timeout_ms = service.lock_timeout_ms
         self._is_serializable = isolation_of(service) == "serializable"
         self._commits_last = commits_last(service)
         self._queues: dict[int, deque[tuple[jobs.Job, Done]]] = {}
@@ -128,8 +132,11 @@ class SimulatedDatabase:
             self._disconnect(lane)
 
     def _send(self, lane: int) -> None:
-        cluster, job = self._cluster, self._queues[lane][0][0]
-        kind, fault, delay_ms = f"database {type(job).__name__}", "", 0
+        cluster = self._cluster
+        job = self._queues[lane][0][0]
+        kind = f"database {type(job).__name__}"
+        fault = ""
+        delay_ms = 0
         chance = cluster.options.database_errors * (3 if isinstance(job, jobs.Seal) else 1)
         if cluster.faulty and cluster.rng.hits(kind, chance):
             fault = cluster.rng.pick(f"how {kind}", _FAULTS)
@@ -168,7 +175,8 @@ class SimulatedDatabase:
 
     def _disconnect(self, lane: int) -> None:
         """Close a connection. After a power loss or a cut, the server never notices that."""
-        cluster, transaction = self._cluster, self._open.pop(lane, None)
+        cluster = self._cluster
+        transaction = self._open.pop(lane, None)
         if transaction and not (cluster.faulty and cluster.rng.hits("half-open connection", 0.4)):
             cluster.after(2, None, partial(self._server.end, transaction))
 
@@ -187,7 +195,8 @@ class SimulatedDatabase:
 
     def _run(self, lane: int, run: jobs.Run, done: Done) -> None:
         """Run a handler, and then the commit of a direct step, whose connection may break too."""
-        cluster, db = self._cluster, self._open.get(lane)
+        cluster = self._cluster
+        db = self._open.get(lane)
         errors = cluster.options.database_errors
 
         def then(result: Answer | Failure) -> None:
@@ -247,7 +256,8 @@ class SimulatedDatabase:
         self._cluster.after(self._lock_timeout_ms, None, partial(fail, _LOCKED))
 
     def _handle(self, db: OpenTransaction, run: jobs.Run) -> Answer | Failure:
-        command, operation = run.command, self._operations[run.command.operation]
+        command = run.command
+        operation = self._operations[run.command.operation]
         request = read_request(operation, command, accepted=False)
         try:
             if command.kind is not Kind.PREPARE:
@@ -269,7 +279,8 @@ class SimulatedDatabase:
         return Answer(db.savepoints[-1].result)
 
     def _seal(self, db: OpenTransaction, seal: jobs.Seal) -> Failure | bool | None:
-        cluster, server = self._cluster, self._server
+        cluster = self._cluster
+        server = self._server
         if not may_insert(db, seal):
             return _CONFLICT
         if not seal.decides:
@@ -306,7 +317,9 @@ class SimulatedDatabase:
         self._continue(db, seal, done)
 
     def _do(self, lane: int, job: jobs.Job) -> object:  # noqa: C901, PLR0911 - one for each job
-        server, contents, now_ms = self._server, self._server.contents, self._cluster.wall_ms
+        server = self._server
+        contents = self._server.contents
+        now_ms = self._cluster.wall_ms
         match job:
             case jobs.Begin():
                 self.connected.add(lane)
@@ -351,7 +364,8 @@ class SimulatedDatabase:
         return self._server.suspended[begin.suspended].copy()
 
     def _find(self, identity: str) -> jobs.Receipt | None:
-        order, receipts = OrderName.decode(identity), self._server.contents.receipts.values()
+        order = OrderName.decode(identity)
+        receipts = self._server.contents.receipts.values()
         found = (receipt for receipt in receipts if order.matches(receipt.identity))
         latest = most_relevant(found, order)
         return latest and latest._replace(steps=self._server.contents.steps_of(latest))
@@ -370,7 +384,8 @@ class SimulatedDatabase:
         self.sealed -= {Vote(end.transaction, number) for number in (*end.rollbacks, end.commit)}
         for execution in end.rollbacks:
             self._server.finish(Vote(end.transaction, execution), commits=False)
-        self._server.finish(vote := Vote(end.transaction, end.commit), commits=True)
+        vote = Vote(end.transaction, end.commit)
+        self._server.finish(vote, commits=True)
         contents = self._server.contents
         receipts = filter(contents.steps_of, contents.receipts.values())
         numbers = (one.number for one in receipts if (one.transaction, one.execution) == vote)

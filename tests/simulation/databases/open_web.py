@@ -11,14 +11,17 @@ from raytx.actors.runtime.databases.protocol.jobs import FailureCause
 from raytx.orchestrator.wire.messages import A_WORKER
 from simulation.databases.lanes import LOST, SimulatedDatabase
 
-WORKERS, WAIT_MS_MAX, _POLL_MS = 2, 11_000, 20
+WORKERS = 2
+WAIT_MS_MAX = 11_000
+_POLL_MS = 20
 _EXPIRED = LOST._replace(cause=FailureCause.EXPIRED)
 
 
 class SimulatedOpenDatabase(SimulatedDatabase):
     def __init__(self, *given) -> None:
         super().__init__(*given)
-        self._served, self._queued_ms = self._server.served, self._server.queued_ms
+        self._served = self._server.served
+        self._queued_ms = self._server.queued_ms
 
     def worker_waits(self) -> jobs.Waits:
         self._served[:] = [db for db in self._served if db in self._server.open]
@@ -41,7 +44,8 @@ class SimulatedOpenDatabase(SimulatedDatabase):
         return result
 
     def _continue(self, db, job, done) -> None:
-        cluster, chance = self._cluster, self._cluster.options.database_errors
+        cluster = self._cluster
+        chance = self._cluster.options.database_errors
         since_ms = self._queued_ms.pop(db, cluster.now_ms)
         if db in self._served and cluster.faulty and cluster.rng.hits("expiry", chance):
             self._server.end(db)

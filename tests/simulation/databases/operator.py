@@ -57,13 +57,16 @@ def _accept_loss(cluster: SimulatedCluster, server: Server) -> None:
         return
     if service.serving and service.core.has_lost:
         cluster.note("operator", f"accepts the loss in {server.name}")
-        server.contents.receipts[""] = Receipt("", "", 0, service.core.mark, b"")
+        server.contents.receipts[""] = Receipt(
+            identity="", transaction="", execution=0, number=service.core.mark, steps=b""
+        )
 
 
 def _settle_in_doubt(cluster: SimulatedCluster, server: Server, log: LogContents) -> None:
     blockers = [one for ahead in server.waits().values() for one in ahead]
     for vote, prepared in list(server.contents.votes.items()):
-        is_lost, stored = prepared.era < server.era, log.transactions.get(vote.transaction)
+        is_lost = prepared.era < server.era
+        stored = log.transactions.get(vote.transaction)
         if stored is None and (is_lost or vote.transaction in cluster.ended):
             cluster.note("operator", f"settles {vote} in {server.name}")
             cluster.reach(Situation.VOTE_UNKNOWN)

@@ -153,7 +153,8 @@ class OpenTransaction:
 
     def lock(self, row: str) -> int:
         """Return a row's value, as SELECT FOR UPDATE does. Every row exists, and begins as 0."""
-        holder, value = self.server.holder_of(row), self.server.contents.rows.get(row, 0)
+        holder = self.server.holder_of(row)
+        value = self.server.contents.rows.get(row, 0)
         if holder is None and self.server.versions.get(row, 0) > self.snapshot:
             raise Outdated
         if holder is None:
@@ -202,9 +203,14 @@ class Server:
     """
 
     def __init__(self, name: str, soon: Callable[[Callable[[], None]], None]) -> None:
-        self.name, self.contents, self._soon = name, Contents(), soon
+        self.name = name
+        self.contents = Contents()
+        self._soon = soon
         self.open: list[OpenTransaction] = []
-        self.down_until_ms = self.app_down_until_ms = self.era = self.version = 0
+        self.down_until_ms = 0
+        self.app_down_until_ms = 0
+        self.era = 0
+        self.version = 0
         # With `stays_open`: the transactions that have a web worker, and those that wait for one.
         self.served: list[OpenTransaction] = []
         self.queued_ms: dict[OpenTransaction, int] = {}
@@ -318,7 +324,8 @@ class Server:
         self.lost |= {*self.contents.votes, *self.ever_committed} - kept
         self.lost |= {Vote(one.owner, 0) for one in self.contents.direct[len(backup.direct) :]}
         self.wake_waiters()
-        self.contents, self.open = backup.copy(), []
+        self.contents = backup.copy()
+        self.open = []
 
     def holder_of(self, row: str) -> OpenTransaction | Prepared | None:
         holders: list[OpenTransaction | Prepared] = [*self.open, *self.contents.votes.values()]

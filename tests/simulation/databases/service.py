@@ -130,7 +130,8 @@ class SimulatedDatabaseService(SimulatedService):
 
     def _check_durability(self, reply: Reply) -> None:
         """Check that the database has made every commit that the service acknowledges."""
-        cluster, txn = self.cluster, reply.transaction
+        cluster = self.cluster
+        txn = reply.transaction
         self._note_situations(reply)
         if (reply.kind, reply.status) != (Kind.COMMIT, Status.ACK) or txn in cluster.ended:
             return

@@ -28,7 +28,8 @@ from simulation.planted import instead
 
 SEEDS_MAX = 300
 SMALL = {"transactions": 3, "delay_ms": 10, "phase_ms": 500, "ticks": False}
-LOG_RESTORED, DATABASE_RESTORED = {"restore_after_ms": 60_000}, {"database_restores": 1}
+LOG_RESTORED = {"restore_after_ms": 60_000}
+DATABASE_RESTORED = {"database_restores": 1}
 
 
 def runs(seeds=range(SEEDS_MAX), **options) -> Iterator[Run]:
@@ -140,7 +141,10 @@ def test_a_lost_key_does_not_expire_although_its_id_is_older_than_the_backup(mon
 @pytest.mark.slow
 def test_the_operator_does_not_wait_for_a_caller_who_follows_a_resubmitted_order() -> None:
     """That order may be parked, so the caller may be waiting for the operator."""
-    follow, act, following, acts = SimulatedClient._follow, SimulatedClient.act, [], []
+    follow = SimulatedClient._follow
+    act = SimulatedClient.act
+    following = []
+    acts = []
 
     async def followed(client, handle):
         following.append(client)

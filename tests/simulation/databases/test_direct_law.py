@@ -59,12 +59,14 @@ class Provider(Bank):
 
 
 class Locking(DatabaseService):
-    name, transaction_isolation = "bank", "READ COMMITTED"
+    name = "bank"
+    transaction_isolation = "READ COMMITTED"
     transact_call = pay
 
 
 class Direct(DatabaseService):
-    name, transaction_isolation = "bank", "READ COMMITTED"
+    name = "bank"
+    transaction_isolation = "READ COMMITTED"
     prepare_call = pay
 
     def rollback_call(self, db: OpenTransaction, what: Request, result: None) -> None:
@@ -83,7 +85,7 @@ def office_with(*services, **options):
 def silence(office):
     """The provider or the database receives each request, and never answers it."""
     if "bank" not in office.databases:
-        office.pending[ProviderFault("bank", "never", 1, 70_000)] = 1
+        office.pending[ProviderFault("bank", "never", nth=1, after_ms=70_000)] = 1
         return nullcontext()
     attempt = SimulatedDatabase._attempt
 
@@ -265,7 +267,8 @@ def test_when_a_fallback_is_offered(holder, kind):
 
 
 class Numbers(DatabaseService):
-    name, transaction_isolation = "tables", "READ COMMITTED"
+    name = "tables"
+    transaction_isolation = "READ COMMITTED"
     prepare_run = Tables.transact_run
     rollback_run = None
 
@@ -282,4 +285,5 @@ def test_how_often_a_provider_is_called():
                     office.restart()
             return office.state(), office.keys()
 
-    assert (run(Tables("tables")), run(Numbers())) == (("E_FINGERPRINT", 11), ("waits", 1))
+    assert run(Tables("tables")) == ("E_FINGERPRINT", 11)
+    assert run(Numbers()) == ("waits", 1)

@@ -94,7 +94,10 @@ class FakeShop(Service):
     def rollback_ship(self, state: State, count: int, result: None) -> None:
         state["shipped"] -= count
 
-    commit_take = commit_fee = commit_ship = rollback_fee = None
+    commit_take = None
+    commit_fee = None
+    commit_ship = None
+    rollback_fee = None
 
 
 async def place(tx, order: Order) -> None:

@@ -24,18 +24,23 @@ from simulation.generated_sql import Tables, app, simulator
 from simulation.programs import Op, Program
 
 _PROGRAM, _ = codec_of(Program).encode(Program(ops=[Op("update", "r0")]))
-UPDATE = jobs.Run(Command("t", "s", Kind.PREPARE, 1, 1, "run", _PROGRAM))
+UPDATE = jobs.Run(
+    Command("t", "s", Kind.PREPARE, attempt=1, epoch=1, operation="run", request=_PROGRAM)
+)
 
 
 class PoolBench:
     """Gives jobs to the pool of one service, as its core would."""
 
     def __init__(self, cluster):
-        self.cluster, self.server = cluster, cluster.databases["north"]
-        self.service, self.results = cluster.roles["north"], []
+        self.cluster = cluster
+        self.server = cluster.databases["north"]
+        self.service = cluster.roles["north"]
+        self.results = []
         self.workers = [cluster.roles[f"north-worker-{index}"] for index in range(2)]
         # The sweeper leaves such high tickets alone.
-        self.pool, self._tickets = self.service.actor._database, count(1 << 60)
+        self.pool = self.service.actor._database
+        self._tickets = count(1 << 60)
 
     def wait(self, for_ms):
         self.cluster.run_until(self.cluster.now_ms + for_ms)
@@ -76,7 +81,8 @@ def test_transactions_are_spread_and_carry_the_survey(bench):
 
 
 def test_a_job_outlasts_the_transports_limit_and_finish_follows_it(bench):
-    (other := bench.server.begin("another program")).savepoints.append(Savepoint())
+    other = bench.server.begin("another program")
+    other.savepoints.append(Savepoint())
     other.lock("r0")
     bench.begin(0)
     bench.do(0, UPDATE)
@@ -131,7 +137,8 @@ def test_a_worker_that_cannot_connect_is_avoided_and_the_others_make_room(bench)
     assert "worker-0 gets no work" in bench.pool.report()["warnings"][0]
     bench.wait(4_000)
     bench.begin(2)
-    assert (bench.sizes(), bench.pool.report()["warnings"]) == ([0, 1, 2], [])
+    assert bench.sizes() == [0, 1, 2]
+    assert bench.pool.report()["warnings"] == []
 
 
 @pytest.mark.parametrize(("fault", "within_ms"), [("crash", 1_000), ("freeze", 6_100)])
@@ -145,9 +152,11 @@ def test_workers_release_the_rows_of_a_service_that_is_gone(bench, fault, within
 def test_an_old_generation_and_a_wrong_ticket_are_refused(bench):
     bench.begin(0)
     worker = bench.workers[0].actor._worker
-    right = Assignment(worker.generation, 0, 1 << 60, 1_000, UPDATE, ())
+    right = Assignment(
+        worker.generation, lane=0, ticket=1 << 60, number=1_000, job=UPDATE, deferrables=()
+    )
     old = worker.generation._replace(attempt=0)
-    assert worker.ping(Ping(old, "", 1, 0, 0)) == REFUSED
+    assert worker.ping(Ping(old, store="", share=1, shortages=0, restarts=0)) == REFUSED
     for change in ({"generation": old}, {"ticket": 1}, {"lane": 1}):
         with pytest.raises(StopIteration) as returned:
             worker.work(replace(right, **change)).send(None)
@@ -172,7 +181,8 @@ def _resending(call=WorkerPool._call):
 
 
 def _keeping_transactions(worker, generation):
-    worker.generation, worker._transactions = generation, {}
+    worker.generation = generation
+    worker._transactions = {}
 
 
 FAULTS = {"database_faults": 3}

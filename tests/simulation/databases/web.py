@@ -89,7 +89,8 @@ class SimulatedWebDatabase(SimulatedDatabase):
             return None if execution.vote.exists else self._suspend(execution.reads)
         result = super()._do(lane, job)
         if isinstance(result, jobs.Began):
-            vote, reads = EarlyVote(self._service.name), self._resumed_reads(job)
+            vote = EarlyVote(self._service.name)
+            reads = self._resumed_reads(job)
             self._executions[self._open[lane]] = _Execution(vote, result, reads)
         return result
 
@@ -114,7 +115,8 @@ class SimulatedWebDatabase(SimulatedDatabase):
             self._server.withdraw(write.vote, execution.prepared)
 
     def _seal_early(self, db: OpenTransaction, seal: jobs.Seal, done: Done) -> None:
-        execution, contents = self._executions[db], self._server.contents
+        execution = self._executions[db]
+        contents = self._server.contents
         if (write := execution.vote.take()) is None:
             self._occupy(db, seal, done)
         elif contents.votes.get(write.vote) is not execution.prepared:
@@ -131,14 +133,16 @@ class SimulatedWebDatabase(SimulatedDatabase):
         super()._continue(db, seal, done)
 
     def _post(self, db: OpenTransaction, run: jobs.Run, done: Done) -> None:
-        cluster, execution = self._cluster, self._executions[db]
+        cluster = self._cluster
+        execution = self._executions[db]
         try:
             execution.vote.check_may_send(run.command.step)
         except jobs.StepFailedError as error:
             done(error.failure)
             return
         post = _Post(db, run, self._receipt(execution, run), cluster.now_ms, done)
-        fault, delay_ms = "", 0
+        fault = ""
+        delay_ms = 0
         if cluster.faulty and cluster.rng.hits("envelope", cluster.options.database_errors * 4):
             fault = cluster.rng.pick("how envelope", _FAULTS)
             delay_ms = cluster.rng.pick("how envelope", (0, *DELAYS_MS))
@@ -146,21 +150,26 @@ class SimulatedWebDatabase(SimulatedDatabase):
         self._carry(post, fault, delay_ms)
 
     def _receipt(self, execution: _Execution, run: jobs.Run) -> Receipt | None:
-        command, receipts = run.command, self._server.contents.receipts
+        command = run.command
+        receipts = self._server.contents.receipts
         request = read_request(self._operations[command.operation], command, accepted=False)
         if not self._service.writes(request):
             return None
         if (old := execution.began.receipt) and old.identity in receipts:
             name = f"(expired) {old.transaction}"
             receipts[name] = receipts.pop(old.identity)._replace(identity=name)
-        name, number = OrderName.decode(command.identity).name, execution.began.top + 1
-        return Receipt(name, command.transaction, command.execution, max(run.number, number), b"")
+        name = OrderName.decode(command.identity).name
+        number = execution.began.top + 1
+        return Receipt(
+            name, command.transaction, command.execution, max(run.number, number), steps=b""
+        )
 
     def _carry(self, post: _Post, fault: str, delay_ms: int) -> None:
         def arrive(after_ms: int, pause_ms: int, answer: Any) -> None:
             self._cluster.after(after_ms, None, partial(self._arrive, post, pause_ms, answer))
 
-        answer, lost = partial(self._receive, post), NoAnswerError(SIMULATED_FAILURE)
+        answer = partial(self._receive, post)
+        lost = NoAnswerError(SIMULATED_FAILURE)
         if self._cluster.now_ms < self._server.app_down_until_ms:
             answer(NoMiddlewareError(SIMULATED_FAILURE, 502))
         elif fault == "old replica":
@@ -219,11 +228,10 @@ class SimulatedWebDatabase(SimulatedDatabase):
             answer(WebReply(outcome, responses=[WebResponse(200 if is_success else 409)]), result)
 
     def _receive(self, post: _Post, reply: WebReply | EndpointError, result: Any = None) -> None:
-        post.is_answered, command = True, post.run.command
-        execution, prepared = (
-            self._executions[post.session],
-            self._server.contents.votes.get(post.vote),
-        )
+        post.is_answered = True
+        command = post.run.command
+        execution = self._executions[post.session]
+        prepared = self._server.contents.votes.get(post.vote)
         if post.session not in self._server.open:
             result = LOST
         elif failure := self._failure_of(post, reply, is_prepared=prepared is not None):
@@ -240,8 +248,15 @@ class SimulatedWebDatabase(SimulatedDatabase):
     def _failure_of(self, post: _Post, reply: Any, *, is_prepared: bool) -> Failure | None:
         if isinstance(reply, EndpointError):
             return outcomes.failure_of_error(reply)
-        prepare = Prepare("", "", "", ("",) * 5) if post.receipt else None
-        envelope = WebEnvelope(0, "", self._lock_timeout_ms, 0, prepare, [WebRequest("POST", "/")])
+        prepare = Prepare(name="", role="", schema="", receipt=("",) * 5) if post.receipt else None
+        envelope = WebEnvelope(
+            claim=0,
+            session="",
+            lock_timeout_ms=self._lock_timeout_ms,
+            timeout_ms=0,
+            prepare=prepare,
+            requests=[WebRequest("POST", "/")],
+        )
         waited_ms = self._cluster.now_ms - post.sent_ms
         return outcomes.failure_of_reply(
             envelope, reply, is_prepared=is_prepared, waited_ms=waited_ms

@@ -32,7 +32,12 @@ class SimulatedWorker(SimulatedProcess, ServiceProcess):
     def boot(self) -> None:
         self._calls: dict[object, SimulatedCall] = {}
         service = ParticipantSpec(
-            service_of_worker(self.role), "", "", "", self.run, self.settings()
+            service_of_worker(self.role),
+            app="",
+            data_dir="",
+            deployment="",
+            run=self.run,
+            settings=self.settings(),
         )
         self.actor = DatabaseWorker(WorkerSpec(service_actor(self.role), service), self)
 

@@ -89,7 +89,8 @@ async def interpret(tx: Tx, program: Program) -> list[list[int]]:
             raise Abort("CHANGED_MY_MIND")
         action, service, key, *value = instruction.split()
         if action == "increment":
-            action, value = "write", [reads[-1][0] + 1]
+            action = "write"
+            value = [reads[-1][0] + 1]
         request = Access(action=action, key=key, value=int(*value))
         seen = await tx.step(f"{service}.access", request)
         if action != "write":
@@ -102,7 +103,8 @@ def make_app(kind: type[Locking | Compensating]) -> App:
     return App(services, [Flow(name="run", input=Program, run=interpret, services=services)])
 
 
-SERIALIZABLE, COMPENSATING = make_app(Locking), make_app(Compensating)
+SERIALIZABLE = make_app(Locking)
+COMPENSATING = make_app(Compensating)
 
 
 class History(NamedTuple):
@@ -119,7 +121,8 @@ class Anomaly(NamedTuple):
 
 def observed_writer_vanishes(history: History) -> bool:
     """The reader saw a writer's x, and then a value of y older than that writer's."""
-    ([x], [y]), order = history.reads[2], [0, *history.final["y"]]
+    ([x], [y]) = history.reads[2]
+    order = [0, *history.final["y"]]
     return order.index(y) < order.index(x)
 
 
@@ -241,7 +244,8 @@ def run_alone(program: str, final: dict[str, list[int]]) -> list[list[int]]:
 @pytest.mark.parametrize("name", ANOMALIES)
 def test_the_anomaly_never_occurs_on_serializable_services(name: str, monkeypatch) -> None:
     programs, occurs = ANOMALIES[name]
-    conflicts, blocker = [], LockTable.blocker
+    conflicts = []
+    blocker = LockTable.blocker
     monkeypatch.setattr(LockTable, "blocker", lambda *met: conflicts.append(met) or blocker(*met))
     found = list(histories(SERIALIZABLE, programs))
     assert [history for history in found if occurs(history)] == []

@@ -77,7 +77,9 @@ def test_a_bystander_gets_its_first_choice_behind_a_slow_holder(shop, actions, f
     assert shop.end(shop.order(actions, flow, then_ms=1_500)) == "COMMITTED"
     shop.run_for(40_000)
     state = repair(shop)
-    assert (state["a"], state["b"], "c" in state) == (2, 2, False)
+    assert state["a"] == 2
+    assert state["b"] == 2
+    assert "c" not in state
     assert shop.calls(waiter) == ["charge", "charge.r1"]
 
 
@@ -101,10 +103,8 @@ def test_either_of_them_may_have_sql_steps(shop, waiter, bystander, flow):
     shop.order([write("a"), sleep_ms(1), SLOW_CALL])
     shop.order(waiter, "start", then_ms=6_000)
     other = shop.order(bystander, flow, then_ms=2_000)
-    assert (shop.end(other), len(shop.calls(other))) == (
-        "COMMITTED",
-        bystander[0].actions.count(CHARGE),
-    )
+    assert shop.end(other) == "COMMITTED"
+    assert len(shop.calls(other)) == bystander[0].actions.count(CHARGE)
     assert shop.finish() == {"a": 2, "b": 2}
 
 
@@ -122,7 +122,8 @@ def test_a_waiter_has_longer_behind_a_running_holder(shop, holds_ms, charges):
 def test_a_waiter_that_delays_nobody_keeps_its_charge(shop):
     shop.order([write("a"), sleep_ms(1), SLOW_CALL])
     waiter = shop.order([write("b"), CHARGE, write("a")], "start", then_ms=40_000)
-    assert (shop.finish(), shop.calls(waiter)) == ({"a": 2, "b": 1}, ["charge"])
+    assert shop.finish() == {"a": 2, "b": 1}
+    assert shop.calls(waiter) == ["charge"]
 
 
 def test_a_waiter_takes_its_fallback_instead_of_stepping_aside(shop):
@@ -130,7 +131,8 @@ def test_a_waiter_takes_its_fallback_instead_of_stepping_aside(shop):
     waiter = stand_aside(
         shop, [unless_held(write("b"), CHARGE, write("a"), otherwise=[write("c")])]
     )
-    assert (shop.end(waiter), shop.calls(waiter)) == ("COMMITTED", ["charge"])
+    assert shop.end(waiter) == "COMMITTED"
+    assert shop.calls(waiter) == ["charge"]
 
 
 def test_only_the_foremost_waiter_of_a_chain_steps_aside(shop):
@@ -202,7 +204,8 @@ def test_a_caller_that_stands_aside_is_refused_when_the_holder_is_parked(shop):
             assert shop.end(waiter) == "open"
             shop.run_for(50)
         shop.run_for(300)
-        assert (shop.end(waiter), shop.calls(waiter)) == ("E_HELD", ["charge"])
+        assert shop.end(waiter) == "E_HELD"
+        assert shop.calls(waiter) == ["charge"]
 
 
 @pytest.mark.parametrize("flow", ["follow", "start"])
@@ -212,13 +215,16 @@ def test_it_outlasts_the_limit_on_locks_and_takes_no_whole_slot(shop, flow):
     shop.run_for(70_000)
     identity = shop.stored(waiter).begun.transaction
     assert any(shop.roles[role].core._open.is_idle(identity) for role in shop.shard_roles)
-    assert (shop.finish(), len(shop.calls(waiter))) == ({"a": 2, "b": 2}, 2)
+    assert shop.finish() == {"a": 2, "b": 2}
+    assert len(shop.calls(waiter)) == 2
 
 
 def test_it_can_be_cancelled(shop):
     shop.order([write("a"), sleep_ms(1), SLOW_CALL])
-    shop.cancel(waiter := stand_aside(shop, [write("b"), CHARGE, write("a")]))
-    assert (shop.end(waiter), shop.finish()) == ("E_CANCELLED", {"a": 1, "b": 1})
+    waiter = stand_aside(shop, [write("b"), CHARGE, write("a")])
+    shop.cancel(waiter)
+    assert shop.end(waiter) == "E_CANCELLED"
+    assert shop.finish() == {"a": 1, "b": 1}
 
 
 @pytest.mark.parametrize("role", ["*", "left", "log", "charge"])
@@ -227,7 +233,8 @@ def test_it_outlasts_a_crash(shop, role):
     waiter = stand_aside(shop, [write("b"), CHARGE, write("a")])
     shop.kill(role, power=True)
     shop.run_for()
-    assert (shop.finish(), len(shop.calls(waiter))) == ({"a": 2, "b": 2}, 2)
+    assert shop.finish() == {"a": 2, "b": 2}
+    assert len(shop.calls(waiter)) == 2
 
 
 def test_its_holder_may_come_to_need_a_hold_that_it_has_kept(shop):
@@ -261,7 +268,8 @@ def test_the_survivor_gets_the_freed_key_however_late_it_asks(shop, ring, fallba
     survivor = shop.order([first, gate("gate1"), second])
     last = unless_held(first, otherwise=fallback) if fallback else first
     victim = shop.order([second, gate("gate1"), last], then_ms=2_000)
-    describe, rewound_ms = Holders.path, []
+    describe = Holders.path
+    rewound_ms = []
 
     def late_path(known, wait):
         """Hide from the survivor for a while that the victim's hold has ended."""

@@ -116,9 +116,10 @@ def test_a_caller_falls_back_at_once_behind_a_holder_whose_step_is_failing(shop)
     with patch.object(Counters, "broken_key", "Z"):
         holder = shop.order([write("a"), CHARGE, write("Z", at="right")], then_ms=3_000)
         assert (
-            shop.end(shop.order([unless_held(write("a"), otherwise=[write("b")])], then_ms=600)),
-            shop.end(holder),
-        ) == ("COMMITTED", "open")
+            shop.end(shop.order([unless_held(write("a"), otherwise=[write("b")])], then_ms=600))
+            == "COMMITTED"
+        )
+        assert shop.end(holder) == "open"
 
 
 @pytest.mark.parametrize(("wait_ms", "key"), [(2_000, "b"), (5_200, "c")])
@@ -143,7 +144,8 @@ def test_started_work_falls_back_at_once_behind_a_parked_holder(shop):
 def test_started_work_goes_on_waiting_if_its_fallback_aborts(shop, fallback):
     shop.order([write("a"), sleep_ms(1), SLOW_CALL])
     waiter = shop.order([unless_held(write("a"), otherwise=fallback)], "start", then_ms=20_000)
-    assert (shop.finish(), shop.end(waiter)) == ({"a": 2}, "COMMITTED")
+    assert shop.finish() == {"a": 2}
+    assert shop.end(waiter) == "COMMITTED"
 
 
 @pytest.mark.parametrize(
@@ -153,7 +155,8 @@ def test_it_also_goes_on_waiting_if_the_holder_has_locked_the_key_again(shop, fa
     shop.order([write("a"), write("c"), sleep_ms(1), gate("gate"), write("z"), SLOW_CALL], "start")
     with patch.object(Callee, "open_gate", "gate"):
         waiter = shop.order([unless_held(write("a"), otherwise=fallback)], "start", then_ms=20_000)
-    assert (shop.finish()["a"], shop.end(waiter)) == (2, "COMMITTED")
+    assert shop.finish()["a"] == 2
+    assert shop.end(waiter) == "COMMITTED"
 
 
 @pytest.mark.parametrize(
@@ -176,7 +179,8 @@ def test_an_abort_stands_if_a_provider_has_refused_the_fallback(shop, holder, fa
     with patch.object(Callee, "open_gate", "gate"):
         waiter = shop.order([unless_held(write("a"), otherwise=fallback)], "start", then_ms=18_000)
     assert shop.end(waiter) == "DECLINED"
-    assert (shop.finish()["a"], shop.calls(waiter).count("declined")) == (1, 1)
+    assert shop.finish()["a"] == 1
+    assert shop.calls(waiter).count("declined") == 1
 
 
 @pytest.mark.parametrize(
@@ -233,7 +237,8 @@ def test_a_timeout_of_a_gather_ends_with_the_hold_of_its_step(shop):
     )
     shop.cancel(holder)
     shop.run_for(5_000)
-    assert (shop.finish(), shop.end(waiter)) == ({"a": 2, "B": 1}, "COMMITTED")
+    assert shop.finish() == {"a": 2, "B": 1}
+    assert shop.end(waiter) == "COMMITTED"
 
 
 def test_a_timeout_of_a_gather_does_not_run_for_a_step_that_has_its_key(shop):
@@ -241,7 +246,8 @@ def test_a_timeout_of_a_gather_does_not_run_for_a_step_that_has_its_key(shop):
     waiter = shop.order(
         [together(write("a"), write("B", at="right", timeout_s=2))], "start", then_ms=20_000
     )
-    assert (shop.finish(), shop.end(waiter)) == ({"a": 2, "B": 1}, "COMMITTED")
+    assert shop.finish() == {"a": 2, "B": 1}
+    assert shop.end(waiter) == "COMMITTED"
 
 
 @pytest.mark.parametrize(
@@ -278,7 +284,8 @@ def test_the_offer_of_a_fallback_costs_no_charge(shop, actions, end, charges):
     shop.order([write("a"), sleep_ms(1), SLOW_CALL])
     waiter = shop.order([INSERT, CHARGE, *actions], "start", then_ms=20_000)
     shop.finish()
-    assert (shop.end(waiter), len(shop.calls(waiter))) == (end, charges)
+    assert shop.end(waiter) == end
+    assert len(shop.calls(waiter)) == charges
 
 
 @pytest.mark.parametrize(
@@ -291,7 +298,8 @@ def test_the_offer_of_a_fallback_costs_no_charge(shop, actions, end, charges):
 def test_an_abort_stands_once_the_wait_is_over(shop, actions):
     shop.order([write("a"), write("c"), sleep_ms(1), SLOW_CALL])
     waiter = shop.order(actions, "start", then_ms=3_000)
-    assert (shop.finish()["a"], shop.end(waiter)) == (1, "GAVE_UP")
+    assert shop.finish()["a"] == 1
+    assert shop.end(waiter) == "GAVE_UP"
 
 
 @pytest.mark.parametrize(
@@ -304,8 +312,10 @@ def test_an_abort_stands_once_the_wait_is_over(shop, actions):
 )
 def test_work_can_be_cancelled_after_the_offer_of_a_fallback(shop, actions):
     shop.order([write("a"), sleep_ms(1), SLOW_CALL])
-    shop.cancel(waiter := shop.order(actions, "start", then_ms=20_000))
-    assert (shop.finish(), shop.end(waiter)) == ({"a": 1}, "E_CANCELLED")
+    waiter = shop.order(actions, "start", then_ms=20_000)
+    shop.cancel(waiter)
+    assert shop.finish() == {"a": 1}
+    assert shop.end(waiter) == "E_CANCELLED"
 
 
 def test_cancelled_waiters_and_holders_leave_the_queue_at_once(shop):
@@ -314,7 +324,8 @@ def test_cancelled_waiters_and_holders_leave_the_queue_at_once(shop):
         for actions in ([write("a"), sleep_ms(1), SLOW_CALL], [write("a")], [write("a")])
     ]
     shop.cancel(first)
-    assert (shop.end(first), shop.end(second)) == ("E_CANCELLED", "open")
+    assert shop.end(first) == "E_CANCELLED"
+    assert shop.end(second) == "open"
     shop.cancel(holder)
     assert shop.end(second) == "COMMITTED"
 
@@ -460,10 +471,8 @@ def test_the_pause_of_a_wounded_flow_ends_before_its_timeout(shop, monkeypatch, 
 
 
 def test_a_victim_that_cannot_rewind_aborts_if_it_has_a_caller(shop):
-    victim, _ = (
-        shop.order([write("a"), sleep_ms(1), SLOW_CALL, write("b")]),
-        shop.order([write("b"), sleep_ms(1), SLOW_CALL, write("a")], "start"),
-    )
+    victim = shop.order([write("a"), sleep_ms(1), SLOW_CALL, write("b")])
+    _ = shop.order([write("b"), sleep_ms(1), SLOW_CALL, write("a")], "start")
     assert shop.finish() == {"a": 1, "b": 1}
     assert shop.end(victim) == "E_HELD"
     assert "deadlock" in shop.stored(victim).decided.message
@@ -480,7 +489,8 @@ def test_started_work_that_cannot_rewind_aborts_unless_another_gives_way(shop, r
     *older, youngest = [shop.order(actions, "start") for actions in scripts]
     Callee.is_slow = False
     shop.run_for(4_000)
-    assert ({*map(shop.end, older)}, shop.end(youngest)) == ({"COMMITTED"}, end)
+    assert {*map(shop.end, older)} == {"COMMITTED"}
+    assert shop.end(youngest) == end
     shop.finish()
     assert not shop.parkings()
 
@@ -500,7 +510,9 @@ def test_the_fifth_charge_ends_the_immediate_reruns(shop, flow, end, charges, pa
         with patch.object(Callee, "open_gate", f"gate{number}"):
             shop.run_for(2_500)
     shop.finish()
-    assert (shop.end(victim), len(shop.calls(victim)), shop.parkings()) == (end, charges, parkings)
+    assert shop.end(victim) == end
+    assert len(shop.calls(victim)) == charges
+    assert shop.parkings() == parkings
 
 
 @pytest.mark.parametrize("crashes", [False, True])
@@ -525,11 +537,13 @@ def test_the_fifth_charge_parks_a_victim_that_has_waited(shop, crashes):
     if crashes:
         shop.kill("*", power=True)
     shop.run_for(70_000)
-    assert (shop.end(victim), len(shop.calls(victim))) == ("open", 5)
+    assert shop.end(victim) == "open"
+    assert len(shop.calls(victim)) == 5
     assert {*shop.parkings()} == {"E_FINGERPRINT"}
     assert shop.stores.read_state("left")["a"] == 5
     shop.retry(victim)
-    assert (shop.finish()["a"], len(shop.calls(victim))) == (6, 6)
+    assert shop.finish()["a"] == 6
+    assert len(shop.calls(victim)) == 6
 
 
 @pytest.mark.parametrize(
@@ -544,7 +558,8 @@ def test_a_short_wait_keeps_a_database_transaction(shop, actions, wait_ms, charg
     shop.order([write("a"), sleep_ms(1), SLOW_CALL])
     waiter = shop.order(actions, "sql", then_ms=wait_ms)
     shop.finish()
-    assert (shop.end(waiter), len(shop.calls(waiter))) == ("COMMITTED", charges)
+    assert shop.end(waiter) == "COMMITTED"
+    assert len(shop.calls(waiter)) == charges
 
 
 @pytest.mark.parametrize("role", ["*", "left", "log", "shard-0"])
@@ -613,4 +628,5 @@ def test_a_waiter_gives_up_at_once_the_lock_that_its_holder_needs(shop):
     )
     with patch.object(Callee, "open_gate", "gate"):
         shop.run_for(3_500)
-    assert (shop.end(waiter), shop.end(holder)) == ("COMMITTED", "COMMITTED")
+    assert shop.end(waiter) == "COMMITTED"
+    assert shop.end(holder) == "COMMITTED"

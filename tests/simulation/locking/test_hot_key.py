@@ -136,7 +136,8 @@ class Shop:
 
     def turn(self) -> None:
         """Advance 20 ms: deliver sent messages, make appends durable, and run due work."""
-        effects, self.pending = self.pending, Effects()
+        effects = self.pending
+        self.pending = Effects()
         self.now_ms += TURN_MS
         for service, commands in effects.commands.items():
             self.queues[service].extend(Work(command, "shard-0") for command in commands)
@@ -150,7 +151,8 @@ class Shop:
         for waiter, outcome in effects.outcomes:
             if waiter.number >= 0:
                 told = self.orders[waiter.number]
-                told.answered_ms, told.code = self.now_ms, outcome.code
+                told.answered_ms = self.now_ms
+                told.code = outcome.code
                 told.committed = outcome.status is OutcomeStatus.COMMITTED
         self.pending.include(self.core.tick(self.now_ms))
         on_hand, reserved, *_ = self.hot()
@@ -174,7 +176,9 @@ class Shop:
         )
 
     def _submit(self, number: int, saga: Saga, data: dict[str, Any]) -> None:
-        request = SubmitRequest(number, f"k{number}", saga.name, saga.encode_input(data), 0)
+        request = SubmitRequest(
+            number, f"k{number}", saga.name, saga.encode_input(data), duration_ms=0
+        )
         self.pending.include(self.core.submit([(ReplyTo("client", number), request)], self.now_ms))
 
 
@@ -196,7 +200,8 @@ def trade(inventory: Inventory | None = None, order: Order = finish_first) -> Sh
 def complaints(shop: Shop) -> list[str]:
     """Return the ways in which the shop mistreated its customers, if any."""
     told = list(shop.orders.values())
-    hot, cold = [t for t in told if t.hot], [t for t in told if not t.hot]
+    hot = [t for t in told if t.hot]
+    cold = [t for t in told if not t.hot]
     found = [f"order {t.number} was not answered" for t in told if not t.answered_ms]
     if shop.least_available < 0:
         found.append(f"oversold: {shop.least_available} available")

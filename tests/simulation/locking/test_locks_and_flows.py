@@ -45,8 +45,10 @@ def test_random_schedules_keep_every_guarantee(path: str, saga: str) -> None:
 
 
 def test_real_time_does_not_change_a_schedule_with_snapshots(monkeypatch) -> None:
-    simulator, options = generated.simulator(), Options(transactions=2, snapshots=8)
-    digest, ticks = simulator.run(0, options).digest, count()
+    simulator = generated.simulator()
+    options = Options(transactions=2, snapshots=8)
+    digest = simulator.run(0, options).digest
+    ticks = count()
     slow_clock = SimpleNamespace(**vars(time) | {"perf_counter": lambda: next(ticks) / 100})
     monkeypatch.setattr(query_server, "time", slow_clock)
     assert simulator.run(0, options).digest == digest
@@ -67,18 +69,36 @@ def test_each_checker_independently_detects_reads_without_locks(silenced: str, m
     assert ("a serial run" in text) is (silenced == "anomalies")
 
 
-BEGUN = Begun("t", "key", b"", "flow", 1, b"", 0, 0, 0, is_flow=True)
+BEGUN = Begun(
+    "t",
+    "key",
+    fingerprint=b"",
+    saga="flow",
+    version=1,
+    input=b"",
+    began_ms=0,
+    deadline_ms=0,
+    duration_ms=0,
+    is_flow=True,
+)
 COMMIT = Decided("t", Decision.COMMIT, 0)
-EVENT = Signalled("t", "go", "", b"yes", "", 0)
+EVENT = Signalled("t", "go", item="", body=b"yes", sender="", at_ms=0)
 
 
 def wait(number: int = 0) -> Staged:
-    return Staged("t", number, 0, [], [], FlowWait("go", "", 0, 100))
+    return Staged(
+        "t",
+        number,
+        at_ms=0,
+        answers=[],
+        steps=[],
+        wait=FlowWait("go", item="", since_ms=0, until_ms=100),
+    )
 
 
 def wrong(records: list, body: bytes | None = None, code: str = "") -> str:
     stored = [StoredRecord(n, 0, record) for n, record in enumerate([BEGUN, *records])]
-    answers = [] if body is None else [(Signal("t", "go", "", body), code)]
+    answers = [] if body is None else [(Signal("t", "go", item="", body=body), code)]
     return "\n".join(wrong_events(stored, answers))
 
 
@@ -92,14 +112,24 @@ def wrong(records: list, body: bytes | None = None, code: str = "") -> str:
         ([EVENT, EVENT], None, "", "accepted ('go', '') again"),
         ([COMMIT, EVENT], None, "", "after the decision"),
         ([wait(), Woken("t", 0, 100), EVENT], None, "", "after its timeout"),
-        ([wait(), Signalled("t", "go", "", b"yes", "", 101)], None, "", "1 ms after its timeout"),
+        (
+            [wait(), Signalled("t", "go", item="", body=b"yes", sender="", at_ms=101)],
+            None,
+            "",
+            "1 ms after its timeout",
+        ),
         ([EVENT, wait(), Woken("t", 0, 100)], None, "", "woken without"),
         ([wait(), Woken("t", 0, 100, by_event=True)], None, "", "woken by"),
         ([wait(), Woken("t", 0, 60)], None, "", "40 ms early"),
         ([wait(), Woken("t", 1, 100)], None, "", "in which it does not sleep"),
         ([wait(), wait(1)], None, "", "while asleep"),
         ([wait(1)], None, "", "out of order"),
-        ([wait(), Decided("t", Decision.ABORT, 0, ErrorCode.REPLAY)], None, "", "being parked"),
+        (
+            [wait(), Decided("t", Decision.ABORT, at_ms=0, code=ErrorCode.REPLAY)],
+            None,
+            "",
+            "being parked",
+        ),
     ],
 )
 def test_a_broken_history_of_events_is_reported(records, body, code, text) -> None:
@@ -130,7 +160,8 @@ class Coded(BaseModel):
 
 
 def test_sample_events_are_generated_from_the_model_or_taken_from_its_examples() -> None:
-    review, coded = Event("review", Review), Event("coded", Coded)
+    review = Event("review", Review)
+    coded = Event("coded", Coded)
     first, second = map(review.read, sample_bodies(review))
     assert (first.approved, first.stars, first.tone, first.by.name) == (True, 3, "kind", "aaa")
     assert (second.approved, second.tone, second.note) == (False, "harsh", None)

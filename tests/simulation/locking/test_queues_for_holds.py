@@ -45,14 +45,16 @@ def test_a_gather_gets_keys_that_are_freed_one_by_one(shop):
     with patch.object(Callee, "open_gate", "gate1"):
         shop.run_for(5_000)
     assert shop.end(shop.order([write("a")], then_ms=1_500)) == "COMMITTED"
-    assert (shop.finish(), shop.end(waiter)) == ({"a": 3, "A": 2, "b": 2}, "COMMITTED")
+    assert shop.finish() == {"a": 3, "A": 2, "b": 2}
+    assert shop.end(waiter) == "COMMITTED"
 
 
 def test_a_waiter_that_times_out_frees_nothing_of_its_holder(shop):
     shop.order([write("a"), sleep_ms(1), SLOW_CALL], "start")
     assert shop.end(shop.order([write("a", timeout_s=1)], then_ms=2_000)) == "E_HELD"
     later = shop.order([write("a")], "start", then_ms=5_000)
-    assert (shop.end(later), shop.finish()) == ("open", {"a": 2})
+    assert shop.end(later) == "open"
+    assert shop.finish() == {"a": 2}
 
 
 def test_a_stream_of_others_does_not_starve_a_waiter_that_has_stepped_aside(shop):
@@ -61,7 +63,8 @@ def test_a_stream_of_others_does_not_starve_a_waiter_that_has_stepped_aside(shop
     for number in range(30):
         with patch.object(Callee, "open_gate", "gate1" if number >= 10 else ""):
             shop.order([write("b"), CHARGE, write("c")], then_ms=200)
-    assert (shop.end(waiter), len(shop.calls(waiter))) == ("COMMITTED", 2)
+    assert shop.end(waiter) == "COMMITTED"
+    assert len(shop.calls(waiter)) == 2
 
 
 def test_a_retry_long_after_the_fifth_charge_gets_new_time(shop):
@@ -85,7 +88,8 @@ def test_a_retry_long_after_the_fifth_charge_gets_new_time(shop):
     shop.restart(after=timedelta(days=3))
     assert shop.stored(victim).parked
     shop.retry(victim)
-    assert (shop.finish()["a"], shop.end(victim)) == (6, "COMMITTED")
+    assert shop.finish()["a"] == 6
+    assert shop.end(victim) == "COMMITTED"
 
 
 def holder_with_parts(shop, parts: int) -> None:
@@ -120,7 +124,8 @@ def test_rewinds_and_replacements_share_the_limit_of_eleven_keys(shop):
 
 def test_a_refusal_that_is_repeated_after_its_timeout_reaches_the_flow(shop):
     """The fallback's vote repeats that of the first step, which has no timer by then."""
-    refusals, refuse = count(), HeldKeys.refuse_waiter
+    refusals = count()
+    refuse = HeldKeys.refuse_waiter
 
     def counted(*arguments):
         assert next(refusals) < 100, "the shard is going round in circles"
@@ -135,4 +140,5 @@ def test_a_refusal_that_is_repeated_after_its_timeout_reaches_the_flow(shop):
         )
         with patch.object(Callee, "open_gate", "gate1"):
             shop.run_for(1_500)
-    assert (shop.end(order), shop.finish()) == ("COMMITTED", {"a": 1, "c": 2})
+    assert shop.end(order) == "COMMITTED"
+    assert shop.finish() == {"a": 1, "c": 2}

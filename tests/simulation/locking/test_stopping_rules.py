@@ -31,10 +31,8 @@ def rules(shop, *keys: str) -> list[str | None]:
 
 
 def test_a_waiter_before_and_after_it_steps_aside(shop):
-    holder, waiter = (
-        shop.order([write("a"), sleep_ms(1), SLOW_CALL]),
-        shop.order([write("b"), CHARGE, write("a")], "start"),
-    )
+    holder = shop.order([write("a"), sleep_ms(1), SLOW_CALL])
+    waiter = shop.order([write("b"), CHARGE, write("a")], "start")
     assert rules(shop, holder, waiter) == [None, "held_key"]
     shop.order([write("b")], then_ms=1_500)
     assert rules(shop, holder, waiter) == [None, "step_aside"]
@@ -64,7 +62,14 @@ def test_an_order_that_has_given_way(shop):
 
 def test_an_order_that_needs_a_paused_service(shop):
     order = shop.order([write("a"), sleep_ms(1_000), CHARGE], "start")
-    pause = Act("", ActKind.PAUSE, "operator", "", shop.wall_ms, service="charge")
+    pause = Act(
+        transaction="",
+        kind=ActKind.PAUSE,
+        who="operator",
+        reason="",
+        at_ms=shop.wall_ms,
+        service="charge",
+    )
     shop.run_as(shop.client, shop.client.pause, pause)
     shop.run_for(5_000)
     assert rules(shop, order) == ["paused_service"]

@@ -69,7 +69,8 @@ def assert_found(bug, flow: str, options: dict, sign: str) -> None:
     assert simulator.run(run.seed, run.options).violation is None
 
 
-_try, _replace_state = (MigrationTrials._try, Migrator._replace_state)
+_try = MigrationTrials._try
+_replace_state = Migrator._replace_state
 
 
 def _try_once(self, trial):

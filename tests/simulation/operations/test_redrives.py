@@ -32,7 +32,9 @@ def refused():
 
 def test_the_outcome_of_a_key_is_that_of_its_new_attempt(refused) -> None:
     ended = refused.redriven(after=timedelta(days=2)).expect("COMMITTED", claim="COMMITTED")
-    assert (ended.value(), ended.started, pharmacy.paid()) == (1, [], ["ann"])
+    assert ended.value() == 1
+    assert ended.started == []
+    assert pharmacy.paid() == ["ann"]
 
 
 @pytest.mark.parametrize("when", ["before the write", "between write and sync", "after the sync"])
@@ -62,9 +64,24 @@ def test_an_event_after_the_redrive_goes_to_the_new_attempt() -> None:
 
 
 def attempt(txn: str, state: str, replaces: str = "", *include: str) -> StoredTransaction:
-    begun = Begun(txn, "order", b"", "fill", 1, b"", 0, 0, 0)
+    begun = Begun(
+        txn,
+        "order",
+        fingerprint=b"",
+        saga="fill",
+        version=1,
+        input=b"",
+        began_ms=0,
+        deadline_ms=0,
+        duration_ms=0,
+    )
     if replaces:
-        begun = replace(begun, origin=Redrive(replaces, "", "", "", include, was_submitted=False))
+        begun = replace(
+            begun,
+            origin=Redrive(
+                replaces, identity="", who="", reason="", include=include, was_submitted=False
+            ),
+        )
     decision = Decision.COMMIT if state == "COMMITTED" else Decision.ABORT
     return StoredTransaction(begun, TransactionState[state], Decided(txn, decision, 0))
 
@@ -81,8 +98,10 @@ def test_the_check_accepts_a_chain_of_aborts_and_a_key_that_has_expired() -> Non
 
 
 def test_the_check_finds_each_kind_of_broken_history() -> None:
-    aborted, committed = attempt("a", "ABORTED"), attempt("a", "COMMITTED")
-    second, rival = attempt("b", "COMMITTED", "a"), attempt("c", "COMMITTED", "a")
+    aborted = attempt("a", "ABORTED")
+    committed = attempt("a", "COMMITTED")
+    second = attempt("b", "COMMITTED", "a")
+    rival = attempt("c", "COMMITTED", "a")
     assert findings(committed, attempt("b", "COMMITTED")) == ["2 attempts of order have committed"]
     assert "2 attempts of a have committed" in findings(aborted, second, rival, purged="ab")
     assert "2 attempts of a have committed" in findings(committed, second, purged="a")
@@ -128,16 +147,15 @@ def test_a_redriven_tick_runs_although_a_later_one_is_open_and_no_tick_is_lost()
 
     flow = pharmacy.flow("nightly", nightly)
     schedule = Schedule("nightly", flow, cron="0 1 * * *", input=lambda _: ANN, overlap="skip")
-    app, start = (
-        App(pharmacy.services, [flow], schedules=[schedule]),
-        datetime(2030, 3, 1, tzinfo=UTC),
-    )
+    app = App(pharmacy.services, [flow], schedules=[schedule])
+    start = datetime(2030, 3, 1, tzinfo=UTC)
     keys = [
         schedule.key_of(int(start.replace(day=day, hour=1).timestamp() * 1000)) for day in (1, 2, 3)
     ]
     scenario = given(app, now=start).lasting(timedelta(days=3))
     ended = scenario.redriven(keys[0], after=timedelta(hours=25)).run()
-    assert (ended.started, [ended.outcome(key) for key in keys]) == (keys, ["COMMITTED"] * 3)
+    assert ended.started == keys
+    assert [ended.outcome(key) for key in keys] == ["COMMITTED"] * 3
 
 
 @pytest.mark.slow

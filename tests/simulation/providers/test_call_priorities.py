@@ -76,7 +76,8 @@ def shop(cards: Acquirer):
 
 @pytest.mark.parametrize("backlog", ["started", "delayed", "slept", "subscribed", "notifies"])
 def test_an_order_overtakes_work_without_a_caller(backlog: str) -> None:
-    scenario = shop(cards := Acquirer(rate_limit=RateLimit(1)))
+    cards = Acquirer(rate_limit=RateLimit(1))
+    scenario = shop(cards)
     for number in range(12):
         scenario = scenario.submitted(backlog, {"number": number})
     order = {"key": "order", "after": timedelta(seconds=3), "deadline_ms": 5_000}
@@ -86,7 +87,8 @@ def test_an_order_overtakes_work_without_a_caller(backlog: str) -> None:
 
 @pytest.mark.parametrize("backlog", ["started", "subscribed"])
 def test_an_order_that_sleeps_briefly_does_not_queue_behind_renewals(backlog: str) -> None:
-    scenario = shop(cards := Acquirer(rate_limit=RateLimit(1)))
+    cards = Acquirer(rate_limit=RateLimit(1))
+    scenario = shop(cards)
     for number in range(12):
         scenario = scenario.submitted(backlog, {"number": number})
     scenario.submitted("slept", {"number": -1}, after=timedelta(seconds=2)).run()
@@ -106,7 +108,8 @@ def test_a_rejection_delays_others_only_if_the_app_says_so(fault: str, limit, ot
     scenario = scenario.submitted("buy", {"number": 0}, key="rejected")
     later = {"key": "other", "after": timedelta(seconds=2), "deadline_ms": 3_000}
     ended = scenario.submitted("buy", {"number": 1}, **later).run()
-    assert (ended.outcome("rejected"), ended.outcome("other")) == ("COMMITTED", other)
+    assert ended.outcome("rejected") == "COMMITTED"
+    assert ended.outcome("other") == other
 
 
 @pytest.mark.parametrize("fault", ["never", "lost"])
@@ -120,7 +123,8 @@ def test_a_hung_call_is_repeated_in_time(fault: str, flow: str, deadline_ms: int
 
 @pytest.mark.parametrize(("flow", "own"), [("once", {}), ("buy", {"call_ms_max": 60_000})])
 def test_an_app_can_forbid_the_second_call(flow: str, own: dict) -> None:
-    scenario = shop(cards := Acquirer(**own)).submitted(flow, {"number": 0}, deadline_ms=5_000)
+    cards = Acquirer(**own)
+    scenario = shop(cards).submitted(flow, {"number": 0}, deadline_ms=5_000)
     scenario.provider("cards", "lost").expect("ABORTED")
     assert cards.served == [0]
 
@@ -149,7 +153,8 @@ def _forget_longer_pause(self, pause_ms: int) -> None:
 )
 @pytest.mark.gate_sample(1)
 def test_generated_schedules_find_an_unfair_service(owner, name, wrong, options, text) -> None:
-    simulator, load = generated.simulator(), {"transactions": 4, "spread_ms": 1_000, "ticks": False}
+    simulator = generated.simulator()
+    load = {"transactions": 4, "spread_ms": 1_000, "ticks": False}
     with patch.object(owner, name, wrong):
         runs = (
             simulator.run(seed, Options(first_example=first, **load, **options))
@@ -160,7 +165,8 @@ def test_generated_schedules_find_an_unfair_service(owner, name, wrong, options,
 
 
 def test_the_checker_finds_starved_work_without_a_caller() -> None:
-    served, renewal = ServedCalls(CallRates(RateLimit(1))), ("renewal", "charge")
+    served = ServedCalls(CallRates(RateLimit(1)))
+    renewal = ("renewal", "charge")
     served.note_wait(renewal, 0, has_caller=False)
     for number in range(21):
         served.note_turn((str(number), "charge"), 1_000 * number, has_caller=True)
@@ -171,7 +177,9 @@ def test_the_checker_finds_starved_work_without_a_caller() -> None:
     ("steps", "since_ms", "is_excused"), [("ab", 0, False), ("abc", 0, True), ("abc", 9_000, False)]
 )
 def test_the_checker_allows_a_pause_only_after_several_rejections(steps, since_ms, is_excused):
-    served, order = ServedCalls(rates := CallRates(None)), ("order", "charge")
+    rates = CallRates(None)
+    served = ServedCalls(rates)
+    order = ("order", "charge")
     for step in steps:
         rates.note_rejection((step, "charge"), 0, 3_000, is_for_all=False)
     served.note_wait(order, since_ms, has_caller=True)

@@ -37,7 +37,8 @@ class Gateway(Service):
     name = "cards"
 
     def __init__(self, rate_limit: object = None) -> None:
-        self.rate_limit, self.calls = rate_limit, Counter()
+        self.rate_limit = rate_limit
+        self.calls = Counter()
         super().__init__()
 
     async def prepare_charge(self, call: Call, number: int) -> str:
@@ -146,7 +147,8 @@ def test_a_long_queue_costs_no_attempts_and_no_extra_calls(flow: str) -> None:
 
 def test_a_queued_step_needs_no_inquiry_until_its_call_has_ended(monkeypatch) -> None:
     def record(name: str) -> set:
-        keys, method = set(), getattr(InDoubtTracker, name)
+        keys = set()
+        method = getattr(InDoubtTracker, name)
 
         def recording(tracker, key, *more):
             keys.add(key)
@@ -155,7 +157,8 @@ def test_a_queued_step_needs_no_inquiry_until_its_call_has_ended(monkeypatch) ->
         monkeypatch.setattr(InDoubtTracker, name, recording)
         return keys
 
-    suspended, resumed = record("suspend"), record("resume")
+    suspended = record("suspend")
+    resumed = record("resume")
     assert outcomes(burst(Gateway(RateLimit(0.3)), "woken", 6)) == {"COMMITTED": 6}
     assert suspended
     assert suspended <= resumed
@@ -165,7 +168,8 @@ class BusyGateway(Gateway):
     """Answers the first `rejections` calls for each ticket with a `Retry-After` of 5 s."""
 
     def __init__(self, status: int, rejections: int) -> None:
-        self.status, self.rejections = status, rejections
+        self.status = status
+        self.rejections = rejections
         super().__init__()
 
     async def prepare_charge(self, call: Call, number: int) -> str:
@@ -189,8 +193,10 @@ def test_a_call_during_another_steps_retry_after_costs_no_attempt(
     cards = BusyGateway(status, rejections)
     later = {"key": "1", "after": timedelta(seconds=later_s)}
     ended = burst(cards, "once", 1).submitted("once", {"number": 1}, **later).run()
-    assert (ended.outcome("0"), cards.calls[0]) == ("ABORTED", 1)
-    assert (ended.outcome("1"), cards.calls[1]) == (outcome, calls)
+    assert ended.outcome("0") == "ABORTED"
+    assert cards.calls[0] == 1
+    assert ended.outcome("1") == outcome
+    assert cards.calls[1] == calls
 
 
 def test_orders_that_share_a_counter_do_not_keep_replacing_their_calls() -> None:
@@ -233,7 +239,8 @@ def test_a_pause_does_not_extend_locks_that_others_need(flow: str, outcome: str)
     later = {"after": timedelta(seconds=40), "deadline_ms": HOUR_MS}
     scenario = scenario.submitted("contending", {"number": 1}, key="1", **later)
     ended = scenario.provider("cards", "limited", after_ms=100_000).run()
-    assert (ended.outcome("0"), ended.outcome("1")) == (outcome, "COMMITTED")
+    assert ended.outcome("0") == outcome
+    assert ended.outcome("1") == "COMMITTED"
 
 
 @pytest.mark.parametrize("role", ["shard-0", "cards"])

@@ -18,7 +18,9 @@ BLOCKS = [first for first in FOCUSED[::BLOCK][:5_000] if generated._subjects(fir
 
 
 def reusing_refusals():
-    take, start, refusals = FlowRun._take, FlowRun.start, {}
+    take = FlowRun._take
+    start = FlowRun.start
+    refusals = {}
 
     def remember(run, steps, answers, **more):
         for step, answer in zip(steps, answers, strict=True):

@@ -102,7 +102,8 @@ def outcomes_of_every_order(name: str, refusing: str) -> Iterator[str]:
     path: list[tuple[int, int]] = []
     while True:
         cluster = booted(HeldNetwork, refusing)
-        cluster.in_flight, depth = [], 0
+        cluster.in_flight = []
+        depth = 0
         submit(cluster, name)
         while cluster.in_flight or not at_rest(cluster):
             if not cluster.in_flight:

@@ -29,7 +29,8 @@ from raytx import (
 from raytx.testing import check_app, given, provider_books, with_fakes
 from raytx.testing.run_all import CheckPlan, run_all
 
-DAY, PAST = timedelta(days=1), datetime(2000, 1, 1, tzinfo=UTC)
+DAY = timedelta(days=1)
+PAST = datetime(2000, 1, 1, tzinfo=UTC)
 
 
 class Script(BaseModel):
@@ -48,7 +49,9 @@ class Shop(WebService):
 
 
 class OpenShop(Shop):
-    name, stays_open, connections_max = "open", True, 2
+    name = "open"
+    stays_open = True
+    connections_max = 2
 
 
 class Tables(DatabaseService):
@@ -133,8 +136,10 @@ def flow_of(name, steps):
     )
 
 
-go, services = Event("go", Script), [Shop(), OpenShop(), Tables(), Archive(), Card(), Fake("own")]
-local, remote = flow_of("local", ["own.buy"]), flow_of("remote", ["shop.buy"])
+go = Event("go", Script)
+services = [Shop(), OpenShop(), Tables(), Archive(), Card(), Fake("own")]
+local = flow_of("local", ["own.buy"])
+remote = flow_of("remote", ["shop.buy"])
 real = App(services, [flow_of("follow", []), local, remote])
 faked = with_fakes(real, Fake(), Fake("open"), Fake("tables"), FakeArchive())
 pair = [services[0], services[-1]]
@@ -226,7 +231,8 @@ def test_the_fixtures_leave_out_a_service_without_settings(raytx_connect):
 def test_the_command_sweeps_flows_with_fakes_and_flows_that_need_none():
     for flow, app in ("local", "small"), ("remote", "small_faked"):
         results = run_all(CheckPlan(f"{__name__}:{flow}", f"{__name__}:{app}", seeds=5, pairs=0))
-        assert (results.ok, list(results.sweeps)) == (True, [flow])
+        assert results.ok is True
+        assert list(results.sweeps) == [flow]
     for check in (lambda: check_app(real), lambda: run_all(CheckPlan(f"{__name__}:small"))):
         with pytest.raises(DefiniteError, match="with_fakes"):
             check()

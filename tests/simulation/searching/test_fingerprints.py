@@ -43,7 +43,8 @@ def digest_of_an_order(**options) -> str:
 
 @pytest.mark.slow
 def test_another_process_records_the_same_digest(tmp_path):
-    here, there = tmp_path / "here", tmp_path / "there"
+    here = tmp_path / "here"
+    there = tmp_path / "there"
     run("tests.simulation.fingerprints", "seeds", there, "--first", SEED, "--count", 1)
     here.write_text(f"{fingerprint_of(SEED)} seed {SEED}\n")
     assert there.read_text() == here.read_text()
@@ -53,7 +54,9 @@ def test_another_process_records_the_same_digest(tmp_path):
 
 @pytest.mark.slow
 def test_a_change_that_the_trace_does_not_show_alters_the_digest():
-    trace, digest, log = run_case(SEED).digest, fingerprint_of(SEED), CoreCall.log
+    trace = run_case(SEED).digest
+    digest = fingerprint_of(SEED)
+    log = CoreCall.log
     with patch.object(CoreCall, "log", lambda call, event: log(call, event._replace(attempt=7))):
         assert run_case(SEED).digest == trace
         assert fingerprint_of(SEED) != digest
@@ -61,11 +64,13 @@ def test_a_change_that_the_trace_does_not_show_alters_the_digest():
 
 def test_the_job_of_a_database_core_alters_the_digest():
     def digest() -> str:
-        with (fingerprint := Fingerprint()).recording():
+        fingerprint = Fingerprint()
+        with fingerprint.recording():
             DatabaseCoreRig().send(OLD)
         return fingerprint.digest
 
-    assert (usual := digest()) == digest()
+    usual = digest()
+    assert usual == digest()
     with patch.object(DatabaseCore, "_early_number", return_value=7):
         assert digest() != usual
 
@@ -76,7 +81,8 @@ def test_a_deadline_alters_the_digest():
 
 @pytest.mark.slow
 def test_the_plugin_records_only_the_tests_that_use_a_core(tmp_path):
-    (sample := tmp_path / "test_sample.py").write_text(SAMPLE)
+    sample = tmp_path / "test_sample.py"
+    sample.write_text(SAMPLE)
     options = "-p", "simulation.fingerprints", f"--fingerprints={tmp_path / 'digests'}"
     assert run("pytest", *options, "--rootdir", tmp_path, sample).returncode == 0
     (line,) = (tmp_path / "digests").read_text().splitlines()

@@ -71,7 +71,8 @@ def test_a_failing_schedule_is_shrunk_and_printed_with_its_command() -> None:
     with patch.object(LockTable, "conflicts", lambda *_: {}):
         run = first_failure(transactions=16, double=0.1)
         text = report(run)
-    assert (len(run.transactions), bool(run.fired)) == (16, True)
+    assert len(run.transactions) == 16
+    assert bool(run.fired) is True
     assert text.count("Plan(") == 2
     assert "with the faults []" in text
     assert f"python -m tests.simulation.hunt --first-seed {run.seed} " in text
@@ -86,7 +87,8 @@ def test_a_key_that_one_step_deletes_and_the_next_restores_changes_no_range() ->
     flow = Flow(name="v", input=Input, run=visit, services=[desk], example=lambda n: {"number": n})
     visits = Simulator(Workload(App([desk], [flow], [("v", {"number": 1})]), "v"))
     run = visits.run(0, Options(transactions=6))
-    assert (run.violation, run.committed) == (None, 6)
+    assert run.violation is None
+    assert run.committed == 6
 
 
 @pytest.mark.slow
@@ -96,7 +98,9 @@ def test_generated_schedules_reach_every_situation() -> None:
 
 @pytest.mark.slow
 def test_a_few_schedules_give_every_check_something_to_compare(monkeypatch) -> None:
-    reached, findings, loop = Counter[str](), schedule.findings, programs._loop
+    reached = Counter[str]()
+    findings = schedule.findings
+    loop = programs._loop
 
     def observed(cluster):
         yield from findings(cluster)

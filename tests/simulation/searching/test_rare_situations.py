@@ -123,10 +123,18 @@ def test_retaking_partitions_does_not_reload_the_shards_own_transactions(
     cluster = running()
     submit(cluster, "k")
     cluster.run_until(cluster.now_ms + 6)
-    shard, log = cluster.roles["shard-0"], cluster.roles["log"]
+    shard = cluster.roles["shard-0"]
+    log = cluster.roles["log"]
     transaction = only_transaction(cluster)
     take = encode(
-        TakeRequest(RECORD_SCHEMA, 0, shard.name, [*shard.partitions], 1, shard.cluster.run)
+        TakeRequest(
+            RECORD_SCHEMA,
+            shard=0,
+            incarnation=shard.name,
+            partitions=[*shard.partitions],
+            pid=1,
+            deployment_run=shard.cluster.run,
+        )
     )
     shard.loop.run(shard.loop.create_task, shard.call("log", "take", take))
     settle(cluster)
@@ -254,7 +262,8 @@ def test_an_idle_shard_notices_that_a_dead_predecessor_has_taken_its_partitions(
     submit(cluster, "left open")
     while not cluster.log.contents.held():
         cluster.run_until(cluster.now_ms + 1)
-    slow, cluster.roles["shard-0"] = cluster.roles["shard-0"], idle
+    slow = cluster.roles["shard-0"]
+    cluster.roles["shard-0"] = idle
     cluster.crash(slow)
     cluster.crash(cluster.client)
     settle(cluster)
@@ -263,7 +272,8 @@ def test_an_idle_shard_notices_that_a_dead_predecessor_has_taken_its_partitions(
 
 def test_the_end_of_a_later_handover_releases_no_append_of_a_replaced_run() -> None:
     cluster = running()
-    supervisor, last_record = SimulatedSupervisor(cluster), cluster.log.contents.last_record
+    supervisor = SimulatedSupervisor(cluster)
+    last_record = cluster.log.contents.last_record
     supervisor.ask([cluster.log], 1, "freeze", 10_000)
     submit(cluster, "unchecked")
     supervisor.sleep(0.2)
@@ -295,7 +305,8 @@ def test_a_shard_that_asks_itself_gets_an_answer_and_not_its_own_request() -> No
     async def ask() -> None:
         answers.append(await shard.call("shard-0", "inquire", msgspec.msgpack.encode([])))
 
-    cluster, answers = running(), []
+    cluster = running()
+    answers = []
     shard = cluster.roles["shard-0"]
     shard.loop.run(shard.loop.create_task, ask())
     cluster.run_until(cluster.now_ms + 100)

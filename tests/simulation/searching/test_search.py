@@ -36,8 +36,19 @@ def trips() -> Simulator:
 def made_up(seed: int, variation: str, violation: tuple[str, str] | None = None) -> Run:
     """Return a run without simulating it. Only seed 3 has a rare event."""
     moments = {"common": [10]} | ({"rare": [700]} if (seed, variation) == (3, "") else {})
-    trace, options = [(seed, variation, "")], Options(variation=variation)
-    return Run(seed, options, [], 0, 0, True, trace, violation, moments=moments)
+    trace = [(seed, variation, "")]
+    options = Options(variation=variation)
+    return Run(
+        seed,
+        options,
+        fired=[],
+        committed=0,
+        aborted=0,
+        worked=True,
+        trace=trace,
+        violation=violation,
+        moments=moments,
+    )
 
 
 def searched(run_one, schedules: int, workers: int = 1) -> Search:
@@ -89,7 +100,8 @@ def test_the_search_goes_on_and_keeps_one_run_of_each_violation() -> None:
         return made_up(seed, variation, ("K", texts[seed]) if seed in texts else None)
 
     found = searched(run_one, 30)
-    assert ([run.seed for run in found.findings.values()], found.failures) == ([1, 15], 3)
+    assert [run.seed for run in found.findings.values()] == [1, 15]
+    assert found.failures == 3
 
 
 @pytest.mark.slow
@@ -110,7 +122,8 @@ def test_a_worker_that_dies_ends_the_search_with_advice() -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_inside_a_flow_stops_the_test_without_a_finding(number) -> None:
-    call, pending = FlowRun._call, [number]
+    call = FlowRun._call
+    pending = [number]
 
     async def interrupted(run):
         if pending:
@@ -152,7 +165,8 @@ def test_an_interrupted_search_unwinds_a_blocked_worker(tmp_path) -> None:
         pipe.read_text()
         raise KeyboardInterrupt
 
-    os.mkfifo(pipe := tmp_path / "pipe")
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
     with patch.object(search, "IN_PROCESS", 0), pytest.raises(KeyboardInterrupt):
         list(run_searches(turns(), workers=2))
     assert (tmp_path / "unwound").exists()
@@ -220,4 +234,5 @@ def test_shrinking_does_not_turn_a_violation_into_another_of_the_same_guarantee(
 
     with patch.object(schedule, "findings", findings):
         small = trips.shrink(trips.run(0, Options(transactions=3)))
-    assert (small.violation[1], len(small.submits)) == ("a rare bug", 2)
+    assert small.violation[1] == "a rare bug"
+    assert len(small.submits) == 2

@@ -48,7 +48,9 @@ def test_a_child_outlasts_a_short_outage_under_the_same_keys(refusing, actions, 
         assert office.state() == "waits"
         refusing.clear()
         assert office.heal() == "booked"
-        assert (office.keys("pay"), office.keys("ship"), len(office.begun("book"))) == (1, 1, 1)
+        assert office.keys("pay") == 1
+        assert office.keys("ship") == 1
+        assert len(office.begun("book")) == 1
 
 
 def test_without_a_fallback_it_waits_until_the_deadline(refusing):
@@ -62,7 +64,9 @@ def test_the_parent_keeps_half_of_its_time_for_a_fallback(refusing):
     with box_office(parent=PARENT) as office:
         office.order([PAY, SHIP], catches=True)
         end, taken_s = office.watch(10)
-        assert (end, office.keys("pay"), office.keys("ship")) == ("caught E_UNAVAILABLE", 1, 0)
+        assert end == "caught E_UNAVAILABLE"
+        assert office.keys("pay") == 1
+        assert office.keys("ship") == 0
         assert 4 <= taken_s <= 5
         office.check()
 
@@ -75,7 +79,8 @@ def test_a_waiter_that_becomes_a_probe_gives_up_only_if_the_outage_lasts(refusin
     with box_office(parent=PARENT) as office:
         office.order([call], catches=True, then_s=2)
         refusing.clear()
-        assert (office.watch(4)[0], office.keys(call.name)) == (end, 1)
+        assert office.watch(4)[0] == end
+        assert office.keys(call.name) == 1
         World.is_healed = True
         office.check()
 
@@ -86,7 +91,8 @@ def test_a_waiter_that_becomes_a_probe_gives_up_only_if_the_outage_lasts(refusin
 def test_a_fallback_inside_the_child_runs_at_once(refusing, actions):
     with box_office() as office:
         office.order(actions)
-        assert (office.watch(3)[0], office.keys("ship")) == ("booked", 0)
+        assert office.watch(3)[0] == "booked"
+        assert office.keys("ship") == 0
 
 
 def test_an_order_without_a_subflow_is_refused_at_once(refusing):

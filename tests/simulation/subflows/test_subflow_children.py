@@ -46,7 +46,8 @@ def no_pauses():
 def test_a_failure_after_a_charge_gets_no_second_try(actions, kind, end):
     with box_office() as office:
         office.order([PAY, *actions], kind, catches=True)
-        assert (office.watch(10)[0], office.keys()) == (end, 1)
+        assert office.watch(10)[0] == end
+        assert office.keys() == 1
         office.check()
 
 
@@ -56,13 +57,15 @@ def test_a_parked_child_parks_its_parent_and_both_recover_with_the_same_keys(tro
         office.order([PAY, trouble], "started")
         assert office.watch(20)[0] == "parked"
         assert "KeyError" in office.stored("order").parked[0].message
-        assert (office.heal(), office.keys()) == ("booked", 1)
+        assert office.heal() == "booked"
+        assert office.keys() == 1
 
 
 def test_no_timer_reruns_a_child_whose_sql_steps_would_change_its_call():
     with box_office(has_sql=True) as office:
         office.order([INSERT, PAY, BUG], "started", then_s=20)
-        assert (office.state(), office.keys()) == ("parked", 1)
+        assert office.state() == "parked"
+        assert office.keys() == 1
 
 
 @pytest.mark.parametrize("kind", ["woken", "started"])
@@ -73,7 +76,8 @@ def test_a_child_with_sql_steps_outlasts_a_passing_exception(actions, kind):
         assert office.state() == "parked"
         World.is_healed = True
         office.run_for(40_000)
-        assert (office.state(), office.keys()) == ("booked", 1)
+        assert office.state() == "booked"
+        assert office.keys() == 1
 
 
 def test_only_an_operator_replaces_a_call_that_rests_on_an_sql_result():
@@ -82,13 +86,15 @@ def test_only_an_operator_replaces_a_call_that_rests_on_an_sql_result():
         World.is_healed = True
         office.run_for(20_000)
         (parked,) = office.stored(office.child()).parked
-        assert (parked.code, office.keys()) == ("E_FLOW_FAILED", 1)
+        assert parked.code == "E_FLOW_FAILED"
+        assert office.keys() == 1
         assert "KeyError" in parked.message
         rules = (rule for role in office.shard_roles for rule in office.roles[role].core.stopped_by)
         assert (parked.transaction, "changed_data") in rules
         office.retry("order")
         office.run_for(5_000)
-        assert (office.state(), office.keys()) == ("booked", 2)
+        assert office.state() == "booked"
+        assert office.keys() == 2
 
 
 def test_a_caller_learns_what_the_child_was_waiting_for():
@@ -108,7 +114,8 @@ def test_work_without_a_caller_outwaits_a_sleeper_without_new_charges(kind):
         rules = (rule for role in office.shard_roles for rule in office.roles[role].core.stopped_by)
         assert (stored.begun.transaction, "held_key") in rules
         office.restart(after=timedelta(days=2))
-        assert (office.heal(), office.keys()) == ("booked", 1)
+        assert office.heal() == "booked"
+        assert office.keys() == 1
 
 
 def test_a_child_behind_a_sleeper_steps_aside_for_other_orders():
@@ -116,8 +123,10 @@ def test_a_child_behind_a_sleeper_steps_aside_for_other_orders():
         office.rival([take_seat("A"), sleep_s(900_000)])
         office.order([take_seat("INVOICE"), PAY, take_seat("A")], "started", then_s=3)
         office.order([take_seat("INVOICE")], key="other", in_subflow=False, then_s=3)
-        assert (office.state("other"), office.state()) == ("booked", "waits")
-        assert (office.heal(), office.keys()) == ("booked", 2)
+        assert office.state("other") == "booked"
+        assert office.state() == "waits"
+        assert office.heal() == "booked"
+        assert office.keys() == 2
 
 
 @pytest.mark.parametrize(
@@ -131,7 +140,8 @@ def test_a_parent_with_a_caller_gets_its_fallback_behind_a_running_holder(
         office.rival([take_seat("A"), sleep_s(1), POLLED_CALL])
         office.order([PAY, take_seat("A")], kind, catches=True)
         end, taken_s = office.watch(35)
-        assert (end, office.keys()) == ("caught E_HELD", 1)
+        assert end == "caught E_HELD"
+        assert office.keys() == 1
         assert after_s <= taken_s <= after_s + 2
 
 
@@ -155,7 +165,8 @@ def test_the_deadline_of_do_ends_each_try(kind, trouble):
 def test_a_submitted_order_aborts_when_its_tries_have_used_up_the_keys(no_pauses, frees_rows, keys):
     with box_office(do={"deadline_ms": 100}, frees_rows=frees_rows) as office:
         office.order([PAY, POLLED_CALL], catches=True)
-        assert (office.watch(30)[0], office.keys()) == ("E_FINGERPRINT", keys)
+        assert office.watch(30)[0] == "E_FINGERPRINT"
+        assert office.keys() == keys
 
 
 def test_each_retry_allows_a_declined_undo_one_more_key(no_pauses):
@@ -166,7 +177,8 @@ def test_each_retry_allows_a_declined_undo_one_more_key(no_pauses):
         office.retry("order")
         office.run_for(10_000)
         assert office.keys("decline") == 12
-        history, parent = office.log.contents.transactions, office.stored("order").begun.transaction
+        history = office.log.contents.transactions
+        parent = office.stored("order").begun.transaction
         assert not list(excess_keys(history, {("bank", "call")}, Counter([parent])))
         (found,) = excess_keys(history, {("bank", "call")}, Counter())
         assert found.endswith("has called 'decline' under 12 keys")
@@ -181,7 +193,8 @@ def test_pauses_keep_a_short_outage_from_using_up_the_keys():
 def test_a_slow_undo_keeps_its_key():
     with box_office() as office:
         office.order([take_seat("A")], undo=[POLLED_CALL], then_s=40)
-        assert (office.heal(), office.keys("poll")) == ("REJECTED", 1)
+        assert office.heal() == "REJECTED"
+        assert office.keys("poll") == 1
 
 
 def test_an_undo_ends_when_an_operator_has_done_its_work_by_hand():
@@ -202,10 +215,12 @@ def test_a_retry_moves_a_parked_child_to_the_version_that_fixes_it(retries_paren
         office.order([PAY, BUG], "started", then_s=3)
         office.pin(2)
         office.run_for(8_000)
-        assert (office.state(), office.keys()) == ("parked", 1)
+        assert office.state() == "parked"
+        assert office.keys() == 1
         office.retry("order" if retries_parent else office.child())
         office.check()
-        assert (office.state(), office.keys()) == ("booked", 2)
+        assert office.state() == "booked"
+        assert office.keys() == 2
         assert [begun.version for begun in office.begun("book")] == [1, 2]
 
 
@@ -217,7 +232,8 @@ def test_a_child_moves_by_itself_only_if_a_deploy_replaces_its_version(versions,
         office.order([PAY, BUG], "started", then_s=3)
         office.deploy(*versions)
         office.run_for(10_000)
-        assert (office.state(), office.keys()) == (end, keys)
+        assert office.state() == end
+        assert office.keys() == keys
 
 
 def test_a_replaced_child_moves_to_the_pinned_version():
@@ -237,7 +253,8 @@ def test_a_child_that_an_outage_has_parked_does_not_move():
         office.order([PAY, RAISING_CALL], "started", then_s=20)
         office.deploy(2)
         office.run_for(10_000)
-        assert (office.state(), office.keys()) == ("parked", 1)
+        assert office.state() == "parked"
+        assert office.keys() == 1
 
 
 def test_the_deploy_of_a_fix_counts_as_one_retry():

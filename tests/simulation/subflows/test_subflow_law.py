@@ -74,7 +74,8 @@ def test_when_an_order_aborts(cause, cells, kind):
 
     (direct, direct_s, direct_keys), (inside, inside_s, keys) = directly_and_in_a_subflow(run)
     assert direct.replace("DECLINED", "aborts").replace("NO", "aborts") in cells[COLUMNS[kind]]
-    assert (inside, keys) == (EXCEPTIONS.get((cause, kind), direct), direct_keys)
+    assert inside == EXCEPTIONS.get((cause, kind), direct)
+    assert keys == direct_keys
     if direct.isupper() and inside == direct:
         assert abs(inside_s - direct_s) <= 2
 
@@ -87,7 +88,8 @@ def test_how_long_locks_last(order):
         with box_office(parent={"deadline_ms": 600_000} if has_longer_deadline else {}) as office:
             office.disturb_courier("never")
             office.order([take_seat("A"), CHECK_CARD, SHIP], kind, in_subflow=in_subflow)
-            key, began_ms = office.child() if in_subflow else "order", office.now_ms
+            key = office.child() if in_subflow else "order"
+            began_ms = office.now_ms
             while office.state(key) == "waits":
                 office.run_for(500)
             return f"{round((office.now_ms - began_ms) / 1_000)} s"

@@ -33,7 +33,8 @@ def test_a_second_do_is_found(accepts):
 
 def test_an_undo_that_is_missing_repeated_or_needless_is_found():
     history = history_of(accepts=False)
-    undo, parent = history["cancel_ticket"], history["dine"].begun.transaction
+    undo = history["cancel_ticket"]
+    parent = history["dine"].begun.transaction
     aborted = replace(undo, decided=replace(undo.decided, decision=Decision.ABORT))
     (missing,) = problems(history | {"cancel_ticket": aborted})
     (repeated,) = problems(history | {"again": undo})

@@ -33,7 +33,9 @@ class Server:
     """
 
     def __init__(self, *answers: bytes | Callable[[Request], bytes]) -> None:
-        self.answers, self.requests, self.connections = list(answers), [], 0
+        self.answers = list(answers)
+        self.requests = []
+        self.connections = 0
         self.url = ""
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

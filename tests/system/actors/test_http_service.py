@@ -63,7 +63,7 @@ async def ask(service: Service, kind: Kind, request=NOTHING, result=None, attemp
     """Handle one message as the service's actor does."""
     SERVICES.append(service)
     (operation,) = service.bound.values()
-    command = Command("t1", "step", kind, attempt, 1, operation.name)
+    command = Command("t1", "step", kind, attempt, epoch=1, operation=operation.name)
     return await operation.call_external(command, request, result)
 
 
@@ -376,8 +376,10 @@ async def test_numbers_of_an_answer_keep_every_digit() -> None:
     sent = '{"price": 12345678901234567.890, "count": 9007199254740993.0}'
     async with served(quoted(sent), quoted('{"price": 19.90}')) as server:
         service = HttpService("loyalty", server.url, operations={"award": (JsonObject, Quote)})
-        first, second = await ask(service, Kind.PREPARE), await ask(service, Kind.PREPARE)
-    assert (str(first.price), first.count) == ("12345678901234567.890", 9007199254740993)
+        first = await ask(service, Kind.PREPARE)
+        second = await ask(service, Kind.PREPARE)
+    assert str(first.price) == "12345678901234567.890"
+    assert first.count == 9007199254740993
     assert str(second.price) == "19.90"
 
 

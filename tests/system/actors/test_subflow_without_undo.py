@@ -21,7 +21,8 @@ async def number(tx: Tx, meal: Meal) -> Ticket:
     return Ticket(id=meal.id, number=7)
 
 
-noting, numbering = Subflow(do=note, undo=None), Subflow(do=number, undo=None)
+noting = Subflow(do=note, undo=None)
+numbering = Subflow(do=number, undo=None)
 
 
 @Flow.define(services=[noting, numbering], events=[verdict], example=lambda n: Meal(id=f"m{n}"))

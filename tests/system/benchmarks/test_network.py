@@ -27,7 +27,8 @@ def test_the_proxy_delays_requests_and_passes_on_a_pipeline_that_fills_its_socke
 
 def test_each_missing_write_is_noticed(postgres):
     postgres.sql("CREATE DATABASE network")
-    with psycopg.connect(url := postgres.url_of("network"), autocommit=True) as db:
+    url = postgres.url_of("network")
+    with psycopg.connect(url, autocommit=True) as db:
         db.execute(SCHEMA)
         for done, write in enumerate([(INSERT, (7, 3)), (SELL, (3,)), (PAY, (1, 7))]):
             assert wrong_tables(url, url, {7: 3}) == ["orders", "stock", "wallets"][done:]

@@ -37,7 +37,8 @@ def data(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def run():
-    runner, commands = CliRunner(), build_cli("raytx.actors.shop:app")
+    runner = CliRunner()
+    commands = build_cli("raytx.actors.shop:app")
     return lambda *arguments: runner.invoke(commands, ["backup", *map(str, arguments)])
 
 
@@ -47,8 +48,10 @@ def test_the_summary_is_printed_as_text_and_as_json(run, data: Path, tmp_path: P
     assert done.stdout.startswith(f"backup of {data} at 20")
     assert re.search(r"0 transactions; \d{3} KiB in ", done.stdout)
     plain = json.loads(run(tmp_path / "two", "--data", data, "--json").stdout)
-    assert (plain["backup"], plain["source"]) == (str(tmp_path / "two"), str(data))
-    assert (plain["transactions"], plain["open"]) == (0, 0)
+    assert plain["backup"] == str(tmp_path / "two")
+    assert plain["source"] == str(data)
+    assert plain["transactions"] == 0
+    assert plain["open"] == 0
     assert plain["bytes"] > 0
 
 

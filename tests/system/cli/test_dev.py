@@ -23,7 +23,8 @@ from raytx.testing import temporary_databases
 
 RAYTX = ("-m", "raytx.cli.main")
 ORDER = {"customer": "ada", "card": "visa", "item": {"sku": "lamp", "count": 1}}
-APP, SERVICES = "shop/app.py", "shop/services.py"
+APP = "shop/app.py"
+SERVICES = "shop/services.py"
 RETURN = '    return f"paid'
 SLEEP = f'    await tx.sleep(__import__("datetime").timedelta(days=1))\n{RETURN}'
 WEB = """
@@ -55,7 +56,8 @@ def value_in(url, query="SELECT count FROM stock"):
 
 @pytest.mark.slow
 def test_each_mistake_is_shown_once_and_the_next_save_recovers(project):
-    with dev_terminal(folder := project()) as dev:
+    folder = project()
+    with dev_terminal(folder) as dev:
         dev.expect(RUNNING)
         assert [dev.http("GET", path).status_code for path in ("/", "/docs")] == [200, 200]
         for path in "/", "/v1/changes":
@@ -104,7 +106,8 @@ def test_a_breakpoint_has_the_terminal_and_a_save_ends_it(project):
 
 @pytest.mark.slow
 def test_an_edit_that_does_not_fit_names_the_sleepers_until_a_fresh_start(project):
-    with dev_terminal(folder := project()) as dev:
+    folder = project()
+    with dev_terminal(folder) as dev:
         dev.expect(RUNNING)
         dev.run_example()
         assert "already running" in run(folder, *RAYTX, "dev", "--port", "0", fails=True)[0]
@@ -159,7 +162,8 @@ def test_private_databases_outlast_a_kill_but_no_process_does(project, postgres_
 def test_a_fresh_start_frees_the_rows_of_a_supplied_database_and_keeps_them(
     project, postgres_installed
 ):
-    folder, prepared = project("--postgres"), "SELECT count(*) FROM pg_prepared_xacts"
+    folder = project("--postgres")
+    prepared = "SELECT count(*) FROM pg_prepared_xacts"
     # Both databases must vote, so replace the template's direct step and its last commit.
     for file in folder / APP, folder / SERVICES:
         text = file.read_text().replace("commits_last = True", "commits_last = False")
@@ -185,11 +189,13 @@ def test_a_fresh_start_frees_the_rows_of_a_supplied_database_and_keeps_them(
             assert "has deleted nothing" in dev.expect(STOPPED)
             assert value_in(url, prepared) == 1
             assert "keep their rows: stock" in dev.edit(".env", "/gone", "")
-            assert (value_in(url, prepared), value_in(url)) == (0, 100)
+            assert value_in(url, prepared) == 0
+            assert value_in(url) == 100
 
 
 def test_other_data_and_a_taken_port_are_refused(project, monkeypatch):
-    monkeypatch.chdir(folder := project())
+    folder = project()
+    monkeypatch.chdir(folder)
     connect("real", app="raytx.actors.shop:app", in_process=True).close()
     assert (folder / "real/.gitignore").read_text() == "*\n"
     before = sorted(folder.rglob("*"))
@@ -203,7 +209,8 @@ def test_other_data_and_a_taken_port_are_refused(project, monkeypatch):
 
 
 def test_only_the_projects_own_source_restarts_the_app(tmp_path):
-    (root := tmp_path / ".hidden").joinpath("env").mkdir(parents=True)
+    root = tmp_path / ".hidden"
+    root.joinpath("env").mkdir(parents=True)
     (root / "env/pyvenv.cfg").touch()
     source = ["app.py", "a/b.py", "schema/a.sql", ".env", "pyproject.toml"]
     others = ["out.log", "a.sqlite", ".#app.py", "app.py~", "env/lib/a.py", ".tox/a.py"]

@@ -19,7 +19,8 @@ def run_app(folder, *, as_dev):
 @pytest.mark.slow
 def test_the_users_files_in_the_folder_are_kept(tmp_path):
     (tmp_path / ".gitignore").write_text("mine\n")
-    with (folder := DevFolder(tmp_path)).claim():
+    folder = DevFolder(tmp_path)
+    with folder.claim():
         (tmp_path / "uploads").mkdir()
         for name in "uploads/photo.png", "customers.json":
             (tmp_path / name).touch()
@@ -32,7 +33,8 @@ def test_the_users_files_in_the_folder_are_kept(tmp_path):
 
 @pytest.mark.slow
 def test_data_that_has_run_outside_development_is_kept(tmp_path):
-    with (folder := DevFolder(tmp_path)).claim():
+    folder = DevFolder(tmp_path)
+    with folder.claim():
         run_app(folder, as_dev=True)
     run_app(folder, as_dev=False)
     for _ in range(2):
@@ -50,7 +52,8 @@ def test_the_folder_of_a_start_that_has_failed_is_used(tmp_path):
     with ChildProcess([sys.executable, "-m", "raytx.cli.main", *words], cwd=tmp_path) as up:
         assert up.wait(WAIT_S) == 2
     assert (data / "lock").exists()
-    with (folder := DevFolder(data)).claim():
+    folder = DevFolder(data)
+    with folder.claim():
         run_app(folder, as_dev=True)
 
 

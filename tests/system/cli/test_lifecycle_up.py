@@ -87,7 +87,8 @@ def test_the_note_about_the_example_shop_is_not_in_the_json(up: Callable[..., An
 def test_an_explicit_app_is_remembered_and_causes_no_note(up: Callable[..., Any], app: str) -> None:
     for options in (f"--app {app} --json", "--json"):
         result = up(options)
-        assert (json.loads(result.stdout)["app"], result.stderr) == (app, "")
+        assert json.loads(result.stdout)["app"] == app
+        assert result.stderr == ""
 
 
 def test_an_app_that_cannot_be_imported_is_refused_with_the_reason(tmp_path: Path) -> None:

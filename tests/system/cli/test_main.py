@@ -23,13 +23,15 @@ from unit.console.site import transaction_id, usual_records, write_log
 
 # 2025-11-22T18:40:00Z
 BEGAN_MS = 1_763_836_800_000
-OLDER, NEWER = make_id(BEGAN_MS, 7, 1, 1), make_id(BEGAN_MS + 60_000, 7, 1, 2)
+OLDER = make_id(BEGAN_MS, 7, 1, 1)
+NEWER = make_id(BEGAN_MS + 60_000, 7, 1, 2)
 BOOKS = {"stock": [{"sku": "A1", "quantity": 10}], "accounts": []}
 
 
 @pytest.fixture
 def run():
-    runner, commands = CliRunner(), build_cli("actors.orders:app")
+    runner = CliRunner()
+    commands = build_cli("actors.orders:app")
     return lambda *arguments, **more: runner.invoke(
         commands, [str(one) for one in arguments], **more
     )
@@ -49,7 +51,12 @@ def with_transactions(data):
     store = LogStore(
         SqliteLogTables(DataDirectory(data).log_path, "run"), "run", 7 * 24 * 3_600_000
     )
-    store.take(TakeRequest(1, 0, "first", [7], 1, "run"), BEGAN_MS)
+    store.take(
+        TakeRequest(
+            schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+        ),
+        BEGAN_MS,
+    )
     records = []
     for number, transaction in enumerate((OLDER, NEWER)):
         records.append(
@@ -58,24 +65,40 @@ def with_transactions(data):
                 f"tok_key_{number}",
                 b"f" * 16,
                 "open_books",
-                1,
-                b"\x80",
-                BEGAN_MS,
-                BEGAN_MS + 1,
-                1,
-                f"order-{number}",
+                version=1,
+                input=b"\x80",
+                began_ms=BEGAN_MS,
+                deadline_ms=BEGAN_MS + 1,
+                duration_ms=1,
+                business_key=f"order-{number}",
             )
         )
     records += [
         Decided(
-            OLDER, Decision.ABORT, BEGAN_MS, "OUT_OF_STOCK", "none of A1", "inventory", "receive", 1
+            OLDER,
+            Decision.ABORT,
+            BEGAN_MS,
+            "OUT_OF_STOCK",
+            "none of A1",
+            "inventory",
+            "receive",
+            attempts=1,
         ),
         Decided(NEWER, Decision.COMMIT, BEGAN_MS),
         Ended(OLDER, BEGAN_MS),
         Ended(NEWER, BEGAN_MS),
     ]
     store.append(
-        [AppendRequest(1, 0, "first", 1, [EpochRecord(1, record) for record in records])], BEGAN_MS
+        [
+            AppendRequest(
+                schema=1,
+                shard=0,
+                incarnation="first",
+                sequence=1,
+                records=[EpochRecord(1, record) for record in records],
+            )
+        ],
+        BEGAN_MS,
     )
     store.close()
     return data
@@ -90,11 +113,9 @@ def test_list_shows_the_newest_first_without_secrets(run, with_transactions):
     result = run("list", "--data", with_transactions, "--json")
     assert listed(result) == [NEWER, OLDER]
     first = json.loads(result.stdout)["transactions"][0]
-    assert (first["state"], first["saga"], first["business_key"]) == (
-        "committed",
-        "open_books",
-        "order-1",
-    )
+    assert first["state"] == "committed"
+    assert first["saga"] == "open_books"
+    assert first["business_key"] == "order-1"
     assert "tok_key" not in result.stdout
 
 
@@ -286,11 +307,9 @@ def test_options_become_settings():
     settings = parse_settings(
         ['faults={"payment": {"decline": 0.5}}', "log_level=DEBUG"], {}, shards=3, log_level=None
     )
-    assert (settings.shards, settings.log_level, settings.faults["payment"].decline) == (
-        3,
-        "DEBUG",
-        0.5,
-    )
+    assert settings.shards == 3
+    assert settings.log_level == "DEBUG"
+    assert settings.faults["payment"].decline == 0.5
     with pytest.raises(DefiniteError, match="NAME=VALUE"):
         parse_settings(["shards"], {})
 
@@ -318,7 +337,8 @@ def test_an_unknown_setting_is_refused_with_suggestions(typed, told):
 def test_settings_default_to_those_of_the_last_start():
     last = {"shards": 4, "retention_ms": 5_000}
     settings = parse_settings(["retention_ms=9000"], last, shards=None, log_level=None)
-    assert (settings.shards, settings.retention_ms) == (4, 9_000)
+    assert settings.shards == 4
+    assert settings.retention_ms == 9_000
 
 
 def test_times_are_formatted_for_reading():

@@ -65,5 +65,6 @@ def test_any_folder_gets_a_package_that_hides_no_other(tmp_path):
 def test_nothing_is_written_if_a_file_is_in_the_way(tmp_path, name):
     (tmp_path / name).write_text("mine")
     result = new(tmp_path)
-    assert (result.exit_code, name in result.output) == (2, True)
+    assert result.exit_code == 2
+    assert name in result.output
     assert [file.read_text() for file in tmp_path.iterdir()] == ["mine"]

@@ -34,21 +34,54 @@ def data(tmp_path: Path) -> Path:
     directory.prepare()
     directory.create_stores(())
     with closing(LogStore(SqliteLogTables(directory.log_path, "run"), "run", 10**12)) as store:
-        store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW_MS)
+        store.take(
+            TakeRequest(
+                schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+            ),
+            NOW_MS,
+        )
         records = [
-            Begun(txn, txn, b"", "place_order", 1, b"\x80", NOW_MS, NOW_MS, 1)
+            Begun(
+                txn,
+                txn,
+                fingerprint=b"",
+                saga="place_order",
+                version=1,
+                input=b"\x80",
+                began_ms=NOW_MS,
+                deadline_ms=NOW_MS,
+                duration_ms=1,
+            )
             for txn in (UNDECIDED, PARKED)
         ]
         records += [
             Decided(PARKED, Decision.ABORT, NOW_MS, "NO"),
-            Parked(PARKED, "pay", "E_X", "", NOW_MS),
+            Parked(PARKED, "pay", "E_X", message="", at_ms=NOW_MS),
             Act(PARKED, ActKind.RETRY, "ann", "tok_secret", NOW_MS),
         ]
         store.append(
-            [AppendRequest(1, 0, "first", 1, [EpochRecord(1, record) for record in records])],
+            [
+                AppendRequest(
+                    schema=1,
+                    shard=0,
+                    incarnation="first",
+                    sequence=1,
+                    records=[EpochRecord(1, record) for record in records],
+                )
+            ],
             NOW_MS,
         )
-        store.pause(Act("", ActKind.PAUSE, "bob", "repairs", NOW_MS, service="payment"), NOW_MS)
+        store.pause(
+            Act(
+                transaction="",
+                kind=ActKind.PAUSE,
+                who="bob",
+                reason="repairs",
+                at_ms=NOW_MS,
+                service="payment",
+            ),
+            NOW_MS,
+        )
     return directory.path
 
 
@@ -130,7 +163,8 @@ def test_a_filter_without_a_state_selects_the_default_states(data: Path) -> None
     ]
     assert client.acts[0] == (ActKind.RETRY, PARKED, "ann", "why", "")
     (cancelled,) = operator.cancel(TransactionQuery(), who="ann")
-    assert (cancelled.transaction, cancelled.done) == (UNDECIDED, ActionStatus.DONE)
+    assert cancelled.transaction == UNDECIDED
+    assert cancelled.done == ActionStatus.DONE
 
 
 def test_a_dry_run_sends_nothing(data: Path) -> None:
@@ -158,7 +192,8 @@ def test_each_reply_to_resolve_maps_to_the_right_result(
 ) -> None:
     client = OperatorClient(data, answer)
     acted = Operator(client).resolve(PARKED, "pay", who="ann", reason="by hand")
-    assert (acted.done, acted.code) == (done, code)
+    assert acted.done == done
+    assert acted.code == code
     # The action is abandoned, so that it cannot take effect later when nobody wants it any more.
     assert len(client.abandoned) == (done is ActionStatus.UNKNOWN)
 
@@ -167,7 +202,8 @@ def test_a_cancel_that_came_too_late_is_refused(data: Path) -> None:
     (acted,) = Operator(OperatorClient(data, outcome(OutcomeKind.COMMITTED))).cancel(
         [PARKED], who="ann"
     )
-    assert (acted.done, acted.code) == (ActionStatus.REFUSED, "E_TOO_LATE")
+    assert acted.done == ActionStatus.REFUSED
+    assert acted.code == "E_TOO_LATE"
     assert exit_code([acted]) == 1
 
 
@@ -220,7 +256,17 @@ def pausing(data: Path) -> Iterator[Operator]:
     tables = SqliteLogTables(DataDirectory(data).log_path, "run")
     with closing(LogStore(tables, "run", 10**12)) as store:
         for removed in ({"saga": "gift_wrap"}, {"service": "fax"}):
-            store.pause(Act("", ActKind.PAUSE, "bob", "retired", NOW_MS, **removed), NOW_MS)
+            store.pause(
+                Act(
+                    transaction="",
+                    kind=ActKind.PAUSE,
+                    who="bob",
+                    reason="retired",
+                    at_ms=NOW_MS,
+                    **removed,
+                ),
+                NOW_MS,
+            )
 
         def ask(calls: list[tuple[str, str, bytes]], _timeout_s: float) -> list[bytes]:
             ((_, method, payload),) = calls
@@ -230,7 +276,8 @@ def pausing(data: Path) -> Iterator[Operator]:
             return [msgspec.msgpack.encode(store.pause(act, NOW_MS))]
 
         client = OperatorClient(data)
-        client.deployment.ask, client.deployment.settings = ask, Settings()
+        client.deployment.settings = Settings()
+        client.deployment.ask = ask
         yield Operator(client)
 
 

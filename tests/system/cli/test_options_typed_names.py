@@ -47,7 +47,8 @@ def test_every_command_with_filters_reports_an_unknown_name(
 def test_a_known_name_without_matches_causes_no_warning(running: Path, command: str) -> None:
     filters = ["--saga", "Return_Items", "--service", "PAYMENT", "--code", "out_of_stock"]
     result = run(*command.split(), *filters, "--data", running)
-    assert (result.exit_code, result.stderr) == (0, "")
+    assert result.exit_code == 0
+    assert result.stderr == ""
 
 
 @pytest.mark.parametrize("command", WITH_FILTERS)

@@ -39,7 +39,8 @@ def test_a_target_without_tables_gets_the_variables_but_no_schema(proved, tmp_pa
     (tmp_path / ".env").write_text("CARD_KEY=sandbox")
     found = proved(BANK)
     assert found["variables"]["CARD_KEY"] == "sandbox"
-    assert (found["setup"].schema, found["setup"].postgres) == (None, None)
+    assert found["setup"].schema is None
+    assert found["setup"].postgres is None
 
 
 def test_a_target_needs_neither_the_extra_nor_a_valid_project(proved, tmp_path, monkeypatch):

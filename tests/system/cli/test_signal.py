@@ -51,4 +51,5 @@ def test_a_misspelt_field_is_named(client: Any, key: str, body: str, error: str)
     "body", ['{"approved": true, "id": 7}', '{"approved": true, "reason": "", "reasons": []}']
 )
 def test_other_unknown_fields_are_ignored_as_in_an_input(client: Any, body: str) -> None:
-    assert (send("order-0", body).exit_code, client.signal.call_count) == (0, 1)
+    assert send("order-0", body).exit_code == 0
+    assert client.signal.call_count == 1

@@ -72,7 +72,8 @@ def test_more_inputs_than_the_in_flight_limit_are_all_submitted(
     keys = [f"k{number}" for number in range(count)]
     result = submit_file(deployment, keys)
     told = [(one["key"], one["status"]) for one in json.loads(result.stdout)["outcomes"]]
-    assert (result.exit_code, told) == (0, [(key, "COMMITTED") for key in keys])
+    assert result.exit_code == 0
+    assert told == [(key, "COMMITTED") for key in keys]
     assert sorted(key for shard in shards for key in shard.submitted) == sorted(keys)
     assert first.refused
 

@@ -24,7 +24,18 @@ LIMIT_S = 0.05
 
 
 def begun(txn: str, saga: str = "order") -> Begun:
-    return Begun(txn, f"key-{txn[-3:]}", b"", saga, 1, b"\x80", NOW, NOW + 1, 1, "tok_order")
+    return Begun(
+        txn,
+        f"key-{txn[-3:]}",
+        fingerprint=b"",
+        saga=saga,
+        version=1,
+        input=b"\x80",
+        began_ms=NOW,
+        deadline_ms=NOW + 1,
+        duration_ms=1,
+        business_key="tok_order",
+    )
 
 
 @pytest.fixture
@@ -40,7 +51,8 @@ def log(tmp_path: Path) -> Iterator[Log]:
 
 @pytest.fixture
 def run(tmp_path: Path):
-    runner, commands = CliRunner(), build_cli("actors.orders:app")
+    runner = CliRunner()
+    commands = build_cli("actors.orders:app")
     return lambda *arguments: runner.invoke(
         commands, ["watch", *arguments, "--data", str(tmp_path / "data")]
     )
@@ -64,10 +76,12 @@ def test_new_records_are_followed_in_their_order(log: Log) -> None:
 
 def test_only_matching_transactions_are_followed(log: Log) -> None:
     with LogFollower(SqliteLogSnapshot(log.path)) as follower:
-        good, bad, parked = log.id(), log.id(), log.id()
+        good = log.id()
+        bad = log.id()
+        parked = log.id()
         log.append(begun(good), begun(bad, "refund"), begun(parked))
         log.append(
-            Decided(bad, Decision.ABORT, NOW, "E_X", "no", "mail", "t", 1),
+            Decided(bad, Decision.ABORT, NOW, "E_X", "no", "mail", "t", attempts=1),
             Decided(parked, Decision.COMMIT, NOW),
             Parked(parked, "notify", "E_X", "no", NOW, "mail"),
         )

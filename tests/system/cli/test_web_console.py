@@ -31,7 +31,8 @@ def run(data, monkeypatch):
 
     SERVED.clear()
     monkeypatch.setattr(web, "_run_console", keep)
-    runner, commands = CliRunner(), build_cli("actors.orders:app")
+    runner = CliRunner()
+    commands = build_cli("actors.orders:app")
     return lambda *arguments, to=data: runner.invoke(
         commands, ["console", "--data", str(to), "--port", "0", *arguments]
     )

@@ -60,29 +60,36 @@ def test_loopback_needs_no_token_by_default(run, data):  # noqa: F811
     result, served = run()
     assert result.exit_code == 0, result.stderr
     assert "http://127.0.0.1:" in result.stdout
-    assert (served["directory"], served["app"]) == (data, "actors.orders:app")
-    assert (served["token"], served["webhooks"]) == (None, {})
+    assert served["directory"] == data
+    assert served["app"] == "actors.orders:app"
+    assert served["token"] is None
+    assert served["webhooks"] == {}
 
 
 def test_other_addresses_need_a_token(run, tmp_path):
     result, served = run("--host", "0.0.0.0")
-    assert (result.exit_code, served) == (2, {})
+    assert result.exit_code == 2
+    assert served == {}
     assert "need a token; give --tokens or --token-file, or set RAYTX_TOKEN" in result.stderr
     (tmp_path / "token").write_text(f"{TOKEN}\n")
     result, served = run("--token-file", str(tmp_path / "token"))
-    assert (result.exit_code, served["token"]) == (0, TOKEN)
+    assert result.exit_code == 0
+    assert served["token"] == TOKEN
     assert TOKEN not in result.output
     result, served = run(RAYTX_TOKEN=TOKEN)
-    assert (result.exit_code, served["token"]) == (0, TOKEN)
+    assert result.exit_code == 0
+    assert served["token"] == TOKEN
 
 
 def test_tokens_and_the_secrets_of_single_sagas_are_read_from_files(run, tmp_path):
-    tokens, secret = tmp_path / "tokens.toml", tmp_path / "secret"
+    tokens = tmp_path / "tokens.toml"
+    secret = tmp_path / "secret"
     tokens.write_text(f'[shop]\nsecret = "{TOKEN}"\nsubmit = ["place_order"]\n')
     secret.write_text(f"{SECRET}\n")
     result, served = run("--tokens", str(tokens), "--webhook-secret-file", f"place_order={secret}")
     assert result.exit_code == 0, result.stderr
-    assert (served["token"], [one.name for one in served["tokens"]]) == (None, ["shop"])
+    assert served["token"] is None
+    assert [one.name for one in served["tokens"]] == ["shop"]
     assert served["webhook_secret"] == {"place_order": SECRET}
 
 
@@ -110,7 +117,8 @@ def test_webhooks_can_cover_all_sagas_or_one(run):
 )
 def test_wrong_options_are_refused(run, arguments, problem):
     result, served = run(*arguments)
-    assert (result.exit_code, served) == (2, {})
+    assert result.exit_code == 2
+    assert served == {}
     assert problem in result.stderr
 
 
@@ -122,5 +130,6 @@ def test_a_missing_requirement_is_named(run, monkeypatch):
 
 def test_origins_and_path_prefix_are_passed_to_the_app(run):
     result, served = run("--allow-origin", "https://shop.example", "--path-prefix", "/shop")
-    assert (served["allowed_origins"], served["path_prefix"]) == (["https://shop.example"], "/shop")
+    assert served["allowed_origins"] == ["https://shop.example"]
+    assert served["path_prefix"] == "/shop"
     assert "/shop  (press Ctrl-C" in result.stdout

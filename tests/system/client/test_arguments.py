@@ -20,9 +20,11 @@ def member_of_enum(text):
 
 @pytest.mark.parametrize("text", [np.str_, Text, member_of_enum])
 def test_subclasses_and_numpy_numbers_count_as_what_they_are(host, text):
-    long, data = np.int64(60_000), {"name": text("ann"), "number": np.int32(7)}
+    long = np.int64(60_000)
+    data = {"name": text("ann"), "number": np.int32(7)}
     handle = host.submit(text("pay"), data, key=text("fee"), deadline_ms=long, wait_ms=long)
-    transaction, operator = text(handle.waiting().answer(long).transaction), Operator(host)
+    transaction = text(handle.waiting().answer(long).transaction)
+    operator = Operator(host)
     query = TransactionQuery(key=text("fee"), limit=np.int64(5), since_ms=long)
     assert [found.key for found in host.transactions(query).answer()] == ["fee"]
     details = {"item": text("a"), "sender": text("bank"), "timeout_s": long, "wait_ms": long}

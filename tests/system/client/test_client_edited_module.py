@@ -135,7 +135,8 @@ def edited(
 @pytest.fixture
 def reload(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     """Restart a deployment with new code; `meanwhile` runs when the client has lost it."""
-    noticed, lost = threading.Event(), GatewayTransport._lost
+    noticed = threading.Event()
+    lost = GatewayTransport._lost
     monkeypatch.setattr(GatewayTransport, "_lost", lambda self: (lost(self), noticed.set()))
 
     def run(
@@ -171,7 +172,8 @@ def test_a_program_whose_module_has_changed_is_told_that_it_is_stale(
     edited, tmp_path: Path, here: str, deployed: str
 ) -> None:
     client, _ = edited(here=here, deployed=deployed)
-    (file := tmp_path / "stays.py").write_text(deployed)
+    file = tmp_path / "stays.py"
+    file.write_text(deployed)
     sys.modules["stays"].__file__ = str(file)
     with pytest.raises(DefiniteError, match=r"This process is stale.*restart") as caught:
         client.submit("stay", {"guest": {"name": "Ida"}, "pets": 1})

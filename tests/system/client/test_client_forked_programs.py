@@ -118,5 +118,6 @@ for name, text in {PROGRAMS}.items():
         check=False,
         env=environment,
     )
-    assert (ended.stderr, ended.returncode) == ("", 0)
+    assert ended.stderr == ""
+    assert ended.returncode == 0
     assert ended.stdout.splitlines() == [f"{name} True" for name in PROGRAMS]

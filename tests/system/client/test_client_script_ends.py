@@ -117,11 +117,13 @@ def ends(tmp_path_factory: pytest.TempPathFactory) -> dict[str, tuple[int, str]]
 def test_a_script_exits_after_its_last_line(ends: dict[str, tuple[int, str]], script: str) -> None:
     code, errors = ends[script]
     if script == "uncaught exception":
-        assert (code, errors.count("Traceback")) == (1, 1)
+        assert code == 1
+        assert errors.count("Traceback") == 1
         assert "E_PENDING" in errors
     elif script == "a thread waits":
         # The thread may or may not have begun to wait for its handle.
-        assert (code, "Traceback" in errors) == (0, False)
+        assert code == 0
+        assert "Traceback" not in errors
     else:
         assert (code, errors.count("\n")) == (0, 1), errors
         assert "1 of this client's requests may not have been accepted (wait)" in errors

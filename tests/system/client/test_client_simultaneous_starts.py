@@ -141,7 +141,8 @@ def test_a_program_that_loses_the_race_to_another_app_gets_an_error_naming_that_
 def test_a_program_starts_the_deployment_itself_if_the_winner_dies_while_starting(
     supervisors: Supervisors, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_record: bool
 ) -> None:
-    directory, record = DataDirectory(tmp_path), starting_again(last_record(tmp_path))
+    directory = DataDirectory(tmp_path)
+    record = starting_again(last_record(tmp_path))
     lock = directory.lock()
     with ChildProcess(["/bin/cat"], stdin=subprocess.PIPE, pass_fds=[lock._fd]) as winner:
         lock.release()

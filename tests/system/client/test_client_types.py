@@ -84,7 +84,8 @@ def test_mypy_finds_exactly_the_wrong_lines(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(ROOT)
-    (program := tmp_path / "program.py").write_text(PROGRAM)
+    program = tmp_path / "program.py"
+    program.write_text(PROGRAM)
     report, _, _ = api.run(["--strict", "--follow-imports=silent", str(program)])
     found = {int(line) for line in re.findall(r"program\.py:(\d+): error", report)}
     lines = enumerate(PROGRAM.splitlines(), start=1)

@@ -48,7 +48,7 @@ def test_a_client_limits_its_pending_submits(occurred) -> None:
         if refusal is None:
             connection.request(
                 f"k{number}",
-                lambda n, k=number: SubmitRequest(n, f"k{k}", "s", INPUT, 0),
+                lambda n, k=number: SubmitRequest(n, f"k{k}", "s", INPUT, duration_ms=0),
                 lambda handle: handle,
             )
         else:
@@ -66,18 +66,21 @@ def test_a_client_limits_its_pending_submits(occurred) -> None:
 def test_a_shard_refuses_submits_beyond_its_limit_without_a_record_or_command(occurred) -> None:
     core = Coordinator({("s", 1): SAGA}, open_max=OPEN_MAX)
     core.take_partitions(dict.fromkeys(range(256), 1), [], 0)
-    refused = logged = 0
+    refused = 0
+    logged = 0
     for first in range(0, FLOOD, BATCH):
         requests = [
-            (ReplyTo("c", n), SubmitRequest(n, f"k{n}", "s", INPUT, 0))
+            (ReplyTo("c", n), SubmitRequest(n, f"k{n}", "s", INPUT, duration_ms=0))
             for n in range(first, first + BATCH)
         ]
         effects = core.submit(requests, 1_000)
         for lookup in effects.lookups:
             answered = core.loaded(lookup, None, 1_000)
-            assert (answered.records, answered.commands) == ([], {})
+            assert answered.records == []
+            assert answered.commands == {}
             ((_, outcome),) = answered.outcomes
-            assert (outcome.status, outcome.code) == (OutcomeStatus.REJECTED, "E_OVERLOADED")
+            assert outcome.status == OutcomeStatus.REJECTED
+            assert outcome.code == "E_OVERLOADED"
             assert outcome.retry_after_ms > 0
             refused += 1
         logged += len(effects.records)

@@ -31,7 +31,8 @@ def _own_connections():
 
 
 def test_copies_share_a_connection_and_survive_their_blocks(host):
-    first, second = copy_of(host), copy_of(copy_of(host))
+    first = copy_of(host)
+    second = copy_of(copy_of(host))
     for client in first, first, second:
         with client:
             client.submit("pay", {})
@@ -40,7 +41,8 @@ def test_copies_share_a_connection_and_survive_their_blocks(host):
 
 
 def test_a_copy_reports_only_its_own_failures(host):
-    first, second = copy_of(host), copy_of(host)
+    first = copy_of(host)
+    second = copy_of(host)
     Operator(host).pause(saga="pay", who="ann", reason="stocktaking")
     with second:
         until(first.submit("pay", {}, key="paused").done)
@@ -51,8 +53,10 @@ def test_a_copy_reports_only_its_own_failures(host):
 @pytest.mark.parametrize("cause", ["refusal", "end of the connection"])
 def test_a_copy_that_closes_while_a_request_fails_reports_it(tmp_path, monkeypatch, cause):
     deployment = SmallDeployment(tmp_path / "data")
-    copy, seen = copies.ClientCopy(str(tmp_path / "data")), []
-    handle, connection = copy.submit("open_books", BOOKS, key="wait"), copy._connection
+    copy = copies.ClientCopy(str(tmp_path / "data"))
+    seen = []
+    handle = copy.submit("open_books", BOOKS, key="wait")
+    connection = copy._connection
     # Until the failure is noted, a hand-over on another thread must find the request unconfirmed.
     outbox = copy._outbox
     monkeypatch.setattr(outbox, "failed", lambda *_: seen.append(outbox._unconfirmed(connection)))
@@ -102,7 +106,8 @@ def test_the_copy_module_still_makes_real_copies():
         assert copying.copy(original) is not original is not copying.deepcopy(original)
     app, flow = copying.deepcopy((shop.app, club.flows[1]))
     assert app.by_service[app.services[0].name] is app.services[0] is not shop.app.services[0]
-    assert (flow.name, flow.run) == ("pay", club.pay)
+    assert flow.name == "pay"
+    assert flow.run == club.pay
 
 
 def test_a_task_can_use_an_app_without_an_import_path(tmp_path, monkeypatch):
@@ -116,7 +121,8 @@ def test_a_task_can_use_an_app_without_an_import_path(tmp_path, monkeypatch):
 
 
 def test_dropped_clients_are_freed_after_their_answers(tmp_path):
-    deployment, threads = SmallDeployment(tmp_path), []
+    deployment = SmallDeployment(tmp_path)
+    threads = []
     for _ in range(3):
         client = connect(tmp_path)
         threads.append(client._connection._thread)

@@ -66,6 +66,7 @@ def test_only_its_own_deployment_on_ray_is_reloaded(
         found = SimpleNamespace(record=record, place=client.deployment.place, owned=is_own, app=1)
         edited_code.follow_edits(found, may_deploy=True)
         (tmp_path / "edited_rates.py").write_text("FEE = 250")
-        found.owned, found.app = False, 2 if is_reloaded else 1
+        found.owned = False
+        found.app = 2 if is_reloaded else 1
         edited_code.follow_edits(found, may_deploy=True)
     assert bool(reloads) == (is_own and is_reloaded) != ("`raytx reload" in caplog.text)

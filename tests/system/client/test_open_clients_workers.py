@@ -41,7 +41,8 @@ if __name__ == "__main__":
 
 
 def test_a_worker_that_ends_normally_loses_no_submit(host, tmp_path, tmp_path_factory):
-    (program := tmp_path_factory.mktemp("program") / "consumer.py").write_text(PROGRAM)
+    program = tmp_path_factory.mktemp("program") / "consumer.py"
+    program.write_text(PROGRAM)
     command = [sys.executable, "-W", "ignore::DeprecationWarning", program, tmp_path]
     ended = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=True)
     keys = {found.key for found in host.transactions().answer()}

@@ -51,7 +51,8 @@ def test_submits_that_wait_for_room_are_handed_over(tmp_path, monkeypatch):
 
 
 def test_only_a_refusal_that_the_program_has_missed_is_raised(host, tmp_path):
-    client, operator = connect(tmp_path), Operator(host)
+    client = connect(tmp_path)
+    operator = Operator(host)
     operator.pause(saga="join", who="ann", reason="stocktaking")
     handles = {key: client.submit("join", {}, key=key) for key in ("read", "retried", "missed")}
     until(lambda: all(handle.done() for handle in handles.values()))
@@ -116,7 +117,8 @@ def test_a_mixed_batch_raises_only_for_requests_that_can_be_sent_again(host, tmp
 def test_a_failure_is_either_raised_or_logged_once(error, is_raised, caplog):
     box = outbox.Outbox()
     box.failed("order", error)
-    assert (box.take_error() is not None, box.take_error()) == (is_raised, None)
+    assert (box.take_error() is not None) == is_raised
+    assert box.take_error() is None
     assert caplog.text.count(f"{error.code} (order)") == (not is_raised)
 
 
@@ -140,7 +142,8 @@ def test_close_takes_a_time_limit_and_logs(unanswered, caplog):
 
 
 def test_a_submit_during_the_hand_over_is_stored_too(host, tmp_path, monkeypatch):
-    arrives, late = outbox._arrives, ["late"]
+    arrives = outbox._arrives
+    late = ["late"]
 
     def arrives_with_a_submit(*arguments):
         if late:

@@ -35,8 +35,10 @@ class Order(BaseModel):
 
 
 class Cards(Service):
-    name, call_ms_max = "cards", 100
-    is_down, charges = False, []
+    name = "cards"
+    call_ms_max = 100
+    is_down = False
+    charges = []
 
     async def prepare_charge(self, call: Call, order: Order) -> None:
         if Cards.is_down:
@@ -84,7 +86,8 @@ async def test_a_repeated_key_starts_nothing(client, saga):
     ids = await asyncio.gather(*(client.start(saga, {}, key="one") for _ in range(5)))
     outcome = await client.lookup(key="one").applied()
     assert {*ids, await client.start(saga, Order(), key="one")} == {outcome.transaction}
-    assert (outcome.committed, len(Cards.charges)) == (True, 1)
+    assert outcome.committed is True
+    assert len(Cards.charges) == 1
 
 
 def test_a_start_outlasts_the_outage_that_aborts_a_submit(client, tmp_path):
@@ -176,9 +179,12 @@ async def test_over_http(client, monkeypatch):
         headers = {"Idempotency-Key": key}
         return await caller(client).post(f"/v1/sagas/buy/starts{query}", json=body, headers=headers)
 
-    first, again = await start("one", {}), await start("one", {})
+    first = await start("one", {})
+    again = await start("one", {})
     outcome = await client.lookup(key="one")
-    assert (first.status_code, again.status_code, outcome.committed) == (202, 202, True)
+    assert first.status_code == 202
+    assert again.status_code == 202
+    assert outcome.committed is True
     assert first.json() == again.json() == {"transaction": outcome.transaction, "key": "one"}
     assert first.headers["location"] == f"/v1/transactions/{outcome.transaction}"
     await client.cancel(key="cancelled")
@@ -189,7 +195,8 @@ async def test_over_http(client, monkeypatch):
     monkeypatch.setattr("raytx.serve.app.ANSWER_S_MAX", 0.2)
     Operator(client).pause(saga="buy", who="ann", reason="stocktaking")
     paused = await start("two", {})
-    assert (paused.status_code, paused.headers["retry-after"]) == (503, "1")
+    assert paused.status_code == 503
+    assert paused.headers["retry-after"] == "1"
 
 
 def test_on_the_command_line(client, tmp_path):
@@ -199,12 +206,16 @@ def test_on_the_command_line(client, tmp_path):
 
     one, two = ({"key": key, "input": {}} for key in ("one", "two"))
     keyless = start(one, {"amount": 1})
-    assert (keyless.exit_code, "needs a key" in keyless.stderr) == (2, True)
+    assert keyless.exit_code == 2
+    assert "needs a key" in keyless.stderr
     assert client.transactions().answer() == []
     started = start(one, two, one)
-    assert (started.exit_code, started.stdout) == (0, "3 transactions: 3 started\n")
+    assert started.exit_code == 0
+    assert started.stdout == "3 transactions: 3 started\n"
     conflict = start(one | {"input": {"amount": 2}}, two, options=["--json"])
     (failure,) = json.loads(conflict.stdout)["failures"]
-    assert (conflict.exit_code, failure["key"], failure["code"]) == (2, "one", "E_KEY_CONFLICT")
+    assert conflict.exit_code == 2
+    assert failure["key"] == "one"
+    assert failure["code"] == "E_KEY_CONFLICT"
     Operator(client).pause(saga="buy", who="ann", reason="stocktaking")
     assert start({"key": "three", "input": {}}, options=["--timeout", "0.2"]).exit_code == 3

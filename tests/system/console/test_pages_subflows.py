@@ -41,7 +41,8 @@ async def discard(tx: Tx, ticket: Ticket) -> None:
     await tx.step(tickets.transact_close, (ticket.id, "discarded"))
 
 
-noting, cooking = Subflow(do=note, undo=None), Subflow(do=cook, undo=discard)
+noting = Subflow(do=note, undo=None)
+cooking = Subflow(do=cook, undo=discard)
 
 
 @Flow.define(services=[noting, cooking], events=[verdict])
@@ -83,7 +84,8 @@ def page(place, path):
 
 def test_pages_of_orders_have_only_the_children_whose_order_does_not_match(place):
     with open_log(place) as log:
-        keys, after = [], None
+        keys = []
+        after = None
         while found := find_orders(log, TransactionQuery(limit=1, after=after)):
             keys.append(found[0].key)
             after = found[0].transaction
@@ -133,7 +135,8 @@ def test_a_failure_counts_once(place):
 def test_a_step_says_what_has_become_of_its_changes(place, key, stored, shown):
     view = json.loads(raytx(place, "show", key, "--json"))
     assert [step["state"] for step in view["steps"]] == stored
-    text, html = raytx(place, "show", key), page(place, f"/transactions/{view['transaction']}")
+    text = raytx(place, "show", key)
+    html = page(place, f"/transactions/{view['transaction']}")
     rows = [line for line in text.splitlines() if line.startswith(("note ", "cook "))]
     assert [row.split()[-1] for row in rows] == shown
     for word in "PREPARED", " held", "note: ROLLED_BACK":

@@ -82,7 +82,8 @@ def test_a_search_with_many_matches_links_to_all_of_them(client, monkeypatch):
 
 def test_the_console_and_the_command_list_values_without_secrets(client):
     words = ["list", "--data", str(client.deployment.data_dir)]
-    page, plain = get(client, "/transactions").text, CliRunner().invoke(cli, [*words, "--json"])
+    page = get(client, "/transactions").text
+    plain = CliRunner().invoke(cli, [*words, "--json"])
     assert "<script>alert" not in page
     for text in (unescape(page), CliRunner().invoke(cli, words).stdout, plain.stdout):
         assert '"invoice": "INV-A-1"' in text
@@ -100,4 +101,5 @@ async def test_the_http_api_lists_small_values_to_callers_who_may_look_up(client
     http = httpx2.AsyncClient(transport=transport, base_url=URL, headers=headers)
     listed = (await http.get("/v1/transactions/search")).json()["transactions"]
     values = {one["key"]: one["value"]["invoice"] for one in listed if "value" in one}
-    assert (len(listed), values) == (4, dict.fromkeys(keys, "INV-A-1"))
+    assert len(listed) == 4
+    assert values == dict.fromkeys(keys, "INV-A-1")

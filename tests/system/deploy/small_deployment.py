@@ -63,7 +63,8 @@ class Shard:
 
     async def exchange(self, payload: bytes) -> bytes:
         batch = msgspec.msgpack.decode(payload, type=ClientBatch)
-        admitted, told = [], []
+        admitted = []
+        told = []
         for one in batch.submits:
             if self.is_full(len(admitted)):
                 self.refused.append(one.key)
@@ -127,11 +128,13 @@ class SmallDeployment:
         answers_all: bool = False,
         **more: Any,
     ) -> None:
-        self.directory, self.unused = DataDirectory(data), threading.Event()
+        self.directory = DataDirectory(data)
+        self.unused = threading.Event()
         self.directory.prepare()
         self._lock = self.directory.lock()
         self.ways = Ways(shards, answers_all=answers_all)
-        self._keeper, self._users = keeper, []
+        self._keeper = keeper
+        self._users = []
         self.gateway = self._open_gateway()
         record = {
             "schema": DIRECTORY_SCHEMA,

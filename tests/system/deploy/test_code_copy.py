@@ -181,7 +181,8 @@ def test_files_beside_the_code_are_reachable_through_dunder_file_but_not_copied(
 
 @pytest.mark.slow
 def test_the_code_copy_is_private_and_replaces_earlier_copies(tmp_path: Path) -> None:
-    project, data = lay_out(tmp_path / "project", {"shop.py": APP}), tmp_path / "data"
+    project = lay_out(tmp_path / "project", {"shop.py": APP})
+    data = tmp_path / "data"
     first = deploy(data, "shop:app", project)
     modes = {
         path.stat().st_mode & 0o777 for path in (data / "code").rglob("*") if not path.is_symlink()
@@ -226,7 +227,8 @@ def test_an_app_that_cannot_be_imported_leaves_no_copy(tmp_path: Path) -> None:
 
 def test_apps_that_ship_with_raytx_are_not_copied(tmp_path: Path) -> None:
     code = deploy(tmp_path / "data", "raytx.actors.shop:app", tmp_path)
-    assert (code.entries, code.files) == ([], {})
+    assert code.entries == []
+    assert code.files == {}
     assert code.sagas
 
 

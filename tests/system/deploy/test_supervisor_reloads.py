@@ -78,8 +78,10 @@ def crash(directory: DataDirectory) -> DeploymentRecord:
 def test_a_crashed_supervisor_is_restarted_until_it_serves_its_deployed_code(
     tmp_path: Path,
 ) -> None:
-    (shop := tmp_path / "project/shop.py").parent.mkdir()
-    (needed := tmp_path / "needed").touch()
+    shop = tmp_path / "project/shop.py"
+    shop.parent.mkdir()
+    needed = tmp_path / "needed"
+    needed.touch()
     shop.write_text(APP + f"open({str(needed)!r}).close()\n")
     with supervised(shop, tmp_path / "data") as directory:
         shop.write_text(APP.replace("old", "edited"))
@@ -90,15 +92,18 @@ def test_a_crashed_supervisor_is_restarted_until_it_serves_its_deployed_code(
         assert directory.running().state == "starting"
         needed.touch()
         second = next_run(directory, first)
-        assert (second.namespace, second.crash) == ("old", "the supervisor was killed by signal 9")
+        assert second.namespace == "old"
+        assert second.crash == "the supervisor was killed by signal 9"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("action", ["down", "up", "delete", "SIGTERM"])
 @pytest.mark.gate_sample(1)
 def test_restarts_end_when_the_operator_takes_over(action: str, tmp_path: Path) -> None:
-    (shop := tmp_path / "project/shop.py").parent.mkdir()
-    (needed := tmp_path / "needed").touch()
+    shop = tmp_path / "project/shop.py"
+    shop.parent.mkdir()
+    needed = tmp_path / "needed"
+    needed.touch()
     shop.write_text(APP + f"open({str(needed)!r}).close()\n")
     with supervised(shop, tmp_path / "data") as directory:
         needed.unlink()
@@ -106,7 +111,8 @@ def test_restarts_end_when_the_operator_takes_over(action: str, tmp_path: Path) 
         if action == "up":
             shop.write_text(APP.replace("old", "repaired"))
             record, guardian = bring_up(directory, "shop:app", Settings())
-            assert (record.namespace, record.crash) == ("repaired", "")
+            assert record.namespace == "repaired"
+            assert record.crash == ""
             assert bring_down(directory)
             assert guardian.wait() == 0
         elif action == "down":
@@ -121,12 +127,14 @@ def test_restarts_end_when_the_operator_takes_over(action: str, tmp_path: Path) 
 
 @pytest.mark.slow
 def test_a_restart_never_deploys_edits_in_place_of_a_lost_copy(tmp_path: Path) -> None:
-    (shop := tmp_path / "project/shop.py").parent.mkdir()
+    shop = tmp_path / "project/shop.py"
+    shop.parent.mkdir()
     shop.write_text(APP)
     with supervised(shop, tmp_path / "data") as directory:
         shop.write_text(APP.replace("old", "edited"))
         shutil.rmtree(directory.path / "code" / directory.running().code)
-        first, log = crash(directory), directory.path / "logs/keeper.log"
+        first = crash(directory)
+        log = directory.path / "logs/keeper.log"
         until(lambda: "have changed" in log.read_text() or directory.running().run != first.run)
         shop.write_text(APP)
         assert next_run(directory, first).namespace == "old"
@@ -134,7 +142,8 @@ def test_a_restart_never_deploys_edits_in_place_of_a_lost_copy(tmp_path: Path) -
 
 @pytest.mark.variant
 def test_an_unexpected_error_restarts_the_supervisor(tmp_path: Path) -> None:
-    (shop := tmp_path / "project/shop.py").parent.mkdir()
+    shop = tmp_path / "project/shop.py"
+    shop.parent.mkdir()
     shop.write_text(APP + "import signal\nsignal.signal(signal.SIGHUP, lambda *_: 1 / 0)\n")
     with supervised(shop, tmp_path / "data") as directory:
         first = directory.running()
@@ -147,7 +156,8 @@ def test_an_unexpected_error_restarts_the_supervisor(tmp_path: Path) -> None:
 
 @pytest.mark.variant
 def test_a_stop_request_counts_even_if_the_app_swallows_it(tmp_path: Path) -> None:
-    (shop := tmp_path / "project/shop.py").parent.mkdir()
+    shop = tmp_path / "project/shop.py"
+    shop.parent.mkdir()
     swallows = """
 import contextlib, signal, sys
 if "--crash" in sys.argv:
@@ -163,10 +173,12 @@ if "--crash" in sys.argv:
 
 @pytest.mark.slow
 def test_reloads_still_work_after_a_request_could_not_be_read(tmp_path: Path) -> None:
-    (shop := tmp_path / "project/shop.py").parent.mkdir()
+    shop = tmp_path / "project/shop.py"
+    shop.parent.mkdir()
     shop.write_text(APP)
     with supervised(shop, tmp_path / "data") as directory:
-        (wanted := directory.path / "code/wanted").symlink_to("wanted")
+        wanted = directory.path / "code/wanted"
+        wanted.symlink_to("wanted")
         os.kill(directory.running().owner.pid, RELOAD_SIGNAL)
         until(wanted.is_symlink, False)
         shop.write_text(APP.replace("old", "newer"))
@@ -174,9 +186,11 @@ def test_reloads_still_work_after_a_request_could_not_be_read(tmp_path: Path) ->
 
 
 def test_down_waits_for_a_start_that_has_no_record_yet(tmp_path: Path) -> None:
-    (shop := tmp_path / "project/shop.py").parent.mkdir()
+    shop = tmp_path / "project/shop.py"
+    shop.parent.mkdir()
     shop.write_text(APP)
-    (directory := DataDirectory(tmp_path / "data")).prepare()
+    directory = DataDirectory(tmp_path / "data")
+    directory.prepare()
     lock = directory.lock()
     with ExitStack() as stack:
 
@@ -191,7 +205,8 @@ def test_down_waits_for_a_start_that_has_no_record_yet(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_deployment_stops_once_its_directory_is_deleted(tmp_path: Path) -> None:
-    (shop := tmp_path / "project/shop.py").parent.mkdir()
+    shop = tmp_path / "project/shop.py"
+    shop.parent.mkdir()
     shop.write_text(APP)
     with supervised(shop, tmp_path / "data") as directory:
         first = directory.running()
@@ -211,7 +226,8 @@ def test_a_deployment_stops_once_its_directory_is_deleted(tmp_path: Path) -> Non
 def test_an_unavailable_directory_or_a_local_folder_does_not_count_as_deleted(
     tmp_path: Path,
 ) -> None:
-    (place := DataDirectory(tmp_path / "data")).prepare()
+    place = DataDirectory(tmp_path / "data")
+    place.prepare()
     lock = place.lock()
     away = place.path.rename(tmp_path / "away")
     assert not place.notice_deletion(lock)
@@ -254,7 +270,9 @@ def test_broken_code_leaves_the_running_deployment_alone(
         reload_code(directory)
     after = directory.running()
     assert after is not None
-    assert (after.state, after.namespace, after.code) == ("serving", "old", before.code)
+    assert after.state == "serving"
+    assert after.namespace == "old"
+    assert after.code == before.code
 
 
 @pytest.mark.variant
@@ -268,7 +286,9 @@ def test_a_supervisor_loads_new_code_only_on_request(directory: DataDirectory, s
     shop.write_text(APP.replace("old", "newer"))
     os.kill(first.servers["head"], signal.SIGKILL)
     second = next_run(directory, first)
-    assert (second.namespace, second.code, second.owner) == ("old", first.code, first.owner)
+    assert second.namespace == "old"
+    assert second.code == first.code
+    assert second.owner == first.owner
 
     assert reload_code(directory).is_changed
     third = directory.running()
@@ -285,8 +305,10 @@ def test_a_supervisor_loads_new_code_only_on_request(directory: DataDirectory, s
 
 @pytest.mark.slow
 def test_a_restore_is_noted_when_up_replaces_a_crashed_deployment(tmp_path: Path) -> None:
-    (shop := tmp_path / "project/shop.py").parent.mkdir()
-    (needed := tmp_path / "needed").touch()
+    shop = tmp_path / "project/shop.py"
+    shop.parent.mkdir()
+    needed = tmp_path / "needed"
+    needed.touch()
     shop.write_text(APP + f"open({str(needed)!r}).close()\n")
     with supervised(shop, tmp_path / "data") as directory:
         directory.create_stores(())
@@ -300,7 +322,8 @@ def test_a_restore_is_noted_when_up_replaces_a_crashed_deployment(tmp_path: Path
 
 @pytest.mark.slow
 def test_a_client_finds_the_copy_of_an_app_that_has_an_old_import_name(tmp_path: Path) -> None:
-    (shop := tmp_path / "project/actors/trips.py").parent.mkdir(parents=True)
+    shop = tmp_path / "project/actors/trips.py"
+    shop.parent.mkdir(parents=True)
     shop.write_text(APP)
     client = """
 from raytx.deploy.connection.attachment import app_to_start, place_at

@@ -16,7 +16,10 @@ class StrictProvider:
     """Limits the length of keys, rejects a known key with another request, and loses answers."""
 
     def __init__(self, lost):
-        self.lost, self.charges, self.answers, self.rejections = dict(lost), {}, {}, []
+        self.lost = dict(lost)
+        self.charges = {}
+        self.answers = {}
+        self.rejections = []
 
     async def charge(self, idempotency_key, **request):
         return await self._serve(self._charge, idempotency_key, request)
@@ -36,7 +39,8 @@ class StrictProvider:
         first, answer = self.answers[key]
         if first != request:
             self._reject("another request")
-        if self.lost.get(kind := apply.__name__[1:]):
+        kind = apply.__name__[1:]
+        if self.lost.get(kind):
             self.lost[kind] -= 1
             raise ConnectionError
         return answer
@@ -91,13 +95,15 @@ def states(provider):
 def test_a_charge_whose_answers_are_lost_is_made_once():
     provider = StrictProvider({"charge": 2})
     order(provider).expect("COMMITTED")
-    assert (states(provider), provider.refunds()) == (["paid", "paid"], [])
+    assert states(provider) == ["paid", "paid"]
+    assert provider.refunds() == []
 
 
 def test_a_declined_card_gets_no_refund():
     provider = StrictProvider({})
     order(provider, card="declined").expect("ABORTED", "DECLINED")
-    assert (states(provider), provider.refunds()) == ([], [])
+    assert states(provider) == []
+    assert provider.refunds() == []
 
 
 def test_the_refund_of_an_answered_charge_keeps_its_key():
@@ -123,8 +129,10 @@ def test_a_charge_may_arrive_after_its_first_refund_or_never(fault, last):
 
 
 async def test_an_answered_charge_that_is_not_found_is_an_error():
-    page, call = load(SOURCE), Call("key", "request", 1, "t", "charge")
-    cards, charge = page.InstantCards(StrictProvider({})), page.Charge(card="visa", amount_minor=5)
+    page = load(SOURCE)
+    call = Call("key", "request", attempt=1, transaction="t", step="charge")
+    cards = page.InstantCards(StrictProvider({}))
+    charge = page.Charge(card="visa", amount_minor=5)
     with pytest.raises(RuntimeError, match="not_found"):
         await cards.rollback_charge(call, charge, page.Payment(id="1"))
 
@@ -138,13 +146,17 @@ async def test_an_answered_charge_that_is_not_found_is_an_error():
     ],
 )
 async def test_the_provider_rejects_the_mistakes_that_the_page_names(right, wrong, rejection):
-    page, key = load(SOURCE.replace(right, wrong)), f"{'0' * 32}-charge"
-    cards, charge = page.InstantCards(StrictProvider({})), page.Charge(card="visa", amount_minor=5)
+    page = load(SOURCE.replace(right, wrong))
+    key = f"{'0' * 32}-charge"
+    cards = page.InstantCards(StrictProvider({}))
+    charge = page.Charge(card="visa", amount_minor=5)
 
     async def charge_twice_and_refund():
         for attempt in (1, 2):
             await cards.prepare_charge(Call(key, f"{key}-prepare", attempt, "t", "charge"), charge)
-        await cards.rollback_charge(Call(key, f"{key}-rollback", 1, "t", "charge"), charge, None)
+        await cards.rollback_charge(
+            Call(key, f"{key}-rollback", attempt=1, transaction="t", step="charge"), charge, None
+        )
 
     with pytest.raises(ValueError, match=rejection):
         await charge_twice_and_refund()

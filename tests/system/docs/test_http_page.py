@@ -55,7 +55,7 @@ def test_the_request_in_the_manual_is_the_one_that_is_sent() -> None:
         transport=httpx2.MockTransport(participant),
     )
     transaction, _, step = message["key"].partition("-")
-    command = Command(transaction, step, Kind.PREPARE, 1, 1, "redeem")
+    command = Command(transaction, step, Kind.PREPARE, attempt=1, epoch=1, operation="redeem")
     asyncio.run(service.bound["redeem"].call_external(command, JsonObject(message["request"])))
     assert sent[0].content == body.encode()
     assert (

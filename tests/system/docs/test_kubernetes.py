@@ -38,7 +38,8 @@ def test_a_mistake_is_found(right: str, wrong: str) -> None:
 @pytest.mark.skipif(not shutil.which("docker-compose"), reason="needs docker-compose")
 @pytest.mark.parametrize("key", ["healthcheck", "health_check"])
 def test_compose_accepts_the_file_but_no_misspelt_key(key: str, tmp_path) -> None:
-    (path := tmp_path / "compose.yaml").write_text(COMPOSE.replace("healthcheck", key))
+    path = tmp_path / "compose.yaml"
+    path.write_text(COMPOSE.replace("healthcheck", key))
     command = ["docker-compose", "--file", path, "config", "--quiet"]
     environment = os.environ | {"RAYTX_DATA": "postgresql://shop@db/orders"}
     done = subprocess.run(command, env=environment, capture_output=True, check=False)

@@ -20,7 +20,7 @@ def send(url: str, kind: Kind, step: str, amount: int = 300, secret: str = OLD):
     """Send one message; each runs on an event loop of its own."""
     service = HttpService("loyalty", url, operations=["redeem"], secret=secret)
     request = JsonObject({"customer": "ann", "amount": amount})
-    command = Command("t", step, kind, 1, 1, "redeem")
+    command = Command("t", step, kind, attempt=1, epoch=1, operation="redeem")
     found = asyncio.run(service.bound["redeem"].call_external(command, request))
     return found.root if isinstance(found, JsonObject) else found
 

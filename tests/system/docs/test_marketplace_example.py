@@ -15,7 +15,8 @@ from marketplace_example import FOLDER, order, write_copy
 from raytx.cli.main import cli
 from raytx.testing import given
 
-YES, NO = {"approved": True}, {"approved": False}
+YES = {"approved": True}
+NO = {"approved": False}
 SOLD = {"lamp-1": "sold", "vase-1": "sold", "desk-1": "sold"}
 # The text to replace, its replacement, and mypy's error code
 MISTAKES = {
@@ -45,7 +46,8 @@ def placed(market):
 
 
 def assert_no_hold(ended):
-    assert (ended.stored("stock"), ended.stored("cards")) == ({}, {})
+    assert ended.stored("stock") == {}
+    assert ended.stored("cards") == {}
     assert set(ended.steps().values()) <= {"ROLLED_BACK", "REFUSED"}
 
 
@@ -53,13 +55,15 @@ def test_a_small_order_has_a_step_for_each_seller_and_goes_by_courier(placed):
     ended = placed().expect("COMMITTED")
     assert ended.steps() == dict.fromkeys(["reserve", "reserve.2", "charge", "book"], "COMMITTED")
     assert ended.value().tracking == "courier-GB"
-    assert (ended.stored("stock"), ended.stored("cards")) == (SOLD, {"plain": 4_000})
+    assert ended.stored("stock") == SOLD
+    assert ended.stored("cards") == {"plain": 4_000}
 
 
 def test_the_postal_service_delivers_where_the_courier_does_not(placed):
     ended = placed(country="IE").expect("COMMITTED", **{"book.2": "COMMITTED"})
     assert ended.value().tracking == "post-IE"
-    assert (ended.stored("courier"), ended.stored("post")) == ({}, {"parcels/IE": 1})
+    assert ended.stored("courier") == {}
+    assert ended.stored("post") == {"parcels/IE": 1}
 
 
 def test_an_order_that_both_carriers_refuse_leaves_no_hold(placed):
@@ -70,7 +74,8 @@ def test_an_item_is_sold_once(market, placed):
     later = timedelta(minutes=1)
     ended = placed().submitted(market.checkout, order(card="other"), key="late", after=later).run()
     ended.expect("late", "ABORTED", "SOLD_OUT")
-    assert (ended.stored("stock"), ended.stored("cards")) == (SOLD, {"plain": 4_000})
+    assert ended.stored("stock") == SOLD
+    assert ended.stored("cards") == {"plain": 4_000}
 
 
 def test_a_refused_verification_leaves_no_hold(market, placed):
@@ -91,7 +96,8 @@ def test_a_verified_order_is_approved_after_two_days_and_a_power_failure(market,
         .expect("COMMITTED")
     )
     assert ended.signals == ["ACCEPTED", "ACCEPTED"]
-    assert (ended.stored("stock"), ended.stored("cards")) == (SOLD, {"3ds": 120_000})
+    assert ended.stored("stock") == SOLD
+    assert ended.stored("cards") == {"3ds": 120_000}
 
 
 def test_a_rejected_order_leaves_no_hold(market, placed):

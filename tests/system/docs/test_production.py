@@ -13,7 +13,8 @@ UNIT = block_with("[Service]").replace("/opt/shop/venv", sys.prefix)
 
 
 def complaints(unit, folder):
-    (path := folder / "shop.service").write_text(unit)
+    path = folder / "shop.service"
+    path.write_text(unit)
     command = ["systemd-analyze", "verify", path]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     # A misspelt option is only a warning, and the machine's other units may have their own.

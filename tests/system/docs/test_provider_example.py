@@ -78,7 +78,8 @@ class SlowProvider:
     """Applies each idempotency key once, and answers only when two calls are running."""
 
     def __init__(self):
-        self.effects, self._both = {}, asyncio.Barrier(2)
+        self.effects = {}
+        self._both = asyncio.Barrier(2)
 
     async def _apply(self, effect, idempotency_key):
         await self._both.wait()
@@ -97,9 +98,11 @@ class SlowProvider:
 
 @pytest.mark.parametrize(("finish", "effect"), [("commit", "capture"), ("rollback", "void")])
 async def test_simultaneous_calls_with_one_key_take_effect_once(finish, effect):
-    cards, provider = types.ModuleType("guide_cards"), SlowProvider()
+    cards = types.ModuleType("guide_cards")
+    provider = SlowProvider()
     exec(SOURCE, vars(cards))
-    service, charge = cards.Cards(provider), cards.Charge(card="tok_1", amount_minor=5)
+    service = cards.Cards(provider)
+    charge = cards.Charge(card="tok_1", amount_minor=5)
 
     async def twice(part, *arguments):
         handler = getattr(service, f"{part}_charge")

@@ -120,7 +120,8 @@ def test_the_navigation_lists_every_page() -> None:
 def test_the_markdown_matches_the_docstrings() -> None:
     command = [sys.executable, ROOT / "docs/python_reference.py", "--check"]
     checked = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (checked.returncode, checked.stdout + checked.stderr) == (0, "")
+    assert checked.returncode == 0
+    assert checked.stdout + checked.stderr == ""
 
 
 def test_every_public_name_has_a_section(sections: dict[str, set[str]]) -> None:

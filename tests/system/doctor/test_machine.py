@@ -57,7 +57,8 @@ def test_the_command_prints_json_and_exits_with_1_on_a_failed_check(tmp_path: Pa
     found = json.loads(bad.stdout)
     assert not found["ok"]
     (finding,) = [Diagnosis(**one) for one in found["checks"] if one["check"] == "data directory"]
-    assert (finding.health, finding.do) == ("bad", "name a directory")
+    assert finding.health == "bad"
+    assert finding.do == "name a directory"
 
 
 def test_the_command_shows_a_table(tmp_path: Path) -> None:

@@ -17,7 +17,8 @@ class Namesake(SerializableService):
         super().__init__()
 
     def transact_reserve(self, state: State, order: Order) -> None:
-        state[f"sku/{order.number}"] = state[f"account/{order.number}"] = "reserved"
+        state[f"sku/{order.number}"] = "reserved"
+        state[f"account/{order.number}"] = "reserved"
 
 
 async def place_order(tx: Tx, order: Order) -> None:

@@ -23,13 +23,13 @@ class Deployment:
     def __init__(
         self, knee, *, closed=None, refuses=False, keeps_up=True, worse_after=1_000, stalls=False
     ):
-        self.knee, self.closed, self.refuses, self.keeps_up = (
-            knee,
-            closed or knee,
-            refuses,
-            keeps_up,
-        )
-        self.worse_after, self.stalls, self.plans = worse_after, stalls, []
+        self.knee = knee
+        self.closed = closed or knee
+        self.refuses = refuses
+        self.keeps_up = keeps_up
+        self.worse_after = worse_after
+        self.stalls = stalls
+        self.plans = []
         self.slower = 0.9
 
     def run(self, plan):
@@ -113,7 +113,9 @@ def test_search_steps_last_the_requested_time():
     deployment = Deployment(100)
     search(deployment, duration_s=3.0, warm_up_s=2.0)
     closed, *opened = deployment.plans
-    assert (closed.duration_s, closed.warm_up_s, closed.arrivals) == (3.0, 2.0, None)
+    assert closed.duration_s == 3.0
+    assert closed.warm_up_s == 2.0
+    assert closed.arrivals is None
     assert {plan.arrivals.duration_s for plan in opened} == {5.0}
     assert len({plan.arrivals.seed for plan in opened}) == len(opened)
     for plan in deployment.plans:

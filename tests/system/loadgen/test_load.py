@@ -31,7 +31,10 @@ class Client:
     """A client of an in-process shop; `seen` lists the keys, and `at` hooks into a given call."""
 
     def __init__(self, shop: Shop, at: dict) -> None:
-        self._shop, self._at, self.seen, self.order_ids = shop, at, [], []
+        self._shop = shop
+        self._at = at
+        self.seen = []
+        self.order_ids = []
         self.deployment = SimpleNamespace(
             app=shop.app,
             settings=Settings(),
@@ -59,7 +62,9 @@ class Run:
     """The console output of a run, and the keys that it submitted."""
 
     def __init__(self, path, monkeypatch, **at) -> None:
-        self.path, self.console, self.at = path, Console(file=io.StringIO(), width=200), {}
+        self.path = path
+        self.console = Console(file=io.StringIO(), width=200)
+        self.at = {}
         self.keys: list[str] = []
         monkeypatch.setattr(load, "connect", self._connect)
 
@@ -68,7 +73,8 @@ class Run:
         shop = Shop(self.path, incarnation=f"shard-{time.time_ns()}")
         shop.now_ms = time.time_ns() // 1_000_000
         client = Client(shop, self.at)
-        self.keys, self.order_ids = client.seen, client.order_ids
+        self.keys = client.seen
+        self.order_ids = client.order_ids
         try:
             yield client
         finally:
@@ -107,7 +113,8 @@ def test_the_next_run_uses_new_samples_even_if_most_earlier_samples_were_refused
     own = {"workload": "actors.orders:place_order", "orders": 40}
     run.at = dict.fromkeys(range(9, 41), raises(DefiniteError("E_TOO_LARGE", "refused")))
     assert run.load(**own).to_json()["rejected"] == 32
-    placed, run.at = set(run.order_ids), {}
+    placed = set(run.order_ids)
+    run.at = {}
     summary = run.load(**own)
     assert summary.check.ok
     assert len(placed) == len(set(run.order_ids)) == 40
@@ -148,7 +155,8 @@ def _notes_at_the_end(_plan, _run, history, pipe):
 @pytest.mark.variant
 def test_drivers_write_their_histories_when_a_run_is_interrupted(tmp_path, monkeypatch):
     monkeypatch.setattr(place, "_work", _notes_at_the_end)
-    plan, history = LoadPlan(data=tmp_path, app="a:b", processes=1), tmp_path / "history"
+    plan = LoadPlan(data=tmp_path, app="a:b", processes=1)
+    history = tmp_path / "history"
     with pytest.raises(KeyboardInterrupt), place.driver_processes(plan, "run", [history]):
         raise KeyboardInterrupt
     assert history.read_text() == "noted"
@@ -208,17 +216,17 @@ def test_faults_begin_with_the_first_outcome(tmp_path):
     DataDirectory(tmp_path).write_record(
         DeploymentRecord(
             DIRECTORY_SCHEMA,
-            1,
-            "serving",
-            "space",
-            "run",
-            "a:b",
-            [],
-            {},
-            this_process(),
-            False,
-            ["inventory"],
-            1,
+            protocol=1,
+            state="serving",
+            namespace="space",
+            run="run",
+            app="a:b",
+            app_path=[],
+            settings={},
+            owner=this_process(),
+            keeper=False,
+            services=["inventory"],
+            shards=1,
         )
     )
     deployment = SimpleNamespace(

@@ -35,9 +35,11 @@ def load(tmp_path, monkeypatch):
 
 def test_every_kind_of_wait_gets_its_event(load):
     code, result = load("waiting", "admit=true", 'guest={"number": 3}', "leave")
-    assert (code, result["committed"]) == (0, 2)
+    assert code == 0
+    assert result["committed"] == 2
     code, result = load("waiting", "admit=false")
-    assert (code, result["aborted_by_code"]) == (0, {"TURNED_AWAY": 2})
+    assert code == 0
+    assert result["aborted_by_code"] == {"TURNED_AWAY": 2}
 
 
 def test_a_missing_event_is_named(load):

@@ -22,7 +22,9 @@ class Desk(SerializableService):
 
 
 desk = Desk()
-admit, guest, leave = Event("admit", bool), Event("guest", Visit), Event("leave", None)
+admit = Event("admit", bool)
+guest = Event("guest", Visit)
+leave = Event("leave", None)
 
 
 async def waits(tx: Tx, visit: Visit) -> None:

@@ -15,7 +15,8 @@ UNTIDY = "export URL='postgresql:///a?b=c#d' # ours\n\n# x=1\n  NAME = \"Zoë B\
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 @pytest.mark.parametrize("text", [CLEAN, UNTIDY], ids=["clean", "untidy"])
 def test_every_style_of_env_file_gives_the_same_variables(tmp_path, text, newline, encoding):
-    (file := tmp_path / ".env").write_text(text, encoding, newline=newline)
+    file = tmp_path / ".env"
+    file.write_text(text, encoding, newline=newline)
     with patch.dict(os.environ, {"SET": "shell"}, clear=True):
         load_env(file)
         assert dict(os.environ) == {"URL": "postgresql:///a?b=c#d", "NAME": "Zoë B", "SET": "shell"}

@@ -34,4 +34,5 @@ def test_a_mistake_in_the_table_is_named(tmp_path, text, problem):
 def test_the_schema_is_relative_to_the_project_and_an_option_replaces_the_migration(tmp_path):
     assert read(tmp_path, "app = 'a:b'\nschema = 'sql'").schema == tmp_path / "sql"
     project = read(tmp_path, "migrate = 'up'", app="a:b", schema=Path("other"))
-    assert (project.schema, project.migrate) == (Path("other"), "")
+    assert project.schema == Path("other")
+    assert project.migrate == ""

@@ -118,7 +118,9 @@ def test_every_method_of_the_client_names_the_field(client, body, field) -> None
         lambda: client.signal(changed, body, key="open"),
     ):
         error = error_of(call)
-        assert (error.code, error.field, error.is_missing) == ("E_INVALID_INPUT", field, False)
+        assert error.code == "E_INVALID_INPUT"
+        assert error.field == field
+        assert error.is_missing is False
         assert response_to(error).json().get("field", "") == field
 
 
@@ -140,7 +142,8 @@ def test_every_method_of_the_client_names_the_field(client, body, field) -> None
 )
 def test_an_error_names_its_argument_and_says_whether_it_exists(client, call, field, is_missing):
     error = error_of(lambda: call(client))
-    assert (error.field, error.is_missing) == (field, is_missing)
+    assert error.field == field
+    assert error.is_missing == is_missing
 
 
 @pytest.mark.parametrize(
@@ -149,12 +152,14 @@ def test_an_error_names_its_argument_and_says_whether_it_exists(client, call, fi
 )
 def test_a_failed_or_unknown_query_blames_no_member_of_the_body(http, query, status) -> None:
     answer = http.post(f"/v1/services/{query}", json={})
-    assert (answer.status_code, answer.json().get("field")) == (status, None)
+    assert answer.status_code == status
+    assert answer.json().get("field") is None
 
 
 def test_missing_results_are_gone_and_not_worth_a_retry() -> None:
     answer = response_to(MissingResultsError("its value has been erased"))
-    assert (answer.status_code, answer.json()["code"]) == (410, "E_RESULTS_MISSING")
+    assert answer.status_code == 410
+    assert answer.json()["code"] == "E_RESULTS_MISSING"
     assert "retry-after" not in answer.headers
 
 

@@ -90,7 +90,8 @@ async def test_the_http_api_pages_through_the_transactions_of_a_label(http) -> N
 )
 async def test_the_http_api_never_ignores_a_bad_filter(http, parameters, field) -> None:
     answer = await http.get(f"/v1/transactions/search?{parameters}")
-    assert (answer.is_client_error, answer.json()["field"]) == (True, field)
+    assert answer.is_client_error is True
+    assert answer.json()["field"] == field
 
 
 def test_commands_filter_by_label_and_redact_secret_labels(client) -> None:

@@ -52,7 +52,12 @@ class Log:
         self._store = LogStore(
             SqliteLogTables(self.directory.log_path, "run"), "run", 7 * 24 * 3_600_000
         )
-        self._store.take(TakeRequest(1, 0, "first", [7], 1, "run"), BEGAN_MS)
+        self._store.take(
+            TakeRequest(
+                schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+            ),
+            BEGAN_MS,
+        )
         self._appends = 0
 
     def decide(self, *numbers, saga="open_books"):
@@ -66,7 +71,18 @@ class Log:
             )
         ]
         envelopes = [EpochRecord(1, record) for record in records]
-        self._store.append([AppendRequest(1, 0, "first", self._appends, envelopes)], BEGAN_MS)
+        self._store.append(
+            [
+                AppendRequest(
+                    schema=1,
+                    shard=0,
+                    incarnation="first",
+                    sequence=self._appends,
+                    records=envelopes,
+                )
+            ],
+            BEGAN_MS,
+        )
 
     def close(self):
         self._store.close()
@@ -115,7 +131,8 @@ async def test_only_outcomes_decided_after_the_first_start_are_sent(log, receive
     assert event["type"] == "transaction.committed"
     assert event["saga"] == "open_books"
     assert event["timestamp"] == "2025-11-22T18:40:01.000Z"
-    assert (event["data"]["status"], event["data"]["key"]) == ("COMMITTED", "tok_key_1")
+    assert event["data"]["status"] == "COMMITTED"
+    assert event["data"]["key"] == "tok_key_1"
     signed = Signer(SECRET).headers(
         event["data"]["transaction"], int(headers["webhook-timestamp"]), body
     )
@@ -289,8 +306,10 @@ async def test_outcomes_that_wait_for_a_service_do_not_delay_other_outcomes(
 
 @pytest.mark.parametrize("status", [429, 503])
 async def test_retry_after_pauses_all_requests_to_the_url(log, receiver, monkeypatch, status):
-    receiver.statuses, receiver.headers = [status], {"Retry-After": "300"}
-    pauses_s, sleep = [], asyncio.sleep
+    receiver.statuses = [status]
+    receiver.headers = {"Retry-After": "300"}
+    pauses_s = []
+    sleep = asyncio.sleep
 
     async def watched(pause_s):
         if pause_s > 1:
@@ -329,14 +348,17 @@ async def test_a_410_response_disables_a_url_and_keeps_its_outcomes(log, receive
 
 
 async def test_different_outcomes_get_different_webhook_ids(log, receiver):
-    client, transaction = Client(log.directory), transaction_id(1)
+    client = Client(log.directory)
+    transaction = transaction_id(1)
     receiver.statuses = [500] * 10_000
     async with Webhooks(client, {"*": receiver.url}, SECRET):
         await async_until(lambda: note(log))
         log.decide(1)
         await receiver.wait_for(2)
         for code in ("E_TIMEOUT", "sold out. ü"):
-            client.outcomes[transaction] = Outcome(transaction, "", OutcomeKind.ABORTED, code)
+            client.outcomes[transaction] = Outcome(
+                transaction, key="", status=OutcomeKind.ABORTED, code=code
+            )
             await receiver.wait_for(len(receiver.got) + 3)
     sent = {(json.loads(body)["data"]["code"], one["webhook-id"]) for _, one, body in receiver.got}
     assert len(sent) == len({identity for _, identity in sent}) == 3

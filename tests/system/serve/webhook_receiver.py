@@ -17,7 +17,9 @@ class Receiver:
     """A webhook receiver that responds with the given statuses, and then with 204."""
 
     def __init__(self):
-        self.got, self.statuses, self.transports = [], [], set()
+        self.got = []
+        self.statuses = []
+        self.transports = set()
         self.headers = {"Location": "/elsewhere"}
         # Requests to /outcomes/slow wait for this event.
         self.released = asyncio.Event()

@@ -8,7 +8,8 @@ from raytx.orchestrator.app_code.import_path import import_path
 
 def test_a_deployment_copies_only_the_modules_of_the_app(tmp_path, monkeypatch):
     app = in_own_folder("release.laundry:app", tmp_path, monkeypatch)
-    (data := tmp_path / "data").mkdir()
+    data = tmp_path / "data"
+    data.mkdir()
     with closing(CodeCopier(data, app, import_path())) as copier:
         copied = sorted(Path(file).name for file in copier.wait().files)
     assert copied == ["__init__.py", "dispensary.py", "laundry.py"]

@@ -121,11 +121,15 @@ def prepare(number: int, *lines: str, step: str = "s", execution: int = 1, **mor
 
 
 def commit(number: int, step: str = "s", execution: int = 1, attempt: int = 1) -> Command:
-    return Command(txn(number), step, Kind.COMMIT, attempt, 1, "run", execution=execution)
+    return Command(
+        txn(number), step, Kind.COMMIT, attempt, epoch=1, operation="run", execution=execution
+    )
 
 
 def rollback(number: int, step: str = "s", execution: int = ALL_EXECUTIONS) -> Command:
-    return Command(txn(number), step, Kind.ROLLBACK, 1, 1, "run", execution=execution)
+    return Command(
+        txn(number), step, Kind.ROLLBACK, attempt=1, epoch=1, operation="run", execution=execution
+    )
 
 
 def brief(reply: Reply) -> tuple[Any, ...]:

@@ -23,7 +23,10 @@ from raytx.orchestrator.wire.messages import Command, Kind, Status
 from raytx.testing.benches import ServiceBench
 from unit.actors.vault import Held, Hold, Vault
 
-P, C, R, F = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK, Kind.PERFORM
+P = Kind.PREPARE
+C = Kind.COMMIT
+R = Kind.ROLLBACK
+F = Kind.PERFORM
 
 
 class ServiceRig:
@@ -210,13 +213,18 @@ def test_missing_and_invalid_keys_raise_errors():
 
 def test_a_prepared_step_can_be_committed(rig):
     (vote,) = rig.run(message(P))
-    assert (vote.status, vote.result) == (Status.YES, encode_plain({"left": 90}))
+    assert vote.status == Status.YES
+    assert vote.result == encode_plain({"left": 90})
     (ack,) = rig.run(message(C), now_ms=60)
-    assert (ack.status, ack.result) == (Status.ACK, vote.result)
+    assert ack.status == Status.ACK
+    assert ack.result == vote.result
     assert dict(rig.state()) == {"balance": 90, "held": 0, "tried": 1}
     row = rig.rows()[txn(1), "pay"]
-    assert (row.state, row.request, row.result) == ("COMMITTED", {"amount": 10}, {"left": 90})
-    assert (row.prepared_ms, row.finished_ms) == (50, 60)
+    assert row.state == "COMMITTED"
+    assert row.request == {"amount": 10}
+    assert row.result == {"left": 90}
+    assert row.prepared_ms == 50
+    assert row.finished_ms == 60
 
 
 def test_a_prepare_after_the_rollback_is_refused(rig):
@@ -224,7 +232,8 @@ def test_a_prepare_after_the_rollback_is_refused(rig):
     assert rig.run(message(R))[0].status is Status.ACK
     assert rig.state()["held"] == 0
     late = rig.run(message(P, attempt=2))[0]
-    assert (late.status, late.code) == (Status.NO, "E_LATE_PREPARE")
+    assert late.status == Status.NO
+    assert late.code == "E_LATE_PREPARE"
 
 
 def test_a_rollback_without_a_prepare_leaves_a_tombstone(rig):
@@ -253,7 +262,9 @@ def test_one_batch_sees_its_own_rows_in_order(rig):
 
 def test_a_refusal_is_stored_and_writes_nothing_else(rig):
     no = rig.run(message(P, amount=500))[0]
-    assert (no.status, no.code, no.message) == (Status.NO, "SHORT", "400 short")
+    assert no.status == Status.NO
+    assert no.code == "SHORT"
+    assert no.message == "400 short"
     assert dict(rig.state()) == {}
     assert rig.run(message(P, amount=500, attempt=2))[0].code == "SHORT"
     assert rig.run(message(R))[0].status is Status.ACK
@@ -261,14 +272,23 @@ def test_a_refusal_is_stored_and_writes_nothing_else(rig):
 
 def test_not_yet_writes_no_row(rig):
     reply = rig.run(message(P, amount=0))[0]
-    assert (reply.status, reply.message) == (Status.NOT_YET, "later")
+    assert reply.status == Status.NOT_YET
+    assert reply.message == "later"
     assert rig.rows() == {}
     assert dict(rig.state()) == {}
 
 
 def test_an_invalid_request_is_a_recorded_refusal_that_names_the_field(rig):
-    bad = Command(txn(1), "pay", P, 1, 1, "hold", encode_plain({"amount": "lots"}))
-    junk = Command(txn(2), "pay", P, 1, 1, "hold", b"\xc1")
+    bad = Command(
+        txn(1),
+        "pay",
+        P,
+        attempt=1,
+        epoch=1,
+        operation="hold",
+        request=encode_plain({"amount": "lots"}),
+    )
+    junk = Command(txn(2), "pay", P, attempt=1, epoch=1, operation="hold", request=b"\xc1")
     replies = rig.run(bad, junk)
     assert [r.code for r in replies] == ["E_INVALID_INPUT", "E_INVALID_INPUT"]
     assert "amount" in replies[0].message
@@ -277,7 +297,8 @@ def test_an_invalid_request_is_a_recorded_refusal_that_names_the_field(rig):
 
 def test_an_unknown_operation_is_refused_at_prepare_but_retried_at_perform(rig):
     no, again = rig.run(message(P, operation="gone"), message(F, 2, operation="hold"))
-    assert (no.status, no.code) == (Status.NO, "E_SERVICE_DEFINITION")
+    assert no.status == Status.NO
+    assert no.code == "E_SERVICE_DEFINITION"
     assert again.status is Status.ERROR
 
 
@@ -309,7 +330,8 @@ def test_a_perform_runs_once(rig):
     assert [r.status for r in rig.run(tell, tell)] == [Status.ACK] * 2
     assert rig.state()["told"] == 1
     refused = rig.run(message(F, 2, -1, operation="tell"))[0]
-    assert (refused.status, refused.code) == (Status.NO, "NOBODY")
+    assert refused.status == Status.NO
+    assert refused.code == "NOBODY"
     assert (txn(2), "pay") not in rig.rows()
 
 
@@ -322,7 +344,8 @@ def test_the_external_call_runs_first_and_only_if_needed(rig):
 
 
 def test_a_rollback_during_the_external_call_is_noticed(rig):
-    command, undo = message(P, operation="slow"), message(R, operation="slow")
+    command = message(P, operation="slow")
+    undo = message(R, operation="slow")
     assert rig.run(command) == [None]
     # The rollback waits for the same external call as the prepare.
     assert rig.run(undo) == [None]
@@ -347,7 +370,9 @@ def test_the_epoch_is_durable_even_if_the_operation_fails(rig):
 
 
 def test_a_malformed_id_does_not_affect_other_steps(rig):
-    bad = Command("", "pay", P, 1, 1, "hold", b"")
+    bad = Command(
+        transaction="", step="pay", kind=P, attempt=1, epoch=1, operation="hold", request=b""
+    )
     replies = {r.transaction: r for r in rig.run(bad, message(P))}
     assert replies[""].status is Status.VIOLATION
     assert replies[txn(1)].status is Status.YES
@@ -356,7 +381,8 @@ def test_a_malformed_id_does_not_affect_other_steps(rig):
 def test_a_reopened_service_has_the_same_state(rig, occurred):
     rig.run(message(P, 1), message(P, 2), message(P, 3, 500))
     rig.run(message(C, 1))
-    before, rows = dict(rig.state()), rig.rows()
+    before = dict(rig.state())
+    rows = rig.rows()
     rig.store.close()
     rig.open()
     assert dict(rig.state()) == before
@@ -383,7 +409,8 @@ def test_a_result_of_the_wrong_type_is_an_error(tmp_path):
         .run([Work(message(P), "p")], Retention(), 1)[0]
         .reply
     )
-    assert (reply.status, reply.code) == (Status.ERROR, "E_SERVICE_ERROR")
+    assert reply.status == Status.ERROR
+    assert reply.code == "E_SERVICE_ERROR"
     assert store.value("held") is None
     store.close()
 
@@ -403,7 +430,8 @@ def test_a_removed_operation_keeps_its_holds(rig, occurred):
     rig.runner = BatchRunner("vault", remaining, rig.store)
     for kind in (C, R):
         reply = rig.run(message(kind))[0]
-        assert (reply.status, reply.code) == (Status.ERROR, "E_SERVICE_ERROR")
+        assert reply.status == Status.ERROR
+        assert reply.code == "E_SERVICE_ERROR"
         assert "no longer has the operation 'hold': deploy a version that has it" in reply.message
     assert [row.state for row in rig.rows().values()] == ["PREPARED"]
     rig.runner = BatchRunner("vault", rig.service.bound, rig.store)

@@ -43,12 +43,14 @@ def children(ended, role: str) -> list:
 def test_the_changes_of_do_are_visible_and_unlocked_during_the_wait():
     second = MEAL.submitted("dine", {"id": "m2"}, key="other", after=HOUR)
     ended = second.lasting(2 * HOUR).expect("WAITING", open_ticket="PREPARED")
-    assert (events(ended), ended.outcome("other")) == (["m1 open", "m2 open"], "WAITING")
+    assert events(ended) == ["m1 open", "m2 open"]
+    assert ended.outcome("other") == "WAITING"
 
 
 def test_an_accepted_order_gets_the_value_of_do_and_runs_no_undo():
     ended = MEAL.signalled(verdict, True).expect("COMMITTED", open_ticket="COMMITTED")
-    assert (ended.value(), events(ended)) == (1, ["m1 open", "m1 accepted"])
+    assert ended.value() == 1
+    assert events(ended) == ["m1 open", "m1 accepted"]
     (child,) = children(ended, "do")
     assert child.begun.key == f"{child.begun.called_by.transaction}-open_ticket/do.1"
 
@@ -70,7 +72,8 @@ def test_an_abort_runs_the_undo(scenario, code):
 
 def test_a_refusal_of_do_fails_the_step_and_runs_no_undo():
     ended = given(app).submitted("dine", {"dish": "stone"}).expect("ABORTED", "NOT_SERVED")
-    assert (len(children(ended, "do")), children(ended, "undo")) == (1, [])
+    assert len(children(ended, "do")) == 1
+    assert children(ended, "undo") == []
 
 
 def test_a_flow_can_catch_the_refusal_and_run_the_subflow_again():

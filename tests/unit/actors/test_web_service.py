@@ -8,7 +8,9 @@ SECRET = "whsec_" + "c2VjcmV0" * 4
 
 
 class Stock(WebService):
-    name, base_url, secret = "stock", "http://stock.test/api/", SECRET
+    name = "stock"
+    base_url = "http://stock.test/api/"
+    secret = SECRET
 
     def transact_take(self, web: Web, sku: str) -> int:
         return web.post(["items", sku]).json()

@@ -118,7 +118,15 @@ class FakeLog:
         for one in self.summaries:
             if one.transaction == transaction:
                 begun = Begun(
-                    transaction, one.key, b"", one.saga, one.version, b"", one.began_ms, 0, 0
+                    transaction,
+                    one.key,
+                    fingerprint=b"",
+                    saga=one.saga,
+                    version=one.version,
+                    input=b"",
+                    began_ms=one.began_ms,
+                    deadline_ms=0,
+                    duration_ms=0,
                 )
                 return StoredTransaction(begun, TransactionState[one.state.upper()])
         return None

@@ -50,7 +50,8 @@ DAY_MS = 86_400_000
     ],
 )
 def test_each_spelling_of_noon_gives_the_same_time(text: str) -> None:
-    assert (parse_time("--since", text), parse_time("--until", text, last=True)) == (NOON, NOON)
+    assert parse_time("--since", text) == NOON
+    assert parse_time("--until", text, last=True) == NOON
 
 
 @pytest.mark.parametrize(
@@ -58,14 +59,13 @@ def test_each_spelling_of_noon_gives_the_same_time(text: str) -> None:
 )
 def test_a_date_means_the_whole_day(text: str) -> None:
     begin = NOON - DAY_MS // 2
-    assert (parse_time("--since", text), parse_time("--until", text, last=True)) == (
-        begin,
-        begin + DAY_MS - 1,
-    )
+    assert parse_time("--since", text) == begin
+    assert parse_time("--until", text, last=True) == begin + DAY_MS - 1
 
 
 def test_today_means_the_whole_day() -> None:
-    today, yesterday = parse_moment("--since", "today"), parse_moment("--since", "Yesterday")
+    today = parse_moment("--since", "today")
+    yesterday = parse_moment("--since", "Yesterday")
     assert today.last_ms - today.first_ms == DAY_MS - 1
     assert yesterday.last_ms + 1 in (today.first_ms, today.first_ms + DAY_MS)
 

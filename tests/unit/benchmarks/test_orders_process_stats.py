@@ -106,14 +106,14 @@ def test_recovery_time_ends_when_the_last_open_transaction_resumes(tmp_path: Pat
         "authorize",
         "authorize",
         RowState.PREPARED,
-        b"",
-        b"",
-        b"",
-        "",
-        "",
-        1,
-        4_000,
-        0,
+        fingerprint=b"",
+        request=b"",
+        result=b"",
+        code="",
+        message="",
+        attempts=1,
+        prepared_ms=4_000,
+        finished_ms=0,
     )
     later = msgspec.structs.replace(row, transaction=make_id(2, 1, 1, 2), prepared_ms=6_500)
     rows = {(each.transaction, each.step): each for each in (later, row)}
@@ -174,14 +174,15 @@ class Full:
         if number % 3 == 2:
             raise IndefiniteError(ErrorCode.UNREACHABLE, "lost")
         handle = Handle(key, 0, lambda same: same)
-        handle.settle(Outcome(key, key, OutcomeKind.COMMITTED, ""), None)
+        handle.settle(Outcome(key, key, OutcomeKind.COMMITTED, code=""), None)
         return handle
 
 
 def test_an_open_loop_counts_only_if_every_arrival_has_committed() -> None:
     plan = Plan(orders=30, rate_per_s=3_000)
     tally = orders.measure(Full(), orders.workload_of(plan), plan)
-    count, committed = (tally.orders.decided, tally.orders.committed)
+    count = tally.orders.decided
+    committed = tally.orders.committed
     assert (
         0
         < count
@@ -220,7 +221,8 @@ def test_a_run_that_misses_a_requirement_does_not_count() -> None:
     measured.require(True, "still open")
     assert measured.ok
     measured.require(False, "still open")
-    assert (measured.ok, measured.notes) == (False, ["still open"])
+    assert measured.ok is False
+    assert measured.notes == ["still open"]
 
 
 def answers(key: str, data: dict[str, object]) -> str:
@@ -245,7 +247,8 @@ def test_the_adapters_report_the_answers_of_other_systems(*, threads: bool) -> N
     )
     with closing(port):
         tally = orders.place(port, workload, 0, 4, 2)
-    assert (tally.orders.decided, tally.orders.committed) == (4, 2)
+    assert tally.orders.decided == 4
+    assert tally.orders.committed == 2
     assert tally.orders.outcomes[Answer.ABORTED] == 2
     assert tally.orders.aborted_by_code == {"REFUSED": 2}
 
@@ -260,7 +263,8 @@ def test_an_exception_from_another_system_is_an_unknown_outcome() -> None:
 
     with closing(ThreadedPort({PLACE_ORDER: broken_at_first}, 1)) as port:
         tally = orders.place(port, workload, 4, 1, 1)
-    assert (tally.orders.decided, tally.orders.committed) == (1, 1)
+    assert tally.orders.decided == 1
+    assert tally.orders.committed == 1
     assert tally.repeats == 1
     assert len(tried) == 2
 

@@ -111,7 +111,8 @@ def test_one_invalid_run_invalidates_the_result() -> None:
 
 
 def test_an_invalid_run_before_or_after_the_rounds_invalidates_the_result() -> None:
-    comparison, good = prepared("floor"), {"raytx": [measured(2)], "floor": [measured(4)]}
+    comparison = prepared("floor")
+    good = {"raytx": [measured(2)], "floor": [measured(4)]}
     once = {"approve": [measured(2, ok=False, approved_per_s=7.0)]}
     assert to_json("floor", comparison, good, once)["ok"] is False
     assert "approved_per_s" in shown(comparison, good, once)
@@ -155,7 +156,9 @@ def test_every_comparison_shows_only_existing_metrics() -> None:
 def test_slower_systems_get_fewer_orders_at_the_same_concurrency() -> None:
     sides = prepared("systems", concurrency=64, only=[System.PLAIN_RAY, System.FLOW]).sides
     slower = sides["plain-ray"]
-    assert (slower.orders, slower.warm_up, slower.concurrency) == (3_000, 300, 64)
+    assert slower.orders == 3_000
+    assert slower.warm_up == 300
+    assert slower.concurrency == 64
     assert sides["raytx"].orders == sides["raytx-flow"].orders == 20_000
 
 

@@ -66,11 +66,9 @@ def test_a_history_with_a_serial_order_is_clean(transactions):
 
 
 def test_a_reader_that_goes_back_in_time_is_found():
-    writer, first, second = (
-        txn("w", writes="x1"),
-        txn("r1", reads="x1"),
-        txn("r2", reads="x0", after="r1"),
-    )
+    writer = txn("w", writes="x1")
+    first = txn("r1", reads="x1")
+    second = txn("r2", reads="x0", after="r1")
     assert found(writer, first, second) == [(Anomaly.G_SINGLE, {"w", "r1", "r2"})]
 
 
@@ -105,7 +103,8 @@ def test_a_serial_run_has_no_anomalies(plans, random):
     versions = dict.fromkeys("xyz", 0)
     history = []
     for number, plan in enumerate(plans):
-        reads, writes = {}, {}
+        reads = {}
+        writes = {}
         for key, is_write in plan:
             if key not in writes:
                 reads.setdefault(key, versions[key])

@@ -82,10 +82,14 @@ def test_the_report_of_a_stale_read_lists_only_real_transactions():
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_serial_run_of_the_workload_is_clean_until_one_read_is_stale(seed):
-    draw, lists, history = random.Random(seed), defaultdict(list), []
+    draw = random.Random(seed)
+    lists = defaultdict(list)
+    history = []
     for number in range(200):
-        data, results = make_transaction(number, seed=seed), defaultdict(lambda: {"lists": []})
-        commits, is_known = draw.random() < 0.9, draw.random() < 0.9
+        data = make_transaction(number, seed=seed)
+        results = defaultdict(lambda: {"lists": []})
+        commits = draw.random() < 0.9
+        is_known = draw.random() < 0.9
         for one in data["operations"] if commits else ():
             if one["value"] is None:
                 results[f"{one['service']}_{one['round']}"]["lists"].append([*lists[one["key"]]])
@@ -97,4 +101,4 @@ def test_a_serial_run_of_the_workload_is_clean_until_one_read_is_stale(seed):
     draw.shuffle(history)
     assert check_appends(history) == []
     key = max(lists, key=lambda key: len(lists[key]))
-    assert check_appends([*history, Observed("late", [Read(key, [])], True, 300)])
+    assert check_appends([*history, Observed("late", [Read(key, [])], committed=True, began=300)])

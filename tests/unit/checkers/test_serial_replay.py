@@ -109,7 +109,8 @@ APP = App(
 
 class Log:
     def __init__(self):
-        self.records, self.rows = [], []
+        self.records = []
+        self.rows = []
 
     def append(self, record):
         self.records.append(StoredRecord(len(self.records) + 1, 0, record))
@@ -117,7 +118,20 @@ class Log:
 
     def begin(self, name, saga="add", n=0):
         data = encode_plain({"n": n})
-        return self.append(Begun(name, name, b"", saga, 1, data, 0, 0, 0, is_flow=saga == "double"))
+        return self.append(
+            Begun(
+                name,
+                name,
+                fingerprint=b"",
+                saga=saga,
+                version=1,
+                input=data,
+                began_ms=0,
+                deadline_ms=0,
+                duration_ms=0,
+                is_flow=saga == "double",
+            )
+        )
 
     def commit(self, name, value=None, **steps):
         """A committed transaction, given the request and result of each step."""
@@ -152,7 +166,8 @@ def kinds(replayed):
 def test_transactions_are_replayed_in_decision_order():
     log = Log().begin("t", n=1).begin("u", n=2).commit("u", a=(2, 2)).commit("t", a=(1, 3))
     found = log.replay({"n": 3})
-    assert (found.differences, found.stopped) == ([], "")
+    assert found.differences == []
+    assert found.stopped == ""
     assert found.counts == {"transactions": 2, "keys": 1}
 
 
@@ -269,7 +284,8 @@ def test_the_answers_of_sql_steps_come_from_the_log(total, found):
     decided = Decided("t", Decision.COMMIT, 0, commits=["a", "b", "(seal orders)"], flow=end)
     log = Log().begin("t", "double").append(decided)
     replayed = replay_serially(App(flow.services, [flow]), lambda: log.records, lambda _: ())
-    assert (kinds(replayed), bool(replayed.stopped)) == (found, bool(found))
+    assert kinds(replayed) == found
+    assert bool(replayed.stopped) == bool(found)
 
 
 @pytest.mark.parametrize(("total", "found"), [(1, []), (2, [("result", "t")])])
@@ -288,9 +304,11 @@ def test_a_part_may_end_although_the_log_has_an_event_that_its_shard_has_not_see
         await tx.step("dice.roll", Number(), name="c")
 
     flow = Flow(name="double", input=Number, run=order, services=APP.services, events=[news])
-    app, log = App(flow.services, [flow]), Log().begin("t", "double")
-    log.append(Signalled("t", "news", "", encode_plain({}), "", 0))
-    begun, result = log.records[0].record, encode_plain({"n": total})
+    app = App(flow.services, [flow])
+    log = Log().begin("t", "double")
+    log.append(Signalled("t", "news", item="", body=encode_plain({}), sender="", at_ms=0))
+    begun = log.records[0].record
+    result = encode_plain({"n": total})
     run = FlowRun(flow, begun, Number(), FlowRecords(), app.by_saga, limit=thread_limit())
     move = run.start(0)
     while not (move.record and move.record.part):

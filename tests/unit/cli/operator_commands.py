@@ -15,7 +15,8 @@ from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import ActKind
 
 NOW_MS = 1_763_836_800_000
-UNDECIDED, PARKED = make_id(NOW_MS, 7, 1, 1), make_id(NOW_MS + 1, 7, 1, 2)
+UNDECIDED = make_id(NOW_MS, 7, 1, 1)
+PARKED = make_id(NOW_MS + 1, 7, 1, 2)
 
 
 def run(*arguments: object) -> Any:

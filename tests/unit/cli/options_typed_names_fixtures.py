@@ -32,17 +32,42 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory.prepare()
     directory.create_stores(shop.by_service)
     records = [
-        Begun(txn, key, b"", "place_order", 1, b"\x80", NOW, NOW, 1, business)
+        Begun(
+            txn,
+            key,
+            fingerprint=b"",
+            saga="place_order",
+            version=1,
+            input=b"\x80",
+            began_ms=NOW,
+            deadline_ms=NOW,
+            duration_ms=1,
+            business_key=business,
+        )
         for txn, key, business in zip(IDS, KEYS, BUSINESS, strict=True)
     ]
     with closing(LogStore(SqliteLogTables(directory.log_path, "run"), "run", 10**12)) as store:
-        store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
+        store.take(
+            TakeRequest(
+                schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+            ),
+            NOW,
+        )
         decided = Decided(
-            IDS[0], Decision.ABORT, NOW, "OUT_OF_STOCK", "none", "inventory", "reserve", 1
+            IDS[0], Decision.ABORT, NOW, "OUT_OF_STOCK", "none", "inventory", "reserve", attempts=1
         )
         records += [decided, Parked(IDS[0], "reserve", "STUCK", "it jams", NOW, "inventory")]
         store.append(
-            [AppendRequest(1, 0, "first", 1, [EpochRecord(1, one) for one in records])], NOW
+            [
+                AppendRequest(
+                    schema=1,
+                    shard=0,
+                    incarnation="first",
+                    sequence=1,
+                    records=[EpochRecord(1, one) for one in records],
+                )
+            ],
+            NOW,
         )
     return directory.path
 

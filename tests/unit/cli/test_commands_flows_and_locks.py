@@ -86,7 +86,8 @@ def test_list_json_adds_wait_fields_without_changing_existing_fields(data: Path)
         "since_ms": BEGAN_MS + 9,
         "until_ms": BEGAN_MS + 3 * DAY_MS,
     }
-    assert (found[PARKED]["wait"], len(found[PARKED]["parked_steps"][0])) == (None, 7)
+    assert found[PARKED]["wait"] is None
+    assert len(found[PARKED]["parked_steps"][0]) == 7
 
 
 def test_show_describes_a_sleeping_flow(data: Path) -> None:
@@ -150,9 +151,21 @@ class Locked:
         return []
 
     def locks(self, transaction: str) -> list[LockedStep]:
-        row = LedgerRow(transaction, "charge", "charge", "PREPARED", {}, {}, "", "", 1, BEGAN_MS, 0)
+        row = LedgerRow(
+            transaction,
+            "charge",
+            "charge",
+            "PREPARED",
+            {},
+            {},
+            code="",
+            message="",
+            attempts=1,
+            prepared_ms=BEGAN_MS,
+            finished_ms=0,
+        )
         keys = {KEY: "exclusive", None: "insert"} | dict.fromkeys(map(str, range(30)), "shared")
-        return [LockedStep(row, 1, 0, keys, [KEY])]
+        return [LockedStep(row, execution=1, position=0, locks=keys, writes=[KEY])]
 
 
 def wallet(*waits: dict[str, Any], waiters: int = 0) -> dict[str, Any]:
@@ -226,7 +239,8 @@ def test_sleepers_and_short_lock_waits_cause_no_warning(data: Path) -> None:
 def test_top_shows_who_waits_for_which_key() -> None:
     log = status_of("log", figures=MetricsSnapshot(0).plain() | {"at_ms": BEGAN_MS})
     found = frame([], [log, wallet(lock_wait(AWAKE, KEY, PARKED, BEGAN_MS))], sleeping=4)
-    assert (found["totals"]["lock_waiters"], found["lock_waits"][0]["holder"]) == (1, PARKED)
+    assert found["totals"]["lock_waiters"] == 1
+    assert found["lock_waits"][0]["holder"] == PARKED
     text = drawn(view(found, "", [], 220))
     assert "sleeping 4   waiting for locks 1" in text
     assert re.search(
@@ -257,5 +271,7 @@ def test_a_sleeper_can_be_cancelled_but_not_retried_or_resolved(data: Path) -> N
         assert retried.done == "refused"
         assert "raytx signal" in retried.message
     resolved = operator.resolve(SLEEPING, "book", who="ann", reason="by hand")
-    assert (resolved.done, resolved.code, client.acts) == ("refused", "E_NOT_RESOLVABLE", [])
+    assert resolved.done == "refused"
+    assert resolved.code == "E_NOT_RESOLVABLE"
+    assert client.acts == []
     assert operator.cancel([SLEEPING], who="ann")[0].done == "done"

@@ -38,7 +38,8 @@ class Shard:
     deployment = SimpleNamespace(app=till.APP, record=SimpleNamespace(json_styles=NO_STYLES))
 
     def __init__(self) -> None:
-        self._open, self.open_max = deque[tuple[Handle, str]](), 0
+        self._open = deque[tuple[Handle, str]]()
+        self.open_max = 0
 
     def submit(self, saga: str, _data: dict[str, Any], *, key: str | None, **_more: Any) -> Handle:
         if saga == "gone":
@@ -105,7 +106,10 @@ def test_any_number_of_inputs_is_submitted_in_order(count: int) -> None:
 )
 def test_each_outcome_is_reported(saga: str, status: str, code: str) -> None:
     (told,) = submit_all(Shard(), submissions(1, saga), None)  # type: ignore[arg-type]
-    assert (told["line"], told["key"], told["status"], told["code"]) == (1, "k0", status, code)
+    assert told["line"] == 1
+    assert told["key"] == "k0"
+    assert told["status"] == status
+    assert told["code"] == code
 
 
 @pytest.mark.parametrize("before", [0, 1, 7])
@@ -158,7 +162,8 @@ def test_the_summary_is_readable_text(
             outcomes.add(outcome(status, number, "" if status == "COMMITTED" else "X"))
         outcomes.print_all()
     lines = capsys.readouterr().out.splitlines()
-    assert (outcomes.exit_code, lines[-1].strip()) == (exit_code, summary)
+    assert outcomes.exit_code == exit_code
+    assert lines[-1].strip() == summary
     assert len(lines) == (ROWS_MAX + 3 if len(statuses) > ROWS_MAX else len(statuses) + 2)
 
 
@@ -196,7 +201,8 @@ TEXT = b'{"a": 1}\n' * 1_000
 def test_a_compressed_file_and_a_pipe_can_be_read_twice(
     packed: bytes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    file, pipe = tmp_path / "orders", tmp_path / "pipe"
+    file = tmp_path / "orders"
+    pipe = tmp_path / "pipe"
     file.write_bytes(packed)
     os.mkfifo(pipe)
     writer = threading.Thread(target=lambda: pipe.write_bytes(packed))

@@ -89,10 +89,14 @@ def refused(text: Any, saga: str | None = None) -> tuple[str, str]:
 
 
 def test_a_line_is_a_bare_input_or_an_input_with_options() -> None:
-    stay, visit = {"guest": "Ann"}, {"Gast": "Ben"}
+    stay = {"guest": "Ann"}
+    visit = {"Gast": "Ben"}
     assert read(
         f"{json.dumps(stay)}\n\n{json.dumps({'input': stay, 'key': 'k', 'deadline_ms': 5})}"
-    ) == [Submission(1, "stay", stay), Submission(3, "stay", stay, "k", 5)]
+    ) == [
+        Submission(1, "stay", stay),
+        Submission(line=3, saga="stay", input=stay, key="k", deadline_ms=5),
+    ]
     assert read([visit, {"saga": "stay", "input": stay, "key": None}], "visit") == [
         Submission(1, "visit", visit),
         Submission(1, "stay", stay),

@@ -100,7 +100,8 @@ def readings() -> tuple[list[ActorStatus], list[ActorStatus]]:
 def test_rates_are_sums_over_the_shards() -> None:
     found = frame(*readings())
     assert found["seconds"] == 2
-    assert (found["totals"]["committed_per_s"], found["totals"]["aborted_per_s"]) == (30, 2)
+    assert found["totals"]["committed_per_s"] == 30
+    assert found["totals"]["aborted_per_s"] == 2
     assert found["totals"]["open"] == 30
     assert found["totals"]["in_doubt"] == 4
     assert found["sagas"][0]["codes"] == {"NONE_LEFT": 5}
@@ -125,7 +126,9 @@ def test_the_counters_of_a_restarted_shard_start_from_zero() -> None:
 
 def test_a_services_row_combines_service_metrics_and_shard_metrics() -> None:
     (found,) = frame(*readings())["services"]
-    assert (found["answers_per_s"], found["waiting"], found["in_doubt"]) == (100, 3, 4)
+    assert found["answers_per_s"] == 100
+    assert found["waiting"] == 3
+    assert found["in_doubt"] == 4
     # The row shows the worst state among all shards.
     assert found["breaker"]["state"] == "open"
 
@@ -135,12 +138,10 @@ def test_unknown_values_are_none() -> None:
     assert found["log"]["records_per_s"] is None
     assert found["totals"]["parked"] is None
     empty = frame([], [])
-    assert (empty["log"], empty["services"], empty["totals"]["open"], empty["at_ms"]) == (
-        None,
-        [],
-        None,
-        None,
-    )
+    assert empty["log"] is None
+    assert empty["services"] == []
+    assert empty["totals"]["open"] is None
+    assert empty["at_ms"] is None
 
 
 def drawn(found: dict[str, Any], width: int, remarks: tuple[str, ...] = ()) -> list[str]:
@@ -173,7 +174,8 @@ def test_the_tables_render_without_any_metrics() -> None:
 
 def test_workers_are_listed_under_their_service_and_the_limit_is_named() -> None:
     def reading(at_s: int) -> list[dict[str, Any]]:
-        (figures := MetricsSnapshot(5)).value("worker_steps", 70 * at_s, service="stock")
+        figures = MetricsSnapshot(5)
+        figures.value("worker_steps", 70 * at_s, service="stock")
         cpu = {"at_s": at_s, "used_s": at_s, "idle_s": at_s / 2}
         return [
             service(0, at_s * 1_000),
@@ -181,7 +183,8 @@ def test_workers_are_listed_under_their_service_and_the_limit_is_named() -> None
             status("service-stock-worker-1", "stock-worker-1", None, 0, **SILENT),
         ]
 
-    found, console = frame(reading(1), reading(3)), Console(file=io.StringIO(), width=160)
+    found = frame(reading(1), reading(3))
+    console = Console(file=io.StringIO(), width=160)
     assert [row["service"] for row in found["services"]] == ["stock"]
     assert [row["steps_per_s"] for row in found["services"][0]["workers"]] == [70, None]
     console.print(view(found, "", [], 160))

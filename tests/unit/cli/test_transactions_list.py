@@ -19,18 +19,18 @@ ABORTED = TransactionSummary(
     ID,
     "key",
     "place_order",
-    1,
-    "aborted",
-    "order-1",
-    NOW - 200_000,
-    NOW,
-    NOW,
-    NOW,
-    "OUT_OF_STOCK",
-    "none",
-    "inventory",
-    "reserve",
-    1,
+    version=1,
+    state="aborted",
+    business_key="order-1",
+    began_ms=NOW - 200_000,
+    deadline_ms=NOW,
+    decided_ms=NOW,
+    ended_ms=NOW,
+    code="OUT_OF_STOCK",
+    message="none",
+    service="inventory",
+    step="reserve",
+    attempts=1,
     parked=False,
 )
 PARKED = msgspec.structs.replace(
@@ -105,7 +105,8 @@ def test_values_and_redrives_only_add_columns_at_the_end() -> None:
 
 @pytest.mark.parametrize("errors", ["strict", "surrogateescape"])
 def test_text_that_stdout_cannot_encode_is_escaped(errors: str, monkeypatch) -> None:
-    monkeypatch.setattr("sys.stdout", out := io.TextIOWrapper(io.BytesIO(), "ascii", errors))
+    out = io.TextIOWrapper(io.BytesIO(), "ascii", errors)
+    monkeypatch.setattr("sys.stdout", out)
     table = transactions_table([at(0, business_key="café")], NOW, 200, {ID: "5 €"})
     print_result({}, table, as_json=False)
     assert all(word in out.buffer.getvalue() for word in (rb"caf\xe9", rb"5 \u20ac"))

@@ -95,7 +95,8 @@ class South(Wallet):
     name = "south"
 
 
-north, south = North(), South()
+north = North()
+south = South()
 approval = Event("approval", Verdict)
 
 
@@ -126,7 +127,8 @@ transfer = Saga(
     ],
 )
 app = App(services=[north, south], sagas=[transfer, place_order])
-YES, NO = Verdict(isApproved=True), Verdict(isApproved=False)
+YES = Verdict(isApproved=True)
+NO = Verdict(isApproved=False)
 
 
 class Market:
@@ -138,7 +140,9 @@ class Market:
     """
 
     def __init__(self, cluster: SimulatedCluster, place: Any = None, **more: Any) -> None:
-        self.cluster, self.sent, self.cut = cluster, Counter[str](), set[tuple[str, str]]()
+        self.cluster = cluster
+        self.sent = Counter[str]()
+        self.cut = set[tuple[str, str]]()
         self.connection = Connection(
             cluster.shards,
             lambda shard: self._port(shard_actor(shard), "exchange"),

@@ -45,11 +45,11 @@ class Shard:
 def full(retry_after_ms: int = 60_000) -> Callable[[SubmitRequest], OutcomeMessage]:
     return lambda submit: OutcomeMessage(
         submit.number,
-        "",
-        OutcomeStatus.REJECTED,
-        [],
-        "E_OVERLOADED",
-        "full",
+        transaction="",
+        status=OutcomeStatus.REJECTED,
+        results=[],
+        code="E_OVERLOADED",
+        message="full",
         retry_after_ms=retry_after_ms,
     )
 

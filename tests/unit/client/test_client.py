@@ -96,7 +96,12 @@ def test_a_cached_refusal_fails_only_a_submit_without_a_wait(client_of) -> None:
 def test_a_submit_waits_for_capacity_but_not_for_a_service_that_is_down(client_of) -> None:
     def down(one: SubmitRequest) -> OutcomeMessage:
         return OutcomeMessage(
-            one.number, "", OutcomeStatus.REJECTED, [], "E_UNAVAILABLE", retry_after_ms=LONG_MS
+            one.number,
+            transaction="",
+            status=OutcomeStatus.REJECTED,
+            results=[],
+            code="E_UNAVAILABLE",
+            retry_after_ms=LONG_MS,
         )
 
     shard = Shard(down)
@@ -139,7 +144,8 @@ def test_keys_that_look_alike_are_kept_byte_for_byte(client_of, keys: tuple[str,
         assert client.submit("open_books", BOOKS, key=key).outcome(WAIT_S).key == key
         partition = hashlib.blake2b(key.encode(), digest_size=8).digest()[0]
         assert shards[partition % len(shards)].submits.pop().key == key
-        assert (client.lookup(key=key).key, client.cancel(key=key).key) == (key, key)
+        assert client.lookup(key=key).key == key
+        assert client.cancel(key=key).key == key
 
 
 def test_an_id_that_is_not_text_is_refused_by_name(client_of: Callable[..., Client]) -> None:

@@ -46,7 +46,9 @@ def test_a_flow_is_accepted_then_sleeps_and_commits_after_its_approval(market: M
     assert handle.transaction == transaction
 
     wait = market.wait(handle.waiting())
-    assert (wait.transaction, wait.event, wait.item) == (transaction, "approval", "")
+    assert wait.transaction == transaction
+    assert wait.event == "approval"
+    assert wait.item == ""
     assert wait.until - wait.since == timedelta(days=30)
     assert wait.results == {"pay": {"pay_at": "https://pay.example/ann", "card_token": "tok_1"}}
     assert "tok_1" not in repr(wait)
@@ -54,7 +56,8 @@ def test_a_flow_is_accepted_then_sleeps_and_commits_after_its_approval(market: M
     verdict = {"isApproved": True, "fee": "1.50"}
     assert market.wait(market.client.signal(approval, verdict, key="k")) == transaction
     outcome = market.wait(handle)
-    assert (outcome.key, outcome.applied) == ("k", True)
+    assert outcome.key == "k"
+    assert outcome.applied is True
     assert outcome.value == Placed(total_fee=Decimal("1.50"))
     assert pickle.loads(pickle.dumps(outcome)).value == outcome.value
     assert handle.waiting().answer(0) is None
@@ -75,10 +78,12 @@ def test_waiting_reports_the_current_wait(market: Market) -> None:
 def test_a_saga_is_accepted_before_its_outcome(market: Market) -> None:
     market.cluster.crash(market.cluster.roles["south"])
     handle = market.client.submit(transfer, Change())
-    transaction, waiting = market.wait(handle.accepted()), handle.waiting()
+    transaction = market.wait(handle.accepted())
+    waiting = handle.waiting()
     assert not handle.done()
     assert market.wait(waiting) is None
-    assert (handle.outcome(0).transaction, handle.outcome(0).value) == (transaction, None)
+    assert handle.outcome(0).transaction == transaction
+    assert handle.outcome(0).value is None
 
 
 @pytest.mark.parametrize("method", ["accepted", "waiting", "applied"])
@@ -126,7 +131,8 @@ def test_idle_handles_of_sleeping_flows_cause_no_requests(market: Market) -> Non
     before = market.sent.copy()
     market.run(20_000)
     assert market.sent == before
-    assert (market.connection.waiting, market.connection.follower.polls) == (0, {})
+    assert market.connection.waiting == 0
+    assert market.connection.follower.polls == {}
 
     # The connection does not even keep a reference to idle handles.
     handles[0]._cancel = marker = lambda _: None
@@ -168,7 +174,9 @@ def test_an_abandoned_handle_stops_polling(market: Market) -> None:
 
 
 def test_closing_fails_the_handles_of_sleepers(market: Market) -> None:
-    idle, watched, told = asleep(market, "idle"), asleep(market, "watched"), []
+    idle = asleep(market, "idle")
+    watched = asleep(market, "watched")
+    told = []
     watched.add_done_callback(told.append)
     market.connection.fail("this client is closed")
     assert told == [watched]
@@ -196,7 +204,8 @@ def test_a_handle_survives_weeks_of_sleep_and_several_crashes(market: Market) ->
     market.run(30_000)
     later = market.wait(market.client.lookup(transaction=handle.transaction))
     assert (later.results, later.results_missing) == (handle.outcome(0).results, False)
-    assert (list(later.results), later.value) == (["pay"], {"total_fee": "0"})
+    assert list(later.results) == ["pay"]
+    assert later.value == {"total_fee": "0"}
 
 
 def test_each_bad_event_has_its_own_error(market: Market) -> None:

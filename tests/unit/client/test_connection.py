@@ -50,7 +50,9 @@ def talk() -> Iterator[Callable[..., Connection]]:
 
 def submit(connection: Connection, key: str) -> Handle:
     return connection.request(
-        key, lambda number: SubmitRequest(number, key, "s", b"", 0), lambda handle: handle
+        key,
+        lambda number: SubmitRequest(number, key, "s", input=b"", duration_ms=0),
+        lambda handle: handle,
     )
 
 
@@ -98,12 +100,12 @@ def test_a_shard_that_reports_a_service_as_down_gets_no_sagas_using_that_service
     shard = Shard(
         lambda submit: OutcomeMessage(
             submit.number,
-            "",
-            OutcomeStatus.REJECTED,
-            [],
-            "E_UNAVAILABLE",
-            "pay does not answer",
-            "pay",
+            transaction="",
+            status=OutcomeStatus.REJECTED,
+            results=[],
+            code="E_UNAVAILABLE",
+            message="pay does not answer",
+            service="pay",
             retry_after_ms=60_000,
         )
     )
@@ -179,11 +181,13 @@ class SmallShard(Shard):
 
     def __init__(self, room: int, retry_after_ms: int = 5) -> None:
         super().__init__(full(retry_after_ms))
-        self.room, self.refused = room, 0
+        self.room = room
+        self.refused = 0
 
     async def call(self, payload: bytes) -> bytes:
         batch = msgspec.msgpack.decode(payload, type=ClientBatch)
-        taken, refused = batch.submits[: self.room], batch.submits[self.room :]
+        taken = batch.submits[: self.room]
+        refused = batch.submits[self.room :]
         self.submits += taken
         self.refused += len(refused)
         await asyncio.sleep(0)
@@ -197,7 +201,7 @@ class SmallShard(Shard):
 def patient(connection: Connection, key: str, wait_ms: int, saga: str = "s") -> Handle:
     return connection.request(
         key,
-        lambda number: SubmitRequest(number, key, saga, b"", 0),
+        lambda number: SubmitRequest(number, key, saga, input=b"", duration_ms=0),
         lambda handle: handle,
         wait_ms=wait_ms,
     )
@@ -238,7 +242,8 @@ def test_a_submit_that_waits_for_capacity_does_not_block_others(talk) -> None:
 def test_a_submit_that_waits_for_capacity_can_be_abandoned(talk) -> None:
     shard = Shard(full(retry_after_ms=30))
     connection = talk(shard)
-    given_up, kept = (patient(connection, "given up", 60_000), patient(connection, "kept", 60_000))
+    given_up = patient(connection, "given up", 60_000)
+    kept = patient(connection, "kept", 60_000)
     while len(shard.submits) < 2:
         # Poll, because no event signals that a request was sent.
         time.sleep(0.001)
@@ -279,11 +284,11 @@ def test_a_refusal_for_another_reason_is_reported_at_once(talk) -> None:
         Shard(
             lambda submit: OutcomeMessage(
                 submit.number,
-                "",
-                OutcomeStatus.REJECTED,
-                [],
-                "E_PAUSED",
-                "paused by ann",
+                transaction="",
+                status=OutcomeStatus.REJECTED,
+                results=[],
+                code="E_PAUSED",
+                message="paused by ann",
                 retry_after_ms=60_000,
             )
         )
@@ -330,7 +335,13 @@ def test_a_submit_that_may_have_begun_waits_for_the_database(talk, first) -> Non
 
 def refused(code: str, retry_after_ms: int = 0) -> Callable[[SubmitRequest], OutcomeMessage]:
     return lambda request: OutcomeMessage(
-        request.number, "", OutcomeStatus.REJECTED, [], code, "no", retry_after_ms=retry_after_ms
+        request.number,
+        transaction="",
+        status=OutcomeStatus.REJECTED,
+        results=[],
+        code=code,
+        message="no",
+        retry_after_ms=retry_after_ms,
     )
 
 
@@ -405,13 +416,15 @@ class ForgetfulShard:
     """Answers each call with the previous call's results; a test can change its session."""
 
     def __init__(self) -> None:
-        self.session, self.keys = "first", list[str]()
+        self.session = "first"
+        self.keys = list[str]()
         self._ready: list[OutcomeMessage] = []
 
     async def call(self, payload: bytes) -> bytes:
         submits = msgspec.msgpack.decode(payload, type=ClientBatch).submits
         self.keys += [one.key for one in submits]
-        outcomes, self._ready = self._ready, [refused("E_PAUSED", 1)(one) for one in submits]
+        outcomes = self._ready
+        self._ready = [refused("E_PAUSED", 1)(one) for one in submits]
         return msgspec.msgpack.encode(OutcomeBatch(SCHEMA_VERSION, outcomes, {}, self.session))
 
 

@@ -46,7 +46,7 @@ def results(**by_step: object) -> tuple[StepResult, ...]:
                 "flight N7 has no seat left",
                 "airline",
                 "there",
-                2,
+                attempts=2,
             ),
             (
                 "Outcome(status='ABORTED', key='trip-1', transaction='0a', code='FULL', "

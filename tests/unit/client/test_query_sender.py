@@ -70,10 +70,14 @@ def test_an_unanswered_query_times_out_with_the_reason(client: Client, payment: 
 
 
 def test_queries_raise_the_same_errors_as_other_calls(client: Client, payment: Payment) -> None:
-    payment.answer = lambda query: QueryReply(query.number, b"", "UNKNOWN_ACCOUNT", "no ann")
+    payment.answer = lambda query: QueryReply(
+        query.number, answer=b"", code="UNKNOWN_ACCOUNT", message="no ann"
+    )
     with pytest.raises(DefiniteError, match="UNKNOWN_ACCOUNT: no ann"):
         client.query("payment", "balance").answer()
-    payment.answer = lambda query: QueryReply(query.number, b"", "E_OVERLOADED", "full", 70)
+    payment.answer = lambda query: QueryReply(
+        query.number, answer=b"", code="E_OVERLOADED", message="full", retry_after_ms=70
+    )
     with pytest.raises(OverloadedError) as caught:
         client.query("payment", "balance").answer()
     assert caught.value.retry_after_ms == 70

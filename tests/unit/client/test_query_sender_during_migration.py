@@ -26,7 +26,8 @@ class SlowService:
     """Is not ready for 100 s, and then answers 7."""
 
     def __init__(self, *, is_migrating: bool) -> None:
-        self._is_migrating, self._refusals_left = is_migrating, 10
+        self._is_migrating = is_migrating
+        self._refusals_left = 10
 
     async def call(self, payload: bytes) -> bytes:
         (query,) = msgspec.msgpack.decode(payload, type=QueryBatch).queries

@@ -20,7 +20,8 @@ class FamilyRecords:
     """Begins with the transaction "root". The methods take keys."""
 
     def __init__(self):
-        self.records, self.ids = [], {}
+        self.records = []
+        self.ids = {}
         self._begin("root")
 
     def commit(self, parent, *started):
@@ -43,9 +44,17 @@ class FamilyRecords:
 
     def run_subflow(self, parent, *tries):
         txn = self.ids[parent]
-        self.records.append(Staged(txn, 0, BEGAN_MS, [], [LoggedStep("mark", "mark", "mark")]))
+        self.records.append(
+            Staged(
+                txn,
+                number=0,
+                at_ms=BEGAN_MS,
+                answers=[],
+                steps=[LoggedStep("mark", "mark", "mark")],
+            )
+        )
         for number, key in enumerate(tries, 1):
-            self._begin(key, called_by=SubflowCall(txn, "mark", False, number))
+            self._begin(key, called_by=SubflowCall(txn, "mark", is_undo=False, number=number))
 
     def _begin(self, key, **fields):
         txn = make_id(BEGAN_MS, 7, 1, len(self.records) + 1)

@@ -103,7 +103,9 @@ class Wallet(SerializableService):
         return Label()
 
 
-post, van, wallet = Carrier("post"), Carrier("van"), Wallet()
+post = Carrier("post")
+van = Carrier("van")
+wallet = Wallet()
 approval = Event("approval", Verdict)
 
 
@@ -133,43 +135,47 @@ ITEM = f"tok_item {HOSTILE}"
 
 
 def _asleep(number: int, event: str = "approval", item: str = "") -> list[Record]:
-    txn, at_ms = transaction_id(number), BEGAN_MS + number * 60_000
+    txn = transaction_id(number)
+    at_ms = BEGAN_MS + number * 60_000
     label = encode_plain({"tracking": "VAN-1"})
     return [
         _begun(number),
-        Staged(txn, 0, at_ms + 1, [], [LoggedStep("book", "post", "book")]),
         Staged(
-            txn,
-            1,
-            at_ms + 5,
-            [StepAnswer("book", code="FULL", message="no room")],
-            [LoggedStep("book.2", "van", "book")],
+            txn, number=0, at_ms=at_ms + 1, answers=[], steps=[LoggedStep("book", "post", "book")]
         ),
         Staged(
             txn,
-            2,
-            at_ms + 9,
-            [StepAnswer("book.2", label)],
-            [],
-            FlowWait(event, item, at_ms + 9, at_ms + 3 * DAY_MS),
+            number=1,
+            at_ms=at_ms + 5,
+            answers=[StepAnswer("book", code="FULL", message="no room")],
+            steps=[LoggedStep("book.2", "van", "book")],
+        ),
+        Staged(
+            txn,
+            number=2,
+            at_ms=at_ms + 9,
+            answers=[StepAnswer("book.2", label)],
+            steps=[],
+            wait=FlowWait(event, item, at_ms + 9, at_ms + 3 * DAY_MS),
         ),
     ]
 
 
 def _begun(number: int) -> Begun:
-    at_ms, order = BEGAN_MS + number * 60_000, f"order-{number}"
+    at_ms = BEGAN_MS + number * 60_000
+    order = f"order-{number}"
     data = encode_plain({"order_id": order})
     return Begun(
         transaction_id(number),
         order,
         b"f" * 16,
         "checkout",
-        1,
-        data,
-        at_ms,
-        at_ms + 30_000,
-        30_000,
-        order,
+        version=1,
+        input=data,
+        began_ms=at_ms,
+        deadline_ms=at_ms + 30_000,
+        duration_ms=30_000,
+        business_key=order,
         is_flow=True,
     )
 
@@ -177,7 +183,10 @@ def _begun(number: int) -> Begun:
 def _approved(txn: str) -> list[Record]:
     body = encode_plain({"approved": True, "reason": HOSTILE, "pin": SecretStr("canary")})
     at_ms = BEGAN_MS + DAY_MS
-    return [Signalled(txn, "approval", "", body, "ann", at_ms), Woken(txn, 2, at_ms + 2)]
+    return [
+        Signalled(txn, "approval", item="", body=body, sender="ann", at_ms=at_ms),
+        Woken(txn, 2, at_ms + 2),
+    ]
 
 
 def flow_records() -> list[Record]:
@@ -185,8 +194,8 @@ def flow_records() -> list[Record]:
     end = FlowEnd(
         [StepAnswer("charge", encode_plain({}))],
         [LoggedStep("charge", "wallet", "charge")],
-        [],
-        value,
+        performs=[],
+        value=value,
     )
     at_ms = BEGAN_MS + DAY_MS + 9
     return [
@@ -201,7 +210,9 @@ def flow_records() -> list[Record]:
         Ended(COMMITTED, at_ms + 4),
         *_asleep(4),
         *_approved(PARKED),
-        Parked(PARKED, "", "E_REPLAY", "on replay, the flow returned", at_ms),
+        Parked(
+            PARKED, step="", code="E_REPLAY", message="on replay, the flow returned", at_ms=at_ms
+        ),
         *_asleep(5),
         Decided(CANCELLED, Decision.ABORT, at_ms, "E_CANCELLED", "cancelled by bob"),
         _begun(6),

@@ -17,7 +17,8 @@ def read(site, address: str) -> str:
 
 
 def send(site, transaction: str, event: str, fields: dict[str, str], **form: str):
-    browser, address = site.browser(), f"/transactions/{transaction}/events/{event}"
+    browser = site.browser()
+    address = f"/transactions/{transaction}/events/{event}"
     page = browser.get(address).text
     hidden = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', page))
     return browser.post(

@@ -97,12 +97,12 @@ def begun(number: int, saga: str = "open_books", business_key: str = "") -> Begu
         f"tok_key_{number}",
         b"f" * 16,
         saga,
-        1,
-        encode_plain(INPUT),
-        began_ms,
-        began_ms + 30_000,
-        30_000,
-        business_key or f"order-{number}",
+        version=1,
+        input=encode_plain(INPUT),
+        began_ms=began_ms,
+        deadline_ms=began_ms + 30_000,
+        duration_ms=30_000,
+        business_key=business_key or f"order-{number}",
     )
 
 
@@ -115,12 +115,24 @@ def write_log(
     directory.prepare()
     directory.create_stores(services)
     store = LogStore(SqliteLogTables(directory.log_path, "run"), "run", 7 * 24 * 3_600_000)
-    store.take(TakeRequest(1, 0, "first", [7], 1, "run"), BEGAN_MS)
+    store.take(
+        TakeRequest(
+            schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+        ),
+        BEGAN_MS,
+    )
     # The child of a subflow can begin only once its parent is stored.
     batches = groupby(records, lambda record: getattr(record, "called_by", None))
     for number, (_, batch) in enumerate(batches, 1):
         entries = [EpochRecord(1, record) for record in batch]
-        store.append([AppendRequest(1, 0, "first", number, entries)], BEGAN_MS)
+        store.append(
+            [
+                AppendRequest(
+                    schema=1, shard=0, incarnation="first", sequence=number, records=entries
+                )
+            ],
+            BEGAN_MS,
+        )
     if paused is not None:
         store.pause(paused, BEGAN_MS)
     store.close()
@@ -139,7 +151,7 @@ def usual_records() -> list[Record]:
             HOSTILE,
             "inventory",
             "receive",
-            1,
+            attempts=1,
         ),
         Decided(transaction_id(1), Decision.COMMIT, BEGAN_MS + 60_005),
         Decided(transaction_id(2), Decision.ABORT, BEGAN_MS + 120_005, "E_TIMEOUT", "too slow"),
@@ -164,7 +176,9 @@ class ConsoleSite:
     def __init__(
         self, directory: DataDirectory, access: Access, app: str = "actors.orders:app"
     ) -> None:
-        self.link, self.access, self.directory = FakeConnection(), access, directory
+        self.link = FakeConnection()
+        self.access = access
+        self.directory = directory
         self.application = build_site(Queries(directory, app), self.link, access)
 
     def browser(self, host: str = "127.0.0.1:8300", *, raises: bool = True) -> TestClient:

@@ -22,7 +22,17 @@ LATER_MS = BEGAN_MS + 10**12
 
 def flow(txn: str, key: str, **fields) -> Begun:
     return Begun(
-        txn, key, b"f", "checkout", 1, INPUT, BEGAN_MS, LATER_MS, 1, is_flow=True, **fields
+        txn,
+        key,
+        b"f",
+        "checkout",
+        version=1,
+        input=INPUT,
+        began_ms=BEGAN_MS,
+        deadline_ms=LATER_MS,
+        duration_ms=1,
+        is_flow=True,
+        **fields,
     )
 
 
@@ -31,6 +41,6 @@ def parent_records(key: str = HOSTILE) -> list:
     end = FlowEnd(performs=[LoggedStep("start", OWN_SERVICE, "start", request=request)])
     return [
         flow(PARENT, "parent"),
-        Signalled(PARENT, "approval", "", encode_plain({}), "", BEGAN_MS),
+        Signalled(PARENT, "approval", item="", body=encode_plain({}), sender="", at_ms=BEGAN_MS),
         Decided(PARENT, Decision.COMMIT, BEGAN_MS, commits=[], flow=end),
     ]

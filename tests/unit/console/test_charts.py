@@ -100,11 +100,9 @@ def test_an_unreported_metric_is_unknown_and_not_zero():
     assert metrics.window().total("open") is None
     metrics.add(ChartSample(10_000, [ActorStatus(name="shard-0", state="unreachable")]))
     point = metrics.points()[-1]
-    assert (point.values["committed"], point.values["p50"], point.values["open"]) == (
-        None,
-        None,
-        None,
-    )
+    assert point.values["committed"] is None
+    assert point.values["p50"] is None
+    assert point.values["open"] is None
     assert metrics.window().total("open") is None
 
 
@@ -154,7 +152,8 @@ def test_numbers_have_no_exponent(value, labels, summary):
 def test_the_cost_of_the_saga_table_grows_linearly():
     def prepare(count):
         def sample(at_ms):
-            figures, took_ms = MetricsSnapshot(0), Histogram()
+            figures = MetricsSnapshot(0)
+            took_ms = Histogram()
             took_ms.observe(3.0)
             for saga in range(count):
                 labels = {"saga": f"s{saga:03}", "outcome": "aborted"}
@@ -169,9 +168,11 @@ def test_the_cost_of_the_saga_table_grows_linearly():
         def draw():
             rows = saga_metrics(recent, whole, ["idle"])
             cells, code = rows.pop("idle")
-            assert (list(cells.values()), code) == (["0", "0", "0", UNKNOWN, UNKNOWN], "")
+            assert list(cells.values()) == ["0", "0", "0", UNKNOWN, UNKNOWN]
+            assert code == ""
             cells, code = rows["s007"]
-            assert (len(rows), code) == (count, "NO_7")
+            assert len(rows) == count
+            assert code == "NO_7"
             assert list(cells.values())[:3] == ["7", "0", "14 (100 %)"]
 
         return draw

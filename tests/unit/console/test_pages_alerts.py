@@ -46,7 +46,9 @@ def test_a_healthy_deployment_has_no_alerts():
 )
 def test_connection_problems_raise_alerts(connection, name, severity):
     (alert,) = alerts_of(connection, Observed(actors=[]), "/srv/orders")
-    assert (alert.name, alert.severity, alert.since_ms) == (name, severity, 5)
+    assert alert.name == name
+    assert alert.severity == severity
+    assert alert.since_ms == 5
 
 
 def test_alerts_have_a_page_and_a_start_time():
@@ -66,11 +68,10 @@ def test_alerts_have_a_page_and_a_start_time():
     down = replace(observed, actors=observed.actors[:1])
     alerts |= by_rule(alerts_of(ATTACHED, down, "d"))
     alerts |= by_rule(alerts_of(ATTACHED, replace(observed, actors=[status_of("log")]), "d"))
-    assert (alerts["breakers"].since_ms, alerts["breakers"].link) == (NOW_MS - 42_000, "/services")
-    assert (alerts["unfinished"].since_ms, alerts["unfinished"].link) == (
-        NOW_MS - 90_000,
-        "/transactions?state=open&sleeping=no",
-    )
+    assert alerts["breakers"].since_ms == NOW_MS - 42_000
+    assert alerts["breakers"].link == "/services"
+    assert alerts["unfinished"].since_ms == NOW_MS - 90_000
+    assert alerts["unfinished"].link == "/transactions?state=open&sleeping=no"
     assert alerts["parked"].link == "/parked"
 
 
@@ -89,10 +90,8 @@ def test_every_alert_page_is_mapped_to_an_existing_health_rule():
 
 def test_the_worst_alert_comes_first_and_keeps_its_start_time():
     first_seen = FirstSeen()
-    parked, lost = (
-        Alert("parked # at x", "warn", "2 parked", ""),
-        Alert("lost", "bad", "lost", "", since_ms=3),
-    )
+    parked = Alert("parked # at x", "warn", "2 parked", remedy="")
+    lost = Alert("lost", "bad", "lost", remedy="", since_ms=3)
     assert first_seen.dated([parked], 10) == [parked._replace(since_ms=10, exact=False)]
     more = parked._replace(problem="3 parked")
     assert first_seen.dated([more, lost], 20) == [lost, more._replace(since_ms=10, exact=False)]

@@ -24,10 +24,10 @@ def family():
 
 def shown(family, path):
     """Return the root's descendants, its page, and the output of `raytx show`."""
-    write_log(
-        directory := DataDirectory(path / "data"), family.records, services=market.app.by_service
-    )
-    view, console = timeline(directory.path, market.app, "root"), Console(width=300)
+    directory = DataDirectory(path / "data")
+    write_log(directory, family.records, services=market.app.by_service)
+    view = timeline(directory.path, market.app, "root")
+    console = Console(width=300)
     with console.capture() as printed:
         console.print(render(view))
     page = read(ConsoleSite(directory, Access(), market.PATH), f"/transactions/{view.transaction}")
@@ -71,7 +71,8 @@ def test_a_joined_transaction_counts_once_even_in_a_cycle(family, tmp_path):
     family.commit("b", "shared")
     family.commit("shared", "root", "a")
     found, _, _ = shown(family, tmp_path)
-    assert (found.count, found.is_settled) == (3, True)
+    assert found.count == 3
+    assert found.is_settled is True
 
 
 def test_a_short_list_has_each_kind_that_needs_attention(family, tmp_path, monkeypatch):
@@ -80,7 +81,8 @@ def test_a_short_list_has_each_kind_that_needs_attention(family, tmp_path, monke
     family.commit("done", "lost")
     family.abort("lost")
     found, page, printed = shown(family, tmp_path)
-    assert ([one.key for one in found.listed], found.open) == (["lost", "a"], 3)
+    assert [one.key for one in found.listed] == ["lost", "a"]
+    assert found.open == 3
     assert all("2 of 5" in text and "generation 2" in text for text in (page, printed))
 
 
@@ -92,6 +94,7 @@ def test_a_search_that_stops_early_says_where_to_continue(
     for parent, child in pairwise(["root", *"abcde"]):
         family.commit(parent, child)
     found, page, printed = shown(family, tmp_path)
-    assert (found.count, found.is_settled) == (3, False)
+    assert found.count == 3
+    assert found.is_settled is False
     assert f"may be open: continue with `raytx show {family.ids['c']}" in printed
     assert f"may be open. Continue at {family.ids['c']}" in text_of(page)

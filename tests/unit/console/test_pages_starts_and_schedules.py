@@ -16,13 +16,15 @@ from unit.console.started_records import CHILD, LATER_MS, PARENT, RECEIVER, flow
 @pytest.fixture
 def site(tmp_path):
     directory = DataDirectory(tmp_path / "data")
-    wait = FlowWait("quote", "", BEGAN_MS, LATER_MS, ("quote", "approval"))
+    wait = FlowWait(
+        "quote", item="", since_ms=BEGAN_MS, until_ms=LATER_MS, any_of=("quote", "approval")
+    )
     records = [
         *parent_records(),
         flow(CHILD, HOSTILE, origin=Parent(PARENT, "start"), start_ms=LATER_MS),
         Ended(PARENT, BEGAN_MS),
         flow(RECEIVER, "receiver"),
-        Staged(RECEIVER, 0, BEGAN_MS, [], [], wait),
+        Staged(RECEIVER, number=0, at_ms=BEGAN_MS, answers=[], steps=[], wait=wait),
     ]
     write_log(directory, records, services=market.app.by_service)
     assert audit(directory.path, market.app).ok
@@ -44,7 +46,8 @@ def test_any_event_of_a_receive_can_be_sent_with_its_own_item(site) -> None:
     assert "Waiting for quote or approval" in text_of(read(site, f"/transactions/{RECEIVER}"))
     send(site, RECEIVER, "approval", {"approved": "true"}, item="bob")
     ((_, event, _, item, _),) = site.link.signals
-    assert (event, item) == ("approval", "bob")
+    assert event == "approval"
+    assert item == "bob"
 
 
 def test_the_overview_shows_each_schedule_and_its_problem(site) -> None:
@@ -64,4 +67,5 @@ def test_the_audit_reports_a_committed_start_without_its_child(tmp_path) -> None
     records = [*parent_records(), Ended(PARENT, BEGAN_MS)]
     write_log(directory, records, services=market.app.by_service)
     (violation,) = audit(directory.path, market.app).examples
-    assert (violation.check, violation.transaction) == ("starts", PARENT)
+    assert violation.check == "starts"
+    assert violation.transaction == PARENT

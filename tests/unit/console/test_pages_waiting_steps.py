@@ -21,7 +21,15 @@ SINCE_MS = BEGAN_MS + 5
 
 
 def wait(number, reason, at_ms, step="receive"):
-    return Parked(transaction_id(number), step, "", reason, at_ms, "inventory", is_wait=True)
+    return Parked(
+        transaction_id(number),
+        step,
+        code="",
+        message=reason,
+        at_ms=at_ms,
+        service="inventory",
+        is_wait=True,
+    )
 
 
 @pytest.fixture(scope="module")
@@ -47,12 +55,26 @@ def test_the_backlog_lists_waiting_steps_without_treating_them_as_faults(directo
         backlog = log.backlog(BEGAN_MS + 3_600_000)
         assert log.verify() == []
     assert backlog.waiting == (
-        WaitingSteps("inventory", "receive", 2, transaction_id(0), SINCE_MS, REASON),
         WaitingSteps(
-            "inventory", "print", 1, transaction_id(3), SINCE_MS + 2, "the printer is busy"
+            "inventory",
+            "receive",
+            transactions=2,
+            transaction=transaction_id(0),
+            since_ms=SINCE_MS,
+            reason=REASON,
+        ),
+        WaitingSteps(
+            "inventory",
+            "print",
+            transactions=1,
+            transaction=transaction_id(3),
+            since_ms=SINCE_MS + 2,
+            reason="the printer is busy",
         ),
     )
-    assert (backlog.open, backlog.unfinished, backlog.parked) == (4, 0, {})
+    assert backlog.open == 4
+    assert backlog.unfinished == 0
+    assert backlog.parked == {}
 
 
 def test_show_prints_the_reason_and_start_of_a_wait(directory):

@@ -8,7 +8,8 @@ from unit.console.site import HOSTILE, ConsoleSite, status_of, usual_records, wr
 
 
 def test_workers_follow_their_service(tmp_path):
-    write_log(directory := DataDirectory(tmp_path / "data"), usual_records())
+    directory = DataDirectory(tmp_path / "data")
+    write_log(directory, usual_records())
     site = ConsoleSite(directory, Access())
     site.link.attach(
         status_of("service-inventory"),
@@ -18,4 +19,5 @@ def test_workers_follow_their_service(tmp_path):
     page = site.browser().get("/services").text
     rows = page.partition("?service=inventory")[2].partition("?service=")[0]
     assert "unreachable" in rows.partition("inventory, worker 1")[2]
-    assert (page.count(", worker "), HOSTILE in page) == (2, False)
+    assert page.count(", worker ") == 2
+    assert HOSTILE not in page

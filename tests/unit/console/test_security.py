@@ -136,7 +136,8 @@ def test_unsupported_methods_are_refused(site, method, path):
 def test_an_action_with_its_form_token_is_run(site):
     browser = site.browser()
     answer = browser.post("/acts", data=act_form(browser))
-    assert (answer.status_code, answer.headers["location"]) == (303, "/acts/results/1")
+    assert answer.status_code == 303
+    assert answer.headers["location"] == "/acts/results/1"
     assert site.link.requested == [
         ("retry", {"transactions": [transaction_id(2)], "who": "console", "reason": "fixed"})
     ]
@@ -234,7 +235,8 @@ def test_login_with_the_token_records_the_name_with_every_action(guarded):
     guarded.link.attach()
     guarded.link.answers["retry"] = []
     browser, answer = log_in(guarded)
-    assert (answer.status_code, answer.headers["location"]) == (303, "/parked")
+    assert answer.status_code == 303
+    assert answer.headers["location"] == "/parked"
     assert browser.get("/parked").status_code == 200
     browser.post("/acts", data=act_form(browser))
     assert guarded.link.requested[0][1]["who"] == "ann"

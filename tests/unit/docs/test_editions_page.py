@@ -19,10 +19,12 @@ def undeclared(text: str) -> list[str]:
 def test_every_app_in_the_manual_declares_the_newest_edition():
     pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("docs/examples/**/*.py")]
     text = "".join(page.read_text() for page in pages if page.name != "editions.md")
-    assert (len(APP.findall(text)) > 25, undeclared(text)) == (True, [])
+    assert len(APP.findall(text)) > 25
+    assert undeclared(text) == []
     assert undeclared("app = App([a()], [])") == ["[a()], []"]
 
 
 def test_the_example_shop_declares_it_too():
     for app in (shop.app, flow.app, flow.serializable_app, serializable.app):
-        assert (app.edition, app.allow) == (EDITIONS[-1], ())
+        assert app.edition == EDITIONS[-1]
+        assert app.allow == ()

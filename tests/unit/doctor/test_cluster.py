@@ -16,7 +16,8 @@ from raytx.doctor.cluster import (
 
 def test_rays_default_health_checks_are_too_slow_and_the_recommended_ones_pass() -> None:
     slow = health_checks(RAY_DEFAULTS)
-    assert (slow.health, slow.found) == (Health.WARN, "Ray notices a lost node after 15 to 65 s")
+    assert slow.health == Health.WARN
+    assert slow.found == "Ray notices a lost node after 15 to 65 s"
     assert "RAY_health_check_period_ms=1000" in slow.do
     assert health_checks(HEALTH_CHECKS).health is Health.OK
 

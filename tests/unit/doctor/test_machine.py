@@ -176,7 +176,9 @@ def test_a_directory_that_does_not_exist_yet_passes() -> None:
 
 def test_readable_files_and_the_newest_timestamp_are_detected(tmp_path: Path) -> None:
     machine = Machine(tmp_path / "data")
-    assert (machine.mode(), machine.newest_ms(), machine.is_directory()) == (None, None, True)
+    assert machine.mode() is None
+    assert machine.newest_ms() is None
+    assert machine.is_directory() is True
     machine.data.mkdir(mode=0o700)
     secret = machine.data / "ray.token"
     secret.write_text("x")

@@ -26,7 +26,8 @@ from raytx.orchestrator.errors import config_error, unreachable_error
 )
 def test_only_a_failed_run_keeps_its_files(tmp_path, monkeypatch, is_failure, error, is_kept):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    (server := tmp_path / "server").mkdir()
+    server = tmp_path / "server"
+    server.mkdir()
     (server / "table").touch()
     output = io.StringIO()
     with suppress(type(error)), ExitStack() as stack:

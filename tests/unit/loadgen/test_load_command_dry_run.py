@@ -74,7 +74,8 @@ def test_a_trace_without_an_order_is_refused_with_the_cause(tmp_path, row, cause
     path.write_text(f"Invoice;StockCode;Quantity;Price;Customer ID\n{row}\n{row}\n")
     ended = tell(tmp_path, "--trace", path, "--skip-bad", "--json")
     error = json.loads(ended.stderr)["error"]
-    assert (ended.exit_code, error["code"]) == (2, "E_INVALID_INPUT")
+    assert ended.exit_code == 2
+    assert error["code"] == "E_INVALID_INPUT"
     assert cause in error["message"]
 
 
@@ -98,10 +99,8 @@ def test_a_dry_run_reports_how_the_arrivals_were_interpreted(tmp_path):
     path = tmp_path / "arrivals.csv"
     path.write_text("at,Bestellungen\n03/04/2011 10:00,5\n03/04/2011 10:01,7\n")
     shown = json.loads(tell(tmp_path, "--arrivals", path, "--json").stdout)
-    assert (shown["orders"], shown["arrivals"]) == (
-        2,
-        {"count": 2, "duration_s": 60.0, "rate_per_s": 0.033333},
-    )
+    assert shown["orders"] == 2
+    assert shown["arrivals"] == {"count": 2, "duration_s": 60.0, "rate_per_s": 0.033333}
     assert "--column count=Bestellungen" in shown["notes"][0]
     shown = json.loads(
         tell(tmp_path, "--arrivals", path, "--json", "--column", "count=bestellungen").stdout
@@ -143,7 +142,7 @@ def test_an_unknown_column_name_is_refused(text):
 
 
 def test_a_trace_is_read_once_and_split_among_the_processes(tmp_path):
-    baskets = [Basket(str(number), "14001", "Norway", []) for number in range(5)]
+    baskets = [Basket(str(number), "14001", "Norway", lines=[]) for number in range(5)]
     plan = LoadPlan(data=tmp_path, app="a:b", trace=tmp_path / "not read again", processes=2)
     parts = [prepare(plan.share(index), "run", baskets[index::2]).workload for index in range(2)]
     assert [part.orders for part in parts] == [3, 2]

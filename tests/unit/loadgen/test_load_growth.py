@@ -53,14 +53,26 @@ def test_checking_many_failovers_scales_linearly():
         """Each failover loses one of its ten outcomes."""
         operations = [
             RecordedOperation(
-                "a", ClientCall.SUBMIT, key, "", {}, at_ms - 1, Answer.COMMITTED, key, "", at_ms
+                "a",
+                ClientCall.SUBMIT,
+                key,
+                saga="",
+                asked={},
+                invoked_ms=at_ms - 1,
+                outcome=Answer.COMMITTED,
+                transaction=key,
+                code="",
+                ended_ms=at_ms,
             )
             for at_ms in range(5, 100 * count, 10)
             for key in [str(at_ms)]
         ]
         decided_ms = {one.key: one.ended_ms for one in operations if one.ended_ms % 100 != 45}
         failovers = [Failover(100 * at, 100 * at + 50) for at in range(count)]
-        losses = [Loss(100 * at + 60, 100 * at + 40, 1, 1, True) for at in range(count)]
+        losses = [
+            Loss(100 * at + 60, 100 * at + 40, turns=1, decisions=1, is_counted=True)
+            for at in range(count)
+        ]
 
         def settle():
             found = settle_losses(History(operations), decided_ms, failovers, losses)

@@ -62,7 +62,8 @@ def test_exception_notes_survive_copying():
 )
 def test_the_code_and_not_the_message_implies_a_field(code, field, is_missing):
     error = DefiniteError(code, "top_up: something is wrong")
-    assert (error.field, error.is_missing) == (field, is_missing)
+    assert error.field == field
+    assert error.is_missing == is_missing
 
 
 def test_a_subclass_keeps_the_field_that_it_has_set_itself():
@@ -79,5 +80,6 @@ def test_missing_results_are_a_raytx_error_that_does_not_deny_the_commit():
     assert isinstance(error, RaytxError)
     assert isinstance(error, KeyError)
     assert not isinstance(error, DefiniteError)
-    assert (error.code, error.is_missing) == ("E_RESULTS_MISSING", True)
+    assert error.code == "E_RESULTS_MISSING"
+    assert error.is_missing is True
     assert str(error) == error.args[0] == "its value has been erased"

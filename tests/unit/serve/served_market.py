@@ -9,10 +9,12 @@ import pytest
 
 from unit.client.market import Market, open_market
 
-PLACE, TRANSFER = "/v1/sagas/place/transactions", "/v1/sagas/transfer/transactions"
+PLACE = "/v1/sagas/place/transactions"
+TRANSFER = "/v1/sagas/transfer/transactions"
 BY_KEY = "/v1/transactions/events/approval?key=k"
 BALANCE = "/v1/services/north/queries/balance"
-YES, KEY = {"isApproved": True}, {"Idempotency-Key": "k"}
+YES = {"isApproved": True}
+KEY = {"Idempotency-Key": "k"}
 
 
 @pytest.fixture

@@ -70,7 +70,8 @@ async def test_an_abort_is_a_normal_response_and_not_an_error(client):
     client.answer = Outcome(ID, "order-1", OutcomeKind.ABORTED, "OUT_OF_STOCK", "short by 2")
     answer = await caller(client).post(ORDERS, json=order(), headers=KEY)
     assert answer.status_code == 200
-    assert (answer.json()["status"], answer.json()["code"]) == ("ABORTED", "OUT_OF_STOCK")
+    assert answer.json()["status"] == "ABORTED"
+    assert answer.json()["code"] == "OUT_OF_STOCK"
 
 
 async def test_a_transaction_still_open_after_the_wait_gets_202(client):
@@ -82,7 +83,8 @@ async def test_a_transaction_still_open_after_the_wait_gets_202(client):
     assert answer.json()["status"] == "OPEN"
     assert len(client.abandoned) == 1
     found = await caller(client).get(answer.headers["location"])
-    assert (found.status_code, found.json()["status"]) == (200, "OPEN")
+    assert found.status_code == 200
+    assert found.json()["status"] == "OPEN"
 
 
 async def test_a_different_input_is_refused_for_the_key_of_an_open_transaction(client):
@@ -101,7 +103,8 @@ async def test_a_different_input_is_refused_for_the_key_of_an_open_transaction(c
 async def test_a_cancel_continues_after_its_wait_times_out(client):
     client.answer = None
     answer = await caller(client).post("/v1/transactions/cancel?key=open-1&wait=0")
-    assert (answer.status_code, answer.json()["status"]) == (200, "OPEN")
+    assert answer.status_code == 200
+    assert answer.json()["status"] == "OPEN"
     assert client.abandoned == []
 
 
@@ -126,7 +129,8 @@ async def test_a_silent_deployment_is_reported_as_unreachable(client, monkeypatc
 )
 async def test_a_transaction_can_be_looked_up_and_cancelled(client, method, path, asked):
     answer = await caller(client).request(method, path)
-    assert (answer.status_code, answer.json()["status"]) == (200, "COMMITTED")
+    assert answer.status_code == 200
+    assert answer.json()["status"] == "COMMITTED"
     assert client.asked == [asked]
 
 
@@ -151,7 +155,8 @@ async def test_refusals_are_problem_documents(client, error, status, retry_after
     assert answer.headers["content-type"] == "application/problem+json"
     assert answer.headers.get("retry-after") == retry_after
     problem = answer.json()
-    assert (problem["status"], problem["code"]) == (status, error.code)
+    assert problem["status"] == status
+    assert problem["code"] == error.code
     assert problem["detail"] == error.message
     assert problem["remedy"]
 

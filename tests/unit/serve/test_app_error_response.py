@@ -28,6 +28,7 @@ async def test_an_error_becomes_a_problem_document(error, status, field, retry_a
     app = Starlette(routes=[Route("/", fail)], exception_handlers={RaytxError: error_response})
     async with httpx2.AsyncClient(transport=httpx2.ASGITransport(app)) as http:
         response = await http.get("http://localhost/")
-    assert (response.status_code, response.headers.get("retry-after")) == (status, retry_after)
+    assert response.status_code == status
+    assert response.headers.get("retry-after") == retry_after
     assert (response.json()["code"], response.json().get("field")) == (error.code, field)
     assert "/srv" not in response.text

@@ -52,7 +52,9 @@ async def test_a_url_names_the_same_key_as_the_header(client, method, path, head
 )
 async def test_an_ambiguous_key_is_refused(client, method, path, query, says):
     answer = await caller(client).request(method, f"{path}?{query}")
-    assert (answer.status_code, answer.json()["field"], client.asked) == (400, "key", [])
+    assert answer.status_code == 400
+    assert answer.json()["field"] == "key"
+    assert client.asked == []
     assert says in answer.json()["detail"]
 
 
@@ -72,7 +74,8 @@ async def test_a_gzip_body_is_read_with_all_its_members(client, encoding):
     data = order()
     text = json.dumps(data).encode()
     answer = await post(client, gzip.compress(text[:9]) + gzip.compress(text[9:]), encoding)
-    assert (answer.status_code, client.asked[0][1]["data"]) == (201, data)
+    assert answer.status_code == 201
+    assert client.asked[0][1]["data"] == data
 
 
 @pytest.mark.parametrize(
@@ -87,7 +90,8 @@ async def test_a_gzip_body_is_read_with_all_its_members(client, encoding):
 )
 async def test_a_body_that_cannot_be_decompressed_is_refused(client, body, encoding, status, says):
     answer = await post(client, body, encoding)
-    assert (answer.status_code, client.asked) == (status, [])
+    assert answer.status_code == status
+    assert client.asked == []
     assert says in answer.json()["detail"]
     assert answer.headers.get("accept-encoding") == ("gzip" if status == 415 else None)
 
@@ -98,7 +102,8 @@ async def test_a_body_is_not_decompressed_beyond_the_limit(client):
     answer = await post(client, body, "gzip")
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert (answer.status_code, answer.json()["code"]) == (413, "E_TOO_LARGE")
+    assert answer.status_code == 413
+    assert answer.json()["code"] == "E_TOO_LARGE"
     assert peak < 5 * BODY_BYTES_MAX
 
 
@@ -125,17 +130,20 @@ def preflight(origin):
 async def test_an_allowed_origin_may_submit_and_read_the_answer(client, token):
     http = caller(client, token=token, allowed_origins=["https://Shop.example:443/"])
     asked = await http.options(ORDERS, headers=preflight(SHOP))
-    assert (asked.status_code, asked.headers["access-control-allow-origin"]) == (200, SHOP)
+    assert asked.status_code == 200
+    assert asked.headers["access-control-allow-origin"] == SHOP
     headers = KEY | {"Origin": SHOP, "Authorization": f"Bearer {TOKEN}"}
     answer = await http.post(ORDERS, json=order(), headers=headers)
-    assert (answer.status_code, answer.headers["access-control-allow-origin"]) == (201, SHOP)
+    assert answer.status_code == 201
+    assert answer.headers["access-control-allow-origin"] == SHOP
     assert answer.headers["access-control-expose-headers"] == "Location, Retry-After"
 
 
 async def test_an_allowed_origin_still_needs_the_token(client):
     http = caller(client, token=TOKEN, allowed_origins=["*"])
     answer = await http.post(ORDERS, json=order(), headers=KEY | {"Origin": SHOP})
-    assert (answer.status_code, answer.headers["access-control-allow-origin"]) == (401, "*")
+    assert answer.status_code == 401
+    assert answer.headers["access-control-allow-origin"] == "*"
 
 
 @pytest.mark.parametrize("allowed", [[], [SHOP]])
@@ -145,7 +153,8 @@ async def test_other_origins_are_refused(client, allowed, origin):
     asked = await http.options(ORDERS, headers=preflight(origin))
     answer = await http.post(ORDERS, json=order(), headers=KEY | {"Origin": origin})
     assert "access-control-allow-origin" not in {*asked.headers, *answer.headers}
-    assert (answer.status_code, client.asked) == (403, [])
+    assert answer.status_code == 403
+    assert client.asked == []
 
 
 @pytest.mark.parametrize(

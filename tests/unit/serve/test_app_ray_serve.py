@@ -29,7 +29,8 @@ def test_a_replica_accepts_many_concurrent_requests(monkeypatch, given, expected
 
 @pytest.mark.parametrize("data", ["postgresql://shop@127.0.0.1/orders", "shop-data"])
 def test_a_replica_on_any_machine_finds_the_data(monkeypatch, tmp_path, data):
-    serve, connect = MagicMock(), MagicMock()
+    serve = MagicMock()
+    connect = MagicMock()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr("ray.serve", serve, raising=False)

@@ -37,7 +37,8 @@ async def test_numbers_keep_their_precision_and_results_use_their_models_json_fo
 @pytest.mark.parametrize("count", ["20000000000000000000", "1.0000000000000000001"])
 async def test_a_number_that_would_lose_precision_is_refused_and_its_field_is_named(count):
     answer = await pay(till.Client(), f'{{"amount": 1, "count": {count}}}')
-    assert (answer.status_code, answer.json()["field"]) == (422, "count")
+    assert answer.status_code == 422
+    assert answer.json()["field"] == "count"
 
 
 async def test_an_input_stored_without_trailing_zeros_by_an_old_release_still_matches():

@@ -48,7 +48,8 @@ def test_models_of_any_name_and_kind_get_a_schema():
 async def test_the_docs_page_needs_no_token_and_lists_every_route(client):
     async with caller(client, token="t" * 32) as http:
         start = await http.get("/")
-        assert (start.status_code, start.headers["location"]) == (307, "docs")
+        assert start.status_code == 307
+        assert start.headers["location"] == "docs"
         page = await http.get("/docs")
         document = (await http.get("/openapi.json")).json()
         assert (await http.get("/static/console.css")).status_code == 200

@@ -55,9 +55,11 @@ async def run(tx: Tx, _: Order) -> Scans:
     return await tx.wait(SCANS, item="ann+é @shop")
 
 
-SCANS, POST = Event("scans", Scans), Post()
+SCANS = Event("scans", Scans)
+POST = Post()
 APP = App([POST], [Flow(name="ship", input=Order, run=run, services=[POST], events=[SCANS])])
-LABEL, SIGNAL = "/v1/services/post/queries/label", "/v1/transactions/events/scans?key=k&item="
+LABEL = "/v1/services/post/queries/label"
+SIGNAL = "/v1/transactions/events/scans?key=k&item="
 JSON = {"Content-Type": "application/json"}
 
 
@@ -99,7 +101,8 @@ async def test_an_event_accepts_a_root_model_but_not_an_ambiguously_encoded_item
     await http.post("/v1/sagas/ship/transactions", json={}, headers={"Idempotency-Key": "k"})
     for item in ("ann+%C3%A9%20@shop", "ann%2B%E9%20@shop", "100%"):
         refused = await http.post(SIGNAL + item, json=["a"])
-        assert (refused.status_code, refused.json()["field"]) == (400, "item")
+        assert refused.status_code == 400
+        assert refused.json()["field"] == "item"
     assert (await http.post(f"{SIGNAL}ann%2B%C3%A9%20@shop", json=["a"])).status_code == 202
     assert (await http.get("/v1/transactions?key=k&wait=10")).json()["value"] == ["a"]
 

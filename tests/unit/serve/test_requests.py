@@ -29,7 +29,9 @@ async def refused(client, method="POST", path=ORDERS, **request):
 
 async def test_the_error_for_a_missing_key_says_what_to_send(client):
     status, problem = await refused(client, json=order())
-    assert (status, problem["code"], problem["field"]) == (400, "E_INVALID_KEY", "Idempotency-Key")
+    assert status == 400
+    assert problem["code"] == "E_INVALID_KEY"
+    assert problem["field"] == "Idempotency-Key"
     assert "such as the order's number" in problem["detail"]
 
 
@@ -55,7 +57,8 @@ async def test_a_key_may_be_plain_or_quoted_text(client, given, key):
 )
 async def test_a_wrong_key_is_refused(client, headers):
     status, problem = await refused(client, json=order(), headers=headers)
-    assert (status, problem["code"]) == (400, "E_INVALID_KEY")
+    assert status == 400
+    assert problem["code"] == "E_INVALID_KEY"
 
 
 @pytest.mark.parametrize(
@@ -75,7 +78,8 @@ async def test_a_wrong_key_is_refused(client, headers):
 )
 async def test_only_json_in_utf_8_is_read(client, content, headers, status, text):
     found, problem = await refused(client, content=content, headers=KEY | headers)
-    assert (found, problem["code"]) == (status, "E_INVALID_INPUT")
+    assert found == status
+    assert problem["code"] == "E_INVALID_INPUT"
     assert text in problem["detail"]
 
 
@@ -91,7 +95,8 @@ async def test_a_long_body_is_not_read_to_its_end(client, monkeypatch, declared)
 
     headers = KEY | JSON | ({"Content-Length": "10000"} if declared else {})
     status, problem = await refused(client, content=body(), headers=headers)
-    assert (status, problem["code"]) == (413, "E_TOO_LARGE")
+    assert status == 413
+    assert problem["code"] == "E_TOO_LARGE"
 
 
 @pytest.mark.parametrize(
@@ -105,7 +110,8 @@ async def test_a_long_body_is_not_read_to_its_end(client, monkeypatch, declared)
 )
 async def test_the_error_for_an_invalid_input_names_the_field(client, data, field):
     status, problem = await refused(client, json=data, headers=KEY)
-    assert (status, problem["code"]) == (422, "E_INVALID_INPUT")
+    assert status == 422
+    assert problem["code"] == "E_INVALID_INPUT"
     assert problem["field"] == field
     assert problem["detail"].startswith("place_order: ")
 
@@ -126,7 +132,9 @@ async def test_wrong_urls_and_parameters_are_refused(client, method, path, statu
     found, problem = await refused(
         client, method, path, content=json.dumps(order()), headers=KEY | JSON
     )
-    assert (found, problem["code"], problem["field"]) == (status, code, field)
+    assert found == status
+    assert problem["code"] == code
+    assert problem["field"] == field
 
 
 @pytest.mark.parametrize(
@@ -186,7 +194,9 @@ def test_a_short_token_is_refused(client):
 async def test_without_a_token_other_web_sites_are_refused(client, headers, status, field):
     path = "/v1/transactions/cancel?key=order-1"
     found, problem = await refused(client, "POST", path, headers=headers)
-    assert (found, problem["code"], problem["field"]) == (status, "E_UNAUTHORIZED", field)
+    assert found == status
+    assert problem["code"] == "E_UNAUTHORIZED"
+    assert problem["field"] == field
 
 
 @pytest.mark.parametrize("host", ["localhost:1", "127.0.0.1", "[::1]:8400", "shop.example"])

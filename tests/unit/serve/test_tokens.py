@@ -17,7 +17,9 @@ from unit.client.market import app
 from unit.serve.api import ID, caller
 from unit.serve.served_market import BALANCE, BY_KEY, KEY, PLACE, TRANSFER, YES, market  # noqa: F401
 
-SECRET, NEWER, ADMIN = "s" * 32, "n" * 32, "a" * 32
+SECRET = "s" * 32
+NEWER = "n" * 32
+ADMIN = "a" * 32
 
 
 @pytest.fixture
@@ -57,7 +59,8 @@ async def test_both_secrets_of_a_token_work_and_a_single_token_has_every_right(a
 
 
 async def test_lookups_and_cancels_depend_on_the_saga_of_the_transaction(as_token) -> None:
-    admin, http = as_token(ADMIN), as_token(look_up=["transfer"], cancel=["transfer"])
+    admin = as_token(ADMIN)
+    http = as_token(look_up=["transfer"], cancel=["transfer"])
     flow = (await admin.post(PLACE, json={}, headers=KEY)).headers["location"]
     await admin.post(TRANSFER, json={}, headers={"Idempotency-Key": "own"})
     assert (await http.get("/v1/transactions?key=own")).json()["status"] == "COMMITTED"
@@ -111,7 +114,8 @@ async def test_an_event_records_the_name_of_its_token(as_token, market) -> None:
     ],
 )
 def test_a_wrong_file_is_refused_without_showing_a_secret(tmp_path, text, problem) -> None:
-    (path := tmp_path / "tokens.toml").write_text(text)
+    path = tmp_path / "tokens.toml"
+    path.write_text(text)
     client = SimpleNamespace(deployment=SimpleNamespace(app=app))
     with pytest.raises(DefiniteError, match=f"E_CONFIG: .*{problem}") as refused:
         create_app(client, tokens=read_tokens(path))
@@ -138,7 +142,8 @@ def test_a_message_gets_one_signature_for_each_secret() -> None:
 
 
 def test_every_webhook_needs_its_own_secret_or_the_common_one() -> None:
-    urls, own = {"place": "https://a.example", "*": "https://b.example"}, whsec(b"p" * 24)
+    urls = {"place": "https://a.example", "*": "https://b.example"}
+    own = whsec(b"p" * 24)
     with pytest.raises(DefiniteError, match=r"the webhook of \* has no secret"):
         _signers(app, urls, {"place": own})
     with pytest.raises(DefiniteError, match="E_UNKNOWN_SAGA"):
@@ -169,7 +174,8 @@ async def test_a_late_cancel_shows_no_results_without_the_right_to_look_up(as_to
 async def test_a_cancel_that_works_says_so_without_the_right_to_look_up(as_token) -> None:
     await as_token(ADMIN).post(PLACE, json={}, headers=KEY)
     answer = await as_token(cancel=["place"]).post("/v1/transactions/cancel?key=k")
-    assert (answer.json()["status"], answer.json()["code"]) == ("ABORTED", "E_CANCELLED")
+    assert answer.json()["status"] == "ABORTED"
+    assert answer.json()["code"] == "E_CANCELLED"
     assert told_by(answer) <= {*BRIEF, "code"}
 
 
@@ -186,4 +192,5 @@ async def test_refusals_describe_a_transaction_only_with_the_right_to_look_up(as
         for look_up in ([], ["place", "transfer"]):
             http = as_token(submit=["transfer"], events=["*"], look_up=look_up)
             answer = await http.post(path, json=body, headers=KEY)
-            assert (answer.status_code, detail in answer.text) == (status, bool(look_up))
+            assert answer.status_code == status
+            assert (detail in answer.text) == bool(look_up)

@@ -77,7 +77,8 @@ class Client:
         self._inputs: dict[str, bytes] = {}
 
     def submit(self, name: str, data: Any, *, key: str | None, **_: Any) -> Handle:
-        payload, key = APP.saga(name).encode_input(data), key or "made"
+        payload = APP.saga(name).encode_input(data)
+        key = key or "made"
         handle = Handle(key, 1, lambda one: one)
         if self._inputs.setdefault(key, payload) != payload:
             handle.settle(None, DefiniteError("E_KEY_CONFLICT", "another input"))

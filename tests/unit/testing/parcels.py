@@ -39,7 +39,8 @@ approval = Event("approval", Verdict)
 
 class Carrier(Service):
     def __init__(self, name: str, *, leaks: bool = False) -> None:
-        self.name, self.leaks = name, leaks
+        self.name = name
+        self.leaks = leaks
         super().__init__()
 
     def prepare_book(self, state: State, request: Parcel) -> Parcel:

@@ -28,7 +28,8 @@ class Locking(SerializableService):
         return result
 
     def transact_run(self, state: State, request: Text) -> Text:
-        state["key"], self.kept = "new", state
+        state["key"] = "new"
+        self.kept = state
         decimal.getcontext().prec = 3
         return Text(text=request.text * RESULT_BYTES_MAX)
 
@@ -62,7 +63,8 @@ def test_a_result_that_is_too_large_is_refused_and_changes_nothing(service) -> N
     bench = ServiceBench(service())
     with pytest.raises(DefiniteError, match="E_TOO_LARGE"):
         bench.done("t", "run", {"text": "ab"})
-    assert (dict(bench.state), bench.rows) == ({}, {})
+    assert dict(bench.state) == {}
+    assert bench.rows == {}
 
 
 @pytest.mark.parametrize("service", [Locking, Compensating])

@@ -53,7 +53,8 @@ BILLS = {"bill": [{"customer": "ann"}, {"customer": "bob"}]}
 
 def test_a_query_that_reveals_the_order_of_commits_is_reported() -> None:
     (finding,) = check_service(Numbered(), BILLS, cases=0).findings
-    assert (finding.rule, finding.operation) == (Rule.COMMUTES, "bill")
+    assert finding.rule == Rule.COMMUTES
+    assert finding.operation == "bill"
     assert "['ann', 'bob']} or {'customers': ['bob', 'ann']" in finding.told
 
 
@@ -74,4 +75,5 @@ def test_the_order_check_skips_ignored_keys_and_services_without_queries() -> No
         check_service(Books(), BILLS, cases=0),
         check_service(Numbered(), BILLS, cases=0, ignore_keys=["invoices"]),
     ):
-        assert (report.findings, report.notes) == ((), ())
+        assert report.findings == ()
+        assert report.notes == ()

@@ -17,7 +17,8 @@ class Booking(BaseModel):
 class Deposits(Service):
     """Leaves each hold to a later flow."""
 
-    name, call_ms_max = "deposits", 2_000
+    name = "deposits"
+    call_ms_max = 2_000
 
     async def prepare_hold(self, call: Call, then: str) -> str:
         provider_books().hold(call.key, call.request_key)

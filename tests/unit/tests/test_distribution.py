@@ -9,7 +9,8 @@ class Item:
     _fixtureinfo = SimpleNamespace(name2fixturedefs={})
 
     def __init__(self, file, *markers):
-        self.nodeid, self.markers = f"tests/{file}::test_it", dict.fromkeys(markers, True)
+        self.nodeid = f"tests/{file}::test_it"
+        self.markers = dict.fromkeys(markers, True)
         self.get_closest_marker = self.markers.get
         pytest_itemcollected(self)
 
@@ -23,8 +24,10 @@ def test_each_deployment_on_ray_has_two_cores(monkeypatch, cores, groups):
     folders = ("integration", "replicas", "release/format_4")
     on_ray = [Item(f"{folder}/test_{n}.py", "slow") for folder in folders for n in range(9)]
     on_ray.append(Item("databases/test_a.py", "slow", "on_ray"))
-    slow, quick = Item("cpu/test_a.py", "slow"), Item("integration/test_a.py")
-    pytest_collection_modifyitems(items := [slow, *on_ray, quick])
+    slow = Item("cpu/test_a.py", "slow")
+    quick = Item("integration/test_a.py")
+    items = [slow, *on_ray, quick]
+    pytest_collection_modifyitems(items)
     assert items == [quick, *on_ray, slow]
     assert len({item.markers["xdist_group"].args for item in on_ray}) == groups
 

@@ -17,4 +17,5 @@ def test_each_test_keeps_one_setup_and_not_all_keep_the_same():
 
 
 def test_a_case_that_only_resembles_a_setup_is_kept():
-    assert sorted(chosen("test_it", cases := list(product("012")))) == cases
+    cases = list(product("012"))
+    assert sorted(chosen("test_it", cases)) == cases

@@ -55,7 +55,8 @@ class KeyedWrites:
         keys = [value for name, value in request.headers if name.endswith("idempotency-key")]
         if not keys or request.is_read:
             return run()
-        loan.observers.append((findings := Findings(tables_written(self._link))).observe)
+        findings = Findings(tables_written(self._link))
+        loan.observers.append(findings.observe)
         before = rows_written(self._link)
         response = run()
         name = digest(f"{request} {keys}".encode())

@@ -66,10 +66,12 @@ class LeftSessions:
             return call(request, budget, loan)
         from raytx_web.lending.orms.sqlalchemy_sessions import unflushed, uses_loan  # noqa: PLC0415 - an extra
 
-        loan.observers.append((counter := WriteCounter()).note_first_write)
+        counter = WriteCounter()
+        loan.observers.append(counter.note_first_write)
         before = {one: unflushed(one) for one in self._inherited if uses_loan(one, loan)}
         in_blocks = {one for one in self._inherited if getattr(one, "_trans_context_manager", None)}
-        if not (response := call(request, budget, loan)).is_success:
+        response = call(request, budget, loan)
+        if not response.is_success:
             return response
         with loan.link.turn():
             counter.settle(loan)

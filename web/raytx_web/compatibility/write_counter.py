@@ -32,7 +32,8 @@ class WriteCounter:
     ) -> Any:
         """An observer that tells a borrower's writes from its locks."""
         self.settle(loan)
-        if (borrower := statement.sender).first_write:
+        borrower = statement.sender
+        if borrower.first_write:
             return send()
         if _runs_later(loan) and Effect.WRITES in statement.effects and self._can_count(loan):
             self._counts += 1

@@ -11,7 +11,8 @@ _REPORTS: Final[ContextVar[list[str] | None]] = ContextVar("raytx_dropped_writes
 @contextmanager
 def dropped_writes() -> Iterator[list[str]]:
     """Yield a list that gets a description of each such session."""
-    token = _REPORTS.set(reports := list[str]())
+    reports = list[str]()
+    token = _REPORTS.set(reports)
     try:
         yield reports
     finally:

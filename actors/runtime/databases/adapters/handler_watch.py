@@ -38,6 +38,7 @@ class HandlerWatch:
             loan.failure = error
         finally:
             loan.has_ended = True
-            if isinstance(found := loan.failure, HazardError):
+            found = loan.failure
+            if isinstance(found, HazardError):
                 text = found.describe(app_line(found.stack) or location_of(handler))
                 raise RefusedRequest(ErrorCode.SERVICE_DEFINITION, clipped(redact(text)))

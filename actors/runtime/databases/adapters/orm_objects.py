@@ -16,7 +16,8 @@ def load_objects(result: object) -> None:
 
 def objects_in(value: object, seen: set[InstanceState[Any]]) -> Iterator[InstanceState[Any]]:
     """Yield each ORM object in a result once, before reading its fields."""
-    if isinstance(state := inspect(value, raiseerr=False), InstanceState):
+    state = inspect(value, raiseerr=False)
+    if isinstance(state, InstanceState):
         if state in seen:
             return
         seen.add(state)

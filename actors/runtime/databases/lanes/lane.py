@@ -274,7 +274,7 @@ class DatabaseLane:
         with self._shared.lock:
             self._shared.firing_early.append(self._identity)
         self._shared.warn(warning)
-        return Failure(FailureCause.CONFLICT, "", result.message)
+        return Failure(FailureCause.CONFLICT, code="", message=result.message)
 
     def _do_alone(self, session: LaneSession, job: jobs.Job) -> Any:
         """Run a job that needs no open transaction, and so can be repeated on a new connection."""
@@ -355,9 +355,9 @@ class DatabaseLane:
             if isinstance(error, jobs.StepFailedError):
                 return error
             if isinstance(error, ReturnedValueError):
-                return Answer(b"", error.code, clipped(error.message))
+                return Answer(result=b"", code=error.code, message=clipped(error.message))
             if command.kind is Kind.PREPARE and (refusal := self._refusal_for(error)) is not None:
-                return Answer(b"", refusal.code, refusal.message)
+                return Answer(result=b"", code=refusal.code, message=refusal.message)
             return error
         finally:
             self._is_handling = False
@@ -388,7 +388,7 @@ class DatabaseLane:
         request = read_request(operation, command, accepted=False)
         result = session.call(lambda db: operation.start(command, db, request, UNASKED))
         if isinstance(result, Refused):
-            return Answer(b"", result.code, result.message)
+            return Answer(result=b"", code=result.code, message=result.message)
         encoded, _ = encode_result(operation, result)
         session.keep()
         return Answer(encoded)
@@ -416,7 +416,7 @@ class DatabaseLane:
         found = diagnosis_in(error)
         cause = found.cause if found else FailureCause.RAISED
         if found and cause in jobs.CONFLICTS:
-            return Failure(cause, "", clipped(found.text))
+            return Failure(cause, code="", message=clipped(found.text))
         if found and found.case is SpecialCase.CANCELLED:
             # The service itself cancels the statements of flows that give way, so log nothing.
             message = describe_failure(error)
@@ -480,9 +480,9 @@ class DatabaseLane:
     def _failed_seal(self, found: Diagnosis, *, commits: bool) -> Failure:
         """Raise the error again if it leaves open whether the transaction was prepared."""
         if found.case is SpecialCase.SECOND_RECEIPT:
-            return Failure(FailureCause.CONFLICT, "", clipped(found.text))
+            return Failure(FailureCause.CONFLICT, code="", message=clipped(found.text))
         if found.cause in jobs.CONFLICTS:
-            return Failure(found.cause, "", clipped(found.text))
+            return Failure(found.cause, code="", message=clipped(found.text))
         if found.case is SpecialCase.NO_SLOT:
             return jobs.without_slot(found.text)
         advice = self._current().seal_advice()

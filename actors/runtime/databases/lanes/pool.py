@@ -172,7 +172,8 @@ class WorkerPool:
         while answer == PENDING:
             answer = await self._call(link, assignment(None, ()))
         if answer != REFUSED:
-            self._settle(placed, result := decode_result(job, answer))
+            result = decode_result(job, answer)
+            self._settle(placed, result)
             if problem := why_unreachable(result):
                 # A worker that fails at once looks idle, so it would get every new transaction.
                 link.problem = problem
@@ -216,7 +217,8 @@ class WorkerPool:
 
     async def _watch(self, name: str) -> None:
         while True:
-            await self._ping(link := self._links[name])
+            link = self._links[name]
+            await self._ping(link)
             await asyncio.sleep(PING_S if link.is_up else RECONNECT_S)
             if link.is_lost:
                 new = self._links[name] = _Link(name, link.port, self._generation())

@@ -131,7 +131,8 @@ class Worker:
         return found.result
 
     def _take_slot(self) -> int:
-        self.slots.add(slot := next(number for number in count() if number not in self.slots))
+        slot = next(number for number in count() if number not in self.slots)
+        self.slots.add(slot)
         return slot
 
     def _start(self, transaction: _Transaction, job: jobs.TransactionJob) -> None:

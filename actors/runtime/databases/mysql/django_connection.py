@@ -141,7 +141,8 @@ def _call(service: Any, callback: Callable[[], object]) -> None:
 
 
 def _connect(service: Any, wrapper: Any, of_alias: dict[str, Any]) -> BareDriver:
-    options = driver_options(given := service.connection_options())
+    given = service.connection_options()
+    options = driver_options(given)
     script = options.pop("init_command", "")
     db = BareDriver(**options, autocommit=True)
     watch = watch_driver(db, given, service.connection_options)

@@ -127,7 +127,8 @@ class MysqlLink(Link):
         )
         check_version(version)
         watch.identify(login)
-        if (own := Login.of(login)).is_standby:
+        own = Login.of(login)
+        if own.is_standby:
             self._leave_replica()
         self.pid = own.pid
         self.real.packet_max = int(packet_max)

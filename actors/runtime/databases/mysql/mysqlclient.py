@@ -123,6 +123,7 @@ def _literal(
 def _as_text(data: bytes, encoding: str) -> str | bytes:
     """Like mysqlclient, send bytes as text, which compares and converts unlike a binary value."""
     with suppress(UnicodeError):
-        if (text := data.decode(encoding)).encode(encoding) == data:
+        text = data.decode(encoding)
+        if text.encode(encoding) == data:
             return text
     return data

@@ -93,7 +93,8 @@ def driver_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Return PyMySQL's arguments, or raise E_CONFIG if a file for TLS cannot be used."""
     found = {name: options[name] for name in options.keys() - {DIALECT, IGNORED, "dbname", *TLS}}
     # PyMySQL would send the password in Latin-1, unlike other clients.
-    if isinstance(password := found.get("password"), str):
+    password = found.get("password")
+    if isinstance(password, str):
         found["password"] = password.encode()
     if (mode := options["ssl_mode"]) == "DISABLED":
         found["ssl_disabled"] = True
@@ -136,7 +137,8 @@ def normalized(given: Mapping[str, Any], known: tuple[str, ...]) -> dict[str, An
     options = dict[str, Any]()
     ignored = []
     for spelling, value in given.items():
-        name = _SYNONYMS.get(plain := spelling.lower().replace("-", "_"), plain)
+        plain = spelling.lower().replace("-", "_")
+        name = _SYNONYMS.get(plain, plain)
         if name in _UNSUPPORTED and _TRUTHS.get(str(value).lower(), True):
             ignored.append(f"the option `{name}` is ignored, because {_UNSUPPORTED[name]}")
         if name in (*_UNUSED, *_UNSUPPORTED) or value is None:

@@ -109,7 +109,7 @@ def server_of(connection: MysqlConnection, database: str) -> DatabaseServer:
         for name, value in syncs.items()
         if value != "1"
     )
-    return DatabaseServer(identity, None, database, risks)
+    return DatabaseServer(identity, votes_max=None, database=database, risks=risks)
 
 
 def _service_problems(service: Any) -> Iterator[str]:

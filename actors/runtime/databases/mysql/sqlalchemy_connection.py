@@ -30,7 +30,8 @@ def lend_to_sqlalchemy(kind: Any, db: MysqlDriver, handler: Handler) -> Any:
                 connection if is_plain else kind(connection, join_transaction_mode="control_fully")
             )
             with closing(own):
-                with (others := SecondSessions(db, own)).watching():
+                others = SecondSessions(db, own)
+                with others.watching():
                     result = handler(own)
                 if others.has_undone_commit and not isinstance(result, Refused):
                     db.current().refuse(UNDONE_COMMIT)

@@ -63,7 +63,8 @@ def ignored_options(
     """`own` has the options of the service's connections."""
     for name, value in settings_in(of_alias.get("options")).items():
         if name in _REPLACED:
-            if value != str(limit := getattr(service, _REPLACED[name])):
+            limit = getattr(service, _REPLACED[name])
+            if value != str(limit):
                 yield f"its `{_REPLACED[name]}` of {limit} replaces the alias's `{name}`"
         elif _AT_LOGIN.fullmatch(name) and name not in settings_in(own.get("options")):
             yield f"the alias's `{name}` does not apply to the URL: add it to the URL's `options`"

@@ -63,7 +63,8 @@ def _engine(connector: Connector) -> Any:
             raise
         connector.unused = error.message
         return None
-    connector.name = name_of(options := options_of_parts(engine.url))
+    options = options_of_parts(engine.url)
+    connector.name = name_of(options)
     if has_url(service):
         connector.unused = _difference_from_url(connector, engine, options)
         if connector.unused:
@@ -101,7 +102,8 @@ def engine_of(service: Any) -> Any:
     """Return the synchronous form of a service's `engine`, or raise E_CONFIG."""
     given = None
     try:
-        engine = value_of(given := service.engine)
+        given = service.engine
+        engine = value_of(given)
     except Exception as error:  # noqa: BLE001 - its text may contain the password
         problem = f"function raised {type(error).__name__}{location_of(given)}"
     else:
@@ -125,7 +127,8 @@ def usable_engine(service: Any) -> Any:
     if has_url(service) and getattr(type(service), "engine", None) is None:
         problem = "must be a class attribute if the service also has a URL"
         raise definition_error(type(service), "engine", problem)
-    _check_handlers(service, engine := engine_of(service))
+    engine = engine_of(service)
+    _check_handlers(service, engine)
     _check_driver(service, engine)
     return engine
 

@@ -56,7 +56,8 @@ def call_with(kind: type, db: Any, handler: Callable[[Any], Any]) -> Any:
         with loan.for_orm():
             loan.orm = loan.orm or StepSessions(loan)
             return loan.link.call(partial(loan.orm.call, kind, handler))
-    loan = Loan(SQL_SERVICE, link := PsycopgLink(db), SharedSavepoints(link))
+    link = PsycopgLink(db)
+    loan = Loan(SQL_SERVICE, link, SharedSavepoints(link))
     if (watched := WATCHED.get()) and watched.link.driver is db:
         loan.lender = watched.lender
         loan.warn = watched.warn
@@ -167,12 +168,14 @@ class StepSessions(JoinedSessions):
 
     def _open(self, kind: type[Any], engine: Engine) -> tuple[Any, Session | Connection]:
         """Return the handler's `db`, and its synchronous form."""
-        self._given.append(connection := engine.connect())
+        connection = engine.connect()
+        self._given.append(connection)
         self._loan.add_db(connection.connection.borrower)
         if issubclass(kind, Connection):
             return connection, connection
         if issubclass(kind, Session):
-            self._given.append(session := kind(connection, join_transaction_mode="control_fully"))
+            session = kind(connection, join_transaction_mode="control_fully")
+            self._given.append(session)
             return session, session
         from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine  # noqa: PLC0415 - needs greenlet
 

@@ -106,7 +106,7 @@ class DatabaseCore:
         self.service = service
         self.now_ms = 0
         self.retention = Retention()
-        self.effects = DatabaseEffects([], [], [])
+        self.effects = DatabaseEffects(jobs=[], replies=[], inquiries=[])
         self.entries: dict[str, SqlEntry] = {}
         self.votes: dict[Vote, int] = {}
         self.ended: set[Vote] = set()
@@ -131,7 +131,7 @@ class DatabaseCore:
 
     def take_effects(self) -> DatabaseEffects:
         effects = self.effects
-        self.effects = DatabaseEffects([], [], [])
+        self.effects = DatabaseEffects(jobs=[], replies=[], inquiries=[])
         return effects
 
     def handle(self, work: Work) -> None:
@@ -188,7 +188,7 @@ class DatabaseCore:
             entry.is_surplus = True
             if self.may_interrupt:
                 message = f"a row that is locked by {entry.lock.holder}"
-                self.fail(entry, Failure(FailureCause.CONFLICT, "", message))
+                self.fail(entry, Failure(FailureCause.CONFLICT, code="", message=message))
         self._grant_lanes()
 
     def problem(self) -> tuple[str, str] | None:
@@ -432,7 +432,9 @@ class DatabaseCore:
             return
         if entry.answers:
             # The receipt has appeared since the entry was suspended, and must answer every step.
-            self.fail(entry, Failure(FailureCause.CONFLICT, "", "the order has a receipt"))
+            self.fail(
+                entry, Failure(FailureCause.CONFLICT, code="", message="the order has a receipt")
+            )
             return
         entry.replay(receipt)
         command = entry.works[0].command
@@ -449,7 +451,9 @@ class DatabaseCore:
                 "tx.gather or tx.attempt, so that block cannot be undone: run the two one after "
                 "the other"
             )
-            self._answer(entry, Answer(b"", ErrorCode.FLOW_FAILED.value, message))
+            self._answer(
+                entry, Answer(result=b"", code=ErrorCode.FLOW_FAILED.value, message=message)
+            )
             return
         first = min(map(entry.kept.pop, names))
         if entry.past is None:
@@ -541,7 +545,7 @@ class DatabaseCore:
             # `_advance` repeats the step in this transaction.
             return
         if self._is_answer(failure, command):
-            self._answer(entry, Answer(b"", str(code), message))
+            self._answer(entry, Answer(result=b"", code=str(code), message=message))
             return
         if self.prepares_early and cause in _MAY_HAVE_PREPARED:
             self.votes.setdefault(entry.vote, self.now_ms)
@@ -641,7 +645,8 @@ class DatabaseCore:
                 self.reply(message, status, result.code, result.message, reason_code=result.reason)
             return
         for execution in (*end.rollbacks, end.commit):
-            self.votes.pop(vote := Vote(end.transaction, execution), None)
+            vote = Vote(end.transaction, execution)
+            self.votes.pop(vote, None)
             self.ended.add(vote)
         self.mark = max(self.mark, result.number)
         if work is not None:

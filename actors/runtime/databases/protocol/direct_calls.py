@@ -184,7 +184,11 @@ class DirectCall:
     def fail(self, failure: Failure) -> None:
         is_final = self.kind is Kind.PREPARE and failure.cause in _PERMANENT
         if is_final and rules.refuses_after_permanent_error(self._work.command):
-            self._store(self._blank.answered(Answer(b"", str(failure.code), failure.message)))
+            self._store(
+                self._blank.answered(
+                    Answer(result=b"", code=str(failure.code), message=failure.message)
+                )
+            )
         elif failure.cause in jobs.CONFLICTS:
             self._reply(Status.NOT_YET, "", failure.message)
         elif failure.cause is FailureCause.MISFIT:

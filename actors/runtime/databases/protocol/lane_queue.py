@@ -97,7 +97,8 @@ class LaneQueue:
         found = None
         passed_over = []
         while heap and found is None:
-            entry = (queued := heappop(heap))[2]
+            queued = heappop(heap)
+            entry = queued[2]
             if not self._is_live(entry):
                 continue
             if self._ahead_of(entry):

@@ -261,7 +261,9 @@ class Sweeper:
                 core.votes.setdefault(vote, core.now_ms - age_ms)
             if vote in core.votes and vote not in owned:
                 # Any owner may answer. After a restore, the vote's own epoch may be too high.
-                inquiry = Inquiry(vote.transaction, self._step, 1, vote.execution, is_sealed=True)
+                inquiry = Inquiry(
+                    vote.transaction, self._step, epoch=1, execution=vote.execution, is_sealed=True
+                )
                 core.effects.inquiries.append(inquiry)
 
     def _end_strays(self, tickets: list[int]) -> None:

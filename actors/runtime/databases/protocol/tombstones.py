@@ -25,7 +25,7 @@ TOMBSTONE_TAG: Final = "(tombstone) "
 
 def tombstone_for(up_to: Vote) -> Receipt:
     identity = TOMBSTONE_TAG + up_to.transaction
-    return Receipt(identity, up_to.transaction, -up_to.execution, 0, b"")
+    return Receipt(identity, up_to.transaction, -up_to.execution, number=0, steps=b"")
 
 
 def is_tombstone(row: Receipt) -> bool:

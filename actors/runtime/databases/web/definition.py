@@ -50,7 +50,8 @@ def check_staying_open(service: Any, base: type) -> None:
             "workers: set it below the app's number of workers or threads"
         )
         raise definition_error(cls, "connections_max", problem)
-    if not (type(limit_ms := service.open_timeout_ms) is int and 0 < limit_ms <= LOCK_MS_MAX):
+    limit_ms = service.open_timeout_ms
+    if not (type(limit_ms) is int and 0 < limit_ms <= LOCK_MS_MAX):
         problem = f"must be a whole number from 1 to {LOCK_MS_MAX:,}; got {limit_ms!r}"
         raise definition_error(cls, "open_timeout_ms", problem)
 

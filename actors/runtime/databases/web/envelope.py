@@ -305,7 +305,7 @@ class WebEndpoint:
 
 
 def retry_after_ms(response: httpx2.Response) -> int:
-    return HttpAnswer(response.status_code, response.headers, b"").retry_after_ms
+    return HttpAnswer(response.status_code, response.headers, content=b"").retry_after_ms
 
 
 @cache

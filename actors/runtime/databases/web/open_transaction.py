@@ -123,7 +123,7 @@ class OpenWebTransaction:
         nonce = secrets.token_bytes(_NONCE_BYTES)
         hidden = nonce + _cipher()(bytes.fromhex(last.open.key)).encrypt(nonce, signed, None)
         # After a crash, the purge removes this row as it does an `answers_row`.
-        row = Receipt(name, f"{self._transaction}:{name}", 0, 0, hidden)
+        row = Receipt(name, f"{self._transaction}:{name}", execution=0, number=0, steps=hidden)
         # The new claim must be held before the old one is freed. The DELETE commits later. The
         # message ends inside a transaction, so that a pooler keeps the session.
         connection.rows(

@@ -139,7 +139,8 @@ def _of_database(probe: Probe, service: Any) -> list[Mistake]:
 
 def _of_middleware(probe: Probe, prefix: str) -> list[Mistake]:
     try:
-        reply = probe.send(envelope := probe.envelope([]))
+        envelope = probe.envelope([])
+        reply = probe.send(envelope)
     except CannotConnectError as error:
         return [Mistake(str(error), f"start the app, or correct `base_url` or {prefix}_BASE_URL")]
     except WrongSecretError:

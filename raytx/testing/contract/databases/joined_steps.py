@@ -51,7 +51,18 @@ class JoinedSteps:
         operation = _name_of(kind, step.operation)
         if operation not in self.operations:
             return None
-        self._next = Command("", step.name, kind, 1, 1, "", reason=reason), applied.result
+        self._next = (
+            Command(
+                transaction="",
+                step=step.name,
+                kind=kind,
+                attempt=1,
+                epoch=1,
+                operation="",
+                reason=reason,
+            ),
+            applied.result,
+        )
         return msgspec.structs.replace(step, name=_name_of(kind, step.name), operation=operation)
 
     def _finish(self, operation: Operation, db: Any, request: Any) -> Any:

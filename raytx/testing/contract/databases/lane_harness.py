@@ -147,7 +147,11 @@ class LaneHarness:
             self._commit_plainly(entry)
         elif entry:
             kind = Kind.COMMIT if commits else Kind.ROLLBACK
-            self._send(Command(transaction, "", kind, 1, 1, "", execution=1))
+            self._send(
+                Command(
+                    transaction, step="", kind=kind, attempt=1, epoch=1, operation="", execution=1
+                )
+            )
         self._called = {}
         self._undone = ""
         self._is_direct = False

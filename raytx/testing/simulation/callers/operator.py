@@ -108,7 +108,7 @@ class SimulatedOperator:
         steps: list[Step | LoggedStep] = [*cluster.sagas[chosen.saga, chosen.version].steps]
         steps += [step for stage in stages for step in stage.steps]
         step = cluster.rng.pick(
-            "acted on", steps or [LoggedStep("none", cluster.app.services[0].name, "")]
+            "acted on", steps or [LoggedStep("none", cluster.app.services[0].name, operation="")]
         )
         if kind is not ActKind.PAUSE:
             self._ask(kind, chosen.transaction, step.name)
@@ -147,5 +147,13 @@ class SimulatedOperator:
         if client is None:
             self._cluster.after(100, None, partial(self._change, kind, saga, service))
         else:
-            act = Act("", kind, WHO, WHY, self._cluster.wall_ms, "", saga, service)
+            act = Act(
+                transaction="",
+                kind=kind,
+                who=WHO,
+                reason=WHY,
+                at_ms=self._cluster.wall_ms,
+                saga=saga,
+                service=service,
+            )
             self._cluster.run_as(client, partial(client.pause, act))

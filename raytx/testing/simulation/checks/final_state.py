@@ -48,7 +48,8 @@ class FinalState:
             In an invariant, the models of a `DjangoService` read its scratch database too.
         """
         found = self._service(service)
-        if isinstance(database := self._cluster.databases.get(service), ReadableDatabase):
+        database = self._cluster.databases.get(service)
+        if isinstance(database, ReadableDatabase):
             return database.reader(kind)
         if is_fake(found):
             raise AbsentServiceError(ErrorCode.INVALID_INPUT, f"a fake replaces {service!r}")
@@ -64,7 +65,8 @@ class FinalState:
     def totals(self, service: str) -> dict[str, int]:
         """Return the totals of a service's own audit."""
         self._service(service)
-        if isinstance(database := self._cluster.databases.get(service), ReadableDatabase):
+        database = self._cluster.databases.get(service)
+        if isinstance(database, ReadableDatabase):
             return database.audit().totals
         return self._cluster.stores.read_service(service).audit().totals
 

@@ -432,7 +432,8 @@ def wrong_attempts(
             yield f"{count} attempts of {name} have committed"
     replaced = Counter(stored.begun.redrive_of for stored in history.values())
     for txn, stored in history.items():
-        if isinstance(origin := stored.begun.origin, Redrive):
+        origin = stored.begun.origin
+        if isinstance(origin, Redrive):
             old = history.get(origin.transaction)
             if old is not None and old.begun.called_by:
                 yield f"{txn} replaces {origin.transaction}, which only its parent may run"

@@ -134,7 +134,19 @@ def _rows_of(
     for txn in transactions:
         # A vote stands in for a row that has been purged. A stored row follows it, and so wins.
         for step, result in world.prepared_results.get(txn, {}).items():
-            yield LedgerRow(txn, step, "", "PREPARED", None, decode_plain(result), "", "", 0, 0, 0)
+            yield LedgerRow(
+                txn,
+                step,
+                operation="",
+                state="PREPARED",
+                request=None,
+                result=decode_plain(result),
+                code="",
+                message="",
+                attempts=0,
+                prepared_ms=0,
+                finished_ms=0,
+            )
         stored = chain(*(reader.rows(txn) for reader in readers.values()))
         yield from world.erasures.rows.get(txn, stored)
 
@@ -181,9 +193,15 @@ def anomalies(
             if answer.service in list_append.SIDES and not answer.request
         ]
         if len(lists) == len(list_append.SIDES):
-            history.append(Observed(f"snapshot {number}", reads(lists), True, began, ended))
+            history.append(
+                Observed(
+                    f"snapshot {number}", reads(lists), committed=True, began=began, ended=ended
+                )
+            )
     final = [states[side] for side in list_append.SIDES]
-    history.append(Observed("the final state", reads(final), True, len(world.trace) + 1))
+    history.append(
+        Observed("the final state", reads(final), committed=True, began=len(world.trace) + 1)
+    )
     yield from (f"{found.anomaly}: {found.text}" for found in list_append.check_appends(history))
 
 
@@ -207,5 +225,9 @@ def _observed(world: World, submits: Sequence[Submit], number: int, *, is_purged
     results = {result.step: decode_plain(result.result) for result in committed.outcome.results}
     lists = {step: result for step, result in results.items() if "lists" in result}
     return Observed(
-        name, list_append.operations_of(data, lists), True, first.began, committed.ended
+        name,
+        list_append.operations_of(data, lists),
+        committed=True,
+        began=first.began,
+        ended=committed.ended,
     )

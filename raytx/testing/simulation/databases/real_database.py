@@ -68,7 +68,7 @@ class RealDatabase:
         self.audit_problem = ""
         self._is_closed = False
         self._initial: SavedRows = ()
-        self._shared = Shared(scratch.settings, "", {})
+        self._shared = Shared(scratch.settings, store="", operations={})
         self._auditor = DatabaseLane(self._shared)
         # The answers to the jobs that only look. They stay true until another job runs.
         self._answers: dict[type, Any] = {}

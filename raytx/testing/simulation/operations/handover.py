@@ -49,7 +49,8 @@ class SimulatedHandover(Handover[SimulatedCheck]):
     """One attempt to deploy a release."""
 
     def __init__(self, supervisor: SimulatedSupervisor, release: SimulatedRelease) -> None:
-        self._cluster = (cluster := supervisor.cluster)
+        cluster = supervisor.cluster
+        self._cluster = cluster
         self._supervisor = supervisor
         super().__init__(SimulatedPlace(cluster.stores), supervisor)
         self._old = SimulatedRelease(cluster.app, cluster.bad_release)

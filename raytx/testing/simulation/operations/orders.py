@@ -23,7 +23,8 @@ def key_of(cluster: SimulatedCluster, transaction: str) -> str:
         return key_of(cluster, begun.redrive_of)
     if call := begun.called_by:
         return f"{key_of(cluster, call.transaction)}{_place_of(cluster, call)}"
-    if isinstance(parent := begun.origin, Parent) and parent.transaction in begun.key:
+    parent = begun.origin
+    if isinstance(parent, Parent) and parent.transaction in begun.key:
         return begun.key.replace(parent.transaction, lineage_of(cluster, parent.transaction))
     return begun.key
 
@@ -35,7 +36,8 @@ def lineage_of(cluster: SimulatedCluster, transaction: str) -> str:
         return lineage_of(cluster, begun.redrive_of) + NEXT_ATTEMPT
     if call := begun.called_by:
         return f"{lineage_of(cluster, call.transaction)}{_place_of(cluster, call)}"
-    if isinstance(parent := begun.origin, Parent):
+    parent = begun.origin
+    if isinstance(parent, Parent):
         key = begun.key.replace(parent.transaction, "")
         return f"{lineage_of(cluster, parent.transaction)}/{key}"
     repeated: dict[str, str] = getattr(cluster, "repeated", {})

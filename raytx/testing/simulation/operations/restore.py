@@ -115,7 +115,9 @@ class BackupAndRestore:
         history |= {"outside": cluster.outside.copy(), "erasures": cluster.erasures.copy()}
         model = cluster.database_model
         now = Moment(cluster.wall_ms, len(self._requests))
-        state = InitialState(app, cluster.stores.save(), dict(cluster.decisions), 0, model)
+        state = InitialState(
+            app, cluster.stores.save(), dict(cluster.decisions), database_model=model
+        )
         records = cluster.stores.whole_log()
         moments = model.moments_from_now(cluster, self._requests) if model else [now]
         self._backup = _Backup(
@@ -205,7 +207,14 @@ class _Reconciler:
             server.contents.unlogged for server in cluster.databases.values()
         ):
             loss_ms = place.losses()[-1].at_ms
-            act = Act("", ActKind.CLOSE_LOSS, WHO, WHY, cluster.wall_ms, loss_ms=loss_ms)
+            act = Act(
+                transaction="",
+                kind=ActKind.CLOSE_LOSS,
+                who=WHO,
+                reason=WHY,
+                at_ms=cluster.wall_ms,
+                loss_ms=loss_ms,
+            )
             cluster.note("operator", "raytx reconcile --close")
             cluster.run_as(cluster.client, cluster.client.pause, act)
 
@@ -214,7 +223,15 @@ class _Reconciler:
         with open_log(SimulatedPlace(cluster.stores)) as log:
             pauses = log.pauses().paused
         for pause in pauses if cluster.client else ():
-            act = Act("", ActKind.RESUME, WHO, WHY, cluster.wall_ms, "", pause.saga, pause.service)
+            act = Act(
+                transaction="",
+                kind=ActKind.RESUME,
+                who=WHO,
+                reason=WHY,
+                at_ms=cluster.wall_ms,
+                saga=pause.saga,
+                service=pause.service,
+            )
             cluster.run_as(cluster.client, cluster.client.pause, act)
         if pauses:
             cluster.after(LOOK_EVERY_MS, None, self._end_pauses)
@@ -254,7 +271,8 @@ class _Reconciler:
             if advice.first != RESOLVE_OTHER_STEPS or work.transaction not in unresolved:
                 self._run(advice.command)
         for work in found.sleeping if self._checks_sleepers else ():
-            if (command := self._advice(work).command).startswith("raytx retry"):
+            command = self._advice(work).command
+            if command.startswith("raytx retry"):
                 self._run(command)
         self._checks_sleepers = False
 
@@ -326,7 +344,8 @@ def _resend_events(lost: SimulatedCluster, cluster: _RestoredCluster) -> None:
     """Send each flow the events that it got in the lost run, as the manual asks of an operator."""
     events: dict[str, list[Signalled]] = {}
     for entry in lost.stores.whole_log():
-        if isinstance(event := entry.record, Signalled) and event.origin is None:
+        event = entry.record
+        if isinstance(event, Signalled) and event.origin is None:
             events.setdefault(lineage_of(lost, event.transaction), []).append(event)
 
     delay_ms = cluster.rng.pick("resent after", (0, 1_500))

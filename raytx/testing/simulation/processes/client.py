@@ -99,9 +99,7 @@ class SimulatedClient(SimulatedProcess):
         self, saga: str, key: str, payload: bytes, deadline_ms: int, start_ms: int = 0
     ) -> None:
         self._begin(
-            lambda number: SubmitRequest(
-                number, key, saga, payload, deadline_ms, "", None, start_ms
-            )
+            lambda number: SubmitRequest(number, key, saga, payload, deadline_ms, start_ms=start_ms)
         )
 
     def signal(self, signal: Signal) -> None:
@@ -214,7 +212,7 @@ class SimulatedClient(SimulatedProcess):
                 cluster.violation(Guarantee.NO_BUG, f"a snapshot fails: {error}")
             return
         answers = [
-            QueryAnswer(service, name, decode_plain(request), None, answer.code)
+            QueryAnswer(service, name, decode_plain(request), answer=None, code=answer.code)
             if isinstance(answer, Refused)
             else QueryAnswer(service, name, decode_plain(request), answer)
             for (service, name, request, _), answer in zip(queries, found.values(), strict=True)
@@ -311,9 +309,11 @@ class SimulatedClient(SimulatedProcess):
         self._note_attempt(request, message)
         if isinstance(request, SubmitRequest):
             ended = len(self.cluster.trace)
-            self.cluster.record_answer(Answer(request.key, request.input, message, False, ended))
+            self.cluster.record_answer(
+                Answer(request.key, request.input, message, cancel=False, ended=ended)
+            )
         elif isinstance(request, CancelRequest | LookupRequest):
-            self.cluster.record_answer(Answer(request.key, b"", message, cancel=True))
+            self.cluster.record_answer(Answer(request.key, input=b"", outcome=message, cancel=True))
 
     def _note_attempt(self, request: Request, message: OutcomeMessage) -> None:
         """Keep the answers that decide whether a key may get a new attempt."""
@@ -330,7 +330,12 @@ def _as_message(handle: Handle) -> OutcomeMessage:
         outcome = handle.outcome()
     except DefiniteError as error:
         return OutcomeMessage(
-            handle.number, "", OutcomeStatus.REJECTED, [], error.code, error.message
+            handle.number,
+            transaction="",
+            status=OutcomeStatus.REJECTED,
+            results=[],
+            code=error.code,
+            message=error.message,
         )
     status = OutcomeStatus.__members__.get(outcome.status, OutcomeStatus.ACTED)
     return OutcomeMessage(

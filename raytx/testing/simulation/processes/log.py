@@ -41,7 +41,7 @@ from raytx.testing.simulation.stores.place import SimulatedPlace
 
 T = TypeVar("T")
 
-_NO_OWNER = Owner(-1, 0, "")
+_NO_OWNER = Owner(-1, epoch=0, incarnation="")
 _TAKE = msgspec.msgpack.Decoder(TakeRequest)
 
 
@@ -60,7 +60,10 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         self._superseded: dict[SimulatedCall, list[bool]] = {}
         # The runs that a reload has replaced, whose records this log must not store.
         self.sealed_runs = set(self.cluster.replaced_runs)
-        self.actor = TransactionLog(LogSpec("", "", of_start(self.run), self.settings()), self)
+        self.actor = TransactionLog(
+            LogSpec(data_dir="", deployment="", run=of_start(self.run), settings=self.settings()),
+            self,
+        )
         self.actor._start_erasing = partial(self._start_erasing, self.actor._start_erasing)  # type: ignore[method-assign]
 
     def is_switching(self, _spec: LogSpec) -> bool:

@@ -104,7 +104,9 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         self.handled: list[tuple[Kind, Call]] = []
 
     def boot(self) -> None:
-        spec = ParticipantSpec(self.role, "", "", "", self.run, self.settings())
+        spec = ParticipantSpec(
+            self.role, app="", data_dir="", deployment="", run=self.run, settings=self.settings()
+        )
         self.actor = self.actor_class(spec, None, self)
         server = self.actor._server  # noqa: SLF001
         server.put = partial(self._put, server.put)
@@ -795,7 +797,8 @@ class _Request:
             return
         error: Exception = RateLimited(delay_ms)
         if fault == "limited":
-            error = _TooManyRequestsError(delay_s := max(math.ceil(delay_ms / 1_000), 1))
+            delay_s = max(math.ceil(delay_ms / 1_000), 1)
+            error = _TooManyRequestsError(delay_s)
             delay_ms = 1_000 * delay_s
         self._note_rejection(min(delay_ms, RETRY_AFTER_MS_MAX), is_for_all=fault == "paused")
         self.answer.set_exception(error)
@@ -815,7 +818,8 @@ class _Request:
             self.answer.set_result(returned)
         else:
             # The app's own stand-in for its provider may reject calls too.
-            if (delay := requested_delay(error)).is_rejection:
+            delay = requested_delay(error)
+            if delay.is_rejection:
                 self._note_rejection(delay.ms, is_for_all=delay.is_for_all)
             self.answer.set_exception(error)
 

@@ -79,7 +79,16 @@ class SimulatedShard(SimulatedProcess):
         # Transactions that were undecided and past their deadline when the shard took them over.
         self._overdue: set[str] = set()
         self.actor = Shard(
-            ShardSpec(index, cluster.shards, "", "", "", self.run, self.settings()), self
+            ShardSpec(
+                index,
+                cluster.shards,
+                app="",
+                data_dir="",
+                deployment="",
+                run=self.run,
+                settings=self.settings(),
+            ),
+            self,
         )
         self.actor._apply = partial(self._observe, self.actor._apply)  # type: ignore[method-assign]
         relay = self.actor._relay

@@ -29,14 +29,14 @@ class SimulatedPlace(Place):
         return True
 
     def manifest(self) -> Manifest:
-        return Manifest(DIRECTORY_SCHEMA, "", dict.fromkeys(self._services, ""))
+        return Manifest(DIRECTORY_SCHEMA, log="", services=dict.fromkeys(self._services, ""))
 
     def record(self) -> DeploymentRecord:
         return DeploymentRecord(
             *(DIRECTORY_SCHEMA, 0, "serving", "", "", ""),
             app_path=[],
             settings={},
-            owner=ProcessId("", "", 0, 0),
+            owner=ProcessId(boot="", namespace="", pid=0, started=0),
             keeper=True,
             services=self._services,
             shards=0,

@@ -192,8 +192,11 @@ class Trial:
     def faults(self) -> list[Fault]:
         # List the latest crash first. When a crash fires, the crashes listed after it do not count
         # that point, so their numbers would shift.
-        crashes = [Crash("", "", point, "", self.power) for point in reversed(self.crashes)]
-        messages = [MessageFault(fault, "", "", nth) for nth, fault in self.messages]
+        crashes = [
+            Crash(role="", when="", nth=point, what="", power=self.power)
+            for point in reversed(self.crashes)
+        ]
+        messages = [MessageFault(fault, method="", to="", nth=nth) for nth, fault in self.messages]
         return [*crashes, *messages, *([self.outside] if self.outside else ())]
 
 
@@ -566,7 +569,9 @@ class _Follower:
         begun = self._cluster.log.contents.transactions[transaction].begun
         flow = self._cluster.sagas[begun.saga, begun.version]
         assert isinstance(flow, Flow)
-        return EventArrival(0, event, "", ON_TIME, bodies_of(flow.by_event[event])[0])
+        return EventArrival(
+            wait=0, event=event, item="", timing=ON_TIME, body=bodies_of(flow.by_event[event])[0]
+        )
 
     def _send(self, transaction: str, delivery: EventArrival) -> None:
         self._cluster.send_event(Signal(transaction, delivery.event, delivery.item, delivery.body))
@@ -740,7 +745,9 @@ def _other_orders(
     receives = [(number, at) for number, at in enumerate(waits) if at.any_of]
     for number, at in receives[:ORDERED_WAITS_MAX] if not case.rival else ():
         for event in at.any_of[1:] if number > varied else ():
-            delivery = EventArrival(number, event, "", ON_TIME, bodies_of(flow.by_event[event])[0])
+            delivery = EventArrival(
+                number, event, item="", timing=ON_TIME, body=bodies_of(flow.by_event[event])[0]
+            )
             yield replace(case, deliveries=(*case.deliveries, delivery)), at
 
 

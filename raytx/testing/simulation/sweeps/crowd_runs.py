@@ -110,7 +110,8 @@ def shortest(failed: TrialResult, run: Callable[[Trial], TrialResult]) -> TrialR
     size = len(orders_of(case.crowd)) // 2
     while size:
         # The last orders go first, since they cannot have caused an earlier mistake.
-        for end in range(len(orders := orders_of(crowd)), 0, -size):
+        orders = orders_of(crowd)
+        for end in range(len(orders), 0, -size):
             dropped = orders[max(end - size, 0) : end]
             rest = only(crowd, [order for order in orders_of(crowd) if order not in dropped])
             if rest and fails_with(rest):

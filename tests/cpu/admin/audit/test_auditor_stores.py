@@ -80,10 +80,15 @@ def test_the_audit_passes_while_the_actors_run_and_after_they_stop(shop: Shop) -
     shop.close()
     after = audit(shop.path, app)
     assert beside == after
-    assert (beside.ok, beside.open, beside.committed, beside.aborted) == (True, 0, 3, 1)
+    assert beside.ok is True
+    assert beside.open == 0
+    assert beside.committed == 3
+    assert beside.aborted == 1
     assert beside.left_out == []
     plain = json.loads(json.dumps(beside.to_json()))
-    assert (plain["units_sold"], plain["captured_minor"], plain["refunded_minor"]) == (6, 900, 150)
+    assert plain["units_sold"] == 6
+    assert plain["captured_minor"] == 900
+    assert plain["refunded_minor"] == 150
     assert plain["by_saga"]["return_items"] == {"committed": 1, "aborted": 0, "open": 0}
 
 
@@ -92,7 +97,8 @@ def test_a_correct_history_has_no_violation_after_a_purge(shop: Shop) -> None:
     purge(shop)
     assert shop.submit("k-5", "place_order", order(5, quantity=1)) is not None
     beside = audit(shop.path, app)
-    assert (beside.examples, beside.totals["units_sold"]) == ([], before["units_sold"] + 1)
+    assert beside.examples == []
+    assert beside.totals["units_sold"] == before["units_sold"] + 1
     for name, store in shop.stores.items():
         store.close()
         shop.stores[name] = Store(SqliteServiceTables(store.tables.database.path, name, "run"))
@@ -122,7 +128,8 @@ def test_an_oversell_is_found_after_a_purge(shop: Shop) -> None:
 def test_an_open_transaction_is_skipped_and_is_not_a_violation(shop: Shop) -> None:
     assert shop.submit("k-9", "place_order", order(9), until="shipping") is None
     report = audit(shop.path, app)
-    assert (report.ok, report.open) == (True, 1)
+    assert report.ok is True
+    assert report.open == 1
     assert report.left_out == ["the holds and outcomes of 1 open transaction"]
 
 
@@ -200,9 +207,10 @@ def test_a_service_restored_from_an_older_copy_is_found(
     shutil.copy(tmp_path / "older.sqlite", path)
     report = audit(shop.path, app)
     assert report.worst_violation is not None
-    assert (report.by_check["atomicity"], report.worst_violation.text) == (
-        1,
-        "step 'authorize' at payment has no row, but the transaction is COMMITTED",
+    assert report.by_check["atomicity"] == 1
+    assert (
+        report.worst_violation.text
+        == "step 'authorize' at payment has no row, but the transaction is COMMITTED"
     )
     occurred("mismatched_restore")
 
@@ -238,14 +246,13 @@ def test_the_timeline_describes_a_committed_order(shop: Shop) -> None:
 
 def test_the_timeline_describes_a_refused_order(shop: Shop) -> None:
     outcome = shop.outcomes["k-3"]
-    assert (outcome.status, outcome.code) == (OutcomeStatus.ABORTED, "OUT_OF_STOCK")
+    assert outcome.status == OutcomeStatus.ABORTED
+    assert outcome.code == "OUT_OF_STOCK"
     view = timeline(shop.path, app, outcome.transaction)
-    assert (view.state, view.code, view.step, view.business_key) == (
-        "ABORTED",
-        "OUT_OF_STOCK",
-        "reserve",
-        "o-3",
-    )
+    assert view.state == "ABORTED"
+    assert view.code == "OUT_OF_STOCK"
+    assert view.step == "reserve"
+    assert view.business_key == "o-3"
     assert {one.step: one.state for one in view.steps} == {
         "reserve": "REFUSED",
         "authorize": "ROLLED_BACK",

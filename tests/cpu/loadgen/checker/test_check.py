@@ -26,7 +26,18 @@ class EarlierOrders(MemoryLog):
         for key in (f"run-{number}-0" for number in range(orders)):
             transaction = make_id(1_000, partition_of_key(key), 1, len(self.encoded))
             placed = msgspec.msgpack.encode({**order(0), "order_id": key})
-            begun = Begun(transaction, key, b"", "place_order", 1, placed, 0, 0, 0, key)
+            begun = Begun(
+                transaction,
+                key,
+                fingerprint=b"",
+                saga="place_order",
+                version=1,
+                input=placed,
+                began_ms=0,
+                deadline_ms=0,
+                duration_ms=0,
+                business_key=key,
+            )
             for record in (begun, Decided(transaction, Decision.COMMIT, 0), Ended(transaction, 0)):
                 self.encoded.append(msgspec.msgpack.encode(record))
 
@@ -41,7 +52,8 @@ class EarlierOrders(MemoryLog):
 
 @pytest.mark.slow
 def test_earlier_orders_in_a_directory_take_little_memory():
-    log, report = EarlierOrders(2_000), CheckReport()
+    log = EarlierOrders(2_000)
+    report = CheckReport()
     tracemalloc.start(10)
     books = Expected(SERVICES, {"run-7-0"})
     found = read_log(Stores(log, {}), report, books.decided)

@@ -37,7 +37,7 @@ def rival_decision(run):
 
 def resolved(run, key, step, decision):
     """Add an operator's resolution of a step, before the transaction's end."""
-    record = Resolved(run.id_of[key], step, decision, "ann", "by hand", 0)
+    record = Resolved(run.id_of[key], step, decision, "ann", "by hand", at_ms=0)
     run.log.stored.insert(run.log.of(Ended, run.id_of[key]), StoredRecord(99, 0, record))
 
 
@@ -162,13 +162,15 @@ LOG = {
         Invariant.LEGAL,
         "has already ended",
         lambda run: run.log.append(
-            Resolved(run.id_of["k-0"], "reserve", Decision.COMMIT, "ann", "by hand", 0)
+            Resolved(run.id_of["k-0"], "reserve", Decision.COMMIT, "ann", "by hand", at_ms=0)
         ),
     ),
     "acknowledged after its end": (
         Invariant.LEGAL,
         "has already ended",
-        lambda run: run.log.append(Parked(run.id_of["k-0"], "reserve", "", "", 0)),
+        lambda run: run.log.append(
+            Parked(run.id_of["k-0"], "reserve", code="", message="", at_ms=0)
+        ),
     ),
     "ended twice": (
         Invariant.LEGAL,
@@ -553,7 +555,7 @@ def test_transactions_of_a_shard_with_a_slow_clock_are_checked_like_others(run, 
 
 def test_a_resolved_step_may_be_acknowledged_after_its_transaction_has_ended(run):
     resolved(run, "k-0", "reserve", Decision.COMMIT)
-    run.log.append(Parked(run.id_of["k-0"], "reserve", "", "", 0))
+    run.log.append(Parked(run.id_of["k-0"], "reserve", code="", message="", at_ms=0))
     assert run.check().ok
 
 

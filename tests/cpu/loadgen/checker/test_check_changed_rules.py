@@ -142,5 +142,6 @@ def test_an_unchanged_app_is_checked_from_its_first_row(tmp_path):
     earlier = read_state_before(tmp_path, app, 1_000)
     visits(tmp_path, app, ("bob", 20))
     report = judged(tmp_path, app, earlier)
-    assert (report.ok, report.left_out) == (True, [])
+    assert report.ok is True
+    assert report.left_out == []
     assert read_state_before(tmp_path, app, 1) == {}

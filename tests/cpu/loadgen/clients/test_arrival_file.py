@@ -274,7 +274,8 @@ def test_the_order_of_day_and_month_is_not_required_if_it_makes_no_difference(tm
 
 def test_numeric_columns_that_are_not_used_as_counts_are_reported(tmp_path):
     found = read_arrivals(save(tmp_path, "time,Bestellungen,path\n0,5,/\n1,7,/\n"))
-    assert (len(seconds(found)), len(found.notes)) == (2, 1)
+    assert len(seconds(found)) == 2
+    assert len(found.notes) == 1
     assert "--column count=Bestellungen" in found.notes[0]
     counts = TableFormat(columns={"count": "bestellungen"})
     assert (
@@ -328,7 +329,8 @@ def test_a_note_names_any_other_column_that_may_hold_the_time(tmp_path, header):
 )
 def test_day_and_time_in_two_columns_are_combined(tmp_path, content):
     found = read_arrivals(save(tmp_path, content))
-    assert (seconds(found), list(found.notes)) == ([0.0, 120.0], [])
+    assert seconds(found) == [0.0, 120.0]
+    assert list(found.notes) == []
 
 
 def test_a_workbook_may_have_day_and_time_in_separate_columns(tmp_path):
@@ -413,6 +415,7 @@ def test_numbers_that_may_be_days_or_seconds_since_midnight_get_a_note(tmp_path,
 def test_columns_can_be_named_when_a_count_follows_the_seconds(tmp_path, separator, columns):
     path = save(tmp_path, counted("%Y-%m-%d %H:%M:%S", "stamp,value", separator))
     found = read_arrivals(path, form=TableFormat(columns=columns))
-    assert (list(found.counts), found.duration_s) == (COUNTS, 300)
+    assert list(found.counts) == COUNTS
+    assert found.duration_s == 300
     with pytest.raises(DefiniteError, match=r"no such column; the columns are 'stamp', 'value'$"):
         read_arrivals(path, form=TableFormat(columns={"count": "values"}))

@@ -18,7 +18,8 @@ from raytx.loadgen.workloads.online_retail_csv import ORDERS_AHEAD, read_trace
 from unit.loadgen.order_files import HEADER, save, text, typed
 from unit.loadgen.workbook_file import write_workbook
 
-LINES, WANTED = 3, 50
+LINES = 3
+WANTED = 50
 ROWS_NEEDED = LINES * (WANTED + ORDERS_AHEAD)
 
 
@@ -59,7 +60,8 @@ def plan_for(path, **options):
 @pytest.mark.parametrize("rows", [ROWS, ROWS[::-1]], ids=["oldest first", "newest first"])
 def test_a_sorted_file_is_read_only_up_to_the_requested_orders(tmp_path, rows):
     path = save(tmp_path, text(rows))
-    whole, part = read_trace(path), read_trace(path, orders_max=WANTED)
+    whole = read_trace(path)
+    part = read_trace(path, orders_max=WANTED)
     assert part.rows <= ROWS_NEEDED < whole.rows
     assert first_orders(part) == first_orders(whole)
 

@@ -33,7 +33,8 @@ class Backlog(FlowBench):
 
     def __init__(self, trouble, run=order, open_max=128, **options) -> None:
         super().__init__(run, open_max=open_max, external={("stock", "take")}, **options)
-        self.trouble, self.is_checked = trouble, False
+        self.trouble = trouble
+        self.is_checked = False
         self.other_flows = [flow_of(run, name="other")]
         self.restart()
 

@@ -130,7 +130,8 @@ def test_the_ledgers_supply_delayed_results_that_are_too_large_for_the_log(monke
 def test_the_same_input_joins_and_another_input_parks_the_step() -> None:
     scenario = given(booker).submitted("parent", ADA, after=timedelta(seconds=1))
     ended = scenario.submitted("booking", ADA, key="child").expect("COMMITTED", start="DONE")
-    assert (ended.started, ended.stored("ledger")["ada"]) == ([], 1)
+    assert ended.started == []
+    assert ended.stored("ledger")["ada"] == 1
     with pytest.raises(AssertionError, match="E_KEY_CONFLICT: the key is bound to transaction"):
         scenario.submitted("booking", Entry(name="eve"), key="child").run()
 
@@ -180,7 +181,8 @@ def test_a_start_on_an_aborted_key_stays_parked_after_the_key_has_expired(code: 
         cluster.restart()
         cluster.run_for(30_000)
         (parked,) = cluster.stored("parent").parked
-        assert (parked.step, parked.code) == ("start", "E_KEY_ABORTED")
+        assert parked.step == "start"
+        assert parked.code == "E_KEY_ABORTED"
         assert parked.message.endswith(f"which has aborted with {code}")
         cluster.check()
         assert [one.origin for one in cluster.begun("booking") if one.origin] == []
@@ -285,7 +287,8 @@ def test_a_wrong_argument_aborts_the_parent_and_names_its_line(call, problem: st
         cluster.submit("parent", ADA, "own")
         cluster.check()
         decided = cluster.stored("own").decided
-        assert (decided.code, cluster.stored("never")) == ("E_FLOW_FAILED", None)
+        assert decided.code == "E_FLOW_FAILED"
+        assert cluster.stored("never") is None
         # The message ends with the line of the call, which contains the expected text too.
         explanation, location, _ = decided.message.partition("test_relay.py, line")
         assert problem in explanation
@@ -294,28 +297,55 @@ def test_a_wrong_argument_aborts_the_parent_and_names_its_line(call, problem: st
 
 def test_the_simulator_finds_an_event_that_is_taken_twice_or_out_of_order() -> None:
     def wrong(*later) -> list[str]:
-        events = [Signalled("t", "answer", item, b"", "", 0) for item in "ab"]
-        records = [Begun("t", "", b"", "", 1, b"", 0, 0, 0, is_flow=True), *events, *later]
+        events = [Signalled("t", "answer", item, body=b"", sender="", at_ms=0) for item in "ab"]
+        records = [
+            Begun(
+                "t",
+                key="",
+                fingerprint=b"",
+                saga="",
+                version=1,
+                input=b"",
+                began_ms=0,
+                deadline_ms=0,
+                duration_ms=0,
+                is_flow=True,
+            ),
+            *events,
+            *later,
+        ]
         return list(wrong_events([StoredRecord(0, 0, one) for one in records], []))
 
     def stage(*items: str, wait: FlowWait | None = None) -> Staged:
-        return Staged("t", 0, 0, [], [], wait, taken=[("answer", item) for item in items])
+        return Staged(
+            "t",
+            number=0,
+            at_ms=0,
+            answers=[],
+            steps=[],
+            wait=wait,
+            taken=[("answer", item) for item in items],
+        )
 
     assert wrong(stage("a", "b")) == []
     assert "twice, or before an older event" in wrong(stage("a", "a"))[0]
     assert "twice, or before an older event" in wrong(stage("b"))[0]
-    receive = stage(wait=FlowWait("answer", "", 0, 5, ("answer",)))
+    receive = stage(wait=FlowWait("answer", item="", since_ms=0, until_ms=5, any_of=("answer",)))
     assert "without an event" in wrong(receive, Woken("t", 0, 5))[0]
     drained = stage("a", "b", wait=receive.wait), Woken("t", 0, 5)
     assert wrong(*drained) == []
-    assert "found its inbox empty" in wrong(*drained, Signalled("t", "answer", "c", b"", "", 6))[0]
+    assert (
+        "found its inbox empty"
+        in wrong(*drained, Signalled("t", "answer", "c", body=b"", sender="", at_ms=6))[0]
+    )
 
 
 def test_the_audit_finds_each_kind_of_broken_link() -> None:
     with driven(booker) as cluster:
         cluster.submit("parent", ADA, "parent")
         cluster.check()
-        parent, child = cluster.stored("parent"), cluster.stored("child")
+        parent = cluster.stored("parent")
+        child = cluster.stored("child")
 
     def problems(*stored) -> str:
         by_id = {one.begun.transaction: one for one in stored}
@@ -336,7 +366,8 @@ def test_the_audit_loads_linked_transactions_in_batches() -> None:
     with driven(booker) as cluster:
         cluster.submit("parent", ADA, "parent")
         cluster.check()
-        parent, child = cluster.stored("parent"), cluster.stored("child")
+        parent = cluster.stored("parent")
+        child = cluster.stored("child")
     batches = []
     linked = LinkedTransactions(lambda ids: batches.append(ids) or [child], [parent, child])
     assert linked.find(child.begun.transaction) is child
@@ -346,7 +377,18 @@ def test_the_audit_loads_linked_transactions_in_batches() -> None:
 
 def test_the_simulator_finds_repeated_and_early_starts() -> None:
     def begun(txn: str, **fields) -> Begun:
-        return Begun(txn, "", b"", "", 1, b"", 0, 0, 0, **fields)
+        return Begun(
+            txn,
+            key="",
+            fingerprint=b"",
+            saga="",
+            version=1,
+            input=b"",
+            began_ms=0,
+            deadline_ms=0,
+            duration_ms=0,
+            **fields,
+        )
 
     for origin, text in (Parent("p", "start"), "2 times"), (Tick("nightly", 5), "repeats a tick"):
         assert text in next(repeated_effects([begun(txn, origin=origin) for txn in "ab"]))

@@ -44,12 +44,12 @@ def begun(txn: str, saga: str = "order", business_key: str = "") -> Begun:
         f"key-{txn[-1]}",
         b"a" * 16,
         saga,
-        2,
-        b"input",
-        began_ms,
-        began_ms + 30_000,
-        30_000,
-        business_key,
+        version=2,
+        input=b"input",
+        began_ms=began_ms,
+        deadline_ms=began_ms + 30_000,
+        duration_ms=30_000,
+        business_key=business_key,
     )
 
 
@@ -62,7 +62,14 @@ HISTORY: list[Record] = [
     Ended(COMMITTED, NOW + 3),
     begun(ABORTED, saga="refund"),
     Decided(
-        ABORTED, Decision.ABORT, NOW + 4, "OUT_OF_STOCK", "none left", "inventory", "reserve", 2
+        ABORTED,
+        Decision.ABORT,
+        NOW + 4,
+        "OUT_OF_STOCK",
+        "none left",
+        "inventory",
+        "reserve",
+        attempts=2,
     ),
     Ended(ABORTED, NOW + 5),
     begun(PARKED),
@@ -77,9 +84,16 @@ def path(tmp_path: Path) -> Path:
     found = tmp_path / "log.sqlite"
     create_log(found)
     store = LogStore(SqliteLogTables(found, "run"), "run", 7 * 24 * 3_600_000)
-    store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
+    store.take(
+        TakeRequest(
+            schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+        ),
+        NOW,
+    )
     records = [EpochRecord(1, record) for record in HISTORY]
-    store.append([AppendRequest(1, 0, "first", 1, records)], NOW)
+    store.append(
+        [AppendRequest(schema=1, shard=0, incarnation="first", sequence=1, records=records)], NOW
+    )
     store.close()
     return found
 
@@ -169,15 +183,13 @@ def test_rare_transactions_are_found_by_an_index(path: Path, query: TransactionQ
 
 def test_a_summary_gives_the_reason_for_an_abort(reader: LogReader) -> None:
     (found,) = reader.find(TransactionQuery(code="OUT_OF_STOCK"))
-    assert (
-        found.state,
-        found.message,
-        found.service,
-        found.step,
-        found.attempts,
-        found.decided_ms,
-        found.ended_ms,
-    ) == ("aborted", "none left", "inventory", "reserve", 2, NOW + 4, NOW + 5)
+    assert found.state == "aborted"
+    assert found.message == "none left"
+    assert found.service == "inventory"
+    assert found.step == "reserve"
+    assert found.attempts == 2
+    assert found.decided_ms == NOW + 4
+    assert found.ended_ms == NOW + 5
     assert (found.saga, found.version, found.key, found.parked) == ("refund", 2, "key-3", False)
 
 
@@ -193,9 +205,14 @@ def test_a_transaction_that_aborted_and_parked_with_the_same_code_is_listed_once
 ) -> None:
     create_log(tmp_path / "log.sqlite")
     store = LogStore(SqliteLogTables(tmp_path / "log.sqlite", "run"), "run", 7 * 24 * 3_600_000)
-    store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
+    store.take(
+        TakeRequest(
+            schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+        ),
+        NOW,
+    )
     aborted = [
-        Decided(txn, Decision.ABORT, NOW, "E_X", "no", "mail", "t", 1)
+        Decided(txn, Decision.ABORT, NOW, "E_X", "no", "mail", "t", attempts=1)
         for txn in (PREPARING, PARKED)
     ]
     records = [
@@ -206,7 +223,16 @@ def test_a_transaction_that_aborted_and_parked_with_the_same_code_is_listed_once
         Parked(PREPARING, "notify", "E_X", "no", NOW, "mail"),
     ]
     store.append(
-        [AppendRequest(1, 0, "first", 1, [EpochRecord(1, record) for record in records])], NOW
+        [
+            AppendRequest(
+                schema=1,
+                shard=0,
+                incarnation="first",
+                sequence=1,
+                records=[EpochRecord(1, record) for record in records],
+            )
+        ],
+        NOW,
     )
     store.close()
     reader = LogReader(SqliteLogSnapshot(tmp_path / "log.sqlite"))
@@ -236,12 +262,10 @@ def test_a_transaction_is_found_by_id_and_by_key(reader: LogReader) -> None:
     stored = reader.stored(PARKED)
     assert stored is not None
     assert stored == reader.by_key("key-4")
-    assert (stored.begun, stored.state, stored.decided, stored.parked) == (
-        begun(PARKED),
-        TransactionState.COMMITTING,
-        HISTORY[10],
-        [HISTORY[11]],
-    )
+    assert stored.begun == begun(PARKED)
+    assert stored.state == TransactionState.COMMITTING
+    assert stored.decided == HISTORY[10]
+    assert stored.parked == [HISTORY[11]]
     assert reader.stored("f" * 32) is None
     assert reader.by_key("nobody's") is None
 
@@ -281,7 +305,18 @@ def test_another_kind_of_database_is_refused(tmp_path: Path) -> None:
 def test_reading_does_not_disturb_the_writer(path: Path) -> None:
     reader = LogReader(SqliteLogSnapshot(path))
     store = LogStore(SqliteLogTables(path, "run"), "run", 1_000)
-    store.append([AppendRequest(1, 0, "first", 2, [EpochRecord(1, Ended(COMMITTING, NOW))])], NOW)
+    store.append(
+        [
+            AppendRequest(
+                schema=1,
+                shard=0,
+                incarnation="first",
+                sequence=2,
+                records=[EpochRecord(1, Ended(COMMITTING, NOW))],
+            )
+        ],
+        NOW,
+    )
     assert reader.open_count() == 3
     store.close()
     reader.close()
@@ -333,7 +368,19 @@ def grown(record: Record) -> list[str]:
         ),
         (grown(Ended(COMMITTED, NOW)), "it is a second end; the index names record 6"),
         (
-            grown(Begun(COMMITTED, "key-2", b"", "order", 1, b"", NOW, NOW, 1)),
+            grown(
+                Begun(
+                    COMMITTED,
+                    "key-2",
+                    fingerprint=b"",
+                    saga="order",
+                    version=1,
+                    input=b"",
+                    began_ms=NOW,
+                    deadline_ms=NOW,
+                    duration_ms=1,
+                )
+            ),
             "its transaction was begun by record 4",
         ),
         (grown(Decided("f" * 32, Decision.COMMIT, NOW)), "which was never begun"),

@@ -40,7 +40,7 @@ def test_a_new_log_recovers_from_a_wrong_clock(log, error_ms, restart):
 def test_a_log_recovers_from_a_restart_with_a_wrong_clock(log, error_ms, restart):
     machine = ClockMachine(log)
     parked = machine.commit()
-    machine.append(Parked(parked, "mail", "E_X", "", NOW))
+    machine.append(Parked(parked, "mail", "E_X", message="", at_ms=NOW))
     machine.run(2 * PERIOD)
     machine.error_ms = error_ms
     machine.restart()
@@ -52,7 +52,8 @@ def test_a_log_recovers_from_a_restart_with_a_wrong_clock(log, error_ms, restart
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.gate_sample(1)
 def test_retention_holds_under_any_clock_steps_and_restarts(log, seed):
-    machine, rng = ClockMachine(log), Random(seed)
+    machine = ClockMachine(log)
+    rng = Random(seed)
     for _ in range(12):
         machine.error_ms = rng.choice(ERRORS)
         if rng.random() < 0.5:
@@ -100,7 +101,8 @@ def test_a_watermark_of_an_earlier_release_advances_with_the_running_time(log):
 
 
 def test_damaged_readings_of_the_clock_are_refused(tmp_path):
-    create_log(path := tmp_path / "log.sqlite")
+    path = tmp_path / "log.sqlite"
+    create_log(path)
     with closing(sqlite3.connect(path)) as sql, sql:
         sql.execute("INSERT INTO meta VALUES ('retention', x'c1')")
     with pytest.raises(DefiniteError, match="its meta value 'retention'"):

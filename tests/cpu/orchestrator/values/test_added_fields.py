@@ -72,9 +72,11 @@ PLACES = {
 @pytest.mark.parametrize("kind", FIELDS)
 @pytest.mark.parametrize("base", [Plain, Camel, Computed, Converted, Wrapped])
 def test_only_a_new_field_with_its_default_is_no_change(base, kind, place) -> None:
-    (definition, other), put = FIELDS[kind], PLACES[place]
+    (definition, other) = FIELDS[kind]
+    put = PLACES[place]
     grown = create_model(base.__name__, __base__=base, added=definition)
-    before, after = put(base(total_minor=5)), put(grown(total_minor=5))
+    before = put(base(total_minor=5))
+    after = put(grown(total_minor=5))
     old = payload_of(before)
     for marks in (b"", marks_of(type(before))):
         assert verdicts(type(after), payload_of(after), old, marks) == {True}
@@ -82,4 +84,5 @@ def test_only_a_new_field_with_its_default_is_no_change(base, kind, place) -> No
         changed = put(grown(**{"total_minor": 5} | changes))
         assert verdicts(type(changed), payload_of(changed), old) == {False}
     then, now = (stored_json([type(one)], old, redacted=False) for one in (before, after))
-    assert (now.form, now.is_whole) == (then.form, True)
+    assert now.form == then.form
+    assert now.is_whole is True

@@ -32,13 +32,16 @@ def difference(sent, got, path="value"):
     if isinstance(sent, BaseModel):
         if sent.model_fields_set != got.model_fields_set:
             return f"{path}: set fields {sent.model_fields_set} became {got.model_fields_set}"
-        sent, got = dict(sent), dict(got)
+        sent = dict(sent)
+        got = dict(got)
     elif is_dataclass(sent):
         sent, got = ({f.name: getattr(one, f.name) for f in fields(one)} for one in (sent, got))
     elif isinstance(sent, set | frozenset):
-        sent, got = sorted(sent, key=repr), sorted(got, key=repr)
+        sent = sorted(sent, key=repr)
+        got = sorted(got, key=repr)
     elif isinstance(sent, datetime | time | Decimal):
-        sent, got = str(sent), str(got)
+        sent = str(sent)
+        got = str(got)
     if isinstance(sent, dict):
         parts = [("keys", list(sent), list(got)), *((k, sent[k], got.get(k)) for k in sent)]
     elif isinstance(sent, list | tuple | deque) and len(sent) == len(got):

@@ -96,7 +96,8 @@ def tops(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 def ask_commands(data: Path, answers: Path) -> None:
     """Run every command that shows the transactions of a stopped deployment."""
-    runner, commands = CliRunner(), build_cli(APP)
+    runner = CliRunner()
+    commands = build_cli(APP)
     with closing(LogReader(DataDirectory(data).read_log())) as log:
         found = log.find(TransactionQuery(limit=1_000))
     assert {one.state for one in found if not one.parked} == {"aborted", "committed"}
@@ -133,7 +134,8 @@ class Pages:
         self._browser = TestClient(
             build_site(Queries(DataDirectory(data), APP), FakeConnection(), Access()), base_url=SITE
         )
-        self._answers, self.count = answers, 0
+        self._answers = answers
+        self.count = 0
 
     def take(self) -> None:
         with pytest.MonkeyPatch.context() as patch:

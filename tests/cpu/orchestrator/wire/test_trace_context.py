@@ -11,7 +11,8 @@ from raytx.orchestrator.wire.messages import Command, Kind, SubmitRequest
 from raytx.orchestrator.wire.records import Begun, encode
 from raytx.orchestrator.wire.trace_context import TraceParent, parse, problem_of, span_id_of
 
-TRACE, SPAN = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
+TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
+SPAN = "00f067aa0ba902b7"
 GOOD = f"00-{TRACE}-{SPAN}-01"
 
 
@@ -105,15 +106,29 @@ class OldBegun(msgspec.Struct, frozen=True, array_like=True, tag="begun"):
 
 
 def test_old_readers_skip_the_new_field_and_new_readers_supply_its_default() -> None:
-    command = Command("t", "s", Kind.PREPARE, 1, 1, "o", b"r", GOOD)
+    command = Command(
+        "t", "s", Kind.PREPARE, attempt=1, epoch=1, operation="o", request=b"r", traceparent=GOOD
+    )
     old = msgspec.msgpack.decode(encode(command), type=OldCommand)
     assert old == OldCommand("t", "s", Kind.PREPARE, 1, 1, "o", b"r")
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(old), type=Command).traceparent == ""
-    begun = Begun("t", "k", b"f", "g", 1, b"i", 1, 2, 1, "b", GOOD)
+    begun = Begun(
+        "t",
+        "k",
+        b"f",
+        "g",
+        version=1,
+        input=b"i",
+        began_ms=1,
+        deadline_ms=2,
+        duration_ms=1,
+        business_key="b",
+        traceparent=GOOD,
+    )
     former = msgspec.msgpack.decode(encode(begun), type=OldBegun)
     assert former.business_key == "b"
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(former), type=Begun).traceparent == ""
-    assert SubmitRequest(1, "k", "s", b"", 0).traceparent == ""
+    assert SubmitRequest(number=1, key="k", saga="s", input=b"", duration_ms=0).traceparent == ""
 
 
 def test_changing_the_parent_span_keeps_the_trace_id() -> None:

@@ -26,7 +26,8 @@ def test_only_a_loop_over_alternatives_without_an_attempt_is_noted(has_attempt, 
                 if stops:
                     return
 
-    services, cards = [Provider()], Script(lines=["first", "second"])
+    services = [Provider()]
+    cards = Script(lines=["first", "second"])
     flow = Flow(
         name="pay",
         input=Script,

@@ -63,7 +63,8 @@ async def unawaited(verb, call):
 
 def deposits(hold=provider, capture=provider, release=provider):
     class Deposits(Service):
-        name, call_ms_max = "deposits", 2_000
+        name = "deposits"
+        call_ms_max = 2_000
 
         async def prepare_take(self, call: Call, stay: Stay) -> str | Refused | NotYet:
             return await hold("hold", call) or "held"
@@ -162,7 +163,8 @@ def test_a_handler_that_never_recovers_from_a_failed_call_gets_a_note(monkeypatc
 
     monkeypatch.setattr(forked, "SILENCE_S_MAX", 1)
     report = check_service(deposits(hold=send), {"take": [Stay(guest="a")]}, cases=0)
-    assert (report.ok, report.warnings) == (True, ())
+    assert report.ok is True
+    assert report.warnings == ()
     assert any("not checked" in note for note in report.notes)
 
 
@@ -170,7 +172,8 @@ def test_a_handler_that_never_recovers_from_a_failed_call_gets_a_note(monkeypatc
 @pytest.mark.parametrize("allow", [[], ["deposits.unstable_key"]])
 @pytest.mark.variant
 def test_a_warning_fails_only_a_strict_test_that_does_not_allow_it(monkeypatch, strict, allow):
-    service, passes = deposits(hold=sending(lambda _: "")), bool(allow) or not strict
+    service = deposits(hold=sending(lambda _: ""))
+    passes = bool(allow) or not strict
     app = app_of(service, allow=allow)
     requests = {"take": [Stay(guest="a")]}
     assert check_service(service, requests, cases=0, allow=allow, strict=strict).ok is passes

@@ -144,7 +144,9 @@ def rounding(request, write_app):
 
 
 def perform(number, operation, request):
-    return Command(txn(number), "pay", Kind.PERFORM, 1, 1, operation, request)
+    return Command(
+        txn(number), "pay", Kind.PERFORM, attempt=1, epoch=1, operation=operation, request=request
+    )
 
 
 async def test_every_handler_and_query_starts_with_the_modules_context_variables(rig_of, rounding):  # noqa: F811
@@ -231,4 +233,5 @@ def test_builders_and_validators_start_with_the_modules_context_variables(roundi
         assert [pool.submit(submit_and_build).result() for _ in range(2)] == [expected] * 2
     with decimal.localcontext(rounding=decimal.ROUND_FLOOR, prec=2) as callers:
         assert submit_and_build() == expected
-        assert (callers.rounding, callers.prec) == (decimal.ROUND_FLOOR, 2)
+        assert callers.rounding == decimal.ROUND_FLOOR
+        assert callers.prec == 2

@@ -56,7 +56,9 @@ async def test_a_wound_is_repeated_until_the_holder_releases_its_lock(start, eve
     rig.decisions[txn(2)] = rollback(2, execution=1)
     await async_until(lambda: not rig.actor._runner.locks.waiting)
     assert await rig.send() == [(1, "yes", None)]
-    assert ((await rig.status())["lock_waits"], rig.overdue, events) == ([], [], ["serving"])
+    assert (await rig.status())["lock_waits"] == []
+    assert rig.overdue == []
+    assert events == ["serving"]
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -72,7 +74,7 @@ async def test_an_inquiry_removes_an_orphaned_lock_row_that_nobody_waits_for(
     if restarts:
         await rig.start(in_doubt_after_ms=100)
     await async_until(lambda: rig.overdue)
-    assert rig.overdue[0] == Inquiry(txn(1), "s", 1, 2, wound=False, key="a")
+    assert rig.overdue[0] == Inquiry(txn(1), "s", epoch=1, execution=2, wound=False, key="a")
     rig.decisions[txn(1)] = rollback(1)
     await async_until(lambda: not rig.actor._in_doubt)
     assert list(rig.service.local_reader(rig.journal).locks()) == []
@@ -82,7 +84,8 @@ async def test_a_lock_row_that_reappears_during_an_inquiry_stays_tracked(
     start, monkeypatch
 ) -> None:
     rig = await start(Vault(), in_doubt_after_ms=100)
-    result, returned = rig.actor._writer.result, asyncio.Event()
+    result = rig.actor._writer.result
+    returned = asyncio.Event()
 
     async def overtaken(work):
         found = await result(work)
@@ -141,7 +144,8 @@ async def test_a_service_ahead_of_the_snapshot_undoes_its_later_commits(start) -
     await rig.send(commit(1, execution=0), hold(3, "c"), stamp=2)
     # Commit with a lower stamp from another shard, and then through the reply to an inquiry.
     await rig.send(hold(4, "d"), stamp=1)
-    rig.stamp, rig.decisions = 3, {txn(2): commit(2, execution=0, attempt=0)}
+    rig.decisions = {txn(2): commit(2, execution=0, attempt=0)}
+    rig.stamp = 3
     await async_until(lambda: txn(2) not in {key[0] for key in rig.actor._store.open_keys()})
     seen = [await rig.read(sequence, "get held", "get done") for sequence in range(4)]
     assert seen == [[None, None], [[], None], [[], ["a"]], [[], ["a", "b"]]]
@@ -162,7 +166,8 @@ async def test_a_position_that_the_undo_log_does_not_reach_is_refused(start) -> 
     rig.log = Position(7, "", [])
     await rig.start()
     assert [await rig.read(n, "get a") for n in (6, 7)] == [ErrorCode.EXPIRED, [2]]
-    rig.skipped_s, rig.log = views.UNDO_IDLE_S + 1, Position(8, "", [])
+    rig.skipped_s = views.UNDO_IDLE_S + 1
+    rig.log = Position(8, "", [])
     await rig.send(prepare(3, "put a 3"), stamp=8)
     assert rig.actor._runner.undo is None
     assert [await rig.read(n, "get a") for n in (7, 8)] == [ErrorCode.EXPIRED, [2]]
@@ -250,8 +255,11 @@ async def test_a_sleepers_hold_is_no_longer_tracked_and_causes_no_warning(start,
     rig.sleeping.add(txn(1))
     await rig.send(hold(1, "a"))
     await async_until(lambda: not rig.actor._in_doubt and not rig.actor._store._prepared)
-    assert (await rig.metric("held"), await rig.metric("in_doubt"), events) == (1, 0, ["serving"])
-    assert (len(rig.overdue), len(rig.actor._runner._prepared)) == (1, 0)
+    assert await rig.metric("held") == 1
+    assert await rig.metric("in_doubt") == 0
+    assert events == ["serving"]
+    assert len(rig.overdue) == 1
+    assert len(rig.actor._runner._prepared) == 0
     assert await rig.send(commit(1, execution=0)) == [(1, "ack")]
     assert await rig.read(0, "get done") == [["a"]]
     assert await rig.metric("held") == 0

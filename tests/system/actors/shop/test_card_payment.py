@@ -61,7 +61,13 @@ def shop() -> Iterator[Shop]:
 
 def call(number: int = 1, age_ms: int = 0) -> Call:
     transaction = make_id(NOW_MS - age_ms, 9, 1, number)
-    return Call(f"{transaction}-authorize", "", 1, transaction, "authorize")
+    return Call(
+        f"{transaction}-authorize",
+        request_key="",
+        attempt=1,
+        transaction=transaction,
+        step="authorize",
+    )
 
 
 def request_of(amount: int = PENCE, card: str = "tok_visa") -> CardRequest:
@@ -70,12 +76,14 @@ def request_of(amount: int = PENCE, card: str = "tok_visa") -> CardRequest:
 
 async def test_money_is_held_then_captured_then_refunded(shop: Shop) -> None:
     held = await shop.prepare(call())
-    assert (shop.provider.held_minor, shop.provider.captured_minor) == (PENCE, 0)
+    assert shop.provider.held_minor == PENCE
+    assert shop.provider.captured_minor == 0
     # A refund at this point would release the whole hold.
     assert isinstance(await shop.pay_back(call(2), held.authorization, 30), NotYet)
     assert await shop.commit(call(), held) is None
     assert await shop.commit(call(), held) is None
-    assert (shop.provider.held_minor, shop.provider.captured_minor) == (0, PENCE)
+    assert shop.provider.held_minor == 0
+    assert shop.provider.captured_minor == PENCE
     for _ in range(2):
         assert (await shop.pay_back(call(2), held.authorization, 30)).amount_minor == 30
     assert shop.provider.refunded_minor == 30
@@ -96,10 +104,12 @@ async def test_simultaneous_calls_with_one_key_move_money_once(shop: Shop, fault
 
     shop.provider.fault = lambda _: fault
     held = await twice(lambda: shop.prepare(call()))
-    assert (len(shop.provider.payments), shop.provider.held_minor) == (1, PENCE)
+    assert len(shop.provider.payments) == 1
+    assert shop.provider.held_minor == PENCE
     assert await twice(lambda: shop.commit(call(), held)) is None
     assert (await twice(lambda: shop.pay_back(call(2), held.authorization, 30))).amount_minor == 30
-    assert (shop.provider.captured_minor, shop.provider.refunded_minor) == (PENCE, 30)
+    assert shop.provider.captured_minor == PENCE
+    assert shop.provider.refunded_minor == 30
     dropped = await shop.prepare(call(3))
     assert await twice(lambda: shop.rollback(call(3), dropped)) is None
     assert shop.provider.held_minor == 0
@@ -172,7 +182,8 @@ async def test_a_rollback_continues_after_a_500_that_the_provider_does_not_store
     shop: Shop,
 ) -> None:
     await shop.prepare(call())
-    shop.faults, shop.provider.search_lags = ["down"], True
+    shop.faults = ["down"]
+    shop.provider.search_lags = True
     with pytest.raises(UnknownEffectError, match="answered 500"):
         await shop.rollback(call())
     await shop.rollback(call())
@@ -211,7 +222,8 @@ async def paid(shop: Shop) -> str:
 @pytest.mark.parametrize("first", ["pending", "requires_action"])
 @pytest.mark.parametrize("last", ["succeeded", "failed", "canceled"])
 async def test_a_refund_counts_once_it_has_succeeded(shop: Shop, age_ms, first, last) -> None:
-    payment, refund = await paid(shop), call(2, age_ms)
+    payment = await paid(shop)
+    refund = call(2, age_ms)
     shop.provider.refund_status = first
     waiting = await shop.pay_back(refund, payment, 30)
     assert isinstance(waiting, NotYet)
@@ -242,7 +254,8 @@ async def test_a_refund_that_succeeded_despite_a_500_is_found_on_retry(shop: Sho
 
 
 async def test_lists_and_searches_are_read_to_their_last_page(shop: Shop) -> None:
-    provider, old = shop.provider, call(2, KEYS_KEPT_MS + 1)
+    provider = shop.provider
+    old = call(2, KEYS_KEPT_MS + 1)
     payment = await paid(shop)
     await shop.pay_back(old, payment, 30)
     held = provider.payments[(await shop.prepare(old)).authorization]
@@ -253,7 +266,8 @@ async def test_lists_and_searches_are_read_to_their_last_page(shop: Shop) -> Non
     provider.forget_keys()
     await shop.pay_back(old, payment, 30)
     await shop.rollback(old)
-    assert (provider.refunded_minor, provider.held_minor) == (130, 0)
+    assert provider.refunded_minor == 130
+    assert provider.held_minor == 0
 
 
 async def test_a_payment_would_be_refused_under_the_accounts_default_api_version(

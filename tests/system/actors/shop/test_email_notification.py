@@ -93,7 +93,8 @@ async def test_a_permanent_refusal_parks_the_step_and_other_failures_are_retried
 async def test_the_server_is_verified_and_gets_the_password_encrypted(
     scheme: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    mailbox, tls = Mailbox(), server_tls()
+    mailbox = Mailbox()
+    tls = server_tls()
     options = {"ssl": tls} if scheme == "smtps" else {"tls_context": tls}
     options |= {"auth_require_tls": scheme == "smtp"}
     async with receiving(mailbox, **options) as port:
@@ -144,7 +145,8 @@ async def delivered(*, sender="orders@example.org", smtputf8=False, goodbye="221
 )
 async def test_an_accepted_message_counts_as_sent_even_if_quit_fails(goodbye: str) -> None:
     answer, mailbox = await delivered(goodbye=goodbye)
-    assert (answer, len(mailbox.messages)) == ("0a1b", 1)
+    assert answer == "0a1b"
+    assert len(mailbox.messages) == 1
 
 
 async def test_retries_wait_for_a_slow_send_but_other_messages_do_not() -> None:
@@ -167,7 +169,8 @@ async def test_retries_wait_for_a_slow_send_but_other_messages_do_not() -> None:
 async def test_the_reply_to_the_data_command_may_take_ten_minutes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    limits_s, data = [], smtplib.SMTP.data
+    limits_s = []
+    data = smtplib.SMTP.data
 
     def watched(server: smtplib.SMTP, message: bytes):
         limits_s.append(server.sock.gettimeout())
@@ -185,7 +188,8 @@ async def test_the_reply_to_the_data_command_may_take_ten_minutes(
 )
 async def test_an_order_id_arrives_intact_in_a_7_bit_message(order_id: str) -> None:
     _, mailbox = await delivered(order_id=order_id, message_id="a> <é")
-    (message,), (envelope,) = mailbox.messages, mailbox.envelopes
+    (message,) = mailbox.messages
+    (envelope,) = mailbox.envelopes
     assert message["Subject"] == f"Order {order_id} is confirmed"
     assert message.get_content().strip() == TEXT.replace("order-1", order_id)
     assert message["Message-ID"] == "<a%3E%20%3C%C3%A9@example.org>"
@@ -207,7 +211,8 @@ async def test_an_order_id_arrives_intact_in_a_7_bit_message(order_id: str) -> N
 async def test_international_addresses_are_delivered(address: str, sent_to: str) -> None:
     _, mailbox = await delivered(email=address, sender=address, smtputf8=not sent_to.isascii())
     (envelope,) = mailbox.envelopes
-    assert (envelope.mail_from, envelope.rcpt_tos) == (sent_to, [sent_to])
+    assert envelope.mail_from == sent_to
+    assert envelope.rcpt_tos == [sent_to]
     assert f"\r\nTo: {sent_to}\r\n".encode() in envelope.original_content
     assert envelope.smtp_utf8 is not sent_to.isascii()
 

@@ -109,7 +109,8 @@ def test_a_deployment_continues_from_a_backup(sales: Sales, tmp_path: Path) -> N
     for _ in range(10):
         sales.sell()
     made = back_up(DataDirectory(sales.shop.path), tmp_path / "copy", nothing)
-    assert (made.transactions, made.open) == (11, 8)
+    assert made.transactions == 11
+    assert made.open == 8
     sales.sell()
     restored = Shop(tmp_path / "copy", incarnation="shard-b")
     assert restored.submit("k-1", "place_order", order(1)) is not None
@@ -119,7 +120,8 @@ def test_a_deployment_continues_from_a_backup(sales: Sales, tmp_path: Path) -> N
         restored.now_ms += 1_000
     restored.close()
     report = audit(tmp_path / "copy", app)
-    assert (report.ok, report.open) == (True, 0)
+    assert report.ok is True
+    assert report.open == 0
 
 
 def test_a_backup_is_private_and_describes_itself(sales: Sales, tmp_path: Path) -> None:

@@ -46,7 +46,8 @@ def test_the_warning_outlasts_the_rollback_and_ends_with_the_redrive(tmp_path, m
         sys.modules.pop("minimums", None)
         return connect(tmp_path / "data", app=import_module("minimums").app, in_process=True)
 
-    (folder := tmp_path / "code").mkdir()
+    folder = tmp_path / "code"
+    folder.mkdir()
     monkeypatch.syspath_prepend(folder)
     monkeypatch.setitem(sys.modules, "minimums", None)
     with deploy(5) as client:

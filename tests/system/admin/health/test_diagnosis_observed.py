@@ -38,7 +38,9 @@ async def join(tx: Tx, member: Member) -> None:
     tx.after_commit(broker.perform_publish, member)
 
 
-broker, cards, bank = Broker(), Cards(), Bank()
+broker = Broker()
+cards = Cards()
+bank = Bank()
 flow = Flow(name="join", input=Member, run=join, services=[broker, bank])
 steps = [
     Step(name="charge", service="cards", compensation="void", request=lambda given: given.input)
@@ -53,7 +55,8 @@ def client(tmp_path_factory):
 
 
 def advice_for(client, record=None, **status):
-    place, shard = client.deployment.place, {"name": "shard-0", "state": "serving", **status}
+    place = client.deployment.place
+    shard = {"name": "shard-0", "state": "serving", **status}
     found = advise(observe(place, record or place.record(), [read_status(shard)]))
     return " ".join(f"{advice.what}; {advice.do}" for advice in found)
 
@@ -74,7 +77,8 @@ def test_an_outage_is_said_to_refuse_orders_only_if_it_does(client, service, eff
 
 
 def test_a_dead_guardian_is_mentioned(client):
-    record, alive = client.deployment.place.record(), this_process()
+    record = client.deployment.place.record()
+    alive = this_process()
     assert "guardian" not in advice_for(client, replace(record, guardian=alive))
     assert "guardian" in advice_for(client, replace(record, guardian=replace(alive, started=0)))
 

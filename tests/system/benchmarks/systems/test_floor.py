@@ -73,7 +73,9 @@ def by_the_services(stores: BaselineStores, workload: ShopWorkload) -> None:
         )
         service: Any = stores.app.by_service[step.service]
         runner = BatchRunner(step.service, service.bound, stores.services[step.service])
-        command = Command(txn, step.name, kind, 1, 1, step.operation, request)
+        command = Command(
+            txn, step.name, kind, attempt=1, epoch=1, operation=step.operation, request=request
+        )
         (outcome,) = runner.run([Work(command, "")], Retention(), now_ms())
         assert outcome.reply is not None
         results[step.name] = decode_plain(outcome.reply.result)
@@ -235,7 +237,8 @@ def test_the_in_memory_shop_never_spends_money_twice() -> None:
 
 
 def test_the_in_memory_shop_ships_and_notifies_exactly_once() -> None:
-    parcels, outbox = Parcels(), Outbox()
+    parcels = Parcels()
+    outbox = Outbox()
     assert parcels.create("one", "France")
     assert not parcels.create("one", "France")
     outbox.send("one", "a@example.com", "T1")

@@ -38,7 +38,9 @@ class Hostel:
     """The app's file, and the data on which it has run."""
 
     def __init__(self, folder: Path, data: Path | str) -> None:
-        self.folder, self.place, self.source = folder, place_at(data), SOURCE
+        self.folder = folder
+        self.place = place_at(data)
+        self.source = SOURCE
         self.deployed = App([], [])
 
     def load(self, *edits: Edit) -> App:
@@ -87,7 +89,8 @@ class Hostel:
 
 @pytest.fixture
 def hostel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hostel]:
-    (folder := tmp_path / "project").mkdir()
+    folder = tmp_path / "project"
+    folder.mkdir()
     monkeypatch.syspath_prepend(folder)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")

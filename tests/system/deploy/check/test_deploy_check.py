@@ -133,7 +133,9 @@ def test_a_step_that_is_still_being_retried_counts_as_open(
 ) -> None:
     (stuck,) = hostel.run("stuck")
     if is_resolved:
-        hostel.append(Resolved(stuck, "pay", Decision.COMMIT, "ann", "by hand", 1), Ended(stuck, 2))
+        hostel.append(
+            Resolved(stuck, "pay", Decision.COMMIT, "ann", "by hand", at_ms=1), Ended(stuck, 2)
+        )
     with closing(hostel.place.read_log()) as log:
         assert bool(log.value("SELECT ended_sequence FROM transactions")) is is_resolved
     assert stuck in hostel.refusal(REQUIRED_IN_RESULT)
@@ -225,7 +227,9 @@ def test_a_version_that_was_already_missing_does_not_block_a_deploy(hostel: Host
 
 def test_no_app_code_runs_for_a_quarantined_transaction(hostel: Hostel) -> None:
     (waiting,) = hostel.run("waits")
-    hostel.append(Parked(waiting, "", ErrorCode.QUARANTINED, "its shard crashed", 1))
+    hostel.append(
+        Parked(waiting, step="", code=ErrorCode.QUARANTINED, message="its shard crashed", at_ms=1)
+    )
     hostel.check(DEARER)
     assert "removed or renamed" in hostel.refusal(RENAMED)
 
@@ -343,7 +347,8 @@ def test_backups_and_copies_include_the_saga_definitions(
     hostel: Hostel, tmp_path, postgres_url
 ) -> None:
     hostel.run("waits")
-    first, database = hostel.place, place_at(postgres_url)
+    first = hostel.place
+    database = place_at(postgres_url)
     copy_deployment(first, database, hostel.load(), lambda _: None)
     back_up(first, tmp_path / "of-directory", lambda *_: None)
     back_up(database, tmp_path / "of-database", lambda *_: None)

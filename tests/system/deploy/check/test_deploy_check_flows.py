@@ -100,14 +100,34 @@ def store(inn: Hostel, *records: Record) -> None:
     log = LogStore(inn.place.open_log("run"), "run", RETENTION_MS, clock=lambda: START_MS)
     with closing(log):
         partition = partition_of(records[0].transaction)
-        taken = log.take(TakeRequest(SCHEMA_VERSION, 0, "test", [partition], 1, "run"), START_MS)
+        taken = log.take(
+            TakeRequest(
+                SCHEMA_VERSION,
+                shard=0,
+                incarnation="test",
+                partitions=[partition],
+                pid=1,
+                deployment_run="run",
+            ),
+            START_MS,
+        )
         sent = [EpochRecord(taken.epochs[0], record) for record in records]
-        (reply,) = log.append([AppendRequest(SCHEMA_VERSION, 0, "test", 1, sent)], START_MS)
+        (reply,) = log.append(
+            [AppendRequest(SCHEMA_VERSION, shard=0, incarnation="test", sequence=1, records=sent)],
+            START_MS,
+        )
     assert {result.status for result in reply.results} == {AppendStatus.STORED}
 
 
 def approval(transaction: str) -> Signalled:
-    return Signalled(transaction, "review", "", encode_plain({"approved": True}), "", START_MS)
+    return Signalled(
+        transaction,
+        "review",
+        item="",
+        body=encode_plain({"approved": True}),
+        sender="",
+        at_ms=START_MS,
+    )
 
 
 def line_of(text: str) -> int:
@@ -213,7 +233,7 @@ def test_a_flow_that_already_fails_to_replay_does_not_block_a_deploy(inn: Hostel
     app = inn.load(random, COMMENT)
     with pytest.raises(DefiniteError, match="different request for charge"):
         check_app(inn.place, app, definitions_of(app, APP, ""))
-    parked = Parked(sleeper, "", ErrorCode.REPLAY, "it differs", START_MS)
+    parked = Parked(sleeper, step="", code=ErrorCode.REPLAY, message="it differs", at_ms=START_MS)
     store(inn, approval(sleeper), Woken(sleeper, 1, START_MS + 1), parked)
     check_app(inn.place, app, definitions_of(app, APP, ""))
 
@@ -271,7 +291,8 @@ def test_definitions_stored_without_operations_can_still_be_compared(hostel: Hos
     hostel.run("waits")
     record = hostel.place.path / "deployment.json"
     stored = record.read_text()
-    record.write_text(earlier := stored.replace('"operations"', '"ignored"'))
+    earlier = stored.replace('"operations"', '"ignored"')
+    record.write_text(earlier)
     assert earlier != stored
     hostel.check(("a reviewer", "the manager"))
     assert "'amount' differs" in hostel.refusal(DEARER)

@@ -66,12 +66,14 @@ def test_only_new_and_failing_transactions_are_checked_again(hostel: Hostel) -> 
 
 def test_a_transaction_that_ends_in_time_is_no_obstacle(hostel: Hostel) -> None:
     ends, parked = hostel.run("waits-1", "waits-2")
-    hostel.append(Parked(parked, "review", ErrorCode.SERVICE_ERROR, "it fails", 1))
+    hostel.append(Parked(parked, "review", ErrorCode.SERVICE_ERROR, "it fails", at_ms=1))
     assert ending_soon(hostel.place, [ends, parked], (time.time() + 60) * 1_000) == {ends}
     hostel.load(DEARER)
 
     def end() -> None:
-        hostel.append(Decided(ends, Decision.ABORT, 1, ErrorCode.CANCELLED), Ended(ends, 2))
+        hostel.append(
+            Decided(ends, Decision.ABORT, at_ms=1, code=ErrorCode.CANCELLED), Ended(ends, 2)
+        )
 
     with checker_of(hostel) as checker:
         found = checker.obstacles()

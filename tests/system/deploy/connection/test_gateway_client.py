@@ -79,7 +79,8 @@ def test_pending_submits_are_sent_once_the_deployment_is_up_again(
     again = deploy(after, answers_all=True)
     assert all(handle.outcome(WAIT_S).committed for handle in waiting)
     assert committed(client, "later")
-    assert (client.deployment.run, client.deployment.settings.shards) == (again.record.run, after)
+    assert client.deployment.run == again.record.run
+    assert client.deployment.settings.shards == after
     client.close()
     assert {key for shard in again.ways.shards.values() for key in shard.submitted} >= {
         *(f"wait-{number}" for number in range(30)),
@@ -121,7 +122,8 @@ def test_connecting_during_a_restart_waits_until_it_is_over(
     deploy: Callable[..., SmallDeployment], monkeypatch: pytest.MonkeyPatch, keeper: bool
 ) -> None:
     deployment = deploy(keeper=keeper)
-    found, awaited_exits = [], []
+    found = []
+    awaited_exits = []
     monkeypatch.setattr(Deployment, "wait_for_end", lambda _: awaited_exits.append(True))
 
     def restarts_after_it_was_found(*args: Any, **named: Any) -> Deployment:
@@ -221,14 +223,16 @@ def test_close_returns_even_if_a_task_ignores_its_cancellation(
     closer = threading.Thread(target=client.close, daemon=True)
     closer.start()
     closer.join(WAIT_S)
-    assert (closer.is_alive(), task.cancelling()) == (False, 1)
+    assert closer.is_alive() is False
+    assert task.cancelling() == 1
 
 
 def test_an_embedded_deployment_runs_until_its_last_user_has_left(
     deploy: Callable[..., SmallDeployment],
 ) -> None:
     deployment = deploy(keeper=False)
-    first, second = connect(deployment.directory.path), connect(deployment.directory.path)
+    first = connect(deployment.directory.path)
+    second = connect(deployment.directory.path)
     # Like the console, this client does not keep the deployment alive.
     looking = Client(attach(deployment.directory.path))
     first.close()
@@ -261,10 +265,12 @@ def test_an_embedded_deployment_waits_for_its_users_to_reconnect(tmp_path: Path,
 @pytest.mark.parametrize("for_any_host", [False, True])
 def test_a_new_gateway_waits_although_no_earlier_user_is_found_here(monkeypatch, for_any_host):
     monkeypatch.setattr("raytx.orchestrator.rpc.server._node_ip", lambda: "127.0.0.1")
-    unused, pids = threading.Event(), [2**22 + 1]
+    unused = threading.Event()
+    pids = [2**22 + 1]
     gateway = Gateway(Mock, Mock(), Mock(), unused.set, for_any_host=for_any_host, returning=pids)
     with contextlib.closing(gateway):
-        assert (unused.is_set(), gateway.users()) == (False, pids if for_any_host else [])
+        assert unused.is_set() is False
+        assert gateway.users() == (pids if for_any_host else [])
 
 
 async def test_no_client_can_join_an_embedded_deployment_that_is_stopping(
@@ -278,7 +284,8 @@ async def test_no_client_can_join_an_embedded_deployment_that_is_stopping(
             deployment.directory, deployment.record, lambda _: None, lambda _: None, stays=True
         )
 
-    last, late = user(), user()
+    last = user()
+    late = user()
     await last.enter()
     assert msgspec.msgpack.decode(await (await last.session()).call("leave", 1)) is True
     with pytest.raises(IndefiniteError, match="is about to stop"):

@@ -74,7 +74,8 @@ async def reserve(tx: Tx, stay: Stay) -> str:
     return (await tx.step(rooms.transact_book, stay)).room
 
 
-rooms, mail = Rooms(), Mail()
+rooms = Rooms()
+mail = Mail()
 flow = Flow(name="stay", input=Stay, run=reserve, services=[rooms, mail], events=[approval])
 app = App(services=[rooms, mail], sagas=[flow])
 

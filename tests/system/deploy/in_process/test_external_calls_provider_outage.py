@@ -34,7 +34,8 @@ app = App(services=[Cards()], sagas=[Saga(name="pay", input=Charge, steps=[step]
 
 
 def test_status_reports_the_open_breaker_of_a_provider_until_it_closes(tmp_path):
-    data, settings = tmp_path / "data", Settings(breaker_failures=3)
+    data = tmp_path / "data"
+    settings = Settings(breaker_failures=3)
 
     def problems() -> list[str]:
         return [one["what"] for one in raytx(data, "status")["advice"] if one["severity"] == "bad"]
@@ -49,7 +50,8 @@ def test_status_reports_the_open_breaker_of_a_provider_until_it_closes(tmp_path)
         assert max(breaker_values(client)) > 0
         outage.clear()
         assert all(handle.outcome().committed for handle in handles)
-        assert (problems(), max(breaker_values(client))) == ([], 0)
+        assert problems() == []
+        assert max(breaker_values(client)) == 0
 
 
 def breaker_values(client) -> list[float]:

@@ -33,7 +33,8 @@ def test_print_and_logging_reach_the_program(
     with connect(tmp_path, app=app, in_process=True) as client:
         book(client, "R1")
     logger.remove(sink)
-    assert (capsys.readouterr().out, caplog.messages) == ("printed\n", ["logged"])
+    assert capsys.readouterr().out == "printed\n"
+    assert caplog.messages == ["logged"]
     assert lines == ["loguru\n"]
 
 
@@ -65,7 +66,8 @@ def test_the_programs_own_settings_are_left_alone(tmp_path: Path) -> None:
             [*logging.root.handlers],
         ]
 
-    before, frozen = settings(), gc.get_freeze_count()
+    before = settings()
+    frozen = gc.get_freeze_count()
     with connect(tmp_path, app=app, in_process=True) as client:
         book(client, "R1")
         assert settings() == before

@@ -55,7 +55,9 @@ app = App([till], [Flow(name="look", input=Checked, run=look, services=[till])])
 """
 HALF_UP = "decimal.getcontext().rounding = decimal.ROUND_HALF_UP"
 # The last digits of 2.665 and 2.675 in cents.
-EVEN, UP, DOWN = "68", "78", "67"
+EVEN = "68"
+UP = "78"
+DOWN = "67"
 LOOK = """
 import decimal
 def look(client):
@@ -144,7 +146,8 @@ def fail(*_: object, **__: object) -> Any:
 def test_logging_that_raises_harms_no_transaction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, part: str
 ) -> None:
-    hooks["flow"], called = lambda: (hooks.clear(), 1 / 0), threading.Event()
+    hooks["flow"] = lambda: (hooks.clear(), 1 / 0)
+    called = threading.Event()
     owner, name, value = {
         "filter": (logging.getLogger("raytx"), "filters", [fail]),
         "handler": (
@@ -162,7 +165,8 @@ def test_logging_that_raises_harms_no_transaction(
             handle = client.submit("stay", {"room": "R2"})
             handle.add_done_callback(lambda _: sys.exit())
             called.set()
-            assert (handle.outcome(WAIT_S).value, book(client, "R3").value) == ("R2", "R3")
+            assert handle.outcome(WAIT_S).value == "R2"
+            assert book(client, "R3").value == "R3"
     assert "flow_failed" in next((tmp_path / "logs").iterdir()).read_text()
 
 
@@ -181,7 +185,8 @@ def test_a_flows_log_lines_have_its_id_and_no_secrets(tmp_path: Path) -> None:
     logger.remove(sink)
     events = map(json.loads, next((tmp_path / "logs").iterdir()).read_text().splitlines())
     (event,) = (one for one in events if one["event"] == "log")
-    assert (event["message"], event["transaction"]) == ("charging [redacted]", transaction)
+    assert event["message"] == "charging [redacted]"
+    assert event["transaction"] == transaction
     assert lines[0].startswith(f"charging [redacted] transaction={transaction} error=ValueError")
     assert "tok_4242" not in f"{lines}{event}"
 
@@ -224,7 +229,8 @@ def test_green_threads_are_refused_before_anything_starts(
     monkeypatch.setitem(sys.modules, patcher, patched)
     with pytest.raises(DefiniteError, match=patcher.partition(".")[0]) as refused:
         connect(tmp_path, app=app, in_process=in_process)
-    assert (refused.value.code, list(tmp_path.iterdir())) == ("E_CONFIG", [])
+    assert refused.value.code == "E_CONFIG"
+    assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the order of events is inotify's")

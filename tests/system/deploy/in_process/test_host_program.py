@@ -41,7 +41,8 @@ with connect("data", app=app, in_process=True) as client:
     print(os.wait()[1], book(client, "R4").value, booked(client))
 """
     ended = run_script(tmp_path, FORKS + program)
-    assert (ended.stdout, ended.stderr) == ("0 R4 ['R1', 'R2', 'R3', 'R4']\n", "")
+    assert ended.stdout == "0 R4 ['R1', 'R2', 'R3', 'R4']\n"
+    assert ended.stderr == ""
 
 
 @pytest.mark.slow
@@ -80,7 +81,8 @@ def later():
 threading.Thread(target=later).start()
 """
     ended = run_script(tmp_path, program)
-    assert (ended.stdout, ended.stderr) == ("R1 R2\n{'serving'}\nR2\n", "")
+    assert ended.stdout == "R1 R2\n{'serving'}\nR2\n"
+    assert ended.stderr == ""
 
 
 def test_a_removed_directory_starts_afresh(tmp_path: Path) -> None:
@@ -126,7 +128,8 @@ def test_a_relative_directory_survives_a_change_of_the_working_directory(
 
 
 def test_the_caller_shares_no_objects_or_context_with_handlers(tmp_path: Path) -> None:
-    tenant, seen = contextvars.ContextVar("tenant", default=""), []
+    tenant = contextvars.ContextVar("tenant", default="")
+    seen = []
     tenant.set("the caller's")
     hooks.update(dict.fromkeys(["flow", "book", "draft"], lambda: seen.append(tenant.get())))
     with connect(tmp_path, app=app, in_process=True) as client:
@@ -150,7 +153,8 @@ class Courier(Service):
     """Keeps something that is bound to an event loop, as an HTTP client's pool is."""
 
     def __init__(self, name: str) -> None:
-        self.name, self.loop = name, asyncio.get_running_loop()
+        self.name = name
+        self.loop = asyncio.get_running_loop()
         super().__init__()
 
     async def perform_send(self, call: Call, request: Stay) -> Stay:
@@ -198,7 +202,8 @@ def test_a_handlers_own_client_does_not_keep_the_deployment_alive(tmp_path: Path
 
 
 def test_tracing_tools_such_as_coverage_see_flows_and_handlers(tmp_path: Path) -> None:
-    called, before = set(), threading.gettrace()
+    called = set()
+    before = threading.gettrace()
     threading.settrace(lambda frame, *_: called.add(frame.f_code.co_name))
     try:
         with connect(tmp_path, app=app, in_process=True) as client:
@@ -224,4 +229,5 @@ except KeyboardInterrupt:
         print(client.lookup(key="R1").outcome(60).value, booked(client))
 """
     ended = run_script(tmp_path, program)
-    assert (ended.stdout, ended.stderr) == ("R1 ['R1']\n", "")
+    assert ended.stdout == "R1 ['R1']\n"
+    assert ended.stderr == ""

@@ -27,7 +27,8 @@ with connect("data", app=app, in_process=True) as client:
     print(book(client, "R1").value, psutil.Process().children(), "ray" in sys.modules)
 """
     ended = run_script(tmp_path, program)
-    assert (ended.stdout, ended.stderr) == ("R1 [] False\n", "")
+    assert ended.stdout == "R1 [] False\n"
+    assert ended.stderr == ""
 
 
 def test_the_environment_selects_the_mode(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -90,7 +91,8 @@ def test_closing_leaves_no_threads_or_files_open(tmp_path: Path) -> None:
             book(client, os.urandom(4).hex())
 
     use()
-    threads, files = set(threading.enumerate()), len(os.listdir("/dev/fd"))  # noqa: PTH208
+    threads = set(threading.enumerate())
+    files = len(os.listdir("/dev/fd"))  # noqa: PTH208
     use()
     for thread in set(threading.enumerate()) - threads:
         thread.join(WAIT_S)
@@ -133,7 +135,8 @@ def test_data_whose_actors_ray_may_restart_is_refused(tmp_path: Path) -> None:
     place.write_record(killed)
     with pytest.raises(DefiniteError, match="raytx down"):
         connect(tmp_path, app=app, in_process=True)
-    assert (place.record(), place.is_taken()) == (killed, False)
+    assert place.record() == killed
+    assert place.is_taken() is False
 
 
 def test_a_refused_store_fails_the_start_and_releases_the_directory(tmp_path: Path) -> None:

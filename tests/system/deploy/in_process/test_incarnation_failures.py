@@ -30,7 +30,8 @@ def restarts(client: Client) -> dict[str, int]:
 
 def fail_once(patch: pytest.MonkeyPatch, owner: type, name: str, error: Exception) -> None:
     """Make a method raise after it has done its work, so that the outcome is unknown."""
-    method, calls = getattr(owner, name), itertools.count()
+    method = getattr(owner, name)
+    calls = itertools.count()
 
     def failing(*arguments, **options):
         result = method(*arguments, **options)
@@ -56,7 +57,8 @@ def test_only_the_failed_actor_is_reopened(
     with connect(tmp_path, app=app, in_process=True) as client:
         fail_once(monkeypatch, owner, method, RuntimeError("a bug"))
         assert book(client, "R1").value == "R1"
-        assert (booked(client), restarts(client)) == (["R1"], {actor: 1})
+        assert booked(client) == ["R1"]
+        assert restarts(client) == {actor: 1}
     assert audit(tmp_path, app).ok
 
 
@@ -70,7 +72,8 @@ def test_a_disk_error_reopens_the_store_from_a_copy(
     with connect(tmp_path, app=app, in_process=True) as client, log.open("rb") as before:
         fail_once(monkeypatch, HighWaterMark, "write", OSError(errno.EIO, "Input/output error"))
         book(client, "R2")
-        assert (booked(client), restarts(client)) == (["R1", "R2"], {"log": 1})
+        assert booked(client) == ["R1", "R2"]
+        assert restarts(client) == {"log": 1}
         assert log.stat().st_ino != os.fstat(before.fileno()).st_ino
     assert audit(tmp_path, app).ok
 

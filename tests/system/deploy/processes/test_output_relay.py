@@ -30,7 +30,8 @@ class RelayRig(ExitStack):
 
     def __init__(self, folder, *, as_json):
         super().__init__()
-        self._folder, (reading, self._writing) = folder, os.pipe()
+        self._folder = folder
+        (reading, self._writing) = os.pipe()
         self._reading = self.enter_context(os.fdopen(reading, "rb"))
         self.relay = OutputRelay(as_json=as_json, output=self._writing)
 
@@ -44,7 +45,8 @@ class RelayRig(ExitStack):
 
     def lines(self):
         read = []
-        (reader := threading.Thread(target=lambda: read.append(self._reading.read()))).start()
+        reader = threading.Thread(target=lambda: read.append(self._reading.read()))
+        reader.start()
         self.relay.close()
         os.close(self._writing)
         reader.join()

@@ -30,7 +30,8 @@ def test_a_switch_is_withdrawn_once_the_disk_has_room_again(tmp_path, monkeypatc
 
 
 def test_a_deployment_stops_its_actors_on_a_full_disk(tmp_path, monkeypatch):
-    place, ray = DataDirectory(tmp_path), Mock()
+    place = DataDirectory(tmp_path)
+    ray = Mock()
     record = new_record(place, "", App([], []), "a:app", Settings(), supervision=Supervision())
     place.write_record = Mock(side_effect=DefiniteError(ErrorCode.DATA_DIR, "the disk is full"))
     for name in ("kill_run", "leave"):
@@ -41,7 +42,8 @@ def test_a_deployment_stops_its_actors_on_a_full_disk(tmp_path, monkeypatch):
 
 
 def killed_on_a_cluster(tmp_path):
-    (place := DataDirectory(tmp_path / "data")).prepare()
+    place = DataDirectory(tmp_path / "data")
+    place.prepare()
     record = new_record(place, "", App([], []), "a:app", Settings(), supervision=Supervision())
     dead = replace(record.owner, started=0)
     place.write_record(replace(record, state="serving", owner=dead, address="127.0.0.1:1"))
@@ -59,7 +61,8 @@ def test_a_failed_start_does_not_forget_the_actors_of_a_killed_supervisor(tmp_pa
 
 
 def test_down_removes_the_actors_of_a_killed_supervisor_on_a_full_disk(tmp_path, monkeypatch):
-    place, remove = killed_on_a_cluster(tmp_path), Mock()
+    place = killed_on_a_cluster(tmp_path)
+    remove = Mock()
     place.write_record = Mock(side_effect=DefiniteError(ErrorCode.DATA_DIR, "the disk is full"))
     monkeypatch.setattr("raytx.deploy.supervisor.ray_head.remove_actors", remove)
     assert bring_down(place)
@@ -74,7 +77,8 @@ def test_down_explains_a_lock_that_it_cannot_open(tmp_path):
 
 def test_a_failed_down_leaves_the_actors_for_the_next_one(tmp_path, monkeypatch):
     place = killed_on_a_cluster(tmp_path)
-    record, remove = place.record(), Mock(side_effect=[unreachable_error("no answer"), None])
+    record = place.record()
+    remove = Mock(side_effect=[unreachable_error("no answer"), None])
     monkeypatch.setattr("raytx.deploy.supervisor.ray_head.remove_actors", remove)
     with pytest.raises(IndefiniteError, match="no answer") as failed:
         bring_down(place)
@@ -85,7 +89,8 @@ def test_a_failed_down_leaves_the_actors_for_the_next_one(tmp_path, monkeypatch)
 
 
 def test_down_forgets_the_actors_of_a_cluster_that_is_gone(tmp_path, monkeypatch):
-    place, remove = killed_on_a_cluster(tmp_path), Mock()
+    place = killed_on_a_cluster(tmp_path)
+    remove = Mock()
     monkeypatch.setattr("raytx.deploy.supervisor.ray_head.remove_actors", remove)
     assert bring_down(place, cluster_is_gone=True)
     assert (place.record().state, remove.called) == ("stopped", False)

@@ -23,10 +23,12 @@ def test_only_an_unexplained_exit_is_reported(  # noqa: PLR0917
     tmp_path, monkeypatch, last_event, report, logged, printed
 ):
     (tmp_path / "log-77.jsonl").write_text(json.dumps({"event": last_event}, separators=",:"))
-    events, texts = [], []
+    events = []
+    texts = []
     monkeypatch.setattr(event_log._Sinks, "logs", tmp_path)
     monkeypatch.setattr(lost_actors, "log_event", lambda event, **_: events.append(event))
     monkeypatch.setattr(worker, "print_to_stdstream", lambda data, **_: texts.append(data))
     lost_actors.report_lost_actors()
     worker.print_to_stdstream({"lines": [report], "pid": "raylet"}, ignore_prefix=False)
-    assert (events, len(texts)) == (logged, printed)
+    assert events == logged
+    assert len(texts) == printed

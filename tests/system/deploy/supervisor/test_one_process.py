@@ -48,7 +48,8 @@ class OneProcess:
 
 @pytest.fixture
 def up(tmp_path, monkeypatch):
-    (code := tmp_path / "code").mkdir()
+    code = tmp_path / "code"
+    code.mkdir()
     shutil.copy(APP, code)
     monkeypatch.chdir(code)
     monkeypatch.setattr(sys, "path", [str(code), *sys.path])
@@ -96,11 +97,13 @@ def test_one_process_serves_and_its_clients_outlast_a_restart(up, tmp_path):
         assert client.submit("add", {"how": "print"}).outcome(WAIT_S).value == 1
         failing = client.submit("add", {"how": "raise"}, key="bug")
         (failure, *_) = until(lambda: first.events("handler_failed"))
-        assert (failure["role"], "raised by the app" in str(failure)) == ("tally", True)
+        assert failure["role"] == "tally"
+        assert "raised by the app" in str(failure)
         client.cancel(key="bug").outcome(WAIT_S)
         assert not failing.outcome(WAIT_S).committed
         refused = raytx("reload", "--data", data)
-        assert (refused.exit_code, "rollout" in refused.output) == (2, True)
+        assert refused.exit_code == 2
+        assert "rollout" in refused.output
         first.process.terminate()
         assert first.exit_code() == 0
         waiting = client.submit("add", {})
@@ -113,7 +116,8 @@ def test_one_process_serves_and_its_clients_outlast_a_restart(up, tmp_path):
     assert "a line of the flow" in logged
     assert raytx("down", "--data", data).exit_code == 0
     assert second.exit_code() == 0
-    assert (place_at(data).record().state, place_at(data).record().shards) == ("stopped", 2)
+    assert place_at(data).record().state == "stopped"
+    assert place_at(data).record().shards == 2
 
 
 @pytest.mark.parametrize(
@@ -136,7 +140,8 @@ def test_a_refused_start_says_why(up, tmp_path, options, named):
 def test_a_second_start_is_refused_and_a_deleted_directory_ends_the_first(up, tmp_path):
     first = up(tmp_path / "data")
     second = up(tmp_path / "data", waits=False)
-    assert (second.exit_code(), "E_DATA_DIR_IN_USE" in second.error_output()) == (2, True)
+    assert second.exit_code() == 2
+    assert "E_DATA_DIR_IN_USE" in second.error_output()
     shutil.rmtree(tmp_path / "data")
     assert first.exit_code() == 0
 

@@ -66,7 +66,8 @@ def _is_over(process):
 
 @pytest.fixture
 def site(tmp_path, monkeypatch):
-    (code := tmp_path / "code").mkdir()
+    code = tmp_path / "code"
+    code.mkdir()
     shutil.copy(APP, code)
     monkeypatch.chdir(code)
     monkeypatch.setattr(sys, "path", [str(code), *sys.path])
@@ -114,7 +115,8 @@ def test_a_replica_does_not_take_its_own_fence_for_a_failure(site, postgres_url)
     site.do("slow_down_the_stop")
     assert bring_down(place_at(postgres_url), lambda _: None)
     errors = [line for line in process.stderr if b" ERROR " in line]
-    assert (process.wait(WAIT_S), errors) == (0, [])
+    assert process.wait(WAIT_S) == 0
+    assert errors == []
 
 
 @needs_containers

@@ -50,7 +50,8 @@ def test_a_reader_of_the_logs_is_not_killed_with_the_head(
     session: Path, tmp_path: Path, name: str
 ) -> None:
     (tmp_path / "link").symlink_to("head")
-    log, command = session / "logs/raylet.out", ["/bin/sleep", "600"]
+    log = session / "logs/raylet.out"
+    command = ["/bin/sleep", "600"]
     with (
         log.open() as read,
         log.open("a") as written,
@@ -98,7 +99,8 @@ def test_the_supervisors_output_is_rotated_while_it_runs(session, tmp_path, monk
         output.write(b"too long")
         crash_after_one_check(session, tmp_path)
         output.write(b"new")
-    assert (path.read_bytes(), path.with_suffix(".log.1").read_bytes()) == (b"new", b" long")
+    assert path.read_bytes() == b"new"
+    assert path.with_suffix(".log.1").read_bytes() == b" long"
 
 
 @pytest.mark.parametrize(

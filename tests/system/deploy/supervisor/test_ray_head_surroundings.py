@@ -138,7 +138,8 @@ def asking_for_token():
     return grpc_server(Refusing(grpc.StatusCode.UNAUTHENTICATED))
 
 
-SILENT, TOKEN = "does not respond like the head of a cluster", "requires an authentication token"
+SILENT = "does not respond like the head of a cluster"
+TOKEN = "requires an authentication token"
 # Each case has the typed address, the server on this machine's address, and the expected reason.
 ADDRESSES = [
     ("127.0.0.2:{}", nobody, SILENT),

@@ -31,7 +31,10 @@ class Deployment:
     def __init__(
         self, directory: Any, record: Any, lock: Any, head: subprocess.Popen[bytes]
     ) -> None:
-        self.place, self.record, self.lock, self.head = directory, record, lock, head
+        self.place = directory
+        self.record = record
+        self.lock = lock
+        self.head = head
 
     def start_dashboard(self) -> None:
         """Do nothing, since this fake has no dashboard."""

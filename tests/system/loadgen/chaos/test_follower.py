@@ -31,7 +31,8 @@ def test_a_broken_history_is_found(ids: str, problems: list[str]) -> None:
 
 
 def test_a_cut_line_and_a_change_that_was_taken_back_are_not_seen(tmp_path) -> None:
-    (path := tmp_path / "changes.txt").write_text("0 a 1\n1 x 1\nundo\n1 b 0\n2 c")
+    path = tmp_path / "changes.txt"
+    path.write_text("0 a 1\n1 x 1\nundo\n1 b 0\n2 c")
     assert read_seen(path) == (seen("aB"), 1)
 
 

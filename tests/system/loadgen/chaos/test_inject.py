@@ -66,7 +66,9 @@ class Load:
     """A fake load that sees every actor serving at once, except the specified ones."""
 
     def __init__(self, silent=()):
-        self.marked, self.lives, self._silent = [], 1, silent
+        self.marked = []
+        self.lives = 1
+        self._silent = silent
 
     def watch_recovery(self, actor, at_ns):
         self.marked.append(actor)
@@ -112,15 +114,21 @@ def test_kill_stop_and_resume_affect_only_the_chosen_process(tmp_path):
     load = Load(silent=("payment",))
     injector = injector_on(tmp_path, load)
     with actor(tmp_path, "log") as log, actor(tmp_path, "payment") as payment:
-        [fault] = injector.inject(PlannedFault(1, FaultKind.STOP, 0, ("log",), hold_ms=50))
+        [fault] = injector.inject(
+            PlannedFault(number=1, kind=FaultKind.STOP, pause_ms=0, actors=("log",), hold_ms=50)
+        )
         assert (fault.killed, fault.missed, fault.took_ms) == (False, False, 1.0)
         assert is_alive(log)
-        faults = injector.inject(PlannedFault(2, FaultKind.TOGETHER, 0, ("log", "payment")))
+        faults = injector.inject(
+            PlannedFault(number=2, kind=FaultKind.TOGETHER, pause_ms=0, actors=("log", "payment"))
+        )
         assert [one.killed for one in faults] == [True, True]
         assert [one.took_ms for one in faults] == [1.0, None]
         assert wait_for_exit(log, WAIT_S)
         assert wait_for_exit(payment, WAIT_S)
-    [fault] = injector.inject(PlannedFault(3, FaultKind.KILL, 0, ("log",)))
+    [fault] = injector.inject(
+        PlannedFault(number=3, kind=FaultKind.KILL, pause_ms=0, actors=("log",))
+    )
     assert fault.missed
     assert not fault.killed
     assert injector.faults[-1] is fault
@@ -129,18 +137,25 @@ def test_kill_stop_and_resume_affect_only_the_chosen_process(tmp_path):
 def test_killing_an_actor_with_two_processes_kills_both(tmp_path):
     injector = injector_on(tmp_path, Load())
     with actor(tmp_path, "log") as first, actor(tmp_path, "log") as second:
-        [fault] = injector.inject(PlannedFault(1, FaultKind.KILL, 0, ("log",)))
+        [fault] = injector.inject(
+            PlannedFault(number=1, kind=FaultKind.KILL, pause_ms=0, actors=("log",))
+        )
         assert fault.killed
         assert wait_for_exit(first, WAIT_S)
         assert wait_for_exit(second, WAIT_S)
 
 
 def test_a_nested_kill_waits_for_the_successor(tmp_path):
-    injector, faults = injector_on(tmp_path, Load()), []
+    injector = injector_on(tmp_path, Load())
+    faults = []
     with actor(tmp_path, "log") as first:
         striking = threading.Thread(
             target=lambda: faults.extend(
-                injector.inject(PlannedFault(1, FaultKind.NESTED, 0, ("log",), times=2))
+                injector.inject(
+                    PlannedFault(
+                        number=1, kind=FaultKind.NESTED, pause_ms=0, actors=("log",), times=2
+                    )
+                )
             )
         )
         striking.start()
@@ -157,7 +172,9 @@ def test_a_nested_kill_waits_for_the_successor(tmp_path):
 def test_a_killed_driver_is_restarted(tmp_path):
     load = Load()
     [fault] = injector_on(tmp_path, load).inject(PlannedFault(1, FaultKind.DRIVER, 0))
-    assert (load.lives, load.marked, fault.took_ms) == (2, ["log"], 1.0)
+    assert load.lives == 2
+    assert load.marked == ["log"]
+    assert fault.took_ms == 1.0
 
 
 def test_healing_resumes_stopped_processes(tmp_path):
@@ -165,7 +182,11 @@ def test_healing_resumes_stopped_processes(tmp_path):
     with actor(tmp_path, "log") as log:
         injector.heal()
         began_s = time.monotonic()
-        injector.inject(PlannedFault(1, FaultKind.STOP, 60_000, ("log",), hold_ms=60_000))
+        injector.inject(
+            PlannedFault(
+                number=1, kind=FaultKind.STOP, pause_ms=60_000, actors=("log",), hold_ms=60_000
+            )
+        )
         assert time.monotonic() - began_s < 60, "neither the pause nor the hold is waited out"
         assert send(log, signal.SIGKILL)
         assert wait_for_exit(log, WAIT_S)
@@ -173,9 +194,12 @@ def test_healing_resumes_stopped_processes(tmp_path):
 
 
 def test_recovery_is_not_measured_for_services_that_act_only_after_the_commit(tmp_path):
-    injector, load = injector_on(tmp_path, Load()), Load()
+    injector = injector_on(tmp_path, Load())
+    load = Load()
     with actor(tmp_path, "notification"):
-        faults = injector.inject(PlannedFault(1, FaultKind.KILL, 0, ("notification",)))
+        faults = injector.inject(
+            PlannedFault(number=1, kind=FaultKind.KILL, pause_ms=0, actors=("notification",))
+        )
     await_recoveries(load, faults, lambda _: None)
     assert load.marked == []
 

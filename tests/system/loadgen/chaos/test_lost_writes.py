@@ -126,7 +126,8 @@ def test_a_server_crash_exposes_a_store_that_does_not_sync(postgres_installed, k
 
 
 def test_each_engine_gets_the_losses_that_it_can_have():
-    on_files, on_server = ChaosOptions(), ChaosOptions(postgres=True)
+    on_files = ChaosOptions()
+    on_server = ChaosOptions(postgres=True)
     assert possible_kinds(on_files) & LOSS_KINDS == {FaultKind.POWER, FaultKind.BLACKOUT}
     assert possible_kinds(on_server) & LOSS_KINDS == LOSS_KINDS - {FaultKind.POWER}
     plan = make_plan(1, 360, ["log", "stock", "shard-0"], possible_kinds(on_files))

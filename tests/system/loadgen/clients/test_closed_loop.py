@@ -34,7 +34,8 @@ class ThreadClient(ImmediateClient):
     def __init__(self, script=None):
         super().__init__(script)
         self.waiting = queue.SimpleQueue()
-        self.in_flight = self.most_in_flight = 0
+        self.in_flight = 0
+        self.most_in_flight = 0
         self.thread = threading.Thread(target=self.run, daemon=True)
         self.thread.start()
 
@@ -105,7 +106,8 @@ def test_refusals_cause_at_most_two_progress_reports_per_second():
             return OverloadedError("full", 1) if time.monotonic() < until_s else COMMITTED
 
     seen = []
-    client, until_s = Refusing(), time.monotonic() + 0.7
+    client = Refusing()
+    until_s = time.monotonic() + 0.7
     tally, _ = run(
         client,
         workload(40),
@@ -150,13 +152,16 @@ def test_an_outcome_stays_unknown_after_the_wait_times_out():
     )
     assert tally.orders.outcomes == {Answer.COMMITTED: 3, Answer.UNKNOWN: 1}
     assert list(feed.outcomes) == [1, 4, 1, 1]
-    assert (tally.latencies.get_total_count(), tally.censored, tally.ended_in_window) == (4, 1, 3)
+    assert tally.latencies.get_total_count() == 4
+    assert tally.censored == 1
+    assert tally.ended_in_window == 3
     assert tally.latencies.get_max_value() >= 199_000
 
 
 def test_the_measured_time_includes_the_wait_for_an_order_that_never_ends():
     client = ImmediateClient({"run-1-1": [None]})
-    times, ends_ns = Times(duration_s=60, begin_ns=time.perf_counter_ns()), []
+    times = Times(duration_s=60, begin_ns=time.perf_counter_ns())
+    ends_ns = []
     tally, _ = run(
         client, workload(40), patience_s=0.3, times=times, watch=lambda *one: ends_ns.append(one[2])
     )
@@ -180,11 +185,15 @@ def test_an_unanswered_order_from_the_warm_up_is_not_measured():
         ImmediateClient({"run-1-0": [None]}), workload(1), patience_s=0.2, times=Times(warm_up_s=60)
     )
     assert tally.orders.outcomes == {Answer.UNKNOWN: 1}
-    assert (tally.latencies.get_total_count(), tally.censored) == (0, 0)
+    assert tally.latencies.get_total_count() == 0
+    assert tally.censored == 0
 
 
 def test_returns_are_counted_separately_from_orders():
-    tally, _ = run(ImmediateClient(), workload(3, [Return("C1", 1, 0, (Line("22423", 1, 1_275),))]))
+    tally, _ = run(
+        ImmediateClient(),
+        workload(3, [Return("C1", after=1, order=0, lines=(Line("22423", 1, 1_275),))]),
+    )
     assert tally.orders.outcomes == {Answer.COMMITTED: 3}
     assert tally.by_saga[RETURN_ITEMS].outcomes == {Answer.COMMITTED: 3}
     assert tally.latencies.get_total_count() == 3
@@ -224,10 +233,8 @@ def test_a_feed_that_fails_while_answers_arrive_ends_the_run_with_its_error():
             return super().take()
 
     client = ThreadClient()
-    driver, ended = (
-        Driver(client, Failing(workload(9)), concurrency=2, patience_s=60),
-        threading.Event(),
-    )
+    driver = Driver(client, Failing(workload(9)), concurrency=2, patience_s=60)
+    ended = threading.Event()
 
     def end():
         with pytest.raises(ZeroDivisionError):

@@ -58,7 +58,8 @@ def work(process, cpu_s=0.1):
 
 
 def test_cpu_since_the_start_is_counted_by_role(start):
-    first, second = start(), start()
+    first = start()
+    second = start()
     work(first)
     # Wait until the second process has started.
     work(second, 0.0)
@@ -69,7 +70,8 @@ def test_cpu_since_the_start_is_counted_by_role(start):
     # Expect twice 0.1 s, excluding the CPU time used before the measurement began.
     assert 0.15 < usage.cpu_s["orchestrator"] < 0.28
     assert set(usage.cpu_s) == {"orchestrator", "client"}
-    assert (usage.restarts, usage.notes) == (0, [])
+    assert usage.restarts == 0
+    assert usage.notes == []
 
 
 def test_a_killed_process_keeps_its_samples_and_its_successor_is_added(start):
@@ -97,7 +99,9 @@ def test_a_killed_process_keeps_its_samples_and_its_successor_is_added(start):
 
 
 def test_sampling_does_not_block_while_an_actor_is_down(start):
-    process, successor, answer = start(), start(), threading.Event()
+    process = start()
+    successor = start()
+    answer = threading.Event()
     asked = []
 
     def statuses():
@@ -121,7 +125,8 @@ def test_sampling_does_not_block_while_an_actor_is_down(start):
         time.sleep(0.01)
     assert meter.recovered == 1
     usage = meter.stop()
-    assert (len(usage.deaths), usage.restarts) == (1, 1)
+    assert len(usage.deaths) == 1
+    assert usage.restarts == 1
     # It asks at the start, once for the successor, and at the end.
     assert len(asked) == 3
     assert not asked[1].is_alive()
@@ -151,7 +156,8 @@ def test_cpu_measurement_can_stop_for_the_clients_while_it_continues_for_the_act
     usage = meter.stop()
     assert usage.cpu_s["client"] < 0.05
     assert usage.cpu_s["orchestrator"] > 0.02
-    assert (usage.deaths, usage.notes) == ([], [])
+    assert usage.deaths == []
+    assert usage.notes == []
 
 
 def test_actors_on_other_machines_are_listed_but_not_measured():

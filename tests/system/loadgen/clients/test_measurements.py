@@ -39,7 +39,8 @@ class Slow:
     """Answers each submit after a while, from a timer's thread."""
 
     def __init__(self, after_s=0.02):
-        self.after_s, self.times = after_s, []
+        self.after_s = after_s
+        self.times = []
 
     def submit(self, saga, data, *, key):
         self.times.append(time.perf_counter())
@@ -103,24 +104,21 @@ def test_tallies_add_up_across_processes():
     carried = pickle.loads(pickle.dumps(parts))
     for whole in (sum_tallies(parts), sum_tallies(carried)):
         assert whole.orders.outcomes == {Answer.COMMITTED: 6, Answer.ABORTED: 6, Answer.REJECTED: 6}
-        assert (whole.orders.aborted_by_code, whole.orders.rejected_by_code) == (
-            {"CODE": 6},
-            {"CODE": 6},
-        )
+        assert whole.orders.aborted_by_code == {"CODE": 6}
+        assert whole.orders.rejected_by_code == {"CODE": 6}
         assert whole.latencies.get_total_count() == 18
         assert whole.latencies.get_value_at_percentile(100) == pytest.approx(1_000_000, rel=0.001)
-        assert (whole.wall_s, whole.ended_in_window, whole.repeats, whole.orders_per_s) == (
-            2.0,
-            18,
-            3,
-            18.0,
-        )
+        assert whole.wall_s == 2.0
+        assert whole.ended_in_window == 18
+        assert whole.repeats == 3
+        assert whole.orders_per_s == 18.0
         assert whole.censored == 6
         assert whole.lateness_us.total() == 6
         assert min(whole.lateness_us) / 1_000 == pytest.approx(0.5, rel=0.001)
         assert whole.lateness_ms()["max"] == pytest.approx(2.0, rel=0.001)
         assert whole.seconds[1].outcomes == {Answer.ABORTED: 6, Answer.REJECTED: 6}
-        assert (whole.seconds[1].in_flight, whole.seconds[1].offered) == (6, 16)
+        assert whole.seconds[1].in_flight == 6
+        assert whole.seconds[1].offered == 16
         assert whole.seconds[0].latencies_us.total() == 6
 
 
@@ -161,12 +159,14 @@ def test_a_closed_loop_ends_in_time_and_measures_after_its_warm_up(clock):
     made = Driver(Client(), feed(), concurrency=1, patience_s=60, times=times).run()
     assert made.orders.outcomes == {Answer.COMMITTED: 45}
     assert made.latencies.get_total_count() == 30
-    assert (made.window_s, made.ended_in_window) == (0.6, 31)
+    assert made.window_s == 0.6
+    assert made.ended_in_window == 31
     assert sum(second.outcomes.total() for second in made.seconds.values()) == 45
 
 
 def test_an_open_loop_measures_only_the_orders_that_arrive_after_the_warm_up():
-    arrivals, ends_ns = Arrivals(200, 1.0), []
+    arrivals = Arrivals(200, 1.0)
+    ends_ns = []
     loop = OpenLoop(
         Slow(),
         feed(),
@@ -175,7 +175,9 @@ def test_an_open_loop_measures_only_the_orders_that_arrive_after_the_warm_up():
         times=Times(warm_up_s=0.5),
         watch=lambda _key, _began_ns, ended_ns: ends_ns.append(ended_ns),
     )
-    made, offsets_ns, window = loop.run(), list(arrivals.offsets()), range(5 * 10**8, 10**9 + 1)
+    made = loop.run()
+    offsets_ns = list(arrivals.offsets())
+    window = range(5 * 10**8, 10**9 + 1)
     assert made.window_s == 0.5
     assert made.latencies.get_total_count() == sum(at in window for at in offsets_ns)
     assert made.ended_in_window == sum(at - loop.begin_ns in window for at in ends_ns)

@@ -25,7 +25,9 @@ class Client:
     """Answers submit n with `answer(n)`, an outcome, error or None, and records the times."""
 
     def __init__(self, answer=lambda number: COMMITTED):
-        self.answer, self.times, self.handles = answer, [], []
+        self.answer = answer
+        self.times = []
+        self.handles = []
 
     def submit(self, saga, data, *, key):
         number = len(self.times)
@@ -114,7 +116,8 @@ def test_the_latency_of_an_unanswered_order_is_the_time_waited():
 
 
 def test_the_total_time_includes_the_wait_for_an_order_that_never_ends():
-    client, times = Client(lambda number: None if number == 1 else COMMITTED), []
+    client = Client(lambda number: None if number == 1 else COMMITTED)
+    times = []
     loop, tally, _ = run(
         client,
         rate=200.0,
@@ -194,7 +197,8 @@ def test_a_refusal_raised_by_submit_is_counted_as_well():
 def test_an_outcome_counts_in_the_second_of_its_arrival_even_if_noticed_later():
     """The thread is blocked from 0.5 s to 1.2 s; outcomes count in the second they arrived."""
     client = Client(lambda number: None)
-    submit, timers = client.submit, []
+    submit = client.submit
+    timers = []
 
     def answered_later(saga, data, *, key):
         handle = submit(saga, data, key=key)

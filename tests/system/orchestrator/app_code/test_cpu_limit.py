@@ -31,7 +31,8 @@ def limit(monkeypatch):
     monkeypatch.setattr(cpu_limit, "FIRST_S_MIN", 0)
     # The finalizers of earlier tests' garbage would fail if they ran at the limit of a recursion.
     gc.collect()
-    made, over = CpuLimit(), threading.Event()
+    made = CpuLimit()
+    over = threading.Event()
 
     def check() -> None:
         while not over.wait(0.002):
@@ -43,7 +44,8 @@ def limit(monkeypatch):
     yield made
     over.set()
     thread.join()
-    assert (sys.gettrace(), sys.exception()) == (tracer, None)
+    assert sys.gettrace() == tracer
+    assert sys.exception() is None
 
 
 def endless() -> int:
@@ -105,7 +107,8 @@ def test_a_call_that_never_returns_is_interrupted_without_affecting_the_next_cal
 )
 def test_every_form_of_endless_loop_is_interrupted(limit, monkeypatch, body) -> None:
     monkeypatch.setattr(cpu_limit, "WAIT_S_MAX", 0.5)
-    module, depth = {"time": time}, sys.getrecursionlimit()
+    module = {"time": time}
+    depth = sys.getrecursionlimit()
     exec(compile(f"def work():\n {body}", __file__, "exec"), module)
     with pytest.raises(TookTooLongError):
         limit.call(1_000, module["work"])
@@ -143,7 +146,8 @@ def test_a_recursion_is_stopped_although_its_first_interruption_had_no_frames(li
 
 
 def test_a_finalizer_that_the_garbage_collector_runs_is_not_interrupted() -> None:
-    finalized, callbacks = [], gc.callbacks.copy()
+    finalized = []
+    callbacks = gc.callbacks.copy()
 
     class Garbage:
         def __del__(self) -> None:
@@ -157,14 +161,16 @@ def test_a_finalizer_that_the_garbage_collector_runs_is_not_interrupted() -> Non
         gc.collect()
         clipped("text")
 
-    tracer, armed = sys.gettrace(), interruption.Interruption(sys._getframe().f_code)
+    tracer = sys.gettrace()
+    armed = interruption.Interruption(sys._getframe().f_code)
     try:
         with pytest.raises(TookTooLongError):
             work()
     finally:
         armed.end()
         sys.settrace(tracer)
-    assert (finalized, gc.callbacks) == (["text"], callbacks)
+    assert finalized == ["text"]
+    assert gc.callbacks == callbacks
 
 
 def test_a_renewed_call_has_its_whole_time_again(limit) -> None:
@@ -229,8 +235,11 @@ def test_only_a_function_that_has_run_away_before_gets_the_short_limit(limit, mo
 
 
 def test_an_interruption_leaves_no_lock_held_and_no_cleanup_undone(limit) -> None:
-    log, handler, lock = logging.Logger("busy"), logging.Handler(), threading.Lock()  # noqa: LOG001
-    handler.emit, handler.lock = (lambda _: None), threading.Lock()
+    log = logging.Logger("busy")  # noqa: LOG001
+    handler = logging.Handler()
+    lock = threading.Lock()
+    handler.lock = threading.Lock()
+    handler.emit = lambda _: None
     log.addHandler(handler)
     depth = 0
 
@@ -256,7 +265,8 @@ def test_an_interruption_leaves_no_lock_held_and_no_cleanup_undone(limit) -> Non
 
 def test_a_cleanup_that_waits_is_not_taken_for_a_caught_interruption(limit, monkeypatch) -> None:
     monkeypatch.setattr(interruption, "_CLEANUP_S_MAX", 1_000)
-    lock, cleaned = threading.Lock(), []
+    lock = threading.Lock()
+    cleaned = []
 
     def cleans_up() -> None:
         with lock:

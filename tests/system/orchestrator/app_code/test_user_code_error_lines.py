@@ -197,7 +197,8 @@ class Purse(Service):
 
     def __init__(self, broken="", asks=a_missing_key):
         super().__init__()
-        self.broken, self.asks = broken, asks
+        self.broken = broken
+        self.asks = asks
 
     def prepare_hold(self, state: State, request: Order) -> Order:
         return price_of(request) if self.broken == "prepare_hold" else request
@@ -293,11 +294,20 @@ async def failing_reply(app_path, data, operation, kinds):
     try:
         for kind in kinds:
             request = encode_plain(Order()) if kind in (Kind.PREPARE, Kind.PERFORM) else b""
-            command = Command(transaction_id(0), operation, kind, 1, 1, operation, request)
+            command = Command(
+                transaction_id(0),
+                operation,
+                kind,
+                attempt=1,
+                epoch=1,
+                operation=operation,
+                request=request,
+            )
             reply = await rig.one(command)
     finally:
         await rig.host.close()
-    assert (reply.status, reply.code) == (Status.ERROR, "E_SERVICE_ERROR")
+    assert reply.status == Status.ERROR
+    assert reply.code == "E_SERVICE_ERROR"
     return reply
 
 
@@ -342,11 +352,23 @@ async def test_a_bug_in_the_call_that_a_rollback_repeats_is_also_reported(monkey
 
 async def test_the_shard_logs_a_request_builders_traceback_for_show(monkeypatch, tmp_path):
     path = path_of(monkeypatch, app_of(Purse(), missing))
-    shard = Shard(ShardSpec(0, 1, path, str(tmp_path), "test", "run", make_settings().pack()))
+    shard = Shard(
+        ShardSpec(
+            index=0,
+            shards=1,
+            app=path,
+            data_dir=str(tmp_path),
+            deployment="test",
+            run="run",
+            settings=make_settings().pack(),
+        )
+    )
     # Replace the log before the shard's first task runs.
     shard._log = RecordedLog()
     try:
-        submit = SubmitRequest(1, "key", "sample", encode_plain(Order()), 30_000)
+        submit = SubmitRequest(
+            number=1, key="key", saga="sample", input=encode_plain(Order()), duration_ms=30_000
+        )
         await shard.exchange(encode(ClientBatch(1, "client", [submit])))
     finally:
         shard._watchdog.close()

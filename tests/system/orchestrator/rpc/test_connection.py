@@ -38,8 +38,10 @@ class Actor:
     """Echoes, doubles a number, raises, and holds calls until the test releases them."""
 
     def __init__(self):
-        self.endpoint = self.release = None
-        self.held = self.gone = 0
+        self.endpoint = None
+        self.release = None
+        self.held = 0
+        self.gone = 0
         self.start()
 
     def start(self):
@@ -86,13 +88,11 @@ class Introduction:
     """Replaces calls through Ray: counts them, and may fail to reach the actor."""
 
     def __init__(self, actor, *, here=True):
-        self.actor, self.here, self.calls, self.reachable, self.timeout_s = (
-            actor,
-            here,
-            [],
-            True,
-            5.0,
-        )
+        self.actor = actor
+        self.here = here
+        self.calls = []
+        self.reachable = True
+        self.timeout_s = 5.0
 
     def __call__(self, _actor, method):
         return _ThroughRay(self, method)
@@ -100,7 +100,8 @@ class Introduction:
 
 class _ThroughRay:
     def __init__(self, ray, method):
-        self.ray, self.method = ray, method
+        self.ray = ray
+        self.method = method
 
     @property
     def timeout_s(self):
@@ -150,7 +151,8 @@ async def turns(number=20):
 
 async def test_calls_share_one_connection_and_ray_is_asked_for_the_address_once(meeting):
     actor, ray, plane = meeting
-    echo, double = plane("log", "echo"), plane("log", "double")
+    echo = plane("log", "echo")
+    double = plane("log", "double")
     assert await asyncio.gather(*(echo.call(b"%d" % n) for n in range(50))) == [
         b"%d" % n for n in range(50)
     ]
@@ -243,7 +245,8 @@ async def test_an_actor_that_failed_to_listen_is_called_through_ray_and_listens_
     actor = Actor()
     ray = Introduction(actor)
     plane = SocketTransport(ray)
-    listen, failures = Endpoint._listen, [OSError(24, "too many open files")]
+    listen = Endpoint._listen
+    failures = [OSError(24, "too many open files")]
 
     async def fails_once(self, *, same_host):
         if failures:
@@ -432,10 +435,8 @@ async def test_an_impostor_at_an_actors_address_gets_no_token(monkeypatch):
 
     server = await asyncio.start_unix_server(listen, "\0raytx-test-impostor")
     actor = Actor()
-    ray, lost = (
-        Introduction(actor),
-        encode(ActorAddress("i", b"t" * 32, path="\0raytx-test-impostor")),
-    )
+    ray = Introduction(actor)
+    lost = encode(ActorAddress("i", b"t" * 32, path="\0raytx-test-impostor"))
     monkeypatch.setattr(actor.endpoint, "address", lambda _host: asyncio.sleep(0, lost))
     monkeypatch.setattr("raytx.orchestrator.rpc.connection.is_same_user", lambda _transport: False)
     plane = SocketTransport(ray)

@@ -30,7 +30,8 @@ KEPT: list[Connections] = []
 async def calls_after_a_burst(method: str) -> tuple[int, int]:
     """Count one more request's calls to a connection method, and the connections opened."""
     async with served(answer(200)) as server:
-        KEPT.append(connections := Connections(server.url, 60, None))
+        connections = Connections(server.url, 60, None)
+        KEPT.append(connections)
         await asyncio.gather(*(connections.send({}, b"x") for _ in range(BURST)))
         real = getattr(AsyncHTTPConnection, method)
         with patch.object(AsyncHTTPConnection, method, autospec=True, side_effect=real) as counted:
@@ -55,7 +56,8 @@ async def test_connections_that_were_idle_too_long_are_closed(
 
 
 async def send(url: str) -> HttpAnswer:
-    KEPT.append(connections := Connections(url, 60, None))
+    connections = Connections(url, 60, None)
+    KEPT.append(connections)
     return await connections.send({}, b"x")
 
 
@@ -73,7 +75,8 @@ async def test_a_request_has_a_user_agent_and_the_login_of_its_url(written, mean
         await send(f"{server.url}/ann@example.org")
     with_login, without = (one.headers for one in server.requests)
     assert with_login["user-agent"] == f"raytx/{version('raytx')}"
-    assert (with_login["authorization"], with_login["host"]) == (basic(meant), without["host"])
+    assert with_login["authorization"] == basic(meant)
+    assert with_login["host"] == without["host"]
     assert "authorization" not in without
 
 

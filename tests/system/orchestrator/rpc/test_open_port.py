@@ -55,7 +55,8 @@ def get(address, path, *, tls=False, **headers):
     kind = http.client.HTTPSConnection if tls else http.client.HTTPConnection
     with closing(kind(address.host, address.port, timeout=WAIT_S, **options)) as web:
         web.request("GET", path, headers=headers)
-        return (response := web.getresponse()).status, response.read()
+        response = web.getresponse()
+        return response.status, response.read()
 
 
 def visit(address, data=b"", source="127.0.0.1"):
@@ -71,7 +72,8 @@ def answer_to(sock):
 
 
 def test_only_the_probes_need_no_token(address):
-    assert (get(address, "/live"), get(address, "/ready?x")) == ((200, b"well"), (503, b"ill"))
+    assert get(address, "/live") == (200, b"well")
+    assert get(address, "/ready?x") == (503, b"ill")
     tls = bool(address.fingerprint)
     assert get(address, "/statuses", tls=tls) == (404, b"")
     for headers in ({}, {"Authorization": "Bearer secre"}, {"Authorization": "Bearer \xff"}):
@@ -80,7 +82,8 @@ def test_only_the_probes_need_no_token(address):
 
 
 def test_nothing_of_a_stranger_is_decoded(address, monkeypatch):
-    decoded, decode = [], server.decode
+    decoded = []
+    decode = server.decode
     monkeypatch.setattr(server, "decode", lambda *given: decoded.append(1) or decode(*given))
     assert not is_served(replace(address, token=bytes(32)))
     for data in (b"\xff" * 4, b"\0\0\0\1\x90", b"POST /live HTTP/1.1\r\n\r\n", b"GET /" * 2_000):
@@ -116,7 +119,8 @@ async def test_a_token_travels_only_over_tls_to_the_recorded_certificate(address
     assert get(address, "/metrics", Authorization="Bearer secret")[0] == 403
     with pytest.raises(OSError, match="certificate"):
         await open_session(stranger, Session("gateway", Counter()))
-    await open_session(address, session := Session("gateway", Counter()))
+    session = Session("gateway", Counter())
+    await open_session(address, session)
     assert await session.call("leads", bytes(1 << 20)) == b"1"
     session.end()
 

@@ -13,7 +13,8 @@ from raytx.orchestrator.rpc.server import Endpoint, this_host
 
 @pytest.mark.parametrize("turns", range(5))
 async def test_a_connection_that_arrives_during_close_is_closed(turns, monkeypatch):
-    accepted, accept = [], socket.socket.accept
+    accepted = []
+    accept = socket.socket.accept
 
     def remember(listener):
         found = accept(listener)

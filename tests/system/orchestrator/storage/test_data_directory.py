@@ -41,7 +41,7 @@ def test_clean_up_kills_exactly_the_recorded_processes(directory):
         subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"]) for _ in range(2)
     ]
     mine, other = (identify(process.pid) for process in sleepers)
-    dead = ProcessId("another boot", "", 1, 1)
+    dead = ProcessId("another boot", namespace="", pid=1, started=1)
     reused = msgspec.structs.replace(other, started=other.started - 1)
     directory.write_record(record_of(owner=dead, own_head=True, processes=[mine, reused]))
     assert clean_up(directory).state == "serving"
@@ -69,7 +69,11 @@ def test_clean_up_kills_processes_that_hold_files_of_the_head(directory, tmp_pat
         running.append(process)
     worker, driver = running
     directory.write_record(
-        record_of(owner=ProcessId("another boot", "", 1, 1), own_head=True, temp_dir=str(head))
+        record_of(
+            owner=ProcessId("another boot", namespace="", pid=1, started=1),
+            own_head=True,
+            temp_dir=str(head),
+        )
     )
     clean_up(directory)
     assert worker.wait(WAIT_S) == -9

@@ -108,7 +108,8 @@ def test_the_airline_app_passes_raytx_test(python) -> None:
 
 def test_a_deployment_on_ray_is_refused_at_once(python, tmp_path: Path) -> None:
     program = "import raytx; raytx.connect('data', app='trip:app')"
-    assert "needs Linux" in (error := python("-c", program, code=1))
+    error = python("-c", program, code=1)
+    assert "needs Linux" in error
     assert "in_process=True" in error
     assert not (tmp_path / "data").exists()
 
@@ -155,7 +156,8 @@ def test_space_is_reserved_without_fallocate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delattr(os, "posix_fallocate", raising=False)
-    path, size = tmp_path / "reserve", 3_000_001
+    path = tmp_path / "reserve"
+    size = 3_000_001
     path.write_bytes(b"kept")
     with path.open("r+b") as file:
         system.allocate(file.fileno(), size)
@@ -169,7 +171,8 @@ def test_a_socket_directory_that_others_can_use_is_refused(
     monkeypatch.setattr(system, "_SOCKET_DIRECTORY_BYTES_MAX", 1_000)
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     directory = Path(system.socket_path("name")).parent
-    assert (directory.parent, directory.stat().st_mode & 0o777) == (tmp_path, 0o700)
+    assert directory.parent == tmp_path
+    assert directory.stat().st_mode & 0o777 == 0o700
     directory.chmod(0o777)
     with pytest.raises(PermissionError, match="not a private directory"):
         system.socket_path("name")

@@ -12,4 +12,5 @@ def test_nothing_is_written_before_configuration():
         "log_event('aborted', level='ERROR'); print(debug_enabled())"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert (done.stdout, done.stderr) == ("False\n", "")
+    assert done.stdout == "False\n"
+    assert done.stderr == ""

@@ -74,7 +74,8 @@ class WatchdogRig:
 
     def __init__(self) -> None:
         self.now_s = 1_000.0
-        self.ends, self.jobs = Ends(), ProgressCounter()
+        self.ends = Ends()
+        self.jobs = ProgressCounter()
         self.watchdog = Watchdog(STUCK_MS, clock=lambda: self.now_s, end=self.ends)
         self.watchdog.watch("writer", self.jobs.progress, threading.get_ident)
 
@@ -93,7 +94,8 @@ async def test_a_job_without_progress_exits_the_process_and_names_its_line() -> 
         assert not rig.ends.reported
         await rig.check()
     ((what, stuck_ms, stack),) = rig.ends.reported
-    assert (what, stuck_ms) == ("writer", STUCK_MS)
+    assert what == "writer"
+    assert stuck_ms == STUCK_MS
     assert "test_a_job_without_progress_exits_the_process" in stack
 
 
@@ -263,11 +265,17 @@ class Owner:
 def prepares(*requests: Request) -> bytes:
     commands = [
         Command(
-            make_id(1_000 + n, 3, 1, n), "hold", Kind.PREPARE, 1, 1, "hold", encode_plain(request)
+            make_id(1_000 + n, 3, 1, n),
+            "hold",
+            Kind.PREPARE,
+            attempt=1,
+            epoch=1,
+            operation="hold",
+            request=encode_plain(request),
         )
         for n, request in enumerate(requests)
     ]
-    return encode(CommandBatch(1, "shard-0", "a", commands))
+    return encode(CommandBatch(schema=1, sender="shard-0", incarnation="a", commands=commands))
 
 
 async def test_a_service_exits_if_its_handler_never_returns(
@@ -288,9 +296,19 @@ async def test_a_service_exits_if_its_external_calls_block_forever(
 ) -> None:
     host = participant(tmp_path)
     command = Command(
-        make_id(1_000, 3, 1, 1), "send", Kind.PERFORM, 1, 1, "send", encode_plain(Request())
+        make_id(1_000, 3, 1, 1),
+        "send",
+        Kind.PERFORM,
+        attempt=1,
+        epoch=1,
+        operation="send",
+        request=encode_plain(Request()),
     )
-    asking = asyncio.ensure_future(host.exchange(encode(CommandBatch(1, "s", "a", [command]))))
+    asking = asyncio.ensure_future(
+        host.exchange(
+            encode(CommandBatch(schema=1, sender="s", incarnation="a", commands=[command]))
+        )
+    )
     what, _, stack = await found_out(ends)
     assert what == "external calls"
     assert "in perform_send" in stack
@@ -309,7 +327,9 @@ async def test_a_long_batch_with_progress_does_not_trigger_the_watchdog(
             await host.exchange(prepares(*[Request()] * 10)), type=ReplyBatch
         ).replies
         while sum(reply.status is Status.YES for reply in replies) < 10:
-            answer = await host.exchange(encode(CommandBatch(1, "shard-0", "a", [])))
+            answer = await host.exchange(
+                encode(CommandBatch(schema=1, sender="shard-0", incarnation="a", commands=[]))
+            )
             replies += msgspec.msgpack.decode(answer, type=ReplyBatch).replies
     # Without WORKING replies, a shard would assume that the message was lost.
     assert {reply.status for reply in replies} == {Status.YES, Status.WORKING}
@@ -322,7 +342,13 @@ async def test_the_log_exits_if_its_disk_never_answers(
 ) -> None:
     create_log(tmp_path / "log" / "log.sqlite")
     log = TransactionLog(LogSpec(str(tmp_path), "test", "run", SHORT.pack()))
-    await log.take(encode(TakeRequest(1, 0, "first", [7], 1, "run")))
+    await log.take(
+        encode(
+            TakeRequest(
+                schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+            )
+        )
+    )
     commit = log._store.append
 
     def never(requests, now_ms):
@@ -330,7 +356,11 @@ async def test_the_log_exits_if_its_disk_never_answers(
         return commit(requests, now_ms)
 
     monkeypatch.setattr(log._store, "append", never)
-    asking = asyncio.ensure_future(log.append(encode(AppendRequest(1, 0, "first", 1, []))))
+    asking = asyncio.ensure_future(
+        log.append(
+            encode(AppendRequest(schema=1, shard=0, incarnation="first", sequence=1, records=[]))
+        )
+    )
     what, _, stack = await found_out(ends)
     assert what == "writer"
     assert "in never" in stack
@@ -345,9 +375,21 @@ async def test_a_shard_exits_if_its_request_builder_never_returns(
     tmp_path, ends: Ends, gate: threading.Event, occurred
 ) -> None:
     key = next(f"k{n}" for n in count() if partition_of_key(f"k{n}") % 2 == 0)
-    shard = Shard(ShardSpec(0, 2, f"{__name__}:app", str(tmp_path), "test", "run", SHORT.pack()))
+    shard = Shard(
+        ShardSpec(
+            index=0,
+            shards=2,
+            app=f"{__name__}:app",
+            data_dir=str(tmp_path),
+            deployment="test",
+            run="run",
+            settings=SHORT.pack(),
+        )
+    )
     shard._log = log = RecordedLog()  # type: ignore[assignment] # before its first task runs
-    submit = SubmitRequest(1, key, "order", encode_plain(Request(loops=True)), 30_000)
+    submit = SubmitRequest(
+        number=1, key=key, saga="order", input=encode_plain(Request(loops=True)), duration_ms=30_000
+    )
     asking = asyncio.ensure_future(shard.exchange(encode(ClientBatch(1, "client", [submit]))))
     what, _, stack = await found_out(ends)
     assert what == "event loop"

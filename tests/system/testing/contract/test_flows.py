@@ -23,7 +23,8 @@ from raytx.testing.simulation.sweeps import crash_sweep
 from unit.testing import parcels
 from unit.testing.parcels import Carrier, Parcel, Register, Verdict, app, app_of, approval
 
-PARCEL, YES = Parcel(to="Cork"), Verdict(approved=True)
+PARCEL = Parcel(to="Cork")
+YES = Verdict(approved=True)
 SENT = given(app).submitted(app.sagas[0], PARCEL)
 
 
@@ -35,7 +36,8 @@ def findings_of(checked) -> list:
 def test_a_timely_event_commits(when) -> None:
     ended = SENT.signalled(approval, YES, **when).expect("COMMITTED", book="COMMITTED")
     assert ended.value() == Parcel(to="Cork by courier")
-    assert (ended.signals, ended.stored("courier")) == (["ACCEPTED"], {"sent": 1})
+    assert ended.signals == ["ACCEPTED"]
+    assert ended.stored("courier") == {"sent": 1}
 
 
 def test_a_late_or_missing_event_times_out() -> None:
@@ -47,7 +49,8 @@ def test_a_late_or_missing_event_times_out() -> None:
 
 
 def test_events_and_a_cancel_happen_in_the_order_of_their_times() -> None:
-    ten, twenty = timedelta(days=10), timedelta(days=20)
+    ten = timedelta(days=10)
+    twenty = timedelta(days=20)
     both = SENT.signalled(approval, YES, after=twenty)
     both.signalled(approval, {"approved": False}, after=ten).expect("ABORTED", "REJECTED")
     cancelled = given(app).submitted("send", PARCEL, cancelled_ms=15 * 86_400_000)
@@ -98,7 +101,8 @@ def test_the_clock_does_not_skip_to_a_timeout_while_an_event_is_delayed(monkeypa
 def test_a_flow_that_begins_later_has_its_own_timeout() -> None:
     scenario = SENT.submitted("send", PARCEL, key="later", after=timedelta(days=20))
     ended = scenario.signalled(approval, YES, after=timedelta(days=29)).run()
-    assert (ended.outcome(), ended.outcome("later")) == ("ABORTED", "COMMITTED")
+    assert ended.outcome() == "ABORTED"
+    assert ended.outcome("later") == "COMMITTED"
 
 
 def test_many_short_delays_do_not_count_as_a_transaction_that_never_ends() -> None:
@@ -205,14 +209,16 @@ def test_a_wrong_rollback_on_a_side_path_is_found(reached) -> None:
     run = by_a_code if reached == "by a code" else by_a_rejection
     wrong = app_of(run, Carrier("courier"), Carrier("post", leaks=True), events=[approval])
     courier, post, flow = check_app(wrong, examples=1, cases=0)
-    assert (courier.ok, flow.ok) == (True, True)
+    assert courier.ok is True
+    assert flow.ok is True
     assert [one.rule for one in post.findings] == [Rule.RESTORES]
 
 
 def test_code_that_no_example_reaches_causes_a_note_and_not_a_failure() -> None:
     unused = app_of(parcels.file, Register(), Carrier("post"), events=[approval])
     _, post, flow = check_app(unused, examples=1)
-    assert (post.ok, flow.ok) == (True, True)
+    assert post.ok is True
+    assert flow.ok is True
     assert "book was not checked" in post.notes[0]
     assert "no example waits for the event approval" in flow.notes[0]
     assert "another process cannot import the app" in flow.notes[1]
@@ -243,7 +249,8 @@ def test_a_serializable_service_must_be_deterministic_and_stateless() -> None:
             state[request.to] = time.time_ns()
             return request
 
-    requests, opening = {"open": [PARCEL], "close": [PARCEL]}, [("open", PARCEL)]
+    requests = {"open": [PARCEL], "close": [PARCEL]}
+    opening = [("open", PARCEL)]
     report = check_service(Register(), requests, opening=opening)
     assert report.ok, report
     assert not {Rule.RESTORES, Rule.OWN_SHARE} & report.checks.keys()

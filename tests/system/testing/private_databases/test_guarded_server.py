@@ -34,7 +34,8 @@ LIBPQ = {
 
 
 def test_a_dump_fills_a_database_whatever_the_environment_says(monkeypatch, tmp_path):
-    (awkward := tmp_path / ("a & b" * 20)).mkdir()
+    awkward = tmp_path / ("a & b" * 20)
+    awkward.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(awkward))
     for name, value in LIBPQ.items():
         monkeypatch.setenv(name, value)

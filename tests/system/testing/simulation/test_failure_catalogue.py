@@ -115,7 +115,8 @@ def test_saved_marks_are_judged_by_a_later_run(tmp_path: Path) -> None:
 def test_failures_of_chaos_runs_are_skipped_only_on_request(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    path, report = tmp_path / "marks", tmp_path / "report"
+    path = tmp_path / "marks"
+    report = tmp_path / "report"
     Marks({row.number: 1 for row in ROWS.values() if not row.command}).to_file(
         path, "without chaos"
     )

@@ -56,10 +56,8 @@ def test_a_credit_can_be_spent_only_after_commit(bench):
     assert money(bench, "bob") == (0, 0, 600, 0, 0)
     refused = bench.prepare("t2", "withdraw", move(1, "bob"))
     assert isinstance(refused, Refused)
-    assert (refused.code, refused.message) == (
-        RefusalCode.INSUFFICIENT_FUNDS,
-        "account bob is short by 1 minor units",
-    )
+    assert refused.code == RefusalCode.INSUFFICIENT_FUNDS
+    assert refused.message == "account bob is short by 1 minor units"
     bench.commit("t1", "deposit")
     assert money(bench, "bob") == (600, 0, 0, 0, 600)
 
@@ -146,7 +144,17 @@ def test_the_sample_transfers_cover_every_refusal_and_the_rest_commit():
 
 
 def begun(key, saga, data):
-    return Begun(key, key, b"", saga, 1, msgspec.msgpack.encode(data), 0, 0, 0)
+    return Begun(
+        key,
+        key,
+        fingerprint=b"",
+        saga=saga,
+        version=1,
+        input=msgspec.msgpack.encode(data),
+        began_ms=0,
+        deadline_ms=0,
+        duration_ms=0,
+    )
 
 
 def account(opened, sent=0, received=0, held=0, announced=0):

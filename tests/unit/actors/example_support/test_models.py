@@ -60,7 +60,8 @@ def test_an_order_survives_encoding():
 
 def test_omitted_optional_fields_do_not_change_the_stored_form():
     stored = decode_plain(place_order.encode_input(order()))
-    assert (len(stored), stored["address"]) == (9, ADDRESS)
+    assert len(stored) == 9
+    assert stored["address"] == ADDRESS
     assert "restock" not in decode_plain(return_items.encode_input(returned()))
     given = {"shipping_minor": 5, "address": ADDRESS | {"postcode": "YO1 7HH"}}
     assert given.items() <= decode_plain(place_order.encode_input(order(**given))).items()

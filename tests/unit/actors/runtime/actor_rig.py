@@ -23,7 +23,9 @@ from raytx.orchestrator.wire.log_messages import RedoReply
 from raytx.orchestrator.wire.messages import Command, CommandBatch, Kind, Reply, ReplyBatch, Status
 from raytx.orchestrator.wire.records import encode
 
-P, C, R = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK
+P = Kind.PREPARE
+C = Kind.COMMIT
+R = Kind.ROLLBACK
 
 
 class Hold(BaseModel):
@@ -118,7 +120,14 @@ class Owner:
         if known:
             self.answered.set()
         commands = [
-            Command(i.transaction, i.step, self.decisions[i.transaction], 1, i.epoch, "hold")
+            Command(
+                i.transaction,
+                i.step,
+                self.decisions[i.transaction],
+                attempt=1,
+                epoch=i.epoch,
+                operation="hold",
+            )
             for i in known
         ]
         return [CommandBatch(1, "", "", commands, *self.retention)]
@@ -133,8 +142,10 @@ class OneLoop(ServiceProcess):
 
 class ActorRig:
     def __init__(self, data_dir, app_path=f"{__name__}:app", process=OneLoop, **settings):
-        self.data_dir, self.owner = data_dir, Owner()
-        purse.gate, purse.asked = asyncio.Event(), 0
+        self.data_dir = data_dir
+        self.owner = Owner()
+        purse.gate = asyncio.Event()
+        purse.asked = 0
         if place_at(data_dir).is_shared:
             place_at(data_dir).create_stores(["purse"])
         elif not DataDirectory(data_dir).service_path("purse").exists():
@@ -146,7 +157,11 @@ class ActorRig:
 
     async def exchange(self, *commands, sender="shard-0", incarnation="a", **more):
         """Collect replies, as a shard does, until every message has a final reply."""
-        payload = encode(CommandBatch(1, sender, incarnation, list(commands), **more))
+        payload = encode(
+            CommandBatch(
+                schema=1, sender=sender, incarnation=incarnation, commands=list(commands), **more
+            )
+        )
         while True:
             replies = msgspec.msgpack.decode(
                 await self.host.exchange(payload), type=ReplyBatch
@@ -154,7 +169,9 @@ class ActorRig:
             answered = [reply for reply in replies if reply.status is not Status.WORKING]
             if answered or not replies:
                 return answered
-            payload = encode(CommandBatch(1, sender, incarnation, []))
+            payload = encode(
+                CommandBatch(schema=1, sender=sender, incarnation=incarnation, commands=[])
+            )
 
     async def one(self, command, **more) -> Reply:
         (reply,) = await self.exchange(command, **more)

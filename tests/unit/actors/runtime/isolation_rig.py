@@ -34,15 +34,16 @@ class IsolationRig(ServiceProcess):
 
     def __init__(self, service) -> None:
         super().__init__()
-        self.service, self.journal, self.now_ms, self.skipped_s = (
-            service,
-            Journal("shelf"),
-            NOW_MS,
-            0,
-        )
+        self.service = service
+        self.journal = Journal("shelf")
+        self.now_ms = NOW_MS
+        self.skipped_s = 0
         self.log: Position | None = Position(0, "", [])
-        self.decisions, self.sleeping, self.stamp = {}, set(), 0
-        self.routine, self.overdue = [], []
+        self.decisions = {}
+        self.sleeping = set()
+        self.stamp = 0
+        self.routine = []
+        self.overdue = []
         self.wall_ms = lambda: self.now_ms
         self.monotonic_s = lambda: asyncio.get_running_loop().time() + self.skipped_s
         self.actor = None
@@ -52,7 +53,11 @@ class IsolationRig(ServiceProcess):
             await self.actor.close()
         settings = make_settings(in_doubt_after_ms=in_doubt_after_ms).pack()
         self.actor = ServiceActor(
-            ParticipantSpec("shelf", "", "", "t", "run", settings), self, self
+            ParticipantSpec(
+                "shelf", app="", data_dir="", deployment="t", run="run", settings=settings
+            ),
+            self,
+            self,
         )
         await self.actor._opened.wait()
         return self
@@ -90,11 +95,22 @@ class IsolationRig(ServiceProcess):
         asked = [inquiry.transaction for inquiry in inquiries]
         commands = [self.decisions[one] for one in asked if one in self.decisions]
         asleep = [one for one in asked if one in self.sleeping]
-        return [CommandBatch(1, "", "", commands, stamp=self.stamp, asleep=asleep)]
+        return [
+            CommandBatch(
+                schema=1,
+                sender="",
+                incarnation="",
+                commands=commands,
+                stamp=self.stamp,
+                asleep=asleep,
+            )
+        ]
 
     async def send(self, *commands, **more):
         answer = await self.actor.exchange(
-            encode(CommandBatch(1, "s", "a", list(commands), **more))
+            encode(
+                CommandBatch(schema=1, sender="s", incarnation="a", commands=list(commands), **more)
+            )
         )
         return list(map(brief, msgspec.msgpack.decode(answer, type=ReplyBatch).replies))
 

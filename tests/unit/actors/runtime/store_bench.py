@@ -16,7 +16,15 @@ def txn(number):
 
 
 def command(number, kind=Kind.PREPARE):
-    return Command(txn(number), "pay", kind, 1, 1, "hold", encode_plain({"n": number}))
+    return Command(
+        txn(number),
+        "pay",
+        kind,
+        attempt=1,
+        epoch=1,
+        operation="hold",
+        request=encode_plain({"n": number}),
+    )
 
 
 def held(number):

@@ -29,7 +29,8 @@ class MigratedLeft(Left):
     state_migrations = (_unchanged,)
 
 
-app, migrated_app = App([Left()], []), App([MigratedLeft()], [])
+app = App([Left()], [])
+migrated_app = App([MigratedLeft()], [])
 
 
 class Log:
@@ -55,9 +56,14 @@ async def test_an_outdated_exempt_list_does_not_make_a_service_redo_a_commit_twi
     tmp_path, app_name
 ):
     create_store(DataDirectory(tmp_path).service_path("left"), "left")
-    log, settings = Log(), make_settings().pack()
-    other = Command(make_id(log.watermark_ms + 1, 3, 1, 1), "s", Kind.ROLLBACK, 1, 1, "")
-    outdated = CommandBatch(1, "shard-1", "a", [other], watermark_ms=log.watermark_ms)
+    log = Log()
+    settings = make_settings().pack()
+    other = Command(
+        make_id(log.watermark_ms + 1, 3, 1, 1), "s", Kind.ROLLBACK, attempt=1, epoch=1, operation=""
+    )
+    outdated = CommandBatch(
+        schema=1, sender="shard-1", incarnation="a", commands=[other], watermark_ms=log.watermark_ms
+    )
     spec = ParticipantSpec("left", f"{__name__}:{app_name}", str(tmp_path), "test", "run", settings)
     for _ in range(2):
         service = ServiceActor(spec, log)
@@ -82,8 +88,10 @@ class Restarted:
     """An empty service that hears of one commit, and of the retentions that follow it."""
 
     def __init__(self) -> None:
-        bench, self.reply = ChainBench(), Log().reply
-        self.runner, self.store = bench.runners["left"], bench.stores["left"]
+        bench = ChainBench()
+        self.reply = Log().reply
+        self.runner = bench.runners["left"]
+        self.store = bench.stores["left"]
 
     def hear(self, later_ms, exempt=()):
         self.runner.run([], Retention(self.reply.watermark_ms + later_ms, frozenset(exempt)), 1)

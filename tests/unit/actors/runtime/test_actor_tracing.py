@@ -70,7 +70,8 @@ async def test_a_failed_external_call_ends_the_span_of_its_message(rig_of) -> No
     reply = await rig.one(traced(operation="slow", amount=13))
     assert reply.status is Status.ERROR
     (span,) = exporter.get_finished_spans()
-    assert (span.attributes["raytx.status"], span.attributes["raytx.code"]) == ("ERROR", reply.code)
+    assert span.attributes["raytx.status"] == "ERROR"
+    assert span.attributes["raytx.code"] == reply.code
 
 
 async def test_a_failing_tracer_provider_does_not_stop_the_service(rig_of) -> None:

@@ -65,7 +65,9 @@ def spans(exporter: InMemorySpanExporter) -> ServiceSpans:
 
 
 def command(kind: Kind = Kind.PREPARE, attempt: int = 1, place: str = PLACE) -> Command:
-    return Command("t", "s", kind, attempt, 1, "hold", b"", place)
+    return Command(
+        "t", "s", kind, attempt, epoch=1, operation="hold", request=b"", traceparent=place
+    )
 
 
 def outcome(of: Command, status: Status, code: str = "") -> Handled:
@@ -82,7 +84,8 @@ def only(exporter: InMemorySpanExporter) -> ReadableSpan:
 async def test_handlers_run_within_the_span_of_their_message(spans, exporter) -> None:
     purse = Purse()
     operation = spans.within(bind_operations(purse))["hold"]
-    prepare, commit = command(), command(Kind.COMMIT)
+    prepare = command()
+    commit = command(Kind.COMMIT)
     spans.arrived([prepare, commit])
     answer = await operation.call_external(prepare, Hold())
     assert operation.start(prepare, {}, Hold(), answer) == Hold(amount=1)
@@ -90,11 +93,9 @@ async def test_handlers_run_within_the_span_of_their_message(spans, exporter) ->
     spans.delivered([outcome(prepare, Status.YES), outcome(commit, Status.ACK)])
     first, second = exporter.get_finished_spans()
     assert purse.seen == [first.context.span_id, first.context.span_id, second.context.span_id]
-    assert (first.name, first.kind, f"{first.parent.span_id:016x}") == (
-        "purse prepare",
-        trace.SpanKind.SERVER,
-        span_id_of("t", "s"),
-    )
+    assert first.name == "purse prepare"
+    assert first.kind == trace.SpanKind.SERVER
+    assert f"{first.parent.span_id:016x}" == span_id_of("t", "s")
     assert dict(first.attributes) == {
         "raytx.transaction": "t",
         "raytx.service": "purse",
@@ -113,10 +114,8 @@ def test_an_exceptions_text_stays_out_of_the_trace(spans, exporter) -> None:
     spans.delivered([outcome(command(), Status.ERROR, "E_SERVICE_ERROR")])
     span = only(exporter)
     assert "tok_secret" not in span.to_json()
-    assert (span.status.status_code, span.status.description) == (
-        trace.StatusCode.ERROR,
-        "E_SERVICE_ERROR",
-    )
+    assert span.status.status_code == trace.StatusCode.ERROR
+    assert span.status.description == "E_SERVICE_ERROR"
 
 
 def test_an_untraced_message_makes_no_span_and_hides_the_current_span(spans, exporter) -> None:

@@ -40,8 +40,11 @@ class Shop:
     """
 
     def __init__(self, path: Path, app: App = shop, incarnation: str = "shard-a") -> None:
-        self.path, self.app, self._incarnation = path, app, incarnation
-        self.now_ms, self.retention = START_MS, Retention()
+        self.path = path
+        self.app = app
+        self._incarnation = incarnation
+        self.now_ms = START_MS
+        self.retention = Retention()
         place = place_at(path)
         place.prepare()
         place.create_stores(app.by_service)
@@ -63,7 +66,15 @@ class Shop:
         self._closed = False
         everything = list(range(256))
         taken = self.log.take(
-            TakeRequest(SCHEMA_VERSION, 0, incarnation, everything, 1, "run"), self.now_ms
+            TakeRequest(
+                SCHEMA_VERSION,
+                shard=0,
+                incarnation=incarnation,
+                partitions=everything,
+                pid=1,
+                deployment_run="run",
+            ),
+            self.now_ms,
         )
         self.run(
             self.core.take_partitions(
@@ -77,7 +88,9 @@ class Shop:
         """Run a transaction to its end, or stop and drop its first command for `until`."""
         number = len(self._numbers)
         self._numbers[number] = key
-        request = SubmitRequest(number, key, saga, self.app.saga(saga).encode_input(data), 0)
+        request = SubmitRequest(
+            number, key, saga, self.app.saga(saga).encode_input(data), duration_ms=0
+        )
         self.run(self.core.submit([(ReplyTo("client", number), request)], self.now_ms), lost=until)
         return self.outcomes.get(key)
 
@@ -103,7 +116,15 @@ class Shop:
             for record in effects.records
         ]
         reply = self.log.append(
-            [AppendRequest(SCHEMA_VERSION, 0, self._incarnation, self._sequence, records)],
+            [
+                AppendRequest(
+                    SCHEMA_VERSION,
+                    shard=0,
+                    incarnation=self._incarnation,
+                    sequence=self._sequence,
+                    records=records,
+                )
+            ],
             self.now_ms,
         )[0]
         return self.core.appended(zip(effects.records, reply.results, strict=True), self.now_ms)

@@ -55,7 +55,15 @@ def test_the_handler_sees_the_state_as_it_is_after_the_external_call(
     store = Store(MemoryServiceTables(Journal("seats")))
     runner = BatchRunner("seats", Seats().bound, store)
     both = [
-        Command(make_id(5, 3, 1, n), "seat", Kind.PREPARE, 1, 1, "take", encode_plain({}))
+        Command(
+            make_id(5, 3, 1, n),
+            "seat",
+            Kind.PREPARE,
+            attempt=1,
+            epoch=1,
+            operation="take",
+            request=encode_plain({}),
+        )
         for n in (1, 2)
     ]
     waiting = runner.run([Work(command, "peer") for command in both], Retention(), 10)

@@ -59,7 +59,8 @@ def money(bench, account="ada"):
 def test_prepare_holds_the_money_and_commit_captures_it(bench):
     result = bench.prepare("t1", "authorize", authorize("o1", 600))
     assert isinstance(result, Authorized)
-    assert (result.amount_minor, result.currency) == (600, "GBP")
+    assert result.amount_minor == 600
+    assert result.currency == "GBP"
     assert money(bench) == (1_000, 600, 0, 0)
     bench.commit("t1", "authorize")
     assert money(bench) == (400, 0, 600, 0)

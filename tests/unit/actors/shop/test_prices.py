@@ -50,7 +50,8 @@ def test_a_line_costs_whole_minor_units(quantity, price, minor):
 )
 def test_a_discount_reduces_the_price_of_the_goods(given_, amount, fees, minor, fees_paid):
     costs = divide_amount(lines(*given_), amount, fees)
-    assert (costs.minor, costs.fees_minor) == (minor, fees_paid)
+    assert costs.minor == minor
+    assert costs.fees_minor == fees_paid
 
 
 @given(

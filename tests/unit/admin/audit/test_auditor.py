@@ -39,13 +39,14 @@ def history() -> History:
 def test_a_correct_history_has_no_violation(history: History) -> None:
     report = history.audit()
     assert report.ok
-    assert (report.violations, report.examples, report.first_violation, report.worst_violation) == (
-        0,
-        [],
-        None,
-        None,
-    )
-    assert (report.committed, report.aborted, report.open, report.parked) == (1, 1, 3, 1)
+    assert report.violations == 0
+    assert report.examples == []
+    assert report.first_violation is None
+    assert report.worst_violation is None
+    assert report.committed == 1
+    assert report.aborted == 1
+    assert report.open == 3
+    assert report.parked == 1
     assert report.by_saga["give"].committed == 1
     assert report.parked_transactions == [id_of(5)]
     assert report.left_out == ["the holds and outcomes of 3 open transactions"]
@@ -54,7 +55,8 @@ def test_a_correct_history_has_no_violation(history: History) -> None:
 def test_the_report_as_json_carries_totals_and_counts(history: History) -> None:
     plain = history.audit().to_json()
     assert plain["ok"] is True
-    assert (plain["units_sold"], plain["captured_minor"]) == (3, 500)
+    assert plain["units_sold"] == 3
+    assert plain["captured_minor"] == 500
     assert plain["totals"] == {"units_sold": 3, "captured_minor": 500}
     assert plain["by_saga"]["buy"] == {"committed": 1, "aborted": 1, "open": 3}
     assert plain["first_violation"] is None
@@ -64,7 +66,8 @@ def test_the_report_as_json_carries_totals_and_counts(history: History) -> None:
 def test_an_empty_history_passes() -> None:
     report = History().audit()
     assert report.ok
-    assert (report.open, report.left_out) == (0, [])
+    assert report.open == 0
+    assert report.left_out == []
 
 
 @pytest.mark.parametrize(
@@ -151,7 +154,19 @@ def test_a_row_of_an_unknown_transaction_is_found(history: History, number: int)
     history.begin(50, "aborted")
     history.ledgers["bank"].stored.insert(
         0 if number == 0 else len(history.ledgers["bank"].stored),
-        LedgerRow(id_of(number), "charge", "charge", "COMMITTED", {}, {}, "", "", 1, 0, 0),
+        LedgerRow(
+            id_of(number),
+            "charge",
+            "charge",
+            "COMMITTED",
+            {},
+            {},
+            code="",
+            message="",
+            attempts=1,
+            prepared_ms=0,
+            finished_ms=0,
+        ),
     )
     report = history.audit()
     assert found(report) == {"unknown_transaction": 1}
@@ -163,7 +178,20 @@ def test_an_unknown_transaction_below_the_watermark_is_assumed_to_be_purged(
 ) -> None:
     history.log.watermark_ms = BEGAN_MS + 1
     history.ledgers["bank"].stored.insert(
-        0, LedgerRow(id_of(0), "charge", "charge", "COMMITTED", {}, {}, "", "", 1, 0, 0)
+        0,
+        LedgerRow(
+            id_of(0),
+            "charge",
+            "charge",
+            "COMMITTED",
+            {},
+            {},
+            code="",
+            message="",
+            attempts=1,
+            prepared_ms=0,
+            finished_ms=0,
+        ),
     )
     report = history.audit()
     assert report.ok
@@ -268,7 +296,8 @@ def test_examples_and_parked_lists_are_capped(history: History) -> None:
     report = history.audit()
     assert report.by_check["atomicity"] == 900
     assert len(report.examples) == 10
-    assert (report.parked, len(report.parked_transactions)) == (301, LISTED_MAX)
+    assert report.parked == 301
+    assert len(report.parked_transactions) == LISTED_MAX
 
 
 @pytest.mark.parametrize(

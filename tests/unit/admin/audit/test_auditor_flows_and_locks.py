@@ -81,9 +81,24 @@ OPERATIONS = {"take": "add", "give": "add", "sorry": "tell"}
 
 # The post refuses, the van accepts, and the flow sleeps
 STAGES = [
-    Staged("", 0, 1, [], [LoggedStep("book", "post", "book")]),
-    Staged("", 1, 2, [StepAnswer("book", code="FULL")], [LoggedStep("book.2", "van", "book")]),
-    Staged("", 2, 3, [StepAnswer("book.2")], [], FlowWait("approval", "", 3, 99)),
+    Staged(
+        transaction="", number=0, at_ms=1, answers=[], steps=[LoggedStep("book", "post", "book")]
+    ),
+    Staged(
+        transaction="",
+        number=1,
+        at_ms=2,
+        answers=[StepAnswer("book", code="FULL")],
+        steps=[LoggedStep("book.2", "van", "book")],
+    ),
+    Staged(
+        transaction="",
+        number=2,
+        at_ms=3,
+        answers=[StepAnswer("book.2")],
+        steps=[],
+        wait=FlowWait("approval", item="", since_ms=3, until_ms=99),
+    ),
 ]
 END = FlowEnd([], [LoggedStep("add", "north", "add")], [LoggedStep("tell", "post", "tell")])
 SHIPPED = "van:book.2=COMMITTED north:add=COMMITTED post:tell=DONE"
@@ -93,7 +108,8 @@ class Case:
     """One transaction, and rows written as `service:step=STATE`; OLD is a superseded lock row."""
 
     def __init__(self, saga: str, state: str, rows: str, stages: int = len(STAGES)) -> None:
-        self.log, self.app = FakeLog(), APP
+        self.log = FakeLog()
+        self.app = APP
         self.earlier = self.log
         self.ledgers = {service.name: FakeLedger() for service in SERVICES}
         is_flow = saga == "ship"
@@ -105,7 +121,21 @@ class Case:
             decided = replace(decided, commits=["book.2", "add"], flow=END) if is_flow else decided
         after_abort = (LoggedStep("sorry", "post", "tell"),) * is_flow
         self.log.records[id_of(1)] = StoredTransaction(
-            Begun(id_of(1), "key", b"", saga, 1, b"", BEGAN_MS, 0, 0, "", "", is_flow, after_abort),
+            Begun(
+                id_of(1),
+                "key",
+                fingerprint=b"",
+                saga=saga,
+                version=1,
+                input=b"",
+                began_ms=BEGAN_MS,
+                deadline_ms=0,
+                duration_ms=0,
+                business_key="",
+                traceparent="",
+                is_flow=is_flow,
+                after_abort=after_abort,
+            ),
             TransactionState[state.upper()],
             decided,
             flow=FlowRecords(STAGES[:stages]) if is_flow else None,
@@ -116,10 +146,24 @@ class Case:
     def add(self, text: str, number: int = 1) -> None:
         service, step, state = text.replace("=", ":").split(":")
         operation = OPERATIONS.get(step, step.partition(".")[0])
-        row = LedgerRow(id_of(number), step, operation, state, {}, {}, "", "", 1, BEGAN_MS, 0)
+        row = LedgerRow(
+            id_of(number),
+            step,
+            operation,
+            state,
+            {},
+            {},
+            code="",
+            message="",
+            attempts=1,
+            prepared_ms=BEGAN_MS,
+            finished_ms=0,
+        )
         if state in ("LOCKED", "OLD"):
             execution = EXECUTION - (state == "OLD")
-            self.ledgers[service].locked.append(LockedStep(row, execution, 0, {}, []))
+            self.ledgers[service].locked.append(
+                LockedStep(row, execution, position=0, locks={}, writes=[])
+            )
         else:
             self.ledgers[service].stored.append(row)
 
@@ -150,7 +194,8 @@ class Case:
 )
 def test_correct_rows_pass(saga: str, state: str, rows: str) -> None:
     report = Case(saga, state, rows).audit()
-    assert (report.examples, report.stale_locks) == ([], 0)
+    assert report.examples == []
+    assert report.stale_locks == 0
     assert report.locks == rows.count("LOCKED") + rows.count("OLD")
     assert not any("missing rows" in text or "changed" in text for text in report.left_out)
 
@@ -212,7 +257,8 @@ def test_a_lock_row_without_a_transaction_is_found() -> None:
     case = Case("transfer", "aborted", "")
     case.add("north:take=LOCKED", number=2)
     (violation,) = case.audit().examples
-    assert (violation.check, violation.transaction) == ("orphan_hold", id_of(2))
+    assert violation.check == "orphan_hold"
+    assert violation.transaction == id_of(2)
 
 
 @pytest.mark.parametrize(
@@ -224,7 +270,9 @@ def test_an_ownerless_lock_row_is_a_violation_once_an_inquiry_should_have_remove
 ) -> None:
     case = Case(saga, state, rows)
     report = case.audit()
-    assert (report.ok, report.locks, report.stale_locks) == (True, 1, 1)
+    assert report.ok is True
+    assert report.locks == 1
+    assert report.stale_locks == 1
     assert "1 lock row of transactions that ended recently" in report.left_out[0]
     case.log.summaries.append(History().summary(STALE_LOCK_MS_MAX + 99, "preparing", saga="send"))
     assert found(case.audit()) == {"orphan_hold": 1}
@@ -236,7 +284,9 @@ def test_the_holds_of_a_sleeper_must_exist_beyond_the_retention_period() -> None
     assert found(case.audit()) == {"atomicity": 1}
     case.add("van:book.2=PREPARED")
     report = case.audit()
-    assert (report.ok, report.open, report.sleeping) == (True, 1, 1)
+    assert report.ok is True
+    assert report.open == 1
+    assert report.sleeping == 1
     assert "1 open (1 sleeping)" in str(audit_text(report).renderables[1])
 
 
@@ -259,7 +309,8 @@ def test_a_flow_is_audited_even_if_its_version_is_not_deployed() -> None:
     case = Case("ship", "committed", "van:book.2=COMMITTED north:add=COMMITTED")
     case.app = App(services=SERVICES, sagas=[SEND])
     report = case.audit()
-    assert (found(report), report.left_out) == ({"atomicity": 1}, [])
+    assert found(report) == {"atomicity": 1}
+    assert report.left_out == []
 
 
 @pytest.mark.parametrize("rows", ["", "post:sorry=DONE"])

@@ -53,7 +53,19 @@ def test_an_external_call_of_an_unknown_transaction_is_found(*, purged: bool) ->
 
 
 def test_show_prints_an_external_call() -> None:
-    row = LedgerRow("t", "pay", "hold", "ASKED", {}, None, "", "", 2, 1_000, 0)
+    row = LedgerRow(
+        "t",
+        "pay",
+        "hold",
+        "ASKED",
+        {},
+        result=None,
+        code="",
+        message="",
+        attempts=2,
+        prepared_ms=1_000,
+        finished_ms=0,
+    )
     assert [
         (event.at_ms, event.what, event.attempts) for _, event in _row_events("cards", row)
     ] == [(1_000, "hold: ASKED", 2)]

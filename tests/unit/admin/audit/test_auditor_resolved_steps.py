@@ -9,7 +9,7 @@ from unit.admin.fake_stores import BEGAN_MS, FakeLog, History, id_of
 
 
 def assert_resolved(history: History, number: int, step: str, decision: Decision) -> None:
-    one = Resolved(id_of(number), step, decision, "ann", "refunded by hand", 5)
+    one = Resolved(id_of(number), step, decision, "ann", "refunded by hand", at_ms=5)
     history.log.assertions.setdefault(id_of(number), []).append(one)
 
 
@@ -21,7 +21,8 @@ def test_a_resolved_step_is_listed_but_is_not_a_violation() -> None:
     assert_resolved(history, 90, "charge", Decision.ABORT)
     report = history.audit()
     assert report.ok
-    assert (report.asserted, [one.step for one in report.asserted_steps]) == (1, ["charge"])
+    assert report.asserted == 1
+    assert [one.step for one in report.asserted_steps] == ["charge"]
     assert report.asserted_steps[0].who == "ann"
     assert history.audit().to_json()["asserted_steps"][0]["reason"] == "refunded by hand"
 
@@ -60,7 +61,7 @@ def test_a_performed_step_that_was_resolved_may_be_purged() -> None:
     history = History()
     history.begin(90, "committed", saga="give")
     resolved = Resolved(
-        id_of(90), "charge", Decision.COMMIT, "ann", "told by hand", 5, awaited=False
+        id_of(90), "charge", Decision.COMMIT, "ann", "told by hand", at_ms=5, awaited=False
     )
     history.log.assertions[id_of(90)] = [resolved]
     history.log.watermark_ms = BEGAN_MS + 1_000

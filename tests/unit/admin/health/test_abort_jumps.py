@@ -20,7 +20,8 @@ from raytx.orchestrator.wire.subflows import PARENT_LABEL
 from unit.console.site import BEGAN_MS, begun, write_log
 
 HOUR_MS = 3_600_000
-GOOD, BAD = [""] * 20, ["TOO_SMALL"] * 20
+GOOD = [""] * 20
+BAD = ["TOO_SMALL"] * 20
 
 
 def history(names: str) -> list[DeployedRelease]:
@@ -36,8 +37,10 @@ def called_by_parent(failure: str, service: str):
     """Make each transaction a child, whose abort ends its parent with this code and culprit."""
 
     def records(first, last):
-        at_ms, code = first.began_ms - 1, last[0].code and failure
-        txn, key = make_id(at_ms, 7, 1, 0), f"parent of {first.key}"
+        at_ms = first.began_ms - 1
+        code = last[0].code and failure
+        txn = make_id(at_ms, 7, 1, 0)
+        key = f"parent of {first.key}"
         return [
             replace(first, transaction=txn, key=key, saga="order", began_ms=at_ms),
             replace(first, labels=((PARENT_LABEL, txn),)),
@@ -52,17 +55,20 @@ def called_by_parent(failure: str, service: str):
 @pytest.fixture
 def advice(tmp_path):
     def of(names, *hours, now_ms=BEGAN_MS + 5 * HOUR_MS, queued_ms=0, after_ms=1, parent=None):
-        records, numbers = [], count(1)
+        records = []
+        numbers = count(1)
         for hour, codes in enumerate(hours):
             for code in codes:
                 number = next(numbers)
                 at_ms = BEGAN_MS + hour * HOUR_MS + after_ms + number
                 began_ms = at_ms - queued_ms
-                txn, decision = make_id(began_ms, 7, 1, number), Decision(bool(code))
+                txn = make_id(began_ms, 7, 1, number)
+                decision = Decision(bool(code))
                 first = replace(begun(number, "place"), transaction=txn, began_ms=began_ms)
                 last = [Decided(txn, decision, at_ms, code), Ended(txn, at_ms)]
                 records += parent(first, last) if parent else [first, *last]
-        write_log(directory := DataDirectory(tmp_path / "data"), records)
+        directory = DataDirectory(tmp_path / "data")
+        write_log(directory, records)
         with closing(LogReader(directory.read_log())) as log:
             jumps = list(abort_jumps(log, history(names), now_ms))
         previous = names[-2:-1]
@@ -145,12 +151,14 @@ def test_a_second_bad_release_is_not_rolled_back_to_the_first(advice):
     ],
 )
 def test_a_release_that_was_rolled_back_is_never_advised(names, may_return):
-    failing, releases = FailingSaga("pay", 9, 9, ["E_FLOW_FAILED"], "a"), history(names)
+    failing = FailingSaga("pay", failed=9, decided=9, codes=["E_FLOW_FAILED"], example="a")
+    releases = history(names)
     observed = Observed(
         actors=[], failing_sagas=[failing], releases=releases, previous_release=releases[-2].code
     )
     (found,) = advise(observed)
-    assert ("--previous" in found.do, "deploy a fix" in found.do) == (may_return, not may_return)
+    assert ("--previous" in found.do) == may_return
+    assert ("deploy a fix" in found.do) == (not may_return)
 
 
 def test_a_rollback_is_recognised_although_an_earlier_raytx_made_the_deploy():

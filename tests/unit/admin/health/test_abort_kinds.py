@@ -52,7 +52,20 @@ async def reply_after(error: Exception):
     done = asyncio.Future()
     options = {"thread": CallsOnSameLoop(), "provider": Provider("cards", BreakerPolicy())}
     calls = AsyncCalls("cards", Cards().bound, len, done.set_result, done.set_exception, **options)
-    calls.start(Work(Command("t", "pay", Kind.PERFORM, 1, 1, "pay", encode_plain({})), "shard-0"))
+    calls.start(
+        Work(
+            Command(
+                "t",
+                "pay",
+                Kind.PERFORM,
+                attempt=1,
+                epoch=1,
+                operation="pay",
+                request=encode_plain({}),
+            ),
+            "shard-0",
+        )
+    )
     return (await done)[0].reply
 
 

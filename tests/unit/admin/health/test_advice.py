@@ -33,7 +33,16 @@ REFUSALS = {"E_UNAVAILABLE": [7, NOW_MS, ERROR]}
 OUTAGE = replace(
     WELL,
     actors=[shard({"failing": [FAILURE], "refusals": REFUSALS}, payment="open"), WALLET],
-    failing_sagas=[FailingSaga("pay", 9, 40, ["E_SERVICE_UNAVAILABLE"], "a", service="payment")],
+    failing_sagas=[
+        FailingSaga(
+            "pay",
+            failed=9,
+            decided=40,
+            codes=["E_SERVICE_UNAVAILABLE"],
+            example="a",
+            service="payment",
+        )
+    ],
     backlog=Backlog(unfinished=4, deferred={"payment.refund": 2}),
 )
 
@@ -46,7 +55,8 @@ def test_an_outage_is_one_short_line_with_counts_and_no_advice_to_cancel() -> No
     sheet = io.StringIO()
     Console(file=sheet, width=400).print(advice_text(list(apply_rules(OUTAGE))))
     (incident,) = incidents(apply_rules(OUTAGE))
-    assert (incident.severity, incident.headline) == ("bad", "payment has been down for 12 s")
+    assert incident.severity == "bad"
+    assert incident.headline == "payment has been down for 12 s"
     assert incident.counts == [
         "steps that need payment wait",
         "9 of 40 recent transactions of pay aborted",
@@ -73,7 +83,21 @@ def test_the_json_keeps_every_entry_with_its_four_fields() -> None:
         ({"backlog": Backlog(parked={("payment", "E_VIOLATION"): 1})}, "1 parked"),
         ({"backlog": Backlog(deferred={"mail.send": 1})}, "mail.send"),
         ({"backlog": Backlog(overdue=1)}, "still undecided"),
-        ({"failing_sagas": [FailingSaga("pay", 9, 9, ["E_FLOW_FAILED"], "a", "typo")]}, "typo"),
+        (
+            {
+                "failing_sagas": [
+                    FailingSaga(
+                        "pay",
+                        failed=9,
+                        decided=9,
+                        codes=["E_FLOW_FAILED"],
+                        example="a",
+                        message="typo",
+                    )
+                ]
+            },
+            "typo",
+        ),
         ({"actors": [*OUTAGE.actors, shard(post="open")]}, "post has been down"),
     ],
 )
@@ -112,7 +136,9 @@ def test_problems_that_explain_each_other_are_still_shown() -> None:
 
 def test_timeouts_behind_one_failing_call_are_its_consequence_before_any_breaker_opens() -> None:
     failure = FAILURE | {"message": ERROR + PROVIDER_IS_DOWN}
-    timeouts = FailingSaga("pay", 9, 40, ["E_TIMEOUT"], "a", service="wallet")
+    timeouts = FailingSaga(
+        "pay", failed=9, decided=40, codes=["E_TIMEOUT"], example="a", service="wallet"
+    )
     actors = [actor("shard-0", failing=[failure]), WALLET]
     (incident,) = incidents(apply_rules(replace(WELL, actors=actors, failing_sagas=[timeouts])))
     assert incident.headline == "payment is unavailable"
@@ -124,9 +150,34 @@ def test_timeouts_behind_one_failing_call_are_its_consequence_before_any_breaker
 
 def test_an_outage_just_after_a_deploy_still_offers_the_rollback() -> None:
     example = TransactionSummary(
-        "a", "k", "pay", 1, "aborted", "", 1, 1, 1, 1, "E_TIMEOUT", "", "", "", 1, parked=False
+        "a",
+        "k",
+        "pay",
+        version=1,
+        state="aborted",
+        business_key="",
+        began_ms=1,
+        deadline_ms=1,
+        decided_ms=1,
+        ended_ms=1,
+        code="E_TIMEOUT",
+        message="",
+        service="",
+        step="",
+        attempts=1,
+        parked=False,
     )
-    jump = AbortJump("pay", 1, DeployedRelease("a1", "", 0), 0, 9, 9, example, 1, 0)
+    jump = AbortJump(
+        "pay",
+        deployed_ms=1,
+        good=DeployedRelease("a1", "", 0),
+        share_before=0,
+        aborted=9,
+        decided=9,
+        example=example,
+        since_ms=1,
+        until_ms=0,
+    )
     releases = [jump.good, DeployedRelease("b2", "", 1)]
     observed = replace(OUTAGE, abort_jumps=[jump], releases=releases, previous_release="a1")
     (incident,) = incidents(apply_rules(observed))
@@ -135,6 +186,8 @@ def test_an_outage_just_after_a_deploy_still_offers_the_rollback() -> None:
 
 def test_the_queue_that_an_outage_leaves_behind_is_one_problem_too() -> None:
     wallet = actor("service-wallet", role="wallet", lock_waits=[LOCK_WAIT])
-    timeouts = FailingSaga("pay", 9, 40, ["E_TIMEOUT"], "a", service="wallet")
+    timeouts = FailingSaga(
+        "pay", failed=9, decided=40, codes=["E_TIMEOUT"], example="a", service="wallet"
+    )
     observed = replace(WELL, actors=[wallet], failing_sagas=[timeouts])
     assert headlines(observed) == ["1 step waiting for locks at wallet"]

@@ -26,11 +26,38 @@ HELD = {"name": "payouts", "rule": "", "tick_ms": 0, "transaction": "", "outcome
 HELD |= {"through_ms": 0, "code": "E_SCHEDULE_HELD"}
 UNDONE = {"name": "pay", "code": "E_TIMEOUT", "count": 2, "at_ms": 1, "example": "0" * 32}
 PAUSE = {"calls_per_s": 0, "paused_ms": 8_200, "waiting": 3, "waited_ms": 10}
-TYPO = FailingSaga("pay", 54, 100, ["E_FLOW_FAILED"], "01ab", "amout")
-REFUSED = TransactionSummary(
-    "a", "k", "pay", 1, "aborted", "", 1, 1, 1, 1, "NO", "", "", "", 1, parked=False
+TYPO = FailingSaga(
+    "pay", failed=54, decided=100, codes=["E_FLOW_FAILED"], example="01ab", message="amout"
 )
-JUMP = AbortJump("pay", 1, DeployedRelease("a1", "", 0), 0.02, 45, 50, REFUSED, 1, 0)
+REFUSED = TransactionSummary(
+    "a",
+    "k",
+    "pay",
+    version=1,
+    state="aborted",
+    business_key="",
+    began_ms=1,
+    deadline_ms=1,
+    decided_ms=1,
+    ended_ms=1,
+    code="NO",
+    message="",
+    service="",
+    step="",
+    attempts=1,
+    parked=False,
+)
+JUMP = AbortJump(
+    "pay",
+    deployed_ms=1,
+    good=DeployedRelease("a1", "", 0),
+    share_before=0.02,
+    aborted=45,
+    decided=50,
+    example=REFUSED,
+    since_ms=1,
+    until_ms=0,
+)
 
 
 def told(**changed: Any) -> list[tuple[Severity, str, str]]:
@@ -241,7 +268,12 @@ def test_without_problems_there_is_no_advice() -> None:
         ({"actors": [actor(returned_refused={"pay": "t1"})]}, "warn", "flow pay", "Abort"),
         ({"actors": [actor(caught_mistakes={"pay": "pay hides"})]}, "warn", "hides", "editions.md"),
         ({"paused": ["service payment"]}, "warn", "paused: service payment", "raytx resume"),
-        ({"pins": [Pin("pay", 1, "ann", "a bug", 0)]}, "warn", "pay run version 1", "unpin pay"),
+        (
+            {"pins": [Pin("pay", version=1, who="ann", reason="a bug", at_ms=0)]},
+            "warn",
+            "pay run version 1",
+            "unpin pay",
+        ),
         (
             {"unreadable": "no server"},
             "bad",
@@ -261,7 +293,7 @@ def test_without_problems_there_is_no_advice() -> None:
             "replaces a dead connection",
         ),
         (
-            {"losses": [Loss(9, 1, 5, 3, is_counted=True)]},
+            {"losses": [Loss(at_ms=9, kept_ms=1, turns=5, decisions=3, is_counted=True)]},
             "bad",
             "lost 3 decisions",
             "look up their keys",
@@ -327,7 +359,8 @@ def test_reports_from_several_shards_give_one_line_per_service() -> None:
 def test_no_single_actor_is_blamed_when_all_actors_are_silent() -> None:
     silent = [actor(name, state="unreachable") for name in ("log", "shard-0", "service-payment")]
     ((severity, what, do),) = told(actors=silent)
-    assert (severity, what) == ("bad", "no actor answers")
+    assert severity == "bad"
+    assert what == "no actor answers"
     assert "supervisor" in do
 
 
@@ -362,14 +395,16 @@ def test_a_database_without_its_reserved_space_is_reported(tmp_path: Path) -> No
 
 def test_a_pause_is_described_with_its_operator_and_reason() -> None:
     assert (
-        describe_pause(Pause("", "payment", "ann", "bank is down", 1))
+        describe_pause(Pause(saga="", service="payment", who="ann", reason="bank is down", at_ms=1))
         == "service payment (by ann since 1970-01-01T00:00:00.001Z: bank is down)"
     )
     assert (
-        describe_pause(Pause("refund", "", "ann", "", 1))
+        describe_pause(Pause("refund", service="", who="ann", reason="", at_ms=1))
         == "flow refund (by ann since 1970-01-01T00:00:00.001Z)"
     )
-    assert "tok_" not in describe_pause(Pause("refund", "", "tok_who", "card tok_live123 leaks", 1))
+    assert "tok_" not in describe_pause(
+        Pause("refund", service="", who="tok_who", reason="card tok_live123 leaks", at_ms=1)
+    )
 
 
 @pytest.mark.parametrize(
@@ -390,15 +425,15 @@ def test_a_cluster_without_authentication_is_reported(
     changed: dict[str, Any], environment: dict[str, str], found: str
 ) -> None:
     record = DeploymentRecord(
-        1,
-        1,
-        "serving",
-        "n",
-        "r",
-        "a",
-        [],
-        {},
-        this_process(),
+        schema=1,
+        protocol=1,
+        state="serving",
+        namespace="n",
+        run="r",
+        app="a",
+        app_path=[],
+        settings={},
+        owner=this_process(),
         keeper=False,
         services=[],
         shards=1,

@@ -22,7 +22,13 @@ def test_a_rare_saga_is_judged_by_itself_across_all_shards() -> None:
         shard(2, refund=["E_TIMEOUT", "E_FLOW_FAILED"]),
         ActorStatus(name="log"),
     ]
-    expected = FailingSaga("refund", 3, 4, ["E_FLOW_FAILED", "E_TIMEOUT"], "1-E_FLOW_FAILED")
+    expected = FailingSaga(
+        "refund",
+        failed=3,
+        decided=4,
+        codes=["E_FLOW_FAILED", "E_TIMEOUT"],
+        example="1-E_FLOW_FAILED",
+    )
     assert list(failing_sagas(statuses, NOW_MS)) == [expected]
 
 

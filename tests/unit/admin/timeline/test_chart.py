@@ -17,7 +17,7 @@ TELL = StepView(
     "mail",
     "tell",
     "DONE",
-    3,
+    attempts=3,
     request={},
     prepared_ms=BEGAN + 80,
     finished_ms=BEGAN + 80,
@@ -49,8 +49,8 @@ def test_the_waterfall_shows_an_abort_with_a_refusal_a_rollback_and_a_tombstone(
         "stock",
         "hold",
         "REFUSED",
-        1,
-        "NO",
+        attempts=1,
+        code="NO",
         request={},
         prepared_ms=BEGAN + 30,
         finished_ms=BEGAN + 30,
@@ -61,7 +61,7 @@ def test_the_waterfall_shows_an_abort_with_a_refusal_a_rollback_and_a_tombstone(
         "post",
         "ship",
         "ROLLED_BACK",
-        1,
+        attempts=1,
         prepared_ms=BEGAN + 55,
         finished_ms=BEGAN + 55,
         after=["pay"],
@@ -88,8 +88,8 @@ def test_a_step_after_a_refused_step_is_shown_as_never_sent() -> None:
         "stock",
         "hold",
         "REFUSED",
-        1,
-        "NO",
+        attempts=1,
+        code="NO",
         request={},
         prepared_ms=BEGAN + 30,
         finished_ms=BEGAN + 30,
@@ -99,7 +99,9 @@ def test_a_step_after_a_refused_step_is_shown_as_never_sent() -> None:
 
 
 def test_unfinished_spans_extend_to_the_current_time() -> None:
-    held = StepView("hold", "stock", "hold", "PREPARED", 1, request={}, prepared_ms=BEGAN + 10)
+    held = StepView(
+        "hold", "stock", "hold", "PREPARED", attempts=1, request={}, prepared_ms=BEGAN + 10
+    )
     asked = StepView("pay", "bank", "pay")
     waits = StepView("ship", "post", "ship", after=["pay"])
     found = tracks(view(held, asked, waits, decision="", decided_ms=0, ended_ms=0), BEGAN + 1_000)

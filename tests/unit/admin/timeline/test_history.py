@@ -104,7 +104,8 @@ class MemoryLog:
         self._records = [
             StoredRecord(number, at_ms, record) for number, (at_ms, record) in enumerate(records, 1)
         ]
-        self._state, self._parked = state, parked or []
+        self._state = state
+        self._parked = parked or []
 
     def newest(self, transaction: str) -> str:
         return transaction
@@ -140,14 +141,14 @@ APP = App(
 BEGUN = Begun(
     ID,
     "key-1",
-    b"",
-    "buy",
-    1,
-    msgspec.msgpack.encode({"card_token": TOKEN, "order_id": "o-1"}),
-    BEGAN_MS,
-    BEGAN_MS + 30_000,
-    30_000,
-    "o-1",
+    fingerprint=b"",
+    saga="buy",
+    version=1,
+    input=msgspec.msgpack.encode({"card_token": TOKEN, "order_id": "o-1"}),
+    began_ms=BEGAN_MS,
+    deadline_ms=BEGAN_MS + 30_000,
+    duration_ms=30_000,
+    business_key="o-1",
 )
 
 
@@ -159,11 +160,11 @@ def row(step: str, state: str, prepared_ms: int, finished_ms: int, **changes: ob
         state,
         {"card_token": TOKEN},
         {"ok": True},
-        "",
-        "",
-        2,
-        BEGAN_MS + prepared_ms,
-        BEGAN_MS + finished_ms,
+        code="",
+        message="",
+        attempts=2,
+        prepared_ms=BEGAN_MS + prepared_ms,
+        finished_ms=BEGAN_MS + finished_ms,
     )
     return msgspec.structs.replace(plain, **changes)
 
@@ -218,12 +219,10 @@ def test_events_of_one_millisecond_are_in_the_order_of_the_protocol() -> None:
 
 def test_the_timeline_shows_state_steps_and_attempts() -> None:
     view = committed()
-    assert (view.state, view.decision, view.key, view.business_key) == (
-        "COMMITTED",
-        "COMMIT",
-        "key-1",
-        "o-1",
-    )
+    assert view.state == "COMMITTED"
+    assert view.decision == "COMMIT"
+    assert view.key == "key-1"
+    assert view.business_key == "o-1"
     assert [(one.step, one.service, one.state, one.attempts) for one in view.steps] == [
         ("hold", "stock", "COMMITTED", 2),
         ("charge", "bank", "COMMITTED", 2),
@@ -236,7 +235,8 @@ def test_the_trace_id_is_shown(flags: str, told: str) -> None:
     begun = msgspec.structs.replace(BEGUN, traceparent=f"00-{TRACE}-00f067aa0ba902b7-{flags}")
     view = join_timeline(APP, MemoryLog(TransactionState.PREPARING, (BEGAN_MS, begun)), {}, ID)
     assert f"trace {told}\n" in rendered(view).replace(" \n", "\n")
-    assert (view.to_json()["trace_id"], view.to_json()["sampled"]) == (TRACE, flags == "01")
+    assert view.to_json()["trace_id"] == TRACE
+    assert view.to_json()["sampled"] == (flags == "01")
     assert "trace" not in rendered(committed())
     assert committed().trace_id == ""
 
@@ -256,7 +256,16 @@ def test_an_abort_shows_its_step_its_reason_and_its_tombstone() -> None:
         (BEGAN_MS, BEGUN),
         (
             BEGAN_MS + 4,
-            Decided(ID, Decision.ABORT, BEGAN_MS + 4, "OUT_OF_STOCK", refusal, "stock", "hold", 1),
+            Decided(
+                ID,
+                Decision.ABORT,
+                BEGAN_MS + 4,
+                "OUT_OF_STOCK",
+                refusal,
+                "stock",
+                "hold",
+                attempts=1,
+            ),
         ),
     )
     ledgers = {
@@ -270,7 +279,9 @@ def test_an_abort_shows_its_step_its_reason_and_its_tombstone() -> None:
         "decided ABORT",
         "charge: ROLLED_BACK (before any prepare)",
     ]
-    assert (view.code, view.service, view.step) == ("OUT_OF_STOCK", "stock", "hold")
+    assert view.code == "OUT_OF_STOCK"
+    assert view.service == "stock"
+    assert view.step == "hold"
     # This step was never performed.
     assert view.steps[2].state == ""
     assert "OUT_OF_STOCK at stock, step hold" in " ".join(rendered(view).split())

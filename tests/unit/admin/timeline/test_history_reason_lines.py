@@ -48,7 +48,14 @@ def drawn(*events: TimelineEvent, width: int = 80) -> list[str]:
 )
 def test_a_long_message_is_printed_below_its_event_at_full_width(message: str) -> None:
     event = TimelineEvent(
-        NOW + 30, "kitchen", "cook: REFUSED", "cook", "kitchen", 3, "E_SERVICE_ERROR", message
+        NOW + 30,
+        "kitchen",
+        "cook: REFUSED",
+        "cook",
+        "kitchen",
+        attempts=3,
+        code="E_SERVICE_ERROR",
+        message=message,
     )
     header, line, *below = drawn(event)
     assert header.split()[:6] == ["time", "after", "source", "step", "tries", "what"]
@@ -69,7 +76,14 @@ def test_a_long_message_is_printed_below_its_event_at_full_width(message: str) -
 
 def test_a_short_message_is_printed_once_beside_its_event() -> None:
     event = TimelineEvent(
-        NOW + 30, "stock", "take: REFUSED", "take", "stock", 1, "SHORT", "2 are missing"
+        NOW + 30,
+        "stock",
+        "take: REFUSED",
+        "take",
+        "stock",
+        attempts=1,
+        code="SHORT",
+        message="2 are missing",
     )
     decided = TimelineEvent(
         NOW + 90_000_000, "log", "decided ABORT", code="SHORT", message="2 are missing"
@@ -83,7 +97,9 @@ def test_a_short_message_is_printed_once_beside_its_event() -> None:
 
 @pytest.mark.parametrize("width", [80, 200])
 def test_outcomes_of_a_submit_are_readable(width: int) -> None:
-    sheet, txn, key = io.StringIO(), "0a" * 16, "order-" + "7" * 26
+    sheet = io.StringIO()
+    txn = "0a" * 16
+    key = "order-" + "7" * 26
     told = {
         "transaction": txn,
         "key": key,
@@ -103,7 +119,8 @@ def test_outcomes_of_a_submit_are_readable(width: int) -> None:
 
 
 def test_submit_shows_a_waiting_flow_as_sleeping_without_a_code() -> None:
-    sheet, common = io.StringIO(), {"transaction": "0a", "key": "k", "code": "", "service": ""}
+    sheet = io.StringIO()
+    common = {"transaction": "0a", "key": "k", "code": "", "service": ""}
     outcomes = [
         {**common, "status": "WAITING", "message": "waits"},
         {**common, "status": "COMMITTED", "message": "value 605"},

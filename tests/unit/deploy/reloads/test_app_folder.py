@@ -17,7 +17,8 @@ RECORD = SimpleNamespace(app="shop:app", on_cluster=False, app_path=[])
 
 class Server:
     def __init__(self, root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.root, self._patch = root, monkeypatch
+        self.root = root
+        self._patch = monkeypatch
         (root / "data").mkdir()
         for name, fee in (("1", 1), ("2", 2), ("same/1", 1)):
             (root / name).mkdir(parents=True)
@@ -31,7 +32,8 @@ class Server:
         (self.root / "current").symlink_to(release)
 
     def deploy(self, name: str) -> None:
-        real, path = (self.root / name).resolve(), [str(self.root / name)]
+        real = (self.root / name).resolve()
+        path = [str(self.root / name)]
         self.code = copy_code(self.root / "data", App([], []), None, {real / "shop.py": real}, path)
 
     def enter(self, name: str) -> None:
@@ -70,7 +72,8 @@ def test_the_commands_folder_is_read_if_only_it_has_new_code(server, folder, rea
 def test_edits_in_the_deployed_folder_win_unless_another_is_named(server) -> None:
     (server.root / "1/shop.py").write_text("FEE = 30")
     server.enter("2")
-    assert (server.reads(), server.choose().passed_over) == ("1", str(server.root / "2"))
+    assert server.reads() == "1"
+    assert server.choose().passed_over == str(server.root / "2")
     assert server.reads(".") == "2"
     with pytest.raises(DefiniteError, match=r"--working-dir: \.\./data has no module shop"):
         server.choose("../data")

@@ -49,7 +49,8 @@ def test_an_actor_is_pinned_to_a_machine_and_survives_a_raylet_restart(
     monkeypatch.setattr("raytx.deploy.supervisor.launcher._remote_class", lambda _: remote)
     monkeypatch.setattr(ray, "nodes", lambda: nodes)
     monkeypatch.setattr(ray, "get_runtime_context", lambda: Mock(get_node_id=lambda: "own"))
-    place, path = DataDirectory(tmp_path), "raytx.actors.shop:app"
+    place = DataDirectory(tmp_path)
+    path = "raytx.actors.shop:app"
     record = deployment.new_record(
         place, "log", shop, path, Settings(shards=3), supervision=deployment.Supervision()
     )

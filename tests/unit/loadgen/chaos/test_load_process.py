@@ -52,7 +52,8 @@ def workload():
 
 class Handle:
     def __init__(self, key, status=OutcomeKind.COMMITTED):
-        self.key, self._status = key, status
+        self.key = key
+        self._status = status
 
     def outcome(self, timeout_s=None):
         return Outcome(
@@ -73,7 +74,8 @@ class Client:
     """Answers at once; cancels come too late."""
 
     def __init__(self):
-        self.submitted, self.cancelled = Counter(), Counter()
+        self.submitted = Counter()
+        self.cancelled = Counter()
         self.signalled = []
 
     def signal(self, event, body, *, key, wait_ms):
@@ -141,7 +143,8 @@ def test_the_opening_stock_of_some_goods_is_deliberately_short(workload):
 
 
 def test_every_request_is_recorded(tmp_path):
-    client, path = Client(), tmp_path / "driver.jsonl"
+    client = Client()
+    path = tmp_path / "driver.jsonl"
     twice, *_, cancelled = keys = [f"key-{number}" for number in range(OPENING_ORDERS)]
     with HistoryWriter(path, "driver-1") as history:
         witness = ChaosClient(client, history, RecoveryTimer(2, lambda *_: None))
@@ -186,7 +189,8 @@ def test_a_mixed_load_has_every_kind_of_transaction_and_a_probe_for_every_servic
 
 
 def test_events_are_sent_at_once_later_or_never(tmp_path, monkeypatch):
-    client, clock = Client(), SimpleNamespace(monotonic=lambda: 0.0, monotonic_ns=lambda: 0)
+    client = Client()
+    clock = SimpleNamespace(monotonic=lambda: 0.0, monotonic_ns=lambda: 0)
     monkeypatch.setattr("raytx.loadgen.chaos.chaos_workload.time", clock)
     with HistoryWriter(tmp_path / "history", "driver-1") as history:
         port = ChaosClient(client, history, RecoveryTimer(2, lambda *_: None))
@@ -259,13 +263,11 @@ def test_a_run_prints_the_command_to_reproduce_it(more, kind):
     assert isinstance(chosen, kind)
     words = chosen.options.replay().split()
     options = dict(zip(words[2::2], words[3::2], strict=True))
-    assert (
-        options["--app"],
-        options["--seed"],
-        options["--shards"],
-        options["--concurrency"],
-        options["--lines"],
-    ) == (SHOP, "9", "3", "64", "1-2")
+    assert options["--app"] == SHOP
+    assert options["--seed"] == "9"
+    assert options["--shards"] == "3"
+    assert options["--concurrency"] == "64"
+    assert options["--lines"] == "1-2"
     for name, value in more.items():
         told = options["--" + name.replace("_", "-")]
         assert sorted(told.split(",")) == sorted(str(value).split(","))
@@ -293,10 +295,8 @@ def test_the_command_to_reproduce_a_run_includes_the_workload():
 
 
 def test_rpc_failures_are_configured_through_the_environment():
-    calm, failing = (
-        PlannedFaults(ChaosOptions(app=SHOP)).environment(),
-        PlannedFaults(ChaosOptions(app=SHOP, rpc_percent=3)).environment(),
-    )
+    calm = PlannedFaults(ChaosOptions(app=SHOP)).environment()
+    failing = PlannedFaults(ChaosOptions(app=SHOP, rpc_percent=3)).environment()
     assert "RAY_testing_rpc_failure" not in calm
     assert '"req_failure_prob": 3' in failing["RAY_testing_rpc_failure"]
 

@@ -10,7 +10,15 @@ def records():
     for value, decision in enumerate((Decision.COMMIT, Decision.ABORT)):
         given = {"operations": [{"round": 0, "service": "left", "key": "a", "value": value}]}
         yield Begun(
-            str(value), "", b"", FLOW, 1, flow.encode_input(flow.validate_input(given)), 0, 0, 0
+            str(value),
+            key="",
+            fingerprint=b"",
+            saga=FLOW,
+            version=1,
+            input=flow.encode_input(flow.validate_input(given)),
+            began_ms=0,
+            deadline_ms=0,
+            duration_ms=0,
         )
         yield Decided(str(value), decision, 0)
 

@@ -20,14 +20,15 @@ from raytx.orchestrator.wire.ids import partition_of_key
 
 class Checking:
     def __init__(self, ok=True, **details):
-        self.ok, self.details = ok, details
+        self.ok = ok
+        self.details = details
 
     def to_json(self):
         return {"violations": 0 if self.ok else 3, **self.details}
 
 
 def fault(kind=FaultKind.KILL, actor="log", took_ms=500.0, **more):
-    return InjectedFault(1, kind, actor, 0, took_ms=took_ms, **more)
+    return InjectedFault(step=1, kind=kind, actor=actor, at_ns=0, took_ms=took_ms, **more)
 
 
 GOOD = ChaosReport(

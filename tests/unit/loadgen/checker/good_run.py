@@ -61,9 +61,9 @@ class Run:
                 key,
                 "place_order",
                 {},
-                1,
-                outcome,
-                transaction,
+                invoked_ms=1,
+                outcome=outcome,
+                transaction=transaction,
                 **fields,
             )
         )
@@ -148,18 +148,20 @@ def operation_of(shop: Shop, key: str, amount_minor: int) -> RecordedOperation:
     asked = {"amount_minor": amount_minor} if amount_minor else {}
     found = shop.outcomes.get(key)
     if found is None:
-        return RecordedOperation("driver", ClientCall.SUBMIT, key, "place_order", asked, 1)
+        return RecordedOperation(
+            "driver", ClientCall.SUBMIT, key, "place_order", asked, invoked_ms=1
+        )
     return RecordedOperation(
         "driver",
         ClientCall.SUBMIT,
         key,
         "place_order",
         asked,
-        1,
-        TOLD[found.status],
-        found.transaction,
-        found.code,
-        2,
+        invoked_ms=1,
+        outcome=TOLD[found.status],
+        transaction=found.transaction,
+        code=found.code,
+        ended_ms=2,
     )
 
 

@@ -53,7 +53,9 @@ def test_a_good_run_is_accepted(made):
 
 def test_any_result_that_is_consistent_with_unknown_outcomes_is_accepted(run):
     for one in run.history.operations:
-        one.outcome, one.transaction, one.code = Answer.UNKNOWN, "", ""
+        one.outcome = Answer.UNKNOWN
+        one.transaction = ""
+        one.code = ""
     run.ask("never-arrived", Answer.UNKNOWN)
     run.ask("k-0", Answer.COMMITTED, run.id_of["k-0"])
     run.ask("refused-at-first", Answer.REJECTED, code="E_OVERLOADED")
@@ -62,11 +64,9 @@ def test_any_result_that_is_consistent_with_unknown_outcomes_is_accepted(run):
     run.ask("k-2", Answer.REJECTED, code="E_KEY_CONFLICT")
     report = run.check()
     assert report.findings == {}
-    assert (
-        report.counts["unknown_committed"],
-        report.counts["unknown_aborted"],
-        report.counts["unknown_absent"],
-    ) == (4, 2, 1)
+    assert report.counts["unknown_committed"] == 4
+    assert report.counts["unknown_aborted"] == 2
+    assert report.counts["unknown_absent"] == 1
     assert report.counts["duplicates"] == 3
 
 
@@ -100,7 +100,8 @@ def losing_one_reply(run) -> dict[str, FaultSettings]:
     [("k-0", 15_000, False), ("k-0", 15_001, True), ("k-1", 10_000, False), ("k-1", 10_001, True)],
 )
 def test_a_lost_reply_gives_only_its_transaction_one_more_timeout(run, key, took_ms, is_late):
-    healed_ms, index = run.log.stored[-1].at_ms, run.log.of(Ended, run.id_of[key])
+    healed_ms = run.log.stored[-1].at_ms
+    index = run.log.of(Ended, run.id_of[key])
     run.history.notes.append(Note(0, healed_ms, what="healed"))
     run.log.stored[index] = msgspec.structs.replace(
         run.log.stored[index], at_ms=healed_ms + took_ms
@@ -141,7 +142,8 @@ def test_open_transactions_are_not_reported_as_violations(tmp_path):
     shop.close()
     report = check(history, shop.path, app)
     assert report.findings == {}
-    assert (report.counts["open"], report.counts["unknown_open"]) == (1, 1)
+    assert report.counts["open"] == 1
+    assert report.counts["unknown_open"] == 1
     assert report.left_out == ["audit: the holds and outcomes of 1 open transaction"]
 
 

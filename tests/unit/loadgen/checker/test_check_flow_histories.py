@@ -39,14 +39,22 @@ def steps(*names):
 def as_flow(original, script="first wait event by_event last", commits=COMMITS, late=""):
     """Rewrite one order of the good run as a flow with these records, some after its decision."""
     run = copy.deepcopy(original)
-    txn, stored = run.id_of[KEY], run.log.stored
+    txn = run.id_of[KEY]
+    stored = run.log.stored
     records = {
-        "first": Staged(txn, 0, 0, [], steps("reserve", "authorize")),
-        "wait": Staged(txn, 1, 0, [], [], FlowWait("review", "", 0, 9)),
-        "event": Signalled(txn, "review", "", b"", "", 0),
+        "first": Staged(txn, number=0, at_ms=0, answers=[], steps=steps("reserve", "authorize")),
+        "wait": Staged(
+            txn,
+            number=1,
+            at_ms=0,
+            answers=[],
+            steps=[],
+            wait=FlowWait("review", item="", since_ms=0, until_ms=9),
+        ),
+        "event": Signalled(txn, "review", item="", body=b"", sender="", at_ms=0),
         "by_event": Woken(txn, 1, 0, by_event=True),
         "by_timeout": Woken(txn, 1, 0),
-        "last": Staged(txn, 2, 0, [], steps("ship")),
+        "last": Staged(txn, number=2, at_ms=0, answers=[], steps=steps("ship")),
     }
     run.log.replace(Begun, txn, is_flow=True)
     run.log.replace(Decided, txn, commits=commits, flow=FlowEnd(performs=steps("notify")))
@@ -115,6 +123,16 @@ def test_only_an_abandoned_step_may_be_rolled_back(original, commits, is_right):
 def test_the_sender_of_an_event_gets_the_right_answer(original, wake, outcome, code, is_right):
     run = as_flow(original, f"first wait {wake} last")
     run.history.signals.append(
-        RecordedOperation("driver", ClientCall.SIGNAL, KEY, "", {}, 1, outcome, "", code)
+        RecordedOperation(
+            "driver",
+            ClientCall.SIGNAL,
+            KEY,
+            saga="",
+            asked={},
+            invoked_ms=1,
+            outcome=outcome,
+            transaction="",
+            code=code,
+        )
     )
     assert set(run.check().findings) == (set() if is_right else {Invariant.KEPT})

@@ -7,7 +7,8 @@ from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.wire.messages import Kind
 
 # In a chaos run with these settings, this transaction lost the reply to its payment's commit.
-UNLUCKY, SETTINGS = "01a2bfc4177c220000000100000000da", FaultSettings(seed=1, lose_reply=0.002)
+UNLUCKY = "01a2bfc4177c220000000100000000da"
+SETTINGS = FaultSettings(seed=1, lose_reply=0.002)
 
 
 @pytest.mark.parametrize(

@@ -52,7 +52,9 @@ def test_a_run_with_too_little_activity_is_rejected(name):
 
 def test_the_first_and_the_worst_violation_are_reported():
     report = CheckReport()
-    assert (report.worst, report.violations, report.ok) == (None, 0, True)
+    assert report.worst is None
+    assert report.violations == 0
+    assert report.ok is True
     report.add(Invariant.BOUNDED, "a", "some", weight=5, times=3)
     report.add(Invariant.CONSERVED, "b", "first", weight=1)
     report.add(Invariant.CONSERVED, "c", "worst", weight=7)
@@ -62,11 +64,9 @@ def test_the_first_and_the_worst_violation_are_reported():
     assert str(report.worst) == "C c: worst"
     plain = report.to_json()
     assert plain["findings"]["C"] == {"first": "C b: first", "worst": "C c: worst"}
-    assert (plain["by_invariant"]["C"], plain["by_invariant"]["B"], plain["by_invariant"]["A"]) == (
-        3,
-        3,
-        0,
-    )
+    assert plain["by_invariant"]["C"] == 3
+    assert plain["by_invariant"]["B"] == 3
+    assert plain["by_invariant"]["A"] == 0
 
 
 def test_a_report_is_printed_as_readable_text():

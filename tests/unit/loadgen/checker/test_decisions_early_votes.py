@@ -26,9 +26,19 @@ def test_a_stored_vote_must_follow_begun(services, stages, earliest_ms, early_ms
         services=[SimpleNamespace(name="stock", raytx_kind=ServiceKind.SERIALIZABLE)],
         sagas=[SimpleNamespace(name="order", steps=[], prepares=prepares)],
     )
-    found, report = Transactions(), CheckReport()
+    found = Transactions()
+    report = CheckReport()
     flow = None if stages is None else FlowFacts(stages, commits={"take"})
-    found.by_id[TXN] = Logged(TXN, "key", "order", "key", 150, Decision.COMMIT, 200, flow=flow)
+    found.by_id[TXN] = Logged(
+        TXN,
+        "key",
+        "order",
+        "key",
+        begun_ms=150,
+        decision=Decision.COMMIT,
+        decided_ms=200,
+        flow=flow,
+    )
     times = {"prepared_ms": earliest_ms - early_ms, "finished_ms": 200}
     row = SimpleNamespace(transaction=TXN, step="take", state="COMMITTED", **times)
     DecisionCheck(found, 0, app, report, 0).row("stock", row)

@@ -216,9 +216,11 @@ def back_in_time(reads):
     of_inventory = [
         at for at, read in enumerate(reads) if read.service == "inventory" and read.books
     ]
-    old, new = of_inventory[0], of_inventory[-1]
+    old = of_inventory[0]
+    new = of_inventory[-1]
     reads[old].books, reads[new].books = reads[new].books, reads[old].books
-    reads[old].held, reads[new].held = {}, {}
+    reads[old].held = {}
+    reads[new].held = {}
 
 
 def torn_snapshot(reads):

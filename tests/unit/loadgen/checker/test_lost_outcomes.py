@@ -17,7 +17,16 @@ DECIDED_MS = {"kept": 110, "decided again": 350, "waited": 390}
 def settle(*losses):
     operations = [
         RecordedOperation(
-            "driver", ClientCall.SUBMIT, key, "order", {}, 1, Answer.COMMITTED, key, "", ended_ms
+            "driver",
+            ClientCall.SUBMIT,
+            key,
+            "order",
+            {},
+            invoked_ms=1,
+            outcome=Answer.COMMITTED,
+            transaction=key,
+            code="",
+            ended_ms=ended_ms,
         )
         for key, ended_ms in ENDED_MS.items()
     ]

@@ -70,4 +70,5 @@ def test_a_snapshot_of_the_ordinary_shop_shows_only_commits(original, on_hand, r
     run.history.snapshots.append(SnapshotRead(0, 0, began_us=0, sequence=sequence, answers=answers))
     report = run.check()
     assert set(report.findings) == (set() if fits else {Invariant.SERIAL})
-    assert (report.counts["serial_snapshots"], report.counts["serial_replays"]) == (1, 1)
+    assert report.counts["serial_snapshots"] == 1
+    assert report.counts["serial_replays"] == 1

@@ -27,7 +27,8 @@ def test_each_row_is_an_arrival_timed_from_the_first_row(tmp_path):
     path = trace(tmp_path, "time\n10.5\n11\n11\n14.5\n")
     found = read_arrivals(path)
     assert seconds(found) == [0.0, 0.5, 0.5, 4.0]
-    assert (found.duration_s, found.rate_per_s) == (4.0, 1.0)
+    assert found.duration_s == 4.0
+    assert found.rate_per_s == 1.0
     assert found.expected >= 4
 
 
@@ -47,11 +48,9 @@ def test_a_column_of_counts_spreads_arrivals_over_their_interval(tmp_path):
     )
     found = read_arrivals(path, seed=4)
     times = seconds(found)
-    assert (
-        len([t for t in times if t < 60]),
-        len([t for t in times if 120 <= t < 180]),
-        len(times),
-    ) == (3, 5, 8)
+    assert len([t for t in times if t < 60]) == 3
+    assert len([t for t in times if 120 <= t < 180]) == 5
+    assert len(times) == 8
     # The last interval is as long as the previous one.
     assert found.duration_s == 180.0
     assert (
@@ -68,7 +67,8 @@ def test_a_trace_keeps_its_shape_at_another_duration_or_rate(tmp_path):
     )
     found = read_arrivals(path, rate_per_s=400.0, duration_s=10.0)
     times = seconds(found)
-    assert (found.duration_s, found.rate_per_s) == (10.0, 400.0)
+    assert found.duration_s == 10.0
+    assert found.rate_per_s == 400.0
     assert 3_900 < len(times) < 4_100
     assert len(times) <= found.expected
     assert 0.0 <= times[0] < times[-1] < 10.0
@@ -161,4 +161,5 @@ def test_the_options_are_parsed_into_an_arrival_schedule(tmp_path):
     assert parse_arrivals(None, 5.0, 1) is None
     assert parse_arrivals(50.0, None, 3, warm_up_s=2.0) == Arrivals(50.0, 12.0, 3)
     found = parse_arrivals(None, 5.0, 1, warm_up_s=1.0, trace=path)
-    assert (found.duration_s, found.rate_per_s) == (6.0, 0.5)
+    assert found.duration_s == 6.0
+    assert found.rate_per_s == 0.5

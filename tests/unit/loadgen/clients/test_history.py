@@ -14,7 +14,8 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 
 class Done:
     def __init__(self, outcome=None, error=None):
-        self._outcome, self._error = outcome, error
+        self._outcome = outcome
+        self._error = error
 
     def outcome(self, timeout_s=None):
         if self._error is not None:
@@ -35,13 +36,11 @@ def test_operations_are_closed_by_their_reported_outcomes(path):
         writer.unknown(writer.invoke("d", call=ClientCall.LOOKUP), "E_PENDING")
         writer.invoke("e")
     a, b, c, d, e = read_history([path]).operations
-    assert (a.process, a.call, a.key, a.saga, a.asked) == (
-        "driver",
-        ClientCall.SUBMIT,
-        "a",
-        "place_order",
-        {"amount_minor": 5},
-    )
+    assert a.process == "driver"
+    assert a.call == ClientCall.SUBMIT
+    assert a.key == "a"
+    assert a.saga == "place_order"
+    assert a.asked == {"amount_minor": 5}
     assert [(one.outcome, one.transaction, one.code) for one in (a, b, c, d, e)] == [
         (Answer.COMMITTED, "t1", ""),
         (Answer.ABORTED, "t2", "OUT_OF_STOCK"),
@@ -71,7 +70,8 @@ def test_the_outcome_of_a_handle_completes_its_recorded_operation(path, handle, 
     with HistoryWriter(path, "driver") as writer:
         writer.done(writer.invoke("k"), handle)
     (operation,) = read_history([path]).operations
-    assert (operation.outcome, operation.code) == (answer, code)
+    assert operation.outcome == answer
+    assert operation.code == code
 
 
 def test_reads_and_notes_are_kept(path):
@@ -86,11 +86,9 @@ def test_reads_and_notes_are_kept(path):
         writer.note("measured", values={"rss_bytes": 7})
     history = read_history([path])
     (read,) = history.reads
-    assert (read.service, read.held, read.books) == (
-        "inventory",
-        {"t": {"A": 2}},
-        {"A": {"on_hand": 5}},
-    )
+    assert read.service == "inventory"
+    assert read.held == {"t": {"A": 2}}
+    assert read.books == {"A": {"on_hand": 5}}
     assert read.phases == {"o1": "", "o2": "RESERVED"}
     assert [note.about for note in history.noted("killed")] == ["shard-0"]
     assert history.noted("measured")[0].values == {"rss_bytes": 7}
@@ -108,8 +106,10 @@ def test_a_torn_last_line_counts_as_unknown_and_the_next_process_can_append(path
         writer.ok(writer.invoke("b"), "t2")
     a, b = read_history([path]).operations
     # The last byte is only the newline.
-    assert (a.key, a.outcome) == ("a", Answer.COMMITTED if cut == 1 else Answer.UNKNOWN)
-    assert (b.process, b.outcome) == ("second", Answer.COMMITTED)
+    assert a.key == "a"
+    assert a.outcome == (Answer.COMMITTED if cut == 1 else Answer.UNKNOWN)
+    assert b.process == "second"
+    assert b.outcome == Answer.COMMITTED
 
 
 def test_a_process_that_did_not_close_its_file_counts_as_killed(path, tmp_path):

@@ -77,7 +77,8 @@ def test_a_driver_with_a_recorded_client_writes_a_history(tmp_path):
         ).run()
     found = {}
     for one in read_history([tmp_path / "h"]).operations:
-        assert (one.saga, one.asked) == ("place_order", {"amount_minor": 7})
+        assert one.saga == "place_order"
+        assert one.asked == {"amount_minor": 7}
         found.setdefault(one.key, []).append((one.outcome, one.transaction or one.code))
     assert found == {
         "fine": [(Answer.COMMITTED, "t1")],

@@ -20,7 +20,8 @@ ROW = SimpleNamespace(
 
 class Snapshot:
     def __init__(self, failure=None):
-        self.failure, self.closed = failure, False
+        self.failure = failure
+        self.closed = False
 
     def held(self):
         if self.failure is not None:
@@ -38,7 +39,8 @@ class Inventory:
     """Opens the scripted snapshots in turn, then signals that all were read."""
 
     def __init__(self, *snapshots):
-        self.snapshots, self.all_seen = list(snapshots), threading.Event()
+        self.snapshots = list(snapshots)
+        self.all_seen = threading.Event()
 
     def reader(self, snapshot):
         snapshot.close()
@@ -68,7 +70,9 @@ def test_holds_are_recorded_and_every_snapshot_is_released(tmp_path):
     history = watch(tmp_path, Inventory(*snapshots))
     assert len(history.reads) == 2
     for read in history.reads:
-        assert (read.service, read.held, read.phases) == ("inventory", {"t": {"A": 3}}, {"o": HELD})
+        assert read.service == "inventory"
+        assert read.held == {"t": {"A": 3}}
+        assert read.phases == {"o": HELD}
         assert read.books == {
             "A": {"on_hand": 5, "held": 3, "sold": 0, "returned": 0, "received": 5}
         }

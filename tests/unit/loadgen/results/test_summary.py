@@ -67,14 +67,13 @@ def test_the_json_has_the_documented_names_and_units():
         "units": 90,
         "amount_minor": 12_345,
     }
-    assert (plain["committed"], plain["aborted"], plain["unknown"], plain["rejected"]) == (
-        7,
-        3,
-        0,
-        0,
-    )
+    assert plain["committed"] == 7
+    assert plain["aborted"] == 3
+    assert plain["unknown"] == 0
+    assert plain["rejected"] == 0
     assert plain["aborted_by_code"] == {"OUT_OF_STOCK": 2, "E_TIMEOUT": 1}
-    assert (plain["wall_s"], plain["orders_per_s"]) == (2.0, 5.0)
+    assert plain["wall_s"] == 2.0
+    assert plain["orders_per_s"] == 5.0
     assert plain["cpu_us_per_order"] == {
         "client": 100.0,
         "log": 50.0,
@@ -85,7 +84,9 @@ def test_the_json_has_the_documented_names_and_units():
     assert plain["latency_ms"]["max"] == pytest.approx(100.0, rel=0.01)
     assert list(plain["latency_ms"]) == ["p50", "p90", "p99", "p999", "max"]
     assert plain["audit"]["ok"] is True
-    assert (plain["restarts"], plain["wrong_outcomes"], plain["seed"]) == (1, [], 1)
+    assert plain["restarts"] == 1
+    assert plain["wrong_outcomes"] == []
+    assert plain["seed"] == 1
     assert plain["history"]["ok"] is True
     assert "rows" not in plain
     assert "returns" not in plain
@@ -122,11 +123,9 @@ def test_returns_and_rows_are_reported_separately():
     made.tally.by_saga[RETURN_ITEMS].add(Answer.COMMITTED, "", 3)
     plain = made.to_json()
     assert plain["committed"] == 7
-    assert (
-        plain["returns"]["placed"],
-        plain["returns"]["committed"],
-        plain["returns"]["skipped"],
-    ) == (3, 3, 2)
+    assert plain["returns"]["placed"] == 3
+    assert plain["returns"]["committed"] == 3
+    assert plain["returns"]["skipped"] == 2
     assert plain["returns"]["unmatched_lines"] == 4
     assert plain["rows"]["skipped"] == {"credit_note": 1}
 
@@ -158,7 +157,8 @@ def test_a_run_that_ended_within_its_warm_up_has_measured_nothing_and_says_so():
 def test_wrong_outcomes_are_reported():
     plain = summary(check=wrong()).to_json()
     assert plain["wrong_outcomes"] == ["K key: told COMMITTED, the log says ABORTED"]
-    assert (plain["wrong_outcomes_count"], plain["history"]["by_invariant"]["K"]) == (1, 1)
+    assert plain["wrong_outcomes_count"] == 1
+    assert plain["history"]["by_invariant"]["K"] == 1
 
 
 def test_latencies_that_are_lower_bounds_are_counted_and_named():

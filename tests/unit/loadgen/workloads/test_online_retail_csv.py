@@ -45,9 +45,12 @@ def test_lines_of_one_invoice_form_one_order_even_if_they_are_not_adjacent(tmp_p
     assert len(trace.baskets) == 2
     assert trace.baskets[0].invoice == "536365"
     assert trace.baskets[0].lines == [Line("85123A", 6, 255), Line("71053", 1, 339)]
-    assert (trace.baskets[0].customer, trace.baskets[0].country) == ("17850", "United Kingdom")
+    assert trace.baskets[0].customer == "17850"
+    assert trace.baskets[0].country == "United Kingdom"
     demand = demand_of(trace.baskets, 2)
-    assert (demand.lines, demand.units, demand.amount_minor) == (3, 13, 6 * 255 + 6 * 255 + 339)
+    assert demand.lines == 3
+    assert demand.units == 13
+    assert demand.amount_minor == 6 * 255 + 6 * 255 + 339
 
 
 def test_codes_are_folded_to_upper_case_and_a_sku_on_several_lines_is_summed(tmp_path):
@@ -175,6 +178,8 @@ def test_credit_notes_keep_their_position_and_omit_items_that_cannot_be_returned
         )
     )
     (note,) = trace.credit_notes
-    assert (note.invoice, note.customer, note.after) == ("C536379", "17850", 1)
+    assert note.invoice == "C536379"
+    assert note.customer == "17850"
+    assert note.after == 1
     assert note.lines == [Line("85123A", 2, 255)]
     assert trace.skipped == {Skipped.CREDIT_NOTE: 2}

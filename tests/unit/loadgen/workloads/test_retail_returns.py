@@ -27,7 +27,7 @@ def test_a_return_matches_the_latest_suitable_earlier_sale():
     found = match_returns(
         baskets(("17850", [MUG]), ("17850", [MUG]), ("17850", [MUG])), [note(2, back(3))]
     )
-    assert found.matched == [Return("C1", 2, 1, (back(3),))]
+    assert found.matched == [Return("C1", after=2, order=1, lines=(back(3),))]
     assert found.unmatched_lines == 0
 
 
@@ -48,7 +48,8 @@ def test_customer_price_and_quantity_must_match():
         note(1, back(5)),
     ]
     found = match_returns(sold, other)
-    assert (list(found.matched), found.unmatched_lines) == ([], 3)
+    assert list(found.matched) == []
+    assert found.unmatched_lines == 3
 
 
 def test_a_later_sale_does_not_count():
@@ -60,4 +61,7 @@ def test_a_credit_note_for_two_orders_gives_a_return_for_each():
     tray = Line("23407", 2, 995)
     sold = baskets(("17850", [MUG]), ("17850", [tray, tray]))
     found = match_returns(sold, [note(2, back(1), tray, tray)])
-    assert found.matched == [Return("C1", 2, 0, (back(1),)), Return("C1", 2, 1, (tray, tray))]
+    assert found.matched == [
+        Return("C1", after=2, order=0, lines=(back(1),)),
+        Return("C1", after=2, order=1, lines=(tray, tray)),
+    ]

@@ -19,7 +19,8 @@ from raytx.loadgen.workloads.workload import (
 )
 from raytx.orchestrator.errors import DefiniteError
 
-MUG, TRAY = Line("22423", 4, 1_275), Line("23407", 2, 995)
+MUG = Line("22423", 4, 1_275)
+TRAY = Line("23407", 2, 995)
 
 
 def baskets(orders: int = 3) -> Baskets:
@@ -47,7 +48,7 @@ def test_each_run_has_a_unique_token_without_digits():
 
 
 def test_every_input_fits_the_sagas():
-    load = workload(5, returns=[Return("C1", 1, 0, (TRAY,))])
+    load = workload(5, returns=[Return("C1", after=1, order=0, lines=(TRAY,))])
     for number in range(load.orders + load.returns):
         work = load.work(number)
         app.saga(work.saga).encode_input(work.input)
@@ -57,11 +58,9 @@ def test_every_input_fits_the_sagas():
 
 def test_the_amount_is_the_sum_of_the_lines():
     work = workload().work(1)
-    assert (work.saga, work.key, work.input["order_id"]) == (
-        PLACE_ORDER,
-        "run-536366-0",
-        "run-536366-0",
-    )
+    assert work.saga == PLACE_ORDER
+    assert work.key == "run-536366-0"
+    assert work.input["order_id"] == "run-536366-0"
     assert work.input["amount_minor"] == 8 * 1_275 + 2 * 995
     assert len(work.input["lines"]) == 3
 
@@ -80,7 +79,13 @@ def test_a_longer_run_repeats_orders_with_new_ids_and_needs_more_stock():
 
 
 def test_a_shorter_run_uses_only_the_first_orders():
-    load = workload(2, returns=[Return("C1", 1, 0, (TRAY,)), Return("C2", 3, 0, (TRAY,))])
+    load = workload(
+        2,
+        returns=[
+            Return("C1", after=1, order=0, lines=(TRAY,)),
+            Return("C2", after=3, order=0, lines=(TRAY,)),
+        ],
+    )
     assert load.demand.lines == 6
     assert load.returns == 1
 
@@ -120,7 +125,13 @@ def test_a_workload_without_orders_is_refused():
 
 
 def test_a_return_is_placed_at_its_position_once_its_order_has_committed():
-    load = workload(6, returns=[Return("C1", 1, 0, (TRAY,)), Return("C2", 3, 2, (MUG,))])
+    load = workload(
+        6,
+        returns=[
+            Return("C1", after=1, order=0, lines=(TRAY,)),
+            Return("C2", after=3, order=2, lines=(MUG,)),
+        ],
+    )
     assert drain(OrderFeed(load)) == [
         "run-536365-0",
         "run-C1-536365-0",
@@ -136,25 +147,33 @@ def test_a_return_is_placed_at_its_position_once_its_order_has_committed():
 
 
 def test_a_return_waits_for_the_outcome_of_its_order():
-    load = workload(3, returns=[Return("C1", 1, 0, (TRAY,))])
+    load = workload(3, returns=[Return("C1", after=1, order=0, lines=(TRAY,))])
     feed = OrderFeed(load)
     assert [feed.take().key for _ in range(3)] == ["run-536365-0", "run-536366-0", "run-536367-0"]
     assert feed.take() is None
     feed.settle(0, Answer.COMMITTED, "")
     work = feed.take()
-    assert (work.saga, work.number, work.input["order_id"]) == (RETURN_ITEMS, 3, "run-536365-0")
+    assert work.saga == RETURN_ITEMS
+    assert work.number == 3
+    assert work.input["order_id"] == "run-536365-0"
 
 
 @pytest.mark.parametrize("answer", [Answer.ABORTED, Answer.REJECTED, Answer.UNKNOWN])
 def test_a_return_of_an_order_that_did_not_commit_is_skipped(answer):
-    load = workload(3, returns=[Return("C1", 1, 0, (TRAY,)), Return("C2", 3, 0, (TRAY,))])
+    load = workload(
+        3,
+        returns=[
+            Return("C1", after=1, order=0, lines=(TRAY,)),
+            Return("C2", after=3, order=0, lines=(TRAY,)),
+        ],
+    )
     feed = OrderFeed(load)
     drain(feed, answer)
     assert feed.skipped == 2
 
 
 def test_a_feeds_memory_grows_with_placed_orders_rather_than_planned_orders():
-    feed = OrderFeed(workload(10**15, returns=[Return("C1", 1, 0, (TRAY,))]))
+    feed = OrderFeed(workload(10**15, returns=[Return("C1", after=1, order=0, lines=(TRAY,))]))
     for _ in range(10):
         work = feed.take()
         feed.settle(work.number, Answer.COMMITTED, "")
@@ -166,7 +185,8 @@ def test_an_aborted_opening_transaction_is_retried_under_a_new_key():
     first = feed.take()
     feed.settle(first.number, Answer.ABORTED, "SIMULATED_DECLINE")
     second = feed.take()
-    assert (first.key, second.key) == ("run-books-0-0", "run-books-0-1")
+    assert first.key == "run-books-0-0"
+    assert second.key == "run-books-0-1"
     feed.settle(second.number, Answer.COMMITTED, "")
     assert feed.take() is None
 

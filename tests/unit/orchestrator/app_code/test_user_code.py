@@ -86,7 +86,8 @@ def test_the_description_names_the_last_line_of_the_apps_code(call, where, told)
 
 
 def test_the_app_may_be_an_installed_package():
-    own, libraries = user_code._OWN, "/venv/lib/python3.11/site-packages/"
+    own = user_code._OWN
+    libraries = "/venv/lib/python3.11/site-packages/"
     files = [
         f"{own}runner.py",
         f"{libraries}shop/orders.py",

@@ -126,7 +126,8 @@ async def test_clients_bind_to_the_handlers_event_loop_even_after_asyncio_run(
 async def test_handlers_get_a_separate_event_loop_if_the_app_runs_its_loop_in_a_thread(write_app):
     write_app(module="asyncio.get_event_loop()")
     loop, _ = found_by(load)
-    own, thread = threading.Thread(target=loop.run_forever), CallThread("calls")
+    own = threading.Thread(target=loop.run_forever)
+    thread = CallThread("calls")
     own.start()
     try:
         await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(asyncio.sleep(0), loop))

@@ -72,7 +72,8 @@ def test_a_year_that_is_not_passed_declares_no_edition():
         edition = 2027
 
     for app in (Conference([], []), with_fakes(Conference([], []))):
-        assert (app.edition, rules_of(app)) == (2027, rules_of(App([], [])))
+        assert app.edition == 2027
+        assert rules_of(app) == rules_of(App([], []))
 
 
 @pytest.mark.parametrize("kind", [MixinFirst, WithFields, type("Plain", (App,), {})])

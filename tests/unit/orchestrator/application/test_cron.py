@@ -101,11 +101,10 @@ def test_every_tick_of_version_0_1_keeps_its_time(cron: str, zone: str) -> None:
     ],
 )
 def test_ticks_that_meet_when_the_clocks_go_forward_stay_distinct(cron: str, times) -> None:
-    schedule, gap_ms = (
-        schedule_of(cron, "Europe/London"),
-        in_ms(datetime(2030, 3, 31, 1, tzinfo=UTC)),
-    )
-    after_ms, found = gap_ms - 3_600_000, []
+    schedule = schedule_of(cron, "Europe/London")
+    gap_ms = in_ms(datetime(2030, 3, 31, 1, tzinfo=UTC))
+    after_ms = gap_ms - 3_600_000
+    found = []
     # Continue from each tick, as a restarted shard would.
     while (after_ms := next(schedule.ticks_after(after_ms))) < gap_ms + 3_600_000:
         local = Cron.of_rule(schedule.rule).local_time(after_ms)

@@ -72,7 +72,8 @@ def test_an_invalid_value_is_named(field, value, words):
     ],
 )
 def test_only_the_edition_refuses_an_ignored_setting(mode, base, attribute, value):
-    services, name = [type("Own", (base,), {attribute: value})()], "till.ignored_setting"
+    services = [type("Own", (base,), {attribute: value})()]
+    name = "till.ignored_setting"
     if mode is not EditionMode.STRICT:
         assert App(services, [], **mode.options(name)).services == services
         return
@@ -91,5 +92,7 @@ def test_two_apps_share_a_service_but_not_its_rules():
 def test_copies_keep_the_edition_and_the_exceptions_that_still_apply():
     app = App([till], [flow], edition=2027, allow=["till.unstored_change", "sell.caught_mistake"])
     for one in (copy(app), replace(app, opening=[]), with_fakes(app, FakeTill())):
-        assert (one.edition, list(one.allow)) == (2027, app.allow)
-    assert (in_memory(app).edition, in_memory(app).allow) == (2027, ["sell.caught_mistake"])
+        assert one.edition == 2027
+        assert list(one.allow) == app.allow
+    assert in_memory(app).edition == 2027
+    assert in_memory(app).allow == ["sell.caught_mistake"]

@@ -125,9 +125,12 @@ class ChainBench:
         flow = Flow(name="flow", input=Program, run=interpret, services=[*self.services.values()])
         self._sagas = {(one.name, one.version): one for one in (flow, *sagas)}
         self.log = LogStore(MemoryLogTables(Journal("log"), "run"), "run", 10**9)
-        self.now_ms, self._sequence = NOW_MS, 0
+        self.now_ms = NOW_MS
+        self._sequence = 0
         self._engines = {name: MemoryEngine() for name in self.services}
-        self.stores, self.runners, self.unappended = {}, {}, []
+        self.stores = {}
+        self.runners = {}
+        self.unappended = []
         self.on_command: Callable[[Command], None] = lambda _: None
         self.is_log_slow = False
         for name in self.services:
@@ -139,7 +142,8 @@ class ChainBench:
         self.ids: dict[str, str] = {}
         self.sent: list[tuple[str, Command]] = []
         self.appends: list[list[Decided]] = []
-        self.outcomes, self.events = {}, []
+        self.outcomes = {}
+        self.events = []
         self._held: list[tuple[str, Command]] = []
 
     @property
@@ -148,9 +152,11 @@ class ChainBench:
 
     def restart(self, name: str) -> None:
         """Start a service afresh, which loses its carried votes."""
-        service, store = self.services[name], Store(self._engines[name].open_service())
+        service = self.services[name]
+        store = Store(self._engines[name].open_service())
         kind = SerializableRunner if service.raytx_kind.locks else BatchRunner
-        self.stores[name], self.runners[name] = store, kind(name, service.bound, store)
+        self.runners[name] = kind(name, service.bound, store)
+        self.stores[name] = store
         if service.raytx_kind.locks:
             redo = self.log.redo(RedoRequest(name, store.tables.epoch))
             retention = Retention(redo.watermark_ms, frozenset(redo.exempt))
@@ -162,13 +168,29 @@ class ChainBench:
         self.run(self._start_shard(external={(external, "run")}))
 
     def retry(self, key: str) -> None:
-        request = ActRequest(0, ActKind.RETRY, self.ids[key], "operator", "", self.now_ms)
+        request = ActRequest(
+            number=0,
+            kind=ActKind.RETRY,
+            transaction=self.ids[key],
+            who="operator",
+            reason="",
+            at_ms=self.now_ms,
+        )
         self.run(self.core.act(ReplyTo("operator", 0), request, self.now_ms))
 
     def submit(self, saga: str = "flow", **programs: list[str]) -> None:
         """Submit programs by key, in one batch."""
         requests = [
-            (ReplyTo(key, 0), SubmitRequest(0, key, saga, encode_plain({"steps": steps}), 0))
+            (
+                ReplyTo(key, 0),
+                SubmitRequest(
+                    number=0,
+                    key=key,
+                    saga=saga,
+                    input=encode_plain({"steps": steps}),
+                    duration_ms=0,
+                ),
+            )
             for key, steps in programs.items()
         ]
         effects = self.core.submit(requests, self.now_ms)
@@ -179,18 +201,22 @@ class ChainBench:
         self.holds = lambda command: (command.transaction, command.step) == (self.ids[key], step)
 
     def release(self) -> None:
-        effects, self.holds = Effects(), lambda _: False
+        effects = Effects()
+        self.holds = lambda _: False
         for service, command in self._held:
             effects.commands[service].append(command)
         self._held = []
         self.run(effects)
 
     def let_log_catch_up(self) -> None:
-        records, self.unappended, self.is_log_slow = self.unappended, [], False
+        records = self.unappended
+        self.unappended = []
+        self.is_log_slow = False
         self.run(self._append(records))
 
     def cancel(self, key: str) -> None:
-        self.holds, self._held = lambda _: False, []
+        self.holds = lambda _: False
+        self._held = []
         self.run(self.core.cancel(ReplyTo(key, 0), key, "", self.now_ms))
 
     def wait(self, ms: int) -> None:
@@ -221,7 +247,8 @@ class ChainBench:
             following = Effects()
             is_urgent = effects.needs_append or len(effects.records) > len(effects.early)
             if self.unappended and is_urgent and not self.is_log_slow:
-                records, self.unappended = self.unappended, []
+                records = self.unappended
+                self.unappended = []
                 following = self._append(records)
             for service, commands in effects.commands.items():
                 following.include(self._serve(service, commands))
@@ -230,7 +257,15 @@ class ChainBench:
     def _start_shard(self, **more) -> Effects:
         self.core = Coordinator(self._sagas, open_max=4_096, serializable=self.serializable, **more)
         taken = self.log.take(
-            TakeRequest(1, 0, "first", [*range(PARTITIONS)], 1, "run"), self.now_ms
+            TakeRequest(
+                schema=1,
+                shard=0,
+                incarnation="first",
+                partitions=[*range(PARTITIONS)],
+                pid=1,
+                deployment_run="run",
+            ),
+            self.now_ms,
         )
         doubted = [replace(one, predates_loss=True) for one in taken.open]
         return self.core.take_partitions(dict(enumerate(taken.epochs)), doubted, self.now_ms)
@@ -241,7 +276,8 @@ class ChainBench:
             self.on_command(command)
         self._held += [(service, one) for one in commands if self.holds(one)]
         works = [Work(one, "shard") for one in commands if not self.holds(one)]
-        runner, found = self.runners[service], Effects()
+        runner = self.runners[service]
+        found = Effects()
         replies = [one.reply for one in runner.run(works, Retention(), self.now_ms)]
         found.include(self.core.receive([r for r in replies if not self.loses(r)], self.now_ms))
         if isinstance(runner, SerializableRunner):
@@ -256,11 +292,14 @@ class ChainBench:
         )
 
     def store_in_log(self, records: list) -> list:
-        stale, self._sequence = {self.ids[key] for key in self.stale}, self._sequence + 1
+        stale = {self.ids[key] for key in self.stale}
+        self._sequence = self._sequence + 1
         batch = [
             EpochRecord(self.core.epochs[partition_of(r.transaction)] - (r.transaction in stale), r)
             for r in records
         ]
-        request = AppendRequest(1, 0, "first", self._sequence, batch)
+        request = AppendRequest(
+            schema=1, shard=0, incarnation="first", sequence=self._sequence, records=batch
+        )
         (reply,) = self.log.append([request], self.now_ms)
         return reply.results

@@ -14,6 +14,7 @@ def down(
     """Run two healthy seconds, then several in which a service fails."""
     world = Deployment()
     world.run(2, saga)
-    world.ill, world.answer_ill = {service}, answer
+    world.ill = {service}
+    world.answer_ill = answer
     world.run(seconds, saga)
     return world

@@ -58,9 +58,9 @@ def stored_transaction(
         more.pop("saga", "sample"),
         more.pop("version", 1),
         more.pop("input", encode_plain({})),
-        900,
-        90_000,
-        30_000,
+        began_ms=900,
+        deadline_ms=90_000,
+        duration_ms=30_000,
     )
     if decision is None:
         return StoredTransaction(begun, TransactionState.PREPARING, **more)
@@ -69,7 +69,10 @@ def stored_transaction(
         (TransactionState.ABORTING, TransactionState.ABORTED),
     )
     decided = Decided(
-        begun.transaction, decision, 950, "" if decision is Decision.COMMIT else "E_TIMEOUT"
+        begun.transaction,
+        decision,
+        at_ms=950,
+        code="" if decision is Decision.COMMIT else "E_TIMEOUT",
     )
     return StoredTransaction(begun, states[decision][ended], decided, **more)
 

@@ -93,7 +93,8 @@ class Deployment:
             self.sent.append(Counter())
             self.begun.append(Counter())
             self.told.append(Counter())
-        effects, self.pending = self.pending, Effects()
+        effects = self.pending
+        self.pending = Effects()
         self.now_ms += TURN_MS
         for service, commands in effects.commands.items():
             self.sent[-1][service] += len(commands)

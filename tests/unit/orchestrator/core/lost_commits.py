@@ -9,7 +9,8 @@ from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench
 def lose_commits(bench: FlowBench, days_ago: int = 0) -> FlowBench:
     bench.now_ms += 1_000
     tables = MemoryLogTables(Journal("log", bench.log.tables._journal.entries), "run")
-    tables.loss_epoch, tables.loss_ms = max(bench.core.epochs.values()) + 1, bench.now_ms
+    tables.loss_epoch = max(bench.core.epochs.values()) + 1
+    tables.loss_ms = bench.now_ms
     bench.now_ms += days_ago * DAY_MS
     bench.log = LogStore(tables, "run", 7 * DAY_MS)
     bench.sent.clear()

@@ -19,5 +19,15 @@ def act(
     reason: str = "why",
 ) -> Effects:
     return bench.core.act(
-        OPERATOR, ActRequest(9, kind, transaction, who, reason, NOW_MS, step), bench.now_ms
+        OPERATOR,
+        ActRequest(
+            number=9,
+            kind=kind,
+            transaction=transaction,
+            who=who,
+            reason=reason,
+            at_ms=NOW_MS,
+            step=step,
+        ),
+        bench.now_ms,
     )

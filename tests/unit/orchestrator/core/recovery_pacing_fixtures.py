@@ -44,7 +44,17 @@ def stored(
     number: int, *, decided: Decision | None = None, deadline_ms: int = NOW_MS + DURATION_MS, **more
 ):
     identity = make_id(NOW_MS - 10_000 + number % 5_000, 5, 1, number)
-    begun = Begun(identity, f"k{number}", b"", "sample", 1, INPUT, NOW_MS, deadline_ms, DURATION_MS)
+    begun = Begun(
+        identity,
+        f"k{number}",
+        fingerprint=b"",
+        saga="sample",
+        version=1,
+        input=INPUT,
+        began_ms=NOW_MS,
+        deadline_ms=deadline_ms,
+        duration_ms=DURATION_MS,
+    )
     if decided is None:
         return StoredTransaction(begun, TransactionState.PREPARING, **more)
     state = TransactionState.COMMITTING if decided is Decision.COMMIT else TransactionState.ABORTING
@@ -70,7 +80,9 @@ class RecoveryBench:
         self.pending = self.core.take_partitions({5: 2}, open_, self.now_ms)
 
     def turn(self) -> None:
-        effects, self.pending, self.now_ms = self.pending, Effects(), self.now_ms + INTERVAL_MS
+        effects = self.pending
+        self.pending = Effects()
+        self.now_ms = self.now_ms + INTERVAL_MS
         commands = [
             command for service in effects.commands for command in effects.commands[service]
         ]

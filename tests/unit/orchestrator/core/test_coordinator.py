@@ -69,7 +69,8 @@ def refusal(core: Coordinator, effects: Effects):
 def test_bad_submits_are_refused_with_nothing_logged(request_, code: str) -> None:
     core = core_of()
     outcome = refusal(core, submit(core, **request_))
-    assert (outcome.status, outcome.code) == (OutcomeStatus.REJECTED, code)
+    assert outcome.status == OutcomeStatus.REJECTED
+    assert outcome.code == code
     assert core.open_count == 0
 
 
@@ -127,7 +128,8 @@ def test_a_builder_that_raises_aborts_before_the_decision() -> None:
     core = core_of(saga(steps=[Step(name="a", service="s", request=_boom, compensation="undo")]))
     (begun,) = submit(core).records
     (decided,) = core.appended([(begun, AppendResult(AppendStatus.STORED))], 1_001).records
-    assert (decided.decision, decided.code) == (Decision.ABORT, "E_BUILDER_FAILED")
+    assert decided.decision == Decision.ABORT
+    assert decided.code == "E_BUILDER_FAILED"
 
 
 def test_a_submit_for_another_shards_partition_is_asked_to_retry() -> None:
@@ -143,11 +145,11 @@ def stored(number: int, **more) -> StoredTransaction:
         f"q{number}",
         b"x",
         "sample",
-        1,
-        encode_plain({}),
-        900,
-        90_000,
-        30_000,
+        version=1,
+        input=encode_plain({}),
+        began_ms=900,
+        deadline_ms=90_000,
+        duration_ms=30_000,
     )
     return StoredTransaction(begun, TransactionState.PREPARING, **more)
 
@@ -164,7 +166,8 @@ def test_suspects_are_tried_one_at_a_time_and_harmless_suspects_continue(occurre
     )
     assert {c.transaction for c in effects.commands["s"]} == {stored(3).begun.transaction}
     (mark,) = effects.records
-    assert (mark.transaction, mark.code) == (stored(1).begun.transaction, "E_SUSPECT")
+    assert mark.transaction == stored(1).begun.transaction
+    assert mark.code == "E_SUSPECT"
     effects = done(effects, core)
     assert [c.transaction for c in effects.commands["s"]] == [stored(1).begun.transaction]
     # The suspect survived its trial.
@@ -185,7 +188,7 @@ def test_a_suspect_is_not_resumed_before_its_mark_is_durable() -> None:
 
 def test_a_suspect_whose_shard_crashed_during_its_trial_stays_quarantined(occurred) -> None:
     core = core_of(quarantine_after=2)
-    mark = Parked(stored(1).begun.transaction, "", "E_SUSPECT", "", 1)
+    mark = Parked(stored(1).begun.transaction, step="", code="E_SUSPECT", message="", at_ms=1)
     effects = core.take_partitions({5: 2}, [stored(1, recoveries=1, parked=[mark])], 1_000)
     assert not effects.commands
     assert [getattr(r, "code", "") for r in effects.records] == ["E_QUARANTINED", "E_QUARANTINED"]
@@ -202,26 +205,27 @@ def test_a_repeat_of_an_accepted_submit_is_never_refused() -> None:
     submit(core, key="another")
     # The shard is full, but the log may already know the key.
     (lookup,) = submit(core).lookups
-    request = SubmitRequest(1, "k", "sample", encode_plain({}), 0)
+    request = SubmitRequest(number=1, key="k", saga="sample", input=encode_plain({}), duration_ms=0)
     begun = Begun(
         make_id(900, 5, 1, 1),
         "k",
         fingerprint_of("sample", request.input),
         "sample",
-        1,
-        request.input,
-        1,
-        2,
-        3,
+        version=1,
+        input=request.input,
+        began_ms=1,
+        deadline_ms=2,
+        duration_ms=3,
     )
     ended = StoredTransaction(
         begun,
         TransactionState.ABORTED,
-        Decided(begun.transaction, Decision.ABORT, 5, "OUT_OF_STOCK"),
-        6,
+        Decided(begun.transaction, Decision.ABORT, at_ms=5, code="OUT_OF_STOCK"),
+        ended_ms=6,
     )
     ((_, outcome),) = core.loaded(lookup, ended, 1_000).outcomes
-    assert (outcome.status, outcome.code) == (OutcomeStatus.ABORTED, "OUT_OF_STOCK")
+    assert outcome.status == OutcomeStatus.ABORTED
+    assert outcome.code == "OUT_OF_STOCK"
 
 
 def test_a_key_conflict_for_one_caller_does_not_affect_the_other_callers() -> None:
@@ -230,12 +234,22 @@ def test_a_key_conflict_for_one_caller_does_not_affect_the_other_callers() -> No
     submit(core, number=2)
     core.lookup(ReplyTo("client", 3), "k", "", 1_000)
     mine = fingerprint_of("sample", encode_plain({}))
-    begun = Begun(make_id(900, 5, 1, 1), "k", mine, "sample", 1, encode_plain({}), 1, 2, 3)
+    begun = Begun(
+        make_id(900, 5, 1, 1),
+        "k",
+        mine,
+        "sample",
+        version=1,
+        input=encode_plain({}),
+        began_ms=1,
+        deadline_ms=2,
+        duration_ms=3,
+    )
     ended = StoredTransaction(
         begun,
         TransactionState.ABORTED,
-        Decided(begun.transaction, Decision.ABORT, 5, "OUT_OF_STOCK"),
-        6,
+        Decided(begun.transaction, Decision.ABORT, at_ms=5, code="OUT_OF_STOCK"),
+        ended_ms=6,
     )
     effects = core.appended([(rival, AppendResult(AppendStatus.CONFLICT, stored=ended))], 1_001)
     assert [outcome.code for _, outcome in effects.outcomes] == [
@@ -262,14 +276,14 @@ def test_a_parked_perform_is_retried_after_a_restart() -> None:
     core = core_of(
         saga(steps=[Step(name="a", service="s", request=lambda _: {}, compensation="undo"), tell])
     )
-    mark = Parked(stored(1).begun.transaction, "t", "E_SERVICE_UNAVAILABLE", "", 1)
+    mark = Parked(stored(1).begun.transaction, "t", "E_SERVICE_UNAVAILABLE", message="", at_ms=1)
     decided = Decided(stored(1).begun.transaction, Decision.COMMIT, 5)
     open_ = msgspec.structs.replace(
         stored(1), state=TransactionState.COMMITTING, decided=decided, parked=[mark]
     )
     effects = core.take_partitions({5: 2}, [open_], 1_000)
     (commit,) = effects.commands["s"]
-    ack = Reply(commit.transaction, "a", Kind.COMMIT, 1, Status.ACK)
+    ack = Reply(commit.transaction, "a", Kind.COMMIT, attempt=1, status=Status.ACK)
     (perform,) = core.receive([ack], 1_001).commands["t"]
     assert perform.kind is Kind.PERFORM
 
@@ -297,7 +311,14 @@ def test_a_commit_that_is_parked_does_not_keep_its_caller_waiting() -> None:
         1_000,
     )
     assert not core.lookup(WAITER, "q1", "", 1_001).outcomes
-    violation = Reply(decided.transaction, "a", Kind.COMMIT, 1, Status.VIOLATION, "E_VIOLATION")
+    violation = Reply(
+        decided.transaction,
+        "a",
+        Kind.COMMIT,
+        attempt=1,
+        status=Status.VIOLATION,
+        code="E_VIOLATION",
+    )
     ((_, outcome),) = core.receive([violation], 1_002).outcomes
     assert outcome.status is OutcomeStatus.COMMITTED
 
@@ -315,7 +336,15 @@ def test_a_cancel_does_not_end_a_transaction_whose_saga_is_not_deployed() -> Non
 def test_a_saga_that_is_not_deployed_is_parked_not_dropped(occurred) -> None:
     core = core_of()
     begun = Begun(
-        make_id(900, 5, 1, 1), "q", b"x", "sample", 99, encode_plain({}), 900, 90_000, 30_000
+        make_id(900, 5, 1, 1),
+        "q",
+        b"x",
+        "sample",
+        version=99,
+        input=encode_plain({}),
+        began_ms=900,
+        deadline_ms=90_000,
+        duration_ms=30_000,
     )
     effects = core.take_partitions(
         {5: 2}, [StoredTransaction(begun, TransactionState.PREPARING)], 1_000
@@ -335,7 +364,9 @@ def test_cancel_of_an_unknown_id_is_looked_up_and_writes_nothing() -> None:
 
 def test_ids_contain_time_partition_epoch_and_counter() -> None:
     made = make_id(1_700_000_000_000, 200, 17, 42)
-    assert (began_ms_of(made), partition_of(made), epoch_of(made)) == (1_700_000_000_000, 200, 17)
+    assert began_ms_of(made) == 1_700_000_000_000
+    assert partition_of(made) == 200
+    assert epoch_of(made) == 17
     assert is_id(made)
     assert not is_id(made.upper().replace("0", "G"))
     assert make_id(1, 2, 3, 4) < make_id(2, 0, 0, 0)
@@ -346,7 +377,17 @@ def test_ids_contain_time_partition_epoch_and_counter() -> None:
 def test_every_entry_of_the_transition_table_gives_the_expected_state(
     state: TransactionState, event: StateEvent
 ) -> None:
-    begun = Begun(make_id(1, 2, 1, 1), "k", b"", "sample", 1, b"", 1, 2, 3)
+    begun = Begun(
+        make_id(1, 2, 1, 1),
+        "k",
+        fingerprint=b"",
+        saga="sample",
+        version=1,
+        input=b"",
+        began_ms=1,
+        deadline_ms=2,
+        duration_ms=3,
+    )
     txn = opened(begun, saga())
     txn.state = state
     if (state, event) in TRANSITIONS:
@@ -373,13 +414,15 @@ def test_a_rollback_that_keeps_failing_is_parked_and_repeated(occurred) -> None:
             ]
         )
     )
-    decided = Decided(stored(1).begun.transaction, Decision.ABORT, 5, "OUT_OF_STOCK")
+    decided = Decided(stored(1).begun.transaction, Decision.ABORT, at_ms=5, code="OUT_OF_STOCK")
     effects = core.take_partitions(
         {5: 2},
         [msgspec.structs.replace(stored(1), state=TransactionState.ABORTING, decided=decided)],
         1_000,
     )
-    now_ms, asked, parked = 1_000, [], []
+    now_ms = 1_000
+    asked = []
+    parked = []
     while len(asked) < 20:
         parked += [record for record in effects.records if isinstance(record, Parked)]
         commands = effects.commands.get("s", [])
@@ -394,11 +437,12 @@ def test_a_rollback_that_keeps_failing_is_parked_and_repeated(occurred) -> None:
         now_ms = core.next_due_ms
         effects = core.tick(now_ms)
     (mark,) = parked
-    assert (mark.step, mark.code) == ("a", "E_SERVICE_ERROR")
+    assert mark.step == "a"
+    assert mark.code == "E_SERVICE_ERROR"
     assert [later - sooner for sooner, later in pairwise(asked)][2:] == [7_000] * 17
     assert core.open_count == 1
     ended = core.receive(
-        [Reply(decided.transaction, "a", Kind.ROLLBACK, 99, Status.ACK)], now_ms
+        [Reply(decided.transaction, "a", Kind.ROLLBACK, attempt=99, status=Status.ACK)], now_ms
     ).records
     assert [type(record).__name__ for record in ended] == ["Parked", "Ended"]
     occurred("failing_compensation")

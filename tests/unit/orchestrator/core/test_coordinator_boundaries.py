@@ -41,7 +41,9 @@ def test_the_delay_after_an_overload_grows_with_the_open_transactions() -> None:
 def test_recovery_resumes_more_only_when_others_have_ended_or_stalled(monkeypatch) -> None:
     monkeypatch.setattr(recovery, "ACTIVE_MAX", 3)
     monkeypatch.setattr(recovery, "BATCH_MAX", 2)
-    queue, undecided, ended = RecoveryQueue(), SimpleNamespace(decided=None), {1}
+    queue = RecoveryQueue()
+    undecided = SimpleNamespace(decided=None)
+    ended = {1}
     queue.add(
         SimpleNamespace(txn=SimpleNamespace(deadline_ms=ms), stored=undecided)
         for ms in range(9, -1, -1)
@@ -58,7 +60,9 @@ def test_recovery_resumes_more_only_when_others_have_ended_or_stalled(monkeypatc
 
 def test_a_wait_is_recorded_after_a_second_and_a_new_reason_after_a_minute() -> None:
     bench = CoreBench(saga(deadline_ms=10**6))
-    (prepare,), began_ms, recorded = commands(bench.begun()), bench.now_ms, []
+    (prepare,) = commands(bench.begun())
+    began_ms = bench.now_ms
+    recorded = []
     for ms in (0, RECORD_AFTER_MS, *(RECORD_AFTER_MS + RECORD_EVERY_MS + n for n in (-1, 0))):
         bench.now_ms = began_ms + ms
         recorded += bench.reply(prepare, Status.NOT_YET, message=str(ms)).records

@@ -15,7 +15,17 @@ OTHER = ReplyTo("other", 2)
 def test_a_submit_is_refused_at_once_and_its_key_is_free_again() -> None:
     core = core_of()
     (record,) = submit(core).records
-    core.submit([(OTHER, SubmitRequest(2, "k", "sample", encode_plain({}), 0))], 1_000)
+    core.submit(
+        [
+            (
+                OTHER,
+                SubmitRequest(
+                    number=2, key="k", saga="sample", input=encode_plain({}), duration_ms=0
+                ),
+            )
+        ],
+        1_000,
+    )
     effects = core.appended([(record, FULL)], 1_001)
     told = {caller: (outcome.status, outcome.code) for caller, outcome in effects.outcomes}
     assert told == {

@@ -37,14 +37,13 @@ def draining(lease_ms: int = 1_000) -> CoreBench:
 def test_a_new_submit_is_refused_unless_the_log_knows_its_key() -> None:
     bench = draining()
     effects = bench.submit(1, "new")
-    assert (effects.records, effects.outcomes) == ([], [])
+    assert effects.records == []
+    assert effects.outcomes == []
     (lookup,) = effects.lookups
     (refusal,) = outcomes(bench.core.loaded(lookup, None, bench.now_ms))
-    assert (refusal.status, refusal.code, refusal.retry_after_ms) == (
-        OutcomeStatus.REJECTED,
-        "E_DRAINING",
-        1_000,
-    )
+    assert refusal.status == OutcomeStatus.REJECTED
+    assert refusal.code == "E_DRAINING"
+    assert refusal.retry_after_ms == 1_000
 
 
 def test_a_repeated_submit_is_answered() -> None:
@@ -78,21 +77,28 @@ def test_a_drain_ends_when_its_lease_expires() -> None:
 
 def test_the_client_raises_an_error_with_a_retry_delay() -> None:
     message = OutcomeMessage(
-        1, "", OutcomeStatus.REJECTED, [], "E_DRAINING", "about to stop", retry_after_ms=1_000
+        number=1,
+        transaction="",
+        status=OutcomeStatus.REJECTED,
+        results=[],
+        code="E_DRAINING",
+        message="about to stop",
+        retry_after_ms=1_000,
     )
     outcome, error = from_message(message, "k")
     assert outcome is None
     assert isinstance(error, RefusedForNowError)
     copied = pickle.loads(pickle.dumps(error))
-    assert (copied.code, copied.message, copied.retry_after_ms) == (
-        "E_DRAINING",
-        "about to stop",
-        1_000,
-    )
+    assert copied.code == "E_DRAINING"
+    assert copied.message == "about to stop"
+    assert copied.retry_after_ms == 1_000
 
 
 def test_the_child_of_a_subflow_is_admitted() -> None:
-    bench, call = draining(), SubflowCall("0" * 32, "open", is_undo=False, number=1)
-    request = SubmitRequest(1, "child", "sample", encode_plain({}), 0, called_by=call)
+    bench = draining()
+    call = SubflowCall("0" * 32, "open", is_undo=False, number=1)
+    request = SubmitRequest(
+        number=1, key="child", saga="sample", input=encode_plain({}), duration_ms=0, called_by=call
+    )
     (record,) = bench.core.submit([(ReplyTo("subflow", 1), request)], bench.now_ms).records
     assert record.called_by.transaction == call.transaction

@@ -56,7 +56,8 @@ from unit.orchestrator.core.coordinator_bench import (
     stored_transaction,
 )
 
-SECOND, THIRD = ReplyTo("client", 2), ReplyTo("other", 3)
+SECOND = ReplyTo("client", 2)
+THIRD = ReplyTo("other", 3)
 
 
 def bound(
@@ -83,11 +84,11 @@ def test_a_key_bound_to_another_transaction_gets_that_transactions_outcome() -> 
             "q1",
             fingerprint_of("sample", encode_plain({})),
             "sample",
-            1,
-            begun.input,
-            1,
-            2,
-            3,
+            version=1,
+            input=begun.input,
+            began_ms=1,
+            deadline_ms=2,
+            duration_ms=3,
         ),
         TransactionState.ABORTED,
         ended.decided,
@@ -132,7 +133,8 @@ def test_after_a_fenced_append_all_callers_are_asked_to_retry() -> None:
     assert effects.fenced == {partition_of_key("k"), partition_of_key("other key")}
     assert bench.core.open_count == 0
     again = bench.answered((begun, AppendStatus.FENCED), (cancel, AppendStatus.STORED))
-    assert (again.outcomes, again.fenced) == ([], {partition_of_key("k")})
+    assert again.outcomes == []
+    assert again.fenced == {partition_of_key("k")}
 
 
 def test_a_decision_about_a_transaction_unknown_to_the_log_raises_an_alarm() -> None:
@@ -141,12 +143,11 @@ def test_a_decision_about_a_transaction_unknown_to_the_log_raises_an_alarm() -> 
     (decided,) = bench.reply(prepare, Status.YES).records
     effects = bench.core.appended([(decided, AppendResult(AppendStatus.UNKNOWN))], NOW_MS)
     (notice,) = effects.log_events
-    assert (notice.event, notice.level, notice.transaction) == (
-        "unknown_to_log",
-        "CRITICAL",
-        decided.transaction,
-    )
-    assert (effects.outcomes, effects.commands) == ([], {})
+    assert notice.event == "unknown_to_log"
+    assert notice.level == "CRITICAL"
+    assert notice.transaction == decided.transaction
+    assert effects.outcomes == []
+    assert effects.commands == {}
     bench.core.drop_partitions(range(256), NOW_MS)
     assert not bench.stored(Effects(records=[decided])).commands
 
@@ -156,18 +157,14 @@ def test_a_cancel_by_key_binds_an_unknown_key() -> None:
     effects = bench.core.cancel(CALLER, "k", "", NOW_MS)
     (record,) = effects.records
     assert isinstance(record, CancelledKey)
-    assert (record.key, record.at_ms, partition_of(record.transaction)) == (
-        "k",
-        NOW_MS,
-        partition_of_key("k"),
-    )
+    assert record.key == "k"
+    assert record.at_ms == NOW_MS
+    assert partition_of(record.transaction) == partition_of_key("k")
     assert not effects.outcomes
     (outcome,) = outcomes(bench.stored(effects))
-    assert (outcome.status, outcome.code, outcome.transaction) == (
-        OutcomeStatus.ABORTED,
-        "E_CANCELLED",
-        record.transaction,
-    )
+    assert outcome.status == OutcomeStatus.ABORTED
+    assert outcome.code == "E_CANCELLED"
+    assert outcome.transaction == record.transaction
     assert not bench.stored(effects).outcomes
 
 
@@ -240,19 +237,20 @@ def test_an_inquiry_is_answered_after_the_decision_and_not_before() -> None:
     bench.core.drop_partitions([9], NOW_MS)
     # This shard does not own the partition, so its answer has no authority.
     command = bench.core.answer_loaded(strange, stored_transaction(9, Decision.ABORT), 0)
-    assert (command.kind, command.epoch) == (Kind.ROLLBACK, 0)
+    assert command.kind == Kind.ROLLBACK
+    assert command.epoch == 0
 
 
 def test_the_refusal_of_an_unknown_transaction_names_its_id_or_key() -> None:
     bench = CoreBench()
     (by_key,) = bench.core.lookup(CALLER, "q1", "", NOW_MS).lookups
-    assert (by_key.key, by_key.transaction, by_key.subscriber.fingerprint) == ("q1", "", None)
+    assert by_key.key == "q1"
+    assert by_key.transaction == ""
+    assert by_key.subscriber.fingerprint is None
     (outcome,) = outcomes(bench.core.loaded(by_key, None, NOW_MS))
-    assert (outcome.status, outcome.code, outcome.message) == (
-        OutcomeStatus.REJECTED,
-        "E_UNKNOWN",
-        "no key 'q1' in the log",
-    )
+    assert outcome.status == OutcomeStatus.REJECTED
+    assert outcome.code == "E_UNKNOWN"
+    assert outcome.message == "no key 'q1' in the log"
     (by_id,) = bench.core.lookup(CALLER, "", "abc", NOW_MS).lookups
     assert (
         outcomes(bench.core.loaded(by_id, None, NOW_MS))[0].message
@@ -264,13 +262,13 @@ def test_an_overload_names_its_service_and_other_sagas_continue() -> None:
     bench = CoreBench(saga(step("a")), open_max=4)
     first = [bench.begun(number=n, key=f"k{n}") for n in (1, 2)]
     (lookup,) = bench.submit(number=3, key="k3").lookups
-    assert (lookup.key, lookup.transaction, lookup.subscriber.fingerprint) == (
-        "k3",
-        "",
-        fingerprint_of("sample", encode_plain({})),
-    )
+    assert lookup.key == "k3"
+    assert lookup.transaction == ""
+    assert lookup.subscriber.fingerprint == fingerprint_of("sample", encode_plain({}))
     (outcome,) = outcomes(bench.core.loaded(lookup, None, NOW_MS))
-    assert (outcome.code, outcome.service, outcome.retry_after_ms) == ("E_OVERLOADED", "A", 10)
+    assert outcome.code == "E_OVERLOADED"
+    assert outcome.service == "A"
+    assert outcome.retry_after_ms == 10
     assert set(bench.core.overloaded) == {"sample"}
     bench.reply(commands(first[0])[0], Status.YES)
     assert bench.core.overloaded == {}
@@ -282,7 +280,8 @@ def test_ids_follow_the_wall_clock_and_stay_above_the_watermark() -> None:
     seen = [bench.submit(key="a").records[0].transaction]
     bench.core.watermark_ms = 5_000
     seen.append(bench.submit(key="b").records[0].transaction)
-    bench.core.clock_step_ms, bench.core.watermark_ms = -900, 0
+    bench.core.clock_step_ms = -900
+    bench.core.watermark_ms = 0
     seen += [r.transaction for key in ("c", "d") for r in bench.submit(key=key).records]
     assert [int(i[:12], 16) for i in seen] == [1_000, 5_001, 100, 100]
     assert [int(i[22:], 16) for i in seen] == [1, 2, 3, 4]
@@ -294,17 +293,18 @@ def test_the_begun_record_has_the_deadline_and_the_fingerprint() -> None:
         saga(deadline_ms=7_000, business_key=lambda data: "b" * 300 + str(data.amount))
     )
     (begun,) = bench.submit(data={"amount": 4}).records
-    assert (begun.saga, begun.version, begun.key, begun.input) == (
-        "sample",
-        1,
-        "k",
-        encode_plain({"amount": 4}),
-    )
+    assert begun.saga == "sample"
+    assert begun.version == 1
+    assert begun.key == "k"
+    assert begun.input == encode_plain({"amount": 4})
     assert begun.fingerprint == fingerprint_of("sample", encode_plain({"amount": 4}))
-    assert (begun.began_ms, begun.deadline_ms, begun.duration_ms) == (NOW_MS, NOW_MS + 7_000, 7_000)
+    assert begun.began_ms == NOW_MS
+    assert begun.deadline_ms == NOW_MS + 7_000
+    assert begun.duration_ms == 7_000
     assert begun.business_key == "b" * 256
     (begun,) = bench.submit(key="j", duration_ms=50).records
-    assert (begun.deadline_ms, begun.duration_ms) == (NOW_MS + 50, 50)
+    assert begun.deadline_ms == NOW_MS + 50
+    assert begun.duration_ms == 50
 
 
 def test_the_next_due_time_is_that_of_the_earliest_timer() -> None:
@@ -329,7 +329,8 @@ def test_forgetting_a_transaction_keeps_its_key_if_another_transaction_uses_it()
     table.add(first)
     table.add(second)
     table.forget(first)
-    assert (table.find(first.begun.key, ""), table.find("", first.id)) == (second, None)
+    assert table.find(first.begun.key, "") == second
+    assert table.find("", first.id) is None
     table.forget(second)
     table.forget(second)
     assert len(table) == 0
@@ -340,7 +341,8 @@ def test_forgetting_a_transaction_keeps_its_key_if_another_transaction_uses_it()
 
 
 def test_service_limits_count_each_step_once_and_measure_first_attempts() -> None:
-    service_limits, progress = ServiceLimits(SERVICE_LIMITS, [].append), StepProgress(step("a"))
+    service_limits = ServiceLimits(SERVICE_LIMITS, [].append)
+    progress = StepProgress(step("a"))
     policy = progress.step.prepare_retry
 
     def timeout_ms(one: StepProgress, now_ms: int) -> int:
@@ -350,11 +352,9 @@ def test_service_limits_count_each_step_once_and_measure_first_attempts() -> Non
     assert timeout_ms(progress, 1_000) == policy.attempt_timeout_ms
     service_limits.on_send(progress, policy, 2_000)
     a = [("A", "a")]
-    assert (
-        service_limits.find_overload([("Z", "z"), *a], 1, 1, 0).service,
-        service_limits.find_overload(a, 2, 1, 0),
-        progress.first_sent_ms,
-    ) == ("A", None, 1_000)
+    assert service_limits.find_overload([("Z", "z"), *a], 1, 1, 0).service == "A"
+    assert service_limits.find_overload(a, 2, 1, 0) is None
+    assert progress.first_sent_ms == 1_000
     service_limits.on_answer(progress, 1, 5_000)
     assert service_limits.find_overload(a, 1, 1, 0) is None
     progress.stop_awaiting()
@@ -371,7 +371,8 @@ def test_service_limits_count_each_step_once_and_measure_first_attempts() -> Non
 
 def test_only_an_answer_to_the_latest_retry_allows_more_retries() -> None:
     def left(attempt: int) -> int:
-        service_limits, progress = ServiceLimits(SERVICE_LIMITS, [].append), StepProgress(step("a"))
+        service_limits = ServiceLimits(SERVICE_LIMITS, [].append)
+        progress = StepProgress(step("a"))
         while service_limits.may_retry(progress, 0):
             pass
         progress.attempt = 3
@@ -423,7 +424,9 @@ def test_delays_are_random_below_a_limit_that_doubles() -> None:
 
 
 def test_new_transactions_run_the_highest_version() -> None:
-    one, two, other = saga(), saga(version=2), Saga(name="other", input=Input, steps=[step("a")])
+    one = saga()
+    two = saga(version=2)
+    other = Saga(name="other", input=Input, steps=[step("a")])
     assert admission.newest([two, one, other]) == {"sample": two, "other": other}
     assert admission.newest([one, two]) == {"sample": two}
 
@@ -459,14 +462,12 @@ def test_the_retry_delay_grows_with_the_number_of_open_transactions() -> None:
 
 def test_rejections_say_what_to_do() -> None:
     rejected = rejection(CALLER, ErrorCode.OVERLOADED, "full", 30, "A")
-    assert (
-        rejected.number,
-        rejected.status,
-        rejected.code,
-        rejected.message,
-        rejected.service,
-        rejected.retry_after_ms,
-    ) == (1, OutcomeStatus.REJECTED, "E_OVERLOADED", "full", "A", 30)
+    assert rejected.number == 1
+    assert rejected.status == OutcomeStatus.REJECTED
+    assert rejected.code == "E_OVERLOADED"
+    assert rejected.message == "full"
+    assert rejected.service == "A"
+    assert rejected.retry_after_ms == 30
     call = CoreCall()
     effects = call.begin(0, 0)
     call.reject_disk_full(CALLER)
@@ -501,7 +502,8 @@ def test_fingerprints_are_short_and_differ_by_saga_and_input() -> None:
 
 
 def test_effects_of_two_calls_are_joined() -> None:
-    one, two = Effects(), Effects()
+    one = Effects()
+    two = Effects()
     record = Decided("t", Decision.ABORT, 1)
     lookup = Lookup(None, "k", "")  # type: ignore[arg-type]
     for effects in (one, two):
@@ -515,6 +517,8 @@ def test_effects_of_two_calls_are_joined() -> None:
     two.commands["B"].append(one)  # type: ignore[arg-type]
     one.include(two)
     assert one.records == [record, record]
-    assert (len(one.log_events), len(one.outcomes)) == (2, 2)
-    assert (one.fenced, one.lookups) == ({0, 1}, [lookup, lookup])
+    assert len(one.log_events) == 2
+    assert len(one.outcomes) == 2
+    assert one.fenced == {0, 1}
+    assert one.lookups == [lookup, lookup]
     assert {service: len(queue) for service, queue in one.commands.items()} == {"A": 2, "B": 2}

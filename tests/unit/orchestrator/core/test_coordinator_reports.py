@@ -59,11 +59,23 @@ def test_the_event_log_follows_a_step_from_its_retry_to_its_parked_rollback() ->
     where = prepare.transaction, "A", "a"
     failed = bench.reply(prepare, Status.ERROR, "E_BUSY", message="busy")
     assert failed.log_events == [LogEvent("retry", "DEBUG", *where, 1, "E_BUSY", "busy")]
-    assert (bench.tick(500).log_events, [*bench.core.failing_steps]) == ([], [])
+    assert bench.tick(500).log_events == []
+    assert [*bench.core.failing_steps] == []
     timed_out = bench.tick(5_000)
     assert timed_out.log_events == [LogEvent("attempt_timeout", "DEBUG", *where, 2)]
     stray = bench.reply(prepare, Status.NO, "X", step="b", message="odd").log_events
-    assert stray == [LogEvent("unknown_step", "ERROR", where[0], "", "b", 0, "X", "odd")]
+    assert stray == [
+        LogEvent(
+            "unknown_step",
+            "ERROR",
+            where[0],
+            service="",
+            step="b",
+            attempt=0,
+            code="X",
+            message="odd",
+        )
+    ]
     aborted = bench.stored(bench.reply(*commands(timed_out), Status.NO, "SOLD", message="gone"))
     assert aborted.log_events == [LogEvent("aborted", "INFO", *where, 3, "SOLD", "gone")]
     parked = bench.reply(*commands(aborted), Status.ERROR, "E_BUSY", message="busy")
@@ -92,9 +104,11 @@ def test_the_duration_of_each_phase_is_measured() -> None:
         committing = bench.stored(bench.reply(prepare, Status.YES))
         bench.now_ms += ack_ms
         bench.acknowledged(committing)
-    load, counts = bench.core.service_limits.services["A"], bench.core.counts
+    load = bench.core.service_limits.services["A"]
+    counts = bench.core.counts
     label = bench.saga.steps[0].label
-    assert (totals(load.prepared), totals(load.finished)) == ({label: (2, 96)}, {label: (2, 48)})
+    assert totals(load.prepared) == {label: (2, 96)}
+    assert totals(load.finished) == {label: (2, 48)}
     assert totals(counts.decided) == {("sample", ""): (2, 96)}
     assert totals(counts.ended) == {("sample", ""): (2, 48)}
     # Each answer moves the average by an eighth of the difference.
@@ -114,21 +128,27 @@ def test_counts_ignore_a_clock_that_was_ahead_and_limit_the_codes_of_each_saga()
 
 
 def test_histograms_include_their_upper_bounds_and_add_up() -> None:
-    first, second = Histogram((1, 5)), Histogram((1, 5))
+    first = Histogram((1, 5))
+    second = Histogram((1, 5))
     for value in (1, 2, 5, 6):
         first.observe(value)
     second.observe(1)
     first.add(second)
-    assert (first.counts, first.sum) == ([2, 2, 1], 15)
+    assert first.counts == [2, 2, 1]
+    assert first.sum == 15
 
 
 def test_chained_decisions_and_reruns_are_counted() -> None:
     bench = ChainBench()
     bench.submit(**{key: ["left: add a 1"] for key in "abc"})
-    executions, left = bench.core.executions, bench.runners["left"]
-    assert (executions.chains.chained, left.reruns, executions.restarts) == (2, 0, {})
+    executions = bench.core.executions
+    left = bench.runners["left"]
+    assert executions.chains.chained == 2
+    assert left.reruns == 0
+    assert executions.restarts == {}
     bench.submit(d=["left: get z"])
-    assert (executions.chains.chained, executions.waits.total()) == (2, 0)
+    assert executions.chains.chained == 2
+    assert executions.waits.total() == 0
 
 
 def test_an_open_breaker_is_reported_on_the_wall_clock_and_blamed_for_aborts() -> None:
@@ -136,15 +156,21 @@ def test_an_open_breaker_is_reported_on_the_wall_clock_and_blamed_for_aborts() -
     *prepares, late = (commands(bench.begun(key=str(number)))[0] for number in range(30))
     for prepare in prepares:
         bench.reply(prepare, Status.YES)
-    assert bench.core.breakers["B"] == BreakerReport("closed", 0, "", "", 0)
+    assert bench.core.breakers["B"] == BreakerReport(
+        "closed", since_ms=0, cause="", last_error="", retry_after_ms=0
+    )
     while not bench.core.service_limits.open_breakers:
         bench.tick(100)
         bench.reply(late, Status.WORKING)
-    bench.core.clock_step_ms, probe_ms = 7, bench.core.service_limits.retry_after_ms
+    probe_ms = bench.core.service_limits.retry_after_ms
+    bench.core.clock_step_ms = 7
     expected = BreakerReport("open", bench.now_ms + 7, "silent", "no answer", probe_ms)
-    assert (bench.core.breakers["B"], commands(bench.reply(late, Status.YES))) == (expected, [])
+    assert bench.core.breakers["B"] == expected
+    assert commands(bench.reply(late, Status.YES)) == []
     (abort,) = (one for one in bench.tick(20_000).records if one.transaction == late.transaction)
-    assert (abort.code, abort.service, abort.step) == ("E_SERVICE_UNAVAILABLE", "B", "b")
+    assert abort.code == "E_SERVICE_UNAVAILABLE"
+    assert abort.service == "B"
+    assert abort.step == "b"
     assert "E_UNAVAILABLE" in abort.message
 
 
@@ -154,14 +180,17 @@ def test_an_abort_for_holding_locks_names_only_the_services_that_hold_them() -> 
         if prepare.step != "c":
             bench.reply(prepare, Status.YES)
     (abort,) = bench.tick(LOCK_MS_MAX).records
-    assert (abort.code, abort.step, " at A, B for" in abort.message) == ("E_TIMEOUT", "c", True)
+    assert abort.code == "E_TIMEOUT"
+    assert abort.step == "c"
+    assert " at A, B for" in abort.message
 
 
 @pytest.mark.parametrize("phase", ["begun", "committed"])
 def test_transactions_that_fail_together_are_retried_at_different_times(phase: str) -> None:
     slow = RetryPolicy(backoff_ms=500)
     definition = saga(step("a", prepare_retry=slow, finish_retry=slow))
-    bench, counts = CoreBench(definition, open_max=100), []
+    bench = CoreBench(definition, open_max=100)
+    counts = []
     for number in range(8):
         bench.reply(*commands(getattr(bench, phase)(key=str(number))), Status.ERROR, "E_BUSY")
     while sum(counts) < 8:
@@ -175,7 +204,9 @@ def test_a_perform_that_waits_for_a_day_is_parked_with_its_reason() -> None:
     bench.reply(perform, Status.NOT_YET, message="closed")
     perform = commands(bench.tick(DEADLINE_MS_MAX))[-1]
     parked = bench.reply(perform, Status.NOT_YET, message="closed").records[0]
-    assert (parked.step, parked.code, parked.message[-6:]) == ("mail", "E_TIMEOUT", "closed")
+    assert parked.step == "mail"
+    assert parked.code == "E_TIMEOUT"
+    assert parked.message[-6:] == "closed"
 
 
 @pytest.mark.parametrize(
@@ -190,7 +221,9 @@ def test_a_refusal_says_who_paused_what(paused: dict, words: str) -> None:
     bench.core.pause(Pauses(1, [Pause(**paused, who="ann", at_ms=0)]), bench.now_ms)
     (lookup,) = bench.submit().lookups
     refusal = lookup.default
-    assert (refusal.code, refusal.message, refusal.retry_after_ms) == ("E_PAUSED", words, 5_000)
+    assert refusal.code == "E_PAUSED"
+    assert refusal.message == words
+    assert refusal.retry_after_ms == 5_000
 
 
 def test_a_message_that_a_pause_holds_back_does_not_time_out() -> None:
@@ -198,7 +231,8 @@ def test_a_message_that_a_pause_holds_back_does_not_time_out() -> None:
     bench.begun()
     bench.core.pause(Pauses(1, [Pause(saga="", service="A", who="", reason="", at_ms=0)]), 1_000)
     held = bench.tick(5_000)
-    assert (commands(held), held.log_events) == ([], [])
+    assert commands(held) == []
+    assert held.log_events == []
     assert not bench.core.service_limits.services["A"].breaker.has_failures
 
 
@@ -218,17 +252,28 @@ def test_a_resolution_says_what_the_step_counts_as(name: str, fate: str) -> None
     else:
         finishing = bench.committed()
     (command,) = (one for one in commands(finishing) if one.step == name)
-    resolve = ActRequest(1, ActKind.RESOLVE, command.transaction, "ann", "why", 7, name)
+    resolve = ActRequest(
+        number=1,
+        kind=ActKind.RESOLVE,
+        transaction=command.transaction,
+        who="ann",
+        reason="why",
+        at_ms=7,
+        step=name,
+    )
     (early,) = outcomes(bench.core.act(CALLER, resolve, bench.now_ms))
-    assert (early.code, "still being tried" in early.message) == ("E_NOT_RESOLVABLE", True)
+    assert early.code == "E_NOT_RESOLVABLE"
+    assert "still being tried" in early.message
     bench.stored(bench.reply(command, Status.ERROR, "E_BUSY"))
     answer = outcomes(bench.stored(bench.core.act(CALLER, resolve, bench.now_ms)))[0]
-    assert (answer.transaction, answer.attempts) == (command.transaction, 0)
+    assert answer.transaction == command.transaction
+    assert answer.attempts == 0
     assert answer.message.endswith(f" {fate}")
 
 
 def test_lock_waits_are_listed_longest_first_and_counted_once() -> None:
-    bench, lock = CoreBench(serializable={"A"}), LockWait("key", "holder")
+    bench = CoreBench(serializable={"A"})
+    lock = LockWait("key", "holder")
     first, second = (commands(bench.begun(key=key))[0] for key in "ab")
     for prepare in (second, first, second):
         bench.now_ms += 10

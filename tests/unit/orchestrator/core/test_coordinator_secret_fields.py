@@ -39,7 +39,8 @@ LOGIN = Login(pin=SecretStr(CANARY))
 
 def test_a_secret_is_stored_and_reads_back_as_a_secret() -> None:
     plain = decode_plain(encode_plain(LOGIN))
-    assert (plain["pin"], plain["key"]) == (SecretStr(CANARY), SecretBytes(b"\x00\xff"))
+    assert plain["pin"] == SecretStr(CANARY)
+    assert plain["key"] == SecretBytes(b"\x00\xff")
     assert Login.model_validate(plain) == LOGIN
     # The encodings must be equal, so that fingerprints match.
     assert encode_plain(Login.model_validate(plain)) == encode_plain(LOGIN)
@@ -118,7 +119,15 @@ def test_the_text_of_a_validation_error_does_not_contain_the_value(tmp_path: Pat
     create_store(tmp_path / "vault.sqlite", "vault")
     store = Store(SqliteServiceTables(tmp_path / "vault.sqlite", "vault", "run"))
     try:
-        command = Command(make_id(9, 1, 1, 1), "s", Kind.PREPARE, 1, 1, "open", encode_plain(LOGIN))
+        command = Command(
+            make_id(9, 1, 1, 1),
+            "s",
+            Kind.PREPARE,
+            attempt=1,
+            epoch=1,
+            operation="open",
+            request=encode_plain(LOGIN),
+        )
         (outcome,) = BatchRunner("vault", Vault().bound, store).run(
             [Work(command, "shard-0")], Retention(), 1_000
         )

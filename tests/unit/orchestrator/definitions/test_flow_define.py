@@ -43,7 +43,9 @@ class Board(SerializableService):
         return len(state["text"])
 
 
-board, archive, spare = Board("board"), Board("archive"), Board("spare")
+board = Board("board")
+archive = Board("archive")
+spare = Board("spare")
 define = Flow.define(services=[board])
 
 
@@ -77,8 +79,11 @@ def logged(function):
 
 
 def test_the_flow_takes_the_place_of_its_function():
-    assert (write.name, write.input, write.value_type) == ("write", Mark, Mark)
-    assert (write.__name__, write.__doc__) == ("write", "Write on the board.")
+    assert write.name == "write"
+    assert write.input == Mark
+    assert write.value_type == Mark
+    assert write.__name__ == "write"
+    assert write.__doc__ == "Write on the board."
     assert list(inspect.signature(write).parameters) == ["tx", "mark", "times"]
     assert all(map(callable, [copy(lecture), deepcopy(wipe), replace(write, version=2)]))
 
@@ -87,7 +92,9 @@ def test_the_decorator_takes_every_other_argument_of_the_constructor():
     arguments = {field.name for field in fields(Flow) if field.init}
     assert arguments - {"input", "run", "services"} == FlowOptions.__annotations__.keys()
     second = Flow.define(services=[], name="draw", version=2, deadline_ms=5)(write)
-    assert (second.name, second.version, second.deadline_ms) == ("draw", 2, 5)
+    assert second.name == "draw"
+    assert second.version == 2
+    assert second.deadline_ms == 5
     assert not write.has_own_deadline
 
 

@@ -19,7 +19,8 @@ class Stopwatch(TimeLimit):
 
 
 def test_only_the_first_gather_without_a_step_renews_the_limit():
-    limit, used = Stopwatch(), []
+    limit = Stopwatch()
+    used = []
     asked = Asked({}, {}, {}, "key", limit)
     asked.is_running = True
     for _ in range(3):

@@ -35,7 +35,8 @@ class Port:
         self.arrived = asyncio.Event()
         responder = self.responder
         results = await responder.collect("peer", empty=not ops)
-        session_id, sent = responder.session_id("peer"), responder.sent("peer")
+        session_id = responder.session_id("peer")
+        sent = responder.sent("peer")
         return repr((session_id, [tuple(r) for r in results], sent)).encode()
 
 
@@ -43,7 +44,8 @@ class OpChannel(Channel[Op, Op]):
     key = attrgetter("key")
 
     def __init__(self, delivered: list[Op], lost: list[IndefiniteError]) -> None:
-        self._delivered, self._lost = delivered, lost
+        self._delivered = delivered
+        self._lost = lost
 
     def encode(self, operations: list[Op]) -> bytes:
         return repr([tuple(one) for one in operations]).encode()
@@ -74,7 +76,8 @@ def caller_of(
 
 
 async def test_operations_accumulate_while_a_call_is_in_flight() -> None:
-    port, delivered = Port(), []
+    port = Port()
+    delivered = []
     caller = caller_of(port, delivered)
     port.responder.busy = True
     for name in "abc":
@@ -91,7 +94,8 @@ async def test_operations_accumulate_while_a_call_is_in_flight() -> None:
 
 
 async def test_accumulated_operations_are_sent_if_the_current_call_is_slow() -> None:
-    port, delivered = Port(), []
+    port = Port()
+    delivered = []
     caller = caller_of(port, delivered)
     port.responder.busy = True
     caller.send([Op("slow")])
@@ -107,7 +111,8 @@ async def test_operations_do_not_wait_for_a_call_whose_results_have_already_arri
     monkeypatch,
 ) -> None:
     monkeypatch.setattr(batching, "GATHER_S_MIN", 60)
-    port, delivered = Port(), []
+    port = Port()
+    delivered = []
     caller = caller_of(port, delivered, gather_s_max=60)
     port.responder.busy = True
     # This operation stays outstanding, like a step that waits for a lock, so one call is always
@@ -128,7 +133,8 @@ async def test_operations_do_not_wait_for_a_call_whose_results_have_already_arri
 async def test_a_full_batch_is_sent_without_waiting_for_the_current_call(monkeypatch) -> None:
     monkeypatch.setattr(batching, "BATCH_MAX", 2)
     monkeypatch.setattr(batching, "GATHER_S_MIN", 60)
-    port, delivered = Port(), []
+    port = Port()
+    delivered = []
     caller = caller_of(port, delivered, gather_s_max=60)
     port.responder.busy = True
     caller.send([Op("a"), Op("b"), Op("c")])
@@ -172,7 +178,8 @@ async def test_two_full_batches_are_sent_at_once(monkeypatch) -> None:
 
 
 async def test_a_lazy_operation_is_sent_with_others_or_after_a_short_delay() -> None:
-    port, delivered = Port(), []
+    port = Port()
+    delivered = []
     caller = caller_of(port, delivered, finishes=lambda op: op.key.startswith("patient"))
     caller.send([Op("patient-1")])
     await asyncio.sleep(0)
@@ -190,7 +197,8 @@ async def test_a_lazy_operation_is_sent_with_others_or_after_a_short_delay() -> 
 
 async def test_finishing_operations_are_sent_before_new_work(monkeypatch) -> None:
     monkeypatch.setattr(batching, "BATCH_MAX", 3)
-    port, delivered = Port(), []
+    port = Port()
+    delivered = []
     caller = caller_of(port, delivered, finishes=lambda op: op.key.startswith("commit"))
     port.responder.busy = True
     caller.send([Op("a")])
@@ -207,7 +215,8 @@ async def test_finishing_operations_are_sent_before_new_work(monkeypatch) -> Non
 
 async def test_large_operations_are_split_across_several_calls(monkeypatch) -> None:
     monkeypatch.setattr(batching, "BATCH_BYTES_MAX", 10)
-    port, delivered = Port(), []
+    port = Port()
+    delivered = []
     caller = caller_of(port, delivered, size=lambda op: len(op.key))
     caller.send([Op("four"), Op("five5"), Op("x"), Op("longer than a call may be"), Op("y")])
     for carried in (["four", "five5", "x"], ["longer than a call may be"], ["y"]):
@@ -234,7 +243,8 @@ async def test_long_results_are_fetched_in_several_calls(monkeypatch) -> None:
 
 
 async def test_a_newer_call_makes_an_idle_server_answer_the_older_call() -> None:
-    port, delivered = Port(), []
+    port = Port()
+    delivered = []
     caller = caller_of(port, delivered)
     caller.send([Op("slow")])
     await async_until(lambda: len(port.calls) == 1)
@@ -248,7 +258,8 @@ async def test_a_newer_call_makes_an_idle_server_answer_the_older_call() -> None
 
 
 async def test_a_result_of_an_older_attempt_does_not_settle_a_newer_attempt() -> None:
-    port, delivered = Port(), []
+    port = Port()
+    delivered = []
     caller = caller_of(port, delivered)
     caller.send([Op("a", 1)])
     await async_until(lambda: port.calls)
@@ -260,7 +271,9 @@ async def test_a_result_of_an_older_attempt_does_not_settle_a_newer_attempt() ->
 
 
 async def test_after_an_outage_everything_outstanding_is_sent_again() -> None:
-    port, delivered, lost = Port(), [], []
+    port = Port()
+    delivered = []
+    lost = []
     caller = caller_of(port, delivered, lost)
     port.down = True
     caller.send([Op("a"), Op("b")])
@@ -293,7 +306,9 @@ async def test_a_fenced_caller_is_released() -> None:
 
 
 async def test_a_slow_operation_does_not_hold_the_others_back_after_an_outage() -> None:
-    port, delivered, lost = Port(), [], []
+    port = Port()
+    delivered = []
+    lost = []
     caller = caller_of(port, delivered, lost)
     caller.send([Op("slow")])
     await async_until(lambda: port.calls)
@@ -323,11 +338,13 @@ async def test_callers_that_are_gone_are_forgotten(monkeypatch) -> None:
 
 async def test_everything_is_resent_to_a_successor_that_answers() -> None:
     """The predecessor answered the open call and died, so no call has failed."""
-    port, delivered = Port(), []
+    port = Port()
+    delivered = []
     caller = caller_of(port, delivered)
     caller.send([Op("a"), Op("b")])
     await async_until(lambda: port.calls)
-    predecessor, port.responder = port.responder, BatchingServer()
+    predecessor = port.responder
+    port.responder = BatchingServer()
     predecessor.put("peer", [Op("a")])
     await async_until(lambda: len(port.calls) == 3)
     assert port.calls == [[Op("a"), Op("b")], [], [Op("b")]]
@@ -338,11 +355,13 @@ async def test_everything_is_resent_to_a_successor_that_answers() -> None:
 
 
 async def test_earlier_operations_are_resent_when_a_successor_answers_a_new_operation() -> None:
-    port, delivered = Port(), []
+    port = Port()
+    delivered = []
     caller = caller_of(port, delivered)
     caller.send([Op("a"), Op("b")])
     await async_until(lambda: port.calls)
-    predecessor, port.responder = port.responder, BatchingServer()
+    predecessor = port.responder
+    port.responder = BatchingServer()
     caller.send([Op("c")])
     predecessor.put("peer", [Op("a")])
     await async_until(lambda: len(port.calls) == 2)
@@ -353,7 +372,8 @@ async def test_earlier_operations_are_resent_when_a_successor_answers_a_new_oper
 
 
 async def test_everything_is_resent_to_a_server_that_has_forgotten_its_caller(monkeypatch) -> None:
-    port, delivered = Port(), []
+    port = Port()
+    delivered = []
     caller = caller_of(port, delivered)
     caller.send([Op("a"), Op("b")])
     await async_until(lambda: port.calls)
@@ -367,7 +387,9 @@ async def test_everything_is_resent_to_a_server_that_has_forgotten_its_caller(mo
 
 async def test_an_operation_is_resent_if_its_result_went_to_an_abandoned_call(monkeypatch) -> None:
     monkeypatch.setattr(batching, "LONG_POLL_S", 0.01)
-    port, delivered, lost = Port(), [], []
+    port = Port()
+    delivered = []
+    lost = []
     caller = caller_of(port, delivered, lost)
     caller.send([Op("a")])
     await async_until(lambda: port.calls)
@@ -379,12 +401,16 @@ async def test_an_operation_is_resent_if_its_result_went_to_an_abandoned_call(mo
     await async_until(lambda: port.calls.count([Op("a")]) == 2)
     port.responder.put("peer", [Op("a")])
     await async_until(lambda: delivered)
-    assert (delivered, lost, caller.outstanding) == ([Op("a")], [], 0)
+    assert delivered == [Op("a")]
+    assert lost == []
+    assert caller.outstanding == 0
     await caller.close()
 
 
 async def test_a_result_in_an_overtaken_answer_is_not_treated_as_lost() -> None:
-    port, delivered, arrives = Port(), [], asyncio.Event()
+    port = Port()
+    delivered = []
+    arrives = asyncio.Event()
     call = port.call
 
     async def first_is_slow(payload: bytes) -> bytes:

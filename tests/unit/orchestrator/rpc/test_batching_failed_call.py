@@ -45,8 +45,10 @@ async def test_the_operations_of_a_failed_call_go_to_a_successor_that_answers_th
     client.send(["a", "b"])
     _, first = await server.calls.get()
     first.set_exception(IndefiniteError("E_UNREACHABLE", "lost"))
-    (probed, probe), (resent, again) = await server.calls.get(), await server.calls.get()
-    assert (probed, resent) == ("a", "ab")
+    (probed, probe) = await server.calls.get()
+    (resent, again) = await server.calls.get()
+    assert probed == "a"
+    assert resent == "ab"
     again.set_result("predecessor")
     while client._session_id != "predecessor":
         await asyncio.sleep(0)

@@ -8,7 +8,8 @@ from raytx.orchestrator.rpc.deadlines import Deadlines
 
 def expiries(script) -> dict[str, float]:
     """Run `script(add, deadlines)`, and return when each of its futures expired."""
-    names, found = {}, {}
+    names = {}
+    found = {}
 
     async def run() -> None:
         loop = asyncio.get_running_loop()

@@ -18,7 +18,7 @@ from raytx.orchestrator.wire.ids import make_id, partition_of
 from raytx.orchestrator.wire.messages import Command, CommandBatch, Inquiry, Kind
 
 SILENT = IndefiniteError(ErrorCode.UNREACHABLE, "it did not answer")
-NOTHING = CommandBatch(1, "", "", [])
+NOTHING = CommandBatch(schema=1, sender="", incarnation="", commands=[])
 
 
 def inquiry(partition):
@@ -31,7 +31,8 @@ class Deployment:
     def __init__(self, *silent):
         self.silent = set(silent)
         self.calls = []
-        self.at_once = self.under_way = 0
+        self.at_once = 0
+        self.under_way = 0
 
     def port(self, actor, method):
         return SimpleNamespace(call=lambda payload: self.call(actor, method, payload))
@@ -49,8 +50,13 @@ class Deployment:
                 {"shard": payload % 3, "epoch": 1, "incarnation": "first"}
             )
         asked = msgspec.msgpack.decode(payload, type=list[Inquiry])
-        commits = [Command(one.transaction, one.step, Kind.COMMIT, 1, 1, "hold") for one in asked]
-        return msgspec.msgpack.encode(CommandBatch(1, "", "", commits))
+        commits = [
+            Command(one.transaction, one.step, Kind.COMMIT, attempt=1, epoch=1, operation="hold")
+            for one in asked
+        ]
+        return msgspec.msgpack.encode(
+            CommandBatch(schema=1, sender="", incarnation="", commands=commits)
+        )
 
 
 async def asked(deployment, partitions):
@@ -172,7 +178,8 @@ async def test_no_shard_is_asked_for_a_partition_without_an_owner():
 
 
 async def test_wounds_follow_a_partition_to_its_new_owner() -> None:
-    owner, called = {"shard": 0, "epoch": 1}, []
+    owner = {"shard": 0, "epoch": 1}
+    called = []
 
     class Port(NamedTuple):
         actor: str
@@ -180,7 +187,11 @@ async def test_wounds_follow_a_partition_to_its_new_owner() -> None:
 
         async def call(self, _payload):
             called.append(self.actor)
-            answer = owner if self.method == "owner" else CommandBatch(1, "", "", [])
+            answer = (
+                owner
+                if self.method == "owner"
+                else CommandBatch(schema=1, sender="", incarnation="", commands=[])
+            )
             return msgspec.msgpack.encode(answer)
 
     owners = RemoteOwners(Port)
@@ -192,7 +203,8 @@ async def test_wounds_follow_a_partition_to_its_new_owner() -> None:
 
 @pytest.mark.parametrize("old_shard", ["disowns the partition", "is gone"])
 async def test_wounds_reach_a_new_owner_that_has_sent_no_command_yet(old_shard) -> None:
-    owner, called = {"shard": 1, "epoch": 1}, []
+    owner = {"shard": 1, "epoch": 1}
+    called = []
 
     class Port(NamedTuple):
         actor: str
@@ -204,7 +216,9 @@ async def test_wounds_reach_a_new_owner_that_has_sent_no_command_yet(old_shard) 
                 return msgspec.msgpack.encode(owner if self.actor == "log" else NOTHING)
             if old_shard == "is gone":
                 raise SILENT
-            return msgspec.msgpack.encode(CommandBatch(1, "", "", [], is_misdirected=True))
+            return msgspec.msgpack.encode(
+                CommandBatch(schema=1, sender="", incarnation="", commands=[], is_misdirected=True)
+            )
 
     owners = RemoteOwners(Port)
     await owners.ask_holders([inquiry(0)])

@@ -63,19 +63,39 @@ async def test_an_append_leaves_no_reference_cycle(tmp_path: Path) -> None:
     log = TransactionLog(
         LogSpec(str(tmp_path), "raytx-test", "run", Settings(log_level="OFF").pack())
     )
-    await log.take(encode(TakeRequest(1, 0, "first", [7], 1, "run")))
+    await log.take(
+        encode(
+            TakeRequest(
+                schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+            )
+        )
+    )
 
     async def once(number: int) -> None:
         txn = make_id(NOW_MS, 7, 1, number)
         records = [
-            Begun(txn, txn, b"a" * 16, "order", 1, b"input", NOW_MS, NOW_MS + 30_000, 30_000),
+            Begun(
+                txn,
+                txn,
+                b"a" * 16,
+                "order",
+                version=1,
+                input=b"input",
+                began_ms=NOW_MS,
+                deadline_ms=NOW_MS + 30_000,
+                duration_ms=30_000,
+            ),
             Decided(txn, Decision.COMMIT, NOW_MS),
             Ended(txn, NOW_MS),
         ]
         await log.append(
             encode(
                 AppendRequest(
-                    1, 0, "first", number + 1, [EpochRecord(1, record) for record in records]
+                    schema=1,
+                    shard=0,
+                    incarnation="first",
+                    sequence=number + 1,
+                    records=[EpochRecord(1, record) for record in records],
                 )
             )
         )
@@ -96,7 +116,9 @@ async def test_a_service_batch_leaves_no_reference_cycle(tmp_path: Path) -> None
     async def once(number: int) -> None:
         txn = make_id(NOW_MS, 7, 1, number)
         for kind in (Kind.PREPARE, Kind.COMMIT):
-            command = Command(txn, "deposit", kind, 1, 1, "deposit", request)
+            command = Command(
+                txn, "deposit", kind, attempt=1, epoch=1, operation="deposit", request=request
+            )
             (outcome,) = runner.run([Work(command, "shard-0")], Retention(), NOW_MS)
             assert outcome.reply is not None
 
@@ -129,7 +151,8 @@ async def test_an_exchange_leaves_no_reference_cycle() -> None:
 
     class Numbers(Channel[int, int]):
         key = int
-        encode, deliver = msgspec.msgpack.encode, received.extend
+        encode = msgspec.msgpack.encode
+        deliver = received.extend
 
         def decode(self, answer: bytes) -> tuple[str, list[int], int]:
             return "", msgspec.msgpack.decode(answer), 0

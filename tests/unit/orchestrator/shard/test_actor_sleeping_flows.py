@@ -27,7 +27,8 @@ async def reviewed(tx, _) -> None:
 
 
 def test_a_sleeper_keeps_no_span_in_memory_but_still_has_a_complete_trace() -> None:
-    exporter, provider = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
+    exporter = InMemorySpanExporter()
+    provider = TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     bench = FlowBench(reviewed)
     bench.spans = ShardSpans(Tracer(provider))
@@ -50,11 +51,15 @@ def test_a_sleeper_keeps_no_span_in_memory_but_still_has_a_complete_trace() -> N
 async def test_waiting_replies_are_sent_only_to_clients_that_support_them(
     knows_waiting: bool, status: str
 ) -> None:
-    bench, shard = FlowBench(reviewed), Shard.__new__(Shard)
-    shard._state, shard._core, shard._clients = "serving", bench.core, BatchingServer()
+    bench = FlowBench(reviewed)
+    shard = Shard.__new__(Shard)
+    shard._state = "serving"
+    shard._core = bench.core
+    shard._clients = BatchingServer()
     shard._submits = WaitingSubmits(
         lambda batch: shard._clients.put(batch.client, [bench.answers[bench.submit()]])
     )
     answer = await shard.exchange(encode(ClientBatch(1, "c", [], knows_waiting=knows_waiting)))
     (outcome,) = msgspec.msgpack.decode(answer, type=OutcomeBatch).outcomes
-    assert (outcome.number, outcome.status.name) == (1, status)
+    assert outcome.number == 1
+    assert outcome.status.name == status

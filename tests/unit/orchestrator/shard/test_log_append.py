@@ -47,7 +47,17 @@ def decided(number: int) -> Decided:
 
 
 def begun(number: int, payload: bytes = b"") -> Begun:
-    return Begun(txn(number), f"k{number}", b"", "s", 1, payload, 1, 2, 3)
+    return Begun(
+        txn(number),
+        f"k{number}",
+        fingerprint=b"",
+        saga="s",
+        version=1,
+        input=payload,
+        began_ms=1,
+        deadline_ms=2,
+        duration_ms=3,
+    )
 
 
 def appender_of(log: Log, told: list) -> Appender:
@@ -61,7 +71,8 @@ def appender_of(log: Log, told: list) -> Appender:
 
 
 async def test_an_early_begun_waits_for_the_next_record_or_for_a_caller() -> None:
-    log, told = Log(), []
+    log = Log()
+    told = []
     writer = appender_of(log, told)
     writer.add([begun(1)], {begun(1).transaction})
     await asyncio.sleep(0)
@@ -77,7 +88,8 @@ async def test_an_early_begun_waits_for_the_next_record_or_for_a_caller() -> Non
 
 
 async def test_records_that_arrive_during_an_append_are_sent_together() -> None:
-    log, told = Log(), []
+    log = Log()
+    told = []
     log_append = appender_of(log, told)
     log.gate.clear()
     for number in range(4):
@@ -91,8 +103,10 @@ async def test_records_that_arrive_during_an_append_are_sent_together() -> None:
 
 
 async def test_records_are_resent_under_a_new_sequence_number_after_an_unknown_outcome() -> None:
-    log, told = Log(), []
-    log.fail, log.drop = 2, 1
+    log = Log()
+    told = []
+    log.fail = 2
+    log.drop = 1
     log_append = appender_of(log, told)
     log_append.add([decided(1)])
     log_append.add([decided(2)])
@@ -103,7 +117,8 @@ async def test_records_are_resent_under_a_new_sequence_number_after_an_unknown_o
 
 
 async def test_a_lazy_record_waits_a_limited_time_for_other_records() -> None:
-    log, told = Log(), []
+    log = Log()
+    told = []
     log_append = appender_of(log, told)
     log_append.add([Ended(txn(1), 5)])
     await asyncio.sleep(0)
@@ -116,7 +131,8 @@ async def test_a_lazy_record_waits_a_limited_time_for_other_records() -> None:
 
 
 async def test_records_of_a_partition_that_was_dropped_come_back_fenced() -> None:
-    log, told = Log(), []
+    log = Log()
+    told = []
     log_append = appender_of(log, told)
     gone = Decided(txn(1, partition=4), Decision.COMMIT, 5)
     log_append.add([gone, decided(2)])
@@ -129,7 +145,8 @@ async def test_records_of_a_partition_that_was_dropped_come_back_fenced() -> Non
 
 async def test_long_inputs_are_appended_a_few_at_a_time(monkeypatch) -> None:
     monkeypatch.setattr(log_append, "BATCH_BYTES_MAX", 10)
-    log, told = Log(), []
+    log = Log()
+    told = []
     records = [
         begun(1, b"four"),
         decided(9),

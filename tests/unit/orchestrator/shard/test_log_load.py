@@ -14,7 +14,17 @@ from raytx.orchestrator.wire.records import Begun, StoredTransaction, Transactio
 
 def stored(number: int) -> StoredTransaction:
     return StoredTransaction(
-        Begun(make_id(1, 3, 1, number), f"k{number}", b"", "s", 1, b"", 1, 2, 3),
+        Begun(
+            make_id(1, 3, 1, number),
+            f"k{number}",
+            fingerprint=b"",
+            saga="s",
+            version=1,
+            input=b"",
+            began_ms=1,
+            deadline_ms=2,
+            duration_ms=3,
+        ),
         TransactionState.PREPARING,
     )
 
@@ -51,7 +61,8 @@ class Log:
 
 
 async def test_all_pending_loads_are_sent_in_one_call() -> None:
-    log, told = Log(), []
+    log = Log()
+    told = []
     loader = Loader(log, told.extend)
     log.gate.clear()
     loader.add([by_key(1)])
@@ -72,7 +83,8 @@ async def test_all_pending_loads_are_sent_in_one_call() -> None:
 
 
 async def test_a_failed_call_is_retried() -> None:
-    log, told = Log(), []
+    log = Log()
+    told = []
     log.fail = 2
     Loader(log, told.extend).add([by_key(4)])
     await async_until(lambda: told)
@@ -81,7 +93,8 @@ async def test_a_failed_call_is_retried() -> None:
 
 
 async def test_loads_that_do_not_fit_are_returned_to_the_caller() -> None:
-    log, told = Log(), []
+    log = Log()
+    told = []
     log.gate.clear()
     loader = Loader(log, told.extend, waiting_max=3)
     assert not loader.add([by_key(1)])

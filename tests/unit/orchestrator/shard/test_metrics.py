@@ -60,9 +60,11 @@ def test_a_commit_and_an_abort_are_counted_by_outcome_and_code() -> None:
         {"saga": "sample", "outcome": "aborted", "code": "NO_STOCK", "value": 1},
     ]
     (ended,) = series(reported, "end_ms", outcome="committed")
-    assert (ended["count"], ended["sum"]) == (1, 40)
+    assert ended["count"] == 1
+    assert ended["sum"] == 40
     (decided,) = series(reported, "decide_ms", outcome="aborted")
-    assert (decided["count"], decided["sum"]) == (1, 5)
+    assert decided["count"] == 1
+    assert decided["sum"] == 5
     steps = {
         (one["service"], one["step"], one["phase"]): one["count"]
         for one in series(reported, "step_ms")
@@ -87,12 +89,14 @@ def test_decisions_of_an_earlier_incarnation_are_not_counted_again() -> None:
 
 def test_retries_timeouts_and_parkings_are_counted_by_service() -> None:
     policy = RetryPolicy(attempt_timeout_ms=100)
-    bench, meter = CoreBench(saga(step("a", finish_retry=policy))), ShardMeter({})
+    bench = CoreBench(saga(step("a", finish_retry=policy)))
+    meter = ShardMeter({})
     effects = bench.begun()
     (prepare,) = commands(effects)
     noticed(meter, bench.reply(prepare, Status.ERROR, "E_BUSY"))
     (again,) = commands(bench.tick(5_000))
-    noticed(meter, late := bench.tick(5_000))
+    late = bench.tick(5_000)
+    noticed(meter, late)
     (third,) = commands(late)
     assert again.attempt < third.attempt
     (commit,) = commands(bench.stored(bench.reply(third, Status.YES)))
@@ -112,13 +116,12 @@ def test_events_outside_the_core_are_counted_too() -> None:
     reported = figures(CoreBench(), meter)
     assert total(reported, "service_lost", service="A") == 2
     assert total(reported, "rejected", code="E_OVERLOADED") == 1
-    assert (
-        total(reported, "fenced"),
-        total(reported, "restarts"),
-        total(reported, "append_queue"),
-    ) == (1, 2, 3)
+    assert total(reported, "fenced") == 1
+    assert total(reported, "restarts") == 2
+    assert total(reported, "append_queue") == 3
     assert total(reported, "outstanding", service="A") == 7
-    assert (total(reported, "epoch"), total(reported, "partitions")) == (1, 256)
+    assert total(reported, "epoch") == 1
+    assert total(reported, "partitions") == 256
 
 
 def test_connections_that_were_refused_are_counted_by_reason() -> None:
@@ -143,8 +146,6 @@ def test_too_many_distinct_codes_are_counted_together() -> None:
 
 def test_a_recovering_shard_reports_only_its_state() -> None:
     reported = ShardMeter({}).snapshot(None, None, {}, 1)
-    assert (total(reported, "serving"), total(reported, "restarts"), set(reported["metrics"])) == (
-        0,
-        1,
-        {"serving", "restarts"},
-    )
+    assert total(reported, "serving") == 0
+    assert total(reported, "restarts") == 1
+    assert set(reported["metrics"]) == {"serving", "restarts"}

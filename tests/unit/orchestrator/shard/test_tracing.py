@@ -85,7 +85,16 @@ class Life:
 
     def submit(self, traceparent: str = "") -> None:
         requests = self.spans.rooted(
-            [SubmitRequest(1, "k", "order", encode_plain({}), 0, traceparent)]
+            [
+                SubmitRequest(
+                    number=1,
+                    key="k",
+                    saga="order",
+                    input=encode_plain({}),
+                    duration_ms=0,
+                    traceparent=traceparent,
+                )
+            ]
         )
         self.apply(self.core.submit([(ReplyTo("c", r.number), r) for r in requests], 1_000))
 
@@ -118,8 +127,8 @@ class Life:
                 command.attempt,
                 status,
                 code,
-                "",
-                encode_plain({}),
+                message="",
+                result=encode_plain({}),
             )
         ]
         self.spans.received(replies)
@@ -161,7 +170,8 @@ def test_a_commit_is_one_tree_under_the_callers_span(exporter) -> None:
         "tell",
         "order",
     ]
-    root, charge = named(exporter, "order"), named(exporter, "commit charge")
+    root = named(exporter, "order")
+    charge = named(exporter, "commit charge")
     assert root["attributes"] == {
         "raytx.transaction": life.log[0].transaction,
         "raytx.saga": "order",
@@ -359,11 +369,9 @@ def test_the_span_of_an_unanswered_attempt_ends_at_the_next_attempt(exporter) ->
     life.apply(life.core.tick(4_000))
     assert [command.attempt for command in life.sent] == [1, 2]
     (span,) = written(exporter)
-    assert (
-        span["name"],
-        span["attributes"]["raytx.status"],
-        span["attributes"]["raytx.attempt"],
-    ) == ("prepare hold", "UNANSWERED", 1)
+    assert span["name"] == "prepare hold"
+    assert span["attributes"]["raytx.status"] == "UNANSWERED"
+    assert span["attributes"]["raytx.attempt"] == 1
 
 
 def test_the_events_of_a_long_open_span_are_bounded(exporter) -> None:
@@ -385,7 +393,20 @@ def test_the_spans_of_a_transaction_that_never_began_are_dropped(
     life = Life(exporter)
     life.take()
     effects = life.core.submit(
-        [(ReplyTo("c", 1), SubmitRequest(1, "k", "order", encode_plain({}), 0, PARENT))], 1_000
+        [
+            (
+                ReplyTo("c", 1),
+                SubmitRequest(
+                    number=1,
+                    key="k",
+                    saga="order",
+                    input=encode_plain({}),
+                    duration_ms=0,
+                    traceparent=PARENT,
+                ),
+            )
+        ],
+        1_000,
     )
     life.spans.applied(effects)
     assert life.spans.open

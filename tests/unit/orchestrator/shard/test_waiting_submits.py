@@ -14,7 +14,10 @@ from raytx.orchestrator.wire.messages import (
 
 
 def batch(*sagas: str, looks_up: str = "") -> ClientBatch:
-    submits = [SubmitRequest(0, f"key-{saga}", saga, b"", 0) for saga in sagas]
+    submits = [
+        SubmitRequest(number=0, key=f"key-{saga}", saga=saga, input=b"", duration_ms=0)
+        for saga in sagas
+    ]
     lookups = [LookupRequest(0, looks_up, "")] if looks_up else []
     return ClientBatch(SCHEMA_VERSION, "client", submits, lookups=lookups)
 

@@ -68,9 +68,21 @@ class Shard:
     """A shard that appends to the log."""
 
     def __init__(self, store: LogStore, incarnation: str = "first") -> None:
-        self.store, self.incarnation = store, incarnation
-        self.sequence = self.counter = 0
-        self.epoch = store.take(TakeRequest(1, 0, incarnation, [7], 1, "run"), NOW).epochs[0]
+        self.store = store
+        self.incarnation = incarnation
+        self.sequence = 0
+        self.counter = 0
+        self.epoch = store.take(
+            TakeRequest(
+                schema=1,
+                shard=0,
+                incarnation=incarnation,
+                partitions=[7],
+                pid=1,
+                deployment_run="run",
+            ),
+            NOW,
+        ).epochs[0]
 
     def id(self) -> str:
         self.counter += 1
@@ -79,11 +91,11 @@ class Shard:
     def request(self, *records: Record) -> AppendRequest:
         self.sequence += 1
         return AppendRequest(
-            1,
-            0,
-            self.incarnation,
-            self.sequence,
-            [EpochRecord(self.epoch, record) for record in records],
+            schema=1,
+            shard=0,
+            incarnation=self.incarnation,
+            sequence=self.sequence,
+            records=[EpochRecord(self.epoch, record) for record in records],
         )
 
     def append(self, *records: Record, now_ms: int = NOW) -> list[AppendResult]:
@@ -93,7 +105,13 @@ class Shard:
 
 def command(number: int, kind: Kind = Kind.PREPARE) -> Command:
     return Command(
-        make_id(NOW + number, 7, 1, number), "pay", kind, 1, 1, "hold", encode_plain({"n": number})
+        make_id(NOW + number, 7, 1, number),
+        "pay",
+        kind,
+        attempt=1,
+        epoch=1,
+        operation="hold",
+        request=encode_plain({"n": number}),
     )
 
 

@@ -167,7 +167,11 @@ def test_clean_up_removes_only_the_directory_of_a_head(directory, tmp_path):
     precious = tmp_path / "precious"
     precious.mkdir()
     directory.write_record(
-        record_of(owner=ProcessId("another boot", "", 1, 1), own_head=True, temp_dir=str(precious))
+        record_of(
+            owner=ProcessId("another boot", namespace="", pid=1, started=1),
+            own_head=True,
+            temp_dir=str(precious),
+        )
     )
     clean_up(directory)
     assert precious.is_dir()

@@ -8,11 +8,14 @@ from raytx.orchestrator.storage.processes import this_process
 
 
 def test_a_copied_directory_does_not_name_the_processes_of_the_original(tmp_path):
-    (place := DataDirectory(tmp_path / "data")).prepare()
+    place = DataDirectory(tmp_path / "data")
+    place.prepare()
     guarded = Supervision(guardian=this_process())
     place.write_record(new_record(place, "", App([], []), "a:app", Settings(), supervision=guarded))
     copy = DataDirectory(shutil.copytree(place.path, tmp_path / "copy"))
-    assert (copy.running(), copy.record().state, copy.record().app) == (None, "stopped", "a:app")
+    assert copy.running() is None
+    assert copy.record().state == "stopped"
+    assert copy.record().app == "a:app"
     (tmp_path / "link").symlink_to(place.path)
     assert DataDirectory(tmp_path / "link").running()
     moved = DataDirectory(place.path.rename(tmp_path / "moved"))

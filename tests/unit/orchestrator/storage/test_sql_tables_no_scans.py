@@ -92,25 +92,30 @@ def test_the_log_scans_no_large_table(tmp_path: Path, watched: Watched) -> None:
         SqliteLogTables(path, "run", files=watched), "run", 10_000, clock=log.clock
     )
     log.take()
-    ended, held, parked = log.begin("ended"), log.begin("held"), log.begin("parked")
+    ended = log.begin("ended")
+    held = log.begin("held")
+    parked = log.begin("parked")
     log.append(
         decided(ended, COMMIT),
         Ended(ended, NOW),
         decided(parked, COMMIT),
-        Parked(parked, "mail", "E_X", "", NOW),
+        Parked(parked, "mail", "E_X", message="", at_ms=NOW),
     )
     log.append(
         Resolved(parked, "mail", COMMIT, "ann", "sent by hand", NOW), begun(log.id(), "ended")
     )
     log.append(Ended(parked, NOW))
     log.store.register_store("payment", "uuid", 1)
-    log.store.pause(Act("", ActKind.PAUSE, "ann", "", NOW, saga="order"), NOW)
+    log.store.pause(
+        Act(transaction="", kind=ActKind.PAUSE, who="ann", reason="", at_ms=NOW, saga="order"), NOW
+    )
     log.store.close()
     log.store = LogStore(
         SqliteLogTables(path, "run", files=watched), "run", 10_000, clock=log.clock
     )
     reader = LogReader(SqliteLogSnapshot(path, files=watched))
-    assert (reader.open_count(), reader.backlog(NOW).open) == (1, 1)
+    assert reader.open_count() == 1
+    assert reader.backlog(NOW).open == 1
     reader.close()
     # The second transaction waits for its ledger.
     assert [one.begun.transaction for one in log.take("second").open] == [held, parked]
@@ -137,12 +142,12 @@ def test_a_service_scans_no_large_table(tmp_path: Path, watched: Watched) -> Non
         RowState.PREPARED,
         b"f",
         b"r",
-        b"",
-        "",
-        "",
-        1,
-        NOW,
-        0,
+        result=b"",
+        code="",
+        message="",
+        attempts=1,
+        prepared_ms=NOW,
+        finished_ms=0,
     )
     key = (row.transaction, row.step)
     store.begin()

@@ -113,7 +113,8 @@ async def test_slow_syncs_keep_no_unsynced_job_off_the_loop_but_a_slow_handler_d
 
 async def test_jobs_keep_their_order_and_never_overlap(rig: WriterRig) -> None:
     await rig.trusted()
-    gate, done = threading.Event(), []
+    gate = threading.Event()
+    done = []
     run: Callable[..., None] = rig.writer.run
     run(partial(rig.job, "1 in the thread", gate=gate), done.append)
     run(partial(rig.job, "2 on the loop"), done.append, short=True)

@@ -8,7 +8,8 @@ from raytx.orchestrator.wire.statuses import ActorStatus
 
 
 def status_of_a_shard() -> ActorStatus:
-    figures, histogram = MetricsSnapshot(0), Histogram()
+    figures = MetricsSnapshot(0)
+    histogram = Histogram()
     figures.value("transactions", 7, saga="buy", outcome="aborted", code='said "no"\\')
     figures.value("open", 2)
     histogram.observe(4)

@@ -20,7 +20,9 @@ class RecordedLog:
         self.appended: list[str] = []
 
     async def take(self, request: TakeRequest) -> TakeReply:
-        return TakeReply(1, [1] * len(request.partitions), [], 0, 0)
+        return TakeReply(
+            schema=1, epochs=[1] * len(request.partitions), open=[], watermark_ms=0, restarts=0
+        )
 
     async def load(self, keys: list[str], transactions: list[str]) -> list:
         return []

@@ -110,7 +110,8 @@ def test_a_restarted_actor_counts_from_zero() -> None:
 
 
 def test_a_quantile_between_two_readings_excludes_earlier_samples() -> None:
-    before, after = reading(0, 0, took=[5_000] * 100), reading(1, 0, took=[5_000] * 100 + [2] * 10)
+    before = reading(0, 0, took=[5_000] * 100)
+    after = reading(1, 0, took=[5_000] * 100 + [2] * 10)
     assert window(before, after).quantile("decide_ms", 0.99) == pytest.approx(2, abs=0.1)
     assert window(None, after).quantile("decide_ms", 0.5) > 3_000
     assert window(before, before).quantile("decide_ms", 0.5) is None
@@ -160,7 +161,10 @@ async def test_a_counter_is_exported_once() -> None:
         key: amount for key, amount in reported.added.items() if key[0] == "raytx_decide_ms_bucket"
     }
     by_bound = {dict(key[1:])["le"]: amount for key, amount in bucket.items()}
-    assert (by_bound["3"], by_bound["70"], by_bound["3000"], by_bound["+Inf"]) == (1, 2, 3, 3)
+    assert by_bound["3"] == 1
+    assert by_bound["70"] == 2
+    assert by_bound["3000"] == 3
+    assert by_bound["+Inf"] == 3
     # Every other bucket boundary is omitted.
     assert "2" not in by_bound
     assert "1" not in by_bound
@@ -170,7 +174,8 @@ async def test_a_counter_is_exported_once() -> None:
 
 
 async def test_a_gauge_may_fall() -> None:
-    reported, values = RecordingSink(), iter([5, 3])
+    reported = RecordingSink()
+    values = iter([5, 3])
 
     def gather() -> dict:
         figures = MetricsSnapshot(0)

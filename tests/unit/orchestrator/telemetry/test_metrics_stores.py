@@ -37,29 +37,54 @@ async def test_the_log_reports_its_stored_records_and_parked_transactions(tmp_pa
         LogSpec(str(tmp_path), "raytx-test", "run", Settings(log_level="OFF").pack())
     )
     before = msgspec.msgpack.decode(await log.status())["figures"]
-    assert (total(before, "serving"), set(before["metrics"])) == (0, {"serving"})
-    await log.take(encode(TakeRequest(1, 0, "first", [7], 1, "run")))
+    assert total(before, "serving") == 0
+    assert set(before["metrics"]) == {"serving"}
+    await log.take(
+        encode(
+            TakeRequest(
+                schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+            )
+        )
+    )
     txn = make_id(NOW_MS, 7, 1, 1)
     records = [
-        Begun(txn, "k", b"a" * 16, "order", 1, b"input", NOW_MS, NOW_MS + 30_000, 30_000),
+        Begun(
+            txn,
+            "k",
+            b"a" * 16,
+            "order",
+            version=1,
+            input=b"input",
+            began_ms=NOW_MS,
+            deadline_ms=NOW_MS + 30_000,
+            duration_ms=30_000,
+        ),
         Decided(txn, Decision.COMMIT, NOW_MS),
-        Parked(txn, "pay", "E_VIOLATION", "", NOW_MS),
-        Parked(txn, "ship", "E_X", "", NOW_MS),
+        Parked(txn, "pay", "E_VIOLATION", message="", at_ms=NOW_MS),
+        Parked(txn, "ship", "E_X", message="", at_ms=NOW_MS),
     ]
     await log.append(
-        encode(AppendRequest(1, 0, "first", 1, [EpochRecord(1, record) for record in records]))
+        encode(
+            AppendRequest(
+                schema=1,
+                shard=0,
+                incarnation="first",
+                sequence=1,
+                records=[EpochRecord(1, record) for record in records],
+            )
+        )
     )
     found = msgspec.msgpack.decode(await log.status())["figures"]
-    assert (total(found, "serving"), total(found, "log_open"), total(found, "parked")) == (1, 1, 1)
+    assert total(found, "serving") == 1
+    assert total(found, "log_open") == 1
+    assert total(found, "parked") == 1
     assert {one["code"]: one["value"] for one in series(found, "parked_steps")} == {
         "E_VIOLATION": 1,
         "E_X": 1,
     }
-    assert (
-        total(found, "log_appends"),
-        total(found, "log_records"),
-        total(found, "log_commit_records"),
-    ) == (1, 4, 1)
+    assert total(found, "log_appends") == 1
+    assert total(found, "log_records") == 4
+    assert total(found, "log_commit_records") == 1
     # Opening, taking partitions and appending take one commit each.
     assert total(found, "commit_ms") >= 3
     assert total(found, "log_files_bytes") == 5
@@ -68,7 +93,17 @@ async def test_the_log_reports_its_stored_records_and_parked_transactions(tmp_pa
     assert series(reported, "connections_refused") == [{"reason": "oversized", "value": 1}]
     flows = [make_id(NOW_MS, 7, 1, number) for number in (2, 3)]
     records = [one for txn in flows for one in (flow_begun(txn), step(txn), wait(txn, 1))]
-    await log.append(encode(AppendRequest(1, 0, "first", 2, [EpochRecord(1, r) for r in records])))
+    await log.append(
+        encode(
+            AppendRequest(
+                schema=1,
+                shard=0,
+                incarnation="first",
+                sequence=2,
+                records=[EpochRecord(1, r) for r in records],
+            )
+        )
+    )
     reported = msgspec.msgpack.decode(await log.status())["figures"]
     assert series(reported, "sleeping") == [{"saga": "order", "value": 2}]
     log._purging.cancel()
@@ -79,7 +114,8 @@ async def test_the_log_reports_its_stored_records_and_parked_transactions(tmp_pa
 def test_a_service_reports_its_answers_batches_and_rows_in_doubt(tmp_path: Path) -> None:
     path = tmp_path / "payment.sqlite"
     create_store(path, "payment")
-    doubts, meter = InDoubtTracker(1_000), ServiceMeter("payment", {"malformed": 2})
+    doubts = InDoubtTracker(1_000)
+    meter = ServiceMeter("payment", {"malformed": 2})
     assert set(meter.snapshot(None, doubts, 0)["metrics"]) == {"serving", "connections_refused"}
     store = Store(SqliteServiceTables(path, "payment", "run"))
     store.open_rows.add_page([("a", "pay"), ("b", "pay"), ("sleeper", "pay")], 10)
@@ -93,9 +129,12 @@ def test_a_service_reports_its_answers_batches_and_rows_in_doubt(tmp_path: Path)
     assert series(found, "answers") == [
         {"service": "payment", "message": "prepare", "status": "yes", "value": 2}
     ]
-    assert (total(found, "held"), total(found, "in_doubt"), total(found, "pending")) == (3, 1, 3)
+    assert total(found, "held") == 3
+    assert total(found, "in_doubt") == 1
+    assert total(found, "pending") == 3
     (batch,) = series(found, "batch_ms")
-    assert (batch["count"], batch["sum"]) == (1, 250)
+    assert batch["count"] == 1
+    assert batch["sum"] == 250
     # Opening the store takes one commit.
     assert total(found, "commit_ms") == 1
     assert total(found, "database_bytes") == database_bytes(path) > 0
@@ -105,5 +144,7 @@ def test_a_service_reports_its_answers_batches_and_rows_in_doubt(tmp_path: Path)
 
 def test_missing_files_have_size_zero(tmp_path: Path) -> None:
     missing = tmp_path / "missing"
-    assert (database_bytes(missing), directory_bytes(missing), free_bytes(missing)) == (0, 0, 0)
+    assert database_bytes(missing) == 0
+    assert directory_bytes(missing) == 0
+    assert free_bytes(missing) == 0
     assert free_bytes(tmp_path) > 0

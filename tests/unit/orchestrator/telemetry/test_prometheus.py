@@ -66,7 +66,8 @@ def test_only_raytx_metrics_are_kept_from_a_scrape() -> None:
 def test_only_one_deployments_metrics_are_read_from_a_shared_clusters_agents() -> None:
     first = status_of_a_shard()
     second = replace(first, name="shard-1")
-    theirs, silent = to_text([first], "raytx-0badcafe-1"), "# no answer from a node\n"
+    theirs = to_text([first], "raytx-0badcafe-1")
+    silent = "# no answer from a node\n"
     scraped = theirs + to_text([first], NAMESPACE) + silent + to_text([second], NAMESPACE)
     assert of_deployment(scraped, NAMESPACE) == silent + to_text([first, second], NAMESPACE)
     assert of_deployment(theirs, NAMESPACE) == ""

@@ -13,10 +13,13 @@ class ClockMachine:
     """A log and a shard with one wall clock, which is wrong by `error_ms`."""
 
     def __init__(self, log: Log, error_ms: int = 0) -> None:
-        self.log, self.real_ms, self.error_ms = log, NOW, error_ms
+        self.log = log
+        self.real_ms = NOW
+        self.error_ms = error_ms
         # The true end time of each transaction, by key.
         self.ended: dict[str, int] = {}
-        log.retention_ms, log.clock = PERIOD, lambda: self.real_ms
+        log.retention_ms = PERIOD
+        log.clock = lambda: self.real_ms
         self.restart()
 
     @property
@@ -36,7 +39,17 @@ class ClockMachine:
     def commit(self) -> str:
         at_ms = self.wall_ms
         txn = self.log.id(max(at_ms, self.log.store.watermark_ms + 1))
-        begun = Begun(txn, txn, b"", "order", 1, b"", at_ms, at_ms + 1, 1)
+        begun = Begun(
+            txn,
+            txn,
+            fingerprint=b"",
+            saga="order",
+            version=1,
+            input=b"",
+            began_ms=at_ms,
+            deadline_ms=at_ms + 1,
+            duration_ms=1,
+        )
         self.append(begun, Decided(txn, COMMIT, at_ms))
         return txn
 

@@ -25,14 +25,16 @@ if TYPE_CHECKING:
 
 NOW = 1_700_000_000_000
 DAY = 24 * 3_600_000
-COMMIT, ABORT = Decision.COMMIT, Decision.ABORT
+COMMIT = Decision.COMMIT
+ABORT = Decision.ABORT
 
 
 class Log:
     """A store with one shard that numbers its appends."""
 
     def __init__(self, path: Path, retention_ms: int = 7 * DAY) -> None:
-        self.path, self.retention_ms = path, retention_ms
+        self.path = path
+        self.retention_ms = retention_ms
         # Each clock reading is years after the previous one, so that the watermark can rise at
         # once.
         self.clock: Callable[[], int] = itertools.count(0, 1_000 * DAY).__next__
@@ -51,8 +53,19 @@ class Log:
     def take(
         self, incarnation: str = "first", shard: int = 0, run: str = "run", now_ms: int = NOW
     ) -> TakeReply:
-        reply = self.store.take(TakeRequest(1, shard, incarnation, [7, 8], 1, run), now_ms)
-        self.epoch, self.sequence = reply.epochs[0], 0
+        reply = self.store.take(
+            TakeRequest(
+                schema=1,
+                shard=shard,
+                incarnation=incarnation,
+                partitions=[7, 8],
+                pid=1,
+                deployment_run=run,
+            ),
+            now_ms,
+        )
+        self.epoch = reply.epochs[0]
+        self.sequence = 0
         return reply
 
     def id(self, at_ms: int = NOW, epoch: int | None = None) -> str:
@@ -65,7 +78,11 @@ class Log:
         self.sequence += 1
         epoch = self.epoch if epoch is None else epoch
         return AppendRequest(
-            1, 0, incarnation, self.sequence, [EpochRecord(epoch, record) for record in records]
+            schema=1,
+            shard=0,
+            incarnation=incarnation,
+            sequence=self.sequence,
+            records=[EpochRecord(epoch, record) for record in records],
         )
 
     def append(self, *records: Record, now_ms: int = NOW, **where: object) -> list[AppendResult]:
@@ -79,7 +96,18 @@ class Log:
 
 
 def begun(txn: str, key: str, fingerprint: bytes = b"a" * 16) -> Begun:
-    return Begun(txn, key, fingerprint, "order", 1, b"input", NOW, NOW + 30_000, 30_000, "order-1")
+    return Begun(
+        txn,
+        key,
+        fingerprint,
+        "order",
+        version=1,
+        input=b"input",
+        began_ms=NOW,
+        deadline_ms=NOW + 30_000,
+        duration_ms=30_000,
+        business_key="order-1",
+    )
 
 
 def decided(txn: str, decision: Decision, code: str = "") -> Decided:

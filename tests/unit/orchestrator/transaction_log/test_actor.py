@@ -44,7 +44,17 @@ if TYPE_CHECKING:
 
 NOW = 1_700_000_000_000
 TXN = make_id(NOW, 7, 1, 1)
-BEGUN = Begun(TXN, "k", b"a" * 16, "order", 1, b"input", NOW, NOW + 30_000, 30_000)
+BEGUN = Begun(
+    TXN,
+    "k",
+    b"a" * 16,
+    "order",
+    version=1,
+    input=b"input",
+    began_ms=NOW,
+    deadline_ms=NOW + 30_000,
+    duration_ms=30_000,
+)
 
 
 def spec(data_dir: Path) -> LogSpec:
@@ -65,10 +75,24 @@ async def log(tmp_path: Path) -> AsyncIterator[TransactionLog]:
 
 async def begin(log: TransactionLog) -> AppendReply:
     take = msgspec.msgpack.decode(
-        await log.take(encode(TakeRequest(1, 0, "first", [7], 1, "run"))), type=TakeReply
+        await log.take(
+            encode(
+                TakeRequest(
+                    schema=1,
+                    shard=0,
+                    incarnation="first",
+                    partitions=[7],
+                    pid=1,
+                    deployment_run="run",
+                )
+            )
+        ),
+        type=TakeReply,
     )
     assert take.epochs == [1]
-    request = AppendRequest(1, 0, "first", 1, [EpochRecord(1, BEGUN)])
+    request = AppendRequest(
+        schema=1, shard=0, incarnation="first", sequence=1, records=[EpochRecord(1, BEGUN)]
+    )
     return msgspec.msgpack.decode(await log.append(encode(request)), type=AppendReply)
 
 
@@ -81,13 +105,11 @@ async def test_calls_wait_until_the_log_is_serving(log: TransactionLog) -> None:
     assert (await status(log))["state"] == "recovering"
     assert [result.status for result in (await begin(log)).results] == [AppendStatus.STORED]
     found = await status(log)
-    assert (found["role"], found["name"], found["state"], found["epoch"], found["restarts"]) == (
-        "log",
-        "log",
-        "serving",
-        1,
-        0,
-    )
+    assert found["role"] == "log"
+    assert found["name"] == "log"
+    assert found["state"] == "serving"
+    assert found["epoch"] == 1
+    assert found["restarts"] == 0
 
 
 async def test_stored_records_can_be_read(log: TransactionLog) -> None:
@@ -106,16 +128,35 @@ async def test_only_the_id_is_loaded_for_an_undecided_sleeper_on_request(
     log: TransactionLog,
 ) -> None:
     async def load_after(sequence: int, record: Record) -> StoredTransaction | str:
-        await log.append(encode(AppendRequest(1, 0, "first", sequence, [EpochRecord(1, record)])))
+        await log.append(
+            encode(
+                AppendRequest(
+                    schema=1,
+                    shard=0,
+                    incarnation="first",
+                    sequence=sequence,
+                    records=[EpochRecord(1, record)],
+                )
+            )
+        )
         answer = await log.load(encode(LoadRequest([], [TXN], sleepers_by_id=True)))
         (found,) = msgspec.msgpack.decode(answer, type=list[StoredTransaction | str])
         return found
 
-    await log.take(encode(TakeRequest(1, 0, "first", [7], 1, "run")))
+    await log.take(
+        encode(
+            TakeRequest(
+                schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+            )
+        )
+    )
     flow = msgspec.structs.replace(BEGUN, is_flow=True)
     assert (await load_after(1, flow)).begun == flow
-    wait = FlowWait("review", "", NOW, NOW + 1_000)
-    assert await load_after(2, Staged(TXN, 0, NOW, [], [], wait)) == TXN
+    wait = FlowWait("review", item="", since_ms=NOW, until_ms=NOW + 1_000)
+    assert (
+        await load_after(2, Staged(TXN, number=0, at_ms=NOW, answers=[], steps=[], wait=wait))
+        == TXN
+    )
     cancel = Decided(TXN, Decision.ABORT, NOW)
     assert (await load_after(3, cancel)).decided == cancel
 
@@ -123,7 +164,9 @@ async def test_only_the_id_is_loaded_for_an_undecided_sleeper_on_request(
 async def test_appends_wait_for_at_most_one_step_of_a_purge(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    started, gate, limits = threading.Event(), threading.Semaphore(0), []
+    started = threading.Event()
+    gate = threading.Semaphore(0)
+    limits = []
 
     def purge(_store: LogStore, _now_ms: int, limit: int) -> int:
         limits.append(limit)
@@ -178,10 +221,29 @@ async def test_services_report_their_databases(log: TransactionLog) -> None:
 @pytest.mark.parametrize(
     "payload",
     [
-        encode(AppendRequest(99, 0, "first", 1, [])),
+        encode(AppendRequest(schema=99, shard=0, incarnation="first", sequence=1, records=[])),
         encode(
             AppendRequest(
-                1, 0, "first", 1, [EpochRecord(1, Begun("short", "k", b"", "", 0, b"", 0, 0, 0))]
+                schema=1,
+                shard=0,
+                incarnation="first",
+                sequence=1,
+                records=[
+                    EpochRecord(
+                        1,
+                        Begun(
+                            "short",
+                            "k",
+                            fingerprint=b"",
+                            saga="",
+                            version=0,
+                            input=b"",
+                            began_ms=0,
+                            deadline_ms=0,
+                            duration_ms=0,
+                        ),
+                    )
+                ],
             )
         ),
     ],

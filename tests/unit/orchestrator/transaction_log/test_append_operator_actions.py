@@ -37,7 +37,7 @@ def log(tmp_path: Path) -> Iterator[Log]:
 
 
 def park(txn: str, step: str = "pay", code: str = "E_X") -> Parked:
-    return Parked(txn, step, code, "", NOW)
+    return Parked(txn, step, code, message="", at_ms=NOW)
 
 
 def resolve(
@@ -62,7 +62,8 @@ def test_a_resolution_that_matches_the_decision_is_stored(log: Log) -> None:
     with closing(read(log)) as reader:
         stored = reader.stored(txn)
         assert stored is not None
-        assert (stored.parked, stored.resolved) == ([], [resolve(txn)])
+        assert stored.parked == []
+        assert stored.resolved == [resolve(txn)]
         assert [one.act for one in reader.acts(txn)] == [
             Act(txn, ActKind.RESOLVE, "ann", "by hand", NOW, "pay")
         ]
@@ -84,16 +85,16 @@ def test_a_resolution_that_contradicts_the_decision_is_not_stored(log: Log, step
     assert statuses(log.append(*records)) == ["REFUSED"] * 4
     assert statuses(log.append(resolve(log.id()))) == ["UNKNOWN"]
     with closing(read(log)) as reader:
-        assert (reader.resolved(), reader.acts()) == ({}, [])
+        assert reader.resolved() == {}
+        assert reader.acts() == []
 
 
 def test_a_resolution_of_an_ended_transaction_is_refused(log: Log) -> None:
     txn = aborting(log)
     log.append(Ended(txn, NOW))
-    assert statuses(log.append(resolve(txn), Act(txn, ActKind.RETRY, "ann", "", NOW))) == [
-        "REFUSED",
-        "REFUSED",
-    ]
+    assert statuses(
+        log.append(resolve(txn), Act(txn, ActKind.RETRY, "ann", reason="", at_ms=NOW))
+    ) == ["REFUSED", "REFUSED"]
 
 
 def test_the_first_resolution_counts_and_the_step_is_never_parked_again(log: Log) -> None:
@@ -169,7 +170,9 @@ def test_an_action_whose_append_is_retried_is_stored_once(log: Log) -> None:
 
 
 def test_pauses_survive_a_restart_and_reach_the_shards(log: Log) -> None:
-    pause = Act("", ActKind.PAUSE, "ann", "repairs", NOW, service="pay")
+    pause = Act(
+        transaction="", kind=ActKind.PAUSE, who="ann", reason="repairs", at_ms=NOW, service="pay"
+    )
     assert log.store.pause(pause, NOW)
     assert not log.store.pause(pause, NOW)
     log.reopen()
@@ -179,8 +182,12 @@ def test_pauses_survive_a_restart_and_reach_the_shards(log: Log) -> None:
     ]
     (reply,) = log.store.append([log.request(incarnation="second")], NOW)
     assert reply.pauses == taken.pauses.version == 1
-    assert log.store.pause(Act("", ActKind.RESUME, "bob", "", NOW, service="pay"), NOW)
-    assert (log.store.pauses.version, log.store.pauses.paused) == (2, [])
+    assert log.store.pause(
+        Act(transaction="", kind=ActKind.RESUME, who="bob", reason="", at_ms=NOW, service="pay"),
+        NOW,
+    )
+    assert log.store.pauses.version == 2
+    assert log.store.pauses.paused == []
     with closing(read(log)) as reader:
         assert [(one.act.kind, one.act.who) for one in reader.acts("")] == [
             (ActKind.RESUME, "bob"),
@@ -190,7 +197,9 @@ def test_pauses_survive_a_restart_and_reach_the_shards(log: Log) -> None:
 
 def test_actions_older_than_a_year_are_purged_except_for_the_newest(log: Log) -> None:
     for kind in (ActKind.PAUSE, ActKind.RESUME):
-        log.store.pause(Act("", kind, "ann", "why", NOW, saga="order"), NOW)
+        log.store.pause(
+            Act(transaction="", kind=kind, who="ann", reason="why", at_ms=NOW, saga="order"), NOW
+        )
     # Each clock reading is this much later than the previous one.
     log.clock = itertools.count(0, 2 * ACTS_KEPT_MS).__next__
     log.reopen()
@@ -225,8 +234,8 @@ def test_tampering_is_found(log: Log, damage: str, problem: str) -> None:
     txn = aborting(log)
     log.append(
         resolve(txn),
-        Act(txn, ActKind.RETRY, "ann", "", NOW),
-        Act(txn, ActKind.RETRY, "ann", "", NOW + 1),
+        Act(txn, ActKind.RETRY, "ann", reason="", at_ms=NOW),
+        Act(txn, ActKind.RETRY, "ann", reason="", at_ms=NOW + 1),
     )
     with closing(read(log)) as reader:
         assert reader.verify() == []

@@ -58,12 +58,24 @@ class GatedStore:
 
 
 def request(sequence: int) -> AppendRequest:
-    return AppendRequest(1, 0, "first", sequence, [])
+    return AppendRequest(schema=1, shard=0, incarnation="first", sequence=sequence, records=[])
 
 
 def records(count: int) -> AppendRequest:
-    begun = Begun(make_id(10**12, 7, 1, 1), "k", b"a" * 16, "order", 1, b"", 10**12, 10**12, 1)
-    return AppendRequest(1, 0, "first", 1, [EpochRecord(1, begun)] * count)
+    begun = Begun(
+        make_id(10**12, 7, 1, 1),
+        "k",
+        b"a" * 16,
+        "order",
+        version=1,
+        input=b"",
+        began_ms=10**12,
+        deadline_ms=10**12,
+        duration_ms=1,
+    )
+    return AppendRequest(
+        schema=1, shard=0, incarnation="first", sequence=1, records=[EpochRecord(1, begun)] * count
+    )
 
 
 def sqlite_error(code: int) -> StoreError:
@@ -76,14 +88,29 @@ def full_store(path: Path) -> tuple[LogStore, AppendRequest]:
     """A log whose disk has no room for the next append."""
     create_log(path)
     store = LogStore(SqliteLogTables(path, "run", reserved_bytes=0), "run", 10**9)
-    store.take(TakeRequest(1, 0, "first", [7], 1, "run"), 10**12)
+    store.take(
+        TakeRequest(
+            schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+        ),
+        10**12,
+    )
     connection = store.tables.database.connection
     (pages,) = connection.execute("PRAGMA page_count").fetchone()
     connection.execute(f"PRAGMA max_page_count = {pages}")
     begun = Begun(
-        make_id(10**12, 7, 1, 1), "k", b"a" * 16, "order", 1, bytes(100_000), 10**12, 10**12, 1
+        make_id(10**12, 7, 1, 1),
+        "k",
+        b"a" * 16,
+        "order",
+        version=1,
+        input=bytes(100_000),
+        began_ms=10**12,
+        deadline_ms=10**12,
+        duration_ms=1,
     )
-    return store, AppendRequest(1, 0, "first", 1, [EpochRecord(1, begun)])
+    return store, AppendRequest(
+        schema=1, shard=0, incarnation="first", sequence=1, records=[EpochRecord(1, begun)]
+    )
 
 
 def make(store: GatedStore | LogStore) -> tuple[LogWriter, list[BaseException], asyncio.Event]:
@@ -127,7 +154,8 @@ async def test_no_caller_is_answered_before_the_commit() -> None:
 async def test_a_job_runs_in_order_even_if_its_caller_has_gone() -> None:
     store = GatedStore()
     writer, _, _ = make(store)
-    left, stayed = writer.append(request(1)), writer.call(lambda found: found is store)
+    left = writer.append(request(1))
+    stayed = writer.call(lambda found: found is store)
     left.cancel()
     store.gate.release()
     assert await stayed
@@ -160,7 +188,8 @@ async def test_after_a_full_disk_memory_matches_the_durable_state(tmp_path: Path
     assert [result.status for result in (await writer.append(append)).results] == [
         AppendStatus.STORED
     ]
-    assert (store.open_count, failures) == (1, [])
+    assert store.open_count == 1
+    assert failures == []
     writer.close()
 
 

@@ -17,9 +17,22 @@ PARENT = make_id(NOW, 7, 1, 1)
 
 def append_as_new_shard(journal: Journal, epoch: int, *records: Record) -> list[str]:
     log = LogStore(MemoryLogTables(journal, "run"), "run", 7 * DAY)
-    log.take(TakeRequest(1, 0, str(epoch), [7], 1, "run", schedules={"nightly": "rule"}), NOW)
+    log.take(
+        TakeRequest(
+            schema=1,
+            shard=0,
+            incarnation=str(epoch),
+            partitions=[7],
+            pid=1,
+            deployment_run="run",
+            schedules={"nightly": "rule"},
+        ),
+        NOW,
+    )
     batch = [EpochRecord(epoch, record) for record in records]
-    (reply,) = log.append([AppendRequest(1, 0, str(epoch), 1, batch)], NOW)
+    (reply,) = log.append(
+        [AppendRequest(schema=1, shard=0, incarnation=str(epoch), sequence=1, records=batch)], NOW
+    )
     return statuses(reply.results)
 
 

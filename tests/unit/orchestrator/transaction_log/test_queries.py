@@ -30,11 +30,9 @@ from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended, Par
 NOW = 1_700_000_000_000
 WEEK_MS = 7 * 24 * 3_600_000
 COUNT = 120
-SAGAS, CODES, SERVICES = (
-    ("order", "refund", "audit"),
-    ("NONE_LEFT", "POOR", "RARE"),
-    ("stock", "bank"),
-)
+SAGAS = ("order", "refund", "audit")
+CODES = ("NONE_LEFT", "POOR", "RARE")
+SERVICES = ("stock", "bank")
 
 
 def history(seed: int = 1) -> list[Record]:
@@ -43,19 +41,20 @@ def history(seed: int = 1) -> list[Record]:
     records: list[Record] = []
     for number in range(COUNT):
         at_ms = NOW + number * 90
-        txn, saga = make_id(at_ms, 7, 1, number), draws.choices(SAGAS, (80, 19, 1))[0]
+        txn = make_id(at_ms, 7, 1, number)
+        saga = draws.choices(SAGAS, (80, 19, 1))[0]
         records.append(
             Begun(
                 txn,
                 f"key-{number}",
                 b"f" * 16,
                 saga,
-                1,
-                b"",
-                at_ms,
-                at_ms + 1,
-                1,
-                f"order-{number // 3}",
+                version=1,
+                input=b"",
+                began_ms=at_ms,
+                deadline_ms=at_ms + 1,
+                duration_ms=1,
+                business_key=f"order-{number // 3}",
             )
         )
         if draws.random() < 0.1:
@@ -68,8 +67,11 @@ def history(seed: int = 1) -> list[Record]:
                 )
                 continue
         else:
-            code, service = draws.choices(CODES, (70, 29, 1))[0], draws.choice(SERVICES)
-            records.append(Decided(txn, Decision.ABORT, at_ms, code, "no", service, "step", 1))
+            code = draws.choices(CODES, (70, 29, 1))[0]
+            service = draws.choice(SERVICES)
+            records.append(
+                Decided(txn, Decision.ABORT, at_ms, code, "no", service, "step", attempts=1)
+            )
         if draws.random() < 0.9:
             records.append(Ended(txn, at_ms))
     return records
@@ -77,10 +79,22 @@ def history(seed: int = 1) -> list[Record]:
 
 def write(path: Path, records: list[Record], retention_ms: int = WEEK_MS) -> None:
     with closing(LogStore(SqliteLogTables(path, "run"), "run", retention_ms)) as store:
-        store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
+        store.take(
+            TakeRequest(
+                schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+            ),
+            NOW,
+        )
         for sequence, start in enumerate(range(0, len(records), 7), 1):
             batch = [EpochRecord(1, record) for record in records[start : start + 7]]
-            store.append([AppendRequest(1, 0, "first", sequence, batch)], NOW)
+            store.append(
+                [
+                    AppendRequest(
+                        schema=1, shard=0, incarnation="first", sequence=sequence, records=batch
+                    )
+                ],
+                NOW,
+            )
 
 
 @pytest.fixture(scope="module")
@@ -250,11 +264,29 @@ def test_index_entries_of_a_failed_commit_are_written_again(tmp_path: Path) -> N
     log = tmp_path / "log.sqlite"
     create_log(log)
     txn = make_id(NOW, 7, 1, 1)
-    begun = Begun(txn, "k", b"", "order", 1, b"", NOW, NOW + 1, 1)
+    begun = Begun(
+        txn,
+        "k",
+        fingerprint=b"",
+        saga="order",
+        version=1,
+        input=b"",
+        began_ms=NOW,
+        deadline_ms=NOW + 1,
+        duration_ms=1,
+    )
     with closing(LogStore(SqliteLogTables(log, "run"), "run", WEEK_MS)) as store:
-        store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
-        request = AppendRequest(1, 0, "first", 1, [EpochRecord(1, begun)])
-        commit, store.tables.database.commit = store.tables.database.commit, _fails
+        store.take(
+            TakeRequest(
+                schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+            ),
+            NOW,
+        )
+        request = AppendRequest(
+            schema=1, shard=0, incarnation="first", sequence=1, records=[EpochRecord(1, begun)]
+        )
+        commit = store.tables.database.commit
+        store.tables.database.commit = _fails
         with pytest.raises(StoreError):
             store.append([request], NOW)
         store.tables.database.commit = commit
@@ -291,7 +323,9 @@ def test_only_buckets_with_every_search_term_are_read() -> None:
         assert found("a", "c") == []
 
 
-APART, RARE_AT, VM_STEPS_MAX = 2_000, 100, 2_000
+APART = 2_000
+RARE_AT = 100
+VM_STEPS_MAX = 2_000
 
 
 @pytest.fixture(scope="module")
@@ -301,12 +335,40 @@ def far_apart(tmp_path_factory: pytest.TempPathFactory) -> Path:
     create_log(found)
     records: list[Record] = []
     for number in range(APART):
-        txn, saga = id_apart(number), "audit" if number == RARE_AT else "order"
-        records.append(Begun(txn, f"key-{number}", b"f" * 16, saga, 1, b"", NOW, NOW + 1, 1, ""))
+        txn = id_apart(number)
+        saga = "audit" if number == RARE_AT else "order"
+        records.append(
+            Begun(
+                txn,
+                f"key-{number}",
+                b"f" * 16,
+                saga,
+                version=1,
+                input=b"",
+                began_ms=NOW,
+                deadline_ms=NOW + 1,
+                duration_ms=1,
+                business_key="",
+            )
+        )
     with closing(LogStore(SqliteLogTables(found, "run"), "run", WEEK_MS)) as store:
-        store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
+        store.take(
+            TakeRequest(
+                schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+            ),
+            NOW,
+        )
         store.append(
-            [AppendRequest(1, 0, "first", 1, [EpochRecord(1, record) for record in records])], NOW
+            [
+                AppendRequest(
+                    schema=1,
+                    shard=0,
+                    incarnation="first",
+                    sequence=1,
+                    records=[EpochRecord(1, record) for record in records],
+                )
+            ],
+            NOW,
         )
     return found
 

@@ -33,7 +33,17 @@ UNDECIDED, LATE, COMMITTED, ENDED, PARKED = (
 )
 HISTORY: list[Record] = [
     *(
-        Begun(txn, f"key-{txn}", b"", "order", 1, b"", NOW, DEADLINE_MS, 30_000)
+        Begun(
+            txn,
+            f"key-{txn}",
+            fingerprint=b"",
+            saga="order",
+            version=1,
+            input=b"",
+            began_ms=NOW,
+            deadline_ms=DEADLINE_MS,
+            duration_ms=30_000,
+        )
         for txn in (UNDECIDED, LATE, COMMITTED, ENDED, PARKED)
     ),
     Decided(LATE, Decision.ABORT, NOW + 40_000, "E_TIMEOUT"),
@@ -47,9 +57,23 @@ HISTORY: list[Record] = [
 def backlog_at(path: Path) -> Callable[[int], Backlog]:
     create_log(path)
     store = LogStore(SqliteLogTables(path, "run"), "run", 7 * 24 * 3_600_000)
-    store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
+    store.take(
+        TakeRequest(
+            schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+        ),
+        NOW,
+    )
     store.append(
-        [AppendRequest(1, 0, "first", 1, [EpochRecord(1, record) for record in HISTORY])], NOW
+        [
+            AppendRequest(
+                schema=1,
+                shard=0,
+                incarnation="first",
+                sequence=1,
+                records=[EpochRecord(1, record) for record in HISTORY],
+            )
+        ],
+        NOW,
     )
     store.close()
     return partial(read_backlog, path)
@@ -64,16 +88,34 @@ def test_late_transactions_are_counted(tmp_path: Path) -> None:
     backlog = backlog_at(tmp_path / "log.sqlite")
     parked = {("mail", "E_SERVICE_ERROR"): 1, ("printer", "JAMMED"): 1}
     messages = dict.fromkeys(parked, "no")
-    assert backlog(NOW + 1_000) == Backlog(4, 0, 0, 0, parked, parked_messages=messages)
+    assert backlog(NOW + 1_000) == Backlog(
+        open=4,
+        overdue=0,
+        unfinished=0,
+        oldest_unfinished_ms=0,
+        parked=parked,
+        parked_messages=messages,
+    )
     assert backlog(DEADLINE_MS + OVERDUE_MS) == Backlog(
-        4, 0, 0, 0, parked, parked_messages=messages
+        open=4,
+        overdue=0,
+        unfinished=0,
+        oldest_unfinished_ms=0,
+        parked=parked,
+        parked_messages=messages,
     )
     assert backlog(DEADLINE_MS + OVERDUE_MS + 1) == Backlog(
-        4, 1, 0, 0, parked, parked_messages=messages
+        open=4,
+        overdue=1,
+        unfinished=0,
+        oldest_unfinished_ms=0,
+        parked=parked,
+        parked_messages=messages,
     )
     one = backlog(NOW + 100 + UNFINISHED_MS + 1)
     # The parked transaction is counted only as parked.
-    assert (one.unfinished, one.oldest_unfinished_ms) == (1, UNFINISHED_MS + 1)
+    assert one.unfinished == 1
+    assert one.oldest_unfinished_ms == UNFINISHED_MS + 1
     assert backlog(NOW + 40_000 + UNFINISHED_MS + 1).unfinished == 2
 
 
@@ -85,8 +127,19 @@ def test_a_partial_count_of_parked_transactions_is_marked_as_partial(
     found = backlog_at(path)(NOW + 1_000)
     assert not found.parked_more
     with closing(LogStore(SqliteLogTables(path, "run"), "run", 7 * 24 * 3_600_000)) as store:
-        parked = Parked(COMMITTED, "notify", "NO", "", NOW, "mail")
-        store.append([AppendRequest(1, 0, "first", 2, [EpochRecord(1, parked)])], NOW)
+        parked = Parked(COMMITTED, "notify", "NO", message="", at_ms=NOW, service="mail")
+        store.append(
+            [
+                AppendRequest(
+                    schema=1,
+                    shard=0,
+                    incarnation="first",
+                    sequence=2,
+                    records=[EpochRecord(1, parked)],
+                )
+            ],
+            NOW,
+        )
     found = read_backlog(path, NOW + 1_000)
     # Both steps belong to the newest transaction.
     assert (found.parked_more, sum(found.parked.values())) == (True, 2)
@@ -96,8 +149,21 @@ def test_an_undecided_parked_transaction_is_not_late(tmp_path: Path) -> None:
     path = tmp_path / "log.sqlite"
     backlog_at(path)
     with closing(LogStore(SqliteLogTables(path, "run"), "run", 7 * 24 * 3_600_000)) as store:
-        parked = Parked(UNDECIDED, "", "E_UNKNOWN_SAGA", "", NOW, "")
-        store.append([AppendRequest(1, 0, "first", 2, [EpochRecord(1, parked)])], NOW)
+        parked = Parked(
+            UNDECIDED, step="", code="E_UNKNOWN_SAGA", message="", at_ms=NOW, service=""
+        )
+        store.append(
+            [
+                AppendRequest(
+                    schema=1,
+                    shard=0,
+                    incarnation="first",
+                    sequence=2,
+                    records=[EpochRecord(1, parked)],
+                )
+            ],
+            NOW,
+        )
     assert read_backlog(path, DEADLINE_MS + OVERDUE_MS + 1).overdue == 0
 
 

@@ -85,7 +85,8 @@ def test_a_late_begun_record_from_an_earlier_epoch_is_fenced(log: Log) -> None:
 def test_an_older_append_of_an_incarnation_is_dropped(log: Log) -> None:
     log.take()
     txn = log.id()
-    older, newer = log.request(begun(txn, "k")), log.request()
+    older = log.request(begun(txn, "k"))
+    newer = log.request()
     assert not sole(log.store.append([newer], NOW)).dropped
     reply = sole(log.store.append([older], NOW))
     assert (reply.dropped, reply.results) == (True, [])
@@ -117,7 +118,9 @@ def test_a_late_duplicate_of_the_newest_append_does_not_run_again(log: Log) -> N
 def test_a_key_is_bound_once(log: Log) -> None:
     log.take()
     first = log.begin("k")
-    same, fitting, other = log.id(), log.id(), log.id()
+    same = log.id()
+    fitting = log.id()
+    other = log.id()
     results = log.append(
         begun(same, "k"), begun(fitting, "k", b""), begun(other, "k", b"b" * 16), begun(first, "k")
     )
@@ -130,7 +133,9 @@ def test_a_key_is_bound_once(log: Log) -> None:
 
 def test_the_same_key_twice_in_one_batch_is_bound_once(log: Log) -> None:
     log.take()
-    first, second, third = log.id(), log.id(), log.id()
+    first = log.id()
+    second = log.id()
+    third = log.id()
     results = log.append(
         begun(first, "k"),
         decided(first, ABORT, "E_X"),
@@ -144,7 +149,8 @@ def test_the_same_key_twice_in_one_batch_is_bound_once(log: Log) -> None:
 
 def test_the_same_key_from_two_requests_of_one_group_is_bound_once(log: Log) -> None:
     log.take()
-    first, second = log.id(), log.id()
+    first = log.id()
+    second = log.id()
     replies = log.store.append(
         [log.request(begun(first, "k")), log.request(begun(second, "k"))], NOW
     )
@@ -183,7 +189,11 @@ def test_records_of_a_transaction_that_never_began_are_unknown(log: Log) -> None
     txn = log.id()
     assert (
         statuses(
-            log.append(decided(txn, COMMIT), Ended(txn, NOW), Parked(txn, "pay", "E_X", "", NOW))
+            log.append(
+                decided(txn, COMMIT),
+                Ended(txn, NOW),
+                Parked(txn, "pay", "E_X", message="", at_ms=NOW),
+            )
         )
         == ["UNKNOWN"] * 3
     )
@@ -234,15 +244,18 @@ def test_an_error_other_than_a_full_disk_is_not_retried(log: Log) -> None:
 def test_steps_are_parked_and_unparked_without_duplicate_records(log: Log) -> None:
     log.take()
     txn = log.begin("k")
-    first, again = (
-        Parked(txn, "pay", "E_X", "no", NOW),
-        Parked(txn, "pay", "E_X", "still no", NOW + 5),
+    first = Parked(txn, "pay", "E_X", "no", NOW)
+    again = Parked(txn, "pay", "E_X", "still no", NOW + 5)
+    assert (
+        statuses(log.append(first, again, Parked(txn, "ship", code="", message="", at_ms=NOW)))
+        == ["STORED"] * 3
     )
-    assert statuses(log.append(first, again, Parked(txn, "ship", "", "", NOW))) == ["STORED"] * 3
     assert log.store.last_record == 2
     log.reopen()
     assert log.take("second").open[0].parked == [first]
-    assert statuses(log.append(Parked(txn, "pay", "", "", NOW), incarnation="second")) == ["STORED"]
+    assert statuses(
+        log.append(Parked(txn, "pay", code="", message="", at_ms=NOW), incarnation="second")
+    ) == ["STORED"]
     log.reopen()
     assert log.take("third").open[0].parked == []
 
@@ -253,9 +266,23 @@ def test_steps_are_parked_and_unparked_without_duplicate_records(log: Log) -> No
 def test_a_flow_that_is_parked_at_a_later_step_shows_the_new_reason(log, code, service) -> None:
     log.take()
     txn = log.begin("k")
-    outage = Parked(txn, "", code, "step 'pay' failed at cards: down", NOW, "cards")
+    outage = Parked(
+        txn,
+        step="",
+        code=code,
+        message="step 'pay' failed at cards: down",
+        at_ms=NOW,
+        service="cards",
+    )
     later = [
-        Parked(txn, "", code, f"step 'tip' failed at {service}: try {number}", NOW, service)
+        Parked(
+            txn,
+            step="",
+            code=code,
+            message=f"step 'tip' failed at {service}: try {number}",
+            at_ms=NOW,
+            service=service,
+        )
         for number in (1, 2)
     ]
     log.append(outage, *later)
@@ -265,19 +292,19 @@ def test_a_flow_that_is_parked_at_a_later_step_shows_the_new_reason(log, code, s
 
 def test_a_cancel_binds_an_unknown_key_to_an_aborted_transaction(log: Log, occurred) -> None:
     log.take()
-    txn, late = log.id(), log.id()
+    txn = log.id()
+    late = log.id()
     result = only(log.append(CancelledKey(txn, "k", NOW)))
     assert result.decided is not None
-    assert (result.status, result.decided.decision, result.decided.code) == (
-        AppendStatus.STORED,
-        ABORT,
-        "E_CANCELLED",
-    )
+    assert result.status == AppendStatus.STORED
+    assert result.decided.decision == ABORT
+    assert result.decided.code == "E_CANCELLED"
     assert only(log.append(CancelledKey(txn, "k", NOW))) == result
     submit = only(log.append(begun(late, "k")))
     assert submit.status is AppendStatus.BOUND
     assert submit.stored is not None
-    assert (submit.stored.begun.transaction, submit.stored.state) == (txn, TransactionState.ABORTED)
+    assert submit.stored.begun.transaction == txn
+    assert submit.stored.state == TransactionState.ABORTED
     occurred("cancel_before_submit")
 
 
@@ -287,15 +314,14 @@ def test_a_cancel_of_a_known_key_returns_its_transaction(log: Log) -> None:
     result = only(log.append(CancelledKey(log.id(), "k", NOW)))
     assert result.status is AppendStatus.BOUND
     assert result.stored is not None
-    assert (result.stored.begun.transaction, result.stored.state) == (
-        txn,
-        TransactionState.PREPARING,
-    )
+    assert result.stored.begun.transaction == txn
+    assert result.stored.state == TransactionState.PREPARING
 
 
 def test_taking_partitions_raises_epochs_and_returns_open_transactions(log: Log) -> None:
     assert log.take().epochs == [1, 1]
-    open_txn, done = log.begin("open"), log.begin("done")
+    open_txn = log.begin("open")
+    done = log.begin("done")
     log.append(decided(open_txn, COMMIT), decided(done, COMMIT), Ended(done, NOW))
     reply = log.take("second")
     assert reply.epochs == [2, 2]
@@ -327,11 +353,24 @@ def test_restarts_are_counted_within_one_run(log: Log) -> None:
 def test_a_shard_of_another_run_cannot_take_partitions(log: Log) -> None:
     """Such a shard may have had other partitions, and the ones it took would not be served."""
     log.take("mine")
-    refused = log.store.take(TakeRequest(1, 2, "of an earlier run", [7], 1, "earlier"), NOW)
-    assert (refused.epochs, refused.open) == ([], [])
+    refused = log.store.take(
+        TakeRequest(
+            schema=1,
+            shard=2,
+            incarnation="of an earlier run",
+            partitions=[7],
+            pid=1,
+            deployment_run="earlier",
+        ),
+        NOW,
+    )
+    assert refused.epochs == []
+    assert refused.open == []
     owner = log.store.owner(7)
     assert owner is not None
-    assert (owner.shard, owner.epoch, owner.incarnation) == (0, 1, "mine")
+    assert owner.shard == 0
+    assert owner.epoch == 1
+    assert owner.incarnation == "mine"
 
 
 def test_the_recovery_count_rises_only_without_progress(log: Log) -> None:
@@ -343,7 +382,7 @@ def test_the_recovery_count_rises_only_without_progress(log: Log) -> None:
     counts += [stored(log.take(name), txn).recoveries for name in ("e", "f")]
     log.reopen()
     counts.append(stored(log.take("g"), txn).recoveries)
-    log.append(Parked(txn, "pay", "E_X", "", NOW), incarnation="g")
+    log.append(Parked(txn, "pay", "E_X", message="", at_ms=NOW), incarnation="g")
     log.reopen()
     counts.append(stored(log.take("h"), txn).recoveries)
     assert counts == [1, 2, 3, 1, 2, 3, 1]
@@ -363,8 +402,14 @@ def test_a_new_run_does_not_count_as_a_crash_and_keeps_the_earlier_count(log: Lo
 def test_partitions_move_between_shards(log: Log) -> None:
     log.take()
     txn = log.begin("k")
-    moved = log.store.take(TakeRequest(1, 1, "other", [7], 1, "run"), NOW)
-    assert (moved.epochs, [s.begun.transaction for s in moved.open]) == ([2], [txn])
+    moved = log.store.take(
+        TakeRequest(
+            schema=1, shard=1, incarnation="other", partitions=[7], pid=1, deployment_run="run"
+        ),
+        NOW,
+    )
+    assert moved.epochs == [2]
+    assert [s.begun.transaction for s in moved.open] == [txn]
     assert statuses(log.append(decided(txn, COMMIT))) == ["FENCED"]
     assert log.store.owner(8) == (0, 1, "first")
 
@@ -436,8 +481,12 @@ def test_another_log_is_refused(path: Path) -> None:
 def test_a_transaction_parked_by_a_failover_stays_flagged_after_a_retry(log: Log) -> None:
     # A copy of the data keeps the mark, but not the history of the server that lost commits.
     log.take()
-    held, other = log.begin("held"), log.begin("other")
-    log.append(Parked(held, "", "E_FAILOVER", "why", NOW), Parked(held, "", "", "", NOW))
+    held = log.begin("held")
+    other = log.begin("other")
+    log.append(
+        Parked(held, step="", code="E_FAILOVER", message="why", at_ms=NOW),
+        Parked(held, step="", code="", message="", at_ms=NOW),
+    )
     taken = log.take("second")
     assert [stored(taken, txn).predates_loss for txn in (held, other)] == [True, False]
 

@@ -48,7 +48,8 @@ def test_the_watermark_is_held_back_by_the_oldest_open_transaction(log: Log) -> 
     log.take()
     txn = log.begin("k")
     reply = sole(log.store.append([log.request()], NOW + 60_000))
-    assert (reply.watermark_ms, reply.exempt) == (NOW, [])
+    assert reply.watermark_ms == NOW
+    assert reply.exempt == []
     log.append(decided(txn, COMMIT), Ended(txn, NOW), now_ms=NOW + 61_000)
     assert sole(log.store.append([log.request()], NOW + 63_000)).watermark_ms == NOW + 53_000
 
@@ -58,18 +59,22 @@ def test_a_parked_transaction_is_exempt_and_does_not_hold_back_the_watermark(log
     log.reopen()
     log.take()
     txn = log.begin("k")
-    log.append(decided(txn, COMMIT), Parked(txn, "mail", "E_X", "", NOW))
+    log.append(decided(txn, COMMIT), Parked(txn, "mail", "E_X", message="", at_ms=NOW))
     reply = sole(log.store.append([log.request()], NOW + 60_000))
-    assert (reply.watermark_ms, reply.exempt) == (NOW + 50_000, [txn])
+    assert reply.watermark_ms == NOW + 50_000
+    assert reply.exempt == [txn]
     # The transaction is no longer parked, but it is still not purged.
-    log.append(Parked(txn, "mail", "", "", NOW), now_ms=NOW + 60_500)
+    log.append(Parked(txn, "mail", code="", message="", at_ms=NOW), now_ms=NOW + 60_500)
     reply = sole(log.store.append([log.request()], NOW + 64_000))
-    assert (reply.watermark_ms, reply.exempt) == (NOW + 50_000, [txn])
+    assert reply.watermark_ms == NOW + 50_000
+    assert reply.exempt == [txn]
     assert log.store.purge(NOW + 66_000, 100) == 0
     reply = sole(log.store.append([log.request(Ended(txn, NOW))], NOW + 68_000))
-    assert (reply.watermark_ms, reply.exempt) == (NOW + 50_000, [txn])
+    assert reply.watermark_ms == NOW + 50_000
+    assert reply.exempt == [txn]
     reply = sole(log.store.append([log.request()], NOW + 69_000))
-    assert (reply.watermark_ms, reply.exempt) == (NOW + 59_000, [])
+    assert reply.watermark_ms == NOW + 59_000
+    assert reply.exempt == []
 
 
 def test_a_transaction_that_begins_below_the_watermark_is_exempt_at_once(log: Log) -> None:
@@ -78,12 +83,14 @@ def test_a_transaction_that_begins_below_the_watermark_is_exempt_at_once(log: Lo
     log.reopen()
     log.take()
     log.append(now_ms=NOW + 60_000)
-    txn, brief = log.id(), log.id()
+    txn = log.id()
+    brief = log.id()
     late = log.request(
         begun(txn, "k"), begun(brief, "l"), decided(brief, ABORT, "E_X"), Ended(brief, NOW)
     )
     reply = sole(log.store.append([late], NOW + 60_100))
-    assert (reply.watermark_ms, reply.exempt) == (NOW + 50_000, [txn])
+    assert reply.watermark_ms == NOW + 50_000
+    assert reply.exempt == [txn]
     young = log.request(begun(log.id(NOW + 60_200), "m"))
     assert sole(log.store.append([young], NOW + 60_200)).exempt == [txn]
 
@@ -100,7 +107,8 @@ def test_the_watermark_never_falls(log: Log) -> None:
 
 def test_the_watermark_catches_up_once_the_blocking_transaction_has_ended(log: Log) -> None:
     elapsed_ms = 5_000_000
-    log.retention_ms, log.clock = 10_000, lambda: elapsed_ms
+    log.retention_ms = 10_000
+    log.clock = lambda: elapsed_ms
     log.reopen()
     log.take()
     txn = log.begin("k")
@@ -122,8 +130,8 @@ def test_purging_removes_transactions_that_ended_before_the_watermark(log: Log, 
         txn = log.begin(f"old-{number}")
         log.append(
             decided(txn, COMMIT),
-            Parked(txn, "a", "E_X", "", NOW),
-            Parked(txn, "a", "", "", NOW),
+            Parked(txn, "a", "E_X", message="", at_ms=NOW),
+            Parked(txn, "a", code="", message="", at_ms=NOW),
             Ended(txn, NOW),
         )
     young = log.begin("young", NOW + 40_000)
@@ -149,7 +157,7 @@ def compacted(log: Log) -> tuple[Log, str]:
     log.reopen()
     log.take()
     parked = log.begin("parked")
-    log.append(decided(parked, COMMIT), Parked(parked, "a", "E_X", "", NOW))
+    log.append(decided(parked, COMMIT), Parked(parked, "a", "E_X", message="", at_ms=NOW))
     for number in range(10):
         txn = log.begin(f"old-{number}")
         log.append(decided(txn, COMMIT), Ended(txn, NOW))
@@ -194,7 +202,9 @@ def test_only_a_parked_transactions_own_records_are_kept_from_the_purge(
 def test_retained_records_are_purged_with_their_transaction(compacted: tuple[Log, str]) -> None:
     log, parked = compacted
     log.append(
-        Parked(parked, "a", "", "", NOW + 60_000), Ended(parked, NOW + 60_000), now_ms=NOW + 60_000
+        Parked(parked, "a", code="", message="", at_ms=NOW + 60_000),
+        Ended(parked, NOW + 60_000),
+        now_ms=NOW + 60_000,
     )
     # The transaction has only just ended, so it is not purged yet.
     assert log.store.purge(NOW + 69_000, 100) == 0
@@ -208,7 +218,8 @@ def test_retained_records_are_purged_with_their_transaction(compacted: tuple[Log
     log.append(now_ms=NOW + 100_000)
     assert [log.store.purge(NOW + 100_000, 1) for _ in range(3)] == [1, 1, 0]
     log.store.purge(NOW + 100_000, 100)
-    assert (sequences(log), problems(log)) == ([], [])
+    assert sequences(log) == []
+    assert problems(log) == []
     log.reopen()
     assert log.store.last_record == 38
 

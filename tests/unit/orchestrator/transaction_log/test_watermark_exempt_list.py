@@ -60,12 +60,14 @@ class Order:
     """A committed transaction that has yet to send its letter."""
 
     def __init__(self, log: Log, store: Store) -> None:
-        self.log, self.store, self.ledger = log, store, BatchRunner("mail", Mail().bound, store)
+        self.log = log
+        self.store = store
+        self.ledger = BatchRunner("mail", Mail().bound, store)
         log.take()
         self.id = log.begin("order")
         log.append(decided(self.id, COMMIT))
         self.deferral = Parked.defer(
-            self.id, NOW, Deferral("send", "mail.send", NOW, []), "slow", "mail"
+            self.id, NOW, Deferral("send", "mail.send", NOW, done=[]), "slow", "mail"
         )
         self.wake = Woken(self.id, DEFERRED_STAGE, NOW)
 
@@ -78,7 +80,15 @@ class Order:
         self.ledger.run([], retention, LATER)
 
     def perform(self, retention: Retention) -> Status:
-        command = Command(self.id, "send", Kind.PERFORM, 1, 1, "send", encode_plain({}))
+        command = Command(
+            self.id,
+            "send",
+            Kind.PERFORM,
+            attempt=1,
+            epoch=1,
+            operation="send",
+            request=encode_plain({}),
+        )
         (handled,) = self.ledger.run([Work(command, "shard")], retention, LATER)
         return handled.reply.status
 
@@ -109,7 +119,7 @@ interrupted = pytest.mark.parametrize("interruption", [lambda _: None, Log.reope
 def test_a_delayed_retry_does_not_repeat_a_perform_after_its_transaction_has_ended(
     order, interruption
 ):
-    order.log.append(Parked(order.id, "send", "E_X", "", NOW))
+    order.log.append(Parked(order.id, "send", "E_X", message="", at_ms=NOW))
     order.perform(order.published())
     # The ledger has not seen this watermark when the transaction ends
     delayed = order.published(now_ms=LATER + 1_000)
@@ -151,7 +161,15 @@ def test_a_late_perform_of_a_deferred_transaction_is_not_acknowledged_without_ru
 @pytest.mark.parametrize("operation", ["post", "stamp"])
 def test_an_external_call_that_outlasts_a_deferral_is_not_repeated(order, operation):
     order.log.append(order.deferral)
-    post = Command(order.id, "send", Kind.PERFORM, 1, 1, operation, encode_plain({}))
+    post = Command(
+        order.id,
+        "send",
+        Kind.PERFORM,
+        attempt=1,
+        epoch=1,
+        operation=operation,
+        request=encode_plain({}),
+    )
     order.ledger.run([Work(post, "shard", answer=Letter())], order.published(), LATER)
     (handled,) = order.ledger.run([Work(post, "shard")], order.published(order.wake), LATER)
     assert handled.reply is not None
@@ -162,7 +180,18 @@ def test_a_purge_ends_if_a_deferral_lowers_its_limit(order):
     order.log.append(order.deferral)
     order.log.append(order.wake)
     others = (order.log.id(NOW + 100) for _ in range(2 * PURGE_ROWS_MAX))
-    sends = (Command(txn, "send", Kind.PERFORM, 1, 1, "send", encode_plain({})) for txn in others)
+    sends = (
+        Command(
+            txn,
+            "send",
+            Kind.PERFORM,
+            attempt=1,
+            epoch=1,
+            operation="send",
+            request=encode_plain({}),
+        )
+        for txn in others
+    )
     order.ledger.run([Work(one, "shard") for one in sends], Retention(), NOW)
     order.purge(order.published())
     assert order.store.tables.is_purging

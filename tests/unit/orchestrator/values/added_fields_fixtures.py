@@ -43,6 +43,7 @@ def payload_of(value: BaseModel) -> bytes:
 
 def verdicts(model: type, new: bytes, old: bytes, marks: bytes = b"") -> set[bool]:
     """Compare a payload with an old one, and with only the fingerprint of the old one."""
-    codec, known = codec_of(model), fingerprint_of("", old)
+    codec = codec_of(model)
+    known = fingerprint_of("", old)
     found = extends_any(codec, new, lambda guess: fingerprint_of("", guess) == known, marks)
     return {extends(codec, new, old), found}

@@ -19,7 +19,9 @@ class Trip:
     """Sends one value across a boundary; each boundary returns the copies that arrived."""
 
     def __init__(self, model, value):
-        self.model, self.value, self.arrived = model, value, []
+        self.model = model
+        self.value = value
+        self.arrived = []
 
     def input(self):
         async def run(tx: Tx, data):
@@ -83,7 +85,9 @@ class Trip:
         return given(app).submitted(saga, {} if data is None else data).expect("COMMITTED")
 
     def _desk(self, request=Nothing, result=Nothing):
-        returned, asks, gives = Nothing() if result is Nothing else self.value, request, result
+        returned = Nothing() if result is Nothing else self.value
+        asks = request
+        gives = result
 
         def note(*values):
             self.arrived += [one for one in values if type(one) is not Nothing]

@@ -49,7 +49,8 @@ def test_a_wide_model_may_gain_many_fields(added, has_marks) -> None:
 
 
 def test_another_member_of_a_union_is_a_change() -> None:
-    approve, reject = create_model("Approve", by=str), create_model("Reject", by=str, why=(str, ""))
+    approve = create_model("Approve", by=str)
+    reject = create_model("Reject", by=str, why=(str, ""))
     model = create_model("Verdict", choice=approve | reject)
     old, new = (payload_of(model(choice=one(by="ann"))) for one in (approve, reject))
     assert verdicts(model, new, old, marks_of(model)) == {False}

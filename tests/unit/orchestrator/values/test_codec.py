@@ -355,7 +355,8 @@ class Books(Service):
         return request
 
 
-BOOKS, GO = Books(), Event("go", Entry)
+BOOKS = Books()
+GO = Event("go", Entry)
 
 
 def scenario(run, data=None, **options):
@@ -463,5 +464,6 @@ def test_remembered_notes_give_the_same_payloads_as_a_search() -> None:
         payload, copy = remembering.encode(value)
         assert payload == Codec(WithDefaults).encode(value)[0]
         for read in (copy, remembering.decode(payload)):
-            assert (read, read.model_fields_set) == (value, value.model_fields_set)
+            assert read == value
+            assert read.model_fields_set == value.model_fields_set
     assert len(remembering._notes_by_defaults) >= 2

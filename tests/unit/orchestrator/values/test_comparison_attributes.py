@@ -24,7 +24,9 @@ class Charge:
     currency = "GBP"
 
     def __post_init__(self, discount, tip):
-        self.total, self._tip, self.lock = self.cents - discount, tip, threading.Lock()
+        self.total = self.cents - discount
+        self._tip = tip
+        self.lock = threading.Lock()
 
     @cached_property
     def pounds(self):
@@ -32,7 +34,8 @@ class Charge:
 
 
 def changed(**attributes):
-    vars(charge := Charge(900)).update(attributes)
+    charge = Charge(900)
+    vars(charge).update(attributes)
     return charge
 
 
@@ -61,7 +64,8 @@ def test_attributes_that_follow_from_the_fields_are_accepted():
 
 class Money:
     def __init__(self, cents):
-        self.cents, self.itself = cents, self
+        self.cents = cents
+        self.itself = self
 
 
 @pytest.mark.parametrize("has_slots", [False, True])
@@ -91,7 +95,9 @@ def test_an_attribute_that_no_two_instances_share_is_accepted(make):
         cents: int
 
         def __post_init__(self):
-            self.stamp, self.total, self.lines = make(), self.cents, (line for line in "ab")
+            self.stamp = make()
+            self.total = self.cents
+            self.lines = (line for line in "ab")
 
     stamped = Stamped(900)
     assert codec_of(Stamped).encode(stamped)[1].total == 900

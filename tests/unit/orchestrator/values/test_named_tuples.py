@@ -16,7 +16,8 @@ WRITERS = {
 
 def release(fields, name="Route"):
     route = NamedTuple(name, [(field, str) for field in fields.split()])
-    route.__new__.__defaults__, route._field_defaults = ("",), {route._fields[-1]: ""}
+    route._field_defaults = {route._fields[-1]: ""}
+    route.__new__.__defaults__ = ("",)
     return codec_of(create_model("Payments", routes=list[route]))
 
 

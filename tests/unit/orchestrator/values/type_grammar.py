@@ -236,16 +236,19 @@ class Grammar:
         if not depth or self.random.random() < 0.4:
             return self._scalar().make()
         parts = [self._anything(depth - 1) for _ in range(2)]
-        words, keyed = self.random.sample(WORDS, 5), dict(zip("xy", parts, strict=True))
+        words = self.random.sample(WORDS, 5)
+        keyed = dict(zip("xy", parts, strict=True))
         choices = [parts, tuple(parts), keyed, set(words), frozenset(words), None, Point(1, 2)]
         return self.random.choice([*choices, OrderedDict(keyed), Box(inside=parts[0])])
 
     def _set(self, _: int) -> Kind:
-        item, cls = self._scalar(), self.random.choice([set, frozenset])
+        item = self._scalar()
+        cls = self.random.choice([set, frozenset])
         return Kind(cls[item.annotation], lambda: cls(self._some(item)))
 
     def _sequence(self, depth: int) -> Kind:
-        item, other = self.kind(depth), self._scalar()
+        item = self.kind(depth)
+        other = self._scalar()
         return self.random.choice(
             [
                 Kind(list[item.annotation], lambda: self._some(item)),
@@ -256,7 +259,8 @@ class Grammar:
         )
 
     def _map(self, depth: int) -> Kind:
-        key, item = self.random.choice([str, int, UUID, date, Colour, Decimal]), self.kind(depth)
+        key = self.random.choice([str, int, UUID, date, Colour, Decimal])
+        item = self.kind(depth)
         return Kind(
             dict[key, item.annotation],
             lambda: {self.random.choice(SCALARS[key]): one for one in self._some(item)},

@@ -6,7 +6,8 @@ from raytx.orchestrator.wire.identities import child_identity, service_identity,
 from raytx.orchestrator.wire.ids import began_ms_of, is_id, make_id
 from raytx.orchestrator.wire.sends import StartStep
 
-PARENT, OTHER = make_id(5_000, 1, 1, 1), make_id(5_000, 1, 1, 2)
+PARENT = make_id(5_000, 1, 1, 1)
+OTHER = make_id(5_000, 1, 1, 2)
 START = StartStep("fee/ann", "fee", b"")
 
 
@@ -28,6 +29,6 @@ def test_different_work_has_different_identities():
 
 def test_a_repeated_parent_may_put_its_new_id_into_a_key_and_choose_another_time():
     tick = tick_identity("deployment", "nightly", 4_000)
-    first = child_identity(PARENT, tick, StartStep(f"fee/{PARENT}", "fee", b"1", 6_000))
-    assert child_identity(OTHER, tick, StartStep(f"fee/{OTHER}", "fee", b"2", 7_000)) == first
+    first = child_identity(PARENT, tick, StartStep(f"fee/{PARENT}", "fee", b"1", at_ms=6_000))
+    assert child_identity(OTHER, tick, StartStep(f"fee/{OTHER}", "fee", b"2", at_ms=7_000)) == first
     assert began_ms_of(first) == 4_000

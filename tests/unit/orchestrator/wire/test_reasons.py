@@ -63,7 +63,15 @@ def through_previous_release(value):
 
 def abort(code, message, reason):
     fields = {"keys": KeyCount(1, 1, True), "reason_code": reason}
-    return OutcomeMessage(1, "t", OutcomeStatus.ABORTED, [], code, message, **fields)
+    return OutcomeMessage(
+        number=1,
+        transaction="t",
+        status=OutcomeStatus.ABORTED,
+        results=[],
+        code=code,
+        message=message,
+        **fields,
+    )
 
 
 def error(message, reason):
@@ -73,10 +81,13 @@ def error(message, reason):
 
 @pytest.mark.parametrize(("reason", "message"), ABORTS.items())
 def test_an_abort_keeps_its_reason_through_the_previous_release(reason, message):
-    decided = Decided("t", Decision.ABORT, 1, ErrorCode.TIMEOUT, message, reason_code=reason)
+    decided = Decided(
+        "t", Decision.ABORT, at_ms=1, code=ErrorCode.TIMEOUT, message=message, reason_code=reason
+    )
     assert through_previous_release(decided) == replace(decided, reason_code=None)
     passed_on = through_previous_release(abort(decided.code, message, reason))
-    assert (passed_on.reason_code, passed_on.abort_reason) == (None, reason)
+    assert passed_on.reason_code is None
+    assert passed_on.abort_reason == reason
 
 
 @pytest.mark.parametrize("record", PARKINGS)

@@ -13,7 +13,7 @@ def test_every_kind_is_read_back_from_the_stored_fields():
         Parked.unpark("t", "pay", 1),
         Parked.wait("t", "pay", 1, reason="in review", service="cards"),
         Parked.end_wait("t", "pay", 1),
-        Parked.defer("t", 1, Deferral("mail", "post.mail", 2, []), "down", "post"),
+        Parked.defer("t", 1, Deferral("mail", "post.mail", until_ms=2, done=[]), "down", "post"),
     ]
     read = [msgspec.msgpack.decode(encode(one), type=Parked) for one in records]
     assert [one.kind for one in read] == list(ParkedKind)

@@ -17,7 +17,9 @@ WAIT = {"transaction": "a", "step": "pay", "key": None, "holder": "b", "since_ms
 
 def test_the_fields_that_an_earlier_release_lacks_are_empty():
     status = read_status({"name": "service-a", "lock_waits": [WAIT], "database": {"name": "shop"}})
-    assert (status.breakers, status.serving_ms, status.rate_limit.waiting) == ({}, None, 0)
+    assert status.breakers == {}
+    assert status.serving_ms is None
+    assert status.rate_limit.waiting == 0
     assert (status.lock_waits[0].stands_aside, status.database.warnings) == (False, [])
 
 

@@ -96,12 +96,16 @@ class Inner:
 
 
 class Owner:
-    shared: list[int] = []  # noqa: RUF012 - the mistake to be found
+    shared: list[int] = []
     LIMIT = 3
 
     def __init__(self) -> None:
-        self.plain, self.cache, self.deep = 1, {}, [{"a": [Inner()]}]
-        self.numbers, self.dice, self.lock = itertools.count(), random.Random(1), threading.Lock()
+        self.plain = 1
+        self.cache = {}
+        self.deep = [{"a": [Inner()]}]
+        self.numbers = itertools.count()
+        self.dice = random.Random(1)
+        self.lock = threading.Lock()
         self.code = [len, Owner, self.method]
         self.itself = self
 

@@ -5,7 +5,8 @@ from raytx.testing.contract.side_effects import NondeterminismCheck
 
 
 def test_a_wait_for_the_time_limits_own_thread_is_not_blamed_on_the_flow():
-    limit, check = CpuLimit(), NondeterminismCheck(sleeps=True)
+    limit = CpuLimit()
+    check = NondeterminismCheck(sleeps=True)
 
     def end_the_measurement_at_a_sleep(frame, event, called):
         check._note(frame, event, called)

@@ -24,7 +24,8 @@ UPGRADE = "sale reads a key in transact_run and writes it later in transact_run"
     ],
 )
 def test_only_the_slow_patterns_get_a_note(kind, steps, expected) -> None:
-    services, names = [Left(), Right(), Provider()], [step.partition(":")[0] for step in steps]
+    services = [Left(), Right(), Provider()]
+    names = [step.partition(":")[0] for step in steps]
     flow = Flow(name="sale", input=Program, run=interpret, services=services)
     saga = replace(
         flow if kind == "flow" else saga_of("sale", *names), example=lambda _: {"steps": steps}

@@ -8,7 +8,8 @@ from chaos.dashboard_queries import BAD, Answer, open_metrics, queries
 
 
 def test_the_samples_of_a_series_are_consecutive_in_time() -> None:
-    late, early = ('# TYPE a gauge\na 2\nb{c="d e"} 5\n', 20.0), ("a 1\n", 10.0)
+    late = ('# TYPE a gauge\na 2\nb{c="d e"} 5\n', 20.0)
+    early = ("a 1\n", 10.0)
     assert open_metrics([late, early]) == 'a 1 10.000\na 2 20.000\nb{c="d e"} 5 20.000\n# EOF\n'
 
 

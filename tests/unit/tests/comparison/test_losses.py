@@ -79,13 +79,16 @@ def test_an_entry_accepts_a_loss_only_up_to_its_worst_figure(measure, within, be
     def problems(worst):
         return judge([BROKEN[measure]], {"old": [GOOD]}, [entry(measure, worst)]).problems
 
-    assert (len(problems(within)), len(problems(beyond))) == (0, 1)
+    assert len(problems(within)) == 0
+    assert len(problems(beyond)) == 1
 
 
 @pytest.mark.parametrize("other", [entry(Measure.DELAY, 99), entry(Measure.CHARGES, 99, "older")])
 def test_an_entry_for_another_loss_accepts_nothing_and_is_stale(other):
     verdict = judge([MORE_CHARGES], {"old": [GOOD], "older": [MORE_CHARGES]}, [other])
-    assert (len(verdict.unaccepted), verdict.stale, len(verdict.problems)) == (1, [other], 2)
+    assert len(verdict.unaccepted) == 1
+    assert verdict.stale == [other]
+    assert len(verdict.problems) == 2
 
 
 def test_each_accepted_loss_names_a_row_and_a_release_and_has_a_reason():

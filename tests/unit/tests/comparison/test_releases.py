@@ -12,7 +12,8 @@ def test_every_workload_is_recorded_as_it_is_now_defined(release):
 
 
 def test_the_figures_of_a_changed_workload_are_not_used(tmp_path, monkeypatch):
-    path, figures = tmp_path / "recording", Figures((1.5, 2), 3, 2, 4)
+    path = tmp_path / "recording"
+    figures = Figures((1.5, 2), 3, 2, 4)
     write_recording(path, {"chain": figures, "opposed": figures})
     monkeypatch.setitem(EVERY_WORKLOAD, "opposed", EVERY_WORKLOAD["opposed"]._replace(shards=3))
     assert read_recording(path) == {"chain": figures}

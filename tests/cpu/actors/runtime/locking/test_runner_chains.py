@@ -41,7 +41,8 @@ def test_a_step_runs_on_pending_writes_and_its_vote_names_the_last_writer() -> N
         [(txn(1), votes[0].ticket)],
         [(txn(2), votes[1].ticket)],
     ]
-    assert (rig.state, rig.service.calls) == ({"a": 0}, 1 + 3)
+    assert rig.state == {"a": 0}
+    assert rig.service.calls == 1 + 3
 
 
 def test_a_write_follows_the_readers_since_the_last_writer() -> None:
@@ -70,7 +71,8 @@ def test_no_chain_includes_a_transaction_that_runs_alone(first, second) -> None:
 
 
 def test_shards_take_turns_with_whole_chains() -> None:
-    rig, later = rig_with("put a 0"), SLICE_MS + 1
+    rig = rig_with("put a 0")
+    later = SLICE_MS + 1
     senders = {1: "b", 2: "a", 3: "b", 4: "a", later: "a"}
     works = [Work(chained(number, "add a 1"), shard) for number, shard in senders.items()]
     outcomes = run_batch(rig.runner, rig.store, works, rig.retention, NOW_MS)
@@ -105,8 +107,10 @@ def test_a_wound_voids_nothing_without_the_consent_of_the_shard() -> None:
 def test_a_commit_is_applied_only_after_the_entries_ahead_of_it() -> None:
     rig = rig_with("put a 0")
     rig.send(chained(1, "put a 1"), chained(2, "put a 2"))
-    assert (rig.send(commit(2)), rig.state) == ([(2, "working")], {"a": 0})
-    assert (rig.send(commit(1)), rig.state) == ([(1, "ack"), (2, "ack")], {"a": 2})
+    assert rig.send(commit(2)) == [(2, "working")]
+    assert rig.state == {"a": 0}
+    assert rig.send(commit(1)) == [(1, "ack"), (2, "ack")]
+    assert rig.state == {"a": 2}
     rig.assert_nothing_held()
 
 
@@ -117,7 +121,8 @@ def test_a_commit_drops_the_entry_of_another_execution() -> None:
 
 
 def test_a_restarted_service_rebuilds_its_chains_and_reuses_no_ticket() -> None:
-    rig, steps = rig_with("put a 0"), [chained(n, "add a 1", "get a") for n in (1, 2)]
+    rig = rig_with("put a 0")
+    steps = [chained(n, "add a 1", "get a") for n in (1, 2)]
     before = rig.replies(*steps)
     rig.upgrade()
     assert rig.replies(*steps) == [replace(one, carried=None) for one in before]
@@ -148,7 +153,9 @@ def test_a_refusal_keeps_its_locks_and_its_conditions() -> None:
     _, refusal, writer = rig.replies(
         chained(1, "del a"), chained(2, "need a"), chained(3, "put a 1")
     )
-    assert (refusal.code, conditions(refusal), conditions(writer)) == ("MISSING", {1}, {1, 2})
+    assert refusal.code == "MISSING"
+    assert conditions(refusal) == {1}
+    assert conditions(writer) == {1, 2}
 
 
 def test_the_ledger_keeps_no_result_that_rested_on_an_undecided_transaction() -> None:
@@ -161,7 +168,8 @@ def test_the_ledger_keeps_no_result_that_rested_on_an_undecided_transaction() ->
 @pytest.mark.parametrize("line", ["del a", "until a 0"])
 @pytest.mark.usefixtures("prompt_interruptions")
 def test_a_handler_that_fails_or_loops_on_pending_writes_is_doubted(line, monkeypatch) -> None:
-    rig, events = rig_with("put a 0"), []
+    rig = rig_with("put a 0")
+    events = []
     monkeypatch.setattr(invocation, "log_event", lambda name, **_: events.append(name))
     assert rig.send(chained(1, "del a"), chained(2, line)) == [(2, "doubted"), (1, "yes")]
     assert events == []
@@ -173,7 +181,8 @@ def test_a_handler_that_fails_or_loops_on_pending_writes_is_doubted(line, monkey
     ("older", "expected"), [("del a", "doubted"), ("get a", "E_SERVICE_ERROR")]
 )
 def test_a_strict_step_is_doubted_only_if_an_earlier_result_has_changed(older, expected) -> None:
-    rig, strict = rig_with("put a 0", "put b 0"), {"caution": Caution.STRICT}
+    rig = rig_with("put a 0", "put b 0")
+    strict = {"caution": Caution.STRICT}
     rig.send(prepare(1, "put b 1"), prepare(3, "get a", **strict))
     rig.send(prepare(3, "get b", "del absent", step="t", position=1, **strict))
     rig.send(prepare(2, older))
@@ -192,7 +201,8 @@ def test_a_strict_step_that_waited_may_rest_on_another_services_vote(is_speculat
 def test_an_error_on_a_value_that_an_earlier_step_derived_is_doubted(is_one_batch) -> None:
     rig = rig_with("put a 0")
     rig.send(chained(1, "put a 5"))
-    first, second = chained(2, "add a 1"), chained(2, "add a x", step="t", position=1)
+    first = chained(2, "add a 1")
+    second = chained(2, "add a x", step="t", position=1)
     if not is_one_batch:
         rig.send(first)
     replies = rig.replies(first, second) if is_one_batch else rig.replies(second)
@@ -221,7 +231,8 @@ def test_a_waiter_behind_a_slow_transaction_delays_only_steps_that_need_that_key
 @pytest.mark.parametrize(("keys", "rounds_max"), [("a", 2), ("ab", 30), ("abc", 45)])
 def test_a_steady_stream_of_younger_steps_does_not_starve_a_writer(young, keys, rounds_max) -> None:
     """Each key is taken again before it is released, so that the keys are never free together."""
-    rig, numbers = rig_with("put z 0"), count(4)
+    rig = rig_with("put z 0")
+    numbers = count(4)
     locks = rig.runner.locks
     # An older waiter that is blocked on another key makes no difference.
     rig.send(prepare(1, "put other 1"), prepare(2, "put other 2"))
@@ -246,12 +257,15 @@ class Bank(dict):
 def test_random_chains_give_the_results_of_a_serial_run_and_always_end(first_seed) -> None:
     verbs = ["get {}", "add {} 1", "put {} 5", "need {}", "scan x", "first x", "len"]
     for seed in range(first_seed, first_seed + 50):
-        rng, rig, serial = random.Random(seed), rig_with("put x1 0"), Bank(x1=0)
+        rng = random.Random(seed)
+        rig = rig_with("put x1 0")
+        serial = Bank(x1=0)
         scripts = {
             number: [one.format(rng.choice(["x0", "x1", "y"])) for one in rng.sample(verbs, 2)]
             for number in rng.sample(range(1, 13), 12)
         }
-        unsent, votes = list(scripts), {}
+        unsent = list(scripts)
+        votes = {}
         while unsent or votes:
             ready = [n for n, vote in votes.items() if not rig.runner.locks.entries[txn(n)].ahead]
             ready = [number for number in ready if votes[number].lock is None]
@@ -261,7 +275,8 @@ def test_random_chains_give_the_results_of_a_serial_run_and_always_end(first_see
             elif rng.random() < 0.8 and (ready or not unsent):
                 assert ready, seed
                 number = rng.choice(ready)
-                before, vote = Bank(serial), votes.pop(number)
+                before = Bank(serial)
+                vote = votes.pop(number)
                 due = run_script(serial, Script(lines=scripts[number]))
                 assert brief(vote)[2:] == tuple(getattr(due, "values", ())), seed
                 command = rollback(number) if vote.code else commit(number)
@@ -278,7 +293,8 @@ def test_random_chains_give_the_results_of_a_serial_run_and_always_end(first_see
 
 def test_a_restarted_service_reruns_the_stored_steps_of_a_voided_entry() -> None:
     number = first_execution(1)
-    rig, second = rig_with("put a 0"), {"step": "t", "position": 1, "execution": number}
+    rig = rig_with("put a 0")
+    second = {"step": "t", "position": 1, "execution": number}
     steps = chained(2, "add a 10", execution=number), chained(2, "add a 100", "get a", **second)
     rig.send(chained(1, "add a 1"), *steps)
     rig.upgrade()
@@ -287,13 +303,16 @@ def test_a_restarted_service_reruns_the_stored_steps_of_a_voided_entry() -> None
     assert rows == [("s", number, 0), ("t", number, 1)]
     assert rig.send(*steps) == [(2, "yes"), (2, "yes", 110)]
     rig.send(commit(2, execution=number))
-    assert (rig.state, rig.ledger(2)) == ({"a": 110}, {"s": "COMMITTED", "t": "COMMITTED"})
+    assert rig.state == {"a": 110}
+    assert rig.ledger(2) == {"s": "COMMITTED", "t": "COMMITTED"}
 
 
 def test_a_step_that_cannot_run_is_refused_and_holds_nothing() -> None:
     rig = rig_with("put a 0")
     (reply,) = rig.replies(chained(1, operation="missing"))
-    assert (reply.status, reply.code[:2], "missing" in reply.message) == (Status.NO, "E_", True)
+    assert reply.status == Status.NO
+    assert reply.code[:2] == "E_"
+    assert "missing" in reply.message
     rig.assert_nothing_held()
 
 

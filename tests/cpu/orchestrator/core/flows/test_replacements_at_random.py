@@ -22,7 +22,8 @@ from unit.orchestrator.core.flows.flow_bench import (
     wallet,
 )
 
-SEEDS, CRASHES = 100, 6
+SEEDS = 100
+CRASHES = 6
 KINDS = ("lock",) * 4 + ("call",) * 4 + ("both", "sleep", "if", "attempt", "attempt", "attempt")
 
 
@@ -61,7 +62,8 @@ async def follow(tx, plan, seen, kept):
         elif kind == "attempt":
             with suppress(Abort, StepError):
                 async with tx.attempt():
-                    await follow(tx, detail, seen, tried := [])
+                    tried = []
+                    await follow(tx, detail, seen, tried)
                 kept += tried
         elif sum(seen) % 2:
             await follow(tx, detail, seen, kept)
@@ -71,7 +73,10 @@ class FickleBench(FlowBench):
     """Each call gets a number of its own. Some calls get no answer until the next crash."""
 
     def __init__(self, flow, draw):
-        self.draw, self.crashes, self.is_stuck, self.numbers = draw, 0, False, {}
+        self.draw = draw
+        self.crashes = 0
+        self.is_stuck = False
+        self.numbers = {}
         super().__init__(flow, quarantine_after=CRASHES + 1)
 
     def _serve(self, command):
@@ -103,7 +108,8 @@ def run_to_the_end(seed, key):
     while bench.stored(key).decided is None:
         assert bench.stored(key).parked == [], seed
         if bench.is_stuck:
-            bench.crashes, bench.is_stuck = bench.crashes + 1, False
+            bench.crashes = bench.crashes + 1
+            bench.is_stuck = False
             bench.restart()
         else:
             bench.wait(1_000)
@@ -116,7 +122,8 @@ def test_exactly_the_calls_of_the_last_run_commit(key):
     replaced = 0
     for seed in range(SEEDS):
         bench = run_to_the_end(seed, key)
-        decided, numbers = bench.stored(key).decided, bench.numbers
+        decided = bench.stored(key).decided
+        numbers = bench.numbers
         assert decided.code in ("", "SOLD_OUT"), (seed, decided.message)
         commits = numbers.keys() & bench.steps(Kind.COMMIT)
         kept = [] if decided.code else decode_plain(decided.flow.value)

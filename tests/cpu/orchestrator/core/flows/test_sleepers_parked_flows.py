@@ -47,7 +47,5 @@ def test_sagas_that_fill_their_wake_quotas_do_not_delay_other_sagas(function) ->
     bench.silent = set()
     bench.wait(0)
     bench.tick(20_000)
-    assert ({bench.stored(key).state for key in keys}, bench.core.crowded) == (
-        {TransactionState.COMMITTED},
-        [],
-    )
+    assert {bench.stored(key).state for key in keys} == {TransactionState.COMMITTED}
+    assert bench.core.crowded == []

@@ -49,7 +49,8 @@ def tick(bench: FlowBench, key: str = "k", number: int = 1, **fields) -> int:
 
 def started(saga, *, silent=(), failing=(), **fields) -> FlowBench:
     bench = FlowBench(saga)
-    bench.silent, bench.failing = set(silent), set(failing)
+    bench.silent = set(silent)
+    bench.failing = set(failing)
     assert bench.said(tick(bench, **fields)) == ("ACCEPTED", "")
     return bench
 
@@ -57,7 +58,8 @@ def started(saga, *, silent=(), failing=(), **fields) -> FlowBench:
 def heal(bench: FlowBench) -> None:
     bench.silent = bench.failing = set()
     bench.tick(2 * MINUTE_MS)
-    assert (bench.stored().state, bench.marks()) == (COMMITTED, [])
+    assert bench.stored().state == COMMITTED
+    assert bench.marks() == []
     assert sum(step.startswith("pay") for step in bench.steps(Kind.COMMIT)) == 1
 
 
@@ -69,7 +71,8 @@ def heal(bench: FlowBench) -> None:
 def test_an_outage_parks_the_work_until_the_service_is_back(define, options, step) -> None:
     bench = started(define(**options), silent=[step])
     bench.tick(10 * MINUTE_MS)
-    assert (bench.stored().decided, bench.marks()) == (None, UNAVAILABLE)
+    assert bench.stored().decided is None
+    assert bench.marks() == UNAVAILABLE
     assert "lock" in bench.steps(Kind.ROLLBACK)
     assert "pay" not in bench.steps(Kind.ROLLBACK)
     heal(bench)
@@ -84,7 +87,8 @@ def test_a_providers_outage_or_a_full_disk_is_no_refusal(define, status, code) -
     bench = started(define(deadline_ms=3_000), silent=["pay"])
     bench.reply(bench.sent[-1], status, code=code, retry_after_ms=10_000)
     bench.tick(3_500)
-    assert (bench.stored().decided, bench.marks()) == (None, UNAVAILABLE)
+    assert bench.stored().decided is None
+    assert bench.marks() == UNAVAILABLE
     heal(bench)
 
 
@@ -140,9 +144,16 @@ def test_a_failing_handler_parks_the_work_and_its_attempts_keep_counting(define)
 def test_a_pause_only_delays_the_work(define) -> None:
     bench = FlowBench(define(deadline_ms=2_000))
     tick(bench, start_ms=bench.now_ms + 1_000)
-    bench.run(bench.core.pause(Pauses(1, [Pause("", "wallet", "ann", "", 0)]), bench.now_ms))
+    bench.run(
+        bench.core.pause(
+            Pauses(1, [Pause(saga="", service="wallet", who="ann", reason="", at_ms=0)]),
+            bench.now_ms,
+        )
+    )
     bench.tick(10 * MINUTE_MS)
-    assert (bench.sent, bench.stored().decided, bench.marks()) == ([], None, [])
+    assert bench.sent == []
+    assert bench.stored().decided is None
+    assert bench.marks() == []
     bench.run(bench.core.pause(Pauses(2, []), bench.now_ms))
     heal(bench)
 
@@ -151,7 +162,12 @@ def test_a_pause_only_delays_the_work(define) -> None:
 def test_a_deadline_just_after_a_pause_does_not_park_the_work(define) -> None:
     bench = FlowBench(define(deadline_ms=300))
     tick(bench, start_ms=bench.now_ms + 1_000)
-    bench.run(bench.core.pause(Pauses(1, [Pause("", "wallet", "ann", "", 0)]), bench.now_ms))
+    bench.run(
+        bench.core.pause(
+            Pauses(1, [Pause(saga="", service="wallet", who="ann", reason="", at_ms=0)]),
+            bench.now_ms,
+        )
+    )
     bench.tick(10_100)
     bench.run(bench.core.pause(Pauses(2, []), bench.now_ms))
     for _ in range(20):
@@ -174,7 +190,8 @@ async def broken(tx, _) -> None:
 def test_a_bad_release_parks_the_work_until_the_next_deploy(saga, fixed, code) -> None:
     bench = started(saga)
     bench.wait(2 * DAY_MS)
-    assert (bench.stored().decided, bench.marks()) == (None, [("", code)])
+    assert bench.stored().decided is None
+    assert bench.marks() == [("", code)]
     bench.restart(fixed)
     heal(bench)
 
@@ -189,7 +206,8 @@ def test_a_cancel_ends_parked_work_and_rolls_it_back(define, restarts) -> None:
         bench.restart()
     bench.silent = set()
     bench.act(ActKind.CANCEL)
-    assert (bench.stored().decided.code, bench.marks()) == ("E_CANCELLED", [])
+    assert bench.stored().decided.code == "E_CANCELLED"
+    assert bench.marks() == []
     assert bench.stored().state is TransactionState.ABORTED
     assert "pay" in bench.steps(Kind.ROLLBACK)
 
@@ -229,9 +247,11 @@ def test_only_an_explicit_deadline_ends_polling(options, ends) -> None:
     if ends:
         assert bench.stored().decided.code == "E_TIMEOUT"
         return
-    assert (bench.stored().decided, bench.marks()) == (None, [])
+    assert bench.stored().decided is None
+    assert bench.marks() == []
     bench.tick(DAY_MS)
-    assert (bench.stored().decided, bench.marks()) == (None, UNAVAILABLE)
+    assert bench.stored().decided is None
+    assert bench.marks() == UNAVAILABLE
     heal(bench)
 
 
@@ -267,7 +287,8 @@ def test_a_delay_does_not_count_as_latency(define) -> None:
 @pytest.mark.slow
 @either
 def test_a_deadline_that_passes_while_the_work_waits_for_its_trial_aborts_nothing(define) -> None:
-    bench, keys = FlowBench(define(), open_max=80), [str(number) for number in range(1, 21)]
+    bench = FlowBench(define(), open_max=80)
+    keys = [str(number) for number in range(1, 21)]
     bench.silent = {"lock"}
     for key in keys:
         tick(bench, key, int(key))
@@ -301,10 +322,12 @@ def test_values_that_change_during_an_outage_replace_the_call(saga) -> None:
 
 @either
 def test_a_refusal_for_an_outage_parks_the_work_until_its_next_retry(define) -> None:
-    bench, pauses = started(define(), silent=["pay"]), []
+    bench = started(define(), silent=["pay"])
+    pauses = []
     for _ in range(4):
         bench.reply(bench.sent[-1], Status.NO, code="E_UNAVAILABLE", message="down")
-        assert (bench.marks(), bench.stored().parked[0].service) == (UNAVAILABLE, "stock")
+        assert bench.marks() == UNAVAILABLE
+        assert bench.stored().parked[0].service == "stock"
         parked_ms = bench.now_ms
         while bench.sent[-1].step != "pay":
             bench.tick(100)

@@ -23,7 +23,8 @@ def test_a_failing_service_gets_few_retries_and_throughput_recovers_at_once(
     world = Deployment(policy=NO_BREAKER, per_turn=PER_TURN)
     world.run(2, "order")
     healthy = world.sent[1]["pay"]
-    world.ill, world.answer_ill = {"pay"}, answer
+    world.ill = {"pay"}
+    world.answer_ill = answer
     world.run(20, "order")
     first_attempts = PER_TURN * 1_000 // TURN_MS
     storm = [second["pay"] for second in world.sent[2:22]]

@@ -12,7 +12,8 @@ from unit.orchestrator.core.recovery_pacing_fixtures import NOW_MS, SERVICES, Re
 @pytest.mark.slow
 def test_a_hundred_thousand_open_transactions_are_resumed_in_batches_and_all_end(occurred) -> None:
     world = RecoveryBench()
-    commit, abort = Decision.COMMIT, Decision.ABORT
+    commit = Decision.COMMIT
+    abort = Decision.ABORT
     resumed = [stored(n) for n in range(40_000)]
     late = [stored(n, deadline_ms=NOW_MS - 5) for n in range(40_000, 60_000)]
     committing = [stored(n, decided=commit) for n in range(60_000, 90_000)]

@@ -44,7 +44,8 @@ class Gift(BaseModel):
 
 
 class Purse(Service):
-    name, call_ms_max = "purse", 1_000
+    name = "purse"
+    call_ms_max = 1_000
 
     async def prepare_take(self, call: Call, cents: int) -> str:
         await asyncio.sleep(0)
@@ -211,4 +212,5 @@ def test_a_provider_records_partial_captures_and_refunds(captured, refunds, left
     books.capture("gift", amount=captured)
     for number, amount in [*enumerate(refunds)] * 2:
         books.release("gift", f"refund {number}", amount=amount)
-    assert (books.holds["gift"].amount, books.holds["gift"].state) == (left, state)
+    assert books.holds["gift"].amount == left
+    assert books.holds["gift"].state == state

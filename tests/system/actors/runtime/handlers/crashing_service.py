@@ -139,9 +139,12 @@ async def live(life):
     spec = ParticipantSpec("labels", "__main__:app", life.data, "test", life.run, settings.pack())
     actor = ServiceActor(spec, Owner())
     await actor._opened.wait()
-    replies, commands = {}, life.commands
+    replies = {}
+    commands = life.commands
     while len(replies) < len(life.commands):
-        answer = await actor.exchange(encode(CommandBatch(1, "shard-0", "a", commands)))
+        answer = await actor.exchange(
+            encode(CommandBatch(schema=1, sender="shard-0", incarnation="a", commands=commands))
+        )
         commands = []
         for reply in msgspec.msgpack.decode(answer, type=ReplyBatch).replies:
             if reply.status is not Status.WORKING:

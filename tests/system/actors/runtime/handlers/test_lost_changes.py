@@ -31,7 +31,8 @@ class Bank(SerializableService):
     name = "bank"
 
     def transact_run(self, state: State, code: str) -> dict | Refused:
-        exec(code, names := {"state": state, "Refused": Refused, "result": {}})
+        names = {"state": state, "Refused": Refused, "result": {}}
+        exec(code, names)
         return names["result"]
 
     def transact_debit(self, state: State, owner: str) -> None:
@@ -58,7 +59,8 @@ def test_the_in_process_mode_names_the_line_once(tmp_path, caplog):
     async def buy(tx, order):
         await tx.step("bank.debit", "ann")
 
-    app = App(services := [Bank()], [Flow(name="buy", input=Order, run=buy, services=services)])
+    services = [Bank()]
+    app = App(services, [Flow(name="buy", input=Order, run=buy, services=services)])
     with connect(tmp_path, app=app, in_process=True) as client:
         assert all(client.submit("buy", {}).outcome(WAIT_S).committed for _ in range(2))
     assert caplog.text.count(LINE) == 1

@@ -23,7 +23,9 @@ from raytx.orchestrator.values.codec import encode_plain
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 
-P, C, R = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK
+P = Kind.PREPARE
+C = Kind.COMMIT
+R = Kind.ROLLBACK
 REFUSED = "NO E_QUARANTINED"
 
 
@@ -38,7 +40,8 @@ class Lives:
     """Runs successive processes of the service on the same data."""
 
     def __init__(self, program, data):
-        self._program, self._data = program, str(data)
+        self._program = program
+        self._data = str(data)
 
     def one(self, *commands, **options):
         """Run one process and return its replies, or None if it died before replying."""
@@ -62,7 +65,15 @@ def lives(program, tmp_path):
 
 
 def message(kind, number, operation="print", **job):
-    return Command(make_id(number, 3, 1, number), "label", kind, 1, 1, operation, encode_plain(job))
+    return Command(
+        make_id(number, 3, 1, number),
+        "label",
+        kind,
+        attempt=1,
+        epoch=1,
+        operation=operation,
+        request=encode_plain(job),
+    )
 
 
 def quarantine_a_commit(lives, operation="print"):
@@ -196,7 +207,8 @@ class Successors:
     MARK = Mark(make_id(1_000, 3, 1, 1), "label", Kind.COMMIT)
 
     def __init__(self, folder):
-        self.path, self._journal = folder / "marks", Journal("labels")
+        self.path = folder / "marks"
+        self._journal = Journal("labels")
 
     def open(self, run="first"):
         self.store = Store(MemoryServiceTables(self._journal, run))
@@ -226,7 +238,7 @@ def test_the_refusal_names_the_step_and_the_remedy(successors):
 
 @pytest.mark.parametrize(("status", "refused"), [(Status.NOT_YET, False), (Status.ERROR, True)])
 def test_a_final_reply_resets_the_crash_count(successors, status, refused):
-    reply = Reply(successors.MARK.transaction, "label", Kind.COMMIT, 1, status)
+    reply = Reply(successors.MARK.transaction, "label", Kind.COMMIT, attempt=1, status=status)
     successors.crash(CRASHES_MAX - 1).note_replies([reply])
     assert bool(successors.crash(1).refusal(successors.MARK)) is refused
 

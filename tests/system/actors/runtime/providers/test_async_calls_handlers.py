@@ -170,7 +170,14 @@ class Office:
     ) -> None:
         request = encode_plain({"amount": 7}) if kind is Kind.PREPARE else b""
         command = Command(
-            txn(number), "pay", kind, attempt, 1, "charge", request, resolved=resolved
+            txn(number),
+            "pay",
+            kind,
+            attempt,
+            epoch=1,
+            operation="charge",
+            request=request,
+            resolved=resolved,
         )
         self.run([Work(command, "shard")])
 
@@ -318,7 +325,8 @@ async def test_a_refused_commit_is_resolved_without_another_call(office: Office)
     await office.ask(Kind.PREPARE)
     office.cards.next = [Refused("EXPIRED", "captured too late")]
     reply = await office.ask(Kind.COMMIT)
-    assert (reply.status, reply.code) == (Status.NO, "EXPIRED")
+    assert reply.status == Status.NO
+    assert reply.code == "EXPIRED"
     assert office.row() is RowState.PREPARED
     called = len(office.cards.calls)
     assert (await office.ask(Kind.COMMIT, 2, resolved=True)).status is Status.ACK
@@ -361,7 +369,8 @@ async def test_hanging_prepares_leave_call_slots_for_commits_and_rollbacks(offic
         await asyncio.sleep(0)
     office.cards.gate = None
     reply = await office.ask(Kind.COMMIT)
-    assert (reply.kind, reply.status) == (Kind.COMMIT, Status.ACK)
+    assert reply.kind == Kind.COMMIT
+    assert reply.status == Status.ACK
 
 
 async def open_the_breaker(office: Office) -> None:
@@ -375,7 +384,8 @@ async def test_new_transactions_wait_for_the_probes_of_an_open_breaker(office: O
     await open_the_breaker(office)
     for attempt in range(1, 4):
         reply = await office.ask(Kind.PREPARE, attempt, number=9)
-        assert (reply.status, reply.retry_after_ms) == (Status.NOT_YET, 500)
+        assert reply.status == Status.NOT_YET
+        assert reply.retry_after_ms == 500
     assert office.row(9) is None
     office.now_s += 1
     for number in range(10, 13):
@@ -391,7 +401,8 @@ async def test_new_transactions_are_refused_while_the_breakers_probes_fail(offic
         assert (await office.ask(Kind.PREPARE, number=number)).status is Status.ERROR
     assert (await office.ask(Kind.PREPARE, number=9)).status is Status.NOT_YET
     reply = await office.ask(Kind.PREPARE, 2, number=9)
-    assert (reply.status, reply.code) == (Status.NO, "E_UNAVAILABLE")
+    assert reply.status == Status.NO
+    assert reply.code == "E_UNAVAILABLE"
     # The error's own text is omitted, because it concerns another transaction.
     assert reply.message == "the provider of cards is not responding: ConnectionRefusedError"
     assert office.row(9) is None
@@ -468,7 +479,8 @@ def test_only_an_unreachable_or_broken_provider_opens_the_breaker(
 
 
 async def test_a_blocking_library_stops_only_the_external_calls() -> None:
-    thread, free = CallThread("calls-test"), threading.Event()
+    thread = CallThread("calls-test")
+    free = threading.Event()
 
     async def blocks() -> str:
         free.wait(WAIT_S)
@@ -516,8 +528,10 @@ async def test_a_task_that_raises_system_exit_does_not_stop_the_call_thread() ->
 
 async def test_a_call_abandoned_while_the_thread_was_blocked_never_starts() -> None:
     """The call's transaction may have been rolled back in the meantime."""
-    thread, started = CallThread("calls-test"), []
-    blocking, free = threading.Event(), threading.Event()
+    thread = CallThread("calls-test")
+    started = []
+    blocking = threading.Event()
+    free = threading.Event()
 
     async def blocks() -> None:
         blocking.set()
@@ -543,7 +557,8 @@ async def test_closing_the_thread_lets_a_cancelled_call_clean_up(monkeypatch, in
         monkeypatch.setattr(f"raytx.actors.runtime.providers.async_calls.{limit}", 60)
     monkeypatch.setattr("raytx.deploy.in_process.external_calls.CLOSE_S_MAX", 60)
     thread = AppLoopThread() if in_process else CallThread("calls-test")
-    started, cleaned = threading.Event(), []
+    started = threading.Event()
+    cleaned = []
 
     async def waits() -> None:
         started.set()

@@ -96,7 +96,8 @@ def kind_of(error):
 
 def kinds_of(error):
     """Classify an error alone, as a cause, in nested groups, and in a group that is a cause."""
-    wrapped, translated = RuntimeError("failed"), RuntimeError("failed")
+    wrapped = RuntimeError("failed")
+    translated = RuntimeError("failed")
     wrapped.__cause__ = error
     translated.__cause__ = group = ExceptionGroup("", [ExceptionGroup("", [error]), wrapped])
     return {kind_of(one) for one in (error, wrapped, group, translated)}

@@ -77,7 +77,8 @@ def test_several_threads_can_install_trace_functions_at_once() -> None:
 
 def test_the_arguments_of_other_events_are_not_kept() -> None:
     with blocked_in_thread():
-        sys.audit("example.event", argument := set())
+        argument = set()
+        sys.audit("example.event", argument)
     reference = weakref.ref(argument)
     del argument
     assert reference() is None

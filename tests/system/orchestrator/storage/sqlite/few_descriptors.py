@@ -26,7 +26,8 @@ def opens(path: Path) -> bool:
 
 if __name__ == "__main__":
     resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
-    taken, free = [], 0
+    taken = []
+    free = 0
     with suppress(OSError):
         while True:
             taken.append(os.open(os.devnull, os.O_RDONLY))

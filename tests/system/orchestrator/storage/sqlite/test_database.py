@@ -65,8 +65,8 @@ def test_a_stopped_holder_is_killed_too(path: Path, holder: subprocess.Popen[str
 def test_a_reused_pid_is_never_killed(holder: subprocess.Popen[str]) -> None:
     here = this_process()
     # The process is gone, and its pid now belongs to another process.
-    assert end_process(ProcessId(here.boot, here.namespace, holder.pid, 1), 0.1)
-    assert not end_process(ProcessId("another boot", here.namespace, holder.pid, 1), 0.1)
+    assert end_process(ProcessId(here.boot, here.namespace, holder.pid, started=1), 0.1)
+    assert not end_process(ProcessId("another boot", here.namespace, holder.pid, started=1), 0.1)
     assert holder.poll() is None
 
 

@@ -169,7 +169,8 @@ class Stumbling:
     """A connection whose first statement fails."""
 
     def __init__(self, connection: sqlite3.Connection, error: sqlite3.Error) -> None:
-        self._connection, self._error = connection, error
+        self._connection = connection
+        self._error = error
 
     def execute(self, _sql: str) -> None:
         raise self._error
@@ -208,7 +209,8 @@ def test_a_commit_without_room_for_the_index_releases_the_reserved_space(path: P
     database = OwnedDatabase(path, "shop", "run", reserved_bytes=1 << 20)
     reserved = path.with_name("shop.sqlite.ballast")
     assert reserved.exists()
-    mark, database._mark = database._mark, NoIndex()
+    mark = database._mark
+    database._mark = NoIndex()
     database.begin()
     with pytest.raises(sqlite3.OperationalError):
         database.commit()

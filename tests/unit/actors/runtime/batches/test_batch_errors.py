@@ -22,7 +22,10 @@ from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 
-P, C, R, F = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK, Kind.PERFORM
+P = Kind.PREPARE
+C = Kind.COMMIT
+R = Kind.ROLLBACK
+F = Kind.PERFORM
 NOW_MS = 1_000
 
 
@@ -122,7 +125,13 @@ def work(
 ) -> Work:
     operation = operation or ("send" if kind is F else "hold")
     request = encode_plain({"what": what}) if kind in (P, F) else b""
-    return Work(Command(txn(number), "s", kind, 1, epoch, operation, request), "peer", **more)
+    return Work(
+        Command(
+            txn(number), "s", kind, attempt=1, epoch=epoch, operation=operation, request=request
+        ),
+        "peer",
+        **more,
+    )
 
 
 @pytest.fixture
@@ -136,7 +145,9 @@ def rig(tmp_path: Path) -> Iterator[BatchRig]:
 def test_a_store_failure_fails_the_batch_and_writes_nothing(rig: BatchRig, what: str) -> None:
     with pytest.raises(type(RAISED[what])):
         rig.run(work(P, number=2), work(P, what))
-    assert (rig.done, rig.row(1), rig.row(2)) == (None, None, None)
+    assert rig.done is None
+    assert rig.row(1) is None
+    assert rig.row(2) is None
     assert not rig.store.tables.database.connection.in_transaction
     assert rig.one(P, number=2).status is Status.YES
 
@@ -152,27 +163,36 @@ def test_a_handler_that_raises_fails_only_its_own_step_and_writes_nothing(
     rig: BatchRig, what: str, code: str, told: str
 ) -> None:
     bad, good = rig.run(work(P, what), work(P, number=2))
-    assert (bad.status, bad.code, bad.message.partition(" (")[0]) == (Status.ERROR, code, told)
-    assert (good.status, rig.done, rig.row(1)) == (Status.YES, ["pen"], None)
+    assert bad.status == Status.ERROR
+    assert bad.code == code
+    assert bad.message.partition(" (")[0] == told
+    assert good.status == Status.YES
+    assert rig.done == ["pen"]
+    assert rig.row(1) is None
 
 
 def test_an_unreadable_perform_is_refused_without_a_row(rig: BatchRig) -> None:
-    command = Command(txn(1), "s", F, 1, 1, "send", encode_plain({"what": 7}))
-    (reply,) = rig.run(Work(command, "peer"))
-    assert (reply.status, reply.code, rig.row(), rig.done) == (
-        Status.NO,
-        "E_INVALID_INPUT",
-        None,
-        None,
+    command = Command(
+        txn(1), "s", F, attempt=1, epoch=1, operation="send", request=encode_plain({"what": 7})
     )
+    (reply,) = rig.run(Work(command, "peer"))
+    assert reply.status == Status.NO
+    assert reply.code == "E_INVALID_INPUT"
+    assert rig.row() is None
+    assert rig.done is None
     assert "what" in reply.message
 
 
 def test_a_perform_leaves_a_row_only_when_it_is_done(rig: BatchRig) -> None:
-    refused, later = rig.one(F, "no"), rig.one(F, "later")
-    assert (refused.status, refused.code, refused.message) == (Status.NO, "NO", "not today")
-    assert (later.status, later.message) == (Status.NOT_YET, "later")
-    assert (rig.row(), rig.done) == (None, None)
+    refused = rig.one(F, "no")
+    later = rig.one(F, "later")
+    assert refused.status == Status.NO
+    assert refused.code == "NO"
+    assert refused.message == "not today"
+    assert later.status == Status.NOT_YET
+    assert later.message == "later"
+    assert rig.row() is None
+    assert rig.done is None
     done = rig.one(F, "pen")
     assert (done.status, done.result, rig.row().state, rig.done) == (
         Status.ACK,
@@ -185,17 +205,20 @@ def test_a_perform_leaves_a_row_only_when_it_is_done(rig: BatchRig) -> None:
 
 
 def test_each_result_of_a_prepare_handler_maps_to_the_right_reply(rig: BatchRig) -> None:
-    later, refused = rig.one(P, "later"), rig.one(P, "no")
-    assert (later.status, later.message) == (Status.NOT_YET, "later")
-    assert (refused.status, refused.code, refused.message, rig.row().state) == (
-        Status.NO,
-        "NO",
-        "not today",
-        RowState.REFUSED,
-    )
-    assert (rig.row().prepared_ms, rig.row().finished_ms, rig.done) == (NOW_MS, NOW_MS, None)
+    later = rig.one(P, "later")
+    refused = rig.one(P, "no")
+    assert later.status == Status.NOT_YET
+    assert later.message == "later"
+    assert refused.status == Status.NO
+    assert refused.code == "NO"
+    assert refused.message == "not today"
+    assert rig.row().state == RowState.REFUSED
+    assert rig.row().prepared_ms == NOW_MS
+    assert rig.row().finished_ms == NOW_MS
+    assert rig.done is None
     again = rig.one(P, "no")
-    assert (again.status, again.code) == (Status.NO, "NO")
+    assert again.status == Status.NO
+    assert again.code == "NO"
 
 
 @pytest.mark.parametrize(
@@ -205,12 +228,11 @@ def test_the_external_call_runs_before_the_handler(
     rig: BatchRig, kind: Kind, operation: str, status: Status
 ) -> None:
     assert rig.one(kind, operation=operation) is None
-    assert (rig.row() and rig.row().state, rig.done) == (
-        RowState.ASKED if kind is P else None,
-        None,
-    )
+    assert (rig.row() and rig.row().state) == (RowState.ASKED if kind is P else None)
+    assert rig.done is None
     reply = rig.one(kind, operation=operation, answer="!")
-    assert (reply.status, rig.done) == (status, ["pen!"])
+    assert reply.status == status
+    assert rig.done == ["pen!"]
     # The reply comes from the ledger row, without a second external call.
     assert rig.one(kind, operation=operation).status is status
 
@@ -219,18 +241,14 @@ def test_a_removed_operation_is_refused_at_prepare_and_an_error_afterwards(rig: 
     assert rig.one(P).status is Status.YES
     rig.runner = BatchRunner("desk", {}, rig.store)
     refused = rig.one(P, number=2)
-    assert (refused.status, refused.code, rig.row(2).state) == (
-        Status.NO,
-        "E_SERVICE_DEFINITION",
-        RowState.REFUSED,
-    )
+    assert refused.status == Status.NO
+    assert refused.code == "E_SERVICE_DEFINITION"
+    assert rig.row(2).state == RowState.REFUSED
     for kind in (C, R):
         reply = rig.one(kind)
-        assert (reply.status, reply.code, rig.row().state) == (
-            Status.ERROR,
-            "E_SERVICE_ERROR",
-            RowState.PREPARED,
-        )
+        assert reply.status == Status.ERROR
+        assert reply.code == "E_SERVICE_ERROR"
+        assert rig.row().state == RowState.PREPARED
         assert "deploy a version that has it" in reply.message
     assert rig.one(F, number=3).status is Status.ERROR
     rig.runner = BatchRunner("desk", Desk().bound, rig.store)
@@ -250,17 +268,17 @@ def test_an_operation_of_the_wrong_kind_counts_as_unknown(
 def test_commit_and_rollback_get_request_and_vote_from_the_row(rig: BatchRig) -> None:
     rig.run(work(P, number=1), work(P, "cup", number=2))
     commit, rollback = rig.run(work(C, number=1), work(R, number=2))
-    assert (commit.status, commit.result, rollback.status, rollback.result) == (
-        Status.ACK,
-        encode_plain({"what": "pen"}),
-        Status.ACK,
-        b"",
-    )
+    assert commit.status == Status.ACK
+    assert commit.result == encode_plain({"what": "pen"})
+    assert rollback.status == Status.ACK
+    assert rollback.result == b""
     decode = msgspec.msgpack.decode
     assert decode(rig.store.value("committed")) == ["penpen"]
     assert decode(rig.store.value("rolled back")) == "cupcup"
-    assert (rig.row(1).state, rig.row(2).state) == (RowState.COMMITTED, RowState.ROLLED_BACK)
-    assert (rig.row(1).prepared_ms, rig.row(1).finished_ms) == (NOW_MS, NOW_MS)
+    assert rig.row(1).state == RowState.COMMITTED
+    assert rig.row(2).state == RowState.ROLLED_BACK
+    assert rig.row(1).prepared_ms == NOW_MS
+    assert rig.row(1).finished_ms == NOW_MS
 
 
 def test_one_batch_can_prepare_and_finish_a_step(rig: BatchRig) -> None:
@@ -268,7 +286,9 @@ def test_one_batch_can_prepare_and_finish_a_step(rig: BatchRig) -> None:
     assert [r.status for r in replies] == [Status.YES, Status.ACK, Status.ACK, Status.YES]
     assert rig.row().state is RowState.COMMITTED
     rollback, late = rig.run(work(R, number=2), work(P, number=2))
-    assert (rollback.status, late.status, late.code) == (Status.ACK, Status.NO, "E_LATE_PREPARE")
+    assert rollback.status == Status.ACK
+    assert late.status == Status.NO
+    assert late.code == "E_LATE_PREPARE"
 
 
 def test_the_highest_epoch_in_a_batch_applies_to_the_whole_batch(rig: BatchRig) -> None:
@@ -280,13 +300,11 @@ def test_the_highest_epoch_in_a_batch_applies_to_the_whole_batch(rig: BatchRig) 
 
 
 def test_an_invalid_id_is_a_violation_and_does_not_raise_the_epoch(rig: BatchRig) -> None:
-    command = Command("not an id", "s", P, 1, 9, "hold", b"")
+    command = Command("not an id", "s", P, attempt=1, epoch=9, operation="hold", request=b"")
     (reply,) = rig.run(Work(command, "peer"))
-    assert (reply.status, reply.code, rig.store.epochs()) == (
-        Status.VIOLATION,
-        "E_INVALID_INPUT",
-        {},
-    )
+    assert reply.status == Status.VIOLATION
+    assert reply.code == "E_INVALID_INPUT"
+    assert rig.store.epochs() == {}
     assert "id is invalid" in reply.message
 
 
@@ -319,9 +337,11 @@ def test_a_running_batch_reports_its_progress(rig: BatchRig) -> None:
     rig.runner = BatchRunner("desk", Watched().bound, rig.store)
     assert rig.runner.handled == 0
     rig.run(*(work(P, number=number) for number in (1, 2, 3)))
-    assert (seen, rig.runner.handled) == ([0, 1, 2], 3)
+    assert seen == [0, 1, 2]
+    assert rig.runner.handled == 3
     rig.run(work(P, number=4))
-    assert (seen[3:], rig.runner.handled) == ([0], 1)
+    assert seen[3:] == [0]
+    assert rig.runner.handled == 1
 
 
 def test_on_a_full_disk_new_steps_are_refused_and_open_ones_finish(rig: BatchRig) -> None:
@@ -343,7 +363,9 @@ def test_on_a_full_disk_new_steps_are_refused_and_open_ones_finish(rig: BatchRig
         "5ROLLBACK": ("ACK", ""),
         "1PREPARE": ("YES", ""),
     }
-    assert (rig.row(3), rig.row(4), rig.row(5).state) == (None, None, RowState.ROLLED_BACK)
+    assert rig.row(3) is None
+    assert rig.row(4) is None
+    assert rig.row(5).state == RowState.ROLLED_BACK
 
 
 def test_a_result_of_the_wrong_type_is_a_service_error(rig: BatchRig) -> None:
@@ -353,21 +375,21 @@ def test_a_result_of_the_wrong_type_is_a_service_error(rig: BatchRig) -> None:
 
     rig.runner = BatchRunner("desk", Wrong().bound, rig.store)
     reply = rig.one(P)
-    assert (reply.status, reply.message, rig.row()) == (
-        Status.ERROR,
-        "hold returned a Order, not a Done",
-        None,
-    )
+    assert reply.status == Status.ERROR
+    assert reply.message == "hold returned a Order, not a Done"
+    assert rig.row() is None
 
 
 @pytest.mark.parametrize("request_", [b"\xc1", b"\xa1\xff"])
 def test_a_request_that_is_not_msgpack_is_refused_durably(rig: BatchRig, request_: bytes) -> None:
-    (reply,) = rig.run(Work(Command(txn(1), "s", P, 1, 1, "hold", request_), "peer"))
-    assert (reply.status, reply.code, rig.row().state) == (
-        Status.NO,
-        "E_INVALID_INPUT",
-        RowState.REFUSED,
+    (reply,) = rig.run(
+        Work(
+            Command(txn(1), "s", P, attempt=1, epoch=1, operation="hold", request=request_), "peer"
+        )
     )
+    assert reply.status == Status.NO
+    assert reply.code == "E_INVALID_INPUT"
+    assert rig.row().state == RowState.REFUSED
     assert "not msgpack" in reply.message
 
 
@@ -376,7 +398,8 @@ def test_a_cached_request_is_used_only_for_its_own_row(rig: BatchRig) -> None:
     rig.one(P)
     row = rig.row()
     other = msgspec.structs.replace(row, request=encode_plain({"what": "ink"}))
-    operation, key = rig.runner.operations["hold"], (row.transaction, row.step)
+    operation = rig.runner.operations["hold"]
+    key = (row.transaction, row.step)
     rig.runner._prepared.put(key, (row, Order(what="pen"), None))
     request, _ = rig.runner._request_and_result(operation, other)
     assert request.what == "ink"

@@ -93,7 +93,16 @@ def work(number: int, kind: Kind, *, exits: str = "", at: str = "", operation: s
         encode_plain({"exits": exits, "at": at}) if kind in (Kind.PREPARE, Kind.PERFORM) else b""
     )
     return Work(
-        Command(make_id(5_000, 9, 1, number), "use", kind, 1, 1, operation, request), "shard"
+        Command(
+            make_id(5_000, 9, 1, number),
+            "use",
+            kind,
+            attempt=1,
+            epoch=1,
+            operation=operation,
+            request=request,
+        ),
+        "shard",
     )
 
 
@@ -124,7 +133,8 @@ def test_a_handler_that_exits_fails_only_its_own_step(
         assert {one.reply.status for one in runner.run(works, Retention(), 1)} == {Status.YES}
         works = [work(1, kind), work(2, kind)]
     failed, done = (one.reply for one in runner.run(works, Retention(), 1))
-    assert (failed.status, failed.code) == (Status.ERROR, "E_SERVICE_ERROR")
+    assert failed.status == Status.ERROR
+    assert failed.code == "E_SERVICE_ERROR"
     assert "test_batch_exiting_handlers.py" in failed.message
     assert done.status in (Status.YES, Status.ACK)
     store.close()
@@ -145,7 +155,8 @@ async def test_an_external_call_that_exits_counts_as_failed(exits: str) -> None:
     asking.start(work(1, Kind.PREPARE, exits=exits, at="ask", operation="order"))
     (outcome,) = await asyncio.wait_for(told, WAIT_S)
     reply = outcome.reply
-    assert (reply.status, reply.code) == (Status.ERROR, "E_SERVICE_ERROR")
+    assert reply.status == Status.ERROR
+    assert reply.code == "E_SERVICE_ERROR"
 
 
 @pytest.mark.parametrize("exits", EXITS)

@@ -51,7 +51,15 @@ class Running:
     def send(self, kind, steps):
         """Send each step in a batch of its own, as a saga with sequential steps does."""
         commands = [
-            Command(make_id(1_000, 3, 1, 1), f"s{step}", kind, 1, 1, "add", encode_plain({}))
+            Command(
+                make_id(1_000, 3, 1, 1),
+                f"s{step}",
+                kind,
+                attempt=1,
+                epoch=1,
+                operation="add",
+                request=encode_plain({}),
+            )
             for step in steps
         ]
         return {

@@ -50,7 +50,8 @@ def test_a_restart_spreads_the_inquiries_over_time():
     doubts = InDoubtTracker(5_000)
     doubts.add_recovered([(f"t{n}", "s") for n in range(200)], 0)
     assert doubts.due(5_000, 1_000) == []
-    early, late = doubts.due(7_500, 1_000), doubts.due(10_001, 1_000)
+    early = doubts.due(7_500, 1_000)
+    late = doubts.due(10_001, 1_000)
     assert len(early) > 50
     assert len(late) > 50
     assert len({*early, *late}) == 200
@@ -65,7 +66,8 @@ def test_due_returns_at_most_the_requested_number():
 
 
 def test_a_waiting_step_is_in_doubt_only_once_its_shard_falls_silent() -> None:
-    tracker, keys = InDoubtTracker(100), [("t1", "a"), ("t2", "a")]
+    tracker = InDoubtTracker(100)
+    keys = [("t1", "a"), ("t2", "a")]
     for key in keys:
         tracker.refresh(key, 0)
     assert tracker.answered(tracker.due(100, 10), {keys[0]}) == keys[1:]
@@ -75,7 +77,9 @@ def test_a_waiting_step_is_in_doubt_only_once_its_shard_falls_silent() -> None:
 
 
 def test_repeated_inquiries_do_not_crowd_out_a_first_one() -> None:
-    tracker, old, new = InDoubtTracker(100), ("a" * 32, "pay"), ("b" * 32, "pay")
+    tracker = InDoubtTracker(100)
+    old = ("a" * 32, "pay")
+    new = ("b" * 32, "pay")
     tracker.refresh(old, 0)
     tracker.refresh(new, 1)
     assert [tracker.due(now_ms, 1) for now_ms in (200, 2_000)] == [[old], [new]]

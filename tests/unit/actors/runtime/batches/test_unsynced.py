@@ -93,20 +93,25 @@ def test_a_carried_vote_writes_nothing_but_the_new_epoch_of_its_shard(rig):
     rig.seed("put a 0")
     commits = sum(rig.store.tables.commit_ms.counts)
     (vote,) = rig.replies(prepare(1, "put a 1", caution=Caution.NONE))
-    assert (bool(vote.carried), sum(rig.store.tables.commit_ms.counts)) == (True, commits)
+    assert bool(vote.carried) is True
+    assert sum(rig.store.tables.commit_ms.counts) == commits
     rig.send(prepare(2, "put b 1", caution=Caution.NONE, epoch=2))
-    assert (rig.store.epochs(), rig.store.tables.is_synced) == ({3: 2}, True)
+    assert rig.store.epochs() == {3: 2}
+    assert rig.store.tables.is_synced is True
 
 
 def test_an_entry_stays_stored_when_the_next_shard_runs_it_again(rig):
     rig.send(prepare(1, "put a 1"))
     again = prepare(1, "put a 1", caution=Caution.NONE, epoch=2, execution=first_execution(2))
     (vote,) = rig.replies(again)
-    assert (vote.carried, rig.store.lock_rows()[0].execution) == (None, first_execution(2))
+    assert vote.carried is None
+    assert rig.store.lock_rows()[0].execution == first_execution(2)
 
 
 async def test_an_erasure_waits_for_a_carried_vote_whose_rollback_would_store_it():
-    rig, writer = LockingRig(engine := SqliteEngine()), Writer("test", pytest.fail)
+    engine = SqliteEngine()
+    rig = LockingRig(engine)
+    writer = Writer("test", pytest.fail)
     with closing(engine), closing(rig.store), closing(writer):
         rig.send(prepare(1, "put a 1", caution=Caution.NONE))
         erasing = partial(erase, rig.store, rig.runner, writer, EraseRequest([txn(1)]))

@@ -8,7 +8,8 @@ from raytx.actors.runtime.steps.work import Work
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.messages import SEAL, Command, Kind
 
-OLD, YOUNG = oldest_id(1_000), oldest_id(2_000)
+OLD = oldest_id(1_000)
+YOUNG = oldest_id(2_000)
 TICKET = 100
 
 
@@ -17,7 +18,9 @@ class DatabaseCoreRig:
         self.suspects = Suspects("bank", "run", {}, lambda _: None)
         self.core = DatabaseCore("bank", lanes, TICKET, mark, self.suspects)
         self.sweeper = Sweeper(self.core)
-        self.pending, self.replies, self.inquiries = [], [], []
+        self.pending = []
+        self.replies = []
+        self.inquiries = []
         self.shards = {}
         self.sweep(**found)
 
@@ -30,9 +33,9 @@ class DatabaseCoreRig:
             txn,
             f"s{position}",
             kind,
-            1,
-            1,
-            operation,
+            attempt=1,
+            epoch=1,
+            operation=operation,
             execution=execution,
             position=position,
             **more,

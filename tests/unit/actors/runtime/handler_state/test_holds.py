@@ -27,7 +27,8 @@ def test_a_hold_is_invisible_survives_a_restart_and_commits_once(any_rig):
 def test_a_rollback_ends_a_hold_and_records_its_steps(rig):
     hold(rig, 1, "put seat 7")
     rig.send(rollback(1, "(resume)"))
-    assert (rig.state, rig.ledger(1)["s"]) == ({}, "ROLLED_BACK")
+    assert rig.state == {}
+    assert rig.ledger(1)["s"] == "ROLLED_BACK"
     assert rig.send(prepare(2, "put seat 1")) == [(2, "yes")]
 
 
@@ -37,7 +38,8 @@ def test_a_rollback_ends_a_hold_and_records_its_steps(rig):
 def test_a_held_write_refuses_every_use_of_its_key_at_once(rig, line):
     hold(rig, 1, "put seat 7")
     (reply,) = rig.replies(prepare(2, "put mine 1", line))
-    assert (reply.code, reply.message) == ("E_HELD", f"key 'seat' is held by transaction {txn(1)}")
+    assert reply.code == "E_HELD"
+    assert reply.message == f"key 'seat' is held by transaction {txn(1)}"
     assert statuses(rig, resume(1), prepare(3, "put mine 2")) == ["YES", "YES"]
 
 
@@ -48,7 +50,9 @@ def test_the_status_names_the_hold_that_refuses_the_most_steps(rig):
     refusals = HeldRefusals()
     refusals.note([Handled(None, reply) for reply in replies], NOW_MS)
     found = refusals.report(rig.runner.locks.holds, NOW_MS)
-    assert (found.steps, found.key, found.holder) == (2, "'desk'", txn(2))
+    assert found.steps == 2
+    assert found.key == "'desk'"
+    assert found.holder == txn(2)
     rig.send(rollback(2, "(resume)"))
     assert refusals.report(rig.runner.locks.holds, NOW_MS).holder == txn(1)
     assert refusals.report(rig.runner.locks.holds, NOW_MS + found.within_ms) is None
@@ -156,7 +160,8 @@ def test_an_undo_gives_its_entry_a_new_ticket_if_others_have_read_its_changes(ri
 def test_an_undo_is_refused_if_a_step_that_stays_has_read_the_change(rig, line):
     rig.send(prepare(1, "put a 1", "give q 5"), prepare(1, line, step="t", position=1))
     (reply,) = rig.replies(undo(1, "s", position=2))
-    assert (reply.code, "step 't' has read key" in reply.message) == ("E_FLOW_FAILED", True)
+    assert reply.code == "E_FLOW_FAILED"
+    assert "step 't' has read key" in reply.message
 
 
 def test_listing_a_prefix_looks_at_few_other_keys() -> None:
@@ -180,4 +185,5 @@ def test_listing_a_prefix_looks_at_few_other_keys() -> None:
     holds.remove("t50", ["50/seat"], ["50/tea"])
     assert [hold.transaction for hold in holds.listed("50/")] == ["u"]
     holds.remove("u", [], ["50/tea"])
-    assert (holds.listed("50/"), len(holds.listed(""))) == ([], 1_998)
+    assert holds.listed("50/") == []
+    assert len(holds.listed("")) == 1_998

@@ -44,7 +44,8 @@ def test_a_take_that_does_not_fit_waits_for_the_exact_answer(rig):
     assert rig.send(rollback(1))[1] == (2, "yes")
     assert rig.send(prepare(3, "take q 3")) == [(3, "waits", "q", 2)]
     refusal = rig.replies(commit(2))[1]
-    assert (refusal.code, refusal.message) == ("E_TOO_LITTLE", "key 'q' has fewer than 3 available")
+    assert refusal.code == "E_TOO_LITTLE"
+    assert refusal.message == "key 'q' has fewer than 3 available"
     assert rig.send(prepare(4, "give q 9")) == [(4, "waits", "q", 3)]
 
 
@@ -81,7 +82,8 @@ def test_a_refused_step_keeps_its_reads_and_bounds_but_changes_nothing(rig):
     assert rig.send(prepare(2, "put a 1")) == [(2, "waits", "a", 1)]
     assert rig.send(prepare(3, "take q 2")) == [(3, "waits", "q", 1)]
     rig.send(commit(1, "t"))
-    assert (rig.state, rig.ledger(1)) == ({"q": 4, "b": 1}, {"s": "REFUSED", "t": "COMMITTED"})
+    assert rig.state == {"q": 4, "b": 1}
+    assert rig.ledger(1) == {"s": "REFUSED", "t": "COMMITTED"}
 
 
 def test_a_waiting_reader_is_not_starved_by_later_takes(rig):
@@ -152,7 +154,8 @@ class Changer(Vault):
     ],
 )
 def test_bad_input_names_the_key_and_changes_nothing(method, key, amount, error, problem):
-    bench, before = ServiceBench(Changer()), {"q": 5, "text": "5", "flag": True, "none": None}
+    bench = ServiceBench(Changer())
+    before = {"q": 5, "text": "5", "flag": True, "none": None}
     bench.state.update(before)
     bench.service.call = method, key, amount
     with pytest.raises(error, match=f"state.{method}..{key}.*{problem}"):
@@ -176,14 +179,18 @@ def test_the_bench_runs_quantities_like_a_service():
 def test_too_little_describes_the_shortage():
     with pytest.raises(TooLittle) as caught:
         PlainState().take("tea", 1)
-    assert (caught.value.key, caught.value.needed, caught.value.value) == ("tea", 1, 0)
+    assert caught.value.key == "tea"
+    assert caught.value.needed == 1
+    assert caught.value.value == 0
     assert str(TooLittle("tea", 2, 4, 3)) == "key 'tea' has fewer than 2 available (3 are held)"
 
 
 @pytest.mark.parametrize("line", ["take q -1", "give q -1", f"give q {2**63}"])
 def test_an_impossible_amount_fails_its_step_at_once(rig, line):
     (reply,) = rig.replies(prepare(1, "put a 1", line))
-    assert (reply.status.name, reply.code, rig.state) == ("NO", "E_INVALID_INPUT", {})
+    assert reply.status.name == "NO"
+    assert reply.code == "E_INVALID_INPUT"
+    assert rig.state == {}
     assert "('q', ...)" in reply.message
 
 
@@ -225,5 +232,7 @@ def test_a_query_lists_the_holds_and_a_step_cannot():
 def test_the_args_of_too_little_include_the_value_and_so_read_the_key():
     reads = []
     error = with_lock(TooLittle("tea", 2, 4, 3), lambda: reads.append("tea"))
-    assert ("4" in f"{error} {error!r}", reads) == (False, [])
-    assert (error.args, reads) == (("tea", 2, 4, 3), ["tea"])
+    assert "4" not in f"{error} {error!r}"
+    assert reads == []
+    assert error.args == ("tea", 2, 4, 3)
+    assert reads == ["tea"]

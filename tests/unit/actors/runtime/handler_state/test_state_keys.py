@@ -40,7 +40,8 @@ class Article(StrEnum):
 
 
 def with_lamp(tables):
-    store, values = Store(tables), {"42": encode_value("42", 1)}
+    store = Store(tables)
+    values = {"42": encode_value("42", 1)}
     store.begin()
     store.write({}, {}, values, {})
     store.commit({}, values)
@@ -49,7 +50,9 @@ def with_lamp(tables):
 
 @pytest.fixture(scope="module")
 def states(tmp_path_factory):
-    data, journal, bench = tmp_path_factory.mktemp("keys"), Journal("stock"), PlainState()
+    data = tmp_path_factory.mktemp("keys")
+    journal = Journal("stock")
+    bench = PlainState()
     create_store(DataDirectory(data).service_path("stock"), "stock")
     store = with_lamp(place_at(data).open_service("stock", "run"))
     with_lamp(MemoryServiceTables(journal))

@@ -28,7 +28,8 @@ DATA = {key: [number] for number, key in enumerate(KEYS)}
 
 
 def filled(tables, data) -> Store:
-    store, values = Store(tables), {key: encode_value(key, value) for key, value in data.items()}
+    store = Store(tables)
+    values = {key: encode_value(key, value) for key, value in data.items()}
     store.begin()
     store.write({}, {}, values, {})
     store.commit({}, values)
@@ -43,7 +44,8 @@ def buffered() -> OperationState:
     """Split the data in thirds: stored, written by the batch, and written by the handler."""
     wrong = dict.fromkeys([*KEYS[1::3], "a/000-", "a/001-"], "wrong")
     batch = batch_on(filled(MemoryServiceTables(Journal("stock")), DATA | wrong))
-    earlier, state = OperationState(batch), OperationState(batch)
+    earlier = OperationState(batch)
+    state = OperationState(batch)
     earlier.update({key: DATA[key] for key in KEYS[1::3]})
     earlier.update(dict.fromkeys([*KEYS[2::3], "a/002-"], "wrong"))
     del earlier["a/000-"]
@@ -56,13 +58,18 @@ def buffered() -> OperationState:
 class OwnState(State):
     """A fake that a user's test has derived from `State`."""
 
-    __getitem__, __len__, __iter__ = DATA.__getitem__, DATA.__len__, sorted(DATA).__iter__
-    __setitem__ = __delitem__ = None
+    __getitem__ = DATA.__getitem__
+    __len__ = DATA.__len__
+    __iter__ = sorted(DATA).__iter__
+    __setitem__ = None
+    __delitem__ = None
 
 
 @pytest.fixture(scope="module")
 def states(tmp_path_factory):
-    data, journal, bench = tmp_path_factory.mktemp("scan"), Journal("stock"), PlainState()
+    data = tmp_path_factory.mktemp("scan")
+    journal = Journal("stock")
+    bench = PlainState()
     create_store(DataDirectory(data).service_path("stock"), "stock")
     store = filled(place_at(data).open_service("stock", "run"), DATA)
     filled(MemoryServiceTables(journal), DATA)
@@ -84,7 +91,8 @@ def states(tmp_path_factory):
 
 
 def test_every_state_scans_like_a_sorted_dictionary(states) -> None:
-    prefixes, afters = ["", "a", "a/", "a/0", "c"], [None, "", "a", "a/000", "a/044-", "z"]
+    prefixes = ["", "a", "a/", "a/0", "c"]
+    afters = [None, "", "a", "a/000", "a/044-", "z"]
     for prefix, after, limit in product(prefixes, afters, [None, 0, 1, 3, 1 << 70]):
         keys = [k for k in sorted(KEYS) if k.startswith(prefix) and (after is None or k > after)]
         expected = [(key, DATA[key]) for key in keys[:limit]]
@@ -93,7 +101,8 @@ def test_every_state_scans_like_a_sorted_dictionary(states) -> None:
 
 
 def test_every_state_scans_backwards_like_a_sorted_dictionary(states) -> None:
-    prefixes, afters = ["", "a", "a/", "a/0", "c"], [None, "", "a", "a/044", "a/044-", "z"]
+    prefixes = ["", "a", "a/", "a/0", "c"]
+    afters = [None, "", "a", "a/044", "a/044-", "z"]
     for prefix, after, limit in product(prefixes, afters, [None, 0, 1, 3, 1 << 70]):
         keys = [k for k in sorted(KEYS) if k.startswith(prefix) and (after is None or k < after)]
         expected = [(key, DATA[key]) for key in keys[::-1][:limit]]
@@ -150,7 +159,8 @@ def test_a_handler_updates_scanned_values_without_reading_them_again(monkeypatch
 def test_only_the_first_page_is_read(monkeypatch) -> None:
     tables = MemoryServiceTables(Journal("stock"))
     state = OperationState(batch_on(filled(tables, {f"k{n:05}": n for n in range(5_000)})))
-    state["k02501"], read = "new", []
+    state["k02501"] = "new"
+    read = []
     for name in ("scan", "keys_from"):
         inner = getattr(tables, name)
         monkeypatch.setattr(

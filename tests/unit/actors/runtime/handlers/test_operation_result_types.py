@@ -90,7 +90,8 @@ class Quotes(Service):
     def commit_make(self, state: State, request: Ask, result: Quote) -> None:
         sent = QUOTES[request.which][0]
         # Equal sets may print in different orders
-        assert (result, sorted(repr(result))) == (sent, sorted(repr(sent)))
+        assert result == sent
+        assert sorted(repr(result)) == sorted(repr(sent))
 
     def rollback_make(self, state: State, request: Ask, result: Quote) -> None:
         self.commit_make(state, request, result)
@@ -104,7 +105,15 @@ def test_a_result_keeps_its_types_and_is_reported_as_plain_data(
 ) -> None:
     def run(kind: Kind) -> Any:
         request = encode_plain({"which": which}) if kind is Kind.PREPARE else b""
-        command = Command(make_id(5_000, 9, 1, 1), "make", kind, 1, 1, "make", request)
+        command = Command(
+            make_id(5_000, 9, 1, 1),
+            "make",
+            kind,
+            attempt=1,
+            epoch=1,
+            operation="make",
+            request=request,
+        )
         return runner.run([Work(command, "shard")], Retention(), 1)[0].reply
 
     create_store(tmp_path / "quotes.sqlite", Quotes().name)
@@ -114,13 +123,15 @@ def test_a_result_keeps_its_types_and_is_reported_as_plain_data(
     # The second prepare returns the stored vote.
     for _ in range(2):
         vote = run(Kind.PREPARE)
-        assert (vote.status, decode_plain(vote.result)) == (Status.YES, told)
+        assert vote.status == Status.YES
+        assert decode_plain(vote.result) == told
     if restarted:
         store.close()
         store = Store(SqliteServiceTables(tmp_path / "quotes.sqlite", "quotes", "again"))
         runner = BatchRunner("quotes", Quotes().bound, store)
     done = run(kind)
-    assert (done.status, done.message) == (Status.ACK, "")
+    assert done.status == Status.ACK
+    assert done.message == ""
     assert done.result == (vote.result if kind is Kind.COMMIT else b"")
     (row,) = store.load([(make_id(5_000, 9, 1, 1), "make")]).values()
     assert row.state is (RowState.COMMITTED if kind is Kind.COMMIT else RowState.ROLLED_BACK)
@@ -136,6 +147,7 @@ def test_the_bench_keeps_the_types_of_a_result() -> None:
 def test_plain_data_keeps_its_stored_form() -> None:
     quote, plain = QUOTES["plain"]
     payload, back = codec_of(Quote).encode(quote)
-    assert (without_notes(payload), back) == (encode_plain(plain), quote)
+    assert without_notes(payload) == encode_plain(plain)
+    assert back == quote
     names, _ = codec_of(Quote).encode(QUOTES["names"][0], is_result=True)
     assert Quote.model_validate(decode_with_types(names)) == QUOTES["names"][0]

@@ -241,7 +241,18 @@ def service_of(model, make):
 
 def message(kind):
     request = encode_plain({"number": 1}) if kind is Kind.PREPARE else b""
-    return Work(Command(make_id(1_000, 3, 1, 1), "make", kind, 1, 1, "make", request), "shard")
+    return Work(
+        Command(
+            make_id(1_000, 3, 1, 1),
+            "make",
+            kind,
+            attempt=1,
+            epoch=1,
+            operation="make",
+            request=request,
+        ),
+        "shard",
+    )
 
 
 @pytest.mark.parametrize("reopened", [False, True], ids=["at once", "after a restart"])
@@ -396,7 +407,8 @@ def test_a_result_that_would_not_read_back_unchanged_is_refused(tmp_path, model,
     (vote,) = BatchRunner("desk", service.bound, store).run([message(Kind.PREPARE)], Retention(), 1)
     assert store.value("made") is None
     store.close()
-    assert (vote.reply.status, vote.reply.code) == (Status.NO, "E_SERVICE_DEFINITION")
+    assert vote.reply.status == Status.NO
+    assert vote.reply.code == "E_SERVICE_DEFINITION"
     assert told in vote.reply.message
     bench = ServiceBench(service)
     with pytest.raises(DefiniteError, match="E_SERVICE_DEFINITION"):
@@ -509,7 +521,15 @@ def test_a_step_can_commit_after_a_future_date_in_its_request_has_passed(tmp_pat
         def rollback_book(self, state: State, request: Delivery, result: Delivery) -> None: ...
 
     def run(kind, payload):
-        command = Command(make_id(1_000, 3, 1, 1), "book", kind, 1, 1, "book", payload)
+        command = Command(
+            make_id(1_000, 3, 1, 1),
+            "book",
+            kind,
+            attempt=1,
+            epoch=1,
+            operation="book",
+            request=payload,
+        )
         return (
             BatchRunner("vans", Vans().bound, store)
             .run([Work(command, "shard")], Retention(), 1)[0]

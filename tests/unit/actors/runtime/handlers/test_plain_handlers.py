@@ -77,7 +77,8 @@ def bench_of(kind, answer=lambda request: request):
     ids=lambda _: "",
 )
 def test_a_value_reads_back_unchanged(kind, value):
-    bench, event = bench_of(kind), Event("news", kind)
+    bench = bench_of(kind)
+    event = Event("news", kind)
     assert repr(bench.done("t", "echo", value)) == repr(value)
     operation = bench.service.bound["echo"]
     payload, _ = operation.encode_result(operation.run(None, value))
@@ -131,6 +132,7 @@ def test_a_query_may_take_nothing_and_answer_with_holds():
     bench = ServiceBench(Fleet())
     bench.prepare("t", "rent", "tent")
     bench.hold("t")
-    holds, model = bench.query("holds"), bench.service.bound_queries["holds"].answer
+    holds = bench.query("holds")
+    model = bench.service.bound_queries["holds"].answer
     expected = {"key": "tent", "amount": 2, "transaction": holds[0].transaction}
     assert model(holds).model_dump(mode="json") == [expected]

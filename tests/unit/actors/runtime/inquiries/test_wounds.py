@@ -18,7 +18,7 @@ from unit.actors.scripted_services import NOW_MS, commit, prepare, rollback, txn
 
 
 def about(number: int, key: str, *, wound: bool) -> Inquiry:
-    return Inquiry(txn(number), "s", 1, 1, wound, key, True)
+    return Inquiry(txn(number), "s", epoch=1, execution=1, wound=wound, key=key, is_contested=True)
 
 
 @pytest.mark.parametrize(
@@ -43,8 +43,10 @@ def test_a_waiter_wounds_each_younger_holder_that_conflicts_with_it_once(line, w
     rig = rig_with("put a 0")
     rig.send(*(prepare(number, "get a") for number in (1, 3, 4)))
     rig.send(prepare(2, line))
-    contests, wounds = rig.runner.contests, [about(n, "a", wound=True) for n in wounded]
-    assert (contests.new_wounds({3: 1}), contests.new_wounds({3: 1})) == (wounds, [])
+    contests = rig.runner.contests
+    wounds = [about(n, "a", wound=True) for n in wounded]
+    assert contests.new_wounds({3: 1}) == wounds
+    assert contests.new_wounds({3: 1}) == []
     oldest = [about(1, "a", wound=False)] if wounded else []
     assert contests.repeated({3: 1}) == [*oldest, *wounds]
 
@@ -52,16 +54,25 @@ def test_a_waiter_wounds_each_younger_holder_that_conflicts_with_it_once(line, w
 def test_waits_and_reruns_are_measured() -> None:
     rig = rig_with("put a 0")
     rig.send(*(chained(number, "add a 1") for number in (1, 2, 3)), prepare(4, "add a 1"))
-    locks, runner = rig.runner.locks, rig.runner
-    assert (locks.holding, locks.waiting, locks.locked_keys, runner.reruns) == (3, 1, 1, 0)
+    locks = rig.runner.locks
+    runner = rig.runner
+    assert locks.holding == 3
+    assert locks.waiting == 1
+    assert locks.locked_keys == 1
+    assert runner.reruns == 0
     rig.send(rollback(1))
     works = [Work(commit(number), "shard") for number in (2, 3)]
     run_batch(runner, rig.store, works, rig.retention, NOW_MS + 30)
-    assert (runner.reruns, sum(runner.wait_ms.counts), runner.wait_ms.sum) == (2, 1, 30)
+    assert runner.reruns == 2
+    assert sum(runner.wait_ms.counts) == 1
+    assert runner.wait_ms.sum == 30
 
 
 async def test_new_wounds_are_sent_one_call_at_a_time_and_repeated() -> None:
-    rig, calls, obeyed, jobs = rig_with("put a 0"), [], [], []
+    rig = rig_with("put a 0")
+    calls = []
+    obeyed = []
+    jobs = []
 
     async def ask_holders(inquiries):
         calls.append([inquiry.transaction for inquiry in inquiries])
@@ -83,10 +94,14 @@ async def test_new_wounds_are_sent_one_call_at_a_time_and_repeated() -> None:
         assert len(jobs) == 1
         if holder > 7:
             await jobs.pop()
-    assert (calls, obeyed, parts.meter.wounds) == ([[txn(7), txn(8)], [txn(9)]], [1, 2], 3)
+    assert calls == [[txn(7), txn(8)], [txn(9)]]
+    assert obeyed == [1, 2]
+    assert parts.meter.wounds == 3
     waits = sender.oldest_waits(is_batch_running=False)
     first = OwnLockWait(transaction=txn(1), step="s", since_ms=NOW_MS, key="a", holder=txn(7))
-    assert (waits[0], len(waits), sender.oldest_waits(is_batch_running=True)) == (first, 3, [])
+    assert waits[0] == first
+    assert len(waits) == 3
+    assert sender.oldest_waits(is_batch_running=True) == []
     for _ in range(2):
         sender.repeat()
         sender.repeat()

@@ -20,7 +20,9 @@ from unit.actors.scripted_services import NOW_MS, Vault, brief, commit, prepare,
 
 class LockingRig:
     def __init__(self, engine) -> None:
-        self.engine, self.service, self.retention = engine, Vault(), Retention()
+        self.engine = engine
+        self.service = Vault()
+        self.retention = Retention()
         self.open()
 
     def open(self) -> None:
@@ -64,8 +66,12 @@ class LockingRig:
 
     def assert_nothing_held(self) -> None:
         locks = self.runner.locks
-        assert (locks.holding, locks.waiting, locks.locked_keys) == (0, 0, 0)
-        assert (locks.escrow.floors, locks.escrow.ceilings, locks.escrow.reserved) == ({}, {}, {})
+        assert locks.holding == 0
+        assert locks.waiting == 0
+        assert locks.locked_keys == 0
+        assert locks.escrow.floors == {}
+        assert locks.escrow.ceilings == {}
+        assert locks.escrow.reserved == {}
         assert self.store.tables.lock_rows() == []
 
 

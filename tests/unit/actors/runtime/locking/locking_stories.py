@@ -41,7 +41,8 @@ def a_hold_is_invisible_survives_a_restart_and_commits_once(rig):
     rig.seed("put q 10", "put gone 1")
     hold(rig, 1, "take q 3", "put seat 7", "del gone")
     rig.restart()
-    assert (rig.state, rig.runner.locks.entries) == ({"q": 10, "gone": 1}, {})
+    assert rig.state == {"q": 10, "gone": 1}
+    assert rig.runner.locks.entries == {}
     assert [rig.runner.holds().amount(key) for key in ("q", "seat", "other")] == [3, 1, 0]
     later = prepare(1, "get q", "get seat", "held q", step="t", execution=2, held=1, position=1)
     assert statuses(rig, resume(1)) + rig.send(later) == ["YES", (1, "yes", 7, 7, 0)]
@@ -86,13 +87,19 @@ def locks_survive_a_restart_and_a_commit_runs_no_handler(rig):
     assert rig.send(prepare(1, "add a 5", "put b/2 4", "scan b/", "get a", position=1)) == [
         (1, "yes", {"b/1": 2, "b/2": 4}, 7)
     ]
-    assert (rig.state, rig.ledger(1)) == ({"a": 1, "b/1": 2, "gone": 3}, {})
+    assert rig.state == {"a": 1, "b/1": 2, "gone": 3}
+    assert rig.ledger(1) == {}
     with closing(rig.engine.read_service()) as reader:
         second, first = reader.locks(txn(1))
-        assert (list(reader.locks()), list(reader.locks(txn(2)))) == ([second, first], [])
-    assert (first.row.step, first.position, first.writes) == ("z", 0, ["a", "gone"])
+        assert list(reader.locks()) == [second, first]
+        assert list(reader.locks(txn(2))) == []
+    assert first.row.step == "z"
+    assert first.position == 0
+    assert first.writes == ["a", "gone"]
     assert first.locks == {"a": "exclusive", "gone": "exclusive"}
-    assert (second.row.state, second.execution, second.locks["b/1"]) == ("PREPARED", 1, "shared")
+    assert second.row.state == "PREPARED"
+    assert second.execution == 1
+    assert second.locks["b/1"] == "shared"
     rig.restart()
     assert rig.send(prepare(2, "get a")) == [(2, "waits", "a", 1)]
     calls = rig.service.calls
@@ -118,7 +125,8 @@ def a_first_finish_is_applied_and_its_repeat_is_acknowledged(rig, finish, state)
     rig.send(first(commit(0)))
     rig.send(prepare(1, "add a 1"))
     assert rig.send(first(finish(1))) == [(1, "applied")]
-    assert (rig.state, rig.store.tables.is_synced) == (state, False)
+    assert rig.state == state
+    assert rig.store.tables.is_synced is False
     assert rig.send(first(finish(1))) == [(1, "applied")]
     assert rig.send(finish(1)) == [(1, "ack")]
     assert rig.store.tables.is_synced

@@ -19,12 +19,15 @@ def locks(text: str) -> LockSet:
 
 def entry(**fields) -> Entry:
     fields = {"caution": Caution.NONE, "works": [None], "since_ms": 1_000} | fields
-    return Entry("", 1, "", (0, "", ""), "", ticket=1, **fields)
+    return Entry(
+        transaction="", execution=1, order="", age=(0, "", ""), peer="", ticket=1, **fields
+    )
 
 
 def kept_from(needs: str, tries: str, held: str = "", holder=None, **fields) -> str:
     """Return those of `tries` that a waiter keeps away, which is itself blocked at key a."""
-    claims, waiter = Claims(LockTable(lambda _: None), 1_000), entry(needs=locks(needs), **fields)
+    claims = Claims(LockTable(lambda _: None), 1_000)
+    waiter = entry(needs=locks(needs), **fields)
     claims.add(waiter, waiter.needs, Blocker("a", entry(**holder or {})))
     found = {one: claims.blocker(entry(granted=locks(held)), locks(one), NO_STAKE) for one in tries}
     for one, blocker in found.items():

@@ -120,7 +120,8 @@ def test_a_strict_step_waits_instead_of_failing_on_pending_writes(rig, line, cod
     rig.send(rollback(2), prepare(3, "del a"), prepare(4, "put b 1", line, **strict))
     assert rig.send(commit(3)) == [(3, "ack"), (4, code)]
     rig.send(rollback(4))
-    assert (rig.state, rig.ledger(4)) == ({}, {"s": "ROLLED_BACK"})
+    assert rig.state == {}
+    assert rig.ledger(4) == {"s": "ROLLED_BACK"}
     rig.assert_nothing_held()
 
 
@@ -162,7 +163,8 @@ def test_waiting_and_new_steps_run_by_age_after_the_commits_of_their_batch(rig) 
 def test_a_retry_gets_the_stored_vote_without_running_the_handler(rig) -> None:
     rig.send(prepare(1, "put a 1"), prepare(2, "get a"))
     again = rig.send(prepare(1, "put a 1", attempt=2), prepare(2, "get a", attempt=2))
-    assert (again, rig.service.calls) == ([(1, "yes"), (2, "waits", "a", 1)], 2)
+    assert again == [(1, "yes"), (2, "waits", "a", 1)]
+    assert rig.service.calls == 2
     assert rig.send(prepare(1, "put a 2")) == [(1, "E_FINGERPRINT")]
     assert rig.replies(commit(1))[1].attempt == 2
     assert rig.send(prepare(1, "put a 1")) == [(1, "yes")]
@@ -172,11 +174,13 @@ def test_a_retry_gets_the_stored_vote_without_running_the_handler(rig) -> None:
 def test_only_younger_holders_are_wounded_but_all_holders_get_an_inquiry(rig) -> None:
     rig.send(prepare(1, "get a"), prepare(3, "get a", execution=7), prepare(4, "get b"))
     rig.send(prepare(2, "put a 1"), prepare(5, "put a 1"))
-    contests, epochs = rig.runner.contests, rig.runner.fence.epochs
-    wound = Inquiry(txn(3), "s", 1, 7, wound=True, key="a", is_contested=True)
-    assert (contests.new_wounds(epochs), contests.new_wounds(epochs)) == ([wound], [])
+    contests = rig.runner.contests
+    epochs = rig.runner.fence.epochs
+    wound = Inquiry(txn(3), "s", epoch=1, execution=7, wound=True, key="a", is_contested=True)
+    assert contests.new_wounds(epochs) == [wound]
+    assert contests.new_wounds(epochs) == []
     assert contests.repeated(epochs) == [
-        Inquiry(txn(1), "s", 1, 1, key="a", is_contested=True),
+        Inquiry(txn(1), "s", epoch=1, execution=1, key="a", is_contested=True),
         wound,
     ]
     assert contests.waits(1) == [
@@ -199,27 +203,32 @@ def test_a_new_execution_replaces_the_whole_entry(rig) -> None:
     assert rig.send(prepare(1, "put a 1")) == [(1, "E_LATE_PREPARE")]
     assert rig.send(prepare(3, "get b")) == [(3, "yes", None)]
     assert rig.send(commit(1, execution=2)) == [(1, "ack")]
-    assert (rig.state, rig.ledger(1)) == ({"c": 1}, {"s": "COMMITTED"})
+    assert rig.state == {"c": 1}
+    assert rig.ledger(1) == {"s": "COMMITTED"}
 
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_after_a_shards_crash_the_new_execution_keeps_the_locks_but_not_the_writes(
     rig, restarts
 ) -> None:
-    old, new = {"execution": first_execution(1)}, {"execution": first_execution(2)}
+    old = {"execution": first_execution(1)}
+    new = {"execution": first_execution(2)}
     rig.send(prepare(1, "put a 1", **old), prepare(1, "put b 1", step="t", position=1, **old))
     assert rig.send(prepare(1, "get a", "get b", "put c 1", **new)) == [(1, "yes", None, None)]
     if restarts:
         rig.restart()
     assert rig.send(prepare(0, "get b")) == [(0, "waits", "b", 1)]
     assert rig.send(commit(1, **new)) == [(1, "ack"), (0, "yes", None)]
-    assert (rig.state, rig.ledger(1)) == ({"c": 1}, {"s": "COMMITTED"})
+    assert rig.state == {"c": 1}
+    assert rig.ledger(1) == {"s": "COMMITTED"}
 
 
 def test_a_restart_affects_no_later_execution_and_leaves_no_tombstone(rig) -> None:
     rig.send(prepare(1, "put a 1"), prepare(2, "get a"))
     assert rig.send(rollback(2, execution=1)) == [(2, "ack")]
-    assert (rig.runner.locks.holding, rig.runner.locks.waiting, rig.ledger(2)) == (1, 0, {})
+    assert rig.runner.locks.holding == 1
+    assert rig.runner.locks.waiting == 0
+    assert rig.ledger(2) == {}
     rig.send(prepare(2, "get a", "put b 2", execution=2))
     assert rig.send(prepare(2, "get a")) == [(2, "E_LATE_PREPARE")]
     assert rig.send(rollback(2, execution=1), commit(1))[2] == (2, "yes", 1)
@@ -228,7 +237,8 @@ def test_a_restart_affects_no_later_execution_and_leaves_no_tombstone(rig) -> No
 
 
 def test_a_step_runs_only_after_the_earlier_steps_of_its_entry(rig) -> None:
-    first, second = prepare(1, "put a 1"), prepare(1, "get a", step="t", position=1)
+    first = prepare(1, "put a 1")
+    second = prepare(1, "get a", step="t", position=1)
     assert rig.send(second) == [(1, "working")]
     rig.assert_nothing_held()
     assert rig.send(first, second) == [(1, "yes"), (1, "yes", 1)]
@@ -259,14 +269,16 @@ def test_a_message_that_contradicts_the_ledger_changes_nothing(rig) -> None:
     rig.send(prepare(1, "put a 1"))
     assert rig.send(commit(1, execution=2), commit(1, "other")) == [(1, "E_VIOLATION")] * 2
     assert rig.send(commit(1), rollback(1)) == [(1, "ack"), (1, "E_VIOLATION")]
-    assert (rig.state, rig.ledger(1)) == ({"a": 1}, {"s": "COMMITTED"})
+    assert rig.state == {"a": 1}
+    assert rig.ledger(1) == {"s": "COMMITTED"}
 
 
 def test_an_inquiry_answer_drops_orphaned_lock_rows_and_commits_decided_rows(rig) -> None:
     rig.send(prepare(1, "put b 1", step="orphan"))
     rig.send(prepare(1, "put a 2", execution=first_execution(1)))
     assert rig.send(commit(1, "orphan", execution=first_execution(1), attempt=0)) == [(1, "ack")]
-    assert (rig.state, rig.ledger(1)) == ({"a": 2}, {"s": "COMMITTED"})
+    assert rig.state == {"a": 2}
+    assert rig.ledger(1) == {"s": "COMMITTED"}
     rig.assert_nothing_held()
 
 
@@ -275,7 +287,8 @@ def test_an_orphaned_lock_row_is_dropped_after_its_transaction_has_expired(rig, 
     rig.send(prepare(1, "put a 1"))
     rig.retention = Retention(NOW_MS + 2)
     assert rig.send(answer, prepare(1, "put a 1")) == [(1, "ack"), (1, "E_EXPIRED")]
-    assert (rig.state, rig.ledger(1)) == ({}, {})
+    assert rig.state == {}
+    assert rig.ledger(1) == {}
     rig.assert_nothing_held()
 
 
@@ -320,7 +333,8 @@ def test_an_oversized_step_is_refused_without_affecting_other_steps(rig) -> None
     assert "transact_run used more than 10000 keys, among them 'k09999'" in many.message
     assert "among them 'kz': give its scan a limit" in scanned.message
     assert "state['big'] is the largest" in large.message
-    assert (brief(fine), rig.runner.locks.holding) == ((5, "yes", LOCK_KEYS_MAX + 1), 1)
+    assert brief(fine) == (5, "yes", LOCK_KEYS_MAX + 1)
+    assert rig.runner.locks.holding == 1
 
 
 def test_a_damaged_lock_row_is_refused_and_audited() -> None:
@@ -357,7 +371,8 @@ def test_a_service_changes_its_kind_only_without_open_steps(rig) -> None:
 
 async def test_simulated_latency_comes_before_the_locks(rig) -> None:
     bound = FaultyService(rig.service.bound, FaultSettings(latency_ms=1), 1).bound
-    runner, step = SerializableRunner("shelf", bound, rig.store), prepare(1, "put a 1")
+    runner = SerializableRunner("shelf", bound, rig.store)
+    step = prepare(1, "put a 1")
     assert runner.run([Work(step, "shard")], Retention(), NOW_MS)[0].reply is None
     answer = await bound["run"].call_external(step, None)
     assert brief(runner.run([Work(step, "shard", answer)], Retention(), NOW_MS)[0].reply) == (

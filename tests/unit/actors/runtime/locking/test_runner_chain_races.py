@@ -11,7 +11,9 @@ from unit.actors.scripted_services import brief, commit, prepare, rollback, txn
 
 
 def test_a_voided_entry_without_steps_does_not_become_a_waiter() -> None:
-    rig, before, after = rig_with("put a 0"), first_execution(1), first_execution(2)
+    rig = rig_with("put a 0")
+    before = first_execution(1)
+    after = first_execution(2)
     rig.send(chained(1, "get a", execution=before), chained(2, "put a 1", execution=before))
     rig.upgrade()
     # The second entry keeps the locks of its old execution, but its new step fails.
@@ -34,13 +36,16 @@ def test_a_restart_does_not_chain_an_entry_by_a_write_that_its_next_step_has_und
 
 
 def test_a_restart_does_not_chain_an_entry_behind_the_writes_of_a_replaced_execution() -> None:
-    rig, before, after = rig_with("put z 0"), first_execution(1), first_execution(2)
+    rig = rig_with("put z 0")
+    before = first_execution(1)
+    after = first_execution(2)
     rig.send(prepare(1, "put a 1", execution=before))
     assert rig.send(chained(1, "add a x", execution=after, epoch=2)) == [(1, "E_SERVICE_ERROR")]
     # A scan waits for the replaced insert until a restart forgets that insert.
     rig.upgrade()
     (vote,) = rig.replies(chained(2, "len", "put b 2", execution=after, epoch=2))
-    assert (brief(vote), list(vote.after)) == ((2, "yes", 1), [])
+    assert brief(vote) == (2, "yes", 1)
+    assert list(vote.after) == []
     rig.upgrade()
     # The vote had no conditions, so nothing that happens to the first entry may replace it.
     assert rig.send(replace(rollback(1), epoch=2)) == [(1, "ack")]
@@ -55,7 +60,8 @@ def test_a_restart_does_not_chain_an_entry_behind_the_writes_of_a_replaced_execu
 def test_a_scan_waits_for_the_insert_or_deletion_of_a_replaced_execution(
     change: str, scan: str, scanner: int
 ) -> None:
-    rig, after = rig_with("put a/1 0", "put n 0"), {"execution": first_execution(2), "epoch": 2}
+    rig = rig_with("put a/1 0", "put n 0")
+    after = {"execution": first_execution(2), "epoch": 2}
     second = {"step": "t", "position": 1}
     rig.send(prepare(2, "get n"), prepare(2, change, **second))
     assert rig.send(chained(2, "get n", **after)) == [(2, "yes", 0)]
@@ -66,13 +72,15 @@ def test_a_scan_waits_for_the_insert_or_deletion_of_a_replaced_execution(
 
 
 def test_a_new_execution_repeats_its_scan_although_an_older_insert_waits_for_the_range() -> None:
-    rig, after = rig_with("put a/1 0"), {"execution": first_execution(2), "epoch": 2}
+    rig = rig_with("put a/1 0")
+    after = {"execution": first_execution(2), "epoch": 2}
     assert rig.send(prepare(2, "scan a/")) == [(2, "yes", {"a/1": 0})]
     assert rig.send(chained(1, "put a/2 1", **after)) == [(1, "waits", "a/2", 2)]
     assert rig.send(chained(2, "scan a/", **after)) == [(2, "yes", {"a/1": 0})]
 
 
 def test_every_prepare_of_a_doubted_entry_is_answered() -> None:
-    rig, second = rig_with("put a 0"), {"step": "t", "position": 1, "is_speculative": True}
+    rig = rig_with("put a 0")
+    second = {"step": "t", "position": 1, "is_speculative": True}
     replies = rig.replies(chained(1, "get a"), chained(1, "del b", **second))
     assert {one.step: one.status for one in replies} == {"s": Status.WORKING, "t": Status.DOUBTED}

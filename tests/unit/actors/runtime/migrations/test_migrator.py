@@ -25,7 +25,9 @@ def add_suffix(key, value):
 
 @pytest.mark.parametrize(("before", "after", "execution"), [(Vault, Stack, 1), (Stack, Vault, 0)])
 async def test_an_open_step_of_the_other_kind_prevents_the_migration(before, after, execution):
-    loop, old, new = asyncio.get_running_loop(), before(), after()
+    loop = asyncio.get_running_loop()
+    old = before()
+    new = after()
     new.state_migrations = [add_suffix]
     failure = loop.create_future()
     writer = Writer("shelf", lambda error: loop.call_soon_threadsafe(failure.set_result, error))

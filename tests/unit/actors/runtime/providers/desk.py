@@ -18,7 +18,8 @@ from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.messages import Command, Kind
 
-EMPTY, SLOTS = encode_plain({}), 8
+EMPTY = encode_plain({})
+SLOTS = 8
 
 
 class Void(BaseModel): ...
@@ -26,7 +27,8 @@ class Void(BaseModel): ...
 
 class HttpStatusError(Exception):
     def __init__(self, status_code: int = 429, retry_after_s: int = 8) -> None:
-        self.status_code, self.headers = status_code, {"Retry-After": str(retry_after_s)}
+        self.status_code = status_code
+        self.headers = {"Retry-After": str(retry_after_s)}
 
 
 class Desk(Service):
@@ -36,7 +38,8 @@ class Desk(Service):
 
     def __init__(self, behave: Callable[[str, int], Awaitable], limit: RateLimit | None = None):
         super().__init__()
-        self.behave, self.loop = behave, VirtualTimeLoop()
+        self.behave = behave
+        self.loop = VirtualTimeLoop()
         self.began_s: dict[str, list[float]] = defaultdict(list)
         self.answers: dict[str, Work] = {}
         self.crashes: list[BaseException] = []
@@ -67,7 +70,9 @@ class Desk(Service):
 
     def send(self, step: str, at_s: float, kind: Kind = Kind.PREPARE, **more: object) -> None:
         operation = "mail" if kind is Kind.PERFORM else "pay"
-        command = Command(step, step, kind, 1, 1, operation, EMPTY, **more)
+        command = Command(
+            step, step, kind, attempt=1, epoch=1, operation=operation, request=EMPTY, **more
+        )
         work = Work(command, "shard", result=EMPTY if kind is Kind.COMMIT else None, is_only=True)
         self.loop.call_at(at_s, self.calls.start, work)
 

@@ -31,11 +31,17 @@ TEN = encode_plain({"amount": 10})
 
 
 def prepare(attempt: int = 1, request: bytes = TEN, peer: str = "shard-0") -> Work:
-    return Work(Command(TXN, "pay", Kind.PREPARE, attempt, 1, "hold", request), peer)
+    return Work(
+        Command(TXN, "pay", Kind.PREPARE, attempt, epoch=1, operation="hold", request=request), peer
+    )
 
 
 def rollback(peer: str = "shard-0") -> Work:
-    return Work(Command(TXN, "pay", Kind.ROLLBACK, 1, 1, ""), peer, call=prepare().command)
+    return Work(
+        Command(TXN, "pay", Kind.ROLLBACK, attempt=1, epoch=1, operation=""),
+        peer,
+        call=prepare().command,
+    )
 
 
 @pytest.mark.parametrize("first", [prepare(), rollback()])
@@ -84,16 +90,15 @@ def test_each_waiting_sender_is_notified_once_that_the_call_is_running() -> None
     calls.join(rollback(peer=""), 0)
     assert calls.reports(REPORT_AFTER_MS - 1) == []
     (report,) = calls.reports(REPORT_AFTER_MS)
-    assert (report.peer, report.reply.status, report.reply.attempt, report.reply.calls) == (
-        "shard-0",
-        Status.WORKING,
-        1,
-        1,
-    )
+    assert report.peer == "shard-0"
+    assert report.reply.status == Status.WORKING
+    assert report.reply.attempt == 1
+    assert report.reply.calls == 1
     assert calls.reports(REMIND_MS) == []
     calls.join(prepare(2), REMIND_MS)
     (report,) = calls.reports(REMIND_MS + REPORT_AFTER_MS)
-    assert (report.reply.attempt, report.reply.calls) == (2, 1)
+    assert report.reply.attempt == 2
+    assert report.reply.calls == 1
 
 
 def test_a_call_that_was_reported_costs_later_reports_nothing(monkeypatch) -> None:
@@ -108,7 +113,9 @@ def test_a_call_that_was_reported_costs_later_reports_nothing(monkeypatch) -> No
 
 
 HOUR_S = 3_600
-PERFORM = Work(Command(TXN, "pay", Kind.PERFORM, 1, 1, "tell", TEN), "shard-0")
+PERFORM = Work(
+    Command(TXN, "pay", Kind.PERFORM, attempt=1, epoch=1, operation="tell", request=TEN), "shard-0"
+)
 
 
 class Amount(BaseModel):
@@ -195,7 +202,8 @@ def test_each_call_times_out_after_60_s(case: str) -> None:
     loop = VirtualTimeLoop()
     results = loop.finish(results_of(bank, messages))
     loop.close()
-    assert (bank.ended_s, results) == (ended_s, [result] * len(messages))
+    assert bank.ended_s == ended_s
+    assert results == [result] * len(messages)
 
 
 @pytest.mark.parametrize(("has_no_caller", "expected"), [(True, 10), (False, 0)])

@@ -16,7 +16,8 @@ from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.messages import Command, Kind
 
-STEPS, TURNS = 200, 4
+STEPS = 200
+TURNS = 4
 
 
 class Nothing(BaseModel):
@@ -46,7 +47,9 @@ class Slow(Service):
 
 def drain(kind: Kind, result: bytes | None) -> list[list[float]]:
     """Start all steps at once, require that none fails, and return their calls' start times."""
-    service, answered, failed = Slow(), [], []
+    service = Slow()
+    answered = []
+    failed = []
 
     async def run() -> None:
         calls = AsyncCalls(
@@ -60,13 +63,22 @@ def drain(kind: Kind, result: bytes | None) -> list[list[float]]:
             at_once_max=TURNS,
         )
         for number in range(STEPS):
-            command = Command(f"t{number}", "step", kind, 1, 1, "hold", encode_plain({}))
+            command = Command(
+                f"t{number}",
+                "step",
+                kind,
+                attempt=1,
+                epoch=1,
+                operation="hold",
+                request=encode_plain({}),
+            )
             calls.start(Work(command, "shard", result=result))
         await asyncio.gather(*calls._running.values())
 
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(run())
-    assert (len(answered), len(failed)) == (STEPS, 0)
+    assert len(answered) == STEPS
+    assert len(failed) == 0
     return list(service.began_s.values())
 
 

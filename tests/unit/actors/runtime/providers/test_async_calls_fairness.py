@@ -102,13 +102,14 @@ def test_an_order_does_not_wait_for_the_calls_that_undo_asks_after_a_restart() -
     desk = Desk(taking(0.01), RateLimit(1))
     for step in map(str, range(9)):
         # The rollback of an `ask_x` repeats the call of its prepare.
-        call = Command(step, step, Kind.PREPARE, 1, 1, "pay", EMPTY)
+        call = Command(step, step, Kind.PREPARE, attempt=1, epoch=1, operation="pay", request=EMPTY)
         desk.loop.call_soon(
             desk.calls.start, Work(replace(call, kind=Kind.ROLLBACK), "", call=call)
         )
     desk.send("order", 0.5)
     desk.run(20)
-    assert (list(desk.began_s).index("order"), len(desk.answers)) == (1, 10)
+    assert list(desk.began_s).index("order") == 1
+    assert len(desk.answers) == 10
 
 
 def test_the_rollback_of_a_call_that_was_sent_goes_first() -> None:
@@ -123,7 +124,8 @@ def test_the_rollback_of_a_call_that_was_sent_goes_first() -> None:
 
 
 def test_a_call_that_is_cancelled_as_it_gets_its_turn_frees_its_slot() -> None:
-    turns, claim = Turns(None, Slots(1)), Claim(Group.AWAITED)
+    turns = Turns(None, Slots(1))
+    claim = Claim(Group.AWAITED)
 
     async def run() -> bool:
         await turns.take(claim)
@@ -153,18 +155,21 @@ def test_a_slow_call_still_answers_whatever_its_second_call_does(second, call_s,
     desk.run(call_s + 0.1)
     assert desk.began_s["order"] == [0, left_s / 2]
     # A refusal would not prove that the other call has had no effect.
-    assert (desk.answers["order"].answer, desk.answers["order"].is_only) == (Void(), False)
+    assert desk.answers["order"].answer == Void()
+    assert desk.answers["order"].is_only is False
 
 
 def test_a_second_call_outlives_the_timeout_of_the_first() -> None:
     desk = Desk(lambda _step, number: asyncio.sleep(1_000 if number == 1 else 20))
     desk.send("order", 0, left_ms=100_000)
     desk.run(71)
-    assert (desk.began_s["order"], list(desk.answers)) == ([0, 50], ["order"])
+    assert desk.began_s["order"] == [0, 50]
+    assert list(desk.answers) == ["order"]
 
 
 def test_a_call_that_answers_in_time_is_not_repeated() -> None:
     desk = Desk(taking(14))
     desk.send("order", 0, left_ms=30_000)
     desk.run(100)
-    assert (desk.began_s["order"], desk.answers["order"].is_only) == ([0], True)
+    assert desk.began_s["order"] == [0]
+    assert desk.answers["order"].is_only is True

@@ -98,7 +98,8 @@ class Office:
 
     def deliver(self, outcomes: list[Handled]) -> None:
         for outcome in outcomes:
-            work, reply = outcome.work, outcome.reply
+            work = outcome.work
+            reply = outcome.reply
             if reply is None:
                 self.asking.start(work)
             else:
@@ -109,7 +110,16 @@ class Office:
         raise error
 
     def send(self, kind: Kind, request: bytes = b"") -> None:
-        self.run([Work(Command(TXN, "ride", kind, 1, 1, "ride", request), "shard")])
+        self.run(
+            [
+                Work(
+                    Command(
+                        TXN, "ride", kind, attempt=1, epoch=1, operation="ride", request=request
+                    ),
+                    "shard",
+                )
+            ]
+        )
 
     async def reply(self) -> Reply:
         async with asyncio.timeout(WAIT_S):
@@ -150,7 +160,8 @@ async def test_a_call_can_be_retried_and_undone_after_its_request_has_expired(
     office.taxis.gate.set()
     office.send(Kind.ROLLBACK)
     assert (await office.reply()).status is Status.ACK
-    assert (office.row(), office.runner._store.value("booked")) == (RowState.ROLLED_BACK, b"\x00")
+    assert office.row() == RowState.ROLLED_BACK
+    assert office.runner._store.value("booked") == b"\x00"
 
 
 async def test_an_answer_that_arrives_after_the_requests_expiry_still_counts(
@@ -174,7 +185,9 @@ async def test_a_rollback_stays_open_as_long_as_the_call_raises(office: Office) 
     for _ in range(3):
         office.send(Kind.ROLLBACK)
         reply = await office.reply()
-        assert (reply.status, reply.calls, office.row()) == (Status.ERROR, 1, RowState.ASKED)
+        assert reply.status == Status.ERROR
+        assert reply.calls == 1
+        assert office.row() == RowState.ASKED
         assert "the line is dead" in reply.message
     office.taxis.error = None
     office.send(Kind.ROLLBACK)

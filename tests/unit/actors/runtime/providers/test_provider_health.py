@@ -22,7 +22,8 @@ def of_raytx(headers: dict[str, str], status: int = 500) -> Exception:
 
 
 def of_httpx(headers: dict[str, str]) -> Exception:
-    request, response = httpx2.Request("POST", "/"), httpx2.Response(500, headers=headers)
+    request = httpx2.Request("POST", "/")
+    response = httpx2.Response(500, headers=headers)
     return httpx2.HTTPStatusError("failed", request=request, response=response)
 
 

@@ -40,7 +40,9 @@ class Metered(Service):
     name = "metered"
 
     def __init__(self, rejects: Callable[[str, float], bool] = lambda *_: False) -> None:
-        self.rejects, self.served, self.rejected = rejects, {}, 0
+        self.rejects = rejects
+        self.served = {}
+        self.rejected = 0
         super().__init__()
 
     async def prepare_pay(self, call: Call, request: Blank) -> Blank:
@@ -67,14 +69,18 @@ def serve(service: Service, kinds: list[Kind], limit: RateLimit | None, for_s: i
             for failure in failures:
                 calls.start(failure.work)
 
-        provider, crashes = Provider(service.name, BreakerPolicy()), []
+        provider = Provider(service.name, BreakerPolicy())
+        crashes = []
         options = {"thread": CallsOnSameLoop(), "provider": provider, "rate_limit": limit}
         calls = AsyncCalls(service.name, service.bound, len, retry, crashes.append, **options)
         for number, kind in enumerate(kinds):
-            command = Command(f"t{number}", str(number), kind, 1, 1, "pay", EMPTY)
+            command = Command(
+                f"t{number}", str(number), kind, attempt=1, epoch=1, operation="pay", request=EMPTY
+            )
             calls.start(Work(command, "shard-0", result=EMPTY))
         await asyncio.sleep(for_s)
-        assert (crashes, provider.report()) == ([], {})
+        assert crashes == []
+        assert provider.report() == {}
         return calls.rate_report()
 
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
@@ -82,13 +88,15 @@ def serve(service: Service, kinds: list[Kind], limit: RateLimit | None, for_s: i
 
 
 def test_commits_and_rollbacks_overtake_more_prepares_than_there_are_slots() -> None:
-    serve(service := Metered(), [*[Kind.PREPARE] * 300, Kind.COMMIT, Kind.ROLLBACK], RateLimit(20))
+    service = Metered()
+    serve(service, [*[Kind.PREPARE] * 300, Kind.COMMIT, Kind.ROLLBACK], RateLimit(20))
     assert list(map(int, service.served)) == [0, 300, 301, *range(1, 300)]
     assert 15 < max(service.served.values()) < 16
 
 
 def test_a_service_without_a_limit_has_no_limiter() -> None:
-    assert serve(service := Metered(), [Kind.PREPARE] * 50, None) == NoRateLimit()
+    service = Metered()
+    assert serve(service, [Kind.PREPARE] * 50, None) == NoRateLimit()
     assert list(service.served.values()) == [0] * 50
 
 
@@ -99,7 +107,8 @@ def test_the_end_of_a_pause_does_not_release_every_call_at_once() -> None:
         per_second[int(now_s)] += 1
         return per_second[int(now_s)] > 2
 
-    serve(service := Metered(is_third), [Kind.PREPARE] * 60, None)
+    service = Metered(is_third)
+    serve(service, [Kind.PREPARE] * 60, None)
     assert len(service.served) == 60
     assert service.rejected <= 60 + 30
 
@@ -149,7 +158,8 @@ def error_with(**attributes: object) -> Exception:
 
 
 def test_the_delay_is_found_wherever_http_clients_keep_it() -> None:
-    headers, message = {"retry-after": "7"}, Message()
+    headers = {"retry-after": "7"}
+    message = Message()
     message["Retry-After"] = "Sun, 06 Nov 1994 08:49:37 GMT"
     message["Date"] = "Sun, 06 Nov 1994 08:49:30 GMT"
     for error in (
@@ -161,7 +171,10 @@ def test_the_delay_is_found_wherever_http_clients_keep_it() -> None:
     ):
         for raised in (error, error_with(__cause__=error), ExceptionGroup("", [KeyError(), error])):
             assert requested_delay(raised) == Delay(
-                7_000, True, True, isinstance(error, RateLimited)
+                ms=7_000,
+                is_rejection=True,
+                is_rate_limit=True,
+                is_for_all=isinstance(error, RateLimited),
             )
 
 
@@ -191,7 +204,8 @@ def test_wrong_numbers_are_refused_by_name(wrong) -> None:
 
 
 def test_one_cancelled_call_does_not_reorder_the_queue() -> None:
-    turns, started = Turns(RateLimit(calls_per_s=1), Slots(100)), []
+    turns = Turns(RateLimit(calls_per_s=1), Slots(100))
+    started = []
 
     async def call(number: int) -> None:
         await turns.take(Claim(Group.AWAITED))

@@ -27,7 +27,8 @@ def strict_provider(window_s: int, call_s: float) -> tuple[Desk, list[float]]:
     async def behave(step: str, _number: int) -> None:
         if step.startswith("no request"):
             return
-        requests.append(now_s := desk.loop.time())
+        now_s = desk.loop.time()
+        requests.append(now_s)
         is_rejected = len(requests) > 30 and requests[-31] > now_s - window_s
         await asyncio.sleep(call_s / 4 if is_rejected else call_s)
         if is_rejected:
@@ -103,17 +104,20 @@ def test_a_short_delay_is_not_stretched_to_another_customers_long_one() -> None:
 
 
 def test_operators_see_the_pause() -> None:
-    desk, reports = Desk(taking(0, HttpStatusError())), []
+    desk = Desk(taking(0, HttpStatusError()))
+    reports = []
     for number in range(3):
         desk.send(f"busy {number}", 0)
     desk.loop.call_at(2, lambda: reports.append(desk.calls.rate_report()))
     desk.run(3)
-    assert (reports[0].paused_ms, reports[0].waiting) == (6_000, 3)
+    assert reports[0].paused_ms == 6_000
+    assert reports[0].waiting == 3
 
 
 def test_surplus_performs_wait_in_their_shard_and_lose_no_attempt(monkeypatch) -> None:
     monkeypatch.setattr(shared_limit, "PERFORMS_MAX", 2)
-    (desk, requests), failures = strict_provider(3, 0.01), []
+    (desk, requests) = strict_provider(3, 0.01)
+    failures = []
 
     def retry(handled) -> None:
         for one in handled:
@@ -134,7 +138,8 @@ def test_surplus_performs_wait_in_their_shard_and_lose_no_attempt(monkeypatch) -
     ("calls_max", "shares"), [(256, [192, 32, 32]), (8, [6, 1, 1]), (4, [2, 1, 1]), (2, [1, 0, 1])]
 )
 def test_background_work_uses_idle_slots_but_for_a_reserve(group, calls_max, shares) -> None:
-    slots, taken = Slots(calls_max), dict.fromkeys((group, Group.AWAITED, Group.FINISHING), 0)
+    slots = Slots(calls_max)
+    taken = dict.fromkeys((group, Group.AWAITED, Group.FINISHING), 0)
     for one in taken:
         while slots.has_room(one):
             slots.count(Claim(one), 1)

@@ -124,8 +124,10 @@ async def ask(actor: ServiceActor, *queries: tuple[str, Any]) -> list[QueryReply
 
 async def pay(actor: ServiceActor, kind: Kind, amount: int = 10) -> None:
     request = encode_plain({"left": 0, "held": amount}) if kind is Kind.PREPARE else b""
-    command = Command(txn(1), "pay", kind, 1, 1, "pay", request)
-    answer = await actor.exchange(encode(CommandBatch(1, "shard-0", "a", [command])))
+    command = Command(txn(1), "pay", kind, attempt=1, epoch=1, operation="pay", request=request)
+    answer = await actor.exchange(
+        encode(CommandBatch(schema=1, sender="shard-0", incarnation="a", commands=[command]))
+    )
     assert len(msgspec.msgpack.decode(answer, type=ReplyBatch).replies) == 1
 
 
@@ -134,7 +136,8 @@ ANN = {"owner": "ann"}
 
 async def test_a_query_sees_holds_and_committed_data(actor: ServiceActor) -> None:
     (unknown,) = await ask(actor, ("purse", ANN))
-    assert (unknown.code, unknown.message) == ("UNKNOWN_OWNER", "ann has no purse")
+    assert unknown.code == "UNKNOWN_OWNER"
+    assert unknown.message == "ann has no purse"
     await pay(actor, Kind.PREPARE)
     (held,) = await ask(actor, ("purse", ANN))
     assert decode_plain(held.answer) == {"left": 90, "held": 10}

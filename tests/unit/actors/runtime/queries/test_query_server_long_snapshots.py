@@ -65,7 +65,8 @@ async def test_the_view_of_a_disconnected_client_is_dropped(rig: IsolationRig, m
 
 async def test_a_kept_view_expires_when_batches_no_longer_update_it(rig: IsolationRig) -> None:
     await ask(rig, 4)
-    rig.skipped_s, rig.log = views.UNDO_IDLE_S + 1, Position(2, "", [])
+    rig.skipped_s = views.UNDO_IDLE_S + 1
+    rig.log = Position(2, "", [])
     await write(rig, 2, "put a 2")
     assert await ask(rig, 2) == [ErrorCode.EXPIRED] * 2
 

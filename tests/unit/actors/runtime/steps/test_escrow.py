@@ -127,7 +127,8 @@ def test_a_waiter_delays_nobody_until_it_is_overdue(value, waiter, stream):
     assert [answer(rig, 1, waiter), answer(rig, 3, stream)] == ["waits", usual]
     assert wounded(rig) == {txn(2)}
     rig.send(rollback(2))
-    assert (answer(rig, 4, stream), wounded(rig)) == ("waits", {txn(3)})
+    assert answer(rig, 4, stream) == "waits"
+    assert wounded(rig) == {txn(3)}
     assert rig.send(rollback(3))[1][0] == 1
 
 

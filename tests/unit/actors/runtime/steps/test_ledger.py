@@ -24,7 +24,10 @@ from raytx.orchestrator.wire.messages import Command, Kind, Status
 
 BEGAN_MS = 1_000_000
 TXN = make_id(BEGAN_MS, 7, 1, 1)
-P, C, R, F = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK, Kind.PERFORM
+P = Kind.PREPARE
+C = Kind.COMMIT
+R = Kind.ROLLBACK
+F = Kind.PERFORM
 V = Action.VIOLATION
 
 CELLS = {
@@ -43,7 +46,7 @@ class Carried(NamedTuple):
 
 
 def command(kind, *, request=b"r", attempt=1, transaction=TXN, step="reserve"):
-    return Command(transaction, step, kind, attempt, 1, "hold", request)
+    return Command(transaction, step, kind, attempt, epoch=1, operation="hold", request=request)
 
 
 def row_in(state, *, request=b"r"):
@@ -55,11 +58,11 @@ def row_in(state, *, request=b"r"):
         fingerprint_of("hold", request),
         request,
         b"vote",
-        "",
-        "",
-        1,
-        5,
-        6,
+        code="",
+        message="",
+        attempts=1,
+        prepared_ms=5,
+        finished_ms=6,
     )
 
 
@@ -101,11 +104,13 @@ def test_a_row_that_exists_never_expires(kind):
 def test_a_retry_with_a_different_request_is_refused(state):
     action = decide(row_in(state), command(P, request=b"other"), watermark_ms=0, exempt=())
     reply = reply_for(action, row_in(state), command(P, request=b"other"))
-    assert (action, reply.status, reply.code) == (Action.OTHER_REQUEST, Status.NO, "E_FINGERPRINT")
+    assert action == Action.OTHER_REQUEST
+    assert reply.status == Status.NO
+    assert reply.code == "E_FINGERPRINT"
 
 
 def test_the_operation_is_part_of_the_fingerprint():
-    other = Command(TXN, "reserve", P, 1, 1, "take", b"r")
+    other = Command(TXN, "reserve", P, attempt=1, epoch=1, operation="take", request=b"r")
     assert (
         decide(row_in(RowState.PREPARED), other, watermark_ms=0, exempt=()) is Action.OTHER_REQUEST
     )
@@ -128,36 +133,50 @@ def test_the_operation_is_part_of_the_fingerprint():
 def test_replies_are_derived_from_the_stored_row(action, kind, state, status, code, result):  # noqa: PLR0917 - a table
     row = None if state is None else row_in(state)
     reply = reply_for(action, row, command(kind, attempt=4))
-    assert (reply.status, reply.code, reply.result) == (status, code, result)
-    assert (reply.transaction, reply.step, reply.kind, reply.attempt) == (TXN, "reserve", kind, 4)
+    assert reply.status == status
+    assert reply.code == code
+    assert reply.result == result
+    assert reply.transaction == TXN
+    assert reply.step == "reserve"
+    assert reply.kind == kind
+    assert reply.attempt == 4
 
 
 def test_a_stored_refusal_keeps_its_code_and_message():
     row = refused(command(P), "OUT_OF_STOCK", "2 short", 10)
     reply = reply_for(Action.STORED_VOTE, row, command(P, attempt=2))
-    assert (reply.status, reply.code, reply.message) == (Status.NO, "OUT_OF_STOCK", "2 short")
+    assert reply.status == Status.NO
+    assert reply.code == "OUT_OF_STOCK"
+    assert reply.message == "2 short"
 
 
 def test_rows_move_through_their_states():
     first = prepared(command(P, attempt=3), b"v", 10)
-    assert (first.state, first.prepared_ms, first.finished_ms, first.attempts) == (
-        RowState.PREPARED,
-        10,
-        0,
-        3,
-    )
+    assert first.state == RowState.PREPARED
+    assert first.prepared_ms == 10
+    assert first.finished_ms == 0
+    assert first.attempts == 3
     last = finished(first, command(C, attempt=1), 20)
-    assert (last.state, last.prepared_ms, last.finished_ms, last.attempts) == (
-        RowState.COMMITTED,
-        10,
-        20,
-        3,
-    )
+    assert last.state == RowState.COMMITTED
+    assert last.prepared_ms == 10
+    assert last.finished_ms == 20
+    assert last.attempts == 3
     assert last.result == b"v"
     assert finished(first, command(R), 20).state is RowState.ROLLED_BACK
     grave = tombstone(command(R), 30)
     assert grave == Row(
-        TXN, "reserve", "hold", RowState.ROLLED_BACK, b"", b"", b"", "", "", 1, 30, 30
+        TXN,
+        "reserve",
+        "hold",
+        RowState.ROLLED_BACK,
+        fingerprint=b"",
+        request=b"",
+        result=b"",
+        code="",
+        message="",
+        attempts=1,
+        prepared_ms=30,
+        finished_ms=30,
     )
 
 

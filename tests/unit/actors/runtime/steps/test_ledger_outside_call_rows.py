@@ -110,7 +110,13 @@ def work(
     kind: Kind, label: str = "a", *, number: int = 1, operation: str = "book", **more: object
 ) -> Work:
     request = encode_plain({"label": label}) if kind is Kind.PREPARE else b""
-    return Work(Command(txn(number), "book", kind, 1, 1, operation, request), "shard", **more)
+    return Work(
+        Command(
+            txn(number), "book", kind, attempt=1, epoch=1, operation=operation, request=request
+        ),
+        "shard",
+        **more,
+    )
 
 
 @pytest.mark.parametrize("restarted", [False, True])
@@ -139,15 +145,18 @@ def test_a_rollback_repeats_the_call_with_the_same_request_and_undoes_its_effect
         desk.reopen()
     (waits,) = desk.run(work(Kind.ROLLBACK, operation=""))
     assert waits.reply is None
-    assert (waits.work.call.kind, waits.work.call.operation) == (Kind.PREPARE, "book")
+    assert waits.work.call.kind == Kind.PREPARE
+    assert waits.work.call.operation == "book"
     assert waits.work.call.request == encode_plain({"label": "a"})
     (undone,) = desk.run(replace(waits.work, answer=answer))
     assert undone.reply.status is status
     # An error reply needs a code, because the shard uses the code to park the step.
     assert undone.reply.code or status is Status.ACK
-    assert (desk.row().state, desk.state()) == (row, state)
+    assert desk.row().state == row
+    assert desk.state() == state
     desk.reopen()
-    assert (desk.row().state, desk.state()) == (row, state)
+    assert desk.row().state == row
+    assert desk.state() == state
     late = desk.run(work(Kind.PREPARE))[0].reply
     assert late is None if row is RowState.ASKED else late.status is Status.NO
 
@@ -159,7 +168,8 @@ def test_a_resolved_rollback_calls_nothing_even_if_its_operation_is_gone(desk: D
     rollback = work(Kind.ROLLBACK, operation="")
     resolved = replace(rollback, command=replace(rollback.command, resolved=True))
     assert desk.run(resolved)[0].reply.status is Status.ACK
-    assert (desk.row().state, desk.state()) == (RowState.ROLLED_BACK, {})
+    assert desk.row().state == RowState.ROLLED_BACK
+    assert desk.state() == {}
 
 
 def test_a_rollback_before_any_call_leaves_a_tombstone(desk: Desk) -> None:
@@ -172,7 +182,8 @@ def test_an_answer_that_comes_after_the_rollback_holds_nothing(desk: Desk) -> No
     asked = desk.run(work(Kind.PREPARE))[0].work
     undo = desk.run(work(Kind.ROLLBACK))[0].work
     done, late = desk.run(replace(undo, answer="yes"), replace(asked, answer="yes"))
-    assert (done.reply.status, late.reply.code) == (Status.ACK, "E_LATE_PREPARE")
+    assert done.reply.status == Status.ACK
+    assert late.reply.code == "E_LATE_PREPARE"
     assert desk.state() == {"booked": ["a"], "cancelled": ["yes"]}
 
 
@@ -194,11 +205,9 @@ def test_removing_a_handler_does_not_discard_its_open_call(desk: Desk, kind: Kin
 def test_an_oversized_result_refuses_the_step_and_undoes_the_external_call(desk: Desk) -> None:
     desk.run(work(Kind.PREPARE))
     (refused,) = desk.run(work(Kind.PREPARE, answer="long"))
-    assert (refused.reply.status, refused.reply.code, desk.row().state) == (
-        Status.NO,
-        "E_TOO_LARGE",
-        RowState.REFUSED,
-    )
+    assert refused.reply.status == Status.NO
+    assert refused.reply.code == "E_TOO_LARGE"
+    assert desk.row().state == RowState.REFUSED
     assert desk.state() == {"booked": ["a"], "cancelled": ["x" * 9]}
 
 

@@ -14,7 +14,8 @@ KEYS = [(f"{number:02}", step) for number in range(20) for step in "ab"]
 
 @pytest.mark.parametrize("seed", range(20))
 def test_the_count_of_open_rows_matches_the_ledger(seed: int) -> None:
-    draw, rows = Random(seed), OpenRows()
+    draw = Random(seed)
+    rows = OpenRows()
 
     def some(count: int) -> dict:
         return {
@@ -29,4 +30,5 @@ def test_the_count_of_open_rows_matches_the_ledger(seed: int) -> None:
         open_keys = sorted(key for key, row in ledger.items() if row.is_open)
         if rows.counted_to is not None:
             rows.add_page([key for key in open_keys if key > rows.counted_to][:3], 3)
-    assert (rows.count, rows.counted_to) == (len(open_keys), None)
+    assert rows.count == len(open_keys)
+    assert rows.counted_to is None

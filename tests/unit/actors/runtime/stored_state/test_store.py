@@ -77,7 +77,9 @@ def test_a_reopened_store_has_the_same_contents(path):
     assert rows[txn(1), "pay"].state is RowState.COMMITTED
     assert rows[txn(2), "pay"] == held(2)
     assert len(rows) == 2
-    assert (again.value("a"), again.value("b"), list(again.sorted_keys())) == (b"\x01", None, ["a"])
+    assert again.value("a") == b"\x01"
+    assert again.value("b") is None
+    assert list(again.sorted_keys()) == ["a"]
     assert again.tables.database.restarts == 1
     again.close()
 
@@ -242,7 +244,9 @@ def test_the_services_audit_sees_one_snapshot(path, store):
     assert reader.audit() == ServiceAudit({"rows": 1}, ["told"])
     assert seen == {"state": {"a": 1, "b": 2}, "count": 2, "keys": ["a", "b"], "a": 1, "c": None}
     row = next(reader.rows(txn(1)))
-    assert (row.state, row.request, row.result) == ("PREPARED", {"n": 1}, {"ok": True})
+    assert row.state == "PREPARED"
+    assert row.request == {"n": 1}
+    assert row.result == {"ok": True}
     assert list(reader.rows("no such")) == []
     reader.close()
 
@@ -432,7 +436,8 @@ def test_recent_map_accepts_bulk_updates_and_keeps_the_newest_value():
     for number in range(100):
         recent.put("kept", number)
         recent.update({"kept": -number, number: number, number + 1: "next"})
-        assert (recent.get("kept", None), recent.get(number, None)) == (-number, number)
+        assert recent.get("kept", None) == -number
+        assert recent.get(number, None) == number
         assert len(recent) <= 10
     recent.update({number: number for number in range(1_000)})
     assert len(recent) <= 10

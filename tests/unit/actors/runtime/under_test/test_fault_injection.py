@@ -43,11 +43,11 @@ def faulty(opening=1, bound=None, **settings):
 
 
 def command(number=1, kind=Kind.PREPARE, attempt=1):
-    return Command(make_id(1, 1, 1, number), "s", kind, attempt, 1, "x")
+    return Command(make_id(1, 1, 1, number), "s", kind, attempt, epoch=1, operation="x")
 
 
 def reply(number=1, status=Status.YES):
-    return Reply(make_id(1, 1, 1, number), "s", Kind.PREPARE, 1, status)
+    return Reply(make_id(1, 1, 1, number), "s", Kind.PREPARE, attempt=1, status=status)
 
 
 def test_disabled_faults_change_nothing():
@@ -125,5 +125,6 @@ def test_a_restarted_service_does_not_crash_on_the_same_attempt_forever():
 
 
 def test_a_failure_of_an_inquirys_command_does_not_repeat_for_ever():
-    draws, decided = Draws(FaultSettings(transient=0.5), 1), command(kind=Kind.COMMIT, attempt=0)
+    draws = Draws(FaultSettings(transient=0.5), 1)
+    decided = command(kind=Kind.COMMIT, attempt=0)
     assert {draws.hits("transient", decided) for _ in range(20)} == {True, False}

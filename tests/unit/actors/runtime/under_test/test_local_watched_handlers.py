@@ -31,7 +31,13 @@ def send(participant, *commands: Command) -> list[Reply]:
 
 def command(kind: Kind, operation: str, step: str, request=None) -> Command:
     return Command(
-        make_id(9, 0, 1, 1), step, kind, 1, 1, operation, encode_plain(request) if request else b""
+        make_id(9, 0, 1, 1),
+        step,
+        kind,
+        attempt=1,
+        epoch=1,
+        operation=operation,
+        request=encode_plain(request) if request else b"",
     )
 
 
@@ -74,5 +80,6 @@ def test_an_exception_in_the_watch_function_counts_as_a_handler_error() -> None:
         participant,
         command(Kind.PREPARE, "receive", "in", {"lines": [{"sku": "A", "quantity": 2}]}),
     )
-    assert (reply.status, reply.message.partition(" (")[0]) == (Status.ERROR, "OSError: unplugged")
+    assert reply.status == Status.ERROR
+    assert reply.message.partition(" (")[0] == "OSError: unplugged"
     assert participant.values == {}

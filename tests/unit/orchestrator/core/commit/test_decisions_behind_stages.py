@@ -27,7 +27,14 @@ def late_behind_stage(function, *, act=None):
     bench.retry("it")
     bench.is_log_slow = True
     if act is not None:
-        request = ActRequest(0, act, bench.ids["it"], "operator", "again", bench.now_ms)
+        request = ActRequest(
+            number=0,
+            kind=act,
+            transaction=bench.ids["it"],
+            who="operator",
+            reason="again",
+            at_ms=bench.now_ms,
+        )
         bench.run(bench.core.act(ReplyTo("it", 0), request, bench.now_ms))
     bench.release()
     bench.wait(3_500)
@@ -54,7 +61,8 @@ def test_a_cancel_ahead_of_a_stage_releases_the_locks():
 
     bench = late_behind_stage(function, act=ActKind.CANCEL)
     bench.wait(500)
-    assert (bench.said("it"), bench.outcomes["it"].applied) == ("E_TIMEOUT", True)
+    assert bench.said("it") == "E_TIMEOUT"
+    assert bench.outcomes["it"].applied is True
     assert bench.stores["left"].lock_rows() == []
 
 
@@ -71,7 +79,8 @@ def test_the_step_that_the_stage_abandons_is_rolled_back():
     bench = late_behind_stage(function)
     bench.retry("it")
     bench.wait(500)
-    assert (bench.appends[-1][0].decision.name, bench.core.open_count) == ("COMMIT", 0)
+    assert bench.appends[-1][0].decision.name == "COMMIT"
+    assert bench.core.open_count == 0
     assert Kind.ROLLBACK in [one.kind for _, one in bench.sent if one.step == "reserve"]
 
 
@@ -79,7 +88,8 @@ def test_a_flow_that_has_reached_its_sleep_is_not_parked():
     bench = late_behind_stage(sleeps)
     wake(bench)
     assert bench.events.count("parked") == 1
-    assert (bench.state("left"), bench.state("right")) == ({"a": 1}, {"b": 1})
+    assert bench.state("left") == {"a": 1}
+    assert bench.state("right") == {"b": 1}
 
 
 @pytest.mark.parametrize("act", [None, ActKind.RETRY])
@@ -93,4 +103,5 @@ def test_a_flow_that_is_parked_after_its_part_keeps_its_changes(act):
     assert bench.events.count("parked") == 2
     assert any(one.is_hold for one in bench.stores["left"].lock_rows())
     bench.retry("it")
-    assert (bench.state("left"), bench.state("right")) == ({"a": 1}, {"b": 1})
+    assert bench.state("left") == {"a": 1}
+    assert bench.state("right") == {"b": 1}

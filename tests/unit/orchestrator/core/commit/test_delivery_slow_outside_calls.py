@@ -62,7 +62,8 @@ class Shard:
         sagas = {(one.name, 1): one for one in SAGAS}
         self.core = Coordinator(sagas, open_max=open_max, apply_wait_ms=0)
         self.core.take_partitions(dict.fromkeys(range(256), 1), [], 0)
-        self.now_ms = self.number = 0
+        self.now_ms = 0
+        self.number = 0
         self.sent: list[tuple[int, Command]] = []
         self.told: dict[int, object] = {}
 
@@ -137,7 +138,8 @@ def test_an_abort_reports_the_number_of_calls_rather_than_messages() -> None:
     assert shard.sent[-1][1].attempt > 1
     shard.wait(27_500)
     outcome = shard.told[1]
-    assert (outcome.code, outcome.attempts) == ("E_TIMEOUT", 1)
+    assert outcome.code == "E_TIMEOUT"
+    assert outcome.attempts == 1
     assert "an external system (calls: 1)" in outcome.message
     rollback = shard.sent[-1][1]
     assert rollback.kind is Kind.ROLLBACK
@@ -166,11 +168,9 @@ def test_slow_external_calls_block_only_the_sagas_that_use_them() -> None:
         shard.submit("call")
         shard.say(shard.sent[-1][1], Status.WORKING, 1)
     refused = shard.told[shard.submit("call")]
-    assert (refused.status, refused.code, refused.service) == (
-        OutcomeStatus.REJECTED,
-        "E_OVERLOADED",
-        "bank",
-    )
+    assert refused.status == OutcomeStatus.REJECTED
+    assert refused.code == "E_OVERLOADED"
+    assert refused.service == "bank"
     assert (
         refused.message
         == f"{OUTSIDE_MAX} transactions are waiting for external calls that 'call' of bank has made"
@@ -273,11 +273,9 @@ def test_failing_external_calls_block_only_the_sagas_that_use_them() -> None:
         shard.wait(1_000)
     for _, command in shard.sent[:]:
         shard.say(command, Status.ACK)
-    assert (
-        shard.core.open_count,
-        shard.core.service_limits.awaiting_outside,
-        shard.core.overloaded,
-    ) == (0, 0, {})
+    assert shard.core.open_count == 0
+    assert shard.core.service_limits.awaiting_outside == 0
+    assert shard.core.overloaded == {}
 
 
 def test_slow_calls_do_not_change_the_average_answer_time() -> None:
@@ -313,7 +311,8 @@ def admitted(shard: Shard, name: str, count: int, status: Status | None, **more:
 def test_orders_and_work_without_a_caller_leave_room_for_each_other(
     origin: Parent | Tick, status: Status | None, *, orders_first: bool
 ) -> None:
-    shard, groups = Shard(), [{"origin": origin}, {}]
+    shard = Shard()
+    groups = [{"origin": origin}, {}]
     room = [OUTSIDE_MAX, OUTSIDE_MAX if status else OPEN_MAX // 2]
     order = slice(None, None, -1 if orders_first else 1)
     assert [admitted(shard, "call", OPEN_MAX, status, **more) for more in groups[order]] == room[
@@ -322,7 +321,8 @@ def test_orders_and_work_without_a_caller_leave_room_for_each_other(
 
 
 def test_work_without_a_caller_takes_at_most_half_of_the_shard() -> None:
-    shard, origin = Shard(), Parent("parent", "start")
+    shard = Shard()
+    origin = Parent("parent", "start")
     names = ("call", "look", "abroad", "patient")
     started = [admitted(shard, name, OPEN_MAX, Status.WORKING, origin=origin) for name in names]
     assert sum(started) == OPEN_MAX // 2
@@ -371,6 +371,7 @@ def test_rejected_emails_do_not_delay_the_first_attempt_of_another() -> None:
         shard.submit("receipt")
         shard.say(shard.sent[-1][1], Status.YES)
         commit, mail = (command for _, command in shard.sent[-2:])
-        assert (commit.kind, mail.kind) == (Kind.COMMIT, Kind.PERFORM)
+        assert commit.kind == Kind.COMMIT
+        assert mail.kind == Kind.PERFORM
         shard.say(commit, Status.ACK)
         shard.say(mail, Status.ERROR, 1, "E_OVERLOADED", is_set_aside=True)

@@ -48,7 +48,8 @@ def test_after_abort_runs_after_the_rollbacks_and_does_not_delay_the_outcome() -
     undo_a, undo_b = commands(bench.stored(bench.reply(b, Status.NO, "FULL", message="no room")))
     assert sent(bench.reply(undo_a, Status.ACK)) == []
     rolled_back = bench.reply(undo_b, Status.ACK)
-    assert (answers(rolled_back), rolled_back.records) == ([(1, "ABORTED", "FULL")], [])
+    assert answers(rolled_back) == [(1, "ABORTED", "FULL")]
+    assert rolled_back.records == []
     assert sent(rolled_back) == [("sorry", "PERFORM", 1)]
     assert decode_plain(commands(rolled_back)[0].request) == {
         "amount": 7,
@@ -100,12 +101,22 @@ def test_a_failing_after_abort_step_is_parked_and_can_be_resolved_permanently() 
     bench = CoreBench(definition, [stored_transaction(1, Decision.ABORT)])
     assert codes(bench.acknowledged(bench.adopted)) == [("Parked", "E_BUILDER_FAILED")]
     identity = stored_transaction().begun.transaction
-    request = ActRequest(1, ActKind.RESOLVE, identity, "operator", "", 1, "sorry")
+    request = ActRequest(
+        number=1,
+        kind=ActKind.RESOLVE,
+        transaction=identity,
+        who="operator",
+        reason="",
+        at_ms=1,
+        step="sorry",
+    )
     resolving = bench.core.act(CALLER, request, bench.now_ms)
     assert codes(bench.stored(resolving)) == [("Ended", "")]
 
     (resolved,) = resolving.records
-    assert resolved == Resolved(identity, "sorry", Decision.ABORT, "operator", "", 1, awaited=False)
+    assert resolved == Resolved(
+        identity, "sorry", Decision.ABORT, "operator", reason="", at_ms=1, awaited=False
+    )
     again = CoreBench(definition, [stored_transaction(1, Decision.ABORT, resolved=[resolved])])
     assert codes(again.acknowledged(again.adopted)) == [("Ended", "")]
 
@@ -116,7 +127,8 @@ def test_a_deadline_may_be_a_timedelta() -> None:
 
 
 def test_a_lookup_for_acceptance_is_answered_once_the_begun_record_is_durable() -> None:
-    bench, mine = CoreBench(), fingerprint_of("sample", encode_plain({}))
+    bench = CoreBench()
+    mine = fingerprint_of("sample", encode_plain({}))
     submitted = bench.submit()
     for number, fingerprint in ((2, mine), (3, b"another")):
         asked = bench.core.lookup(
@@ -131,6 +143,8 @@ def test_a_lookup_for_acceptance_is_answered_once_the_begun_record_is_durable() 
 
 
 def test_checking_the_acceptance_of_an_ended_transaction_contacts_no_service() -> None:
-    bench, lookup = CoreBench(), Lookup(Subscriber(CALLER, None, until_accepted=True), "q1", "")
+    bench = CoreBench()
+    lookup = Lookup(Subscriber(CALLER, None, until_accepted=True), "q1", "")
     effects = bench.core.loaded(lookup, stored_transaction(1, Decision.COMMIT, ended=True), 0)
-    assert (answers(effects), sent(effects)) == ([(1, "ACCEPTED", "")], [])
+    assert answers(effects) == [(1, "ACCEPTED", "")]
+    assert sent(effects) == []

@@ -54,11 +54,13 @@ def test_a_compensating_service_keeps_its_syncs() -> None:
 def test_rollbacks_are_synced_at_once_if_a_compensation_may_wait_for_them() -> None:
     bench = ChainBench()
     bench.submit(order=["provider: pay", "left: need z"])
-    assert (bench.said("order"), bench.log.open_count) == ("MISSING", 0)
+    assert bench.said("order") == "MISSING"
+    assert bench.log.open_count == 0
 
 
 def test_the_services_sync_in_turn() -> None:
-    bench, seen = ChainBench(), set()
+    bench = ChainBench()
+    seen = set()
     bench.submit(order=ORDER)
     for _ in range(0, TICK_MS, 50):
         bench.wait(50)

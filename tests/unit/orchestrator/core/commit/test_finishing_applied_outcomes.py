@@ -33,7 +33,8 @@ def looked_up(bench: CoreBench, stored: StoredTransaction) -> Effects:
 def test_the_outcome_is_reported_after_the_last_commit_and_before_the_performs() -> None:
     bench = CoreBench(ORDER)
     decided = bench.committed()
-    assert (reported(decided), decided.urgent) == ([], {"A", "B"})
+    assert reported(decided) == []
+    assert decided.urgent == {"A", "B"}
     a, b, _mail = commands(decided)
     assert reported(bench.reply(a, Status.ACK)) == []
     assert reported(bench.reply(a, Status.ACK)) == []
@@ -51,7 +52,8 @@ def test_an_abort_is_reported_when_the_steps_that_were_sent_are_rolled_back() ->
     bench = CoreBench(saga(step("a"), step("b", "a")))
     (prepare,) = commands(bench.begun())
     aborted = bench.stored(bench.reply(prepare, Status.NO, "SOLD_OUT"))
-    assert (reported(aborted), sent(aborted)) == ([], [("a", "ROLLBACK", 1)])
+    assert reported(aborted) == []
+    assert sent(aborted) == [("a", "ROLLBACK", 1)]
     assert reported(bench.acknowledged(aborted)) == [("ABORTED", True)]
 
 
@@ -85,12 +87,14 @@ def test_a_parked_commit_ends_the_callers_wait_but_a_parked_perform_does_not() -
 
 def test_without_an_apply_wait_the_outcome_is_reported_at_the_decision() -> None:
     decided = CoreBench(ORDER, apply_wait_ms=0).committed()
-    assert (reported(decided), decided.urgent) == ([("COMMITTED", False)], set())
+    assert reported(decided) == [("COMMITTED", False)]
+    assert decided.urgent == set()
 
 
 def test_commits_are_deferred_while_no_caller_waits() -> None:
     bench = CoreBench(ORDER, [stored_transaction(1, Decision.COMMIT)])
-    assert (len(commands(bench.adopted)), bench.adopted.urgent) == (3, set())
+    assert len(commands(bench.adopted)) == 3
+    assert bench.adopted.urgent == set()
 
 
 @pytest.mark.parametrize("decision", list(Decision))
@@ -101,7 +105,7 @@ def test_a_recovered_decision_is_applied_before_it_is_reported(decision: Decisio
 
 
 def test_a_rollback_that_was_parked_before_a_restart_is_not_awaited() -> None:
-    parked = [Parked(ID, "a", "E_VIOLATION", "", 1)]
+    parked = [Parked(ID, "a", "E_VIOLATION", message="", at_ms=1)]
     bench = CoreBench(ORDER, [stored_transaction(1, Decision.ABORT, parked=parked)])
     assert reported(bench.core.lookup(CALLER, "q1", "", bench.now_ms)) == [("ABORTED", False)]
 
@@ -112,7 +116,7 @@ def test_an_ended_transaction_counts_as_applied_once_all_ledgers_agree(
     decision: Decision, is_resolved: bool
 ) -> None:
     bench = CoreBench(ORDER)
-    resolved = [Resolved(ID, "a", decision, "operator", "", 1)] * is_resolved
+    resolved = [Resolved(ID, "a", decision, "operator", reason="", at_ms=1)] * is_resolved
     effects = looked_up(bench, stored_transaction(1, decision, ended=True, resolved=resolved))
     for command in commands(effects):
         if not command.resolved:

@@ -37,7 +37,7 @@ def test_a_step_that_waits_is_not_in_doubt_and_a_resolved_one_is_settled_as_reso
     bench = CoreBench(saga(*steps, rollback_order=RollbackOrder.REVERSED))
     (first,) = commands(bench.begun())
     (second,) = commands(bench.reply(first, Status.YES))
-    not_in_doubt = Command(first.transaction, "a", Kind.PREPARE, 0, 1, "")
+    not_in_doubt = Command(first.transaction, "a", Kind.PREPARE, attempt=0, epoch=1, operation="")
     assert answer_to(bench, first) == []
     bench.reply(second, Status.NOT_YET)
     assert answer_to(bench, first) == [not_in_doubt]
@@ -46,7 +46,15 @@ def test_a_step_that_waits_is_not_in_doubt_and_a_resolved_one_is_settled_as_reso
     settled = replace(not_in_doubt, step="b", kind=Kind.ROLLBACK, reason=rollback.reason)
     assert answer_to(bench, second) == [settled]
     bench.stored(bench.reply(rollback, Status.ERROR, "E_BUSY"))
-    resolve = ActRequest(1, ActKind.RESOLVE, first.transaction, "ann", "", 1, "b")
+    resolve = ActRequest(
+        number=1,
+        kind=ActKind.RESOLVE,
+        transaction=first.transaction,
+        who="ann",
+        reason="",
+        at_ms=1,
+        step="b",
+    )
     bench.stored(bench.core.act(CALLER, resolve, bench.now_ms))
     assert answer_to(bench, second) == [replace(settled, resolved=True)]
 
@@ -64,14 +72,23 @@ def test_a_step_that_waits_is_not_in_doubt_and_a_resolved_one_is_settled_as_reso
 def test_a_row_of_an_ended_transaction_follows_the_log(decision, decided, row, answer) -> None:
     stored = stored_transaction(1, decision, ended=True)
     stored = replace(stored, decided=replace(stored.decided, **decided))
-    identity, (kind, execution) = stored.begun.transaction, answer
-    command = CoreBench(adopted=[]).core.answer_loaded(Inquiry(identity, "a", 1, row), stored, 0)
-    assert command == Command(identity, "a", kind, 0, 2, "", execution=execution)
+    identity = stored.begun.transaction
+    (kind, execution) = answer
+    command = CoreBench(adopted=[]).core.answer_loaded(
+        Inquiry(identity, "a", epoch=1, execution=row), stored, 0
+    )
+    assert command == Command(
+        identity, "a", kind, attempt=0, epoch=2, operation="", execution=execution
+    )
 
 
 def test_a_late_vote_of_an_erased_transaction_is_dropped_without_a_ledger_row() -> None:
     stored = stored_transaction(1, Decision.ABORT, ended=True)
     stored = replace(stored, begun=erased(stored.begun))
     identity = stored.begun.transaction
-    command = CoreBench(adopted=[]).core.answer_loaded(Inquiry(identity, "a", 1, 7), stored, 0)
-    assert command == Command(identity, "a", Kind.ROLLBACK, 0, 2, "", execution=7)
+    command = CoreBench(adopted=[]).core.answer_loaded(
+        Inquiry(identity, "a", epoch=1, execution=7), stored, 0
+    )
+    assert command == Command(
+        identity, "a", Kind.ROLLBACK, attempt=0, epoch=2, operation="", execution=7
+    )

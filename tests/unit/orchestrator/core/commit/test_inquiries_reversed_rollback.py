@@ -36,13 +36,31 @@ def aborting() -> tuple[Coordinator, str, Effects]:
     core = Coordinator({("sample", 1): saga}, open_max=10)
     core.take_partitions(dict.fromkeys(range(256), 1), [], 1_000)
     begun = core.submit(
-        [(ReplyTo("client", 1), SubmitRequest(1, "k", "sample", encode_plain({}), 0))], 1_000
+        [
+            (
+                ReplyTo("client", 1),
+                SubmitRequest(
+                    number=1, key="k", saga="sample", input=encode_plain({}), duration_ms=0
+                ),
+            )
+        ],
+        1_000,
     )
     transaction = begun.records[0].transaction
     appended(core, begun)
     for name, status in (("a", Status.YES), ("b", Status.YES), ("c", Status.NO)):
         effects = core.receive(
-            [Reply(transaction, name, Kind.PREPARE, 1, status, result=encode_plain({}))], 1_000
+            [
+                Reply(
+                    transaction,
+                    name,
+                    Kind.PREPARE,
+                    attempt=1,
+                    status=status,
+                    result=encode_plain({}),
+                )
+            ],
+            1_000,
         )
     return core, transaction, appended(core, effects)
 
@@ -69,20 +87,39 @@ def test_a_rollback_that_keeps_failing_is_reported_with_its_error() -> None:
         core.receive([reply], attempt * 1_000)
         core.tick(attempt * 1_000 + 999)
     assert list(core.failing_steps) == [
-        FailingStep(transaction, "b", "s", 3, "E_MINE", "a bug", True, False)
+        FailingStep(
+            transaction,
+            "b",
+            "s",
+            attempts=3,
+            code="E_MINE",
+            message="a bug",
+            is_decided=True,
+            is_locking=False,
+        )
     ]
 
 
 def test_an_inquiry_rolls_a_step_back_once_the_later_steps_have_acknowledged() -> None:
     core, transaction, _ = aborting()
-    core.receive([Reply(transaction, "b", Kind.ROLLBACK, 1, Status.ACK)], 1_000)
+    core.receive([Reply(transaction, "b", Kind.ROLLBACK, attempt=1, status=Status.ACK)], 1_000)
     assert settled(core, transaction, "a") == [("a", Kind.ROLLBACK)]
 
 
 def test_a_parked_step_does_not_delay_the_steps_before_it() -> None:
     core, transaction, _ = aborting()
     core.receive(
-        [Reply(transaction, "b", Kind.ROLLBACK, 1, Status.VIOLATION, ErrorCode.VIOLATION)], 1_000
+        [
+            Reply(
+                transaction,
+                "b",
+                Kind.ROLLBACK,
+                attempt=1,
+                status=Status.VIOLATION,
+                code=ErrorCode.VIOLATION,
+            )
+        ],
+        1_000,
     )
     assert settled(core, transaction, "a") == [("a", Kind.ROLLBACK)]
 
@@ -97,13 +134,31 @@ def test_a_commit_waits_for_no_other_step() -> None:
     core = Coordinator({("sample", 1): saga}, open_max=10)
     core.take_partitions(dict.fromkeys(range(256), 1), [], 1_000)
     begun = core.submit(
-        [(ReplyTo("client", 1), SubmitRequest(1, "k", "sample", encode_plain({}), 0))], 1_000
+        [
+            (
+                ReplyTo("client", 1),
+                SubmitRequest(
+                    number=1, key="k", saga="sample", input=encode_plain({}), duration_ms=0
+                ),
+            )
+        ],
+        1_000,
     )
     transaction = begun.records[0].transaction
     appended(core, begun)
     for name in ("a", "b"):
         effects = core.receive(
-            [Reply(transaction, name, Kind.PREPARE, 1, Status.YES, result=encode_plain({}))], 1_000
+            [
+                Reply(
+                    transaction,
+                    name,
+                    Kind.PREPARE,
+                    attempt=1,
+                    status=Status.YES,
+                    result=encode_plain({}),
+                )
+            ],
+            1_000,
         )
     (decided,) = effects.records
     assert isinstance(decided, Decided)

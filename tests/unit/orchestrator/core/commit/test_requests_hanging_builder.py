@@ -98,7 +98,17 @@ class Deployment:
         self.core = Coordinator(
             {("order", 1): SAGA}, open_max=100, quarantine_after=QUARANTINE_AFTER
         )
-        taken = self.log.take(TakeRequest(1, 0, f"life-{self.lives}", ALL, 1, "run"), self.now_ms)
+        taken = self.log.take(
+            TakeRequest(
+                schema=1,
+                shard=0,
+                incarnation=f"life-{self.lives}",
+                partitions=ALL,
+                pid=1,
+                deployment_run="run",
+            ),
+            self.now_ms,
+        )
         try:
             self.run(
                 self.core.take_partitions(
@@ -136,7 +146,13 @@ class Deployment:
             EpochRecord(self.core.epochs[int(record.transaction[12:14], 16)], record)
             for record in effects.records
         ]
-        request = AppendRequest(1, 0, f"life-{self.lives}", next(self.sequence), records)
+        request = AppendRequest(
+            schema=1,
+            shard=0,
+            incarnation=f"life-{self.lives}",
+            sequence=next(self.sequence),
+            records=records,
+        )
         (reply,) = self.log.append([request], self.now_ms)
         return self.core.appended(
             list(zip(effects.records, reply.results, strict=True)), self.now_ms
@@ -175,6 +191,7 @@ def test_the_harmful_transaction_is_quarantined_and_the_others_commit(
     assert QUARANTINE_AFTER < deployment.lives <= QUARANTINE_AFTER + 3
     assert deployment.live(submits), "asked again under the same keys"
     assert {deployment.told[n].status.name for n in range(1, 6)} == {"COMMITTED"}
-    assert (deployment.told[0].status.name, deployment.told[0].code) == (status, code)
+    assert deployment.told[0].status.name == status
+    assert deployment.told[0].code == code
     assert deployment.log.open_count == (loops_in == "tell")
     occurred("stuck_process", "poison_transaction")

@@ -20,7 +20,9 @@ class Interrupts(TimeLimit):
     """Interrupts the calls with these numbers, from 0, and all calls with the given limit."""
 
     def __init__(self, *numbers: int, seconds: float = 0) -> None:
-        self.numbers, self.seconds, self.calls = numbers, seconds, 0
+        self.numbers = numbers
+        self.seconds = seconds
+        self.calls = 0
 
     def call(self, seconds, work, *arguments):
         self.calls += 1
@@ -87,7 +89,8 @@ def test_code_that_runs_away_on_a_pending_value_runs_again_on_committed_ones(sag
     bench = FlowBench(saga, limit=Interrupts(seconds=SPECULATION_S_MAX))
     bench.silent = {"first"}
     outcome = bench.submit()
-    bench.silent, (first,) = set(), bench.sent
+    bench.silent = set()
+    (first,) = bench.sent
     bench.reply(first, Status.YES, result=first.request, ticket=2, after=[("0" * 32, 1)])
     assert bench.said(outcome) == ("COMMITTED", "")
     prepares = [(one.step, one.caution) for one in bench.sent if one.kind is Kind.PREPARE]

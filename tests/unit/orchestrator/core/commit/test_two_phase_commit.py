@@ -38,13 +38,12 @@ def test_a_cancel_before_the_begun_record_is_durable_aborts_without_sending_a_st
     begun = bench.submit()
     bench.core.cancel(CALLER._replace(number=2), "k", "", NOW_MS)
     aborted = bench.stored(begun)
-    assert (sent(aborted), codes(aborted), answers(aborted)) == (
-        [],
-        [("Decided", "E_CANCELLED")],
-        [],
-    )
+    assert sent(aborted) == []
+    assert codes(aborted) == [("Decided", "E_CANCELLED")]
+    assert answers(aborted) == []
     ended = bench.stored(aborted)
-    assert (sent(ended), codes(ended)) == ([], [("Ended", "")])
+    assert sent(ended) == []
+    assert codes(ended) == [("Ended", "")]
     assert answers(ended) == [(1, "ABORTED", "E_CANCELLED"), (2, "ABORTED", "E_CANCELLED")]
     assert bench.core.open_count == 0
 
@@ -69,7 +68,9 @@ def test_a_stored_decision_is_applied_once_and_a_conflicting_decision_is_an_erro
     deciding = bench.reply(second, Status.YES)
     assert len(commands(bench.stored(deciding))) == 2
     again = bench.stored(deciding)
-    assert (again.records, again.commands, again.outcomes) == ([], {}, [])
+    assert again.records == []
+    assert again.commands == {}
+    assert again.outcomes == []
     (decided,) = deciding.records
     other = AppendResult(AppendStatus.STORED, Decided(decided.transaction, Decision.ABORT, 1))
     with pytest.raises(InvariantViolation, match="two different decisions"):
@@ -80,17 +81,24 @@ def test_the_stored_decision_wins_over_the_proposed_one() -> None:
     bench = CoreBench()
     (prepare,) = commands(bench.begun())
     (decided,) = bench.reply(prepare, Status.YES).records
-    stored = Decided(decided.transaction, Decision.ABORT, 5, "E_TIMEOUT", "", "A", "a", 3)
+    stored = Decided(
+        decided.transaction,
+        Decision.ABORT,
+        at_ms=5,
+        code="E_TIMEOUT",
+        message="",
+        service="A",
+        step="a",
+        attempts=3,
+    )
     effects = bench.core.appended([(decided, AppendResult(AppendStatus.STORED, stored))], NOW_MS)
     assert sent(effects) == [("a", "ROLLBACK", 1)]
     (outcome,) = outcomes(bench.acknowledged(effects))
-    assert (outcome.status.name, outcome.code, outcome.service, outcome.step, outcome.attempts) == (
-        "ABORTED",
-        "E_TIMEOUT",
-        "A",
-        "a",
-        3,
-    )
+    assert outcome.status.name == "ABORTED"
+    assert outcome.code == "E_TIMEOUT"
+    assert outcome.service == "A"
+    assert outcome.step == "a"
+    assert outcome.attempts == 3
 
 
 def test_a_reply_for_an_unknown_step_is_logged_and_changes_nothing() -> None:
@@ -98,7 +106,9 @@ def test_a_reply_for_an_unknown_step_is_logged_and_changes_nothing() -> None:
     (prepare,) = commands(bench.begun())
     effects = bench.reply(prepare, Status.YES, step="z")
     (notice,) = effects.log_events
-    assert (notice.event, notice.step, effects.records) == ("unknown_step", "z", [])
+    assert notice.event == "unknown_step"
+    assert notice.step == "z"
+    assert effects.records == []
 
 
 def test_a_deadline_error_names_the_step_that_did_not_answer() -> None:
@@ -108,12 +118,10 @@ def test_a_deadline_error_names_the_step_that_did_not_answer() -> None:
     assert not bench.tick(4_999).records
     effects = bench.tick(21)
     (decided,) = effects.records
-    assert (decided.code, decided.service, decided.step, decided.attempts) == (
-        "E_TIMEOUT",
-        "B",
-        "b",
-        2,
-    )
+    assert decided.code == "E_TIMEOUT"
+    assert decided.service == "B"
+    assert decided.step == "b"
+    assert decided.attempts == 2
     assert decided.at_ms == bench.now_ms
     assert "within 5000 ms while step 'b' waited for B" in decided.message
     assert not effects.commands
@@ -125,7 +133,8 @@ def test_a_deadline_error_gives_a_failing_service_as_the_reason() -> None:
     (_, failing) = commands(bench.begun(duration_ms=5_000))
     bench.reply(failing, Status.ERROR, "E_SERVICE_ERROR", message="boom")
     (decided,) = bench.tick(5_000).records
-    assert (decided.code, decided.step) == ("E_SERVICE_UNAVAILABLE", "b")
+    assert decided.code == "E_SERVICE_UNAVAILABLE"
+    assert decided.step == "b"
     assert "last: E_SERVICE_ERROR: boom" in decided.message
 
 
@@ -158,12 +167,10 @@ def test_attempts_of_a_prepare_can_be_limited() -> None:
     effects = silent.tick(120)
     # There is one decision, whichever of the two steps was examined first.
     (decided,) = effects.records
-    assert (decided.code, decided.step, decided.attempts, effects.commands) == (
-        "E_SERVICE_UNAVAILABLE",
-        "a",
-        1,
-        {},
-    )
+    assert decided.code == "E_SERVICE_UNAVAILABLE"
+    assert decided.step == "a"
+    assert decided.attempts == 1
+    assert effects.commands == {}
     failing = CoreBench(saga(step("a", prepare_retry=ONCE)))
     (prepare,) = commands(failing.begun())
     assert codes(failing.reply(prepare, Status.ERROR, "E_X")) == [
@@ -175,7 +182,8 @@ def test_attempts_of_a_prepare_can_be_limited() -> None:
     assert not waiting.reply(prepare, Status.NOT_YET).records
     for attempt in (2, 3):
         effects = waiting.tick(5_000)
-        assert (sent(effects), effects.log_events) == ([("a", "PREPARE", attempt)], [])
+        assert sent(effects) == [("a", "PREPARE", attempt)]
+        assert effects.log_events == []
         assert [record.event for record in effects.records] == ["waiting"] * (attempt == 2)
         (prepare,) = commands(effects)
         assert not waiting.reply(prepare, Status.NOT_YET).records
@@ -189,7 +197,8 @@ def test_only_an_attempt_without_an_answer_counts_as_timed_out(status: Status) -
     (commit,) = commands(bench.adopted)
     bench.reply(commit, status)
     answered = bench.tick(50)
-    assert (sent(answered), [n.event for n in answered.log_events]) == ([("a", "COMMIT", 2)], [])
+    assert sent(answered) == [("a", "COMMIT", 2)]
+    assert [n.event for n in answered.log_events] == []
     silent = bench.tick(1_000)
     assert [n.event for n in silent.log_events] == ["parked", "attempt_timeout"]
 
@@ -202,7 +211,9 @@ def test_a_transient_answer_counts_for_the_current_attempt_only() -> None:
         ("attempt_timeout", "a", "A", 1)
     ]
     (second,) = commands(late)
-    assert (second.kind, second.attempt, second.request) == (Kind.PREPARE, 2, first.request)
+    assert second.kind == Kind.PREPARE
+    assert second.attempt == 2
+    assert second.request == first.request
     assert not bench.reply(first, Status.ERROR, "E_SERVICE_ERROR").log_events
     # A vote counts regardless of which attempt it answers.
     assert bench.reply(first, Status.YES).records
@@ -222,12 +233,10 @@ def test_a_refusal_aborts_with_its_code_and_rolls_back_all_sent_steps(status: St
     (_, prepare) = commands(bench.begun())
     effects = bench.reply(prepare, status, "OUT_OF_STOCK", message="none left")
     (decided,) = effects.records
-    assert (decided.code, decided.message, decided.step, decided.service) == (
-        "OUT_OF_STOCK",
-        "none left",
-        "b",
-        "B",
-    )
+    assert decided.code == "OUT_OF_STOCK"
+    assert decided.message == "none left"
+    assert decided.step == "b"
+    assert decided.service == "B"
     assert sent(bench.stored(effects)) == [("a", "ROLLBACK", 1), ("b", "ROLLBACK", 1)]
 
 
@@ -242,10 +251,14 @@ def test_after_a_fenced_reply_the_shard_only_asks_who_owns_the_partition() -> No
     (prepare,) = commands(bench.begun())
     partition = int(prepare.transaction[12:14], 16)
     effects = bench.reply(prepare, Status.FENCED)
-    assert (effects.fenced, effects.records, effects.commands) == ({partition}, [], {})
+    assert effects.fenced == {partition}
+    assert effects.records == []
+    assert effects.commands == {}
     (commit,) = commands(bench.stored(bench.reply(prepare, Status.YES)))
     effects = bench.reply(commit, Status.FENCED)
-    assert (effects.fenced, effects.records, effects.commands) == ({partition}, [], {})
+    assert effects.fenced == {partition}
+    assert effects.records == []
+    assert effects.commands == {}
     assert codes(bench.reply(commit, Status.ACK)) == [("Ended", "")]
 
 
@@ -314,7 +327,9 @@ def test_a_commit_is_resent_until_acknowledged_and_parked_if_never_answered() ->
     # The commit omits the request, because the ledger row has it.
     assert commit.request == b""
     (again,) = commands(bench.tick(120))
-    assert (again.kind, again.attempt, again.request) == (Kind.COMMIT, 2, b"")
+    assert again.kind == Kind.COMMIT
+    assert again.attempt == 2
+    assert again.request == b""
     parking = bench.tick(120)
     assert sent(parking) == [("a", "COMMIT", 3)]
     assert codes(parking) == [("Parked", "E_SERVICE_UNAVAILABLE")]
@@ -322,13 +337,12 @@ def test_a_commit_is_resent_until_acknowledged_and_parked_if_never_answered() ->
     # A parked step is retried slowly.
     assert not bench.tick(380).commands
     slow = bench.tick(40)
-    assert (sent(slow), slow.records) == ([("a", "COMMIT", 4)], [])
+    assert sent(slow) == [("a", "COMMIT", 4)]
+    assert slow.records == []
     done = bench.reply(commit, Status.ACK)
     assert codes(done) == [("Parked", ""), ("Ended", "")]
-    assert (done.records[0].message, {record.at_ms for record in done.records}) == (
-        "",
-        {bench.now_ms},
-    )
+    assert done.records[0].message == ""
+    assert {record.at_ms for record in done.records} == {bench.now_ms}
     assert bench.core.open_count == 0
 
 
@@ -336,7 +350,8 @@ def test_a_commit_with_transient_errors_is_delayed_and_then_parked_with_their_co
     bench = CoreBench(saga(step("a", finish_retry=PATIENT)))
     (commit,) = commands(bench.committed())
     effects = bench.reply(commit, Status.ERROR, "E_SERVICE_ERROR", message="boom")
-    assert ([n.event for n in effects.log_events], effects.records) == (["retry"], [])
+    assert [n.event for n in effects.log_events] == ["retry"]
+    assert effects.records == []
     (second,) = commands(bench.tick(40))
     # This reply belongs to an earlier attempt, so it is ignored.
     assert not bench.reply(commit, Status.ERROR, "E_SERVICE_ERROR").log_events
@@ -356,7 +371,8 @@ def test_a_silent_step_is_parked_with_the_code_of_its_last_answer() -> None:
     bench.reply(commit, Status.ERROR, "E_SERVICE_ERROR", message="boom")
     bench.tick(40)
     (record,) = bench.tick(120).records
-    assert (record.code, record.message) == ("E_SERVICE_ERROR", "boom")
+    assert record.code == "E_SERVICE_ERROR"
+    assert record.message == "boom"
 
 
 def test_a_step_with_a_violation_is_parked_at_once_and_not_retried() -> None:
@@ -365,15 +381,13 @@ def test_a_step_with_a_violation_is_parked_at_once_and_not_retried() -> None:
     effects = bench.reply(commit, Status.VIOLATION, "E_VIOLATION", message="met a row ROLLED_BACK")
     assert codes(effects) == [("Parked", "E_VIOLATION")]
     (notice,) = effects.log_events
-    assert (
-        notice.event,
-        notice.level,
-        notice.service,
-        notice.step,
-        notice.attempt,
-        notice.code,
-        notice.message,
-    ) == ("parked", "ERROR", "A", "a", 1, "E_VIOLATION", "met a row ROLLED_BACK")
+    assert notice.event == "parked"
+    assert notice.level == "ERROR"
+    assert notice.service == "A"
+    assert notice.step == "a"
+    assert notice.attempt == 1
+    assert notice.code == "E_VIOLATION"
+    assert notice.message == "met a row ROLLED_BACK"
     assert not bench.reply(commit, Status.VIOLATION, "E_VIOLATION").records
     assert not bench.tick(3_600_000).commands
 
@@ -411,14 +425,18 @@ def test_after_a_recovery_performs_wait_for_acknowledgements_with_the_results() 
     (first, second) = commands(bench.adopted)
     assert not bench.reply(first, Status.ACK, result=encode_plain(1)).commands
     (perform,) = commands(bench.reply(second, Status.ACK, result=encode_plain(2)))
-    assert (perform.kind, perform.request, perform.epoch) == (Kind.PERFORM, encode_plain([1, 2]), 2)
+    assert perform.kind == Kind.PERFORM
+    assert perform.request == encode_plain([1, 2])
+    assert perform.epoch == 2
 
 
 def test_a_perform_is_retried_with_the_same_request_and_parked_if_refused() -> None:
     bench = CoreBench(saga(step("a"), step("t", "a", after_commit=True, finish_retry=PATIENT)))
     (commit, perform) = commands(bench.committed())
     (_, again) = commands(bench.tick(1_020))
-    assert (again.kind, again.attempt, again.request) == (Kind.PERFORM, 2, perform.request)
+    assert again.kind == Kind.PERFORM
+    assert again.attempt == 2
+    assert again.request == perform.request
     assert not bench.reply(commit, Status.ACK).records
     parking = bench.reply(again, Status.NO, "NO_ADDRESS", message="unknown")
     assert [(r.code, r.step) for r in parking.records] == [("NO_ADDRESS", "t")]
@@ -448,9 +466,12 @@ def test_a_perform_whose_builder_raises_is_parked_and_tried_again() -> None:
     assert codes(effects) == [("Parked", "E_BUILDER_FAILED")]
     assert sent(effects) == [("a", "COMMIT", 1)]
     acked = bench.reply(commands(effects)[0], Status.ACK)
-    assert (acked.records, acked.commands, len(tries)) == ([], {}, 1)
+    assert acked.records == []
+    assert acked.commands == {}
+    assert len(tries) == 1
     assert not bench.tick(390).commands
-    assert (bench.tick(30).records, len(tries)) == ([], 2)
+    assert bench.tick(30).records == []
+    assert len(tries) == 2
     (perform,) = commands(bench.tick(420))
     assert codes(bench.reply(perform, Status.ACK)) == [("Parked", ""), ("Ended", "")]
 
@@ -469,7 +490,8 @@ def test_a_reversed_rollback_goes_step_by_step_in_reverse_order() -> None:
     (b,) = commands(bench.reply(a, Status.YES))
     (c,) = commands(bench.reply(b, Status.YES))
     (last,) = commands(bench.stored(bench.reply(c, Status.NO, "NO")))
-    assert (last.step, last.kind) == ("c", Kind.ROLLBACK)
+    assert last.step == "c"
+    assert last.kind == Kind.ROLLBACK
     (middle,) = commands(bench.reply(last, Status.ACK))
     assert middle.step == "b"
     (first,) = commands(bench.reply(middle, Status.ACK))
@@ -495,7 +517,8 @@ def test_in_a_reversed_rollback_a_parked_step_delays_no_other_step() -> None:
     (b,) = commands(bench.reply(a, Status.YES))
     (rollback,) = commands(bench.stored(bench.reply(b, Status.NO, "NO")))
     effects = bench.reply(rollback, Status.VIOLATION, "E_VIOLATION")
-    assert (sent(effects), codes(effects)) == ([("a", "ROLLBACK", 1)], [("Parked", "E_VIOLATION")])
+    assert sent(effects) == [("a", "ROLLBACK", 1)]
+    assert codes(effects) == [("Parked", "E_VIOLATION")]
     # The parked step keeps the transaction open.
     assert not bench.reply(commands(effects)[0], Status.ACK).records
     assert bench.core.open_count == 1
@@ -505,7 +528,8 @@ def test_a_parked_rollback_does_not_delay_parallel_rollbacks() -> None:
     bench = CoreBench(saga(step("a"), step("b")), [stored_transaction(1, Decision.ABORT)])
     (a, b) = commands(bench.adopted)
     effects = bench.reply(a, Status.VIOLATION, "E_VIOLATION")
-    assert (effects.commands, codes(effects)) == ({}, [("Parked", "E_VIOLATION")])
+    assert effects.commands == {}
+    assert codes(effects) == [("Parked", "E_VIOLATION")]
     bench.reply(b, Status.ACK)
     assert bench.core.open_count == 1
 
@@ -514,9 +538,12 @@ def test_an_ended_transaction_is_reopened_to_fetch_its_results_without_new_recor
     bench = CoreBench(saga(step("a"), step("t", "a", after_commit=True)))
     (lookup,) = bench.core.lookup(CALLER, "q1", "", NOW_MS).lookups
     effects = bench.core.loaded(lookup, stored_transaction(1, Decision.COMMIT, ended=True), NOW_MS)
-    assert (sent(effects), effects.outcomes) == ([("a", "COMMIT", 1)], [])
+    assert sent(effects) == [("a", "COMMIT", 1)]
+    assert effects.outcomes == []
     ack = bench.reply(commands(effects)[0], Status.ACK, result=encode_plain(7))
-    assert (answers(ack), ack.records, ack.commands) == ([(1, "COMMITTED", "")], [], {})
+    assert answers(ack) == [(1, "COMMITTED", "")]
+    assert ack.records == []
+    assert ack.commands == {}
     assert [(r.step, r.result) for r in outcomes(ack)[0].results] == [("a", encode_plain(7))]
     assert bench.core.open_count == 0
 
@@ -528,4 +555,5 @@ def test_an_ended_transaction_is_not_parked_again() -> None:
         bench.core.loaded(lookup, stored_transaction(1, Decision.COMMIT, ended=True), NOW_MS)
     )
     effects = bench.reply(commit, Status.VIOLATION, "E_VIOLATION")
-    assert (effects.records, effects.log_events) == ([], [])
+    assert effects.records == []
+    assert effects.log_events == []

@@ -62,7 +62,10 @@ class Wallet(SerializableService):
     def transact_add(self, state: State, request: Number) -> Number | Refused: ...
 
 
-stock, post, wallet, approval = Stock(), Post(), Wallet(), Event("approval", Number)
+stock = Stock()
+post = Post()
+wallet = Wallet()
+approval = Event("approval", Number)
 
 
 def take(tx: Any, n: int = 1, **options: Any) -> Any:
@@ -105,21 +108,21 @@ class FlowBench:
     """
 
     def __init__(self, flow: Flow | Callable[..., Any], **options: Any) -> None:
-        self.now_ms, self.options = (
-            1_700_000_000_000,
-            {"open_max": 40, "limit": thread_limit()} | options,
-        )
+        self.now_ms = 1_700_000_000_000
+        self.options = {"open_max": 40, "limit": thread_limit()} | options
         self.log = LogStore(MemoryLogTables(Journal("log"), "run"), "run", 7 * DAY_MS)
         self.silent: set[str] = set()
         self.failing: set[str] = set()
         self.other_flows: list[Flow] = []
-        self.is_log_stopped, self.is_checked = False, True
+        self.is_log_stopped = False
+        self.is_checked = True
         self.sent: list[Command] = []
         self.records: list[Record] = []
         self.events: list[LogEvent] = []
         self.answers: dict[int, OutcomeMessage] = {}
         self.spans: ShardSpans | None = None
-        self._number = self._incarnation = 0
+        self._number = 0
+        self._incarnation = 0
         self.restart(flow)
 
     def restart(self, flow: Flow | Callable[..., Any] | None = None) -> None:
@@ -130,15 +133,27 @@ class FlowBench:
         self.core = Coordinator(sagas, serializable={"wallet"}, **self.options)
         self._incarnation += 1
         self._queue: list[Record] = []
-        self._sequence, partitions = 0, list(range(PARTITIONS))
-        request = TakeRequest(1, 0, str(self._incarnation), partitions, 1, "run", "", SCHEDULES)
+        partitions = list(range(PARTITIONS))
+        self._sequence = 0
+        request = TakeRequest(
+            schema=1,
+            shard=0,
+            incarnation=str(self._incarnation),
+            partitions=partitions,
+            pid=1,
+            deployment_run="run",
+            after="",
+            schedules=SCHEDULES,
+        )
         taken = self.log.take(request, self.now_ms)
         epochs = dict(zip(partitions, taken.epochs, strict=True))
         self.run(self.core.take_partitions(epochs, taken.open, self.now_ms))
 
     def submit(self, key: str = "k", n: int = 1, saga: str = "order", **fields: Any) -> int:
         caller = self._caller()
-        request = SubmitRequest(caller.number, key, saga, encode_plain({"n": n}), 0, **fields)
+        request = SubmitRequest(
+            caller.number, key, saga, encode_plain({"n": n}), duration_ms=0, **fields
+        )
         if self.spans is not None:
             (request,) = self.spans.rooted([request])
         self.run(self.core.submit([(caller, request)], self.now_ms))
@@ -166,14 +181,21 @@ class FlowBench:
     ) -> int:
         caller = self._caller()
         request = ActRequest(
-            caller.number, kind, self.id(key), "operator", "", caller.number, step, served
+            caller.number,
+            kind,
+            self.id(key),
+            "operator",
+            reason="",
+            at_ms=caller.number,
+            step=step,
+            served=served,
         )
         self.run(self.core.act(caller, request, self.now_ms))
         return caller.number
 
     def inquire(self, step: str, execution: int = 0) -> str:
         """The kind of command that answers an inquiry; "" if none does."""
-        inquiry = Inquiry(self.id(), step, 1, execution)
+        inquiry = Inquiry(self.id(), step, epoch=1, execution=execution)
         command = self.core.answer_loaded(inquiry, self.stored(), 0)
         return command.kind.name if command else ""
 
@@ -218,7 +240,9 @@ class FlowBench:
     def run(self, first: Effects) -> None:
         waiting = deque([first])
         while waiting:
-            effects, core, now_ms = waiting.popleft(), self.core, self.now_ms
+            effects = waiting.popleft()
+            core = self.core
+            now_ms = self.now_ms
             if self.is_checked:
                 core.check()
             if self.spans is not None:
@@ -250,11 +274,18 @@ class FlowBench:
         return _serve(command)
 
     def _append(self) -> Effects:
-        records, self._queue = self._queue, []
+        records = self._queue
+        self._queue = []
         self.records += records
         self._sequence += 1
         batch = [EpochRecord(self.core.epochs[partition_of(r.transaction)], r) for r in records]
-        request = AppendRequest(1, 0, str(self._incarnation), self._sequence, batch)
+        request = AppendRequest(
+            schema=1,
+            shard=0,
+            incarnation=str(self._incarnation),
+            sequence=self._sequence,
+            records=batch,
+        )
         (reply,) = self.log.append([request], self.now_ms)
         results = list(zip(records, reply.results, strict=True))
         if self.spans is not None:

@@ -37,5 +37,6 @@ def run(function, *lines):
 
 def assert_clean(bench):
     bench.wait(300)
-    assert (bench.events.count("parked"), bench.core.open_count) == (0, 0)
+    assert bench.events.count("parked") == 0
+    assert bench.core.open_count == 0
     assert [bench.stores[name].lock_rows() for name in ("left", "right")] == [[], []]

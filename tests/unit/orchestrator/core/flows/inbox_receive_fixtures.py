@@ -6,7 +6,8 @@ from raytx import Event, WaitTimeout
 from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, approval, flow_of, take
 
 veto = Event("veto", Number)
-HOUR, ZERO = timedelta(hours=1), timedelta()
+HOUR = timedelta(hours=1)
+ZERO = timedelta()
 
 
 def started(function) -> FlowBench:
@@ -17,7 +18,8 @@ def started(function) -> FlowBench:
 
 def value_of(bench: FlowBench):
     decided = bench.stored().decided
-    assert (decided.code, decided.message) == ("", "")
+    assert decided.code == ""
+    assert decided.message == ""
     return bench.flow.read_value(decided.flow.value)
 
 

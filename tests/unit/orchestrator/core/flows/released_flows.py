@@ -4,7 +4,8 @@ from contextlib import suppress
 
 from unit.actors.scripted_services import Script
 
-REFUSED, OTHER = Script(lines=["need x"]), Script(lines=["put b 1"])
+REFUSED = Script(lines=["need x"])
+OTHER = Script(lines=["put b 1"])
 
 
 async def bare_except(tx, _):

@@ -13,7 +13,8 @@ from raytx.orchestrator.wire.records import Staged, TransactionState
 from unit.orchestrator.core.flows.flow_bench import FlowBench, add, approval, flow_of, ship, take
 
 PREPARE, COMMIT, ROLLBACK, PERFORM = Kind
-COMMITTED, WAITING = ("COMMITTED", ""), ("WAITING", "")
+COMMITTED = ("COMMITTED", "")
+WAITING = ("WAITING", "")
 
 
 async def seat_without_room(tx) -> None:
@@ -71,9 +72,11 @@ def test_a_step_is_not_rolled_back_before_its_abandonment_is_durable() -> None:
     bench.submit()
     bench.is_log_stopped = True
     bench.reply(bench.sent[-1], Status.NO, code="FULL")
-    assert (bench.steps(ROLLBACK), bench.inquire("seat")) == ([], "")
+    assert bench.steps(ROLLBACK) == []
+    assert bench.inquire("seat") == ""
     bench.start_log()
-    assert (bench.steps(ROLLBACK), bench.inquire("seat")) == (["room", "seat"], "ROLLBACK")
+    assert bench.steps(ROLLBACK) == ["room", "seat"]
+    assert bench.inquire("seat") == "ROLLBACK"
 
 
 @pytest.mark.parametrize("status", [Status.WORKING, Status.ERROR, Status.VIOLATION])
@@ -109,7 +112,8 @@ def test_a_later_step_does_not_wait_for_the_provider_of_a_step_that_failed() -> 
 
 def test_a_fallback_does_not_wait_for_a_service_that_is_down() -> None:
     bench = with_silent_rollback(other_service)
-    assert (bench.steps(COMMIT), bench.steps(ROLLBACK)) == (["ship"], ["room", "seat"])
+    assert bench.steps(COMMIT) == ["ship"]
+    assert bench.steps(ROLLBACK) == ["room", "seat"]
     bench.silent = set()
     bench.tick(1_100)
     assert bench.stored().state is TransactionState.COMMITTED
@@ -126,7 +130,8 @@ def test_steps_are_rolled_back_before_locking_steps_wait() -> None:
     assert bench.steps(ROLLBACK) == ["room", "seat"]
     bench.silent = set()
     bench.restart()
-    assert (bench.steps(COMMIT), bench.stored().state) == (["add"], TransactionState.COMMITTED)
+    assert bench.steps(COMMIT) == ["add"]
+    assert bench.stored().state == TransactionState.COMMITTED
 
 
 def test_abandoned_holds_are_rolled_back_exactly_once_when_a_flow_sleeps() -> None:
@@ -136,17 +141,17 @@ def test_abandoned_holds_are_rolled_back_exactly_once_when_a_flow_sleeps() -> No
     assert bench.said(1) == WAITING
     bench.restart()
     bench.signal()
-    assert (bench.steps(ROLLBACK), bench.stored().state) == (
-        ["room", "seat"],
-        TransactionState.COMMITTED,
-    )
+    assert bench.steps(ROLLBACK) == ["room", "seat"]
+    assert bench.stored().state == TransactionState.COMMITTED
 
 
 def test_a_flow_sleeps_although_a_rollback_is_not_answered() -> None:
     bench = with_silent_rollback(then_waits)
     bench.tick(1_100)
-    assert (bench.said(1), bench.inquire("seat")) == (WAITING, "ROLLBACK")
-    bench.sent, bench.silent = [], set()
+    assert bench.said(1) == WAITING
+    assert bench.inquire("seat") == "ROLLBACK"
+    bench.silent = set()
+    bench.sent = []
     bench.signal()
     assert sent(bench) == ["rollback seat", "prepare again", "commit again"]
 
@@ -173,12 +178,14 @@ def test_a_cancel_during_the_wait_for_a_rollback_logs_the_last_answers_and_event
     bench.reply(bench.sent[0], Status.YES, result=bench.sent[0].request)
     assert bench.said(bench.cancel()) is None
     end = bench.stored().decided.flow
-    assert ([one.step for one in end.answers], end.taken) == (["ship"], [("approval", "second")])
+    assert [one.step for one in end.answers] == ["ship"]
+    assert end.taken == [("approval", "second")]
 
 
 def test_a_successor_repeats_the_rollbacks_before_the_later_step() -> None:
     bench = with_silent_rollback(same_service)
-    bench.sent, bench.silent = [], set()
+    bench.silent = set()
+    bench.sent = []
     bench.restart()
     assert sent(bench) == ["rollback room", "rollback seat", "prepare again", "commit again"]
 
@@ -205,7 +212,8 @@ def test_changed_code_cannot_commit_a_step_that_was_rolled_back() -> None:
     bench.submit()
     bench.silent = set()
     bench.restart(keeps_the_seat)
-    assert (bench.stored().decided.code, bench.steps(COMMIT)) == ("E_REPLAY", [])
+    assert bench.stored().decided.code == "E_REPLAY"
+    assert bench.steps(COMMIT) == []
     assert "kept the step seat" in bench.stored().decided.message
 
 
@@ -220,19 +228,17 @@ def test_reversed_rollbacks_keep_their_order_even_while_the_flow_sleeps() -> Non
         await tx.wait(approval)
 
     bench = with_silent_rollback(two_stages, "room", rollback_order=RollbackOrder.REVERSED)
-    assert (bench.steps(ROLLBACK), bench.inquire("first")) == (["room"], "")
+    assert bench.steps(ROLLBACK) == ["room"]
+    assert bench.inquire("first") == ""
     bench.tick(1_100)
-    assert (bench.said(1), bench.inquire("first"), bench.inquire("room")) == (
-        WAITING,
-        "",
-        "ROLLBACK",
-    )
-    bench.sent, bench.silent = [], set()
+    assert bench.said(1) == WAITING
+    assert bench.inquire("first") == ""
+    assert bench.inquire("room") == "ROLLBACK"
+    bench.silent = set()
+    bench.sent = []
     bench.signal()
-    assert (bench.steps(ROLLBACK), bench.stored().state) == (
-        ["room", "first"],
-        TransactionState.COMMITTED,
-    )
+    assert bench.steps(ROLLBACK) == ["room", "first"]
+    assert bench.stored().state == TransactionState.COMMITTED
 
 
 def test_a_stage_records_each_rollback_once() -> None:
@@ -270,4 +276,5 @@ def test_a_later_step_that_stays_does_not_hold_up_a_sleepers_rollback() -> None:
 
     bench = FlowBench(flow_of(falls_back, rollback_order=RollbackOrder.REVERSED))
     bench.submit()
-    assert (bench.inquire("take"), bench.inquire("ship")) == ("ROLLBACK", "")
+    assert bench.inquire("take") == "ROLLBACK"
+    assert bench.inquire("ship") == ""

@@ -51,20 +51,25 @@ def test_a_commit_lists_its_steps_and_rolls_back_the_refused_step() -> None:
     bench = FlowBench(with_fallback)
     outcome = bench.answers[bench.submit(n=-1)]
     assert kinds(bench) == ["Begun", "Staged", "Staged", "Staged", "Decided", "Ended"]
-    assert (bench.steps(COMMIT), bench.steps(ROLLBACK)) == (["a", "b", "slow"], ["fast"])
+    assert bench.steps(COMMIT) == ["a", "b", "slow"]
+    assert bench.steps(ROLLBACK) == ["fast"]
     assert bench.steps(PERFORM) == ["mail"]
     assert [one.step for one in outcome.results] == ["a", "b", "slow"]
-    assert (decode_plain(outcome.value), outcome.applied) == ({"n": 9}, True)
+    assert decode_plain(outcome.value) == {"n": 9}
+    assert outcome.applied is True
     assert [bench.inquire(step) for step in ("slow", "fast")] == ["COMMIT", "ROLLBACK"]
     assert list(bench.core.service_limits.services["stock"].prepared) == ["take"]
 
 
 def test_an_ended_flows_outcome_comes_from_the_log_regardless_of_the_deployed_code() -> None:
     bench = FlowBench(with_fallback)
-    first, sent = bench.answers[bench.submit()], len(bench.sent)
+    first = bench.answers[bench.submit()]
+    sent = len(bench.sent)
     bench.restart(flow_of(with_fallback, version=2))
     again = bench.answers[bench.lookup()]
-    assert (again.results, again.value, again.applied) == (first.results, first.value, True)
+    assert again.results == first.results
+    assert again.value == first.value
+    assert again.applied is True
     assert len(bench.sent) == sent
 
 
@@ -86,7 +91,8 @@ def test_steps_wait_until_their_stage_is_durable_and_a_cancel_rolls_the_stage_ba
     bench.cancel()
     bench.silent = set()
     bench.start_log()
-    assert (bench.steps(PREPARE), bench.steps(ROLLBACK)) == (["a", "b"], ["a", "b", "fast"])
+    assert bench.steps(PREPARE) == ["a", "b"]
+    assert bench.steps(ROLLBACK) == ["a", "b", "fast"]
     assert bench.said(number) == ("ABORTED", "E_CANCELLED")
 
 
@@ -103,7 +109,8 @@ def test_a_step_that_times_out_is_abandoned_and_its_late_vote_is_ignored() -> No
     bench.silent = {"fast"}
     bench.tick(2_000)
     assert bench.steps(PREPARE).count("fast") == sent
-    assert (bench.said(number), bench.answers[number].applied) == (("COMMITTED", ""), False)
+    assert bench.said(number) == ("COMMITTED", "")
+    assert bench.answers[number].applied is False
     assert bench.inquire("fast") == "ROLLBACK"
 
 
@@ -115,10 +122,12 @@ def test_an_abandoned_step_is_parked_and_resolved_as_rolled_back() -> None:
     assert bench.marks() == [("fast", "E_SERVICE_UNAVAILABLE")]
     answer = bench.answers[bench.act(ActKind.RESOLVE, "fast")]
     assert answer.message == "step 'fast' counts as rolled back"
-    bench.sent, bench.silent = [], set()
+    bench.silent = set()
+    bench.sent = []
     bench.restart()
     assert [(c.step, c.resolved) for c in bench.sent if c.kind is ROLLBACK] == [("fast", True)]
-    assert (bench.steps(PERFORM), bench.stored().resolved) == ([], [])
+    assert bench.steps(PERFORM) == []
+    assert bench.stored().resolved == []
 
 
 def test_a_step_that_runs_out_of_attempts_fails_without_aborting_the_flow() -> None:
@@ -141,16 +150,19 @@ def test_a_flow_cannot_catch_the_expiry_of_its_deadline() -> None:
     bench.silent = {"fast"}
     number = bench.submit()
     bench.tick(3_000)
-    assert (bench.said(number), bench.steps(COMMIT)) == (("ABORTED", "E_TIMEOUT"), [])
+    assert bench.said(number) == ("ABORTED", "E_TIMEOUT")
+    assert bench.steps(COMMIT) == []
 
 
 def test_a_successor_sends_only_the_last_stage_again() -> None:
     bench = FlowBench(with_fallback)
     bench.silent = {"fast"}
     bench.submit()
-    bench.sent, bench.silent = [], set()
+    bench.silent = set()
+    bench.sent = []
     bench.restart()
-    assert (bench.steps(PREPARE), bench.steps(COMMIT)) == (["fast"], ["a", "b", "fast"])
+    assert bench.steps(PREPARE) == ["fast"]
+    assert bench.steps(COMMIT) == ["a", "b", "fast"]
     assert kinds(bench).count("Staged") == 2
 
 
@@ -159,9 +171,11 @@ def test_a_successor_finishes_a_commit_without_running_the_flow_function() -> No
     bench.silent = {"a", "mail"}
     bench.submit(n=-1)
     bench.reply(bench.sent[0], Status.YES, result=encode_plain({"n": 1}))
-    bench.sent, bench.silent = [], set()
+    bench.silent = set()
+    bench.sent = []
     bench.restart(flow_of(with_fallback, version=2))
-    assert (bench.steps(COMMIT), bench.steps(ROLLBACK)) == (["a", "b", "slow"], ["fast"])
+    assert bench.steps(COMMIT) == ["a", "b", "slow"]
+    assert bench.steps(ROLLBACK) == ["fast"]
     assert [decode_plain(c.request) for c in bench.sent if c.kind is PERFORM] == [{"n": 9}]
     assert bench.stored().state is TransactionState.COMMITTED
 
@@ -175,10 +189,8 @@ def test_a_replay_mismatch_aborts_a_flow_that_has_never_slept() -> None:
     bench.submit()
     bench.silent = set()
     bench.restart(changed)
-    assert (bench.said(bench.lookup()), bench.steps(ROLLBACK)) == (
-        ("ABORTED", "E_REPLAY"),
-        ["a", "b"],
-    )
+    assert bench.said(bench.lookup()) == ("ABORTED", "E_REPLAY")
+    assert bench.steps(ROLLBACK) == ["a", "b"]
 
 
 def test_an_exception_aborts_with_a_traceback_and_after_abort_reads_the_stored_input() -> None:
@@ -209,7 +221,8 @@ def test_reversed_rollbacks_go_stage_by_stage(is_recovered: bool) -> None:
     if is_recovered:
         bench.sent = []
         bench.restart()
-    assert (bench.steps(ROLLBACK), bench.inquire("a")) == (["d", "b", "c"], "PREPARE")
+    assert bench.steps(ROLLBACK) == ["d", "b", "c"]
+    assert bench.inquire("a") == "PREPARE"
     bench.reply(bench.sent[-1], Status.VIOLATION)
     assert bench.steps(ROLLBACK) == ["d", "b", "c", "a"]
 
@@ -228,7 +241,7 @@ def test_a_restart_runs_only_the_locking_steps_again_and_logs_nothing() -> None:
     _, read, write = bench.sent
     bench.reply(write, Status.WORKING, lock=LockWait("k", "0" * 32), ticket=1)
     bench.silent = {"read"}
-    wound = Inquiry(read.transaction, "read", 1, read.execution, wound=True)
+    wound = Inquiry(read.transaction, "read", epoch=1, execution=read.execution, wound=True)
     bench.run(bench.core.wound([wound], bench.now_ms))
     bench.silent = set()
     bench.reply(write, Status.YES)
@@ -242,10 +255,8 @@ def test_a_restart_runs_only_the_locking_steps_again_and_logs_nothing() -> None:
         **dict.fromkeys(("read", "write2"), read.execution + 1),
     }
     assert bench.steps(ROLLBACK) == ["read", "write1"]
-    assert (bench.said(number), [e for e in bench.events if e.level == "ERROR"]) == (
-        ("COMMITTED", ""),
-        [],
-    )
+    assert bench.said(number) == ("COMMITTED", "")
+    assert [e for e in bench.events if e.level == "ERROR"] == []
 
 
 def test_a_failed_locking_step_aborts_at_once_and_cannot_be_caught() -> None:
@@ -256,7 +267,9 @@ def test_a_failed_locking_step_aborts_at_once_and_cannot_be_caught() -> None:
     bench = FlowBench(stubborn, apply_wait_ms=0)
     bench.silent = {"slow"}
     outcome = bench.answers[bench.submit()]
-    assert (outcome.code, outcome.service, outcome.step) == ("NEGATIVE", "wallet", "refused")
+    assert outcome.code == "NEGATIVE"
+    assert outcome.service == "wallet"
+    assert outcome.step == "refused"
     bench.sent = []
     bench.restart()
     assert bench.steps(ROLLBACK) == ["refused", "slow"]
@@ -264,7 +277,10 @@ def test_a_failed_locking_step_aborts_at_once_and_cannot_be_caught() -> None:
 
 def test_a_paused_service_refuses_a_flow_that_may_use_it() -> None:
     bench = FlowBench(with_fallback)
-    bench.core.pause(Pauses(1, [Pause("", "wallet", "operator", "", 0)]), bench.now_ms)
+    bench.core.pause(
+        Pauses(1, [Pause(saga="", service="wallet", who="operator", reason="", at_ms=0)]),
+        bench.now_ms,
+    )
     assert bench.said(bench.submit()) == ("REJECTED", "E_PAUSED")
 
 
@@ -292,7 +308,8 @@ def test_an_after_abort_step_waits_until_its_flows_version_is_deployed(is_decide
     bench.cancel()
     assert bench.marks() == [("sorry", "E_UNKNOWN_SAGA")]
     bench.restart(flow)
-    assert (bench.sent[-1].step, bench.stored().state) == ("sorry", TransactionState.ABORTED)
+    assert bench.sent[-1].step == "sorry"
+    assert bench.stored().state == TransactionState.ABORTED
 
 
 @pytest.mark.parametrize("is_resolved", [False, True])
@@ -309,10 +326,12 @@ def test_a_successor_resends_a_parked_rollback_of_an_earlier_stage(is_resolved: 
     assert bench.marks() == [("first", "E_SERVICE_UNAVAILABLE")]
     if is_resolved:
         bench.act(ActKind.RESOLVE, "first")
-    bench.sent, bench.silent = [], set()
+    bench.silent = set()
+    bench.sent = []
     bench.restart()
     assert bench.steps(ROLLBACK) == ["second", "first"]
-    assert (bench.stored().state, bench.stored().resolved) == (TransactionState.ABORTED, [])
+    assert bench.stored().state == TransactionState.ABORTED
+    assert bench.stored().resolved == []
 
 
 def test_after_a_crash_a_new_locking_step_does_not_take_the_name_of_a_logged_step() -> None:

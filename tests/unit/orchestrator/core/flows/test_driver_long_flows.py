@@ -30,7 +30,8 @@ def test_a_loop_of_1024_steps_commits() -> None:
 
     bench = FlowBench(loops)
     bench.is_checked = False
-    assert (bench.said(bench.submit()), len(bench.steps(Kind.COMMIT))) == (("COMMITTED", ""), 1_024)
+    assert bench.said(bench.submit()) == ("COMMITTED", "")
+    assert len(bench.steps(Kind.COMMIT)) == 1_024
 
 
 @pytest.mark.parametrize("order", [range(60), range(59, -1, -1), [*range(30, 60), *range(30)]])

@@ -20,7 +20,8 @@ from unit.orchestrator.core.flows.flow_bench import (
     take,
 )
 
-ACCEPTED, TOO_LATE = ("ACCEPTED", ""), ("REJECTED", "E_TOO_LATE")
+ACCEPTED = ("ACCEPTED", "")
+TOO_LATE = ("REJECTED", "E_TOO_LATE")
 DAY = timedelta(days=1)
 
 
@@ -68,7 +69,8 @@ def test_a_late_event_is_answered_when_the_flow_next_waits_or_is_decided(
     if has_woken:
         bench.wait(0)
     number = bench.signal(7)
-    assert (bench.said(number), bench.stored().flow.events) == (None, [])
+    assert bench.said(number) is None
+    assert bench.stored().flow.events == []
     remind(bench)
     assert bench.said(number) == answer
     bench.wait(DAY_MS)
@@ -83,7 +85,8 @@ def test_the_sender_of_a_held_event_is_asked_to_send_it_again() -> None:
     assert bench.said(first) is None
     bench.wait(1)
     second = bench.signal(7)
-    assert (bench.said(first), bench.said(second)) == (("RETRY", "E_NOT_READY"), None)
+    assert bench.said(first) == ("RETRY", "E_NOT_READY")
+    assert bench.said(second) is None
     bench.run(bench.core.drop_partitions(range(256), bench.now_ms))
     assert bench.said(second) == ("RETRY", "E_NOT_READY")
 

@@ -150,7 +150,8 @@ def test_sleep_counts_from_its_call() -> None:
     bench = FlowBench(run)
     bench.silent = {"take"}
     bench.submit()
-    began_ms, bench.silent = bench.now_ms, set()
+    began_ms = bench.now_ms
+    bench.silent = set()
     bench.tick(5_000)
     (stage,) = (one for one in bench.records if isinstance(one, Staged) and one.wait)
     assert stage.wait.until_ms == stage.at_ms + 400 * DAY_MS > began_ms + 400 * DAY_MS
@@ -272,7 +273,8 @@ def test_an_event_after_an_empty_inbox_is_taken_by_the_next_receive() -> None:
     sent = bench.signal(item="late")
     assert bench.said(sent) is None
     finish(bench)
-    assert (bench.said(sent), value_of(bench)) == (("ACCEPTED", ""), ["late"])
+    assert bench.said(sent) == ("ACCEPTED", "")
+    assert value_of(bench) == ["late"]
 
 
 @pytest.mark.parametrize(("code", "wakes"), [("E_NOT_READY", 2), ("E_OVERLOADED", 1)])

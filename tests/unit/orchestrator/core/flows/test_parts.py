@@ -27,7 +27,9 @@ def test_a_flow_falls_back_within_one_execution():
         return None
 
     bench = run(function)
-    assert (bench.said("it"), bench.state("left"), bench.state("right")) == ([], {"c": 1}, {})
+    assert bench.said("it") == []
+    assert bench.state("left") == {"c": 1}
+    assert bench.state("right") == {}
     assert len({one.execution for _, one in bench.sent if one.kind is Kind.PREPARE}) == 1
     assert_clean(bench)
 
@@ -36,7 +38,9 @@ def test_a_flow_falls_back_within_one_execution():
 def test_a_flow_with_a_forbidden_clause_aborts_as_before(function):
     bench = run(function)
     outcome = bench.outcomes["it"]
-    assert (outcome.code, outcome.service, outcome.step) == ("MISSING", "left", "run")
+    assert outcome.code == "MISSING"
+    assert outcome.service == "left"
+    assert outcome.step == "run"
     assert {service for service, _ in bench.sent} == {"left"}
 
 
@@ -71,7 +75,8 @@ def test_only_a_deliberate_use_of_step_error_makes_a_refusal_catchable(head, cla
     module = {"__name__": "app", "step": step}
     exec(RELEASED_MODULE.format(head=head, clause=clause), module)
     bench = run(module["function"])
-    assert (bench.said("it"), bench.state("right")) == (said, {})
+    assert bench.said("it") == said
+    assert bench.state("right") == {}
 
 
 @pytest.mark.parametrize(
@@ -114,7 +119,8 @@ def test_a_module_that_never_names_step_error_gets_it_by_the_rules_of_python(bod
     module |= {one.__name__: one for one in (refused, recovers, regroups, tidies)}
     exec(f"async def function(tx, _):\n {body}", module)
     bench = run(module["function"])
-    assert (bench.said("it"), bench.state("left")) == (said, {})
+    assert bench.said("it") == said
+    assert bench.state("left") == {}
     assert_clean(bench)
 
 
@@ -127,7 +133,9 @@ def test_no_older_clause_catches_the_failure_of_a_locking_step(clause):
             return
 
     outcome = run(function).outcomes["it"]
-    assert (outcome.code, outcome.service, outcome.attempts) == ("MISSING", "left", 1)
+    assert outcome.code == "MISSING"
+    assert outcome.service == "left"
+    assert outcome.attempts == 1
 
 
 def test_a_failed_gather_is_undone_and_its_provider_is_never_called():
@@ -140,7 +148,8 @@ def test_a_failed_gather_is_undone_and_its_provider_is_never_called():
             await step(tx, "left: get a; get q")
 
     bench = run(function, "put q 5")
-    assert (bench.said("it"), bench.state("left")) == ([None, 4], {"q": 4})
+    assert bench.said("it") == [None, 4]
+    assert bench.state("left") == {"q": 4}
     assert "provider" not in {service for service, _ in bench.sent}
     assert_clean(bench)
 
@@ -154,7 +163,8 @@ def test_an_undo_keeps_amounts_whose_sum_exceeds_64_bits(verb, left):
             await tx.gather(step(tx, "left: put a 1"), step(tx, "right: need x"))
 
     bench = run(function, f"put q {3 * AMOUNT_MAX}")
-    assert (bench.said("it"), bench.state("left")) == ([], {"q": left * AMOUNT_MAX})
+    assert bench.said("it") == []
+    assert bench.state("left") == {"q": left * AMOUNT_MAX}
 
 
 def test_the_log_drops_refused_votes_while_other_steps_are_unfinished():
@@ -168,7 +178,8 @@ def test_the_log_drops_refused_votes_while_other_steps_are_unfinished():
     bench.submit("it", it=[])
     assert len(bench.log.tables.vote_rows()) == 1
     bench.wait(300)
-    assert (bench.core.open_count, bench.log.tables.vote_rows()) == (1, [])
+    assert bench.core.open_count == 1
+    assert bench.log.tables.vote_rows() == []
 
 
 def test_a_gather_is_undone_after_its_provider_has_answered():
@@ -184,7 +195,9 @@ def test_a_gather_is_undone_after_its_provider_has_answered():
             await step(tx, "provider: other")
 
     bench = run(function)
-    assert (bench.said("it"), bench.state("left"), bench.state("right")) == ([], {}, {"b": 1})
+    assert bench.said("it") == []
+    assert bench.state("left") == {}
+    assert bench.state("right") == {"b": 1}
     assert_clean(bench)
 
 
@@ -199,7 +212,8 @@ def test_a_flow_fails_if_a_step_that_stays_has_read_an_undone_change():
         await tx.gather(attempt(tx), step(tx, "left: get a"))
 
     bench = run(function)
-    assert (bench.said("it"), bench.state("left")) == ("E_FLOW_FAILED", {})
+    assert bench.said("it") == "E_FLOW_FAILED"
+    assert bench.state("left") == {}
 
 
 @pytest.mark.parametrize("service", ["left", "right"])
@@ -215,7 +229,8 @@ def test_a_step_that_times_out_is_left_out_even_if_it_has_run(service):
     bench.loses = lambda reply: (reply.step, reply.kind) == ("run.2", Kind.PREPARE)
     bench.submit("it", it=[])
     bench.wait(400)
-    assert (bench.state("left"), bench.state("right")) == ({"n": 1, "E_TIMEOUT": 1}, {})
+    assert bench.state("left") == {"n": 1, "E_TIMEOUT": 1}
+    assert bench.state("right") == {}
     assert_clean(bench)
 
 
@@ -228,7 +243,8 @@ def test_an_uncaught_timeout_aborts_without_running_the_steps_again():
     bench.loses = lambda reply: (reply.step, reply.kind) == ("run.2", Kind.PREPARE)
     bench.submit("it", it=[])
     bench.wait(400)
-    assert (bench.said("it"), bench.outcomes["it"].step) == ("E_TIMEOUT", "run.2")
+    assert bench.said("it") == "E_TIMEOUT"
+    assert bench.outcomes["it"].step == "run.2"
     assert bench.services["left"].calls == 2
 
 
@@ -253,7 +269,8 @@ def test_a_fallback_waits_for_a_silent_sibling_only_if_it_needs_it(is_needed):
     bench.wait(1_500)
     assert bench.said("it") == (None if is_needed else [])
     bench.release()
-    assert (bench.said("it"), bench.state("left")) == ([], {} if is_needed else {"rail": 1})
+    assert bench.said("it") == []
+    assert bench.state("left") == ({} if is_needed else {"rail": 1})
     assert bench.state("right") == ({"b": 1} if is_needed else {})
 
 
@@ -285,7 +302,8 @@ def test_a_sibling_that_is_needed_after_all_runs_before_the_next_steps_of_other_
     bench.wait(1_100)
     bench.submit(other=["left: put x 1"])
     bench.release()
-    assert (bench.state("left"), bench.state("right")) == ({"x": 1, "saw": 1}, {"b": 1})
+    assert bench.state("left") == {"x": 1, "saw": 1}
+    assert bench.state("right") == {"b": 1}
     assert not any(b"saw None" in command.request for _, command in bench.sent)
     assert_clean(bench)
 
@@ -302,7 +320,8 @@ def test_a_replay_after_a_provider_call_does_not_leave_out_a_step_that_was_sent(
         await step(tx, "left: put a 1")
 
     bench = run(function)
-    assert (bench.said("it"), bench.state("left")) == ([], {"a": 1})
+    assert bench.said("it") == []
+    assert bench.state("left") == {"a": 1}
     assert bench.runners["right"].locks.holds.executions == {}
     assert_clean(bench)
 
@@ -310,11 +329,9 @@ def test_a_replay_after_a_provider_call_does_not_leave_out_a_step_that_was_sent(
 def test_a_provider_between_locking_steps_ends_a_part():
     bench = ChainBench()
     bench.submit(it=["left: put a 1", "provider: charge", "right: put b 1", "left: get a"])
-    assert (bench.said("it"), bench.state("left"), bench.state("right")) == (
-        [1],
-        {"a": 1},
-        {"b": 1},
-    )
+    assert bench.said("it") == [1]
+    assert bench.state("left") == {"a": 1}
+    assert bench.state("right") == {"b": 1}
     assert_clean(bench)
 
 
@@ -341,10 +358,12 @@ def test_a_flow_that_has_only_resumed_its_holds_outlasts_an_outage():
     bench = between_parts()
     bench.submit(reader=["left: get q"])
     bench.wait(20_000)
-    assert (bench.said("it"), bench.said("reader")) == (None, [5])
+    assert bench.said("it") is None
+    assert bench.said("reader") == [5]
     bench.release()
     bench.wait(20_000)
-    assert (bench.said("it"), bench.state("left")) == ([], {"q": 4})
+    assert bench.said("it") == []
+    assert bench.state("left") == {"q": 4}
     assert_clean(bench)
 
 
@@ -356,7 +375,8 @@ def test_a_provider_after_the_last_part_keeps_all_locks():
     bench = ChainBench()
     bench.submit(it=["left: get a", "provider: busy"])
     bench.submit(other=["left: put a 1"])
-    assert (bench.said("other"), bench.runners["left"].locks.holds.executions) == (None, {})
+    assert bench.said("other") is None
+    assert bench.runners["left"].locks.holds.executions == {}
 
 
 async def sleeper(tx, _):
@@ -402,7 +422,8 @@ def test_a_slow_transaction_does_not_delay_those_that_share_no_key_with_it():
     bench.submit(slow=["left: add tea 1", "right: get b"])
     bench.submit(both=["left: add tea 1; add milk 1"], milk=["left: add milk 1"])
     bench.wait(1_100)
-    assert (bench.said("both"), bench.said("milk")) == (None, [])
+    assert bench.said("both") is None
+    assert bench.said("milk") == []
 
 
 def test_a_part_that_ends_while_a_prepare_is_repeated_leaves_no_step_counted_as_waiting():
@@ -410,7 +431,8 @@ def test_a_part_that_ends_while_a_prepare_is_repeated_leaves_no_step_counted_as_
         await tx.gather(step(tx, "left: put a 1", name="a"), step(tx, "left: put b 1", name="b"))
         await tx.sleep(timedelta(days=1))
 
-    bench, delayed = bench_of(function), []
+    bench = bench_of(function)
+    delayed = []
     # The second prepare overtakes the first, and the vote on its copy overtakes the first vote.
     bench.holds = lambda command: command.step == "a" and command.stores_vote
     bench.submit("it", it=[])
@@ -420,4 +442,5 @@ def test_a_part_that_ends_while_a_prepare_is_repeated_leaves_no_step_counted_as_
     copy.commands["left"] += [one for _, one in bench.sent if one.step == "b"][-1:]
     bench.run(copy)
     bench.run(bench.core.receive(delayed[-1:], bench.now_ms))
-    assert (bench.core.open_count, bench.core.service_limits.services["left"].waiting) == (0, 0)
+    assert bench.core.open_count == 0
+    assert bench.core.service_limits.services["left"].waiting == 0

@@ -32,7 +32,8 @@ def test_the_first_card_is_void_and_its_offer_free_while_the_second_is_asked():
     bench = bench_of(function, "put seat 5", "put voucher 1")
     bench.holds = lambda command: command.step == "second"
     bench.submit("it", it=[])
-    assert (finishes(bench), held(bench)) == ({"first": Kind.ROLLBACK}, {"seat": 2})
+    assert finishes(bench) == {"first": Kind.ROLLBACK}
+    assert held(bench) == {"seat": 2}
     bench.submit(rival=["left: take voucher 1; put box 2"])
     assert bench.said("rival") == []
     bench.release()
@@ -126,7 +127,8 @@ async def omits_async(tx, _):
 )
 def test_misuse_fails_the_flow(function, problem):
     bench = run(function)
-    assert (bench.said("it"), bench.state("left")) == ("E_FLOW_FAILED", {})
+    assert bench.said("it") == "E_FLOW_FAILED"
+    assert bench.state("left") == {}
     assert problem in bench.outcomes["it"].message
 
 

@@ -25,7 +25,8 @@ class RerunBench(FlowBench):
     def __init__(self, function, values, silent=("last",), failing=()):
         self.values = iter(values)
         super().__init__(function)
-        self.silent, self.failing_prepares = set(silent), failing
+        self.silent = set(silent)
+        self.failing_prepares = failing
         self.submit()
 
     def crash(self, *silent):
@@ -92,7 +93,9 @@ def test_the_calls_from_the_changed_one_on_are_replaced_and_keep_their_names_for
 def test_a_rerun_ends_as_a_first_run_on_the_same_values_would(value, code, step, commits):
     bench = RerunBench(checkout, [1, value])
     bench.crash()
-    assert (bench.outcome.code, bench.outcome.step, bench.calls(COMMIT)) == (code, step, commits)
+    assert bench.outcome.code == code
+    assert bench.outcome.step == step
+    assert bench.calls(COMMIT) == commits
     assert set(bench.calls(ROLLBACK)) == set(bench.calls(PREPARE)) - set(commits)
 
 
@@ -143,7 +146,8 @@ def test_a_rerun_never_commits_a_call_that_a_refusal_has_rolled_back(waits, last
 
 
 def test_a_refusal_is_reused_if_an_earlier_release_has_undone_a_call_before_a_wait():
-    bench, new_stage = RerunBench(with_deposit(waits=True, last=ship), [0, 1]), FlowRun._new_stage
+    bench = RerunBench(with_deposit(waits=True, last=ship), [0, 1])
+    new_stage = FlowRun._new_stage
 
     def as_released(run, *arguments):
         (step,) = run._parts.steps
@@ -188,7 +192,8 @@ def test_an_event_that_a_replaced_stage_took_is_received_again_and_later_waits_r
     bench.crash()
     bench.crash()
     bench.signal(item="end")
-    assert (decode_plain(bench.outcome.value), bench.calls(COMMIT)) == ([2, "first"], ["last.r1"])
+    assert decode_plain(bench.outcome.value) == [2, "first"]
+    assert bench.calls(COMMIT) == ["last.r1"]
 
 
 @pytest.mark.parametrize(
@@ -201,7 +206,8 @@ def test_a_flow_that_is_not_deterministic_is_reported_instead(values, noise):
     numbers = iter(noise)
     bench = RerunBench(function, values)
     bench.crash()
-    assert (bench.outcome.code, bench.calls(PREPARE)) == ("E_FINGERPRINT", ["last"])
+    assert bench.outcome.code == "E_FINGERPRINT"
+    assert bench.calls(PREPARE) == ["last"]
     assert "not deterministic" in bench.outcome.message
     assert "flow_bench.py, line" in bench.outcome.message
 
@@ -212,7 +218,8 @@ def test_replacements_are_limited_and_an_operator_can_allow_another():
     bench.signal()
     for name in (*names[1:], "", ""):
         bench.crash(name)
-    assert (bench.calls(PREPARE), bench.marks()) == (names, [("", "E_FINGERPRINT")])
+    assert bench.calls(PREPARE) == names
+    assert bench.marks() == [("", "E_FINGERPRINT")]
     bench.act(ActKind.RETRY)
     assert bench.calls(COMMIT) == [f"charge.r{REPLACEMENTS_MAX + 1}"]
 
@@ -225,7 +232,8 @@ def test_a_flow_whose_request_changes_with_every_retry_outlasts_a_long_outage():
     assert len(set(bench.calls(PREPARE))) > 2 * REPLACEMENTS_MAX
     bench.failing_prepares = ()
     bench.tick(3_600_000)
-    assert (bench.outcome.code, len(bench.calls(COMMIT))) == ("", 1)
+    assert bench.outcome.code == ""
+    assert len(bench.calls(COMMIT)) == 1
 
 
 @pytest.mark.parametrize(("frees_rows", "end"), [(True, ("E_FINGERPRINT", 5)), (False, ("", 7))])
@@ -249,10 +257,8 @@ def test_a_flow_that_has_waited_is_parked_instead_of_making_a_sixth_call(monkeyp
         bench.tick(3_600_000)
     for name in (*names[1:], "", ""):
         bench.crash(name)
-    assert ([*dict.fromkeys(bench.calls(PREPARE))], bench.marks()) == (
-        names,
-        [("", "E_FINGERPRINT")],
-    )
+    assert [*dict.fromkeys(bench.calls(PREPARE))] == names
+    assert bench.marks() == [("", "E_FINGERPRINT")]
     bench.failing_prepares = ()
     bench.act(ActKind.RETRY)
     assert bench.calls(COMMIT) == ["charge.r5"]

@@ -34,7 +34,8 @@ from raytx.orchestrator.wire.records import (
 )
 
 ID = "0" * 32
-BEGAN_MS, NOW_MS = 1_000, 2_000
+BEGAN_MS = 1_000
+NOW_MS = 2_000
 
 
 class Number(BaseModel):
@@ -56,7 +57,9 @@ class Wallet(SerializableService):
     def transact_add(self, state: State, request: Number) -> Number | Refused: ...
 
 
-stock, wallet, approval = Stock(), Wallet(), Event("approval", Number)
+stock = Stock()
+wallet = Wallet()
+approval = Event("approval", Number)
 
 
 def take(tx, n=1, **options):
@@ -73,7 +76,17 @@ def flow_of(function, **changes):
 
 
 def run_of(function, **records):
-    begun = Begun(ID, "key", b"", "order", 1, encode_plain({"n": 1}), BEGAN_MS, 0, 0)
+    begun = Begun(
+        ID,
+        "key",
+        fingerprint=b"",
+        saga="order",
+        version=1,
+        input=encode_plain({"n": 1}),
+        began_ms=BEGAN_MS,
+        deadline_ms=0,
+        duration_ms=0,
+    )
     return FlowRun(
         flow_of(function), begun, Number(n=1), FlowRecords(**records), {}, limit=thread_limit()
     )
@@ -138,7 +151,8 @@ def test_replay_reads_the_logged_answers_and_sends_only_the_last_stage_again():
     again = run_of(with_fallback, stages=run.stages)
     send = again.start(NOW_MS)
 
-    assert (names(send), send.record) == (["slow"], None)
+    assert names(send) == ["slow"]
+    assert send.record is None
     assert answer(again, send, 9).commits == ["take", "take.2", "slow"]
 
 
@@ -179,7 +193,8 @@ def test_a_replay_that_differs_from_the_log_is_a_fault(changed, says):
 
     fail = run_of(changed, stages=run.stages).start(NOW_MS)
 
-    assert (fail.code, fail.is_fault) == ("E_REPLAY", True)
+    assert fail.code == "E_REPLAY"
+    assert fail.is_fault is True
     assert says in fail.message
     assert re.search(r"test_run.py, line \d+", fail.message)
 
@@ -200,13 +215,16 @@ def test_a_gather_that_raises_abandons_all_steps_of_its_branches():
     send = answer(run, run.start(NOW_MS), 1, "FULL", 1)
     commit = answer(run, send, 1)
 
-    assert (commit.commits, commit.end.performs) == (["after_other"], [])
+    assert commit.commits == ["after_other"]
+    assert commit.end.performs == []
 
 
 def test_an_uncaught_refusal_aborts_with_its_code_service_and_step():
     run = run_of(fewer_steps)
 
-    assert answer(run, run.start(NOW_MS), "FULL") == Fail("FULL", "", "stock", "take")
+    assert answer(run, run.start(NOW_MS), "FULL") == Fail(
+        "FULL", message="", service="stock", step="take"
+    )
 
 
 async def reviewed(tx, _) -> list[str]:
@@ -221,7 +239,7 @@ async def reviewed(tx, _) -> list[str]:
 
 def test_a_waiting_flow_sleeps_and_wakes_with_the_event_and_the_current_time():
     sleep = run_of(reviewed).start(NOW_MS)
-    event = Signalled(ID, "approval", "a", approval.encode({"n": 5}), "", 0)
+    event = Signalled(ID, "approval", "a", approval.encode({"n": 5}), sender="", at_ms=0)
     woken = Woken(ID, 0, 9_000, by_event=True)
     run = run_of(reviewed, stages=[sleep.record], events=[event], wakes=[woken])
 
@@ -232,7 +250,8 @@ def test_a_waiting_flow_sleeps_and_wakes_with_the_event_and_the_current_time():
 
 
 def test_a_timeout_is_raised_in_the_flow_and_the_next_timer_starts_at_the_wake_time():
-    stages, wakes = [run_of(reviewed).start(NOW_MS).record], [Woken(ID, 0, 9_000)]
+    stages = [run_of(reviewed).start(NOW_MS).record]
+    wakes = [Woken(ID, 0, 9_000)]
     timer = run_of(reviewed, stages=stages, wakes=wakes).start(NOW_MS)
     fail = run_of(reviewed, stages=[*stages, timer.record], wakes=[*wakes, Woken(ID, 1, 0)]).start(
         0
@@ -240,7 +259,8 @@ def test_a_timeout_is_raised_in_the_flow_and_the_next_timer_starts_at_the_wake_t
 
     assert isinstance(timer, Sleep)
     assert timer.record.wait.until_ms == 10_000
-    assert (fail.code, fail.is_fault) == ("E_WAIT_TIMEOUT", False)
+    assert fail.code == "E_WAIT_TIMEOUT"
+    assert fail.is_fault is False
 
 
 async def with_locks(tx, _):
@@ -261,7 +281,8 @@ def test_locking_steps_run_first_without_being_logged_and_rerun_after_a_restart(
         (["add"], None),
         (["add.2"], None),
     ]
-    assert (last.record.number, last.steps[0].request) == (1, encode_plain({"n": 6}))
+    assert last.record.number == 1
+    assert last.steps[0].request == encode_plain({"n": 6})
     assert sorted(commit.commits) == ["add", "add.2", "take", "take.2"]
     assert [step.name for step in commit.end.locking] == ["add", "add.2"]
 
@@ -274,7 +295,8 @@ def test_a_flow_aborts_without_a_fault_if_rerun_locking_steps_change_a_logged_st
     again = run_of(with_locks, stages=run.stages)
     fail = answer(again, answer(again, again.start(NOW_MS), 6), 1)
 
-    assert (fail.code, fail.is_fault) == ("E_FINGERPRINT", False)
+    assert fail.code == "E_FINGERPRINT"
+    assert fail.is_fault is False
 
 
 async def uses_gather(tx, _):
@@ -354,16 +376,19 @@ def calling(call):
     ],
 )
 async def test_a_misuse_is_reported_with_its_line_and_leaves_the_event_loop_alone(function, says):
-    loop, tasks = asyncio.get_running_loop(), asyncio.all_tasks()
+    loop = asyncio.get_running_loop()
+    tasks = asyncio.all_tasks()
 
     fail = to_the_end(function)
     gc.collect(0)
 
-    assert (fail.code, fail.is_fault) == ("E_FLOW_FAILED", True)
+    assert fail.code == "E_FLOW_FAILED"
+    assert fail.is_fault is True
     # The message ends with the line of the call, which may contain the expected text too.
     assert says in fail.message.partition("test_run.py, line")[0]
     assert re.search(r"test_run.py, line \d+", fail.message)
-    assert (asyncio.get_running_loop(), asyncio.all_tasks()) == (loop, tasks)
+    assert asyncio.get_running_loop() == loop
+    assert asyncio.all_tasks() == tasks
 
 
 def test_a_flow_function_cannot_use_its_tx_after_eviction_from_the_cache():
@@ -422,13 +447,15 @@ def test_a_part_lists_its_steps_in_the_order_in_which_they_were_sent():
     run = run_of(function)
     late = logged_step_of(run.start(BEGAN_MS).steps[0])
     run.left_out[identity_of(late)] = StepAnswer(late.name, code=UNANSWERED, is_left_out=True)
-    send, sent = run.restart(BEGAN_MS), []
+    send = run.restart(BEGAN_MS)
+    sent = []
     while send.steps:
         sent += [step.name for step in send.steps if step.locking]
         send = answer(run, send, 1)
     run.close()
     # The service would take any step before the first unsettled one as final.
-    assert (sent, send.record.part.unsettled) == (["add.2", "add"], ("add.2",))
+    assert sent == ["add.2", "add"]
+    assert send.record.part.unsettled == ("add.2",)
 
 
 def test_a_trial_run_fails_if_it_needs_a_step_that_the_real_run_has_left_out():

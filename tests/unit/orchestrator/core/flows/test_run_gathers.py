@@ -21,7 +21,8 @@ seller: ContextVar[int] = ContextVar("seller", default=0)
 
 def test_each_branch_has_its_own_variables_and_decimal_context() -> None:
     async def settle(tx, number: int) -> list[int]:
-        inherited, token = seller.get(), seller.set(number)
+        inherited = seller.get()
+        token = seller.set(number)
         decimal.getcontext().prec = number
         try:
             await take(tx)
@@ -58,7 +59,8 @@ def test_a_refusal_is_not_replaced_by_the_timeout_of_a_sibling(options, deadline
     bench.silent = {"ship"}
     number = bench.submit()
     bench.tick(1_020)
-    assert (bench.said(number), set(bench.steps(ROLLBACK))) == (REFUSED, {"ship", "take"})
+    assert bench.said(number) == REFUSED
+    assert set(bench.steps(ROLLBACK)) == {"ship", "take"}
 
 
 def test_a_fallback_runs_while_a_sibling_polls_and_the_replay_agrees() -> None:
@@ -79,7 +81,8 @@ def test_a_fallback_runs_while_a_sibling_polls_and_the_replay_agrees() -> None:
     bench.silent = set()
     bench.tick(1_020)
     bench.reply(poll, Status.YES, result=poll.request)
-    assert (bench.said(1), bench.stored().waits) == (("WAITING", ""), [])
+    assert bench.said(1) == ("WAITING", "")
+    assert bench.stored().waits == []
     bench.restart()
     bench.signal()
     assert decode_plain(bench.answers[bench.lookup()].value) == "NEGATIVE"
@@ -115,7 +118,8 @@ def test_branches_resume_in_a_fixed_order_even_if_a_refusal_arrives_first(has_lo
     bench.tick(1_000)
     assert decode_plain(bench.answers[number].value) == ["slow", "refused"]
     requests = {one.step: decode_plain(one.request)["n"] for one in bench.sent if one.request}
-    assert (requests["take.2"], requests["take.3"]) == (5, 6)
+    assert requests["take.2"] == 5
+    assert requests["take.3"] == 6
     assert bench.steps(PREPARE).count("add") == has_locks
 
 
@@ -151,4 +155,5 @@ def test_timeouts_caught_in_branches_do_not_each_cause_a_replay(first) -> None:
     bench.silent = {"ship", *(f"ship.{number}" for number in range(52))}
     number = bench.submit()
     bench.tick(520)
-    assert (bench.said(number), len(runs)) == (("COMMITTED", ""), 1 if first is ship else 2)
+    assert bench.said(number) == ("COMMITTED", "")
+    assert len(runs) == (1 if first is ship else 2)

@@ -78,7 +78,8 @@ async def catches_a_failure_after_a_step(tx, _):
 def test_a_flow_that_would_lose_a_step_fails_and_names_the_attempt(function):
     bench = FlowBench(function)
     outcome = bench.answers[bench.submit()]
-    assert (outcome.code, bench.steps(Kind.COMMIT)) == ("E_FLOW_FAILED", [])
+    assert outcome.code == "E_FLOW_FAILED"
+    assert bench.steps(Kind.COMMIT) == []
     assert "left this tx.attempt open" in outcome.message
     assert __file__ in outcome.message
 
@@ -114,7 +115,8 @@ async def exhausts_it_in_a_branch(tx, _):
         await anext(candidates, None)
         await fails_in_a_context_manager(tx, _)
 
-    await anext(candidates := seats(tx))
+    candidates = seats(tx)
+    await anext(candidates)
     await tx.gather(branch(), ship(tx, name="sibling"))
 
 

@@ -58,11 +58,13 @@ def test_a_flow_cannot_use_the_tx_of_another_flow(is_performed: bool) -> None:
 
     bench = FlowBench(sharing)
     bench.silent = {"hold1", "hold2"}
-    first, second = bench.submit("a", 1), bench.submit("b", 2)
+    first = bench.submit("a", 1)
+    second = bench.submit("b", 2)
     bench.silent = set()
     for prepare in bench.sent[:2]:
         bench.reply(prepare, Status.YES, result=prepare.request)
-    assert (bench.said(first), bench.said(second)) == (FAILED, ("COMMITTED", ""))
+    assert bench.said(first) == FAILED
+    assert bench.said(second) == ("COMMITTED", "")
     assert "another flow" in bench.answers[first].message
     assert bench.steps(PERFORM) == ["mail"] * is_performed
 
@@ -78,7 +80,8 @@ def test_a_retry_loop_cannot_swallow_a_programming_error() -> None:
                 await take(tx, timeout=5)
 
     bench = FlowBench(stubborn)
-    assert (bench.said(bench.submit()), rounds) == (FAILED, [0])
+    assert bench.said(bench.submit()) == FAILED
+    assert rounds == [0]
 
 
 @pytest.mark.parametrize(
@@ -109,7 +112,8 @@ class Forgetful(Abort):
 class Detailed(Abort):
     def __init__(self) -> None:
         super().__init__("REJECTED")
-        self.step, self.message = ["review"], "x" * 5_000
+        self.step = ["review"]
+        self.message = "x" * 5_000
 
 
 @pytest.mark.parametrize(("error", "code"), [(Forgetful, "E_FLOW_FAILED"), (Detailed, "REJECTED")])
@@ -202,7 +206,8 @@ def test_a_flow_that_never_yields_is_interrupted_and_fails_alone(
     monkeypatch.setattr("raytx.orchestrator.core.flows.run.CALL_S_MAX", 0.2)
     bench = FlowBench(function)
     outcome = bench.answers[bench.submit()]
-    assert (outcome.code, bench.steps(ROLLBACK)) == ("E_FLOW_FAILED", ["take"])
+    assert outcome.code == "E_FLOW_FAILED"
+    assert bench.steps(ROLLBACK) == ["take"]
     assert says in outcome.message
     assert re.search(r"\.py, line \d+", outcome.message)
 
@@ -222,7 +227,8 @@ def test_branches_that_ignore_being_closed_do_not_outlive_the_flow() -> None:
     bench = FlowBench(function)
     # Otherwise the garbage collector would close the branches later, with no time limit on their
     # loops.
-    assert (bench.said(bench.submit()), [one.cr_frame for one in branches]) == (FAILED, [None] * 2)
+    assert bench.said(bench.submit()) == FAILED
+    assert [one.cr_frame for one in branches] == [None] * 2
 
 
 def test_a_step_in_the_finally_clause_of_an_abandoned_branch_is_named() -> None:

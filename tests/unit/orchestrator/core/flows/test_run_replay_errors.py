@@ -46,7 +46,8 @@ def parked_after_a_deploy(logged: str, changed) -> str:
     bench.restart(second)
     bench.wait(3 * DAY_MS)
     (parked,) = bench.stored().parked
-    assert (parked.code, ".py" in parked.message) == ("E_REPLAY", True)
+    assert parked.code == "E_REPLAY"
+    assert ".py" in parked.message
     return parked.message
 
 

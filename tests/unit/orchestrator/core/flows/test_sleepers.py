@@ -24,7 +24,9 @@ from unit.orchestrator.core.flows.flow_bench import (
 )
 
 PREPARE, COMMIT, ROLLBACK, PERFORM = Kind
-ACCEPTED, RETRY, WAITING = ("ACCEPTED", ""), ("RETRY", "E_NOT_READY"), ("WAITING", "")
+ACCEPTED = ("ACCEPTED", "")
+RETRY = ("RETRY", "E_NOT_READY")
+WAITING = ("WAITING", "")
 CANCELLED = ("ABORTED", "E_CANCELLED")
 SORRY = Step(
     name="sorry", service="stock", operation="mail", after_abort=True, request=lambda _: {}
@@ -52,24 +54,28 @@ def asleep(flow: Any = reviewed, **options: Any) -> FlowBench:
 
 def test_a_sleeper_leaves_memory_and_its_callers_learn_what_it_waits_for() -> None:
     bench = asleep()
-    assert (bench.core.open_count, bench.core.service_limits.services["stock"].waiting) == (0, 0)
+    assert bench.core.open_count == 0
+    assert bench.core.service_limits.services["stock"].waiting == 0
     bench.wait(DAY_MS)
     bench.restart()
     for answer in (bench.answers[n] for n in (1, bench.lookup(), bench.submit())):
-        assert (answer.transaction, answer.wait.event) == (bench.id(), "approval")
+        assert answer.transaction == bench.id()
+        assert answer.wait.event == "approval"
         assert answer.wait.until_ms - answer.wait.since_ms == 3 * DAY_MS
         assert [(one.step, decode_plain(one.result)) for one in answer.results] == [
             ("hold", {"n": 3})
         ]
     assert bench.said(bench.submit(n=2)) == ("REJECTED", "E_KEY_CONFLICT")
-    assert (bench.core.open_count, bench.steps(PREPARE)) == (0, ["hold"])
+    assert bench.core.open_count == 0
+    assert bench.steps(PREPARE) == ["hold"]
 
 
 def test_an_event_wakes_a_sleeper_without_a_poll() -> None:
     bench = asleep()
     bench.wait(2 * DAY_MS)
     assert bench.said(bench.signal(7)) == ACCEPTED
-    assert (bench.steps(PREPARE), bench.steps(COMMIT)) == (["hold", "ship"], ["hold", "ship"])
+    assert bench.steps(PREPARE) == ["hold", "ship"]
+    assert bench.steps(COMMIT) == ["hold", "ship"]
     assert decode_plain(bench.answers[bench.lookup()].value) == {"n": 7}
     assert bench.core.counts.decided["order", ""].sum == 0
 
@@ -81,7 +87,8 @@ def test_an_early_event_is_kept_and_callers_are_not_told_to_wait() -> None:
     assert bench.said(bench.signal(7)) == ACCEPTED
     bench.silent = set()
     bench.reply(bench.sent[0], Status.YES, result=encode_plain({"n": 3}))
-    assert (bench.said(number), bench.said(bench.lookup())) == (RETRY, ("COMMITTED", ""))
+    assert bench.said(number) == RETRY
+    assert bench.said(bench.lookup()) == ("COMMITTED", "")
 
 
 def test_a_wait_times_out_and_leaves_no_hold() -> None:
@@ -91,10 +98,8 @@ def test_a_wait_times_out_and_leaves_no_hold() -> None:
     bench.now_ms += 1
     assert bench.said(bench.lookup()) == RETRY
     bench.wait(0)
-    assert (bench.said(bench.lookup()), bench.steps(ROLLBACK)) == (
-        ("ABORTED", "E_WAIT_TIMEOUT"),
-        ["hold"],
-    )
+    assert bench.said(bench.lookup()) == ("ABORTED", "E_WAIT_TIMEOUT")
+    assert bench.steps(ROLLBACK) == ["hold"]
     late = bench.signal()
     assert bench.said(late) == ("REJECTED", "E_TOO_LATE")
     reason = bench.answers[bench.lookup()].message
@@ -129,9 +134,11 @@ def test_a_bad_event_gets_its_own_error_and_changes_nothing(
 ) -> None:
     bench = asleep()
     answer = bench.answers[bench.signal(**signal)]
-    assert (answer.status.name, answer.code) == ("REJECTED", code)
+    assert answer.status.name == "REJECTED"
+    assert answer.code == code
     assert says in answer.message
-    assert (bench.said(bench.lookup()), bench.stored().flow.events) == (WAITING, [])
+    assert bench.said(bench.lookup()) == WAITING
+    assert bench.stored().flow.events == []
 
 
 def test_the_first_event_wins_even_after_the_flow_ended_and_its_version_was_removed() -> None:
@@ -149,12 +156,11 @@ def test_the_first_event_wins_even_after_the_flow_ended_and_its_version_was_remo
 def test_a_cancel_rolls_a_sleeper_back_without_running_it(by_operator: bool) -> None:
     bench = asleep(flow_of(reviewed, steps=[SORRY]))
     number = bench.act(ActKind.CANCEL) if by_operator else bench.cancel()
-    assert (bench.said(number), bench.answers[number].applied) == (CANCELLED, True)
+    assert bench.said(number) == CANCELLED
+    assert bench.answers[number].applied is True
     assert [command.kind for command in bench.sent] == [PREPARE, ROLLBACK, PERFORM]
-    assert (bench.stored().state, list(bench.core.counts.decided)) == (
-        TransactionState.ABORTED,
-        [("order", "E_CANCELLED")],
-    )
+    assert bench.stored().state == TransactionState.ABORTED
+    assert list(bench.core.counts.decided) == [("order", "E_CANCELLED")]
 
 
 def test_an_operator_cannot_retry_or_resolve_a_sleeper() -> None:
@@ -168,25 +174,31 @@ def test_a_cancel_that_races_with_the_start_of_a_wait_still_aborts() -> None:
     bench = FlowBench(reviewed)
     bench.silent = {"hold"}
     submitted = bench.submit()
-    bench.silent, bench.is_log_stopped = set(), True
+    bench.silent = set()
+    bench.is_log_stopped = True
     bench.reply(bench.sent[0], Status.YES, result=encode_plain({"n": 3}))
     cancelled = bench.cancel()
     bench.start_log()
-    assert (bench.said(submitted), bench.said(cancelled)) == (CANCELLED, CANCELLED)
-    assert (bench.steps(ROLLBACK), bench.stored().state) == (["hold"], TransactionState.ABORTED)
+    assert bench.said(submitted) == CANCELLED
+    assert bench.said(cancelled) == CANCELLED
+    assert bench.steps(ROLLBACK) == ["hold"]
+    assert bench.stored().state == TransactionState.ABORTED
 
 
 @pytest.mark.parametrize("flow", [reviewed, buggy])
 def test_a_cancel_whose_lookup_is_stale_still_aborts_once(flow: Any) -> None:
     bench = asleep(flow)
-    stale, bench.silent = bench.stored(), {"ship"}
+    stale = bench.stored()
+    bench.silent = {"ship"}
     bench.signal()
     bench.silent = set()
     cancel = Lookup(Subscriber(ReplyTo("client", 99), None, cancel=True), "k", "")
     bench.run(bench.core.loaded(cancel, stale, bench.now_ms))
-    assert (bench.said(99), bench.stored().state) == (CANCELLED, TransactionState.ABORTED)
+    assert bench.said(99) == CANCELLED
+    assert bench.stored().state == TransactionState.ABORTED
     bench.run(bench.core.loaded(cancel, stale, bench.now_ms))
-    assert (bench.said(99), bench.core.open_count) == (RETRY, 0)
+    assert bench.said(99) == RETRY
+    assert bench.core.open_count == 0
 
 
 def test_a_stale_lookup_never_resumes_a_flow() -> None:
@@ -197,7 +209,9 @@ def test_a_stale_lookup_never_resumes_a_flow() -> None:
     bench.reply(bench.sent[0], Status.YES, result=encode_plain({"n": 3}))
     lookup = Lookup(Subscriber(ReplyTo("client", 99), None), "k", "")
     bench.run(bench.core.loaded(lookup, stale, bench.now_ms))
-    assert (bench.said(99), bench.core.open_count, len(bench.sent)) == (RETRY, 0, 1)
+    assert bench.said(99) == RETRY
+    assert bench.core.open_count == 0
+    assert len(bench.sent) == 1
 
 
 def test_inquiries_about_a_sleeper_keep_its_holds_and_drop_its_locks() -> None:
@@ -227,7 +241,8 @@ def test_woken_flows_are_limited_to_a_quarter_of_the_slots_unless_cancelled() ->
     bench.restart()
     bench.wait(0)
     assert bench.core.open_count == 2
-    assert (bench.said(bench.lookup("d")), bench.said(bench.cancel("e"))) == (RETRY, CANCELLED)
+    assert bench.said(bench.lookup("d")) == RETRY
+    assert bench.said(bench.cancel("e")) == CANCELLED
     bench.silent = set()
     bench.tick(1_200)
     assert [bench.stored(key).state for key in "abcd"] == [TransactionState.COMMITTED] * 4
@@ -246,17 +261,20 @@ def test_no_flow_wakes_during_a_drain() -> None:
 def test_a_flow_that_fails_after_a_wake_is_parked_with_its_holds_until_fixed() -> None:
     bench = asleep(buggy)
     bench.signal(7)
-    assert (bench.marks(), bench.steps(ROLLBACK)) == ([("", "E_FLOW_FAILED")], ["add"])
+    assert bench.marks() == [("", "E_FLOW_FAILED")]
+    assert bench.steps(ROLLBACK) == ["add"]
     assert bench.inquire("hold") == "PREPARE"
     assert bench.inquire("add", bench.sent[-1].execution) == "ROLLBACK"
     bench.wait(20 * DAY_MS)
     bench.restart()
-    assert (bench.stored().decided, bench.marks()) == (None, [("", "E_FLOW_FAILED")])
+    assert bench.stored().decided is None
+    assert bench.marks() == [("", "E_FLOW_FAILED")]
     bench.silent = {"ship"}
     bench.restart(reviewed)
     bench.silent = set()
     bench.restart()
-    assert (bench.steps(COMMIT), bench.marks()) == (["hold", "ship"], [])
+    assert bench.steps(COMMIT) == ["hold", "ship"]
+    assert bench.marks() == []
 
 
 def test_a_parked_flow_can_be_retried_in_a_new_execution_or_cancelled() -> None:
@@ -267,7 +285,8 @@ def test_a_parked_flow_can_be_retried_in_a_new_execution_or_cancelled() -> None:
     assert first < second
     assert bench.marks() == [("", "E_FLOW_FAILED")]
     assert bench.said(bench.cancel()) == CANCELLED
-    assert (bench.steps(ROLLBACK)[-1], bench.stored().state) == ("hold", TransactionState.ABORTED)
+    assert bench.steps(ROLLBACK)[-1] == "hold"
+    assert bench.stored().state == TransactionState.ABORTED
 
 
 def test_a_sleeper_whose_version_is_missing_parks_and_can_be_cancelled() -> None:
@@ -278,9 +297,11 @@ def test_a_sleeper_whose_version_is_missing_parks_and_can_be_cancelled() -> None
     bench.wait(3 * DAY_MS)
     assert bench.marks() == [("", "E_UNKNOWN_SAGA")]
     assert bench.said(bench.cancel()) == CANCELLED
-    assert (bench.steps(ROLLBACK), bench.marks()) == (["hold"], [("sorry", "E_UNKNOWN_SAGA")])
+    assert bench.steps(ROLLBACK) == ["hold"]
+    assert bench.marks() == [("sorry", "E_UNKNOWN_SAGA")]
     bench.restart(flow_of(reviewed, steps=[SORRY]))
-    assert (bench.steps(PERFORM), bench.stored().state) == (["sorry"], TransactionState.ABORTED)
+    assert bench.steps(PERFORM) == ["sorry"]
+    assert bench.stored().state == TransactionState.ABORTED
 
 
 def test_a_flow_that_falls_asleep_during_its_trial_is_no_longer_a_suspect() -> None:
@@ -290,7 +311,9 @@ def test_a_flow_that_falls_asleep_during_its_trial_is_no_longer_a_suspect() -> N
     bench.silent = set()
     bench.restart()
     marks = [record.code for record in bench.records if isinstance(record, Parked)]
-    assert (marks, bench.marks(), bench.said(bench.lookup())) == (["E_SUSPECT", ""], [], WAITING)
+    assert marks == ["E_SUSPECT", ""]
+    assert bench.marks() == []
+    assert bench.said(bench.lookup()) == WAITING
 
 
 def test_a_quarantined_flow_that_has_slept_is_parked_until_an_operator_retries() -> None:
@@ -299,7 +322,8 @@ def test_a_quarantined_flow_that_has_slept_is_parked_until_an_operator_retries()
     bench.signal()
     bench.restart()
     bench.restart()
-    assert (bench.stored().decided, bench.marks()) == (None, [("", "E_QUARANTINED")])
+    assert bench.stored().decided is None
+    assert bench.marks() == [("", "E_QUARANTINED")]
     bench.wait(5 * DAY_MS)
     bench.restart()
     bench.silent = set()
@@ -313,7 +337,8 @@ def test_timers_are_removed_soon_after_their_flow_ends() -> None:
     assert bench.core.next_due_ms is None
     bench.signal()
     bench.tick(2_000)
-    assert (bench.stored().state, bench.core.next_due_ms) == (TransactionState.COMMITTED, None)
+    assert bench.stored().state == TransactionState.COMMITTED
+    assert bench.core.next_due_ms is None
 
 
 def test_a_parked_flow_does_not_get_its_old_deadline_back_after_a_trial() -> None:
@@ -326,4 +351,5 @@ def test_a_parked_flow_does_not_get_its_old_deadline_back_after_a_trial() -> Non
     bench.tick(3_000)
     bench.silent = set()
     bench.restart()
-    assert (bench.stored().decided.code, bench.marks()) == ("", [])
+    assert bench.stored().decided.code == ""
+    assert bench.marks() == []

@@ -30,12 +30,19 @@ async def waits(tx, _) -> None:
 def test_the_cache_closes_the_oldest_functions_beyond_its_limits(monkeypatch) -> None:
     monkeypatch.setattr(resident_flows, "FLOWS_MAX", 3)
     monkeypatch.setattr(resident_flows, "BYTES_MAX", 10)
-    cache, runs = ResidentFlows(), []
+    cache = ResidentFlows()
+    runs = []
 
     def closed_by_keeping(partition: int, size: int, body: bytes = b"") -> list[int]:
         begun = SimpleNamespace(transaction=make_id(1, partition, 1, 1), traceparent="")
         runs.append(Mock(size=size))
-        cache.keep(begun, runs[-1], FlowRecords(events=[Signalled("", "", "", body, "", 0)]))
+        cache.keep(
+            begun,
+            runs[-1],
+            FlowRecords(
+                events=[Signalled(transaction="", event="", item="", body=body, sender="", at_ms=0)]
+            ),
+        )
         return [number for number, run in enumerate(runs) if run.close.called]
 
     assert closed_by_keeping(0, 4) == closed_by_keeping(1, 4, b"ab") == []
@@ -43,7 +50,9 @@ def test_the_cache_closes_the_oldest_functions_beyond_its_limits(monkeypatch) ->
     assert closed_by_keeping(4, 0) == [0, 1]
     assert closed_by_keeping(4, 6) == [0, 1, 4]
     taken = cache.take(make_id(1, 4, 1, 1))
-    assert (taken.run, taken.is_traced, cache.take(make_id(1, 4, 1, 1))) == (runs[5], False, None)
+    assert taken.run == runs[5]
+    assert taken.is_traced is False
+    assert cache.take(make_id(1, 4, 1, 1)) is None
     cache.drop_partitions({3})
     assert closed_by_keeping(5, 9) == [0, 1, 3, 4]
 
@@ -54,7 +63,8 @@ def test_the_cache_closes_the_oldest_functions_beyond_its_limits(monkeypatch) ->
 def test_each_saga_may_wake_as_many_flows_as_it_leaves_room_for(open_max, shares) -> None:
     quota = WakeQuota(OpenTransactions(), open_max)
     assert [sum(quota.take(saga) for _ in range(20)) for saga in "abc"] == shares
-    assert (quota.measure(), quota.room("a")) == ({}, shares[0])
+    assert quota.measure() == {}
+    assert quota.room("a") == shares[0]
     assert WakeQuota(OpenTransactions(), 10**6).room() == BATCH_MAX
 
 
@@ -62,13 +72,16 @@ def test_each_short_wait_ends_on_time_without_a_poll() -> None:
     async def naps(tx, order) -> None:
         await tx.sleep_until(tx.now + timedelta(milliseconds=order.n))
 
-    bench, lengths = FlowBench(naps), (100, 500, TIMER_MS_MAX)
+    bench = FlowBench(naps)
+    lengths = (100, 500, TIMER_MS_MAX)
     began_ms = bench.now_ms
     for ms in lengths:
         bench.submit(str(ms), n=ms)
     bench.tick(2 * TIMER_MS_MAX)
     late = [bench.stored(str(ms)).flow.wakes[0].at_ms - began_ms - ms for ms in lengths]
-    assert (late, bench.core.wakes, bench.core.next_due_ms) == ([INTERVAL_MS] * 3, 3, None)
+    assert late == [INTERVAL_MS] * 3
+    assert bench.core.wakes == 3
+    assert bench.core.next_due_ms is None
 
 
 @pytest.mark.parametrize("is_asleep", [False, True])
@@ -76,7 +89,8 @@ def test_a_cancelled_sleeper_is_counted_once_and_answers_all_callers(is_asleep: 
     bench = FlowBench(waits)
     bench.silent = {"take"}
     bench.submit()
-    bench.silent, bench.is_log_stopped = set(), not is_asleep
+    bench.silent = set()
+    bench.is_log_stopped = not is_asleep
     bench.reply(bench.sent[0], Status.YES, result=bench.sent[0].request)
     bench.is_log_stopped = True
     bench.run(bench.core.cancel(ReplyTo("client", 0), "", bench.id(), bench.now_ms))
@@ -92,7 +106,9 @@ def test_the_retry_of_a_sleeper_sends_nothing() -> None:
     bench = FlowBench(waits)
     bench.submit()
     answer = bench.answers[bench.act(ActKind.RETRY)]
-    assert (answer.status.name, answer.transaction, answer.attempts) == ("ACTED", bench.id(), 0)
+    assert answer.status.name == "ACTED"
+    assert answer.transaction == bench.id()
+    assert answer.attempts == 0
 
 
 def test_a_due_sleeper_wakes_although_an_earlier_one_is_waking_already() -> None:
@@ -114,12 +130,14 @@ def test_a_saga_is_reported_once_its_quota_has_been_full_for_a_while() -> None:
     for key in "abc":
         bench.submit(key)
     bench.tick(1_000 + FULL_REPORT_MS)
-    assert (bench.core.wakes, bench.core.crowded) == (1, [])
+    assert bench.core.wakes == 1
+    assert bench.core.crowded == []
     bench.wait(200)
     assert bench.core.crowded == ["order"]
     bench.silent = set()
     bench.tick(10_000)
-    assert (bench.core.wakes, bench.core.crowded) == (3, [])
+    assert bench.core.wakes == 3
+    assert bench.core.crowded == []
 
 
 def test_a_committed_flow_uses_its_quota_only_while_it_waits_to_start_others() -> None:
@@ -167,7 +185,8 @@ def test_starts_stay_on_disk_behind_a_long_queue_at_a_rate_limit(
         transactions.by_id[txn] = flow
         quota.add(txn)
     assert quota.measure() == {"a": 128}
-    assert (quota.room_for_starts("a"), quota.room_for_starts("b")) == (room, 128)
+    assert quota.room_for_starts("a") == room
+    assert quota.room_for_starts("b") == 128
     del transactions.by_id["0"]
     transactions.on_slot_update("0")
     quota.measure()

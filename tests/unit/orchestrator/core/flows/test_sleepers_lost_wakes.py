@@ -44,7 +44,8 @@ def after_lost_commit(flow, wake) -> FlowBench:
     bench.sent.clear()
     bench.now_ms += 1_000
     tables = MemoryLogTables(standby, "run")
-    tables.loss_epoch, tables.loss_ms = 2, bench.now_ms
+    tables.loss_ms = bench.now_ms
+    tables.loss_epoch = 2
     bench.log = LogStore(tables, "run", 7 * DAY_MS)
     bench.restart()
     return bench
@@ -53,10 +54,12 @@ def after_lost_commit(flow, wake) -> FlowBench:
 def test_a_flow_whose_event_was_lost_is_parked_instead_of_rolled_back() -> None:
     bench = after_lost_commit(approved, FlowBench.signal)
     bench.wait(3 * DAY_MS)
-    assert (bench.steps(Kind.ROLLBACK), bench.marks()) == ([], PARKED)
+    assert bench.steps(Kind.ROLLBACK) == []
+    assert bench.marks() == PARKED
     bench.restart()
     bench.act(ActKind.RETRY)
-    assert (bench.steps(Kind.ROLLBACK), bench.marks()) == ([], PARKED)
+    assert bench.steps(Kind.ROLLBACK) == []
+    assert bench.marks() == PARKED
     bench.act(ActKind.CANCEL)
     assert bench.steps(Kind.ROLLBACK) == ["pay"]
 
@@ -64,17 +67,21 @@ def test_a_flow_whose_event_was_lost_is_parked_instead_of_rolled_back() -> None:
 def test_a_flow_that_was_due_at_the_failover_waits_for_an_operator() -> None:
     bench = after_lost_commit(delayed, lambda bench: bench.wait(3 * DAY_MS))
     bench.wait(1)
-    assert (bench.sent, bench.marks()) == ([], PARKED)
+    assert bench.sent == []
+    assert bench.marks() == PARKED
     bench.act(ActKind.RETRY)
-    assert (bench.steps(Kind.COMMIT), bench.marks()) == (["pay"], [])
+    assert bench.steps(Kind.COMMIT) == ["pay"]
+    assert bench.marks() == []
 
 
 def test_a_resent_event_waits_for_an_operator() -> None:
     bench = after_lost_commit(approved, FlowBench.signal)
     bench.signal()
-    assert (bench.sent, bench.marks()) == ([], PARKED)
+    assert bench.sent == []
+    assert bench.marks() == PARKED
     bench.act(ActKind.RETRY)
-    assert (bench.steps(Kind.COMMIT), bench.marks()) == (["pay"], [])
+    assert bench.steps(Kind.COMMIT) == ["pay"]
+    assert bench.marks() == []
 
 
 def test_a_sleeper_that_an_operator_has_checked_commits_without_being_parked() -> None:
@@ -82,14 +89,16 @@ def test_a_sleeper_that_an_operator_has_checked_commits_without_being_parked() -
     bench.act(ActKind.RETRY)
     bench.restart()
     bench.signal()
-    assert (bench.steps(Kind.COMMIT), bench.marks()) == (["pay"], [])
+    assert bench.steps(Kind.COMMIT) == ["pay"]
+    assert bench.marks() == []
 
 
 def test_a_sleeper_that_is_confirmed_as_not_served_may_abort() -> None:
     bench = after_lost_commit(approved, FlowBench.signal)
     bench.act(ActKind.RETRY)
     bench.wait(3 * DAY_MS)
-    assert (bench.steps(Kind.ROLLBACK), bench.marks()) == (["pay"], [])
+    assert bench.steps(Kind.ROLLBACK) == ["pay"]
+    assert bench.marks() == []
 
 
 def test_only_a_parked_flow_is_resolved_and_its_rollback_then_spares_the_provider() -> None:
@@ -107,7 +116,8 @@ def retried_and_asleep_again() -> FlowBench:
     bench.wait(1)
     assert bench.marks() == PARKED
     bench.act(ActKind.RETRY)
-    assert (bench.sent, bench.marks()) == ([], [])
+    assert bench.sent == []
+    assert bench.marks() == []
     return bench
 
 
@@ -119,7 +129,8 @@ def retried_and_asleep_again() -> FlowBench:
 def test_a_retried_flow_that_sleeps_and_then_fails_is_parked_again(wake) -> None:
     bench = retried_and_asleep_again()
     wake(bench)
-    assert (bench.steps(Kind.ROLLBACK), bench.marks()) == ([], PARKED)
+    assert bench.steps(Kind.ROLLBACK) == []
+    assert bench.marks() == PARKED
     bench.act(ActKind.CANCEL)
     assert "pay" in bench.steps(Kind.ROLLBACK)
 
@@ -127,13 +138,15 @@ def test_a_retried_flow_that_sleeps_and_then_fails_is_parked_again(wake) -> None
 def test_a_retried_flow_that_sleeps_commits_without_a_second_retry() -> None:
     bench = retried_and_asleep_again()
     bench.signal()
-    assert (bench.steps(Kind.COMMIT), bench.marks()) == (["pay", "ship"], [])
+    assert bench.steps(Kind.COMMIT) == ["pay", "ship"]
+    assert bench.marks() == []
 
 
 def test_an_operator_can_cancel_a_retried_flow_while_it_sleeps() -> None:
     bench = retried_and_asleep_again()
     bench.act(ActKind.CANCEL)
-    assert (bench.steps(Kind.ROLLBACK), bench.marks()) == (["pay"], [])
+    assert bench.steps(Kind.ROLLBACK) == ["pay"]
+    assert bench.marks() == []
 
 
 @pytest.mark.parametrize("has_fallback", [False, True])
@@ -152,7 +165,8 @@ def test_a_retried_flow_gives_up_no_step_that_may_be_captured(trouble, has_fallb
     bench.signal(1 if trouble == "timeout" else -1)
     bench.act(ActKind.RETRY)
     bench.tick(5_000)
-    assert (bench.steps(Kind.ROLLBACK), bench.marks()) == ([], PARKED)
+    assert bench.steps(Kind.ROLLBACK) == []
+    assert bench.marks() == PARKED
     bench.silent.clear()
     bench.act(ActKind.RETRY if trouble == "timeout" else ActKind.RESOLVE)
     assert bench.stored().ended_ms
@@ -170,4 +184,5 @@ def test_a_retried_flow_gives_up_refused_and_local_steps() -> None:
     bench = after_lost_commit(flow, FlowBench.signal)
     bench.signal()
     bench.act(ActKind.RETRY)
-    assert (bench.steps(Kind.COMMIT), bench.marks()) == (["pay"], [])
+    assert bench.steps(Kind.COMMIT) == ["pay"]
+    assert bench.marks() == []

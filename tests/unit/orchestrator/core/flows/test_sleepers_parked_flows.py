@@ -51,11 +51,13 @@ def test_a_flow_releases_its_locks_and_stays_parked_until_its_handler_is_fixed(s
         bench.wait(DAY_MS)
         bench.restart()
         bench.tick(120_000)
-    assert (bench.stored().decided, bench.marks()) == (None, PARKED)
+    assert bench.stored().decided is None
+    assert bench.marks() == PARKED
     assert "hold" not in bench.steps(ROLLBACK)
     bench.failing = set()
     bench.tick(63_000)
-    assert (bench.stored().state, bench.marks()) == (TransactionState.COMMITTED, [])
+    assert bench.stored().state == TransactionState.COMMITTED
+    assert bench.marks() == []
     assert {load.waiting for load in bench.core.service_limits.services.values()} == {0}
 
 
@@ -101,7 +103,8 @@ def test_a_failing_rollback_that_blocks_a_step_parks_the_flow() -> None:
             bench.failing |= failing
             await take(tx, name="again")
 
-    bench, failing = FlowBench(function), {"seat"}
+    bench = FlowBench(function)
+    failing = {"seat"}
     bench.submit()
     bench.signal()
     bench.tick(30_000)
@@ -124,10 +127,12 @@ def test_a_parked_flow_survives_the_downtime_while_a_fix_is_deployed(step, optio
     if restarts:
         bench.restart()
     bench.tick(2 * LOCK_MS_MAX)
-    assert (bench.stored().decided, bench.marks()) == (None, [("", "E_SERVICE_UNAVAILABLE")])
+    assert bench.stored().decided is None
+    assert bench.marks() == [("", "E_SERVICE_UNAVAILABLE")]
     bench.failing = bench.silent = set()
     bench.tick(2 * LOCK_MS_MAX + 63_000)
-    assert (bench.stored().state, bench.marks()) == (TransactionState.COMMITTED, [])
+    assert bench.stored().state == TransactionState.COMMITTED
+    assert bench.marks() == []
 
 
 def test_a_retried_flow_still_aborts_when_its_service_says_not_yet_for_too_long() -> None:
@@ -157,7 +162,8 @@ def test_a_failure_that_is_raised_again_after_its_rollback_aborts_the_flow() -> 
     bench.failing = {"bad"}
     bench.signal()
     bench.tick(1_020)
-    assert (bench.marks(), bench.stored().state) == ([], TransactionState.ABORTED)
+    assert bench.marks() == []
+    assert bench.stored().state == TransactionState.ABORTED
 
 
 def test_a_rollback_that_blocks_no_step_is_not_blamed_for_a_stalled_log() -> None:
@@ -178,7 +184,8 @@ def test_a_rollback_that_blocks_no_step_is_not_blamed_for_a_stalled_log() -> Non
     bench.start_log()
     bench.tick(10_000)
     stages = [one.number for one in bench.records if isinstance(one, Staged)]
-    assert (stages, bench.stored().state) == ([0, 1, 2, 3], TransactionState.ABORTED)
+    assert stages == [0, 1, 2, 3]
+    assert bench.stored().state == TransactionState.ABORTED
     assert bench.stored().decided.code == "E_TIMEOUT"
 
 
@@ -189,7 +196,8 @@ def test_a_late_vote_of_a_sibling_does_not_disturb_a_parked_flow() -> None:
 
     bench = FlowBench(function)
     bench.submit()
-    bench.failing, bench.silent = {"bad"}, {"ship"}
+    bench.failing = {"bad"}
+    bench.silent = {"ship"}
     bench.signal()
     while not bench.marks():
         bench.tick(20)
@@ -219,7 +227,8 @@ def test_the_next_suspect_is_tried_when_the_current_suspect_moves_to_another_sha
     for key in ("first", "second"):
         bench.submit(key)
         bench.signal(key=key)
-    bench.silent, bench.is_log_stopped = set(), True
+    bench.silent = set()
+    bench.is_log_stopped = True
     bench.restart()
     (mark,) = bench._queue
     bench._queue.clear()

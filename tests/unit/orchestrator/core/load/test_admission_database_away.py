@@ -11,7 +11,8 @@ def test_during_an_outage_only_submits_of_open_transactions_are_accepted() -> No
     bench.core.log_waits_for = "the database"
     effects = bench.submit(2, "new")
     assert answers(effects) == [(2, "RETRY", "E_UNAVAILABLE")]
-    assert (effects.records, effects.lookups) == ([], [])
+    assert effects.records == []
+    assert effects.lookups == []
     assert answers(bench.submit(3, "open")) == []
     bench.core.log_waits_for = ""
     assert bench.submit(2, "new").records

@@ -39,7 +39,9 @@ def ended(**changed):
     for prepare in commands(bench.stored(submitted)):
         voted = bench.reply(prepare, Status.YES)
     decided = replace(voted.records[0], **changed)
-    return StoredTransaction(submitted.records[0], TransactionState.COMMITTED, decided, 2_000)
+    return StoredTransaction(
+        submitted.records[0], TransactionState.COMMITTED, decided, ended_ms=2_000
+    )
 
 
 def answer(bench, effects):
@@ -53,7 +55,9 @@ def answer(bench, effects):
             found.include(bench.reply(command, Status.ACK, result=result))
         else:
             found.include(bench.reply(command, Status.VIOLATION, "E_VIOLATION"))
-    assert (found.records, len(bench.core.epochs), bench.core.open_count) == ([], 256, 0)
+    assert found.records == []
+    assert len(bench.core.epochs) == 256
+    assert bench.core.open_count == 0
     (message,) = outcomes(found)
     outcome, error = from_message(message, "k")
     return outcome or error
@@ -89,7 +93,8 @@ def test_the_result_of_a_removed_service_is_reported_as_missing():
 
 def test_a_commit_of_an_earlier_release_does_not_wait_for_an_added_step():
     outcome = looked_up(CoreBench(saga(step("a"), step("b"), step("added"))), ended(outline=""))
-    assert (outcome.committed, outcome.results) == (True, RESULTS)
+    assert outcome.committed is True
+    assert outcome.results == RESULTS
 
 
 @pytest.mark.parametrize(

@@ -169,7 +169,8 @@ def test_an_invalid_step_name_is_refused(step: object) -> None:
 def test_a_long_unknown_saga_name_is_truncated_in_the_error() -> None:
     bench = CoreBench()
     effects = bench.core.submit(
-        [(CALLER, SubmitRequest(1, "k", "x" * 10_000, b"", 0))], bench.now_ms
+        [(CALLER, SubmitRequest(number=1, key="k", saga="x" * 10_000, input=b"", duration_ms=0))],
+        bench.now_ms,
     )
     (lookup,) = effects.lookups
     (refusal,) = outcomes(bench.core.loaded(lookup, None, bench.now_ms))
@@ -214,10 +215,8 @@ def test_nesting_levels_are_counted() -> None:
 @pytest.mark.parametrize("levels", [NESTING_MAX, 2_000, 100_000])
 def test_a_deep_input_is_refused_by_client_and_shard(levels: int) -> None:
     code, message = refused(saga_of(Loose).encode_input, {"data": nested(levels)})
-    assert (code, message) == (
-        "E_INVALID_INPUT",
-        f"sample: the input is nested deeper than {NESTING_MAX} levels",
-    )
+    assert code == "E_INVALID_INPUT"
+    assert message == f"sample: the input is nested deeper than {NESTING_MAX} levels"
     # Build the payload as a client without these checks would.
     payload = b"\x81\xa4data" + b"\x91" * levels + b"\x01"
     code, message = refused(saga_of(Loose).decode_input, payload)
@@ -297,14 +296,15 @@ def test_a_result_that_is_too_long_refuses_the_step_and_changes_nothing(tmp_path
                 make_id(9, 1, 1, kind),
                 "s",
                 kind,
-                1,
-                1,
-                operation,
-                encode_plain({"size": RESULT_BYTES_MAX}),
+                attempt=1,
+                epoch=1,
+                operation=operation,
+                request=encode_plain({"size": RESULT_BYTES_MAX}),
             )
             (outcome,) = runner.run([Work(command, "shard-0")], Retention(), 1_000)
             assert outcome.reply is not None
-            assert (outcome.reply.status, outcome.reply.code) == (Status.NO, "E_TOO_LARGE")
+            assert outcome.reply.status == Status.NO
+            assert outcome.reply.code == "E_TOO_LARGE"
         (row,) = store.load(
             [(make_id(9, 1, 1, kind), "s") for kind in (Kind.PREPARE, Kind.PERFORM)]
         ).values()
@@ -320,7 +320,13 @@ def test_the_message_of_a_handlers_error_is_truncated(tmp_path: Path) -> None:
     store = Store(SqliteServiceTables(tmp_path / "till.sqlite", "till", "run"))
     try:
         command = Command(
-            make_id(9, 1, 1, 1), "s", Kind.PREPARE, 1, 1, "put", encode_plain({"size": -1})
+            make_id(9, 1, 1, 1),
+            "s",
+            Kind.PREPARE,
+            attempt=1,
+            epoch=1,
+            operation="put",
+            request=encode_plain({"size": -1}),
         )
         (outcome,) = BatchRunner("till", Till().bound, store).run(
             [Work(command, "shard-0")], Retention(), 1_000

@@ -33,7 +33,13 @@ def test_an_unreadable_input_fails_only_its_own_submit(payload: bytes, *, runnin
     if running:
         bench.begun()
     effects = bench.core.submit(
-        [(ReplyTo("client", 2), SubmitRequest(2, "k", "sample", payload, 0))], NOW_MS
+        [
+            (
+                ReplyTo("client", 2),
+                SubmitRequest(number=2, key="k", saga="sample", input=payload, duration_ms=0),
+            )
+        ],
+        NOW_MS,
     )
     assert not effects.records
     told = [outcome.code for _, outcome in effects.outcomes]

@@ -53,8 +53,10 @@ def test_the_breaker_opens_when_several_transactions_time_out_without_any_answer
     watched.silence(until_ms=3_000)
     assert not watched.is_open
     watched.silence(since_ms=4_000)
-    assert (watched.breaker.state, watched.breaker.cause) == (BreakerState.OPEN, Cause.SILENT)
-    assert (watched.breaker.since_ms, watched.breaker.last_error) == (4_000, "no answer")
+    assert watched.breaker.state == BreakerState.OPEN
+    assert watched.breaker.cause == Cause.SILENT
+    assert watched.breaker.since_ms == 4_000
+    assert watched.breaker.last_error == "no answer"
     assert [opened for opened, _ in watched.turns] == [True]
 
 
@@ -81,7 +83,8 @@ def test_the_breaker_opens_when_nearly_all_answers_in_several_batches_are_errors
     watched.errors(transactions=100, until_ms=WINDOW_MS_MIN - 100)
     assert not watched.is_open
     watched.errors(since_ms=WINDOW_MS_MIN)
-    assert (watched.breaker.cause, watched.breaker.last_error) == (Cause.FAILING, "E_SERVICE_ERROR")
+    assert watched.breaker.cause == Cause.FAILING
+    assert watched.breaker.last_error == "E_SERVICE_ERROR"
 
 
 def test_three_failures_in_four_answers_do_not_open_the_breaker() -> None:
@@ -199,7 +202,8 @@ def test_a_silent_service_that_answers_not_serving_counts_as_failing() -> None:
     watched = Watched()
     watched.silence()
     watched.breaker.on_not_serving("t", "E_SERVICE_ERROR", 5_000)
-    assert (watched.is_open, watched.breaker.cause) == (True, Cause.FAILING)
+    assert watched.is_open is True
+    assert watched.breaker.cause == Cause.FAILING
 
 
 def test_a_new_transaction_serves_as_a_probe_only_if_no_pending_message_can() -> None:
@@ -309,7 +313,8 @@ def test_the_breaker_opens_at_four_failures_for_each_good_answer(errors: int, op
     for _ in range(2):
         watched.breaker.on_good_answer(10)
     watched.breaker.on_not_serving("last", "E_DISK", 10 + WINDOW_MS_MIN)
-    assert (watched.is_open, watched.breaker.last_error) == (opens, "E_DISK")
+    assert watched.is_open == opens
+    assert watched.breaker.last_error == "E_DISK"
     assert [why.split()[:3] for _, why in watched.turns] == [["8", "of", "10"]] * opens
 
 
@@ -317,14 +322,16 @@ def test_the_breaker_opens_at_four_failures_for_each_good_answer(errors: int, op
 def test_each_interval_begins_on_time_and_allows_the_same_number_of_probes(finishing) -> None:
     watched = Watched()
     watched.silence()
-    breaker, times = watched.breaker, (4_999, 5_000, 5_999, 6_000)
+    breaker = watched.breaker
+    times = (4_999, 5_000, 5_999, 6_000)
     sent = [sum(breaker.may_send(ms, finishing=finishing) for _ in range(9)) for ms in times]
     assert sent == [0, PROBES, 0, PROBES]
     quiet_ms = 6_000 + QUIET_PROBES * POLICY.probe_ms
     times = (quiet_ms - 1, quiet_ms, quiet_ms + 999, quiet_ms + 1_000)
     assert [sum(breaker.may_begin(ms) for _ in range(9)) for ms in times] == sent
     breaker.on_sign_of_life(20_000)
-    assert (breaker.since_ms, "16000" in watched.turns[-1][1].split()) == (20_000, True)
+    assert breaker.since_ms == 20_000
+    assert "16000" in watched.turns[-1][1].split()
 
 
 def test_a_reply_that_the_service_is_not_serving_ends_its_silence() -> None:
@@ -334,4 +341,5 @@ def test_a_reply_that_the_service_is_not_serving_ends_its_silence() -> None:
     watched.silence(since_ms=4_000)
     assert not watched.is_open
     watched.errors(since_ms=4_000, until_ms=4_000)
-    assert (watched.is_open, watched.breaker.cause) == (True, Cause.FAILING)
+    assert watched.is_open is True
+    assert watched.breaker.cause == Cause.FAILING

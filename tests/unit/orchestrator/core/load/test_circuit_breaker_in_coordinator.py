@@ -57,11 +57,9 @@ def test_an_open_breaker_sends_only_probes_and_refuses_new_transactions(
         for outcome in reversed(world.outcomes.values())
         if outcome.status is OutcomeStatus.REJECTED
     )
-    assert (refused.code, refused.service, refused.retry_after_ms) == (
-        "E_UNAVAILABLE",
-        "pay",
-        1_000,
-    )
+    assert refused.code == "E_UNAVAILABLE"
+    assert refused.service == "pay"
+    assert refused.retry_after_ms == 1_000
 
 
 def test_undecided_transactions_abort_at_their_deadline_if_the_service_stays_down() -> None:
@@ -116,7 +114,8 @@ def test_a_light_load_also_closes_the_breaker() -> None:
     """Once the last open transaction has ended, a few new ones are the probes."""
     world = Deployment()
     world.only = frozenset({Kind.PREPARE})
-    world.ill, world.answer_ill = {"pay"}, Status.NOT_SERVING
+    world.ill = {"pay"}
+    world.answer_ill = Status.NOT_SERVING
     world.run(6, "order")
     world.run(40)
     assert world.core.open_count == 0
@@ -179,10 +178,13 @@ def test_a_rollback_waits_for_a_service_that_is_silent_and_then_goes_first() -> 
 def test_a_paused_service_does_not_count_as_down() -> None:
     """A paused service gets no messages, so it cannot answer; its NotYet steps keep waiting."""
     world = Deployment()
-    world.ill, world.answer_ill = {"pay"}, Status.NOT_YET
+    world.ill = {"pay"}
+    world.answer_ill = Status.NOT_YET
     world.run(1, "order")
     world.pending.include(
-        world.core.pause(Pauses(1, [Pause("", "pay", "ann", "", 1)]), world.now_ms)
+        world.core.pause(
+            Pauses(1, [Pause(saga="", service="pay", who="ann", reason="", at_ms=1)]), world.now_ms
+        )
     )
     world.run(12)
     assert world.turned() == []

@@ -87,13 +87,12 @@ def test_a_refusal_caused_by_a_service_names_that_service() -> None:
     world.submit("order")
     world.turn()
     ((_, outcome),) = world.pending.outcomes
-    assert (outcome.status, outcome.code, outcome.service) == (
-        OutcomeStatus.REJECTED,
-        "E_OVERLOADED",
-        "pay",
-    )
+    assert outcome.status == OutcomeStatus.REJECTED
+    assert outcome.code == "E_OVERLOADED"
+    assert outcome.service == "pay"
     assert outcome.retry_after_ms > 0
-    assert (outcome.wait_ms > 0, world.core.full_ms) == (True, {})
+    assert outcome.wait_ms > 0
+    assert world.core.full_ms == {}
     # Once the backlog has stalled, submits no longer wait for their turn.
     world.core.submit([], world.now_ms + STALLED_MS)
     assert world.core.full_ms == {"order": outcome.retry_after_ms}
@@ -132,7 +131,7 @@ def test_messages_to_a_slow_service_do_not_count_as_lost() -> None:
             take(core.appended(stored, now_ms), now_ms)
 
     for number, now_ms in enumerate(range(0, 20_000, TURN_MS)):
-        submit = SubmitRequest(number, f"k{number}", "count", encode_plain({}), 0)
+        submit = SubmitRequest(number, f"k{number}", "count", encode_plain({}), duration_ms=0)
         take(core.submit([(ReplyTo("client", number), submit)], now_ms), now_ms)
         replies = [
             Reply(

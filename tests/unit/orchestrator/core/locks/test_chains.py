@@ -28,10 +28,12 @@ def restarts(bench: ChainBench) -> int:
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_chain_waits_for_its_first_transaction_and_is_logged_in_one_append(kind) -> None:
     bench = behind_an_undecided(COUNT, kind, **{f"t{n}": COUNT for n in range(200)})
-    assert (bench.appends, bench.outcomes) == ([], {})
+    assert bench.appends == []
+    assert bench.outcomes == {}
     bench.release()
     assert list(map(len, bench.appends)) == [201]
-    assert (bench.said("t199"), bench.state("left")) == ([201, None], {"a": 201})
+    assert bench.said("t199") == [201, None]
+    assert bench.state("left") == {"a": 201}
     assert bench.services["left"].calls == 201
 
 
@@ -55,7 +57,8 @@ def test_an_abort_changes_the_results_behind_it_without_a_restart(kind) -> None:
 def test_a_request_that_rested_on_an_aborted_write_is_sent_again(kind) -> None:
     bench = behind_an_undecided(COUNT, kind, second=[COUNT[0], "right: put copy {0}"])
     bench.cancel("first")
-    assert (bench.state("right"), restarts(bench)) == ({"copy": 1}, 1)
+    assert bench.state("right") == {"copy": 1}
+    assert restarts(bench) == 1
 
 
 @pytest.mark.parametrize(
@@ -81,7 +84,8 @@ def test_a_flows_own_abort_counts_only_on_final_results() -> None:
 def test_an_abort_with_writes_meets_no_condition() -> None:
     bench = behind_an_undecided(["left: put a 7", "right: need z"], second=["left: get a"])
     bench.release()
-    assert (bench.said("first"), bench.said("second")) == ("MISSING", [None])
+    assert bench.said("first") == "MISSING"
+    assert bench.said("second") == [None]
 
 
 def test_a_refused_reader_meets_the_conditions_behind_it_at_once() -> None:
@@ -91,7 +95,8 @@ def test_a_refused_reader_meets_the_conditions_behind_it_at_once() -> None:
 
 
 def test_a_vote_under_an_older_ticket_is_ignored() -> None:
-    bench, seen = ChainBench(), []
+    bench = ChainBench()
+    seen = []
     bench.loses = lambda reply: bool(seen.append(reply))
     bench.holds = lambda command: command.step == "s1" and command.kind is Kind.PREPARE
     bench.submit(first=COUNT, second=COUNT)
@@ -129,7 +134,8 @@ def test_a_provider_never_gets_a_request_that_rests_on_an_undecided_transaction(
     bench = behind_an_undecided(COUNT, second=["left: get a", "provider: book {0}"])
     bench.cancel("first")
     requests = [one.request for service, one in bench.sent if service == "provider" and one.request]
-    assert (len(requests), b"book None" in requests[0]) == (1, True)
+    assert len(requests) == 1
+    assert b"book None" in requests[0]
     bench.submit(third=["left: get a", "provider: book {0}"])
     assert next(one for _, one in bench.sent[::-1] if one.execution and one.request).caution
 
@@ -146,7 +152,8 @@ def test_a_transaction_leaves_the_chain_behind_a_slow_provider() -> None:
     second = ["left: add a 1; add b 1"]
     bench.submit(slow=["left: add a 1", "provider: book"], second=second, third=["left: add b 1"])
     bench.wait(100)
-    assert (bench.said("second"), bench.said("third")) == (None, [])
+    assert bench.said("second") is None
+    assert bench.said("third") == []
 
 
 def test_a_wounded_transaction_gives_way_if_its_conditions_lead_to_a_waiter() -> None:
@@ -154,7 +161,9 @@ def test_a_wounded_transaction_gives_way_if_its_conditions_lead_to_a_waiter() ->
         ["left: add a 1", "right: add b 1"], second=["left: add a 1", "right: add b 1; get b"]
     )
     bench.release()
-    assert (bench.said("first"), bench.said("second"), restarts(bench)) == ([], [2], 1)
+    assert bench.said("first") == []
+    assert bench.said("second") == [2]
+    assert restarts(bench) == 1
 
 
 def test_a_flow_that_raises_on_half_a_transaction_runs_again_without_an_error() -> None:
@@ -163,7 +172,8 @@ def test_a_flow_that_raises_on_half_a_transaction_runs_again_without_an_error() 
         second=["left: get a", "right: get a", "raise unless equal"],
     )
     bench.release()
-    assert (bench.said("second"), bench.events) == ([1, 1], ["ran_again"])
+    assert bench.said("second") == [1, 1]
+    assert bench.events == ["ran_again"]
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -172,7 +182,8 @@ def test_a_transaction_whose_handler_keeps_raising_lets_others_use_its_keys(kind
     bench.submit(kind, broken=[COUNT[0], "right: del absent"])
     bench.submit(kind, fine=COUNT)
     bench.wait(100)
-    assert (bench.said("broken"), bench.said("fine")) == (None, [1, None])
+    assert bench.said("broken") is None
+    assert bench.said("fine") == [1, None]
     bench.submit(fix=["right: put absent 1"])
     bench.wait(3_000)
     assert bench.said("broken") == [2]
@@ -185,7 +196,8 @@ def test_giving_way_does_not_reset_the_attempts_or_hide_the_error() -> None:
         bench.submit(**{f"fine{number}": COUNT})
         bench.wait(1_000)
     outcome = bench.outcomes["broken"]
-    assert (outcome.code, outcome.step) == ("E_SERVICE_UNAVAILABLE", "s1")
+    assert outcome.code == "E_SERVICE_UNAVAILABLE"
+    assert outcome.step == "s1"
     assert "KeyError" in outcome.message
     assert outcome.attempts > 10
 
@@ -194,7 +206,8 @@ def test_a_saga_that_waits_on_not_yet_lets_others_use_its_keys() -> None:
     bench = ChainBench(saga_of("job", "left", "provider", is_parallel=True))
     bench.submit("job", waiting=[COUNT[0], "provider: busy"])
     bench.submit("job", fine=[COUNT[0], "provider: print"])
-    assert (bench.said("waiting"), bench.said("fine")) == (None, [1])
+    assert bench.said("waiting") is None
+    assert bench.said("fine") == [1]
 
 
 def test_a_transaction_whose_service_is_silent_lets_others_use_its_keys() -> None:
@@ -211,14 +224,16 @@ def test_a_transaction_never_gives_way_after_it_has_called_a_provider() -> None:
     bench.submit("booking", first=[COUNT[0], "provider: busy"])
     bench.submit(second=COUNT)
     bench.wait(1_000)
-    assert (bench.said("second"), restarts(bench)) == (None, 0)
+    assert bench.said("second") is None
+    assert restarts(bench) == 0
 
 
 def test_a_chain_continues_at_once_behind_a_flow_that_has_called_a_quick_provider() -> None:
     bench = ChainBench()
     bench.submit(first=["left: add a 1", "provider: book"], second=[COUNT[0]])
     # The first flow of its kind restarts, so that its votes are stored before the call.
-    assert (bench.said("second"), restarts(bench)) == ([2], 1)
+    assert bench.said("second") == [2]
+    assert restarts(bench) == 1
 
 
 def test_a_transaction_leaves_the_chain_soon_after_the_one_ahead_calls_a_provider() -> None:
@@ -228,7 +243,8 @@ def test_a_transaction_leaves_the_chain_soon_after_the_one_ahead_calls_a_provide
     bench.submit(slow=slow, second=["left: add a 1; add b 1"], third=["left: add b 1"])
     bench.release()
     bench.wait(100)
-    assert (bench.said("second"), bench.said("third")) == (None, [])
+    assert bench.said("second") is None
+    assert bench.said("third") == []
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -245,7 +261,8 @@ def test_a_prepare_says_whether_its_request_may_be_outdated_and_how_often_it_res
 
 
 def test_a_decision_relies_only_on_decisions_that_are_not_durable_yet() -> None:
-    bench, count = ChainBench(), [COUNT[0]]
+    bench = ChainBench()
+    count = [COUNT[0]]
     bench.holds = lambda command: command.kind is Kind.COMMIT
     bench.submit(first=count, second=count)
     bench.submit(third=count)
@@ -257,7 +274,8 @@ def test_a_builder_that_fails_on_the_changed_result_aborts_its_saga() -> None:
     second = ["left: get a", "right: put copy {0:d}"]
     bench = behind_an_undecided(COUNT, "saga", second=second)
     bench.cancel("first")
-    assert (bench.said("second"), bench.state("right")) == ("E_BUILDER_FAILED", {})
+    assert bench.said("second") == "E_BUILDER_FAILED"
+    assert bench.state("right") == {}
 
 
 @pytest.mark.parametrize(("answer_ms", "expected"), [(0, 1), (2_000, 0)])

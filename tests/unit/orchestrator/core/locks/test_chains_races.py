@@ -56,7 +56,8 @@ def test_a_new_refusal_counts_although_a_later_step_at_the_service_has_voted(kin
     bench = bench_with_pending("put a 1", saga_of("saga", "left", "left"))
     bench.submit(kind, second=["left: need a", "left: put b 1"])
     bench.cancel("first")
-    assert (bench.said("second"), bench.state("left")) == ("MISSING", {})
+    assert bench.said("second") == "MISSING"
+    assert bench.state("left") == {}
 
 
 def test_a_step_whose_refusal_became_a_yes_does_not_time_out_later() -> None:
@@ -74,7 +75,8 @@ def test_a_step_whose_refusal_became_a_yes_does_not_time_out_later() -> None:
     bench.run(bench.core.cancel(ReplyTo("first", 0), "first", "", bench.now_ms))
     bench.wait(300)
     bench.release()
-    assert (bench.outcomes["second"].code, bench.state("right")) == ("", {"b": 1})
+    assert bench.outcomes["second"].code == ""
+    assert bench.state("right") == {"b": 1}
 
 
 def test_a_refusal_that_only_a_replay_has_seen_does_not_time_out_during_the_commit() -> None:
@@ -93,10 +95,12 @@ def test_a_refusal_that_only_a_replay_has_seen_does_not_time_out_during_the_comm
     bench.loses = lambda reply: reply.step == "void"
     bench.run(bench.core.cancel(ReplyTo("first", 0), "first", "", bench.now_ms))
     bench.release()
-    bench.loses, bench.is_log_slow = lambda _: False, True
+    bench.loses = lambda _: False
+    bench.is_log_slow = True
     bench.wait(4_000)
     bench.let_log_catch_up()
-    assert (bench.state("left"), bench.state("right")) == ({"b": 1}, {"MISSING": 1})
+    assert bench.state("left") == {"b": 1}
+    assert bench.state("right") == {"MISSING": 1}
 
 
 def test_a_flow_never_sends_a_held_back_step_that_it_no_longer_asks_for() -> None:
@@ -110,7 +114,8 @@ def test_a_flow_never_sends_a_held_back_step_that_it_no_longer_asks_for() -> Non
     bench.submit("other", second=[])
     bench.cancel("first")
     bench.wait(10_000)
-    assert (bench.outcomes["second"].code, bench.state("right")) == ("", {"unpaid": 1})
+    assert bench.outcomes["second"].code == ""
+    assert bench.state("right") == {"unpaid": 1}
 
 
 def test_the_deploy_check_accepts_a_saga_that_was_stopped_before_its_replay() -> None:
@@ -135,13 +140,16 @@ def test_a_step_that_was_out_of_turn_is_not_sent_again_after_its_vote() -> None:
     async def run(tx: Tx, _program: Program) -> None:
         await tx.gather(*(tx.step("left.run", Script(lines=[f"put {n} 1"]), name=n) for n in "ab"))
 
-    bench, replies = ChainBench(flow_of(run)), {}
+    bench = ChainBench(flow_of(run))
+    replies = {}
     bench.holds = lambda command: command.step == "a"
     bench.loses = lambda reply: replies.setdefault((reply.step, reply.status), reply)
     bench.submit("other", second=[])
     bench.release()
     bench.wait(1_000)
-    bench.loses, bench.is_log_slow, bench.sent = lambda _: False, True, []
+    bench.loses = lambda _: False
+    bench.is_log_slow = True
+    bench.sent = []
     for late in (("b", Status.WORKING), ("b", Status.YES), ("a", Status.YES)):
         bench.run(bench.core.receive([replies[late]], bench.now_ms))
     assert bench.sent == []
@@ -161,7 +169,8 @@ def test_another_step_of_the_same_name_does_not_inherit_a_timeout(service, timeo
     bench.run(bench.core.cancel(ReplyTo("first", 0), "first", "", bench.now_ms))
     bench.wait(3_000)
     bench.release()
-    assert (bench.outcomes["second"].code, bench.state(service)) == ("", {"y": 1})
+    assert bench.outcomes["second"].code == ""
+    assert bench.state(service) == {"y": 1}
 
 
 def test_the_abort_of_a_flow_that_has_given_way_stores_no_uncommitted_value() -> None:

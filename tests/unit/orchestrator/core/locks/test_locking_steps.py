@@ -107,7 +107,8 @@ def test_waiting_for_a_lock_uses_neither_attempts_nor_the_retry_budget() -> None
     for _ in range(20):
         assert sent(wait(bench, prepare)) == []
         reminded = bench.tick(1_000)
-        assert (sent(reminded), reminded.log_events) == ([("a", "PREPARE", 1)], [])
+        assert sent(reminded) == [("a", "PREPARE", 1)]
+        assert reminded.log_events == []
     assert codes(bench.reply(prepare, Status.YES)) == [("Decided", "")]
     assert bench.core.executions.waits == {"A": 1}
     assert bench.core.service_limits.services["A"].answer_ms == 0
@@ -141,7 +142,8 @@ def test_a_wounded_waiter_restarts_without_waiting_for_its_rollbacks() -> None:
         *(("a", "ROLLBACK", FIRST), ("a", "PREPARE", FIRST + 1)),
         *(("b", "ROLLBACK", FIRST), ("b", "PREPARE", FIRST + 1)),
     ]
-    assert (restarted.records, restarted.urgent) == ([], {"A", "B"})
+    assert restarted.records == []
+    assert restarted.urgent == {"A", "B"}
     a, b = prepares(restarted)
     assert codes(bench.reply(b, Status.YES)) == []
     assert bench.reply(a, Status.YES).records[0].execution == FIRST + 1
@@ -150,12 +152,14 @@ def test_a_wounded_waiter_restarts_without_waiting_for_its_rollbacks() -> None:
 
 def test_a_transaction_that_keeps_restarting_becomes_strict() -> None:
     bench = bench_of(saga(step("a")))
-    (a,), cautions = commands(bench.begun()), []
+    (a,) = commands(bench.begun())
+    cautions = []
     for _ in range(RESTARTS_BEFORE_STRICT):
         cautions.append(a.caution)
         wait(bench, a)
         (a,) = prepares(wound(bench, a))
-    assert (set(cautions), a.caution) == ({Caution.NONE}, Caution.STRICT)
+    assert set(cautions) == {Caution.NONE}
+    assert a.caution == Caution.STRICT
 
 
 def test_a_wound_takes_effect_only_when_the_transaction_waits() -> None:
@@ -186,8 +190,10 @@ def test_votes_waits_and_wounds_of_an_earlier_execution_are_ignored() -> None:
 
 
 def test_a_reply_of_an_earlier_execution_does_not_settle_a_command() -> None:
-    prepare = Command(HOLDER, "a", Kind.PREPARE, 1, 1, "a", execution=FIRST + 1)
-    vote = Reply(HOLDER, "a", Kind.PREPARE, 1, Status.YES, execution=FIRST)
+    prepare = Command(
+        HOLDER, "a", Kind.PREPARE, attempt=1, epoch=1, operation="a", execution=FIRST + 1
+    )
+    vote = Reply(HOLDER, "a", Kind.PREPARE, attempt=1, status=Status.YES, execution=FIRST)
     assert not ServiceChannel.settles(vote, prepare)
     assert ServiceChannel.settles(replace(vote, execution=FIRST + 1), prepare)
 
@@ -225,7 +231,8 @@ def test_reversed_rollbacks_keep_their_order_but_locks_are_released_at_once() ->
     (a,) = commands(bench.reply(c, Status.YES))
     (d,) = commands(bench.reply(a, Status.YES))
     undo_a, undo_d = commands(bench.stored(bench.reply(d, Status.NO, "FULL")))
-    assert (undo_a.step, undo_d.step) == ("a", "d")
+    assert undo_a.step == "a"
+    assert undo_d.step == "d"
     assert sent(bench.reply(undo_a, Status.ACK)) == []
     assert sent(bench.reply(undo_d, Status.ACK)) == [("c", "ROLLBACK", 1)]
 
@@ -244,7 +251,9 @@ def test_locks_from_before_a_crash_stay_unless_their_transaction_waits() -> None
 @pytest.mark.parametrize("stored", [{"version": 7}, {"predates_loss": True}])
 def test_a_parked_transaction_gives_up_its_locks(stored: dict[str, Any]) -> None:
     bench = bench_of(adopted=[stored_transaction(**stored)], external={("B", "b")})
-    row = Command(stored_transaction().begun.transaction, "a", Kind.PREPARE, 1, 2, "a")
+    row = Command(
+        stored_transaction().begun.transaction, "a", Kind.PREPARE, attempt=1, epoch=2, operation="a"
+    )
     assert told(bench, replace(row, execution=FIRST)) == [("ROLLBACK", FIRST)]
 
 
@@ -270,13 +279,14 @@ def test_a_lock_row_of_an_ended_transaction_follows_the_decided_execution(
 ) -> None:
     stored = stored_transaction(1, decision, ended=True)
     stored = replace(stored, decided=replace(stored.decided, **fields))
-    asked = Inquiry(stored.begun.transaction, "a", 1, FIRST)
+    asked = Inquiry(stored.begun.transaction, "a", epoch=1, execution=FIRST)
     command = bench_of().core.answer_loaded(asked, stored, 0)
     assert (command.kind.name, command.execution) == expected
 
 
 def test_for_a_purged_transaction_only_lock_rows_are_rolled_back() -> None:
-    core, asked = bench_of().core, Inquiry(stored_transaction().begun.transaction, "a", 1, FIRST)
+    core = bench_of().core
+    asked = Inquiry(stored_transaction().begun.transaction, "a", epoch=1, execution=FIRST)
     assert core.answer_loaded(asked, None, 901).kind is Kind.ROLLBACK
     assert core.answer_loaded(asked, None, 900) is None
     assert core.answer_loaded(replace(asked, execution=0), None, 901) is None
@@ -286,7 +296,8 @@ def test_a_deadline_error_names_the_locked_key_and_its_holder() -> None:
     bench = bench_of(saga(step("c"), step("a"), deadline_ms=500))
     wait(bench, commands(bench.begun())[1])
     (decided,) = bench.tick(500).records
-    assert (decided.code, decided.step) == ("E_TIMEOUT", "a")
+    assert decided.code == "E_TIMEOUT"
+    assert decided.step == "a"
     assert decided.message.endswith(f"key 'account/7' is locked by transaction {HOLDER}")
 
 
@@ -298,12 +309,10 @@ def test_locks_are_held_for_a_minute_at_most() -> None:
     wound(bench, a)
     assert bench.tick(LOCK_MS_MAX - 20).records == []
     (decided,) = bench.tick(20).records
-    assert (decided.code, decided.message) == (
-        "E_TIMEOUT",
-        (
-            f"transaction {a.transaction} held locks at A, such as key 'account/1' of step 'a', "
-            "for 60000 ms while step 'c' waited for C"
-        ),
+    assert decided.code == "E_TIMEOUT"
+    assert decided.message == (
+        f"transaction {a.transaction} held locks at A, such as key 'account/1' of step 'a', "
+        "for 60000 ms while step 'c' waited for C"
     )
 
 
@@ -311,7 +320,9 @@ def test_the_lock_time_limit_also_applies_to_locks_from_before_a_crash() -> None
     stored = stored_transaction()
     stored = replace(stored, begun=replace(stored.begun, deadline_ms=10**7, duration_ms=10**7))
     bench = bench_of(saga(step("c"), step("a", "c")), [stored])
-    bench.core.wound([Inquiry(stored.begun.transaction, "a", 2, FIRST)], bench.now_ms)
+    bench.core.wound(
+        [Inquiry(stored.begun.transaction, "a", epoch=2, execution=FIRST)], bench.now_ms
+    )
     assert codes(bench.tick(LOCK_MS_MAX)) == [("Decided", "E_TIMEOUT")]
 
 
@@ -319,7 +330,7 @@ def test_the_lock_time_limit_also_applies_to_locks_from_before_a_crash() -> None
 def test_a_commit_that_is_queued_after_a_restart_keeps_its_locks(version: int) -> None:
     stored = [stored_transaction(n, Decision.COMMIT, version=version) for n in range(200)]
     bench = bench_of(adopted=stored)
-    asked = Inquiry(stored[-1].begun.transaction, "a", 2, FIRST, wound=True)
+    asked = Inquiry(stored[-1].begun.transaction, "a", epoch=2, execution=FIRST, wound=True)
     bench.core.wound([asked], bench.now_ms)
     assert bench.core.inquire([asked]) == ([], [])
     assert ("Decided", "E_TIMEOUT") not in codes(bench.tick(LOCK_MS_MAX))
@@ -328,6 +339,7 @@ def test_a_commit_that_is_queued_after_a_restart_keeps_its_locks(version: int) -
 def test_a_suspect_that_waits_for_its_trial_gives_up_its_locks() -> None:
     stored = stored_transaction(recoveries=5)
     (command,), _ = bench_of(adopted=[stored]).core.inquire(
-        [Inquiry(stored.begun.transaction, "a", 2, FIRST)]
+        [Inquiry(stored.begun.transaction, "a", epoch=2, execution=FIRST)]
     )
-    assert (command.kind, command.execution) == (Kind.ROLLBACK, FIRST)
+    assert command.kind == Kind.ROLLBACK
+    assert command.execution == FIRST

@@ -42,7 +42,8 @@ def test_the_log_keeps_the_votes_until_the_services_have_acknowledged():
     assert [bench.stores[name].lock_rows() for name in ("left", "right")] == [[], []]
     assert [txn for txn, _ in bench.log.tables.vote_rows()] == [bench.ids["order"]]
     bench.release()
-    assert (bench.said("order"), len(bench.log.tables.vote_rows())) == ([], 1)
+    assert bench.said("order") == []
+    assert len(bench.log.tables.vote_rows()) == 1
     bench.wait(300)
     assert bench.log.tables.vote_rows() == []
 
@@ -56,7 +57,8 @@ def test_a_restarted_service_redoes_each_commit_once_and_in_order():
     assert bench.state("left") == {"a": 12, "q": 3}
     bench.restart("left")
     bench.release()
-    assert (bench.state("left"), bench.said("second")) == ({"a": 12, "q": 3}, [])
+    assert bench.state("left") == {"a": 12, "q": 3}
+    assert bench.said("second") == []
 
 
 def test_a_redo_ends_the_hold_that_its_votes_have_resumed():
@@ -64,7 +66,8 @@ def test_a_redo_ends_the_hold_that_its_votes_have_resumed():
     bench.holds = lambda command: command.kind is Kind.COMMIT
     bench.submit(order=[ORDER[0], "provider: pay", ORDER[1]])
     bench.restart("left")
-    assert (bench.state("left"), bench.stores["left"].lock_rows()) == ({"a": 1, "q": 4}, [])
+    assert bench.state("left") == {"a": 1, "q": 4}
+    assert bench.stores["left"].lock_rows() == []
 
 
 @pytest.mark.parametrize("last", ["right: get z", "right: need z"], ids=["commit", "refusal"])
@@ -106,7 +109,8 @@ def test_votes_are_stored_before_a_provider_is_called():
 def test_votes_that_are_too_large_for_the_log_are_stored(size):
     bench = stocked()
     bench.submit(order=[f"left: fill a {size}", f"right: fill b {size}"])
-    assert (bench.said("order"), bench.appends[-1][0].votes) == ([], ())
+    assert bench.said("order") == []
+    assert bench.appends[-1][0].votes == ()
 
 
 def test_a_flow_that_fails_on_carried_votes_first_runs_again_on_stored_ones():
@@ -117,7 +121,8 @@ def test_a_flow_that_fails_on_carried_votes_first_runs_again_on_stored_ones():
     bench.holds = lambda _: False
     bench.submit(other=["left: put a 7", "right: put b 7"])
     bench.release()
-    assert (bench.said("order"), bench.events.count("flow_failed")) == ([7, 7], 0)
+    assert bench.said("order") == [7, 7]
+    assert bench.events.count("flow_failed") == 0
 
 
 def test_carried_votes_survive_a_batch_that_is_repeated_on_a_full_disk():
@@ -147,7 +152,8 @@ def test_an_order_waits_for_one_append(kind):
     bench = early(saga_of("saga", "left", "right"))
     appends = bench.append_count
     bench.submit(kind, order=ORDER)
-    assert (bench.said("order"), bench.append_count - appends) == ([], 1)
+    assert bench.said("order") == []
+    assert bench.append_count - appends == 1
 
 
 def test_nothing_is_stored_before_begun():
@@ -155,7 +161,8 @@ def test_nothing_is_stored_before_begun():
     bench.on_command = lambda command: assert_begun_unless_carried(bench, command)
     bench.submit(flow=[ORDER[0], "provider: pay"])
     bench.submit("mixed", other=[ORDER[0], "provider: pay"])
-    assert (bench.said("flow"), bench.said("other")) == ([], [])
+    assert bench.said("flow") == []
+    assert bench.said("other") == []
 
 
 def assert_begun_unless_carried(bench, command):
@@ -167,7 +174,8 @@ def with_fallbacks(attempts: int) -> Flow:
     """Return a flow that gives its stock steps 100 ms each, and pays whether or not they work."""
 
     async def run(tx: Tx, _: Program) -> None:
-        script, timeout = Script(lines=["add a 1"]), timedelta(milliseconds=100)
+        script = Script(lines=["add a 1"])
+        timeout = timedelta(milliseconds=100)
         for number in range(attempts):
             with suppress(StepError):
                 await tx.step("left.run", script, name=f"s{number}", timeout=timeout)
@@ -182,7 +190,8 @@ def test_a_step_does_not_time_out_while_it_waits_for_begun():
     bench.submit("fallbacks", order=[])
     bench.wait(500)
     bench.let_log_catch_up()
-    assert (bench.said("order"), bench.state("left")) == ([], {"a": 1, "q": 5})
+    assert bench.said("order") == []
+    assert bench.state("left") == {"a": 1, "q": 5}
 
 
 def test_a_step_that_has_failed_once_does_not_time_out_while_it_waits_for_begun(monkeypatch):
@@ -198,7 +207,8 @@ def test_a_step_that_has_failed_once_does_not_time_out_while_it_waits_for_begun(
             raise errors.pop()
         return Seen(values=[]) if request.lines == ["fail"] else real(_state, request)
 
-    errors, real = [OSError("once")], scripted_services.run_script
+    errors = [OSError("once")]
+    real = scripted_services.run_script
     monkeypatch.setattr(scripted_services, "run_script", run_script)
     bench = early(Flow(name="both", input=Program, run=run, services=[Left(), Right()]))
     bench.is_log_slow = True
@@ -208,27 +218,32 @@ def test_a_step_that_has_failed_once_does_not_time_out_while_it_waits_for_begun(
     bench.let_log_catch_up()
     bench.wait(1_200)
     bench.release()
-    assert (errors, bench.said("order")) == ([], [])
+    assert errors == []
+    assert bench.said("order") == []
 
 
 def test_a_cancel_does_not_wait_for_begun():
     bench = early()
-    bench.is_log_slow, bench.holds = True, lambda _: True
+    bench.is_log_slow = True
+    bench.holds = lambda _: True
     bench.submit(order=ORDER)
     bench.run(bench.core.cancel(ReplyTo("cancel", 0), "order", "", bench.now_ms))
     bench.release()
     bench.let_log_catch_up()
-    assert (bench.said("cancel"), bench.said("order")) == ("E_CANCELLED", "E_CANCELLED")
+    assert bench.said("cancel") == "E_CANCELLED"
+    assert bench.said("order") == "E_CANCELLED"
 
 
 def test_a_stage_that_is_proposed_before_begun_is_stored_is_proposed_once():
     bench = early(with_fallbacks(RESTARTS_BEFORE_STRICT))
-    bench.is_log_slow, bench.holds = True, lambda command: command.execution > 0
+    bench.is_log_slow = True
+    bench.holds = lambda command: command.execution > 0
     bench.submit("fallbacks", order=[])
     bench.wait(2_000)
     assert [type(record) for record in bench.unappended] == [Begun, Staged]
     bench.let_log_catch_up()
-    assert (bench.said("order"), bench.state("left")) == ([], {"q": 5})
+    assert bench.said("order") == []
+    assert bench.state("left") == {"q": 5}
 
 
 def test_a_repeated_key_gets_the_first_outcome_and_changes_nothing():

@@ -17,5 +17,6 @@ def test_only_an_operator_retries_a_step_whose_key_is_aborted(code, is_retried):
     caller = bench.submit()
     bench.reply(bench.sent[-1], Status.NO, code=code)
     bench.tick(600_000)
-    assert (bench.said(caller), bench.marks()) == (("COMMITTED", ""), [("mail", code)])
+    assert bench.said(caller) == ("COMMITTED", "")
+    assert bench.marks() == [("mail", code)]
     assert (len(bench.steps(Kind.PERFORM)) > 1) == is_retried

@@ -18,6 +18,12 @@ def test_a_pause_during_an_attempt_is_no_sign_of_trouble(paused, marks):
     bench = FlowBench(function)
     bench.silent = {"take"}
     bench.submit(origin=Tick("nightly", bench.now_ms + 1))
-    bench.run(bench.core.pause(Pauses(1, [Pause("", paused, "operator", "", 0)]), bench.now_ms))
+    bench.run(
+        bench.core.pause(
+            Pauses(1, [Pause(saga="", service=paused, who="operator", reason="", at_ms=0)]),
+            bench.now_ms,
+        )
+    )
     bench.tick(31_000)
-    assert (bench.stored().decided, bench.marks()) == (None, marks)
+    assert bench.stored().decided is None
+    assert bench.marks() == marks

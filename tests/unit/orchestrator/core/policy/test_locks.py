@@ -29,7 +29,8 @@ class DroppingBench(FlowBench):
             await take(tx, inserted.n, name="charge")
             await tx.step("wallet.add", number, name="update", timeout=timeout)
 
-        self.code, self.updates_ms = code, []
+        self.code = code
+        self.updates_ms = []
         super().__init__(flow_of(checkout, services=[Books(), stock]))
         self.began_ms = self.now_ms
 

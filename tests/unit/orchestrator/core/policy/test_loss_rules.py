@@ -104,7 +104,8 @@ def test_a_retry_commits_only_together_with_all_served_steps(served, commits) ->
 def test_a_misspelt_step_is_not_rolled_back(served) -> None:
     bench = restored(with_fallback, "card")
     bench.act(ActKind.RETRY, served=served)
-    assert (bench.steps(Kind.ROLLBACK), bench.marks()) == ([], PARKED)
+    assert bench.steps(Kind.ROLLBACK) == []
+    assert bench.marks() == PARKED
     assert repr(served[0]) in bench.stored().parked[0].message
 
 
@@ -126,7 +127,8 @@ def test_parked_work_that_is_served_is_cancelled_only_after_a_correction() -> No
     bench.restart()
     bench.cancel()
     assert bench.said(bench.act(ActKind.CANCEL)) == ("REJECTED", "E_TOO_LATE")
-    assert (bench.steps(Kind.ROLLBACK), bench.marks()) == ([], PARKED)
+    assert bench.steps(Kind.ROLLBACK) == []
+    assert bench.marks() == PARKED
     bench.act(ActKind.RETRY, served=())
     bench.cancel()
     assert bench.stored().decided.code == "E_CANCELLED"
@@ -152,7 +154,8 @@ def test_a_served_sleeper_is_parked_if_it_wakes_after_its_keys_have_expired() ->
     bench.act(ActKind.RETRY, served=("pay",))
     bench.wait(DAY_MS)
     bench.signal()
-    assert (bench.sent, bench.marks()) == ([], PARKED)
+    assert bench.sent == []
+    assert bench.marks() == PARKED
 
 
 @pytest.mark.parametrize("served", [(), ("pay",)])
@@ -160,12 +163,15 @@ def test_a_finding_says_nothing_about_a_later_loss(served) -> None:
     bench = restored(approved_later)
     bench.act(ActKind.RETRY, served=served)
     lose_commits(bench).signal()
-    assert (bench.sent, bench.marks()) == ([], PARKED)
+    assert bench.sent == []
+    assert bench.marks() == PARKED
 
 
 def test_closing_ends_the_doubt_of_only_the_loss_that_the_operator_has_seen() -> None:
     bench = restored(approved_later)
-    closing = Act("", ActKind.CLOSE_LOSS, "ann", "", 1, loss_ms=bench.now_ms)
+    closing = Act(
+        transaction="", kind=ActKind.CLOSE_LOSS, who="ann", reason="", at_ms=1, loss_ms=bench.now_ms
+    )
     assert [bench.log.pause(closing, bench.now_ms) for _ in range(2)] == [True, False]
     assert not bench.log.last_loss().is_in_doubt(bench.stored().begun)
     assert not lose_commits(bench).log.pause(closing, bench.now_ms)
@@ -191,7 +197,8 @@ def test_an_upgrade_does_not_revive_an_old_loss(monkeypatch, is_delayed, is_upgr
         at = tx.now + timedelta(days=1) if is_delayed else None
         tx.start("order", Number(n=number.n + 1), key="k" * (number.n + 1), at=at)
 
-    bench, parked = of_release_0_3(renewal, monkeypatch), []
+    bench = of_release_0_3(renewal, monkeypatch)
+    parked = []
     if not is_upgrade:
         bench.restart()
     lose_commits(bench, days).silent = {"start"}
@@ -213,7 +220,7 @@ def test_an_upgrade_does_not_revive_an_old_loss(monkeypatch, is_delayed, is_upgr
 def test_a_sleeper_that_was_confirmed_long_before_the_upgrade_can_be_cancelled(monkeypatch) -> None:
     bench = lose_commits(of_release_0_3(approved_later, monkeypatch), 8)
     assert bench.said(bench.cancel()) == ("REJECTED", "E_UNAVAILABLE")
-    bench.run(Effects(records=[Act(bench.id(), ActKind.RETRY, "ann", "", 1)]))
+    bench.run(Effects(records=[Act(bench.id(), ActKind.RETRY, "ann", reason="", at_ms=1)]))
     assert bench.said(bench.cancel()) == ("ABORTED", "E_CANCELLED")
 
 

@@ -33,12 +33,18 @@ class EmptyLog:
 
 def owner_of_partition_7(log: EmptyLog) -> Shard:
     shard = Shard.__new__(Shard)
-    shard._state, shard._log = "serving", log
+    shard._state = "serving"
+    shard._log = log
     shard._core = Coordinator({}, open_max=1)
     shard._core.take_partitions({7: 1}, [], 1_000)
-    shard._unknown, shard._exempt = UnknownTransactions(), []
-    shard._stamp, shard._history, shard._process, shard._settings = 0, "", Process(), Settings()
-    shard._now_ms, shard._check_owner = lambda: 1_000, lambda _partition: None
+    shard._unknown = UnknownTransactions()
+    shard._exempt = []
+    shard._stamp = 0
+    shard._history = ""
+    shard._process = Process()
+    shard._settings = Settings()
+    shard._now_ms = lambda: 1_000
+    shard._check_owner = lambda _partition: None
     return shard
 
 
@@ -60,7 +66,8 @@ async def test_a_transaction_unknown_to_the_log_is_never_rolled_back(
     monkeypatch.setattr(
         shard_module, "log_event", lambda event, **fields: alarms.append({"event": event} | fields)
     )
-    log, unknown_id = EmptyLog(), make_id(5, 7, 1, 1)
+    log = EmptyLog()
+    unknown_id = make_id(5, 7, 1, 1)
     shard = owner_of_partition_7(log)
     inquiry = msgspec.msgpack.encode([Inquiry(unknown_id, "pay", 1)])
     for now_ms in (1_000, 1_000, 1_000 + ALARM_AFTER_MS - 1, 1_000 + ALARM_AFTER_MS):
@@ -73,11 +80,9 @@ async def test_a_transaction_unknown_to_the_log_is_never_rolled_back(
         assert msgspec.msgpack.decode(answer, type=CommandBatch).commands == []
         assert log.asked == [unknown_id]
     (alarm,) = alarms
-    assert (alarm["event"], alarm["level"], alarm["transaction"]) == (
-        "unknown_to_log",
-        "CRITICAL",
-        unknown_id,
-    )
+    assert alarm["event"] == "unknown_to_log"
+    assert alarm["level"] == "CRITICAL"
+    assert alarm["transaction"] == unknown_id
     occurred("inquiry_about_unknown_id")
 
 

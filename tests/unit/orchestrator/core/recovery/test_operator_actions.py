@@ -130,7 +130,7 @@ def test_a_transaction_with_a_resolved_step_waits_for_its_other_steps() -> None:
 def test_a_resolution_survives_a_restart() -> None:
     before = stored_transaction(1, Decision.ABORT)
     txn = before.begun.transaction
-    resolved = Resolved(txn, "a", Decision.ABORT, "ann", "why", 0)
+    resolved = Resolved(txn, "a", Decision.ABORT, "ann", "why", at_ms=0)
     bench = CoreBench(
         saga(step("a", finish_retry=IMPATIENT), step("b")),
         [stored_transaction(1, Decision.ABORT, resolved=[resolved])],
@@ -145,7 +145,7 @@ def test_a_resolution_survives_a_restart() -> None:
 
 def test_an_ended_transaction_is_recovered_until_the_ledger_confirms_its_resolution() -> None:
     resolved = Resolved(
-        stored_transaction(1).begun.transaction, "a", Decision.COMMIT, "ann", "why", 0
+        stored_transaction(1).begun.transaction, "a", Decision.COMMIT, "ann", "why", at_ms=0
     )
     bench = CoreBench(
         saga(step("a"), step("n", after_commit=True)),
@@ -287,7 +287,8 @@ def test_a_reversed_rollback_does_not_wait_for_a_resolved_step() -> None:
 
 def pause(*paused: tuple[str, str], version: int = 1) -> Pauses:
     return Pauses(
-        version, [Pause(saga_name, service, "ann", "repairs", 0) for saga_name, service in paused]
+        version,
+        [Pause(saga_name, service, "ann", "repairs", at_ms=0) for saga_name, service in paused],
     )
 
 
@@ -334,7 +335,8 @@ def test_a_paused_service_gets_commits_and_rollbacks_only() -> None:
     assert sent(bench.tick(1_000)) == []
     bench.core.pause(Pauses(2, []), bench.now_ms)
     (second,) = commands(bench.tick(1_000))
-    assert (second.step, second.attempt) == ("b", 1)
+    assert second.step == "b"
+    assert second.attempt == 1
     bench.core.pause(pause(("", "B"), ("", "N"), version=3), bench.now_ms)
     decided = bench.reply(second, Status.YES)
     assert sorted(sent(bench.stored(decided))) == [("a", "COMMIT", 1), ("b", "COMMIT", 1)]
@@ -383,7 +385,8 @@ def test_an_ended_transaction_that_waits_for_a_ledger_does_not_count_as_open() -
     held = [stored_transaction(n, Decision.ABORT, ended=True) for n in range(1, 11)]
     held = [
         msgspec.structs.replace(
-            one, resolved=[Resolved(one.begun.transaction, "a", Decision.ABORT, "ann", "why", 0)]
+            one,
+            resolved=[Resolved(one.begun.transaction, "a", Decision.ABORT, "ann", "why", at_ms=0)],
         )
         for one in held
     ]
@@ -404,7 +407,8 @@ def test_a_perform_is_not_sent_without_the_results_it_reads() -> None:
     bench.reply(commit, Status.ACK)
     bench.stored(bench.reply(perform, Status.NO, "E_NO"))
     resolved = bench.stored(act(bench, ActKind.RESOLVE, commit.transaction, "n"))
-    assert (sent(resolved), codes(resolved)) == ([], [("Parked", "E_SERVICE_UNAVAILABLE")])
+    assert sent(resolved) == []
+    assert codes(resolved) == [("Parked", "E_SERVICE_UNAVAILABLE")]
 
 
 @pytest.mark.parametrize(
@@ -426,8 +430,10 @@ def test_an_action_that_does_not_apply_to_a_transaction_is_refused(
 
 def test_equal_requests_of_two_operators_are_both_answered() -> None:
     bench, txn = parked("a")
-    first, second = act(bench, ActKind.RETRY, txn), act(bench, ActKind.RETRY, txn)
-    assert (len(first.records), second.records) == (1, [])
+    first = act(bench, ActKind.RETRY, txn)
+    second = act(bench, ActKind.RETRY, txn)
+    assert len(first.records) == 1
+    assert second.records == []
     assert answers(bench.stored(first)) == [(9, "ACTED", "")] * 2
 
 
@@ -443,7 +449,8 @@ def test_a_resolution_after_the_acknowledgement_changes_nothing() -> None:
     asked = act(bench, ActKind.RESOLVE, txn, "a")
     bench.stored(bench.reply(again[0], Status.ACK))
     done = bench.stored(asked)
-    assert (codes(done), answers(done)) == ([], [(9, "ACTED", "")])
+    assert codes(done) == []
+    assert answers(done) == [(9, "ACTED", "")]
     # Step b is still parked, and step a is counted only once.
     assert bench.core.open_count == 1
 

@@ -97,7 +97,9 @@ class Shard:
             )
 
     def submit(self) -> str:
-        request = SubmitRequest(1, "k", "order", encode_plain({}), 0)
+        request = SubmitRequest(
+            number=1, key="k", saga="order", input=encode_plain({}), duration_ms=0
+        )
         self.apply(self.core.submit([(ReplyTo("c", 1), request)], self.now_ms))
         return self.log[0].transaction
 
@@ -114,8 +116,8 @@ class Shard:
                         command.attempt,
                         status,
                         code,
-                        "",
-                        encode_plain({}),
+                        message="",
+                        result=encode_plain({}),
                     )
                 ],
                 self.now_ms,
@@ -127,7 +129,13 @@ class Shard:
             self.core.act(
                 ReplyTo("op", 7),
                 ActRequest(
-                    7, ActKind.RESOLVE, transaction, "ada", "seen with my own eyes", 5, step
+                    number=7,
+                    kind=ActKind.RESOLVE,
+                    transaction=transaction,
+                    who="ada",
+                    reason="seen with my own eyes",
+                    at_ms=5,
+                    step=step,
                 ),
                 self.now_ms,
             )
@@ -163,9 +171,14 @@ def parked_commit() -> tuple[Shard, str]:
 def test_an_operator_action_needs_a_valid_id(transaction: str, kind: ActKind) -> None:
     core = Coordinator({("order", 1): SAGA}, open_max=10)
     core.take_partitions(dict.fromkeys(range(256), 1), [], 1_000)
-    effects = core.act(ReplyTo("op", 1), ActRequest(1, kind, transaction, "ada", "", 1), 1_000)
+    effects = core.act(
+        ReplyTo("op", 1),
+        ActRequest(number=1, kind=kind, transaction=transaction, who="ada", reason="", at_ms=1),
+        1_000,
+    )
     ((_, outcome),) = effects.outcomes
-    assert (outcome.status, outcome.code) == (OutcomeStatus.REJECTED, "E_INVALID_INPUT")
+    assert outcome.status == OutcomeStatus.REJECTED
+    assert outcome.code == "E_INVALID_INPUT"
     assert not effects.records
 
 
@@ -204,9 +217,18 @@ def test_a_restarted_shard_repeats_resolved_steps_and_does_not_count_them_as_ope
     begun, decided = shard.log[:2]
     assert isinstance(begun, Begun)
     assert isinstance(decided, Decided)
-    resolved = Resolved(transaction, "hold", Decision.COMMIT, "ada", "", 5)
+    resolved = Resolved(transaction, "hold", Decision.COMMIT, "ada", reason="", at_ms=5)
     later = Shard(
-        StoredTransaction(begun, TransactionState.COMMITTED, decided, 9, [], 0, [resolved]), epoch=2
+        StoredTransaction(
+            begun,
+            TransactionState.COMMITTED,
+            decided,
+            ended_ms=9,
+            parked=[],
+            recoveries=0,
+            resolved=[resolved],
+        ),
+        epoch=2,
     )
     assert later.core.open_count == 0
     assert later.sent["hold"].kind is Kind.COMMIT

@@ -34,8 +34,11 @@ class OneRow:
     """A database whose only row stays locked by a prepared transaction."""
 
     def __init__(self, name):
-        self.core, self.prepared, self.receipt = DatabaseCore(name, 4, 100, 0), {}, None
-        self.core.outage, self.core.knows_votes = "", True
+        self.core = DatabaseCore(name, 4, 100, 0)
+        self.prepared = {}
+        self.receipt = None
+        self.core.outage = ""
+        self.core.knows_votes = True
 
     def serve(self, commands):
         for command in commands:
@@ -67,7 +70,8 @@ class OneRow:
 
 class DatabaseBench(ChainBench):
     def __init__(self, run, databases):
-        self.databases, self.serializable = databases, ("left", *databases)
+        self.databases = databases
+        self.serializable = ("left", *databases)
         services = [Stock(), Wallet(), Credit(), Left(), Provider()]
         super().__init__(Flow(name="it", input=Program, run=run, services=services))
 
@@ -129,7 +133,9 @@ def test_an_abort_that_waits_for_a_database_keeps_no_locks(calls_provider):
 @pytest.mark.parametrize(("answers", "problem"), [(True, ""), (False, "credit does not answer")])
 def test_a_check_waits_for_a_database_that_is_slow(answers, problem):
     bench = DatabaseBench(buy, {name: OneRow(name) for name in ("stock", "wallet", "credit")})
-    bench.holds, checks, receipts = lambda _: True, [], bench.core.receipts
+    checks = []
+    receipts = bench.core.receipts
+    bench.holds = lambda _: True
     bench.core.tick(bench.now_ms)
     receipts.check_key(make_id(bench.now_ms, 0, 1, 1), "it", checks.append)
     working = [ledger.answer(one, Status.WORKING) for _, _, one in receipts.asked.values()]
@@ -149,7 +155,8 @@ def test_a_commit_waits_for_a_database_that_it_has_not_used():
     bench.databases["credit"].core.outage = "it is down"
     bench.submit("it", it=[])
     bench.wait(70_000)
-    assert (bench.events, bench.outcomes) == (["parked"], {})
+    assert bench.events == ["parked"]
+    assert bench.outcomes == {}
     bench.databases["credit"].core.outage = ""
     bench.wait(3_000)
     assert bench.outcomes["it"].code == ""
@@ -166,4 +173,5 @@ def test_an_order_with_a_receipt_is_parked_instead_of_aborted():
     bench.wait(1_000)
     bench.submit("it", it=[])
     bench.wait(1_000)
-    assert (bench.events, bench.outcomes) == (["parked"], {})
+    assert bench.events == ["parked"]
+    assert bench.outcomes == {}

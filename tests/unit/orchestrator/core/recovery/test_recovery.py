@@ -73,7 +73,8 @@ def test_a_transaction_that_is_open_in_the_log_is_resumed_when_a_caller_asks() -
         (1, "COMMITTED", "")
     ]
     again = asked(bench, stored_transaction(1))
-    assert (again.commands, again.outcomes) == ({}, [(CALLER, outcomes(again)[0])])
+    assert again.commands == {}
+    assert again.outcomes == [(CALLER, outcomes(again)[0])]
 
 
 def test_a_cancel_of_a_transaction_from_the_log_proposes_abort_at_once() -> None:
@@ -88,10 +89,8 @@ def test_a_cancel_of_a_queued_transaction_applies_when_it_is_resumed() -> None:
     assert last not in {c.transaction for c in commands(bench.adopted)}
     assert not bench.core.cancel(CALLER, "", last, NOW_MS).records
     effects = bench.tick(INTERVAL_MS)
-    assert ([r.transaction for r in effects.records], codes(effects)) == (
-        [last],
-        [("Decided", "E_CANCELLED")],
-    )
+    assert [r.transaction for r in effects.records] == [last]
+    assert codes(effects) == [("Decided", "E_CANCELLED")]
     assert not commands(effects)
 
 
@@ -125,11 +124,9 @@ def test_an_undecided_transaction_past_its_deadline_is_aborted() -> None:
     )
     bench = CoreBench(adopted=[late])
     (decided,) = bench.adopted.records
-    assert (decided.code, decided.decision, sent(bench.adopted)) == (
-        "E_TIMEOUT",
-        Decision.ABORT,
-        [],
-    )
+    assert decided.code == "E_TIMEOUT"
+    assert decided.decision == Decision.ABORT
+    assert sent(bench.adopted) == []
     assert "found after a restart" in decided.message
     assert sent(bench.stored(bench.adopted)) == [("a", "ROLLBACK", 1)]
 
@@ -160,10 +157,8 @@ def test_an_input_that_no_longer_validates_aborts_only_undecided_transactions() 
     )
     assert codes(bench.adopted) == [("Decided", "E_INVALID_INPUT")]
     (commit,) = commands(bench.adopted)
-    assert (commit.transaction, commit.kind) == (
-        stored_transaction(2).begun.transaction,
-        Kind.COMMIT,
-    )
+    assert commit.transaction == stored_transaction(2).begun.transaction
+    assert commit.kind == Kind.COMMIT
 
 
 def test_a_quarantined_commit_is_finished_and_its_performs_are_parked() -> None:
@@ -171,25 +166,25 @@ def test_a_quarantined_commit_is_finished_and_its_performs_are_parked() -> None:
         raise AssertionError("user code runs")
 
     tell = step("t", "a", after_commit=True, request=never)
-    mark = Parked(stored_transaction(1).begun.transaction, "", "E_QUARANTINED", "", 1)
+    mark = Parked(
+        stored_transaction(1).begun.transaction, step="", code="E_QUARANTINED", message="", at_ms=1
+    )
     bench = CoreBench(
         saga(step("a"), tell),
         [stored_transaction(1, Decision.COMMIT, parked=[mark], input=b"\xc1")],
     )
     (commit,) = commands(bench.adopted)
     effects = bench.reply(commit, Status.ACK, result=encode_plain(1))
-    assert ([(r.step, r.code) for r in effects.records], sent(effects)) == (
-        [("t", "E_QUARANTINED")],
-        [],
-    )
+    assert [(r.step, r.code) for r in effects.records] == [("t", "E_QUARANTINED")]
+    assert sent(effects) == []
     assert answers(bench.core.lookup(CALLER, "q1", "", NOW_MS)) == [(1, "COMMITTED", "")]
     assert not bench.tick(3_600_000).commands
     assert bench.core.open_count == 1
 
 
 def test_a_parked_step_stays_parked_after_a_recovery_until_it_is_acknowledged() -> None:
-    mark = Parked(stored_transaction(1).begun.transaction, "a", "E_VIOLATION", "", 1)
-    gone = Parked(stored_transaction(1).begun.transaction, "zz", "E_VIOLATION", "", 1)
+    mark = Parked(stored_transaction(1).begun.transaction, "a", "E_VIOLATION", message="", at_ms=1)
+    gone = Parked(stored_transaction(1).begun.transaction, "zz", "E_VIOLATION", message="", at_ms=1)
     bench = CoreBench(adopted=[stored_transaction(1, Decision.COMMIT, parked=[mark, gone])])
     (commit,) = commands(bench.adopted)
     assert not bench.reply(commit, Status.VIOLATION, "E_VIOLATION").records
@@ -235,7 +230,8 @@ def test_a_suspect_that_needs_no_user_code_is_finished_without_a_trial(
     """Hundreds of transactions may have waited for a provider across several restarts."""
     monkeypatch.delattr(Saga, "decode_input")
     effects = suspects(1, 2, 3, decision=decision).adopted
-    assert (sent(effects), effects.records) == ([("a", kind, 1)] * 3, [])
+    assert sent(effects) == [("a", kind, 1)] * 3
+    assert effects.records == []
 
 
 def committed_suspects(count: int) -> CoreBench:
@@ -254,10 +250,12 @@ def test_only_the_performs_of_committed_suspects_wait_for_their_trials(monkeypat
         marks = Effects()
         for commit in commands(bench.adopted):
             marks.include(bench.reply(commit, Status.ACK, result=encode_plain(1)))
-    assert (codes(marks), sent(marks)) == ([("Parked", "E_SUSPECT")], [])
+    assert codes(marks) == [("Parked", "E_SUSPECT")]
+    assert sent(marks) == []
     # A trial waits neither for a timer nor for the service's answer.
     for _ in range(3):
-        marked, marks = marks.records[-1].transaction, bench.stored(marks)
+        marked = marks.records[-1].transaction
+        marks = bench.stored(marks)
         assert [(one.transaction, one.kind) for one in commands(marks)] == [(marked, Kind.PERFORM)]
     assert codes(marks) == [("Parked", "")]
 
@@ -272,9 +270,11 @@ def test_each_builder_of_a_suspect_runs_only_during_its_trial() -> None:
     for name in "tu":
         assert not bench.tick(2 * TRIAL_MS).records
         marks = bench.reply(commands(effects)[0], Status.ACK, result=encode_plain(1))
-        assert (codes(marks), sent(marks)) == ([("Parked", "E_SUSPECT")], [])
+        assert codes(marks) == [("Parked", "E_SUSPECT")]
+        assert sent(marks) == []
         effects = bench.stored(marks)
-        assert (codes(effects), sent(effects)) == ([("Parked", "")], [(name, "PERFORM", 1)])
+        assert codes(effects) == [("Parked", "")]
+        assert sent(effects) == [(name, "PERFORM", 1)]
 
 
 def test_a_suspect_ignores_its_old_trial_mark_when_its_partition_is_taken_again() -> None:
@@ -302,7 +302,7 @@ def test_unrelated_marks_do_not_begin_a_trial() -> None:
         assert not bench.answered((other, AppendStatus.STORED)).commands
     assert commands(bench.answered((mark, AppendStatus.STORED)))
     assert not bench.answered(
-        (Parked("0" * 32, "", "E_SUSPECT", "", 1), AppendStatus.STORED)
+        (Parked("0" * 32, step="", code="E_SUSPECT", message="", at_ms=1), AppendStatus.STORED)
     ).commands
 
 
@@ -312,7 +312,8 @@ def test_suspects_that_moved_to_another_shard_are_skipped() -> None:
     bench.core.drop_partitions([5], NOW_MS)
     assert not bench.answered((mark, AppendStatus.STORED)).commands
     effects = bench.tick(TRIAL_MS + INTERVAL_MS)
-    assert (effects.records, effects.commands) == ([], {})
+    assert effects.records == []
+    assert effects.commands == {}
     third = stored_transaction(3, recoveries=2)
     effects = bench.core.take_partitions({5: 3}, [third], bench.now_ms)
     assert [r.transaction for r in effects.records] == [third.begun.transaction]
@@ -321,7 +322,8 @@ def test_suspects_that_moved_to_another_shard_are_skipped() -> None:
 def test_a_suspect_waits_for_its_trial_even_if_a_caller_asks_for_it() -> None:
     bench = CoreBench(quarantine_after=2)
     effects = asked(bench, stored_transaction(1, recoveries=2))
-    assert (codes(effects), effects.commands) == ([("Parked", "E_SUSPECT")], {})
+    assert codes(effects) == [("Parked", "E_SUSPECT")]
+    assert effects.commands == {}
     assert sent(bench.stored(effects)) == [("a", "PREPARE", 1)]
 
 
@@ -341,7 +343,7 @@ def test_a_transaction_of_an_undeployed_version_is_parked() -> None:
 
 def test_a_resolved_step_is_not_repeated_after_its_saga_is_removed() -> None:
     identity = stored_transaction(1).begun.transaction
-    by_hand = Resolved(identity, "a", Decision.COMMIT, "ann", "captured by hand", 5)
+    by_hand = Resolved(identity, "a", Decision.COMMIT, "ann", "captured by hand", at_ms=5)
     stored = stored_transaction(1, Decision.COMMIT, version=9, resolved=[by_hand])
     commands, _ = CoreBench(adopted=[stored]).core.inquire(
         [Inquiry(identity, step, 2) for step in ("a", "b")]
@@ -354,7 +356,9 @@ def test_a_transaction_of_an_undeployed_saga_gets_no_trial() -> None:
 
 
 def test_a_transaction_is_unparked_when_its_version_is_deployed_again() -> None:
-    mark = Parked(stored_transaction(1).begun.transaction, "", "E_UNKNOWN_SAGA", "", 1)
+    mark = Parked(
+        stored_transaction(1).begun.transaction, step="", code="E_UNKNOWN_SAGA", message="", at_ms=1
+    )
     bench = CoreBench(adopted=[stored_transaction(1, Decision.COMMIT, parked=[mark])])
     assert [(type(r).__name__, r.step, r.code) for r in bench.adopted.records] == [
         ("Parked", "", "")
@@ -363,7 +367,9 @@ def test_a_transaction_is_unparked_when_its_version_is_deployed_again() -> None:
 
 
 def test_a_suspect_whose_version_is_deployed_again_keeps_the_mark_of_its_trial() -> None:
-    mark = Parked(stored_transaction(1).begun.transaction, "", "E_UNKNOWN_SAGA", "", 1)
+    mark = Parked(
+        stored_transaction(1).begun.transaction, step="", code="E_UNKNOWN_SAGA", message="", at_ms=1
+    )
     bench = CoreBench(
         adopted=[stored_transaction(1, recoveries=2, parked=[mark])], quarantine_after=2
     )
@@ -374,7 +380,8 @@ def test_a_suspect_whose_version_is_deployed_again_keeps_the_mark_of_its_trial()
 def test_an_ended_commit_of_an_undeployed_saga_is_reported_without_results() -> None:
     bench = CoreBench()
     effects = asked(bench, stored_transaction(1, Decision.COMMIT, ended=True, version=9))
-    assert (answers(effects), outcomes(effects)[0].results) == ([(1, "COMMITTED", "")], [])
+    assert answers(effects) == [(1, "COMMITTED", "")]
+    assert outcomes(effects)[0].results == []
     assert bench.core.open_count == 0
 
 
@@ -391,14 +398,15 @@ def test_a_transaction_that_ended_meanwhile_is_not_resumed() -> None:
 def test_the_recovered_event_has_the_number_of_transactions() -> None:
     bench = CoreBench(adopted=[stored_transaction(1), stored_transaction(2)])
     notice = bench.adopted.log_events[-1]
-    assert (notice.event, notice.message) == ("recovered", "1 partitions, 2 open transactions")
+    assert notice.event == "recovered"
+    assert notice.message == "1 partitions, 2 open transactions"
     assert {partition_of(c.transaction) for c in commands(bench.adopted)} == {5}
     assert {c.epoch for c in commands(bench.adopted)} == {2}
 
 
 def test_a_resolution_of_a_step_that_no_longer_exists_is_ignored() -> None:
     resolved = Resolved(
-        stored_transaction(1).begun.transaction, "gone", Decision.COMMIT, "ann", "why", 0
+        stored_transaction(1).begun.transaction, "gone", Decision.COMMIT, "ann", "why", at_ms=0
     )
     bench = CoreBench(adopted=[stored_transaction(1, Decision.COMMIT, resolved=[resolved])])
     assert sent(bench.adopted) == [("a", "COMMIT", 1)]

@@ -22,7 +22,8 @@ from unit.orchestrator.core.coordinator_bench import (
 )
 
 ID = stored_transaction().begun.transaction
-PARKED, UNPARKED = ("Parked", "E_FAILOVER"), ("Parked", "")
+PARKED = ("Parked", "E_FAILOVER")
+UNPARKED = ("Parked", "")
 HOUR_MS = 3_600_000
 
 
@@ -45,13 +46,16 @@ def vote(bench: CoreBench, effects: Effects) -> Effects:
 @pytest.mark.parametrize("recoveries", [0, 99])
 def test_a_possibly_decided_transaction_stays_parked_past_its_deadline(recoveries: int) -> None:
     bench = recovered(recoveries=recoveries)
-    assert (codes(bench.adopted), sent(bench.adopted)) == ([PARKED], [])
+    assert codes(bench.adopted) == [PARKED]
+    assert sent(bench.adopted) == []
     for effects in (
         bench.stored(bench.adopted),
         bench.tick(HOUR_MS),
         bench.core.cancel(CALLER, "q1", "", bench.now_ms),
     ):
-        assert (codes(effects), sent(effects), answers(effects)) == ([], [], [])
+        assert codes(effects) == []
+        assert sent(effects) == []
+        assert answers(effects) == []
 
 
 def test_a_perform_counts_as_an_external_step() -> None:
@@ -62,14 +66,19 @@ def test_a_perform_counts_as_an_external_step() -> None:
 def test_unaffected_transactions_continue() -> None:
     internal = CoreBench(saga(), [stored_transaction(predates_loss=True)])
     for bench in (internal, recovered(predates_loss=False)):
-        assert (codes(bench.adopted), sent(bench.adopted)) == ([], [("a", "PREPARE", 1)])
+        assert codes(bench.adopted) == []
+        assert sent(bench.adopted) == [("a", "PREPARE", 1)]
     decided = recovered(decision=Decision.COMMIT).adopted
-    assert (codes(decided), sent(decided)) == ([], [("a", "COMMIT", 1), ("b", "COMMIT", 1)])
+    assert codes(decided) == []
+    assert sent(decided) == [("a", "COMMIT", 1), ("b", "COMMIT", 1)]
 
 
 def test_the_stored_mark_alone_keeps_a_transaction_parked() -> None:
-    bench = recovered(predates_loss=False, parked=[Parked(ID, "", "E_FAILOVER", "why", 1)])
-    assert (sent(bench.adopted), codes(bench.tick(HOUR_MS))) == ([], [])
+    bench = recovered(
+        predates_loss=False, parked=[Parked(ID, step="", code="E_FAILOVER", message="why", at_ms=1)]
+    )
+    assert sent(bench.adopted) == []
+    assert codes(bench.tick(HOUR_MS)) == []
     assert sent(act(bench, ActKind.RETRY)) == [("a", "PREPARE", 1)]
 
 
@@ -78,7 +87,8 @@ def test_an_operator_can_let_a_parked_transaction_commit_after_its_deadline() ->
     bench.core.cancel(CALLER, "q1", "", bench.now_ms)
     bench.tick(HOUR_MS)
     resumed = act(bench, ActKind.RETRY)
-    assert (codes(resumed), answers(resumed)) == ([UNPARKED], [(2, "ACTED", "")])
+    assert codes(resumed) == [UNPARKED]
+    assert answers(resumed) == [(2, "ACTED", "")]
     assert codes(bench.tick(1)) == []
     committed = bench.stored(vote(bench, vote(bench, resumed)))
     assert answers(bench.acknowledged(committed)) == [(1, "COMMITTED", "")]
@@ -102,9 +112,11 @@ def test_a_retry_that_cannot_commit_is_parked_again_instead_of_aborted(cause: st
     bench = recovered()
     (second,) = commands(vote(bench, act(bench, ActKind.RETRY)))
     failed = bench.tick(HOUR_MS) if cause == "E_TIMEOUT" else bench.reply(second, Status.NO, cause)
-    assert (codes(failed), sent(failed)) == ([PARKED], [])
+    assert codes(failed) == [PARKED]
+    assert sent(failed) == []
     assert cause in failed.records[0].message
-    assert (codes(bench.reply(second, Status.YES)), codes(bench.tick(HOUR_MS))) == ([], [])
+    assert codes(bench.reply(second, Status.YES)) == []
+    assert codes(bench.tick(HOUR_MS)) == []
 
     again = vote(bench, vote(bench, act(bench, ActKind.RETRY)))
     assert [record.decision for record in again.records] == [Decision.COMMIT]

@@ -85,4 +85,5 @@ def test_no_decision_is_proposed_for_a_suspect_before_its_trial() -> None:
     for key in ("k1", "k2"):
         assert not core.cancel(ReplyTo("client", 1), key, "", NOW_MS).records
     (decided,) = core.appended([(mark, AppendResult(AppendStatus.STORED))], NOW_MS).records
-    assert (decided.transaction, decided.code) == (mark.transaction, "E_CANCELLED")
+    assert decided.transaction == mark.transaction
+    assert decided.code == "E_CANCELLED"

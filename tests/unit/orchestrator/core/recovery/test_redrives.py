@@ -33,7 +33,8 @@ CANCELLER = ReplyTo("customer", 7)
 )
 def test_a_cancel_that_races_the_abort_waits_for_the_log(is_by_key, result, answer) -> None:
     bench = CoreBench(saga(step("a")))
-    (begun,) = (submitted := bench.submit()).records
+    submitted = bench.submit()
+    (begun,) = submitted.records
     (prepare,) = commands(bench.stored(submitted))
     deciding = bench.reply(prepare, Status.NO, "WRONG")
     identity = (begun.key, "") if is_by_key else ("", begun.transaction)
@@ -47,9 +48,10 @@ def test_a_cancel_that_races_the_abort_waits_for_the_log(is_by_key, result, answ
 
 
 def test_redrives_leave_the_share_of_ticks_and_children_like_other_delayed_starts() -> None:
-    redrive = Redrive("old", "identity", "ann", "", (), was_submitted=False)
+    redrive = Redrive("old", "identity", "ann", reason="", include=(), was_submitted=False)
     shard = OpenTransactions()
     for number, origin in enumerate((redrive, None, Tick("nightly", 1))):
         begun = replace(stored_transaction(number).begun, origin=origin, start_ms=1)
         shard.add(opened(begun))
-    assert (len(shard.unattended), shard.started) == (3, {begun.saga: {begun.transaction}})
+    assert len(shard.unattended) == 3
+    assert shard.started == {begun.saga: {begun.transaction}}

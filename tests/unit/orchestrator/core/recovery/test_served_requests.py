@@ -210,7 +210,8 @@ def test_a_wait_that_times_out_may_have_got_its_event_in_the_lost_run(receive):
 
 def test_a_confirmation_holds_only_for_the_request_that_the_operator_has_seen():
     bench = retried(from_a_locking_step)
-    confirmed, serve = confirmation(bench), bench._serve
+    confirmed = confirmation(bench)
+    serve = bench._serve
     other = {"status": Status.YES, "result": encode_plain({"n": 60})}
     bench._serve = lambda one: _reply(one, **other) if one.kind is Kind.PREPARE else serve(one)
     bench.act(ActKind.RETRY, served=(confirmed,))
@@ -249,4 +250,5 @@ def test_a_builder_cannot_hide_its_use_of_a_result_by_catching_errors():
 
 def test_a_saga_does_not_pay_again_for_a_replacement_that_the_log_has_lost():
     bench = retried_saga(lambda context: context.input, served=("pay.r1",))
-    assert (bench.marks(), bench.steps(Kind.PREPARE)) == (PARKED, [])
+    assert bench.marks() == PARKED
+    assert bench.steps(Kind.PREPARE) == []

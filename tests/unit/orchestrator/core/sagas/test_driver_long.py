@@ -30,7 +30,9 @@ def run(bench, refused):
         for one in commands(effects):
             vote = Status.NO if one.step == refused else Status.YES
             status = vote if one.kind is Kind.PREPARE else Status.ACK
-            replies.append(Reply(one.transaction, one.step, one.kind, 1, status, result=RESULT))
+            replies.append(
+                Reply(one.transaction, one.step, one.kind, attempt=1, status=status, result=RESULT)
+            )
         stored = bench.stored(effects)
         effects = bench.core.receive(replies, bench.now_ms)
         effects.include(stored)
@@ -40,7 +42,8 @@ RESULT = encode_plain({"ok": True})
 
 
 def lines_run(shape, count):
-    bench, lines = CoreBench(SHAPES[shape](count)), []
+    bench = CoreBench(SHAPES[shape](count))
+    lines = []
 
     def trace(frame, event, _):
         lines.append(event)

@@ -75,10 +75,8 @@ def test_each_version_finishes_under_its_own_definition(tmp_path: Path, occurred
         third.settle()
         assert found(tmp_path) == [("one", 1, "preparing", True), ("two", 2, "committed", False)]
         (parked,) = _shown(tmp_path, versions_app.new, "one")["parked"]
-        assert (parked["code"], parked["message"]) == (
-            "E_UNKNOWN_SAGA",
-            "flow 'book' version 1 is not in the deployed app",
-        )
+        assert parked["code"] == "E_UNKNOWN_SAGA"
+        assert parked["message"] == "flow 'book' version 1 is not in the deployed app"
     with running(tmp_path, versions_app.both, "d") as fourth:
         fourth.opened = True
         fourth.settle()

@@ -22,14 +22,16 @@ class RenewalBench(FlowBench):
     """Each run takes a new number. Like a ledger, the services refuse a changed request."""
 
     def __init__(self, *, is_started=True, steps=STEPS, **options):
-        self.numbers, self.requests = count(1), {}
+        self.numbers = count(1)
+        self.requests = {}
         super().__init__(Saga(name="renewal", input=Number, steps=steps, **options))
         self.silent = {"ship"}
         self.submit("renewal", saga="renewal", start_ms=(self.now_ms + 1) * is_started)
         self.wait(1_000)
 
     def crash(self, *silent):
-        self.silent, self.sent = set(silent), []
+        self.silent = set(silent)
+        self.sent = []
         self.restart()
 
     @property

@@ -104,14 +104,30 @@ def test_a_wait_does_not_count_as_progress_while_another_step_is_running():
 
 @pytest.mark.parametrize(("crashes", "recorded"), [(0, []), (1, [("a", "in review", 7)])])
 def test_a_wait_keeps_its_start_time_and_counts_as_progress_after_a_crash(crashes, recorded):
-    wait = Parked(stored_transaction().begun.transaction, "a", "", "in review", 7, "A", True)
+    wait = Parked(
+        stored_transaction().begun.transaction,
+        "a",
+        code="",
+        message="in review",
+        at_ms=7,
+        service="A",
+        is_wait=True,
+    )
     bench = CoreBench(adopted=[stored_transaction(recoveries=crashes, waits=[wait])])
     assert bench.adopted.records == []
     assert waits(not_yet(bench, commands(bench.adopted)[0])) == recorded
 
 
 def test_a_successor_ends_a_wait_that_it_recovered():
-    wait = Parked(stored_transaction().begun.transaction, "a", "", "in review", 7, "A", True)
+    wait = Parked(
+        stored_transaction().begun.transaction,
+        "a",
+        code="",
+        message="in review",
+        at_ms=7,
+        service="A",
+        is_wait=True,
+    )
     bench = CoreBench(adopted=[stored_transaction(decision=Decision.ABORT, waits=[wait])])
     assert waits(bench.adopted) == [("a", "", NOW_MS)]
 
@@ -123,7 +139,8 @@ def test_the_trial_of_a_suspect_ends_when_it_waits():
 
 
 def test_waiting_orders_leave_capacity_for_other_orders_and_for_approvals():
-    order, approve = saga(), Saga(name="approve", input=Input, steps=[step("a")])
+    order = saga()
+    approve = Saga(name="approve", input=Input, steps=[step("a")])
     bench = CoreBench()
     bench.core = Coordinator({("sample", 1): order, ("approve", 1): approve}, open_max=10)
     bench.core.take_partitions(dict.fromkeys(range(256), 1), [], NOW_MS)
@@ -132,7 +149,9 @@ def test_waiting_orders_leave_capacity_for_other_orders_and_for_approvals():
     why = "40 transactions of sample are parked or waiting on NotYet"
     assert bench.core.overloaded == {"sample": why}
     assert bench.submit(key="one more").lookups[0].default.code == "E_OVERLOADED"
-    approval = SubmitRequest(1, "approval", "approve", encode_plain({}), 0)
+    approval = SubmitRequest(
+        number=1, key="approval", saga="approve", input=encode_plain({}), duration_ms=0
+    )
     assert codes(bench.core.submit([(ReplyTo("c", 1), approval)], NOW_MS)) == [("Begun", "")]
 
 
@@ -140,7 +159,8 @@ def test_a_waiting_transaction_frees_its_slot_when_its_partition_moves():
     bench = CoreBench()
     begin_waiting(bench, 40)
     bench.core.drop_partitions(range(256), NOW_MS)
-    assert (bench.core.overloaded, bench.core.service_limits.services["A"].waiting) == ({}, 0)
+    assert bench.core.overloaded == {}
+    assert bench.core.service_limits.services["A"].waiting == 0
 
 
 def test_polls_do_not_use_up_the_retries_of_other_transactions():
@@ -168,7 +188,8 @@ def test_a_perform_is_parked_when_it_has_waited_for_a_day():
     bench.reply(commit, Status.ACK)
     while not (parked := [c for _, c in codes(not_yet(bench, poll, after_ms=HOUR_MS)) if c]):
         (poll,) = commands(bench.tick(HOUR_MS))
-    assert (parked, bench.now_ms - NOW_MS) == (["E_TIMEOUT"], DEADLINE_MS_MAX)
+    assert parked == ["E_TIMEOUT"]
+    assert bench.now_ms - NOW_MS == DEADLINE_MS_MAX
 
 
 def test_a_hold_of_a_waiting_transaction_is_not_in_doubt():

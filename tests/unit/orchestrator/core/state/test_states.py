@@ -51,10 +51,13 @@ def undecided_flow() -> tuple[FlowBench, Transaction]:
 
 @pytest.mark.parametrize("name", ["a", "mail"])
 def test_every_path_through_the_phases_keeps_the_counters_right(name: str) -> None:
-    paths, reached = [[]], set()
+    paths = [[]]
+    reached = set()
     while paths:
-        path, txn = paths.pop(), transaction()
-        txn.run_state, txn.plan = RunState.RUNNING, FinishPlan()
+        path = paths.pop()
+        txn = transaction()
+        txn.run_state = RunState.RUNNING
+        txn.plan = FinishPlan()
         progress = txn.steps[name]
         progress.set_timer(1)
         for event in path:
@@ -75,15 +78,14 @@ def test_only_a_new_vote_or_a_stall_returns_a_step_to_an_earlier_phase() -> None
 
 def test_a_transition_missing_from_the_table_is_refused_and_changes_nothing() -> None:
     txn = transaction()
-    progress, counters = txn.steps["a"], [getattr(txn.counts, name) for name in COUNTERS]
+    progress = txn.steps["a"]
+    counters = [getattr(txn.counts, name) for name in COUNTERS]
     for phase, step_event in set(product(Phase, StepEvent)) - set(STEP_TRANSITIONS):
         progress.phase = phase
         with pytest.raises(InvariantViolation, match=f"step 'a' cannot .* in {phase.name}"):
             txn.move_step(progress, step_event)
-        assert (progress.phase, [getattr(txn.counts, name) for name in COUNTERS]) == (
-            phase,
-            counters,
-        )
+        assert progress.phase == phase
+        assert [getattr(txn.counts, name) for name in COUNTERS] == counters
     for state, event in set(product(RunState, RunEvent)) - set(RUN_TRANSITIONS):
         txn.run_state = state
         with pytest.raises(InvariantViolation, match=f"while it is {state.name}"):
@@ -92,13 +94,16 @@ def test_a_transition_missing_from_the_table_is_refused_and_changes_nothing() ->
 
 
 def test_a_suspended_execution_must_resume_before_it_freezes() -> None:
-    stalled, first = transaction().steps["a"], Execution("t", 1)
+    stalled = transaction().steps["a"]
+    first = Execution("t", 1)
     execution = first.successor(first.caution, stalled)
     with pytest.raises(InvariantViolation, match="cannot freeze while SUSPENDED"):
         execution.freeze()
     assert execution.resume() is stalled
     execution.freeze()
-    assert (execution.number, execution.restarts, execution.is_frozen) == (2, 0, True)
+    assert execution.number == 2
+    assert execution.restarts == 0
+    assert execution.is_frozen is True
     with pytest.raises(InvariantViolation, match="cannot resume while FROZEN"):
         execution.resume()
 

@@ -22,15 +22,20 @@ def counts(progress: StepProgress) -> tuple[int, ...]:
 
 
 def test_a_new_execution_inherits_the_attempts_the_error_and_the_earlier_timeout() -> None:
-    before, progress = sent_three_times(), StepProgress(step("a"))
+    before = sent_three_times()
+    progress = StepProgress(step("a"))
     before.set_timeout(9_000)
     progress.set_timeout(12_000)
     progress.inherit_attempts(before)
-    assert (counts(before), counts(progress)) == ((3, 2, 2, 1_000), (3, 3, 2, 1_000))
-    assert (progress.error_code, progress.error_message) == ("E_BUSY", "busy")
-    assert (progress.timeout_ms, progress.has_own_limit) == (9_000, True)
+    assert counts(before) == (3, 2, 2, 1_000)
+    assert counts(progress) == (3, 3, 2, 1_000)
+    assert progress.error_code == "E_BUSY"
+    assert progress.error_message == "busy"
+    assert progress.timeout_ms == 9_000
+    assert progress.has_own_limit is True
     progress.stop_timers()
-    assert (progress.timeout_ms, progress.has_own_limit) == (NEVER_MS, False)
+    assert progress.timeout_ms == NEVER_MS
+    assert progress.has_own_limit is False
     progress.skip_attempts(5, 7_000)
     assert counts(progress) == (5, 5, 0, 7_000)
 
@@ -42,8 +47,10 @@ def test_a_reminder_is_no_new_attempt() -> None:
     progress.note_answer()
     with progress.same_attempt():
         progress.note_send(progress.load, 8_000, 9_000)
-    assert (counts(progress), progress.vote.is_out_of_turn) == ((3, 2, 2, 1_000), False)
-    assert (progress.vote.position, progress.load.waiting) == (0, 1)
+    assert counts(progress) == (3, 2, 2, 1_000)
+    assert progress.vote.is_out_of_turn is False
+    assert progress.vote.position == 0
+    assert progress.load.waiting == 1
 
 
 def test_tries_count_external_calls_and_begin_again_with_the_commit() -> None:

@@ -42,7 +42,8 @@ def test_ids_and_records_are_dated_by_the_corrected_clock(bench, step_ms):
     ended = bench.reply(*commands(bench.stored(decided)), Status.ACK)
     cancelled = bench.core.cancel(CALLER, "free", "", bench.now_ms)
     (begun,) = submitted.records
-    assert (began_ms_of(begun.transaction), begun.began_ms) == (wall_ms, wall_ms)
+    assert began_ms_of(begun.transaction) == wall_ms
+    assert begun.began_ms == wall_ms
     assert begun.deadline_ms == wall_ms + 500
     assert [one.records[0].at_ms for one in (decided, ended, cancelled)] == [wall_ms] * 3
 
@@ -65,13 +66,25 @@ def test_a_stored_deadline_is_compared_with_the_corrected_clock(bench):
 
 
 async def test_a_shard_reads_the_wall_clock_for_every_call(tmp_path, monkeypatch):
-    spec = ShardSpec(0, 1, "raytx.actors.shop:app", str(tmp_path), "test", "run", Settings().pack())
+    spec = ShardSpec(
+        index=0,
+        shards=1,
+        app="raytx.actors.shop:app",
+        data_dir=str(tmp_path),
+        deployment="test",
+        run="run",
+        settings=Settings().pack(),
+    )
     shard = Shard(spec)
     shard._log = RecordedLog()
     monkeypatch.setattr(time, "time_ns", lambda: 100 * DAY_MS * 1_000_000)
     try:
         answer = await shard.exchange(
-            encode(ClientBatch(1, "client", [], [CancelRequest(1, "key", "")]))
+            encode(
+                ClientBatch(
+                    schema=1, client="client", submits=[], cancels=[CancelRequest(1, "key", "")]
+                )
+            )
         )
     finally:
         shard._watchdog.close()

@@ -82,7 +82,8 @@ def test_the_owner_does_not_wait_for_a_long_running_reader(
 def test_a_failed_checkpoint_stops_the_owner_and_its_successor_copies_the_database(
     failing: str,
 ) -> None:
-    disk, path = SimulatedDisk(1), Path("/data/shop.sqlite")
+    disk = SimulatedDisk(1)
+    path = Path("/data/shop.sqlite")
     create_database(path, SCHEMA, "shop", disk.files)
     database = OwnedDatabase(path, "shop", "run", files=disk.files, reserved_bytes=0)
     database.wal.limit(PAGES)
@@ -105,7 +106,8 @@ def test_a_failed_checkpoint_stops_the_owner_and_its_successor_copies_the_databa
 
 
 def test_an_error_of_the_last_checkpoint_is_noticed_too() -> None:
-    disk, path = SimulatedDisk(1), Path("/data/shop.sqlite")
+    disk = SimulatedDisk(1)
+    path = Path("/data/shop.sqlite")
     create_database(path, SCHEMA, "shop", disk.files)
     database = OwnedDatabase(path, "shop", "run", files=disk.files, reserved_bytes=0)
     put(database, 1)
@@ -119,7 +121,8 @@ def test_an_error_of_the_last_checkpoint_is_noticed_too() -> None:
 
 
 def test_a_database_whose_first_checkpoint_fails_is_not_created() -> None:
-    disk, path = SimulatedDisk(1), Path("/data/shop.sqlite")
+    disk = SimulatedDisk(1)
+    path = Path("/data/shop.sqlite")
     disk.fail("sync", errno.EIO, path="shop.sqlite.new", applied=False, after=1)
     with pytest.raises(DefiniteError, match="cannot create"):
         create_database(path, SCHEMA, "shop", disk.files)
@@ -169,7 +172,8 @@ def test_an_abandoned_connection_keeps_the_write_ahead_log(
 
 def test_a_write_ahead_log_pinned_by_a_reader_never_outgrows_the_disk(tmp_path: Path) -> None:
     """Otherwise no checkpoint would fit once the reader is done, and the disk would stay full."""
-    disk, path = SimulatedDisk(1), Path("/data/shop.sqlite")
+    disk = SimulatedDisk(1)
+    path = Path("/data/shop.sqlite")
     disk.shared_memory = tmp_path
     create_database(path, SCHEMA, "shop", disk.files)
     database = OwnedDatabase(path, "shop", "run", files=disk.files, reserved_bytes=1 << 20)

@@ -35,7 +35,8 @@ from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended, Par
 
 SCHEMA = "CREATE TABLE items (name TEXT PRIMARY KEY);"
 NOW = 1_700_000_000_000
-FIRST, SECOND = make_id(NOW, 7, 1, 1), make_id(NOW + 5, 7, 1, 2)
+FIRST = make_id(NOW, 7, 1, 1)
+SECOND = make_id(NOW + 5, 7, 1, 2)
 
 
 @pytest.fixture
@@ -199,21 +200,45 @@ def log(tmp_path: Path) -> Path:
     path = tmp_path / "log.sqlite"
     create_log(path)
     store = LogStore(SqliteLogTables(path, "run"), "run", 7 * 24 * 3_600_000)
-    store.take(TakeRequest(1, 0, "first", [7], 1, "run"), NOW)
+    store.take(
+        TakeRequest(
+            schema=1, shard=0, incarnation="first", partitions=[7], pid=1, deployment_run="run"
+        ),
+        NOW,
+    )
     records = [
         *(
-            Begun(txn, f"key-{txn[-1]}", b"a" * 16, "order", 1, b"", NOW, NOW + 1, 1)
+            Begun(
+                txn,
+                f"key-{txn[-1]}",
+                b"a" * 16,
+                "order",
+                version=1,
+                input=b"",
+                began_ms=NOW,
+                deadline_ms=NOW + 1,
+                duration_ms=1,
+            )
             for txn in (FIRST, SECOND)
         ),
         Decided(FIRST, Decision.COMMIT, NOW),
         Ended(FIRST, NOW),
         Decided(SECOND, Decision.ABORT, NOW, "E_TIMEOUT"),
-        Parked(SECOND, "a", "E_X", "", NOW),
-        Parked(SECOND, "b", "E_Y", "", NOW),
-        Parked(SECOND, "a", "", "", NOW),
+        Parked(SECOND, "a", "E_X", message="", at_ms=NOW),
+        Parked(SECOND, "b", "E_Y", message="", at_ms=NOW),
+        Parked(SECOND, "a", code="", message="", at_ms=NOW),
     ]
     store.append(
-        [AppendRequest(1, 0, "first", 1, [EpochRecord(1, record) for record in records])], NOW
+        [
+            AppendRequest(
+                schema=1,
+                shard=0,
+                incarnation="first",
+                sequence=1,
+                records=[EpochRecord(1, record) for record in records],
+            )
+        ],
+        NOW,
     )
     store.close()
     return path
@@ -251,7 +276,8 @@ def test_many_values_are_read_with_few_statements(log: Path) -> None:
     connection.set_trace_callback(asked.append)
     values = [f"absent{n}" for n in range(600)] + [FIRST, SECOND]
     found = SqliteSql(connection).rows_in("SELECT txn FROM transactions WHERE txn IN", values)
-    assert (sorted(found), len(asked)) == ([(FIRST,), (SECOND,)], 2 + 5 + 10)
+    assert sorted(found) == [(FIRST,), (SECOND,)]
+    assert len(asked) == 2 + 5 + 10
     connection.close()
 
 
@@ -272,7 +298,7 @@ def test_records_of_purged_transactions_may_remain_after_the_base_position(log: 
     [
         (
             0,
-            Parked(SECOND, "a", "E_X", "", NOW),
+            Parked(SECOND, "a", "E_X", message="", at_ms=NOW),
             "UPDATE parkings SET sequence = 0 WHERE sequence = 6",
             "record 0 (Parked)",
         ),

@@ -72,9 +72,11 @@ def test_the_mount_of_a_path_is_found(place: str, kind: str) -> None:
 def test_the_kernels_mount_id_takes_precedence() -> None:
     """A later mount may hide the path, or the file may have been opened before that mount."""
     assert mount_of(Path("/hidden/x"), parse_mounts(MOUNTS), 31) == Mount(
-        31, "/hidden", "cifs", "//server/share"
+        number=31, mount_point="/hidden", kind="cifs", source="//server/share"
     )
-    assert mount_of(Path("/x"), parse_mounts(MOUNTS), 99) == Mount(22, "/", "ext4", "/dev/sda1")
+    assert mount_of(Path("/x"), parse_mounts(MOUNTS), 99) == Mount(
+        number=22, mount_point="/", kind="ext4", source="/dev/sda1"
+    )
     assert mount_of(Path("/x"), []) is None
 
 
@@ -261,12 +263,12 @@ def test_a_database_that_another_machine_has_open_is_not_read_from_here(
     path = tmp_path / "shop.sqlite"
     create_database(path, "CREATE TABLE items (name TEXT);", "shop")
     lock = tmp_path / "shop.sqlite.lock"
-    lock.write_bytes(msgspec.json.encode(ProcessId("another boot", "pid:[1]", 77, 5)))
+    lock.write_bytes(msgspec.json.encode(ProcessId("another boot", "pid:[1]", pid=77, started=5)))
     # The holder was killed, or its machine restarted.
     open_reader(path).close()
     with lock.open("rb") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
-        assert locked_elsewhere(lock) == ProcessId("another boot", "pid:[1]", 77, 5)
+        assert locked_elsewhere(lock) == ProcessId("another boot", "pid:[1]", pid=77, started=5)
         with pytest.raises(
             DefiniteError, match=r"E_STORE_REFUSED.*process 77 on another machine has it open"
         ):

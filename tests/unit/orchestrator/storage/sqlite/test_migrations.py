@@ -100,7 +100,8 @@ def schema_of(path: Path) -> int:
 def test_an_older_database_is_migrated_when_it_is_opened(old: Path) -> None:
     with closing(OwnedDatabase(old, "shop", "run", migrations=THIRD)) as database:
         # The migration and the change of owner share one commit.
-        assert (database.sequence, database.epoch) == (3, 2)
+        assert database.sequence == 3
+        assert database.epoch == 2
     assert items(old) == [("ink", 700, "A"), ("pen", 300, "A")]
     with closing(OwnedDatabase(old, "shop", "run", migrations=THIRD)):
         pass
@@ -182,14 +183,19 @@ def test_on_a_full_disk_a_migration_uses_the_reserved_space(old: Path) -> None:
     # The next open retries the migration.
     with pytest.raises(OSError, match="no space left"):
         OwnedDatabase(old, "shop", "run", migrations=(*SECOND, needs_room))
-    assert (len(tried), schema_of(old), len(items(old))) == (2, 1, 2)
+    assert len(tried) == 2
+    assert schema_of(old) == 1
+    assert len(items(old)) == 2
     with closing(OwnedDatabase(old, "shop", "run", migrations=(*SECOND, needs_room))):
         pass
-    assert (schema_of(old), items(old)) == (3, [])
+    assert schema_of(old) == 3
+    assert items(old) == []
 
 
 def test_a_crash_anywhere_leaves_the_old_or_the_new_schema() -> None:
-    path, found, deaths = Path("/data/shop.sqlite"), set(), 0
+    path = Path("/data/shop.sqlite")
+    found = set()
+    deaths = 0
     while True:
         disk = SimulatedDisk(deaths)
         create_database(path, FIRST, "shop", disk.files)

@@ -31,7 +31,8 @@ def cluster(monkeypatch):
 
 def expired_timer():
     loop = asyncio.get_running_loop()
-    loop.call_later(0, (expired := loop.create_future()).set_result, None)
+    expired = loop.create_future()
+    loop.call_later(0, expired.set_result, None)
     return expired
 
 

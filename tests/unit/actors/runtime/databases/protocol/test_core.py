@@ -12,12 +12,14 @@ def test_a_repeated_step_gets_its_first_answer():
     rig = DatabaseCoreRig()
     rig.step(OLD)
     rig.send(OLD)
-    assert ([one.result for one in rig.replies], rig.jobs) == ([b"first"] * 2, [])
+    assert [one.result for one in rig.replies] == [b"first"] * 2
+    assert rig.jobs == []
 
 
 @pytest.mark.parametrize("cause", [jobs.FailureCause.MISFIT, jobs.FailureCause.RAISED])
 def test_a_flow_runs_again_if_its_undo_has_failed(cause):
-    rig, names = DatabaseCoreRig(), msgspec.msgpack.encode(["s0"])
+    rig = DatabaseCoreRig()
+    names = msgspec.msgpack.encode(["s0"])
     rig.step(OLD)
     rig.send(OLD, operation=UNDO, position=1, ticket=TICKET, request=names)
     rig.answer(jobs.Undo, jobs.Failure(cause, "E_TIMEOUT", ""))
@@ -29,7 +31,8 @@ def test_a_seal_for_another_open_transaction_prepares_nothing():
     rig = DatabaseCoreRig()
     rig.step(OLD)
     rig.send(OLD, operation=SEAL, position=1, ticket=TICKET - 1)
-    assert (rig.replies[-1].status, rig.jobs) == (Status.DOUBTED, [])
+    assert rig.replies[-1].status == Status.DOUBTED
+    assert rig.jobs == []
 
 
 def test_a_failed_seal_leaves_a_predecessors_vote_of_the_same_name():
@@ -66,7 +69,8 @@ def test_a_commit_needs_its_receipt_unless_it_was_resolved(number, resolved, sta
 def test_no_handler_runs_until_a_loss_of_commits_is_accepted():
     rig = DatabaseCoreRig(mark=7, top=7)
     rig.begin(OLD)
-    assert (rig.replies[-1].code, rig.jobs) == ("E_STORE_REFUSED", [jobs.Finish(OLD)])
+    assert rig.replies[-1].code == "E_STORE_REFUSED"
+    assert rig.jobs == [jobs.Finish(OLD)]
     rig.sweep(top=7)
     rig.send(YOUNG)
     assert isinstance(rig.jobs[-1], jobs.Begin)
@@ -76,4 +80,5 @@ def test_a_seal_for_a_transaction_that_the_service_has_lost_begins_no_other():
     rig = DatabaseCoreRig()
     rig.core.prepares_early = True
     rig.send(OLD, operation=SEAL, position=1, ticket=TICKET - 1)
-    assert (rig.replies[-1].status, rig.core.entries) == (Status.DOUBTED, {})
+    assert rig.replies[-1].status == Status.DOUBTED
+    assert rig.core.entries == {}

@@ -36,7 +36,8 @@ def leave_old_without_a_lane(rig):
     rig.answer(jobs.Suspend, b"cookies")
     rig.answer(jobs.Finish, jobs.Finished(0))
     rig.answer(jobs.Begin, jobs.Began(None, 0, jobs.Answer(b"")))
-    assert (rig.sweeper.report().open, rig.sweeper.report().waiting) == (1, 0)
+    assert rig.sweeper.report().open == 1
+    assert rig.sweeper.report().waiting == 0
     rig.send(YOUNG, Kind.ROLLBACK)
     rig.answer(jobs.Finish, jobs.Finished(0))
 
@@ -101,26 +102,32 @@ def test_a_flow_whose_session_is_lost_gives_way_and_runs_again(rig):
     rig.answer(jobs.Suspend, LOST)
     rig.answer(jobs.Finish, jobs.Finished(0))
     rig.send(OLD, position=1, ticket=TICKET)
-    assert (rig.jobs[0].first.transaction, rig.replies[-1].status) == (YOUNG, Status.DOUBTED)
+    assert rig.jobs[0].first.transaction == YOUNG
+    assert rig.replies[-1].status == Status.DOUBTED
 
 
 def test_the_next_step_resumes_on_another_lane(rig):
     leave_old_without_a_lane(rig)
     rig.send(OLD, position=1, ticket=TICKET)
     (begin,) = rig.jobs
-    assert (begin.ticket, begin.first.position, begin.suspended) == (TICKET, 1, b"cookies")
+    assert begin.ticket == TICKET
+    assert begin.first.position == 1
+    assert begin.suspended == b"cookies"
 
 
 def test_a_rollback_needs_no_lane(rig):
     leave_old_without_a_lane(rig)
     rig.send(OLD, Kind.ROLLBACK)
-    assert (rig.jobs, rig.replies[-1].status, rig.core.entries) == ([], Status.ACK, {})
+    assert rig.jobs == []
+    assert rig.replies[-1].status == Status.ACK
+    assert rig.core.entries == {}
 
 
 def test_a_flow_runs_again_if_its_order_has_committed_while_it_had_no_lane(rig, monkeypatch):
     monkeypatch.setattr(LostPeriod, "proves", lambda *_: True)
     leave_old_without_a_lane(rig)
     rig.send(OLD, operation=SEAL, position=1, ticket=TICKET)
-    rig.answer(jobs.Begin, jobs.Began(Receipt("order", YOUNG, 1, 1, b""), 1))
+    rig.answer(jobs.Begin, jobs.Began(Receipt("order", YOUNG, execution=1, number=1, steps=b""), 1))
     rig.tick(1)
-    assert (rig.replies[-1].status, rig.jobs) == (Status.DOUBTED, [jobs.Finish(OLD)])
+    assert rig.replies[-1].status == Status.DOUBTED
+    assert rig.jobs == [jobs.Finish(OLD)]

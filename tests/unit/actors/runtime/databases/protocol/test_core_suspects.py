@@ -31,7 +31,8 @@ def test_after_two_crashes_each_suspect_runs_alone_and_only_the_guilty_one_is_re
     rig.core.free_lanes()
     rig.tick(0)
     (begin,) = (job for job in rig.jobs if isinstance(job, jobs.Begin))
-    assert (begin.is_suspect, begin.first) == (True, None)
+    assert begin.is_suspect is True
+    assert begin.first is None
     rig.answer(jobs.Begin, jobs.Began(None, 0))
     crash(rig, jobs.Run)
     rig.answer(jobs.Begin, jobs.Began(None, 0))
@@ -60,11 +61,13 @@ def test_an_earlier_step_that_answers_does_not_acquit_a_later_one():
     rig.suspects.note_crash([Mark(OLD, "s1")] * 2)
     rig.step(OLD)
     rig.send(YOUNG)
-    assert (rig.suspects.crashes_of(OLD), rig.jobs) == (2, [])
+    assert rig.suspects.crashes_of(OLD) == 2
+    assert rig.jobs == []
 
 
 def test_a_suspect_without_a_caller_gets_to_run_alone_while_orders_keep_coming():
-    rig, orders = DatabaseCoreRig(8), [oldest_id(3_000 + number) for number in range(20)]
+    rig = DatabaseCoreRig(8)
+    orders = [oldest_id(3_000 + number) for number in range(20)]
     rig.suspects.note_crash([Mark(OLD, "s0")] * 2)
     rig.send(orders[0])
     rig.send(OLD, has_no_caller=True)

@@ -31,7 +31,8 @@ def test_work_without_a_caller_leaves_connections_to_callers(lanes, share):
 
 
 def test_callers_go_first_and_the_other_work_still_gets_every_fourth_connection():
-    rig, order = DatabaseCoreRig(1), []
+    rig = DatabaseCoreRig(1)
+    order = []
     for number, txn in enumerate(IDS[:20]):
         rig.send(txn, has_no_caller=number < 10)
     for _ in range(9):

@@ -48,7 +48,9 @@ def test_an_older_waiter_wounds_at_once_and_a_younger_one_asks_later(lanes, hold
 @pytest.mark.parametrize("lanes", [1, 2])
 def test_flows_of_different_shards_are_ranked_as_serializable_services_rank_them(lanes):
     """With two rankings, a cycle through both kinds of service could have no wound."""
-    rig, holder, waiter = DatabaseCoreRig(lanes), oldest_id(1_001), oldest_id(1_002)
+    rig = DatabaseCoreRig(lanes)
+    holder = oldest_id(1_001)
+    waiter = oldest_id(1_002)
     rig.shards = {holder: "shard-1/a", waiter: "shard-0/b"}
     assert age_of(waiter, "shard-0") < age_of(holder, "shard-1")
     rig.step(holder)
@@ -77,7 +79,8 @@ def test_open_and_prepared_transactions_are_asked_about_but_never_rolled_back():
     for _ in range(100):
         rig.sweep([jobs.Vote(OLD, 1)], [TICKET])
     asked = [(one.transaction, one.is_sealed) for one in rig.inquiries]
-    assert (asked, rig.jobs) == ([(YOUNG, False), (OLD, True)] * 100, [])
+    assert asked == [(YOUNG, False), (OLD, True)] * 100
+    assert rig.jobs == []
 
 
 def test_the_sessions_of_a_predecessor_are_ended_but_not_those_of_a_successor():
@@ -97,7 +100,8 @@ def test_a_vote_that_was_settled_by_hand_gives_its_connection_back():
     assert rig.jobs == [jobs.Finish(OLD)]
     rig.answer(jobs.Finish, jobs.Finished(0))
     rig.sweep()
-    assert (rig.core.by_lane, rig.core.votes) == ({}, {})
+    assert rig.core.by_lane == {}
+    assert rig.core.votes == {}
 
 
 @pytest.mark.parametrize("kind", [Kind.COMMIT, Kind.ROLLBACK])
@@ -108,7 +112,8 @@ def test_a_vote_that_has_ended_during_a_survey_is_not_adopted(kind):
     rig.send(OLD, kind)
     rig.answer(jobs.Finish, jobs.Finished(0))
     rig.answer(jobs.Survey, jobs.Surveyed({jobs.Vote(OLD, 1): 0}, [], 0, 10))
-    assert (rig.core.votes, rig.inquiries) == ({}, [])
+    assert rig.core.votes == {}
+    assert rig.inquiries == []
     # A restore may bring it back.
     rig.sweep([jobs.Vote(OLD, 1)])
     assert list(rig.core.votes) == [jobs.Vote(OLD, 1)]

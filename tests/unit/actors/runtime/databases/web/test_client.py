@@ -37,7 +37,8 @@ def test_targets_are_relative_to_the_mount_point(web, sent):
 def test_text_cannot_change_the_route(web, sent, text):
     with pytest.raises(RefusedRequest) as raised:
         web.delete(["items", text])
-    assert (raised.value.args[0], sent) == ("E_INVALID_INPUT", [])
+    assert raised.value.args[0] == "E_INVALID_INPUT"
+    assert sent == []
 
 
 def test_references_are_fields_of_the_request_and_never_text(web, sent):
@@ -76,11 +77,9 @@ def test_cookies_carry_over_within_a_step(web, sent):
     web.send_all([web.build_request("GET", "/form")])
     web.post("/form", content=iter([b"a", b"b"]))
     headers = httpx2.Headers(sent[1].headers)
-    assert (headers["cookie"], "transfer-encoding" in headers, sent[1].body) == (
-        "csrf=1",
-        False,
-        b"ab",
-    )
+    assert headers["cookie"] == "csrf=1"
+    assert "transfer-encoding" not in headers
+    assert sent[1].body == b"ab"
 
 
 def test_a_client_sends_nothing_after_its_step(web):

@@ -5,7 +5,8 @@ from raytx.actors.runtime.databases.web.outcomes import failure_of_error, failur
 
 
 def cause_of(outcome, statuses=(), sqlstate="", *, is_prepared=False, waited_ms=0):
-    prepare, request = wire.Prepare("", "", "", ("",) * 5), wire.WebRequest("POST", "/")
+    prepare = wire.Prepare("", "", "", ("",) * 5)
+    request = wire.WebRequest("POST", "/")
     envelope = wire.WebEnvelope(1, "", 2_000, 10_000, prepare, [request] * 2)
     responses = [wire.WebResponse(status) for status in statuses]
     reply = wire.WebReply(wire.WebOutcome(outcome), "", sqlstate, responses)
