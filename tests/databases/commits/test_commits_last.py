@@ -439,7 +439,8 @@ def test_a_tombstone_only_rises_gives_way_to_later_executions_and_expires(rig):
                 insert(execution)
         insert(first + 3)
         receipt = connection.row_of(transaction)
-        assert connection.fence(Vote(transaction, first + 9)) == receipt
+        assert connection.fence(Vote(transaction, first + 3)) == receipt
+        assert connection.fence(Vote(transaction, first + 9)).execution == receipt.execution
         with pytest.raises(Exception, match="raytx_receipts"):
             insert(first + 4, 2)
         kept = make_id(1_000, 0, 1, 2)
@@ -448,6 +449,30 @@ def test_a_tombstone_only_rises_gives_way_to_later_executions_and_expires(rig):
             connection.fence(Vote(other, first))
         connection.purge(Retention(receipt.sealed_ms + 600_000, frozenset({kept})), ())
         assert [bool(connection.row_of(other)) for other in (kept, expired)] == [True, False]
+
+
+def test_a_fence_stops_a_late_replay_from_replacing_the_receipt_of_its_lost_run(rig):
+    transaction = make_id(1_000, 0, 1, 1)
+    lost = Receipt("order", transaction, first_execution(1), number=1, steps=b"\x80")
+    replay = lost._replace(execution=first_execution(2), number=2)
+
+    def seal(receipt, old):
+        with closing(Connector(rig.east).connect("store")) as connection:
+            if hasattr(connection, "insertion"):
+                connection.rows(connection.insertion(receipt, old))
+            else:
+                connection.insert(receipt, old)
+
+    with closing(Connector(rig.east).connect("store")) as connection:
+        connection.create_table()
+        seal(lost, None)
+        read_by_replay = connection.row_of(transaction)
+        connection.fence(Vote(transaction, replay.execution))
+        with pytest.raises(Exception, match="raytx_receipts"):
+            seal(replay, read_by_replay)
+        later = replay._replace(execution=replay.execution + 1)
+        seal(later, connection.row_of(transaction))
+        assert connection.row_of(transaction).execution == later.execution
 
 
 @pytest.mark.postgres_only

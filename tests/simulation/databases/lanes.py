@@ -19,7 +19,11 @@ from raytx.actors.runtime.databases.protocol.barriers import (
 )
 from raytx.actors.runtime.databases.protocol.entries import without_decision
 from raytx.actors.runtime.databases.protocol.jobs import Answer, Failure, FailureCause, Vote
-from raytx.actors.runtime.databases.protocol.tombstones import after_fence, is_tombstone
+from raytx.actors.runtime.databases.protocol.tombstones import (
+    after_fence,
+    is_tombstone,
+    must_match_time,
+)
 from raytx.actors.runtime.handlers.invocation import encode_result, read_request
 from raytx.actors.runtime.handlers.operation import Operation, Refused
 from raytx.actors.runtime.steps.ledger import Retention
@@ -68,6 +72,8 @@ def may_insert(db: OpenTransaction, seal: jobs.Seal) -> bool:
     db.lock(f"txn {new.transaction}")
     old = contents.receipts.get(new.identity)
     if old and not (seal.replaces and old[:4] == seal.replaces[:4]):
+        return False
+    if old and must_match_time(seal.replaces, new) and old.sealed_ms != seal.replaces.sealed_ms:
         return False
     other = contents.row_of(new.transaction)
     return other is None or other is old or gives_way(other, new)
@@ -299,6 +305,7 @@ class SimulatedDatabase:
             return _LOCKED._replace(message="lock timeout")
         row = after_fence(server.contents.row_of(up_to.transaction), up_to)
         if not is_tombstone(row):
+            server.contents.store(row)
             return jobs.Began(row, server.contents.top)
         server.forbid(row, self._cluster.wall_ms)
         return jobs.Began(None, server.contents.top)

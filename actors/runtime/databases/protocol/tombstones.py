@@ -11,6 +11,10 @@ later execution replaces it.
 | `execution` | The negative of the last execution that it forbids. |
 | `number` | 0, because it proves no commit. |
 
+An execution that repeats a lost run replaces the receipt of that run, which leaves no room for a
+tombstone. It is forbidden by moving that receipt's time, because its seal replaces only the very
+row that it has read.
+
 These names and values are stored, and must never change.
 """
 
@@ -21,6 +25,8 @@ from raytx.orchestrator.wire.ids import epoch_of
 from raytx.orchestrator.wire.messages import first_execution
 
 TOMBSTONE_TAG: Final = "(tombstone) "
+# A shift of 1 ms could vanish when PostgreSQL's microseconds are rounded.
+SHIFT_MS: Final = 2
 
 
 def tombstone_for(up_to: Vote) -> Receipt:
@@ -36,7 +42,14 @@ def after_fence(row: Receipt | None, up_to: Vote) -> Receipt:
     """Return the row that a `jobs.FenceOff` leaves in place of the transaction's present one."""
     if row is None or (is_tombstone(row) and -row.execution < up_to.execution):
         return tombstone_for(up_to)
+    if 0 < row.execution < up_to.execution:
+        return row._replace(sealed_ms=row.sealed_ms + SHIFT_MS)
     return row
+
+
+def must_match_time(old: Receipt, new: Receipt) -> bool:
+    """Whether a `jobs.FenceOff` would have moved the time of the receipt that a seal replaces."""
+    return old.transaction == new.transaction and old.execution > 0 and old.sealed_ms > 0
 
 
 def may_meet_tombstone(new: Receipt) -> bool:
