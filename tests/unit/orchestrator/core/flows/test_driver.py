@@ -371,6 +371,7 @@ def test_a_step_with_the_longest_name_can_be_resolved() -> None:
     [
         (False, "uncaught", Reason.STEP_TIMEOUT),
         (False, "raised as Abort", Reason.STEP_TIMEOUT),
+        (False, "extended", Reason.STEP_TIMEOUT),
         (False, "reworded", Reason.OTHER),
         (True, "uncaught", Reason.OTHER),
     ],
@@ -383,6 +384,8 @@ def test_an_abort_says_whether_a_step_has_timed_out(is_refused, handling, reason
             if handling == "uncaught":
                 raise
             message = "too slow" if handling == "reworded" else error.message
+            if handling == "extended":
+                message += "; please try again"
             raise Abort(error.code, message) from None
 
     bench = FlowBench(impatient)
