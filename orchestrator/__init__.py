@@ -87,9 +87,10 @@ def __getattr__(name: str) -> object:
     """Import the client on first use, so that commands such as `raytx list` start quickly."""
     if name in ("admin", "client", "deploy"):
         return import_module(f"raytx.{name}")
-    for module in ("handle", "changes", "client", "connecting") if name in __all__ else ():
-        if found := getattr(import_module(f"raytx.client.{module}"), name, None):
-            return found
+    if name in __all__:
+        for module in ("handle", "changes", "client", "connecting"):
+            if found := getattr(import_module(f"raytx.client.{module}"), name, None):
+                return found
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

@@ -188,7 +188,9 @@ class Inventory(Service):
 
     def commit_restock(self, state: State, request: RestockRequest, result: Restocked) -> None:
         """Put the units into the stock, unless they are broken."""
-        for sku, quantity in result.allocation if request.to_stock else ():
+        if not request.to_stock:
+            return
+        for sku, quantity in result.allocation:
             key = f"sku/{sku}"
             on_hand, reserved, sold, returned, received = state[key]
             state[key] = [on_hand + quantity, reserved, sold, returned + quantity, received]

@@ -95,12 +95,13 @@ class Interruption:
         """Raise `TookTooLongError` at the next place that the force allows."""
         self._stack = Stack(frames_from(sys._getframe(1)), self._base)  # noqa: SLF001 - `inspect` is no more portable
         self._force = force
-        for frame in self._stack.app if force >= Force.AT_LOOPS else ():
-            self._traced.add(frame)
-            if force is Force.AT_LOOPS and not isinstance(frame.f_trace, _LoopWatch):
-                frame.f_trace = _LoopWatch(self)
-            elif force is Force.ANYWHERE and not isinstance(frame.f_trace, _Trap):
-                frame.f_trace = _Trap(self._traced, frame)
+        if force >= Force.AT_LOOPS:
+            for frame in self._stack.app:
+                self._traced.add(frame)
+                if force is Force.AT_LOOPS and not isinstance(frame.f_trace, _LoopWatch):
+                    frame.f_trace = _LoopWatch(self)
+                elif force is Force.ANYWHERE and not isinstance(frame.f_trace, _Trap):
+                    frame.f_trace = _Trap(self._traced, frame)
         sys.settrace(self._trap_call if force is Force.ANYWHERE else self._on_call)
 
     def tighten(self) -> None:

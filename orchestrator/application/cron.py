@@ -157,7 +157,8 @@ class Cron(NamedTuple):
     def _ticks(self, after_ms: int) -> Iterator[tuple[int, datetime]]:
         """Yield each tick with the local time that the expression gives it."""
         is_fixed = not any(field.startswith("*") for field in self.expression.split()[:2])
-        for at_ms, local in self._fixed(after_ms) if is_fixed else self._repeating(after_ms):
+        candidates = self._fixed(after_ms) if is_fixed else self._repeating(after_ms)
+        for at_ms, local in candidates:
             # When clocks go back, a later local time may be an earlier moment.
             if at_ms > after_ms:
                 after_ms = at_ms

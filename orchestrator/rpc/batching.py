@@ -449,8 +449,9 @@ class BatchingServer(Generic[Result]):
     def drop(self, peer_name: str) -> None:
         """Forget a client that was fenced."""
         peer = self._peers.pop(peer_name, None)
-        for waiter in peer.waiting if peer else ():
-            _release(waiter)
+        if peer:
+            for waiter in peer.waiting:
+                _release(waiter)
 
     def _portion(self, peer: _Peer[Result]) -> list[Result]:
         count = count_that_fits(peer.ready, self._size, BATCH_BYTES_MAX) if peer.ready else 0

@@ -152,7 +152,8 @@ class _Traced:
         for stage in records.stages:
             for step in stage.steps:
                 self.step(step.name, step.service, stage.at_ms * 1_000_000)
-            for answered in stage.part.steps if stage.part else ():
+            answered_steps = stage.part.steps if stage.part else ()
+            for answered in answered_steps:
                 span = self.step(answered.step.name, answered.step.service, stage.at_ms * 1_000_000)
                 if answered.answer.code:
                     span.attributes["raytx.code"] = answered.answer.code

@@ -106,7 +106,8 @@ _META: Final = (
 
 
 def chunks_of(kind: str, snapshot: StoreSnapshot) -> Iterator[tuple[Table, list[Columns]]]:
-    for table in _LOG if kind == LOG_KIND else _SERVICE:
+    tables = _LOG if kind == LOG_KIND else _SERVICE
+    for table in tables:
         rows = snapshot.stream(
             f"SELECT {table.columns} FROM {snapshot.prefix}{table.name} ORDER BY {table.key}"
         )

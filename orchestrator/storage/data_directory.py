@@ -86,7 +86,8 @@ class DataDirectory(Place):
             found: dict[str, StoreSnapshot] = {
                 LOG_KIND: stack.enter_context(closing(self.read_log()))
             }
-            for name in manifest.services if manifest else ():
+            services = manifest.services if manifest else ()
+            for name in services:
                 found[service_kind(name)] = stack.enter_context(closing(self.read_service(name)))
             yield found
 

@@ -70,8 +70,8 @@ class OwnerLock:
             if holder == this_process():
                 raise LockedError(f"{path} is already held by this process")
             if time.monotonic() > end_s:
-                who = holder and f"process {holder.pid} (boot {holder.boot})"
-                raise LockedError(f"{path} is held by {who or _UNRECORDED}")
+                who = f"process {holder.pid} (boot {holder.boot})" if holder else _UNRECORDED
+                raise LockedError(f"{path} is held by {who}")
             if holder is not None and holder == seen and self._end(holder, end_s):
                 seen = None
                 continue

@@ -122,7 +122,9 @@ def service_of(kind: str) -> str:
 
 def type_of(column: str) -> str:
     """The SQL type of a column, which is the same in all tables of a store."""
-    return "text" if column in _TEXTS else "bytea" if column in _BYTES else "bigint"
+    if column in _TEXTS:
+        return "text"
+    return "bytea" if column in _BYTES else "bigint"
 
 
 def lock_row(txn: str, step: str, execution: int, position: int, data: bytes) -> Columns:

@@ -122,7 +122,8 @@ def _scan(
         older = [
             decided.transaction for _, decided in decisions if decided.transaction not in begun
         ]
-    for stored in load_stored(log, older) if older else ():
+    loaded = load_stored(log, older) if older else ()
+    for stored in loaded:
         txn = stored.begun.transaction
         begun[txn] = stored.begun
         stages[txn] = stored.flow.stages if stored.flow else []

@@ -620,7 +620,11 @@ def _parts(sql: StoreSnapshot, query: TransactionQuery) -> list[Conditions]:
         return [[] if query.sleeping is None else [(f"ended_sequence != {ASLEEP}", [])]]
     awake = "ended_sequence = 0"
     asleep = _sleeper_condition(query)
-    texts = {None: (awake, asleep), False: (awake,), True: (asleep,)}[query.sleeping]
+    texts = []
+    if query.sleeping is not True:
+        texts.append(awake)
+    if query.sleeping is not False:
+        texts.append(asleep)
     if query.state == "committing" and not _has_deferred(sql, query.saga):
         return [[(awake, [])]] if awake in texts else []
     return [[(text, [])] for text in texts]

@@ -723,9 +723,10 @@ class LogStore:
         with self._writing() as changes:
             self._schedules.handle(move, now_ms, self._watermark.ms)
             # The tick may have joined a transaction that was already decided.
-            for stored in self.tables.stored([move.transaction]) if move.transaction else ():
-                if stored.decided is not None:
-                    self._schedules.on_decided(stored.decided)
+            if move.transaction:
+                for stored in self.tables.stored([move.transaction]):
+                    if stored.decided is not None:
+                        self._schedules.on_decided(stored.decided)
             if move.act is not None:
                 changes.acts.append(act_row(self._memory.last_act + 1, move.act, now_ms))
 

@@ -216,11 +216,8 @@ class _Verification:
 
     def _check_sleeper(self, sequence: int, record: Staged, until_ms: int, row: _Row) -> str:
         self._sleepers += 1
-        wakes_ms = (WAKE_SIGNALLED, until_ms)
-        expected = [
-            (record.number, sequence, wake_ms)
-            for wake_ms in ((WAKE_CANCELLED,) if row.decided_sequence else wakes_ms)
-        ]
+        wakes_ms = (WAKE_CANCELLED,) if row.decided_sequence else (WAKE_SIGNALLED, until_ms)
+        expected = [(record.number, sequence, wake_ms) for wake_ms in wakes_ms]
         if row.ended_sequence != ASLEEP or self._waits.get(row.txn) not in expected:
             return "its wait is missing from the index of sleepers"
         return ""

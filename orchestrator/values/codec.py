@@ -389,7 +389,8 @@ class _Search:
         is_same = found is not None and not found.differences
         if not is_same or (shows_types and not packed_natively(self._codec.dump(self._value))):
             self._notes.shows_types = shows_types
-            self._name(difference.sent for difference in (found.differences if found else ()))
+            differences = found.differences if found else ()
+            self._name(difference.sent for difference in differences)
             if typed := self._with_patch():
                 found = typed
             elif is_same:
@@ -504,8 +505,9 @@ class _Reading:
 
     def read(self, payload: bytes) -> Any:
         notes = self._notes_of(payload)
-        for problem in moved_fields(notes.layouts, self._codec.layouts) if notes.layouts else ():
-            raise self._error(problem)
+        if notes.layouts:
+            for problem in moved_fields(notes.layouts, self._codec.layouts):
+                raise self._error(problem)
         self._is_unchecked = notes.is_unchecked
         data = self._data_of(payload, notes)
         if isinstance(data, self._codec.model):

@@ -207,7 +207,8 @@ def records_in(value: Any) -> Iterator[Any]:
     if isinstance(value, dict):
         value = list(value.values())
     if isinstance(value, _COLLECTIONS):
-        for part in _sorted(value) if isinstance(value, set | frozenset) else value:
+        parts = _sorted(value) if isinstance(value, set | frozenset) else value
+        for part in parts:
             yield from records_in(part)
 
 

@@ -50,7 +50,9 @@ def _watching(handler: Callable[..., Any], report: Callable[[str], None]) -> Cal
             return handler(state, *arguments)
         watched = _WatchedState(state)
         result = handler(watched, *arguments)
-        for line in () if isinstance(result, NoResult) else watched.lost_changes(result):
+        if isinstance(result, NoResult):
+            return result
+        for line in watched.lost_changes(result):
             if line not in reported:
                 reported.add(line)
                 report(

@@ -175,10 +175,10 @@ def stored_suspects(store: Store, run: str) -> dict[Key, Suspect]:
     kept_ms = kept_from_ms(retention.watermark_ms, retention.exempt)
     for suspect in stored:
         transaction = suspect.mark.transaction
-        if (
-            began_ms_of(transaction) >= kept_ms or transaction in retention.exempt
-            if transaction
-            else suspect.run == run
-        ):
+        if transaction:
+            is_current = began_ms_of(transaction) >= kept_ms or transaction in retention.exempt
+        else:
+            is_current = suspect.run == run
+        if is_current:
             found[transaction, suspect.mark.step] = suspect
     return found

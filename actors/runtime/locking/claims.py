@@ -58,7 +58,9 @@ class Claims:
             (needs.stake.lowest, shared),
         )
         for keys, claims in sides:
-            for key in filter(claims.__contains__, keys) if claims else ():
+            if not claims:
+                continue
+            for key in filter(claims.__contains__, keys):
                 # A reader does not wait for a bound, so a bound does not excuse its claim.
                 own = granted.stake.lowest if claims is shared else granted.stake
                 if key not in granted.exclusive and key not in granted.shared and key not in own:
@@ -116,11 +118,13 @@ class Claims:
             key = added_in(theirs.ranges, needs)
             if key is not None and added_in(theirs.ranges, entry.granted) is None:
                 return Blocker(key, other)
-        for key, other in self._quantities.items() if needs.ranges else ():
+        if not needs.ranges:
+            return None
+        for key, other in self._quantities.items():
             is_new = covers(needs.ranges, key) and not covers(entry.granted.ranges, key)
             if is_new and self._locks.may_be_absent(key):
                 return Blocker(key, other)
-        for key, other in self._exclusive.items() if needs.ranges else ():
+        for key, other in self._exclusive.items():
             writes = other.needs.writes if other.needs else {}
             is_new = key in writes and not covers(entry.granted.ranges, key)
             if is_new and changed_in(needs.ranges, {key: writes[key]}) is not None:

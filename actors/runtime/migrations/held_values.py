@@ -74,7 +74,9 @@ class HeldValues:
 
     def _check_keys(self, source: str, entries: Writes) -> None:
         if source in self._holders and entries.keys() != {source}:
-            verb = "splits" if len(entries) > 1 else "renames" if entries else "deletes"
+            if not entries:
+                raise self._error("deletes the key", source)
+            verb = "splits" if len(entries) > 1 else "renames"
             raise self._error(f"{verb} the key", source)
         for key in entries:
             if key != source and key in self._holders:

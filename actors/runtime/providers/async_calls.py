@@ -358,9 +358,10 @@ class AsyncCalls:
             pending.running -= 1
         part = command.kind.name.lower() if operation.is_async else "ask"
         blocked = await self._thread.blocked_at()
+        cause = f"; {blocked}, blocks all calls of the service" if blocked else ""
         raise _TooLongError(
             f"{part}_{command.operation} had not returned after {operation.call_ms_max / 1_000:g} s"
-            f"{blocked and f'; {blocked}, blocks all calls of the service'}"
+            f"{cause}"
         )
 
     async def _undo_unknown(self, pending: RunningCall) -> Any:

@@ -398,11 +398,14 @@ class LockTable:
             (stake.lowest, self._readers),
         )
         for keys, holders in sides:
-            for key in filter(holders.__contains__, keys) if keys and holders else ():
+            if not (keys and holders):
+                continue
+            for key in filter(holders.__contains__, keys):
                 for other in holders[key]:
                     if other is not entry:
                         return Blocker(key, other)
-        for other in self.entries.values() if needs.ranges else ():
+        rivals_in_ranges = self.entries.values() if needs.ranges else ()
+        for other in rivals_in_ranges:
             if (
                 other is not entry
                 and (found := self.added_in(needs.ranges, other.granted)) is not None
@@ -599,9 +602,10 @@ class LockTable:
         return value if type(value) is int else 0
 
     def _range_conflicts(self, needs: LockSet) -> Iterator[tuple[Entry, str]]:
-        for other in self.entries.values() if needs.ranges else ():
-            if (key := self.changed_by(needs.ranges, other)) is not None:
-                yield other, key
+        if needs.ranges:
+            for other in self.entries.values():
+                if (key := self.changed_by(needs.ranges, other)) is not None:
+                    yield other, key
         for other in self._scanners:
             if (key := self.changed_in(other.granted.ranges, needs.writes)) is not None:
                 yield other, key

@@ -26,7 +26,10 @@ def answer_of(progress: StepProgress) -> StepAnswer | None:
     if progress.result is not None:
         return StepAnswer(progress.step.name, progress.result)
     refusal = progress.vote.refusal
-    return refusal and StepAnswer(progress.step.name, code=str(refusal[0]), message=refusal[1])
+    if refusal is None:
+        return None
+    code, message = refusal
+    return StepAnswer(progress.step.name, code=str(code), message=message)
 
 
 def are_same_requests(steps: Sequence[FlowStep], sent: Sequence[StepProgress]) -> bool:

@@ -136,7 +136,8 @@ def on_commit(served: Collection[str], commit: Decided) -> ParkOrder | None:
     """A commit must have all served steps. A declared saga commits all its steps."""
     if commit.commits is None:
         return None
-    performs = (step.name for step in (commit.flow.performs if commit.flow else ()))
+    steps = commit.flow.performs if commit.flow else ()
+    performs = (step.name for step in steps)
     if missing := set(served).difference(commit.commits, performs):
         step = min(missing)
         return _park(f"; the retry would have committed without the served step {step!r}")

@@ -309,12 +309,14 @@ class _DependentsFirst(NamedTuple):
 
     def must_wait(self, txn: Transaction, step: AnyStep) -> bool:
         saga = _saga_of(txn)
-        for name in takewhile(step.name.__ne__, txn.replaced.delaying) if txn.replaced else ():
-            if txn.steps[name].phase is not _DONE and not txn.steps[name].parked:
-                return True
+        if txn.replaced:
+            for name in takewhile(step.name.__ne__, txn.replaced.delaying):
+                if txn.steps[name].phase is not _DONE and not txn.steps[name].parked:
+                    return True
         # A direct successor waits for its own successors, unless it is parked or a locking step.
         may_be_skipped = txn.may_be_parked or self.has_locking_steps
-        for later in saga.prepares if may_be_skipped else saga.dependents[step.name]:
+        successors = saga.prepares if may_be_skipped else saga.dependents[step.name]
+        for later in successors:
             other = txn.steps[later.name]
             if (
                 step.name in saga.ancestors[later.name]

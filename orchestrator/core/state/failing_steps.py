@@ -16,7 +16,8 @@ def failing_steps(transactions: Iterable[Transaction]) -> Iterator[FailingStep]:
     for txn in transactions:
         is_decided = txn.decided is not None
         paused = txn.execution and txn.execution.stalled
-        for one in _failing_finishes(txn) if is_decided else failing_prepares(txn):
+        failing = _failing_finishes(txn) if is_decided else failing_prepares(txn)
+        for one in failing:
             if one.tries >= TRIES_MIN or one is paused:
                 where = txn.id, one.step.name, one.step.service
                 yield FailingStep(

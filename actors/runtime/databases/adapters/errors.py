@@ -36,9 +36,10 @@ def without_values(*, in_engines: bool = True) -> Iterator[None]:
         with app.without_values():
             yield
     except BaseException as raised:
-        for error in chain_of(raised) if in_engines else ():
-            if package_of(error) in (*OTHER_DRIVERS, "sqlalchemy"):
-                _strip(error)
+        if in_engines:
+            for error in chain_of(raised):
+                if package_of(error) in (*OTHER_DRIVERS, "sqlalchemy"):
+                    _strip(error)
         raise
 
 

@@ -146,7 +146,10 @@ def options_in(file: Path, groups: Collection[str], depth: int = 0) -> Iterator[
     group = ""
     for line in map(str.strip, lines):
         if (found := re.fullmatch(r"!include(dir)?\s+(.+)", line)) and depth < _DEPTH_MAX:
-            for other in sorted(Path(found[2]).glob("*.cnf")) if found[1] else [Path(found[2])]:
+            is_folder = bool(found[1])
+            path = Path(found[2])
+            included = sorted(path.glob("*.cnf")) if is_folder else [path]
+            for other in included:
                 yield from options_in(other, groups, depth + 1)
         elif line.startswith("["):
             group = line[1:].partition("]")[0].strip().lower()

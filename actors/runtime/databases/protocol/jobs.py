@@ -315,4 +315,6 @@ Job = TransactionJob | _ReceiptJob | Survey | FindWaits | Interrupt | CallBack
 
 def step_of(job: Job) -> Command | None:
     """Return the step whose handler a job may run."""
-    return job.command if isinstance(job, Run) else job.first if isinstance(job, Begin) else None
+    if isinstance(job, Run):
+        return job.command
+    return job.first if isinstance(job, Begin) else None
