@@ -81,7 +81,8 @@ def leave_deleted_folder() -> None:
     try:
         Path.cwd()
     except FileNotFoundError:
-        os.chdir(named if Path(named := os.environ.get("PWD", "/")).is_dir() else "/")
+        named = os.environ.get("PWD", "/")
+        os.chdir(named if Path(named).is_dir() else "/")
 
 
 def source_file_of(file: str) -> str:

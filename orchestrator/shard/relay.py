@@ -181,14 +181,27 @@ def _request_of(number: int, command: Command) -> RelayedRequest:
 
 
 def _reply_to(command: Command, outcome: OutcomeMessage) -> Reply:
-    attempt = command.transaction, command.step, command.kind, command.attempt
     if outcome.status is OutcomeStatus.ACCEPTED:
-        return Reply(*attempt, Status.ACK, result=outcome.transaction.encode())
+        return Reply(
+            command.transaction,
+            command.step,
+            command.kind,
+            command.attempt,
+            Status.ACK,
+            result=outcome.transaction.encode(),
+        )
     if is_temporary(outcome):
         status = Status.NOT_YET
     else:
         # The flow that an event is meant for may be about to start.
         status = Status.ERROR if outcome.code == ErrorCode.UNKNOWN else Status.NO
     return Reply(
-        *attempt, status, outcome.code, outcome.message, retry_after_ms=outcome.retry_after_ms
+        command.transaction,
+        command.step,
+        command.kind,
+        command.attempt,
+        status,
+        outcome.code,
+        outcome.message,
+        retry_after_ms=outcome.retry_after_ms,
     )

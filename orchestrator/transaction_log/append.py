@@ -272,8 +272,15 @@ class AppendBatch:
         self._changes.unbound.append((bytearray(digest_of_key(record.key)),))
         self._store_begun(record)
         self._stage(record.delay())
-        author = origin.who, origin.reason, record.began_ms
-        self._store_act(Act(txn, ActKind.REDRIVE, *author, redriven_as=record.transaction))
+        act = Act(
+            txn,
+            ActKind.REDRIVE,
+            origin.who,
+            origin.reason,
+            record.began_ms,
+            redriven_as=record.transaction,
+        )
+        self._store_act(act)
         self.redriven.append(old)
         return STORED
 
@@ -510,7 +517,10 @@ class AppendBatch:
 
     def _wake_deferred(self, txn: str) -> AppendResult:
         """Answer with the whole transaction, also if an earlier reply to this wake was lost."""
-        if txn not in self._open or (stored := self._load(txn)).deferral is None:
+        if txn not in self._open:
+            return REFUSED
+        stored = self._load(txn)
+        if stored.deferral is None:
             return REFUSED
         self._undefer(txn)
         stored = replace(stored, may_be_performed=self._loss.may_have_performed(stored))

@@ -236,7 +236,8 @@ def _guesses(members: Sequence[Member]) -> Iterator[Sequence[Member]]:
         by_class[member[0]].append(member)
     for size, own in product(range(1, len(members)), by_class.values()):
         for start in range(len(own) - size, -1, -1):
-            yield (neighbours := own[start : start + size])
+            neighbours = own[start : start + size]
+            yield neighbours
             # A base class gives its new fields to several classes.
             keys = {key for _, key in neighbours}
             namesakes = [member for member in members if member[1] in keys]

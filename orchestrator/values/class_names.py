@@ -41,7 +41,8 @@ def classes_named(module: str, name: str) -> list[type]:
     else:
         is_script = module == name_of_script() or is_running_script(sys.modules.get(module))
         modules = [module, MAIN] if is_script else [module]
-    return [found for module in modules if isinstance(found := _member(module, name), type)]
+    members = (_member(module, name) for module in modules)
+    return [member for member in members if isinstance(member, type)]
 
 
 def is_same_module(own: str, stored: str) -> bool:

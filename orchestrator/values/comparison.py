@@ -117,8 +117,10 @@ class Comparison:
             declared = field_names(type(sent)) or ()  # type: ignore[arg-type]
             for name in sorted(ours.keys() ^ theirs.keys()):
                 if name in ours or name not in declared:
-                    parts = ours.pop(name, None), theirs.get(name)
-                    self.differences.append(Difference((*self._path, name), *parts))
+                    difference = Difference(
+                        (*self._path, name), ours.pop(name, None), theirs.get(name)
+                    )
+                    self.differences.append(difference)
         found = self._parts((name, name, part, theirs[name]) for name, part in ours.items())
         if isinstance(sent, BaseModel):
             was_set = sent.__pydantic_fields_set__
@@ -134,11 +136,10 @@ class Comparison:
         for name, part in _attributes_of(sent).items():
             # A missing attribute raises an error when it is used, so it cannot be mistaken.
             if _is_own_attribute(type(sent), name, part) and hasattr(read, name):
-                parts = part, getattr(read, name)
-                if not _is_computed(read, name) and not _have_same_content(*parts):
-                    sent_data, read_data = map(_content, parts)
+                read_part = getattr(read, name)
+                if not _is_computed(read, name) and not _have_same_content(part, read_part):
                     difference = Difference(
-                        (*self._path, name), sent_data, read_data, is_attribute=True
+                        (*self._path, name), _content(part), _content(read_part), is_attribute=True
                     )
                     self.differences.append(difference)
 

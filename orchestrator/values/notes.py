@@ -117,8 +117,10 @@ def decode_with_types(payload: bytes, otherwise: Callable[[bytes], Any] = decode
 
     The notes do so for a result with a field that allows several types.
     """
-    if payload.startswith(BEGINS_EXACT) and (notes := notes_of(payload)).shows_types:
-        return _with_types(decode_plain(payload), notes.patch)
+    if payload.startswith(BEGINS_EXACT):
+        notes = notes_of(payload)
+        if notes.shows_types:
+            return _with_types(decode_plain(payload), notes.patch)
     return otherwise(payload)
 
 

@@ -30,8 +30,14 @@ def child_identity(parent_id: str, parent_identity: str, start: StartStep) -> st
     start may then charge another customer.
     """
     key = start.key.replace(parent_id, parent_identity)
-    place = start.saga, key, start.earlier_starts
-    return _identity(began_ms_of(parent_identity), "child", parent_identity, *place)
+    return _identity(
+        began_ms_of(parent_identity),
+        "child",
+        parent_identity,
+        start.saga,
+        key,
+        start.earlier_starts,
+    )
 
 
 def redrive_identity(aborted_identity: str) -> str:
@@ -40,8 +46,9 @@ def redrive_identity(aborted_identity: str) -> str:
 
 
 def subflow_identity(parent_identity: str, call: SubflowCall) -> str:
-    place = call.step, call.role, call.number
-    return _identity(began_ms_of(parent_identity), "subflow", parent_identity, *place)
+    return _identity(
+        began_ms_of(parent_identity), "subflow", parent_identity, call.step, call.role, call.number
+    )
 
 
 def service_identity(deployment: str, service: str) -> str:

@@ -56,12 +56,13 @@ class WoundSender:
         if self._is_repeating:
             return
         self._is_repeating = True
-        inquiries, self._waits = await self._parts.writer.result(
-            lambda: (
-                self._runner.contests.repeated(self._runner.fence.epochs),
-                self._runner.contests.waits(WAITS_SHOWN_MAX),
-            )
-        )
+
+        def collect() -> tuple[list[Inquiry], list[LockWaitReport]]:
+            contests = self._runner.contests
+            inquiries = contests.repeated(self._runner.fence.epochs)
+            return inquiries, contests.waits(WAITS_SHOWN_MAX)
+
+        inquiries, self._waits = await self._parts.writer.result(collect)
         self._is_repeating = False
         if inquiries:
             await self._ask_holders(inquiries)

@@ -117,7 +117,6 @@ def run_undo(
     may become available. For `replaced`, see `Entry.replaced_lowest`.
     """
     names = msgspec.msgpack.decode(command.request, type=tuple[str, ...])
-    place = command.execution, command.position
 
     def refusal(use: str, key: str) -> LockRow:
         message = (
@@ -125,7 +124,7 @@ def run_undo(
             "changed it, so that block cannot be undone: run the two one after the other"
         )
         row = ledger.refused(command, ErrorCode.FLOW_FAILED, message, now_ms)
-        return LockRow(row, *place, {}, {})
+        return LockRow(row, command.execution, command.position, {}, {})
 
     if (tangle := tangle_of(steps, names)) is not None:
         return refusal(f"step {tangle[0]!r} has read", tangle[1])
@@ -138,4 +137,14 @@ def run_undo(
         if max(delta, -lowest[key]) > AMOUNT_MAX:
             return refusal("another branch has moved too large an amount of", key)
     row = ledger.prepared(command, NO_FIELDS, now_ms)
-    return LockRow(row, *place, {}, writes, least=least, deltas=deltas, undone=names, lowest=lowest)
+    return LockRow(
+        row,
+        command.execution,
+        command.position,
+        {},
+        writes,
+        least=least,
+        deltas=deltas,
+        undone=names,
+        lowest=lowest,
+    )

@@ -205,8 +205,10 @@ def _is_unreachable(error: BaseException) -> bool:
     names = _class_names(error)
     if names & _UNREACHABLE_NAMES:
         return not names & _REQUEST_ERROR_NAMES
-    if "grpc.RpcError" in names and callable(code := attribute_of(error, "code")):
-        return attribute_of(code(), "name") in _GRPC_OUTAGES
+    if "grpc.RpcError" in names:
+        code = attribute_of(error, "code")
+        if callable(code):
+            return attribute_of(code(), "name") in _GRPC_OUTAGES
     return bool(_statuses(error) & _SERVER_ERRORS) or _SMTP_CLOSING in _smtp_codes(error)
 
 

@@ -273,8 +273,17 @@ def answer(
     command: Command, status: Status, code: str = "", message: str = "", **more: Any
 ) -> Reply:
     """Make a reply without a result; `more` has further fields of `Reply`."""
-    step = command.transaction, command.step, command.kind, command.attempt
-    return Reply(*step, status, str(code), message, execution=command.execution, **more)
+    return Reply(
+        command.transaction,
+        command.step,
+        command.kind,
+        command.attempt,
+        status,
+        str(code),
+        message,
+        execution=command.execution,
+        **more,
+    )
 
 
 def fenced(command: Command) -> Reply:

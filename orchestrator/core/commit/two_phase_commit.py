@@ -67,13 +67,14 @@ class TwoPhaseCommit:
         self.call = call
         self.delivery = delivery
         self.service_limits = delivery.service_limits
-        shared = call, delivery, open_transactions
-        self.executions = executions = Executions(*shared, serializable)
-        self.attempts = attempts = Attempts(*shared)
-        self.parking = parking = Parking(*shared, attempts, executions)
-        self.trials = Trials(*shared, parking, quarantine_after)
+        self.executions = executions = Executions(call, delivery, open_transactions, serializable)
+        self.attempts = attempts = Attempts(call, delivery, open_transactions)
+        self.parking = parking = Parking(call, delivery, open_transactions, attempts, executions)
+        self.trials = Trials(call, delivery, open_transactions, parking, quarantine_after)
         self.finishing = Finishing(
-            *shared,
+            call,
+            delivery,
+            open_transactions,
             attempts,
             parking=parking,
             trials=self.trials,
@@ -93,7 +94,9 @@ class TwoPhaseCommit:
         )
         self.prepares = prepares = Prepares(call, delivery, attempts, executions)
         self.votes = votes = Votes(call, delivery, attempts, executions)
-        self.held_keys = held_keys = HeldKeys(*shared, executions, self.on_reply)
+        self.held_keys = held_keys = HeldKeys(
+            call, delivery, open_transactions, executions, self.on_reply
+        )
         self.locking_votes = LockingVotes(
             call, delivery, executions, decisions, prepares, votes, held_keys
         )

@@ -232,8 +232,16 @@ def logged_step_of(step: FlowStep) -> LoggedStep:
     fingerprint = fingerprint_of(step.operation, step.request)
     # No ledger keeps the request of a direct step for its commit and rollback.
     request = step.request if step.direct else b""
-    identity = step.name, step.service, step.operation, fingerprint
-    return LoggedStep(*identity, policy, request, step.marks, step.direct)
+    return LoggedStep(
+        step.name,
+        step.service,
+        step.operation,
+        fingerprint,
+        policy,
+        request,
+        step.marks,
+        step.direct,
+    )
 
 
 def final_step_of(step: FlowStep) -> LoggedStep:

@@ -193,7 +193,10 @@ def _was_sent(logged: LoggedStep, request: bytes) -> bool:
 
 def _unsort(step: FlowStep, logged: LoggedStep) -> bool:
     """Give a step the request of an earlier release, which left some sets unsorted, if it fits."""
-    if step.given is None or not _was_sent(logged, request := encode_unchecked(step.given)):
+    if step.given is None:
+        return False
+    request = encode_unchecked(step.given)
+    if not _was_sent(logged, request):
         return False
     step.request = request
     return True

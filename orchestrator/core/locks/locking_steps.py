@@ -97,12 +97,11 @@ class Executions:
         if execution.expires_ms == NEVER_MS:
             self._delivery.arm(txn, execution.limit_locks(self._call.now_ms))
         entry = execution.entries[progress.step.service]
-        if (
-            entry[-1] is not progress
-            and (following := entry[progress.vote.position + 1]).vote.is_out_of_turn
-        ):
-            # The service could not run the following step before this one.
-            self._delivery.repeat(txn, following)
+        if entry[-1] is not progress:
+            following = entry[progress.vote.position + 1]
+            if following.vote.is_out_of_turn:
+                # The service could not run the following step before this one.
+                self._delivery.repeat(txn, following)
         if not progress.vote.after:
             return
         for other in self.chains.ahead_of(progress):

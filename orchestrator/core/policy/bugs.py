@@ -28,8 +28,9 @@ def on_error(order: OrderFacts, step: StepFacts, reply: Reply) -> ParkOrder | Ab
     message = clipped(f"step {step.name!r} failed at {step.service}: {step.error_message}")
     if order.standing.kind in WOKEN_OR_STARTED:
         return ParkOrder(RuleName.BUG, ErrorCode.SERVICE_ERROR, message, step)
-    where = step.service, step.name, step.tries
-    return AbortOrder(RuleName.BUG, ErrorCode.SERVICE_ERROR, message, *where)
+    return AbortOrder(
+        RuleName.BUG, ErrorCode.SERVICE_ERROR, message, step.service, step.name, step.tries
+    )
 
 
 def on_late_error(order: OrderFacts, step: StepFacts, reply: Reply) -> ParkStep | None:

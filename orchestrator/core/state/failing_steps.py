@@ -19,9 +19,10 @@ def failing_steps(transactions: Iterable[Transaction]) -> Iterator[FailingStep]:
         failing = _failing_finishes(txn) if is_decided else failing_prepares(txn)
         for one in failing:
             if one.tries >= TRIES_MIN or one is paused:
-                where = txn.id, one.step.name, one.step.service
                 yield FailingStep(
-                    *where,
+                    txn.id,
+                    one.step.name,
+                    one.step.service,
                     one.tries,
                     one.error_code,
                     one.error_message,

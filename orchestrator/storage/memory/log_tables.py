@@ -184,10 +184,11 @@ class LogContents(Contents):
 
     def _write_flows(self, changes: LogChanges, records: Mapping[int, Any]) -> None:
         for txn, sequence, _ in changes.flow_records:
+            record = records[sequence]
             if flow := self.transactions[txn].flow:
-                self._update(txn, flow=flow.extended([records[sequence]]))
-            elif type(stage := records[sequence]) is Staged and txn in self.transactions:
-                self._update(txn, replacements=[*self.transactions[txn].replacements, stage])
+                self._update(txn, flow=flow.extended([record]))
+            elif type(record) is Staged and txn in self.transactions:
+                self._update(txn, replacements=[*self.transactions[txn].replacements, record])
         for (txn,) in changes.woken:
             self.sleepers.pop(txn, None)
         for row in changes.slept:

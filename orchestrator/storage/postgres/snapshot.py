@@ -69,7 +69,10 @@ class PostgresSnapshot(PostgresSql, StoreSnapshot):
     def stream(self, query: str, values: Sequence[Any] = ()) -> Iterator[Columns]:
         cursor = f"rows_{next(self._cursors)}"
         self.rows(f"DECLARE {cursor} NO SCROLL CURSOR FOR {self._with_missing(query)}", values)
-        while len(rows := self.rows(f"FETCH {FETCH_ROWS} FROM {cursor}")) == FETCH_ROWS:
+        while True:
+            rows = self.rows(f"FETCH {FETCH_ROWS} FROM {cursor}")
+            if len(rows) != FETCH_ROWS:
+                break
             yield from rows
         self.rows(f"CLOSE {cursor}")
         yield from rows

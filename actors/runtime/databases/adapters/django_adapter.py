@@ -89,12 +89,13 @@ def options_of_alias(service: str, alias: str) -> dict[str, Any]:
     try:
         if alias not in connections:
             problem = f"is not in Django's DATABASES: choose one of {', '.join(connections)}"
-        elif (wrapper := connections.create_connection(alias)).vendor not in OF_VENDOR:
+        else:
+            wrapper = connections.create_connection(alias)
+            if wrapper.vendor in OF_VENDOR:
+                return dialect_named(OF_VENDOR[wrapper.vendor]).options_of_django(service, wrapper)
             problem = (
                 f"is a {wrapper.display_name} database, but only PostgreSQL and MySQL can take part"
             )
-        else:
-            return dialect_named(OF_VENDOR[wrapper.vendor]).options_of_django(service, wrapper)
     except ImproperlyConfigured as error:
         problem = f"cannot be used: {error}"
     raise config_error(f"service {service!r}: its alias {alias!r} {problem}", "alias")

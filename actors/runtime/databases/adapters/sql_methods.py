@@ -23,7 +23,10 @@ def methods_with_connection(service: Any) -> Iterator[tuple[str, Callable[..., A
     prefixes = ("transact_", "query_") if service.raytx_kind.locks else _COMPENSATING
     for name in dir(cls):
         is_lent = name.startswith(prefixes) or name == "audit" or _is_direct(service, name)
-        if is_lent and inspect.isfunction(method := inspect.getattr_static(cls, name)):
+        if not is_lent:
+            continue
+        method = inspect.getattr_static(cls, name)
+        if inspect.isfunction(method):
             yield name, method
 
 

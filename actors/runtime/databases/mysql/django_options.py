@@ -64,8 +64,8 @@ def with_alias(of_url: Mapping[str, Any], of_alias: Mapping[str, Any]) -> dict[s
         ignored.append("the alias's `ssl` options do not apply to the URL: add ssl_mode or ssl_ca")
     # The URL's settings come last, so they override the alias's without dropping the others.
     if script := kept.get("init_command"):
-        scripts = (script, *_statements_for(of_url), of_url.get("init_command", ""))
-        of_url = {**of_url, "init_command": _joined(*scripts)}
+        joined = _joined(script, *_statements_for(of_url), of_url.get("init_command", ""))
+        of_url = {**of_url, "init_command": joined}
     return {**kept, **of_url, IGNORED: tuple(ignored)}
 
 

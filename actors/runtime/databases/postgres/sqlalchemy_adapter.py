@@ -88,7 +88,9 @@ class StepSessions(JoinedSessions):
         link = self._loan.link
         engine = link.engine if isinstance(link, EngineLink) else _engine_for(link.driver)
         db, own = self._open(kind, engine)
-        if is_async := isawaitable(result := handler(db)):
+        result = handler(db)
+        is_async = isawaitable(result)
+        if is_async:
             result = await_only(with_time_limit(result) if self._loan.is_query else result)
         if not _is_kept(result):
             return result
@@ -157,9 +159,10 @@ class StepSessions(JoinedSessions):
                 has_written = loan.savepoints.has_written(borrower)
                 has_changes = has_written and loan.savepoints.has_changes(borrower)
         type(session).close(session)
-        if not has_written or report_dropped_writes(
-            text := _DROPPED.format(app_line(whole_stack()))
-        ):
+        if not has_written:
+            return
+        text = _DROPPED.format(app_line(whole_stack()))
+        if report_dropped_writes(text):
             return
         if has_changes and loan.warn:
             loan.meet(Hazard.DROPPED_WRITE, _DROPPED.format(""))

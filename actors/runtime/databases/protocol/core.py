@@ -567,9 +567,10 @@ class DatabaseCore:
 
     def rerun(self, work: Work, failure: Failure) -> None:
         """Have a flow run again after the next tick."""
-        why = failure.code, failure.message
         is_stale = failure.cause is FailureCause.STALE
-        reply = ledger.answer(work.command, Status.DOUBTED, *why, is_stale=is_stale)
+        reply = ledger.answer(
+            work.command, Status.DOUBTED, failure.code, failure.message, is_stale=is_stale
+        )
         self.reruns.append(Handled(work, reply))
 
     def _after_expiry(self, entry: SqlEntry, failure: Failure) -> Failure:

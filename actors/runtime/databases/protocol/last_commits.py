@@ -136,8 +136,9 @@ class LastCommits:
         elif failure is None:
             core.reply(work, Status.DOUBTED)
         elif failure.cause is FailureCause.MISFIT:
-            why = failure.code, failure.message
-            core.reply(work, Status.NO, *why, has_committed=question.is_replay)
+            core.reply(
+                work, Status.NO, failure.code, failure.message, has_committed=question.is_replay
+            )
         else:
             core.rerun(work, failure)
 

@@ -66,8 +66,15 @@ class Probe:
         prepare = Prepare(f"raytx:{self.store}:{name}:1", self.role, self.schema, receipt)
         claim = secrets.randbits(CLAIM_BITS)
         session = f"raytx:{self.store}"
-        timeouts = _LOCK_MS, self.endpoint.timeout_ms
-        return WebEnvelope(claim, session, *timeouts, prepare, list(requests), **self._options)
+        return WebEnvelope(
+            claim,
+            session,
+            lock_timeout_ms=_LOCK_MS,
+            timeout_ms=self.endpoint.timeout_ms,
+            prepare=prepare,
+            requests=list(requests),
+            **self._options,
+        )
 
     def send(self, envelope: WebEnvelope) -> WebReply:
         with self.claiming(envelope):
