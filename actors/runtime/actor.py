@@ -202,7 +202,8 @@ class ServiceActor(Actor):
         """Carry out an `EraseRequest`, and return the obstacle, or b"" when done."""
         request = msgspec.msgpack.decode(payload, type=EraseRequest)
         if self._state != "serving" and not await self._serves():
-            return self._why_not_serving()[1].encode()
+            _, message = self._why_not_serving()
+            return message.encode()
         return (await erase(self._store, self._runner, self._writer, request)).encode()
 
     async def _answer(self, batch: QueryBatch) -> list[QueryReply]:
@@ -406,7 +407,7 @@ class ServiceActor(Actor):
             works = [Work(command, "") for command in commits]
         if works := works + self._locking.commits_of(redo):
             retention = self._retention.joined(redo.watermark_ms, redo.exempt)
-            await self._writer.result(partial(self._run, works, retention, None, 0))
+            await self._writer.result(partial(self._run, works, retention, undo=None, stamp=0))
             for work in works:
                 self._in_doubt.remove((work.command.transaction, work.command.step))
 

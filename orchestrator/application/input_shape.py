@@ -152,7 +152,7 @@ def _add(shape: Shape, schema: dict[str, Any]) -> None:
         for field, part in _fields(one):
             held = list(_objects(part, f"{name}.{field}", dict(schema.get("$defs", {}))))
             fields[field] = sorted({*fields.get(field, ()), *(inner for inner, _ in held)})
-            waiting += [each for each in held if id(each[1]) not in seen]
+            waiting += [(path, inner) for path, inner in held if id(inner) not in seen]
             seen.update(id(inner) for _, inner in held)
 
 

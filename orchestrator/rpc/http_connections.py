@@ -125,9 +125,10 @@ class Connections:
         self._given = transport
         self._headers = {"User-Agent": f"raytx/{VERSION}", "Accept-Encoding": "identity"}
         if login := re.fullmatch(r"(\w+://)([^/?#]*)@(.*)", url):
+            scheme, credentials, rest = login.groups()
             # Remove the login from the URL, so that it cannot appear in a library's error messages.
-            self._url = login[1] + login[3]
-            user, _, password = login[2].partition(":")
+            self._url = scheme + rest
+            user, _, password = credentials.partition(":")
             encoded = base64.b64encode(unquote_to_bytes(f"{user}:{password}")).decode()
             self._headers["Authorization"] = f"Basic {encoded}"
         self._open: _Open | None = None
@@ -293,7 +294,10 @@ class _Pool:
             _, expired = self._idle.popleft()
             self._all.discard(expired)
             await expired.aclose()
-        transport = self._idle.pop()[1] if self._idle else self._make()
+        if self._idle:
+            _, transport = self._idle.pop()
+        else:
+            transport = self._make()
         self._all.add(transport)
         try:
             return await _exchange(transport, request)

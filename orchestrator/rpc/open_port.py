@@ -41,7 +41,7 @@ _HOST_NAME = re.compile(r"[\w-]{1,63}(\.[\w-]{1,63})*\.?", re.ASCII)
 # The first byte of a TLS handshake; see RFC 8446, section 5.1.
 _TLS = b"\x16"
 _METHODS = (b"GET ", b"HEAD")
-_REQUEST = re.compile(rb"(GET|HEAD) (/[a-z]*)[ ?]")
+_REQUEST = re.compile(rb"(GET|HEAD) (?P<path>/[a-z]*)[ ?]")
 _BEARER = re.compile(rb"\nauthorization: *bearer +([^\r\n]*)", re.IGNORECASE)
 _PEM = re.compile(f"{ssl.PEM_HEADER}.+?{ssl.PEM_FOOTER}", re.DOTALL)
 
@@ -161,7 +161,7 @@ class OpenPort:
     async def _answer(self, request: bytes, *, is_safe: bool) -> bytes:
         asked = _REQUEST.match(request)
         bearer = _BEARER.search(request)
-        page = self._pages.get(asked[2].decode()) if asked else None
+        page = self._pages.get(asked["path"].decode()) if asked else None
         token = bearer[1] if bearer and is_safe else b""
         if page is None:
             status = HTTPStatus.NOT_FOUND

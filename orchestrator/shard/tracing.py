@@ -269,7 +269,7 @@ class ShardSpans:
                 del self.open[record.transaction]
             elif result.status is AppendStatus.STORED and _leaves_memory(record):
                 for step in list(traced.attempts):
-                    self._attempt_ended(traced, step, UNANSWERED, "")
+                    self._attempt_ended(traced, step, UNANSWERED, code="")
                 del self.open[record.transaction]
             elif isinstance(record, Decided) and result.decided is not None:
                 self._decided(traced, result.decided, self._clock_ns())
@@ -316,7 +316,7 @@ class ShardSpans:
         step.attributes["raytx.attempt"] = command.attempt
         if command.operation in BUILT_IN:
             step.attributes["raytx.built_in"] = True
-        self._attempt_ended(traced, command.step, UNANSWERED, "")
+        self._attempt_ended(traced, command.step, UNANSWERED, code="")
         place = traced.under.under(span_id_of(command.transaction, command.step))
         span = self._tracer.start(
             f"{command.kind.name.lower()} {command.step}",
@@ -345,7 +345,7 @@ class ShardSpans:
         under_way = traced.attempts.pop(step, None)
         if under_way is None:
             return
-        span = under_way[2]
+        _, _, span = under_way
         span.set_attribute("raytx.status", status)
         if code:
             span.set_attribute("raytx.code", code)
@@ -401,7 +401,7 @@ class ShardSpans:
         root.ended_ns = now_ns
         below = traced.under.under(span_id_of(transaction))
         for name, step in traced.steps.items():
-            self._attempt_ended(traced, name, UNANSWERED, "")
+            self._attempt_ended(traced, name, UNANSWERED, code="")
             self._tracer.write(step.whole(name, below, span_id_of(transaction, name)))
         whole = root.whole(traced.begun.saga, traced.under, span_id_of(transaction))
         origin = traced.begun.origin

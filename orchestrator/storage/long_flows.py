@@ -42,7 +42,8 @@ class _Flow(NamedTuple):
     def extended(self, rows: Rows) -> "_Flow":
         added: list[Any] = [decode_record(data).record for *_, data in rows]
         size = self.size + sum(len(data) for *_, data in rows)
-        return _Flow(self.records.extended(added), rows[-1][1], size)
+        _, last_sequence, _ = rows[-1]
+        return _Flow(self.records.extended(added), last_sequence, size)
 
 
 class LongFlows:

@@ -107,6 +107,7 @@ def state_and_start(pid: int) -> tuple[str, int]:
         return "", 0
     # The command's name, in parentheses, may contain anything.
     fields = text.rpartition(")")[2].split()
+    # These are `state` and `starttime`, fields 3 and 22 in proc(5).
     return fields[0], int(fields[19])
 
 

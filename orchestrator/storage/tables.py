@@ -135,7 +135,8 @@ def lock_row(txn: str, step: str, execution: int, position: int, data: bytes) ->
 
 def is_whole_lock(row: Columns) -> bool:
     """Whether a lock row matches its checksum; damage may have changed the type of any value."""
-    return type(row[4]) is bytes and lock_row(*row[:5]) == row
+    txn, step, execution, position, data, _crc = row
+    return type(data) is bytes and lock_row(txn, step, execution, position, data) == row
 
 
 def key_range(prefix: str, after: str | None, *, reverse: bool) -> tuple[str, str | None]:

@@ -115,7 +115,12 @@ def _scan(
                 break
     older = [decided.transaction for _, decided in decisions if decided.transaction not in begun]
     sizes = stored_sizes(log, older)
-    count = count_that_fits(decisions, lambda entry: sizes[entry[1].transaction], PAGE_BYTES_MAX)
+
+    def size_of(entry: tuple[int, Decided]) -> int:
+        _, decided = entry
+        return sizes[decided.transaction]
+
+    count = count_that_fits(decisions, size_of, PAGE_BYTES_MAX)
     if count < len(decisions):
         end = decisions[count][0] - 1
         decisions = decisions[:count]

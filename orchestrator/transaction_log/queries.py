@@ -433,13 +433,28 @@ def buckets_with(sql: Sql, terms: Sequence[str], newest: str, oldest: str) -> It
 
 def summary_of(row: Row) -> TransactionSummary:
     """Convert a row of `COLUMNS` to a summary, without the fields that `_details` adds."""
-    fields = (*row[:4], NAMES[row[4]], *row[5:-2], row[-1] > 0, [], row[-2] == ASLEEP)
+    txn, key, saga, version, state, *unchanged, ended_sequence, parked = row
+    fields = (
+        txn,
+        key,
+        saga,
+        version,
+        NAMES[state],
+        *unchanged,
+        parked > 0,
+        [],
+        ended_sequence == ASLEEP,
+    )
     return TransactionSummary(*fields)
 
 
 def _details(sql: StoreSnapshot, rows: list[Row]) -> list[TransactionSummary]:
     labels = load_labels(sql, [row[0] for row in rows])
-    asleep = [row[0] for row in rows if row[-2] == ASLEEP and row[4] != _COMMITTING]
+    asleep = [
+        txn
+        for txn, _, _, _, state, *_, ended_sequence, _ in rows
+        if ended_sequence == ASLEEP and state != _COMMITTING
+    ]
     stages = records_of(sql, "sleepers", asleep)
     return [
         msgspec.structs.replace(
@@ -520,7 +535,7 @@ def _skip(sql: StoreSnapshot, query: TransactionQuery, labels: Labels, below: st
             above_newest("SELECT txn FROM sleepers WHERE txn < ?"),
         )
     if below and (terms := _index_terms(query)):
-        bucket = next(buckets_with(sql, terms, below, ""), None)
+        bucket = next(buckets_with(sql, terms, newest=below, oldest=""), None)
         below = "" if bucket is None else min(below, bucket + AFTER_HEX)
     return below
 

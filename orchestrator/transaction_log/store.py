@@ -328,16 +328,18 @@ class LogStore:
         database is either a different one or an older copy.
         """
         row = self._memory.stores.get(name)
-        if row is not None and row[0] != uuid:
-            return (
-                f"the database of service {name!r} ({uuid}) is not the one that the log has "
-                f"registered ({row[0]})"
-            )
-        if row is not None and sequence < row[1]:
-            return (
-                f"the database of service {name!r} is an older copy: it ends at commit "
-                f"{sequence}, but had reached {row[1]}"
-            )
+        if row is not None:
+            known_uuid, reached = row
+            if known_uuid != uuid:
+                return (
+                    f"the database of service {name!r} ({uuid}) is not the one that the log has "
+                    f"registered ({known_uuid})"
+                )
+            if sequence < reached:
+                return (
+                    f"the database of service {name!r} is an older copy: it ends at commit "
+                    f"{sequence}, but had reached {reached}"
+                )
         # Remote stores count no commits, so not even a successor of this log can know more.
         if row is None or not self.tables.is_remote or sequence:
             self._on_reserved_space(lambda: self._save_store(name, uuid, sequence))
@@ -442,7 +444,9 @@ class LogStore:
             self._wake_queues.update(changes)
             self._wake_order.update(changes)
             self._save_sequences(requests, changes)
-            if failed := {row[-1]: row[4] for row in changes.aborted if is_failure(row[4])}:
+            if failed := {
+                txn: code for _, _, _, _, code, *_, txn in changes.aborted if is_failure(code)
+            }:
                 self.undone.add(
                     Undone(
                         begun.saga,
@@ -598,7 +602,7 @@ class LogStore:
             self._memory = self._memory._replace(last_act=changes.acts[-1][0])
 
     def _remember_label_names(self, changes: LogChanges) -> None:
-        if added := {row[1] for row in changes.labels} - self._label_names:
+        if added := {name for _, name, *_ in changes.labels} - self._label_names:
             self._label_names |= added
             changes.meta.append((LABEL_NAMES, "\n".join(sorted(self._label_names)).encode()))
 

@@ -291,7 +291,10 @@ def _was_redriven(sql: StoreSnapshot, row: _Row) -> bool:
     if row.state != TransactionState.ABORTED:
         return False
     rows = sql.rows("SELECT number, crc, data FROM acts WHERE txn = ?", (row.txn,))
-    return bool(successor(stored_act(act[0], act[2]).act for act in rows if is_whole(*act)))
+    acts = (
+        stored_act(number, data).act for number, crc, data in rows if is_whole(number, crc, data)
+    )
+    return bool(successor(acts))
 
 
 def _check_decided(sequence: int, record: Decided, row: _Row) -> str:

@@ -240,7 +240,7 @@ def _guesses(members: Sequence[Member]) -> Iterator[Sequence[Member]]:
             yield neighbours
             # A base class gives its new fields to several classes.
             keys = {key for _, key in neighbours}
-            namesakes = [member for member in members if member[1] in keys]
+            namesakes = [(owner, key) for owner, key in members if key in keys]
             if len(namesakes) > size:
                 yield namesakes
     ends = ([own[start:] for start in range(len(own), -1, -1)] for own in by_class.values())

@@ -399,7 +399,8 @@ class _Search:
                 # Among equally ranked attempts, prefer an attempt that kept the value's types,
                 # because its error is closer to the cause.
                 attempts = [*self._problems[1:], *self._problems[:1]]
-                raise ValueError(min(attempts, key=itemgetter(0))[1])
+                _, problem = min(attempts, key=itemgetter(0))
+                raise ValueError(problem)
         assert found is not None
         self._notes.fields_set = found.fields_set
         if found.fields_set:
@@ -486,7 +487,7 @@ class _Search:
                 # Cache the error, because retrying for each form would take exponential time in
                 # nested models.
                 self._instances[id(part)] = part, error
-        found = self._instances[id(part)][1]
+        _, found = self._instances[id(part)]
         if isinstance(found, ValueError):
             raise found
         return found
@@ -557,7 +558,8 @@ class _Reading:
             if id(part) not in ids:
                 return part
             if id(part) in self._built:
-                return self._content(self._built[id(part)][1])
+                _, built = self._built[id(part)]
+                return self._content(built)
             if isinstance(part, set | frozenset):
                 return in_order(part)
             return list(part) if isinstance(part, tuple) else to_plain(part)

@@ -100,8 +100,9 @@ def same_content(one: bytes, other: bytes) -> bool:
 
 
 def same_members(one: bytes, other: bytes) -> bool:
-    members = members_of(one), members_of(other)
-    return None in members or members[0] == members[1]
+    members = members_of(one)
+    other_members = members_of(other)
+    return members is None or other_members is None or members == other_members
 
 
 def members_of(payload: bytes) -> str | None:

@@ -75,7 +75,8 @@ def ignored_attributes(service: object) -> Iterator[str]:
             yield f"`{name}` is ignored, because it must be True or False"
     if isinstance(getattr(type(service), "rate_limit", None), RateLimit):
         yield "`rate_limit` is ignored, because it limits calls to providers: use connections_max"
-    if problem := _read_workers(service)[1]:
+    _, problem = _read_workers(service)
+    if problem:
         yield f"`workers` is ignored, because {problem}; rename it if it has another purpose"
 
 

@@ -530,7 +530,8 @@ class OperationState(State):
             if not limit:
                 break
             found.append(item)
-            if item[1] is not None:
+            _, value = item
+            if value is not None:
                 limit -= 1
         return found
 

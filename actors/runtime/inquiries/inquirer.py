@@ -115,12 +115,13 @@ class Inquirer:
         }
         waiting.update(self._let_sleep(held, answers))
         if doubted := self._in_doubt.answered(held, waiting):
+            transaction, step = doubted[0]
             log_event(
                 "in_doubt",
                 level="WARNING",
                 service=self._parts.name,
-                transaction=doubted[0][0],
-                step=doubted[0][1],
+                transaction=transaction,
+                step=step,
                 rows=len(doubted),
                 message="asked for the decision of steps that have been prepared for too long",
             )

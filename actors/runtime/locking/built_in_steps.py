@@ -127,7 +127,8 @@ def run_undo(
         return LockRow(row, command.execution, command.position, {}, {})
 
     if (tangle := tangle_of(steps, names)) is not None:
-        return refusal(f"step {tangle[0]!r} has read", tangle[1])
+        reader, key = tangle
+        return refusal(f"step {reader!r} has read", key)
     least = bounds_without(steps, names)
     writes, deltas, lowest = changes_without(steps, names, stake.lowest, replaced)
     for key, need in least.items():

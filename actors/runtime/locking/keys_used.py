@@ -169,8 +169,9 @@ class KeysUsed:
                 # The handler may have caught the first one.
                 raise TookTooLongError
         if self._held is not None:
-            self.reads.pop(self._held[0], None)
-            outcome = (self._held[1], None, None)
+            held_key, refusal = self._held
+            self.reads.pop(held_key, None)
+            outcome = (refusal, None, None)
             self.writes = {}
             self._ranges = []
             self._deltas = {}

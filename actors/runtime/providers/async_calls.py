@@ -418,12 +418,13 @@ class AsyncCalls:
         if self._operations[command.operation].is_async and not isinstance(error, RefusedRequest):
             # Other transactions will see this message, so omit this transaction's data.
             self._provider.failed(key[0], error, known or type(error).__name__)
+        transaction, step = key
         log_event(
             "ask_failed",
             level="WARNING",
-            transaction=key[0],
+            transaction=transaction,
             service=self._service,
-            step=key[1],
+            step=step,
             attempt=command.attempt,
             code=code,
             message=message,

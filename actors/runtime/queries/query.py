@@ -131,12 +131,13 @@ def bind_queries(service: object) -> Queries:
     cls: type = type(service)
     for name in binding.names_after(cls, "query_"):
         try:
-            models = _models(cls, name)
+            request, answer = _models(cls, name)
             run = getattr(service, f"query_{name}")
-            run = _without_request(run) if models[0] is NoRequest else run
-            queries[name] = Query(
-                name, *models, adapted(run, models[1]) if has_box(*models) else run
-            )
+            if request is NoRequest:
+                run = _without_request(run)
+            if has_box(request, answer):
+                run = adapted(run, answer)
+            queries[name] = Query(name, request, answer, run)
         except DefiniteError as error:
             queries.misfits[name] = error
         except Exception as error:  # noqa: BLE001 - a helper's annotations may be anything

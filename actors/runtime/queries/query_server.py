@@ -121,7 +121,8 @@ class QueryServer:
 
     def _drop_view(self, key: tuple[str, int]) -> None:
         if kept := self._kept.pop(key, None):
-            kept[1].cancel()
+            _, timer = kept
+            timer.cancel()
 
     async def _queue(self, call: _Call) -> list[QueryReply]:
         if self._waiting + len(call.queries) > WAITING_MAX:

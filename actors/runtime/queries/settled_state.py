@@ -85,7 +85,8 @@ def _holds(store: StoreSnapshot, committing: Mapping[str, Committing]) -> Iterat
     for columns in store.stream(f"{query} ORDER BY txn, step || ''"):
         row = row_of(columns)
         if row is None:
-            raise store.damaged(f"the ledger row of {columns[0]} {columns[1]} is damaged")
+            transaction, step = columns[:2]
+            raise store.damaged(f"the ledger row of {transaction} {step} is damaged")
         kind = Kind.COMMIT if is_committed(row, committing) else Kind.ROLLBACK
         yield int(kind), row.prepared_ms, msgspec.msgpack.encode(row)
 

@@ -67,8 +67,12 @@ class UndoLog:
             view.keep(before.values)
         if self.stamp > self.floor:
             self._batches.append((self.stamp, now_ms, before))
-        while self._batches and abs(now_ms - self._batches[0][1]) > UNDO_MS:
-            self.floor = self._batches.popleft()[0]
+        while self._batches:
+            stamp, added_ms, _ = self._batches[0]
+            if abs(now_ms - added_ms) <= UNDO_MS:
+                break
+            self._batches.popleft()
+            self.floor = stamp
 
     def reaches(self, position: Position) -> bool:
         return (

@@ -293,7 +293,7 @@ def fenced(command: Command) -> Reply:
 
 def asked(command: Command, now_ms: int) -> Row:
     """Make the row that tells a rollback of a call. It must be durable before `ask_x` runs."""
-    return _first(command, _ASKED, b"", now_ms)
+    return _first(command, _ASKED, result=b"", now_ms=now_ms)
 
 
 def call_of(row: Row, command: Command, kind: Kind = Kind.PREPARE) -> Command:
@@ -324,12 +324,13 @@ def performed(command: Command, result: bytes, now_ms: int) -> Row:
 
 def refused(command: Command, code: str, message: str, now_ms: int) -> Row:
     """Make the row of a refused step, so that a retried prepare gets the same refusal."""
-    return _first(command, RowState.REFUSED, b"", now_ms, (code, message))
+    return _first(command, RowState.REFUSED, result=b"", now_ms=now_ms, refusal=(code, message))
 
 
 def tombstone(command: Command, now_ms: int) -> Row:
     """Make the row of a rollback without a prepare; a prepare that comes later is refused."""
-    return replace(_first(command, _ROLLED_BACK, b"", now_ms), fingerprint=b"", request=b"")
+    row = _first(command, _ROLLED_BACK, result=b"", now_ms=now_ms)
+    return replace(row, fingerprint=b"", request=b"")
 
 
 def finished(row: Row, command: Command, now_ms: int) -> Row:

@@ -338,9 +338,10 @@ class LockTable:
             if not locks:
                 continue
             age = age_of(transaction, locks[-1].shard)
+            _, _, order = age
             first = locks[0]
             entry = Entry(
-                transaction, first.execution, age[2], age, peer="", caution=Caution.ALONE, ticket=0
+                transaction, first.execution, order, age, peer="", caution=Caution.ALONE, ticket=0
             )
             entry.is_carried = first.is_carried
             self.entries[transaction] = entry

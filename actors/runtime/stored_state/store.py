@@ -74,8 +74,9 @@ def row_of(columns: tuple[object, ...]) -> Row | None:
 
 def lock_of(columns: Columns) -> LockRow | None:
     """Decode the columns of a lock row, or return None if they are damaged."""
+    _txn, _step, _execution, _position, data, _crc = columns
     try:
-        return decode_lock(columns[4]) if is_whole_lock(columns) else None
+        return decode_lock(data) if is_whole_lock(columns) else None
     except msgspec.MsgspecError:
         return None
 
@@ -134,7 +135,8 @@ class Store:
         for columns in self.tables.lock_rows(transactions):
             lock = lock_of(columns)
             if lock is None:
-                raise self.tables.damaged(f"the lock row of {columns[0]} {columns[1]} is damaged")
+                transaction, step = columns[:2]
+                raise self.tables.damaged(f"the lock row of {transaction} {step} is damaged")
             found.append(lock)
         return found
 
@@ -325,7 +327,8 @@ class Store:
         for columns in self.tables.ledger_rows(sorted(transactions)):
             row = row_of(columns)
             if row is None:
-                raise self.tables.damaged(f"the ledger row of {columns[0]} {columns[1]} is damaged")
+                transaction, step = columns[:2]
+                raise self.tables.damaged(f"the ledger row of {transaction} {step} is damaged")
             key = (row.transaction, row.step)
             found[key] = row
             steps[row.transaction].add(row.step)

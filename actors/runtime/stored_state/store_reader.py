@@ -145,8 +145,9 @@ class StoreReader:
         for columns in self._sql.stream(f"{self._select} ORDER BY txn, step"):
             row = ledger_row(columns)
             if row is None:
+                transaction, step = columns[:2]
                 damaged.append(
-                    f"the ledger row of {columns[0]} {columns[1]} is damaged: its checksum does "
+                    f"the ledger row of {transaction} {step} is damaged: its checksum does "
                     "not match"
                 )
             elif row.operation not in BUILT_IN and (with_erased or columns[_REQUEST] != ERASED):
@@ -166,9 +167,8 @@ class StoreReader:
         try:
             for row in load_lock_rows(self._sql):
                 if lock_of(row) is None:
-                    yield (
-                        f"the lock row of {row[0]} {row[1]} is damaged: its checksum does not match"
-                    )
+                    txn, step = row[:2]
+                    yield (f"the lock row of {txn} {step} is damaged: its checksum does not match")
         except StoreError as error:
             yield f"the lock rows cannot be read: {error}"
 

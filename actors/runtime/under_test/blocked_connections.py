@@ -108,6 +108,7 @@ def _install() -> None:
 
 def _audit(event: str, arguments: tuple[Any, ...]) -> None:
     if _is_blocked():
+        # A name lookup passes the host first. The other events pass the socket, then the address.
         raise outside_call(arguments[0] if event.startswith("socket.get") else arguments[1])
 
 

@@ -50,11 +50,14 @@ class Inbox:
 
     def logged_before(self, stage: int) -> Signalled | None:
         """Return the next event that the flow took before this stage, according to the log."""
-        is_due = self._logged and self._logged[0][0] <= stage
-        return self._by_id[self._logged[0][1]] if is_due else None
+        if not self._logged:
+            return None
+        taken_at, event_id = self._logged[0]
+        return self._by_id[event_id] if taken_at <= stage else None
 
     def take_logged(self) -> Signalled:
-        return self._take(self._by_id[self._logged.popleft()[1]])
+        _, event_id = self._logged.popleft()
+        return self._take(self._by_id[event_id])
 
     def take_oldest(self, names: Iterable[str]) -> Signalled | None:
         """Take the oldest known event with one of these names, if there is one."""

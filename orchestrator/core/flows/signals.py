@@ -136,8 +136,12 @@ class Signals:
 
     def expire(self) -> None:
         for transaction, held in list(self.held.items()):
-            while held and held[0][1] <= self._call.now_ms:
-                self._ask_to_retry(held.pop(0)[0], "the flow may still wait for this event again")
+            while held:
+                record, until_ms = held[0]
+                if until_ms > self._call.now_ms:
+                    break
+                del held[0]
+                self._ask_to_retry(record, "the flow may still wait for this event again")
             if not held:
                 del self.held[transaction]
 

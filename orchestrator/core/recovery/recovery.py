@@ -417,7 +417,7 @@ class Recovery:
     def _answer_ended(
         self, stored: StoredTransaction, decided: Decided, subscribers: Iterable[Subscriber]
     ) -> None:
-        txn = self._drivers.of(stored.begun).open(stored.begun, None, 0, stored)
+        txn = self._drivers.of(stored.begun).open(stored.begun, saga=None, epoch=0, stored=stored)
         txn.restore_outcome(stored, decided)
         for subscriber in subscribers:
             outcome = txn.outcome(subscriber.caller.number)

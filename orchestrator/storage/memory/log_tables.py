@@ -280,16 +280,22 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
         return list(found[:limit])
 
     def first_wakes(self) -> dict[str, int]:
-        wakes = ((row[2], row[-1]) for row in self.contents.sleepers.values())
+        rows = self.contents.sleepers.values()
+        wakes = ((saga, wake_ms) for _, _, saga, *_, wake_ms in rows)
         return dict(sorted(wakes, reverse=True))
 
     def oldest_sleeper(self, saga: str, version: int, start: str = "") -> str | None:
         rows = self.contents.sleepers.items()
-        ids = (txn for txn, row in rows if (row[2], row[3]) == (saga, version))
+        ids = (
+            txn
+            for txn, (_, _, its_saga, its_version, *_) in rows
+            if its_saga == saga and its_version == version
+        )
         return min((txn for txn in ids if txn >= start), default=None)
 
     def count_sleepers(self) -> dict[tuple[str, int], int]:
-        return dict(Counter((row[2], row[3]) for row in self.contents.sleepers.values()))
+        rows = self.contents.sleepers.values()
+        return dict(Counter((saga, version) for _, _, saga, version, *_ in rows))
 
     def vote_rows(self) -> list[Columns]:
         return list(self.contents.votes.values())

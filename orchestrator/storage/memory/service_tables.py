@@ -77,12 +77,13 @@ class ServiceContents(Contents):
                 del self._keys[bisect_left(self._keys, key)]
         for row in changes.unlocked:
             self.locks.pop(row, None)
-        for row in changes.locked:
-            self.locks[row[:2]] = (*row[:4], bytes(row[4]), row[5])
+        for txn, step, execution, position, data, crc in changes.locked:
+            self.locks[txn, step] = (txn, step, execution, position, bytes(data), crc)
         self.epochs.update(changes.epochs)
 
     def _put(self, row: Columns) -> None:
-        self.ledger[row[0]] = {**self.ledger.get(row[0], {}), row[1]: row}
+        txn, step = row[:2]
+        self.ledger[txn] = {**self.ledger.get(txn, {}), step: row}
 
 
 class MemoryServiceTables(MemoryTables[ServiceContents], ServiceTables):
@@ -150,8 +151,8 @@ def ledger_history(journal: Journal) -> Iterator[Columns]:
     operations = {}
     for _, changes, _ in journal.entries:
         if changes is not None:
-            for row in changes.new + changes.replaced:
-                operations[row[:2]] = row[2]
-                yield row[:4]
+            for txn, step, operation, state, *_ in changes.new + changes.replaced:
+                operations[txn, step] = operation
+                yield txn, step, operation, state
             for state, _, _, _, txn, step in changes.finished:
                 yield txn, step, operations.get((txn, step), ""), state

@@ -77,7 +77,8 @@ class Contents(ABC):
             for turn in turns:
                 contents.apply(turn)
             _beginnings[id(turns)] = turns, contents
-        return _beginnings[id(turns)][1]
+        _, contents = _beginnings[id(turns)]
+        return contents
 
 
 C = TypeVar("C", bound=Contents)

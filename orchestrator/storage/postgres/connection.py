@@ -183,6 +183,7 @@ def array(kind: str, values: Sequence[Any]) -> Array:
 
     This is faster than psycopg's list encoding, which runs Python code several times per element.
     """
+    # The fields: dimensions, has nulls, element type, length, and first index.
     header = _pack_header(1, 0, _OIDS[kind], len(values), 1)
     if kind == "bigint":
         return Array(header + b"".join(map(_pack_bigint, values)))

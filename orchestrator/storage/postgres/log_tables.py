@@ -51,7 +51,12 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
             any_of(FLOW_ROWS.format(_cut("r.data")), others, f" LIMIT {FLOW_ROWS_MAX}"),
             *later,
         )
-        lengths = [(head[2], len(data)) for head in heads for data in head[:2] if data]
+        lengths = [
+            (txn, len(data))
+            for begun, decided, txn, *_ in heads
+            for data in (begun, decided)
+            if data
+        ]
         limited = [length for _, length in lengths] + [len(data) for *_, data in rows[0]]
         if RECORD_BYTES_MAX in limited or len(rows[0]) == FLOW_ROWS_MAX:
             return LookedUp(bindings_in(bound), stored=None, sizes=Counter())

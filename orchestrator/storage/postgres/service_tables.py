@@ -127,7 +127,7 @@ class LedgerPurge:
         self, connection: PostgresConnection, day: Partition, kept: Sequence[str], /
     ) -> None:
         drop_day(connection, self._store, day.first, {self._table: Kept("txn", "text", kept)})
-        write_meta(connection, self._store, PURGED, 1)
+        write_meta(connection, self._store, PURGED, value=1)
 
     def sweep(self, connection: PostgresConnection, page: Page, _watermark_ms: int, /) -> bool:
         span = self._table + page.span.suffix
@@ -138,5 +138,5 @@ class LedgerPurge:
             [page.after, page.last, array("text", list(self.exempt))],
         )
         if deleted:
-            write_meta(connection, self._store, PURGED, 1)
+            write_meta(connection, self._store, PURGED, value=1)
         return bool(deleted)

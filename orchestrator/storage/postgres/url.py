@@ -110,9 +110,10 @@ def split_url(text: str) -> tuple[DatabaseUrl, dict[str, str]]:
     user = ""
     secrets = {}
     if login := _USER.match(rest):
-        user = f"{login[1]}@"
+        name, password = login.groups()
+        user = f"{name}@"
         rest = rest[login.end() :]
-        secrets = {"password": unquote(login[2])} if login[2] else {}
+        secrets = {"password": unquote(password)} if password else {}
     address, _, query = rest.partition("?")
     if (
         "@" in address

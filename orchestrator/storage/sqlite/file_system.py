@@ -147,9 +147,13 @@ def parse_mounts(text: str) -> list[Mount]:
         words = line.split(" ")
         with contextlib.suppress(ValueError, IndexError):
             end = words.index("-", _OPTIONAL_FIELDS)
-            mounts.append(
-                Mount(int(words[0]), _unescape(words[4]), words[end + 1], _unescape(words[end + 2]))
+            mount = Mount(
+                number=int(words[0]),
+                mount_point=_unescape(words[4]),
+                kind=words[end + 1],
+                source=_unescape(words[end + 2]),
             )
+            mounts.append(mount)
     return mounts
 
 

@@ -79,6 +79,7 @@ def renew_mark(path: Path, files: Files) -> None:
 
 
 def _encode(uuid: str, sequence: int) -> bytes:
+    # The slot ends in a checksum of 4 bytes, which covers everything before it.
     head = _SLOT.pack(_MAGIC, uuid.encode(), sequence, 0)[:-4]
     return head + zlib.crc32(head).to_bytes(4, "little")
 

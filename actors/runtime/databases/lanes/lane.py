@@ -557,7 +557,9 @@ class DatabaseLane:
         if self._is_common:
             # A callback may wait for a row of the next vote in this lane's queue.
             name = f"database-{self._service.name}-callbacks"
-            threading.Thread(None, copy_context().run, name, (call_all,), daemon=True).start()
+            threading.Thread(
+                target=copy_context().run, name=name, args=(call_all,), daemon=True
+            ).start()
             return
         self._is_handling = True
         call_all()

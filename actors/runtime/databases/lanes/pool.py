@@ -145,7 +145,10 @@ class WorkerPool:
     async def refresh(self) -> bool:
         """Bring the report up to date. Return False if a worker has been too slow to answer."""
         pings = self._ping_all()
-        return not (pings and (await asyncio.wait(pings, timeout=PING_S))[1])
+        if not pings:
+            return True
+        _, unanswered = await asyncio.wait(pings, timeout=PING_S)
+        return not unanswered
 
     def close(self) -> None:
         self._is_closed = True

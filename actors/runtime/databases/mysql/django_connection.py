@@ -44,7 +44,7 @@ def lend_to_django(service: Any, db: MysqlDriver, handler: Handler) -> Any:
         blocks = defaultdict[object, CallbackBlock](lambda: CallbackBlock(partial(_call, service)))
         wrapper.on_commit = partial(_on_commit, wrapper, wrapper.on_commit, blocks)
         result = checked_call(wrapper, loan, partial(handler, db))
-        loan.callbacks += [entry[1] for entry in wrapper.run_on_commit]
+        loan.callbacks += [callback for _, callback, *_ in wrapper.run_on_commit]
         return result
 
 

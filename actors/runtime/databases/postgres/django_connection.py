@@ -87,7 +87,8 @@ class _Callbacks:
         self._note()
         self._wrapper.inc_thread_sharing()
         entries = self._wrapper.run_on_commit
-        self._loan.callbacks.extend(self._due[id(entry[0])][1] for entry in entries)
+        due = (self._due[id(savepoints)] for savepoints, *_ in entries)
+        self._loan.callbacks.extend(callback for _, callback in due)
 
     def _on_commit(self, method: Callable[..., None], /, *values: Any, **options: Any) -> None:
         method(*values, **options)
@@ -101,7 +102,8 @@ class _Callbacks:
             return
         block = CallbackBlock(_caller_as_of_now(self._service, self._wrapper, self._loan))
         for entry in new:
-            self._due[id(entry[0])] = entry, partial(block.run, entry[1], is_robust=entry[2])
+            savepoints, callback, is_robust = entry
+            self._due[id(savepoints)] = entry, partial(block.run, callback, is_robust=is_robust)
 
 
 @cache

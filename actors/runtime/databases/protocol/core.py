@@ -102,7 +102,7 @@ class DatabaseCore:
         self.is_stopping = False
         self.may_interrupt = True
         self.suspends_readers = True
-        self._suspects = suspects or Suspects(service, "", {}, lambda _: None)
+        self._suspects = suspects or Suspects(service, run="", stored={}, save=lambda _: None)
         self.service = service
         self.now_ms = 0
         self.retention = Retention()

@@ -98,7 +98,7 @@ class LaneQueue:
         passed_over = []
         while heap and found is None:
             queued = heappop(heap)
-            entry = queued[2]
+            _, _, entry = queued
             if not self._is_live(entry):
                 continue
             if self._ahead_of(entry):

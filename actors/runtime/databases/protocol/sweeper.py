@@ -110,6 +110,7 @@ class Sweeper:
         core = self._core
         unsealed = [entry for entry in core.entries.values() if entry.vote not in core.votes]
         oldest = sorted(core.votes, key=core.votes.__getitem__)[:VOTES_SHOWN_MAX]
+        _, problem = core.problem() or ("", "")
         return DatabaseReport(
             open=sum(entry.lane is not None for entry in unsealed),
             waiting=sum(entry.is_queued or entry.lock is not None for entry in unsealed),
@@ -122,7 +123,7 @@ class Sweeper:
                 )
                 for vote in oldest
             ],
-            problem=(core.problem() or ("", ""))[1] or self._delay(),
+            problem=problem or self._delay(),
             has_lost=core.has_lost,
             mark=core.mark,
             blocking=[] if self._frees_rows else self._blocking,

@@ -77,7 +77,7 @@ class OpenWebTransaction:
         self._settings = settings
         self._signer = signer
         self._last = first
-        self._transaction = first.prepare.receipt[2]
+        _store, _identity, self._transaction, _execution, _number = first.prepare.receipt
         self._replies = replies
         self._loss: Failure | None = None
         self.kept: list[int] = []
