@@ -1,9 +1,9 @@
 """Finds the clauses around a suspended await that the manual forbids in a flow.
 
-Flows written for 2762885 and 9ee530c need this. Those releases had no `StepError`, and a failed
-locking step always aborted its flow, so a bare `except:` from that time must not turn the abort
-into a commit. This module reads Python's own table of exception handlers, and runs none of the
-app's code. A clause that it cannot read counts as `DELIBERATE`, which leaves the decision to
+Flows written for release 0.1.0 (commits 2762885 and 9ee530c) need this. It had no `StepError`, and
+a failed locking step always aborted its flow, so a bare `except:` from that time must not turn the
+abort into a commit. This module reads Python's own table of exception handlers, and runs none of
+the app's code. A clause that it cannot read counts as `DELIBERATE`, which leaves the decision to
 Python.
 """
 
@@ -43,6 +43,7 @@ def clauses_around(
     """Yield each awaitable that this one waits for, with the clause that its error would meet."""
     while awaitable is not None and outer is not Clause.DELIBERATE:
         if type(awaitable).__name__ in _WRAPPERS:
+            # No attribute exposes the wrapped coroutine or generator, but it is the first referent.
             awaitable = gc.get_referents(awaitable)[0]
         frame, awaited = _state_of(awaitable)
         if frame is None:
@@ -97,7 +98,10 @@ def _value_of(expression: Expression, frame: FrameType) -> Any:
         elif instruction.opname == "LOAD_ATTR":
             stack.append(inspect.getattr_static(stack.pop(), instruction.argval, None))
         elif instruction.opname == "BUILD_TUPLE" and instruction.argval:
-            stack[-instruction.argval :] = [tuple(stack[-instruction.argval :])]
+            count = instruction.argval
+            items = tuple(stack[-count:])
+            del stack[-count:]
+            stack.append(items)
         elif instruction.opname != "EXTENDED_ARG":
             return None
     return stack.pop() if stack else None
@@ -119,7 +123,8 @@ def _clause_of_manager(leave: Any, manager: Any, error: type[BaseException]) -> 
         return _clause_of_types(vars(manager).get("_exceptions"), error)
     if leave.__module__ == "contextlib":
         generator = vars(manager).get("gen")
-        if frame := _state_of(generator)[0]:
+        frame, _ = _state_of(generator)
+        if frame:
             return _clause_in(generator, frame, error)
     return _clause_of_exit(leave.__code__)
 
@@ -132,7 +137,10 @@ def _clause_of_exit(code: CodeType) -> Clause:
         if instruction.opname == "RETURN_CONST":
             results.add(bool(instruction.argval))
         elif instruction.opname == "RETURN_VALUE" and before.opname == "LOAD_CONST":
-            results.update({True, False} if instruction.is_jump_target else {bool(before.argval)})
+            if instruction.is_jump_target:
+                # Another branch may arrive here with another value.
+                return Clause.DELIBERATE
+            results.add(bool(before.argval))
         elif instruction.opname in ("RETURN_VALUE", "RAISE_VARARGS"):
             return Clause.DELIBERATE
     if len(results) != 1:
@@ -164,14 +172,18 @@ class _Handlers:
             for at in range(entry.start, entry.end)
         }
         while offset := self._targets.get(offset, 0):
-            if self._between(offset)[0].opname == "PUSH_EXC_INFO":
+            if self._at(offset).opname == "PUSH_EXC_INFO":
                 self.clause = max(self.clause, self._read(offset))
 
     def _read(self, offset: int) -> Clause:
-        code = self._between(offset + 1)
+        code = self._from(offset + 1)
         cleanup = self._targets[offset]
         # The statements nested in a handler have another cleanup block.
-        own = [pair for pair in pairwise(code) if self._targets.get(pair[0].offset) == cleanup]
+        own = [
+            (instruction, following)
+            for instruction, following in pairwise(code)
+            if self._targets.get(instruction.offset) == cleanup
+        ]
         if code[0].opname == "WITH_EXCEPT_START":
             self.managers += 1
             return Clause.NONE
@@ -195,18 +207,26 @@ class _Handlers:
             self.expressions.append(expression)
             start = next(
                 instruction.argval
-                for instruction in self._between(match)
+                for instruction in self._from(match)
                 if "JUMP" in instruction.opname
             )
             # Release 0.2.0 let `except BaseException` test for the error with `isinstance`.
             names = [
                 instruction.argval for instruction in (*expression, *self._between(match, start))
             ]
-            if names[0] == "BaseException" and self._error_name in names:
+            caught_name = names[0]
+            if caught_name == "BaseException" and self._error_name in names:
                 return Clause.DELIBERATE
-        return Clause.CATCH_ALL if self._between(start)[0].opname == "POP_TOP" else Clause.NONE
+        return Clause.CATCH_ALL if self._at(start).opname == "POP_TOP" else Clause.NONE
 
-    def _between(self, start: int, end: float = float("inf")) -> list[dis.Instruction]:
+    def _at(self, offset: int) -> dis.Instruction:
+        """Return the instruction at an offset, or the next one if a NOP was left out there."""
+        return self._from(offset)[0]
+
+    def _from(self, start: int) -> list[dis.Instruction]:
+        return [instruction for instruction in self._code if instruction.offset >= start]
+
+    def _between(self, start: int, end: int) -> list[dis.Instruction]:
         return [instruction for instruction in self._code if start <= instruction.offset < end]
 
 

@@ -4,8 +4,8 @@ A program that imports its app itself binds module-level clients, such as a chan
 the loop that asyncio gives it. The handlers that use them can run only on that loop. A loop that no
 handler's client needs stays the program's own.
 
-Programs written for 9ee530c and earlier need this, because importing the app then set their
-loop. Later programs create such clients in the service's `__init__`.
+Programs written for commit 9ee530c (of release 0.1.0) and earlier need this, because importing the
+app then set their loop. Later programs create such clients in the service's `__init__`.
 """
 
 import asyncio

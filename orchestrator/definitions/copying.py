@@ -27,7 +27,8 @@ def _fill(clone: object, original: Any, copied: Callable[[Any], Any]) -> None:
     values = {
         field.name: getattr(original, field.name)
         for field in fields(original)
-        # A subclass may have a member with the name of a field that a later release has added.
+        # Skip a field that a subclass hides with a property or method. That happens if a later
+        # release adds a field whose name the subclass was already using.
         if not isinstance(getattr(type(original), field.name, None), property | FunctionType)
     }
     for name, value in (values | getattr(original, "__dict__", {})).items():

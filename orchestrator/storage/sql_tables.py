@@ -5,6 +5,7 @@
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from itertools import chain
+from operator import itemgetter
 from typing import Final
 
 import msgspec
@@ -64,9 +65,16 @@ from raytx.orchestrator.wire.records import (
 
 # This many of the newest records are checked when the log is opened.
 TAIL_RECORDS = 10_000
-_PAGE = "FROM records WHERE sequence >= ? AND sequence < ? ORDER BY sequence DESC LIMIT"
-_SMALL_RECORDS = f"SELECT sequence, crc, CASE WHEN length(data) < 20000 THEN data END {_PAGE} 5000"
-_ANY_RECORDS = f"SELECT sequence, data {_PAGE} 250"
+# The check reads small records in long pages, and fetches the others' data in short ones.
+_SMALL_BYTES = 20_000
+_LONG_PAGE_ROWS = 5_000
+_SHORT_PAGE_ROWS = 250
+_NEWEST_FIRST = "FROM records WHERE sequence >= ? AND sequence < ? ORDER BY sequence DESC"
+_SMALL_RECORDS = (
+    f"SELECT sequence, crc, CASE WHEN length(data) < {_SMALL_BYTES} THEN data END "
+    f"{_NEWEST_FIRST} LIMIT {_LONG_PAGE_ROWS}"
+)
+_ANY_RECORDS = f"SELECT sequence, data {_NEWEST_FIRST} LIMIT {_SHORT_PAGE_ROWS}"
 # Deletes a limited number of operator actions before a given time. The newest action is kept, so
 # that the numbering continues.
 FORGET_ACTS: Final = (
@@ -75,7 +83,8 @@ FORGET_ACTS: Final = (
 )
 _COMMIT_STATES = TransactionState.COMMITTING.value, TransactionState.COMMITTED.value
 _ABORT_STATES = TransactionState.ABORTING.value, TransactionState.ABORTED.value
-# The condition that a row of `facets` describes none of the transactions that its bucket still has.
+# A row of `facets` says that a bucket of ids (the column `stretch`) has a transaction with a search
+# term (the column `facet`). This condition holds if the bucket no longer has any such transaction.
 UNUSED_TERM: Final = f"""(SELECT 1 FROM transactions t
 WHERE t.txn >= stretch AND t.txn < stretch || '{AFTER_HEX}' AND (
     facet = '{saga_term("")}' || t.saga
@@ -86,7 +95,7 @@ WHERE t.txn >= stretch AND t.txn < stretch || '{AFTER_HEX}' AND (
 COMMITS: Final = f"FROM transactions WHERE state = {TransactionState.COMMITTED.value}"
 UNSETTLED: Final = "SELECT txn FROM resolutions WHERE awaited > 0"
 _NUMBERS = ("base_sequence", "last_record", "watermark_ms")
-_HELD = (
+_OPEN_TRANSACTIONS = (
     "SELECT t.txn, t.partition, t.begun_sequence, t.decided_sequence, "
     "(SELECT MAX(sequence) FROM parkings p WHERE p.txn = t.txn), "
     "(SELECT data FROM records d WHERE d.sequence = t.decided_sequence), "
@@ -100,7 +109,11 @@ def scan_state(
     sql: Sql, prefix: str, after: str | None, limit: int, *, reverse: bool
 ) -> list[Columns]:
     start, end = key_range(prefix, after, reverse=reverse)
-    below, bounds = ("", [start]) if end is None else ("AND key < ? ", [start, end])
+    below = ""
+    bounds = [start]
+    if end is not None:
+        below = "AND key < ? "
+        bounds.append(end)
     return sql.rows(
         f"SELECT key, value, crc FROM {sql.prefix}state WHERE key >= ? {below}"
         f"ORDER BY key {'DESC ' if reverse else ''}LIMIT ?",
@@ -112,7 +125,8 @@ def load_lock_rows(sql: Sql, transactions: Sequence[str] | None = None) -> list[
     query = f"SELECT {LOCK_COLUMNS} FROM {sql.prefix}locks"
     if transactions is None:
         return sql.rows(f"{query} ORDER BY txn, step")
-    return sorted(sql.rows_in(f"{query} WHERE txn IN", transactions), key=lambda row: row[:2])
+    txn_and_step = itemgetter(0, 1)
+    return sorted(sql.rows_in(f"{query} WHERE txn IN", transactions), key=txn_and_step)
 
 
 def load_vote_rows(sql: Sql) -> list[Columns]:
@@ -142,12 +156,13 @@ class SqlServiceTables(ServiceTables):
     def open_keys(
         self, after: tuple[str, str] = ("", ""), limit: int = ALL_ROWS
     ) -> list[tuple[str, str]]:
+        txn, step = after
         # Ordering by the plain column could cause a scan of the whole ledger by its primary key.
         queries = (
             SqlQuery(
                 f"SELECT txn, step FROM {self.sql.prefix}ledger WHERE state = {state} "
                 "AND txn >= ? AND (txn > ? OR step > ?) ORDER BY txn, step || '' LIMIT ?",
-                (after[0], *after, limit),
+                (txn, txn, step, limit),
             )
             for state in OPEN_STATES
         )
@@ -173,27 +188,29 @@ class SqlLogTables(LogTables):
         sql = self.sql
         self._long_flows = LongFlows()
         try:
-            unended, awaited, owners, shards, stores, pauses, ((last_act,),) = sql.together(
-                SqlQuery(f"{_HELD} {self._OPEN_HINT} WHERE t.ended_sequence = 0"),
+            unended, awaited, owners, shards, stores, pauses, acts = sql.together(
+                SqlQuery(f"{_OPEN_TRANSACTIONS} {self._OPEN_HINT} WHERE t.ended_sequence = 0"),
                 SqlQuery(UNSETTLED),
-                *(
-                    SqlQuery(f"SELECT * FROM {table}")
-                    for table in ("partitions", "shards", "stores")
-                ),
+                SqlQuery("SELECT * FROM partitions"),
+                SqlQuery("SELECT * FROM shards"),
+                SqlQuery("SELECT * FROM stores"),
                 SqlQuery(PAUSES),
                 SqlQuery("SELECT COALESCE(MAX(number), 0) FROM acts"),
             )
+            ((last_act,),) = acts
             # Use a second query, because with a join PostgreSQL may scan all transactions to find
             # the few unsettled ones.
             unsettled = sorted({txn for (txn,) in awaited})
             return LogMemory(
-                open=self._held(unended),
-                unsettled=self._held(
-                    sql.rows_in(f"{_HELD} WHERE t.ended_sequence > 0 AND t.txn IN", unsettled)
+                open=self._open_transactions(unended),
+                unsettled=self._open_transactions(
+                    sql.rows_in(
+                        f"{_OPEN_TRANSACTIONS} WHERE t.ended_sequence > 0 AND t.txn IN", unsettled
+                    )
                 ),
-                owners={row[0]: Owner(*row[1:]) for row in owners},
-                shards={row[0]: ShardProgress(*row[1:]) for row in shards},
-                stores={row[0]: row[1:] for row in stores},
+                owners={partition: Owner(*owner) for partition, *owner in owners},
+                shards={shard: ShardProgress(*progress) for shard, *progress in shards},
+                stores={name: (uuid, sequence) for name, uuid, sequence in stores},
                 pauses=pauses_in(pauses, self.meta("pauses_version", 0)),
                 last_act=last_act,
             )
@@ -207,11 +224,11 @@ class SqlLogTables(LogTables):
         return bound_to(self.sql, keys)
 
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
-        others, later = self._long_flows.split(transactions)
+        uncached, cache_updates = self._long_flows.split(transactions)
         heads, *rows = self.sql.together(
             SqlQuery(WHOLE_HEADS, transactions, is_in=True),
-            SqlQuery(WHOLE_FLOW_ROWS, others, is_in=True),
-            *later,
+            SqlQuery(WHOLE_FLOW_ROWS, uncached, is_in=True),
+            *cache_updates,
         )
         return complete_heads(self.sql, heads, self._long_flows.load(transactions, rows))
 
@@ -219,8 +236,10 @@ class SqlLogTables(LogTables):
         return load_begun(self.sql, transactions)
 
     def sizes(self, transactions: Sequence[str]) -> Counter[str]:
-        others, later = self._long_flows.split(transactions)
-        heads, flows, *rows = self.sql.together(*size_queries(transactions, others), *later)
+        uncached, cache_updates = self._long_flows.split(transactions)
+        heads, flows, *rows = self.sql.together(
+            *size_queries(transactions, uncached), *cache_updates
+        )
         return add_sizes(heads, flows) + self._long_flows.sizes(transactions, rows)
 
     def sleepers(self, transactions: Sequence[str]) -> list[Columns]:
@@ -270,10 +289,9 @@ class SqlLogTables(LogTables):
         base = self.meta("base_sequence")
         last = self.meta("last_record")
         first = max(base, last - TAIL_RECORDS + 1)
-        with_gap = chain(self._newest_records(first), [(None, 0, b"")])
-        for expected, (sequence, crc, data) in zip(
-            range(last, first - 1, -1), with_gap, strict=False
-        ):
+        records = self._newest_records(first)
+        for expected in range(last, first - 1, -1):
+            sequence, crc, data = next(records, (None, None, None))
             if sequence != expected:
                 raise self.damaged(f"record {expected} is missing")
             if not is_whole(expected, crc, data):
@@ -284,14 +302,17 @@ class SqlLogTables(LogTables):
         below = ALL_ROWS
         while page := self.sql.rows(_SMALL_RECORDS, (first, below)):
             whole: dict[int, bytes] = {}
-            for below, crc, data in page:
-                if data is None and below not in whole:
-                    whole = dict(self.sql.rows(_ANY_RECORDS, (first, below + 1)))
-                yield below, crc, whole.get(below, data)
+            for sequence, crc, data in page:
+                if data is None and sequence not in whole:
+                    whole = dict(self.sql.rows(_ANY_RECORDS, (first, sequence + 1)))
+                yield sequence, crc, whole.get(sequence, data)
+                below = sequence
 
-    def _held(self, rows: list[Columns]) -> dict[str, OpenTransaction]:
+    def _open_transactions(self, rows: list[Columns]) -> dict[str, OpenTransaction]:
+        """Convert rows of `_OPEN_TRANSACTIONS`, and add their resolutions and flow records."""
         found = {}
         for txn, partition, *sequences, decided, parked, recoveries, taken in sorted(rows):
+            # The sequences are those of the begin, the decision and the latest parking, if any.
             found[txn] = one = OpenTransaction(partition, max(at or 0 for at in sequences))
             one.decided = None if decided is None else as_decided(decided)
             one.parked = load_parked(self.sql, txn) if parked else {}
@@ -322,4 +343,6 @@ def _due_in(partitions: Collection[int]) -> str:
 
 
 def _in_partitions(partitions: Collection[int]) -> str:
-    return f"partition IN ({', '.join(f'{partition:d}' for partition in (-1, *partitions))})"
+    # No partition has the number -1. It keeps the list from being empty, which PostgreSQL rejects.
+    numbers = ", ".join(f"{partition:d}" for partition in (-1, *partitions))
+    return f"partition IN ({numbers})"

@@ -8,7 +8,8 @@ Doubt lasts until an operator closes the loss. The lost run may have had other d
 events may have come at once, so only a timer in the surviving log proves that work has not run.
 
 A flow that cannot have committed may still have been cancelled. Unless an operator has checked the
-flow, its descendants stay in doubt until a saga recurs, which is one period of a series.
+flow, its descendants stay in doubt until one has the same saga as an ancestor in doubt. In a
+*series*, where each flow starts its own successor, that takes one period.
 
 An upgrade must not revive an old loss. Such an *inherited* loss keeps the rule of release 0.3.0,
 which assumes that the lost run had the same delays, so that each series leaves the doubt by itself.
@@ -32,6 +33,8 @@ from raytx.orchestrator.wire.records import Begun, FlowRecords, StoredTransactio
 
 # For this long, release 0.3.0 reported a loss, and took any event for the repeat of a lost one.
 RESENT_EVENTS_MS: Final = 7 * 24 * 3_600_000
+# A backup may have ended this much later than its note says.
+_BACKUP_MARGIN_S: Final = 1
 
 
 class Doubt(NamedTuple):
@@ -69,7 +72,11 @@ class LastLoss(NamedTuple):
         return self.at_ms if self.is_inherited else lost_period(self.losses).since_ms
 
     def marked(self, stored: StoredTransaction) -> StoredTransaction:
-        """Add the evidence that `loss_rules` needs to a transaction as the tables have it."""
+        """Add the evidence that `loss_rules` needs to a transaction as the tables have it.
+
+        In the tables, `predates_loss` says that the transaction was once parked after a loss. In
+        the result, it says that the transaction needs an operator's check now.
+        """
         if not (self.at_ms or stored.predates_loss):
             return stored
         needs_check = self.needs_check(stored)
@@ -84,7 +91,10 @@ class LastLoss(NamedTuple):
         )
 
     def looked_up(self, stored: StoredTransaction) -> StoredTransaction:
-        """Mark it for a lookup. Only the fate of a sleeper is decided on such a reply."""
+        """Mark a transaction for the reply to a lookup, if it is a sleeper.
+
+        Any other is returned unmarked, because a shard decides only a sleeper's fate on that reply.
+        """
         if not stored.sleeper:
             return stored
         found = self.marked(stored)
@@ -95,7 +105,9 @@ class LastLoss(NamedTuple):
     def taken_over(self, stored: StoredTransaction) -> StoredTransaction:
         """Mark it for a new shard. An interrupted retry is parked, unless nothing was served."""
         found = self.marked(stored)
-        is_interrupted = found.retried_after_loss and found.served != ()
+        # `served` is None if the operator's retry did not say which steps were served.
+        is_confirmed_unserved = found.served == ()
+        is_interrupted = found.retried_after_loss and not is_confirmed_unserved
         return replace(found, predates_loss=True) if is_interrupted else found
 
     def woken(self, stored: StoredTransaction, now_ms: int) -> StoredTransaction:
@@ -153,13 +165,17 @@ class LastLoss(NamedTuple):
         at_ms = begun.due_ms or max(begun.began_ms, begun.start_ms)
         delays_ms = 0
         # Stage 0 of a delayed transaction is its delay, which `at_ms` includes.
-        for stage in flow.stages[1:] if begun.start_ms > 0 else flow.stages:
-            if (wait := stage.wait) and wait.since_ms < loss_ms and not begun.due_ms:
+        stages = flow.stages[1:] if begun.start_ms > 0 else flow.stages
+        for stage in stages:
+            wait = stage.wait
+            if wait is None:
+                continue
+            if wait.since_ms < loss_ms and not begun.due_ms:
                 # The lost run had this very wait.
                 at_ms = max(wait.since_ms, 0 if wait.event else wait.until_ms)
-            elif wait and not wait.event:
+            elif not wait.event:
                 delays_ms += max(wait.until_ms - wait.since_ms, 0)
-            elif wait:
+            else:
                 since_ms = max(wait.since_ms, loss_ms + RESENT_EVENTS_MS)
                 delays_ms += max(woken_ms.get(stage.number, 0) - since_ms, 0)
         kept_ms = min((loss.kept_ms for loss in self.losses if at_ms < loss.at_ms), default=0)
@@ -175,7 +191,8 @@ def backup_time_ms(place: Place) -> int:
         # An older release made this backup, and did not record starts from it. If the log has been
         # written since the backup, it has already been restored, and this is an ordinary start.
         with closing(place.read_log()) as log:
-            if last_write_ms(log) > note["taken_ms"] + 1_000 * (note["seconds"] + 1):
+            backup_ended_ms = note["taken_ms"] + 1_000 * (note["seconds"] + _BACKUP_MARGIN_S)
+            if last_write_ms(log) > backup_ended_ms:
                 return 0
     return int(note["taken_ms"])
 

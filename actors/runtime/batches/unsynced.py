@@ -96,8 +96,9 @@ def expects_sync(commands: Iterable[Command]) -> bool:
 
 def not_yet_durable(reply: Reply | None) -> Reply | None:
     """Turn an acknowledgement into APPLIED."""
-    is_ack = reply is not None and reply.status is Status.ACK
-    return replace(reply, status=Status.APPLIED) if reply and is_ack else reply
+    if reply is None or reply.status is not Status.ACK:
+        return reply
+    return replace(reply, status=Status.APPLIED)
 
 
 def commits_to_redo(held: Iterable[Inquiry], position: Position) -> Iterator[Command]:

@@ -38,12 +38,13 @@ KeyUse = tuple[str, Use]
 class Stake(msgspec.Struct, frozen=True, gc=False):
     """What some steps may do to quantities, and what their answers rely on."""
 
-    # The lowest and highest net change after any of the steps. Both have the same keys. Undone
-    # steps do not count towards the lowest.
+    # The lowest and highest net change after any of the steps. Both have the same keys, and are one
+    # object if they come from a single run. Undone steps do not count towards the lowest.
     lowest: Amounts
     highest: Amounts
-    # The bounds on what is available before the first of the steps.
+    # Before the first of the steps, at least this much must be available, for their successes.
     least: Amounts
+    # And less than this much must be available, for their refusals.
     below: Amounts
 
     def __contains__(self, key: str) -> bool:
@@ -51,6 +52,7 @@ class Stake(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def all_keys(self) -> Amounts:
+        """The keys in their order, as a dictionary whose values mean nothing."""
         return {**self.lowest, **self.least, **self.below}
 
     def joined(self, later: Stake, net: Amounts) -> Stake:
@@ -58,15 +60,18 @@ class Stake(msgspec.Struct, frozen=True, gc=False):
         if self is NO_STAKE or later is NO_STAKE:
             return later if self is NO_STAKE else self
         joined = Stake({**self.lowest}, {**self.highest}, {**self.least}, {**self.below})
-        for amounts, more, sign, choose in (
-            (joined.lowest, later.lowest, 1, min),
-            (joined.highest, later.highest, 1, max),
+        # The later changes come on top of `net`. The later bounds held after `net`, so it is
+        # subtracted from them. Of two values for a key, the more extreme one counts.
+        merges = (
+            (joined.lowest, later.lowest, +1, min),
+            (joined.highest, later.highest, +1, max),
             (joined.least, later.least, -1, max),
             (joined.below, later.below, -1, min),
-        ):
-            for key, amount in more.items():
-                shifted = amount if amount == UNBOUNDED else amount + sign * net.get(key, 0)
-                amounts[key] = choose(shifted, amounts.get(key, shifted))
+        )
+        for amounts, later_amounts, sign_of_net, more_extreme in merges:
+            for key, amount in later_amounts.items():
+                shifted = amount if amount == UNBOUNDED else amount + sign_of_net * net.get(key, 0)
+                amounts[key] = more_extreme(shifted, amounts.get(key, shifted))
         return joined
 
 
@@ -87,7 +92,8 @@ class Escrow(Generic[E]):
         changers: the entries that take or add, each with what it may take beyond its hold.
         reserved: the sum of those amounts.
         floors: what must remain, for each entry's bounds, if everybody takes all that they may.
-            A changer is listed only if this is not 0, so an ordinary take costs no second index.
+                A changer without a floor here has the floor 0. That is so for an *ordinary* stake,
+                which only takes, has no hold, and relies on no more than it takes.
         ceilings: what must not be reached, for each entry's refusals, if all adds commit.
     """
 
@@ -110,8 +116,8 @@ class Escrow(Generic[E]):
         is_ordinary = not (has_hold or stake.below) and len(least) == len(stake.lowest)
         for key, lowest in stake.lowest.items():
             amount = -lowest
-            if not (is_ordinary and lowest < 0 and least.get(key) == amount):
-                is_ordinary = False
+            is_ordinary = is_ordinary and lowest < 0 and least.get(key) == amount
+            if not is_ordinary:
                 amount = self._beyond_hold(entry, stake, key)
             if key in changers:
                 changers[key][entry] = amount
@@ -119,7 +125,8 @@ class Escrow(Generic[E]):
             else:
                 changers[key] = {entry: amount}
                 reserved[key] = amount
-        if not is_ordinary or stake.highest is not stake.lowest:
+        has_one_net_change = stake.highest is stake.lowest
+        if not (is_ordinary and has_one_net_change):
             for key in stake.all_keys:
                 self._enter_bounds(entry, stake, key)
 
@@ -170,7 +177,8 @@ class Escrow(Generic[E]):
     def rivals(self, entry: E, uses: Iterable[KeyUse]) -> Iterator[E]:
         """Yield the other entries that may be behind these uses; for each, the latest first."""
         for key, use in uses:
-            for index in (self.ceilings,) if use is Use.REFUSAL else (self.changers, self.floors):
+            indexes = (self.ceilings,) if use is Use.REFUSAL else (self.changers, self.floors)
+            for index in indexes:
                 yield from (other for other in reversed(index.get(key, {})) if other is not entry)
 
     def uses(self, entry: E, stake: Stake) -> Iterator[KeyUse]:
@@ -187,13 +195,19 @@ class Escrow(Generic[E]):
         added = max(stake.highest.get(key, 0), 0)
         if added:
             self._adders.setdefault(key, {})[entry] = added
-        if held and (returned := held + min(stake.highest.get(key, -held), 0)) > 0:
-            self._returners.setdefault(key, {})[entry] = returned
+        if held:
+            # If the steps do not change the key, their part may give up the whole hold.
+            highest = stake.highest.get(key, -held)
+            returned = held + min(highest, 0)
+            if returned > 0:
+                self._returners.setdefault(key, {})[entry] = returned
         if key in stake.below:
             self.ceilings.setdefault(key, {})[entry] = stake.below[key] - held + added
         if (floor := stake.least.get(key, UNBOUNDED)) != UNBOUNDED:
             floor -= held + self._beyond_hold(entry, stake, key)
-        if floor != 0 if key in stake.lowest else key in stake.least:
+        is_changer = key in stake.lowest
+        needs_floor = (floor != 0) if is_changer else (key in stake.least)
+        if needs_floor:
             self.floors.setdefault(key, {})[entry] = floor
 
     def _breaks_floor(self, entry: E, stake: Stake, key: str) -> bool:
@@ -202,10 +216,9 @@ class Escrow(Generic[E]):
         if (amount := self._beyond_hold(entry, stake, key)) <= changers.get(entry, 0):
             return False
         left = self.low(key, entry) - self._held(entry, key) - amount
-        others = (
-            other for other in (floors | changers if left < 0 else floors) if other is not entry
-        )
-        their_floors = (floors.get(other, 0) for other in others)
+        # An unlisted changer has the floor 0, which only a negative remainder can break.
+        candidates = floors | changers if left < 0 else floors
+        their_floors = (floors.get(other, 0) for other in candidates if other is not entry)
         return any(floor != UNBOUNDED and left < floor for floor in their_floors)
 
     def _breaks_ceiling(self, entry: E, stake: Stake, key: str) -> bool:

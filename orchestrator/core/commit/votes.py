@@ -109,7 +109,7 @@ class Votes:
     def _ends_wait_for_hold(self, txn: Transaction, progress: StepProgress) -> bool:
         """Fail a step that has met a hold, and now waits for a lock, once its time is up."""
         wait = None if progress.has_voted else txn.hold_wait_of(progress.step.name)
-        if wait is None or not wait.runs_out(txn.execution, self._call.now_ms):
+        if wait is None or not wait.rule_if_out_of_time(txn.execution, self._call.now_ms):
             return False
         self._call.enforce(txn, holds.on_time_limit(wait.refusal.message), progress)
         return True

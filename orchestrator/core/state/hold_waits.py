@@ -56,8 +56,8 @@ class HoldWait(msgspec.Struct, eq=False):
         )
 
     @property
-    def place(self) -> tuple[str, str, bool]:
-        """The name of the step's queue."""
+    def queue_key(self) -> tuple[str, str, bool]:
+        """The key of the queue in which the step waits."""
         # Steps share a queue if their refusals are equal but for the holder, whatever the wording.
         conflict = self.refusal.message.replace(self.lock.holder, "")
         return self.terms.service, conflict, self.is_behind_sleeper
@@ -71,7 +71,7 @@ class HoldWait(msgspec.Struct, eq=False):
         self.limits = self.limits._replace(fallback_ms=NEVER_MS)
         self.ruling = None
 
-    def runs_out(self, execution: Execution | None, now_ms: int) -> bool:
+    def rule_if_out_of_time(self, execution: Execution | None, now_ms: int) -> bool:
         """Rule on a step that has run again and waits for a lock; return False if it has time."""
         if self.execution is execution or self.limits.left_ms(now_ms):
             return False
@@ -91,8 +91,8 @@ class Aside(NamedTuple):
 
     wait: HoldWait
     facts: AsideFacts
-    # The execution of those holds. The flow has it until its rewind is logged.
-    held: int
+    # The execution that took those holds. It stays `txn.held.execution` until the rewind is logged.
+    held_execution: int
 
 
 class HeirWait(NamedTuple):
