@@ -114,7 +114,8 @@ def fresh_context() -> Context:
     # Copying a decimal context is the slowest part of this function, so skip the copy if possible.
     # If the context variable is unset, `decimal` copies its default on first use, and code that
     # uses no decimals pays nothing.
-    if (own := _OWN_DECIMAL.get()) is None and not _is_customised:
+    own = _OWN_DECIMAL.get()
+    if own is None and not _is_customised:
         if _DECIMAL not in context:
             return context
         if len(context) == 1 and _app_decimal is not None:

@@ -20,7 +20,10 @@ from raytx.orchestrator.wire.replacements import plain_name, unused_name
 
 def as_replaced(saga: Saga, stages: Sequence[Staged]) -> Saga:
     """Return the saga with the names that its steps have after these stages."""
-    if saga.is_flow or not (abandoned := _abandoned(stages)):
+    if saga.is_flow:
+        return saga
+    abandoned = _abandoned(stages)
+    if not abandoned:
         return saga
     return _renamed(saga, frozenset(abandoned))
 

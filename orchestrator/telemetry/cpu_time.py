@@ -27,6 +27,9 @@ def cpu_between(before: ActorStatus, after: ActorStatus) -> CpuUse | None:
     then = before.cpu
     now = after.cpu
     is_same = (before.node, before.pid) == (after.node, after.pid)
-    if not (then and now and is_same) or (seconds := now.at_s - then.at_s) <= 0:
+    if not (then and now and is_same):
+        return None
+    seconds = now.at_s - then.at_s
+    if seconds <= 0:
         return None
     return CpuUse((now.used_s - then.used_s) / seconds, 1 - (now.idle_s - then.idle_s) / seconds)

@@ -402,7 +402,8 @@ class AppendBatch:
             stored = self._ended_decision(record.transaction)
             return UNKNOWN if stored is None else AppendResult(AppendStatus.STORED, decided=stored)
         if transaction.decided is None:
-            if (votes := record.votes) or record.relies_on:
+            votes = record.votes
+            if votes or record.relies_on:
                 epochs = self._service_epochs
                 is_stale = any(epochs.get(carried.service) != carried.epoch for carried in votes)
                 if is_stale or not self._are_decided(record.relies_on):

@@ -43,7 +43,10 @@ def correct_names(
     found = {}
     for kind in ("saga", "service", "code"):
         typed = getattr(query, kind)
-        if not typed or typed in (seen := log.names(kind)):
+        if not typed:
+            continue
+        seen = log.names(kind)
+        if typed in seen:
             continue
         known = None if kind == "code" else getattr(names(), kind)
         same = {name.casefold(): name for name in (*(known or ()), *seen)}.get(

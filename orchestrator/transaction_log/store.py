@@ -806,7 +806,10 @@ class LogStore:
     def _find(self, keys: list[str], named: set[str]) -> LookedUp:
         """Like `LogTables.look_up`, but include the transactions to which the keys are bound."""
         bound, stored, sizes = found = self.tables.look_up(keys, sorted(named))
-        if stored is None or not (others := {*bound.values()} - named):
+        if stored is None:
+            return found
+        others = {*bound.values()} - named
+        if not others:
             return found
         _, more, more_sizes = self.tables.look_up([], sorted(others))
         return LookedUp(bound, None if more is None else stored + more, sizes + more_sizes)

@@ -105,7 +105,10 @@ class _Search:
     def first(self, now_ms: int, limit: int) -> list[Sleeper]:
         size = 0
         for _ in range(PAGES_MAX):
-            if size >= BYTES_MAX or not (page := self._next_page(now_ms, limit)):
+            if size >= BYTES_MAX:
+                break
+            page = self._next_page(now_ms, limit)
+            if not page:
                 break
             size += self._examine(page)
         return sorted(row for row in self._found.values() if row.wake_ms <= now_ms)[:limit]

@@ -52,11 +52,14 @@ def read_iso(text: str) -> datetime | None:
 def read_mail_time(text: str) -> datetime | None:
     """Read a time with a month's name and a certain offset; return None for any other text."""
     parts = next(filter(None, (form.fullmatch(text) for form in _MAIL_TIMES)), None)
+    if parts is None:
+        return None
     try:
-        found = parts and parsedate_to_datetime(text)
+        found = parsedate_to_datetime(text)
     except ValueError:
         return None
-    if not parts or not found or (offset := found.utcoffset()) is None:
+    offset = found.utcoffset()
+    if offset is None:
         return None
     if parts["weekday"] and parts["weekday"].lower() != _WEEKDAYS[found.weekday()]:
         return None

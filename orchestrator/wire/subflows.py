@@ -64,7 +64,8 @@ def runs_as(begun: Begun) -> str:
 
 
 def earlier_keys(begun: Begun) -> KeyCount:
-    if not (begun.called_by and (text := dict(begun.labels).get(KEYS_LABEL))):
+    text = dict(begun.labels).get(KEYS_LABEL) if begun.called_by else None
+    if not text:
         return NO_KEYS
     answered, total = map(int, text.split("/"))
     return KeyCount(total, answered)

@@ -113,7 +113,8 @@ async def call_outside(operation: Operation, command: Command, result: bytes | N
     try:
         return await operation.call_external(command, request, returned)
     except Exception as error:
-        if command.kind is Kind.ROLLBACK or (mistake := raised_refusal(error)) is None:
+        mistake = None if command.kind is Kind.ROLLBACK else raised_refusal(error)
+        if mistake is None:
             raise
     if not operation.is_async:
         # Only the prepare can undo the effect of an `ask_x`, which is therefore always retried.

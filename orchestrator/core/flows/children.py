@@ -53,7 +53,8 @@ class Children:
         begun = replace(
             begun, called_by=replace(request.called_by, calls_providers=calls_providers)
         )
-        if not ((terms := request.terms) and terms.runs_as):
+        terms = request.terms
+        if not (terms and terms.runs_as):
             return begun
         own = saga.has_own_deadline
         duration_ms = subflows.duration_ms(terms, saga.deadline_ms, has_own_deadline=own)

@@ -186,7 +186,7 @@ class Breaker:
         """Whether a new transaction that needs the service may begin.
 
         While the breaker is not closed, a few transactions may begin as probes, provided that no
-        existing message is waiting to be sent.
+        existing message is waiting to be sent. The call then uses up one of those probes.
         """
         if self.state is BreakerState.CLOSED:
             return True

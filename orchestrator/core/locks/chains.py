@@ -126,10 +126,13 @@ class Chains:
         while current.id not in known:
             path.append(current.id)
             known[current.id] = False
-            if (execution := current.execution) is None or not current.is_undecided:
+            execution = current.execution
+            if execution is None or not current.is_undecided:
                 break
             ahead = (other for progress in execution.unsettled for other in self.ahead_of(progress))
-            if (found := bool(execution.waiters)) or (following := next(ahead, None)) is None:
+            found = bool(execution.waiters)
+            following = None if found else next(ahead, None)
+            if following is None:
                 break
             current = following
         else:

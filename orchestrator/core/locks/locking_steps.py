@@ -189,7 +189,10 @@ class Executions:
     def give_way_if_stalled(self, txn: Transaction) -> bool:
         """Release the locks of a stalled transaction if others need them; return True if so."""
         execution = txn.execution
-        if not (execution and (stalled := next(filter(_is_stalled, txn.steps.values()), None))):
+        if not execution:
+            return False
+        stalled = next(filter(_is_stalled, txn.steps.values()), None)
+        if not stalled:
             return False
         execution.note_stall()
         if not self._may_give_way(txn):

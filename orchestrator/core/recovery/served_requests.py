@@ -99,7 +99,8 @@ def with_confirmation(finding: Iterable[str], found: str) -> list[str]:
 
 def may_send_declared(call: CoreCall, txn: Transaction, step: Step) -> bool:
     """Like `may_send`, for a step of a `Saga`, of which no result is in the log."""
-    if (saga := txn.saga) is None or step.name not in txn.lost_run.served:
+    saga = txn.saga
+    if saga is None or step.name not in txn.lost_run.served:
         return True
     results = {name: txn.steps[name].result for name in saga.reads[step.name]}
     uses: list[bool] = []

@@ -20,7 +20,8 @@ def diagnosis_in(raised: BaseException) -> Diagnosis | None:
 
 def diagnose_or_raise(error: Exception) -> Diagnosis:
     """Classify the failure of one of raytx's own statements, and raise any other error again."""
-    if (found := dialect_of(error).diagnose(error)) is None or found.error is not error:
+    found = dialect_of(error).diagnose(error)
+    if found is None or found.error is not error:
         raise error
     return found
 

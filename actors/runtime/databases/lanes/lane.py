@@ -284,8 +284,9 @@ class DatabaseLane:
             case jobs.Begin():
                 return self._begin(session, job)
             case jobs.Survey():
-                votes_max = service.connections_max
-                if service.raytx_needs_votes and not (votes_max := connection.votes_max()):
+                needs_votes = service.raytx_needs_votes
+                votes_max = connection.votes_max() if needs_votes else service.connections_max
+                if needs_votes and not votes_max:
                     raise _UnreachableError(without_votes(service.name, service.connections_max))
                 connection.announce()
                 _create_receipts(connection)
@@ -328,7 +329,10 @@ class DatabaseLane:
 
     def _run_and_seal(self, run: jobs.Run) -> Answer | Failure:
         result = fresh_context().run(self._run, run)
-        if isinstance(result, Failure) or (seal := seal_after(run, result)) is None:
+        if isinstance(result, Failure):
+            return result
+        seal = seal_after(run, result)
+        if seal is None:
             return result
         return self._seal(seal) or result
 

@@ -85,7 +85,10 @@ class Worker:
 
     async def work(self, assignment: Assignment) -> bytes:
         # Another process of this worker may have the transaction, so the generation must end.
-        if assignment.generation != self.generation or (result := self._accept(assignment)) is None:
+        if assignment.generation != self.generation:
+            return REFUSED
+        result = self._accept(assignment)
+        if result is None:
             return REFUSED
         await asyncio.wait([result], timeout=HOLD_S)
         return encode_result(result.result()) if result.done() else PENDING

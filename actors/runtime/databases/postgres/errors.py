@@ -23,7 +23,8 @@ _CASES: Final = {
 
 def diagnose(raised: BaseException) -> Diagnosis | None:
     is_known = isinstance(raised, Error) or errors.package_of(raised) in errors.OTHER_DRIVERS
-    if not (is_known and (error := errors.database_error(raised))):
+    error = errors.database_error(raised) if is_known else None
+    if not error:
         return None
     cause, case = _classify(error, error.sqlstate or "")
     text = errors.text_of(error)

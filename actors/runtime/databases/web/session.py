@@ -190,7 +190,8 @@ class WebSession(LaneSession):
 
     def undo(self, position: int) -> None:
         self._cookies = {at: jar for at, jar in self._cookies.items() if at < position}
-        if (opened := self._open) and not (opened.kept and opened.kept[0] < position):
+        opened = self._open
+        if opened and not (opened.kept and opened.kept[0] < position):
             self._open = None
             opened.end()
         elif opened and opened.kept[-1] >= position:

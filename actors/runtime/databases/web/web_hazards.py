@@ -52,7 +52,10 @@ class WebHazards:
         """Call this before the handler gets the responses."""
         if problem := old_middleware(self._rules, reply):
             self._meet(Hazard.OLD_MIDDLEWARE, problem)
-        if not reply.responses or (status := reply.responses[-1].status) not in AFTER_A_FORM:
+        if not reply.responses:
+            return
+        status = reply.responses[-1].status
+        if status not in AFTER_A_FORM:
             return
         if envelope.redirects_succeed and REDIRECTS not in reply.knows:
             raise misfit(NO_REDIRECTS)
