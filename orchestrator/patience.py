@@ -38,6 +38,7 @@ class Patience:
         self._left_s = self._limit_s
 
     def is_over(self) -> bool:
+        """Deduct the time since the previous call, and return whether none is left."""
         before_s = self._checked_s
         self._checked_s = time.monotonic()
         self._left_s -= (self._checked_s - before_s) / slowdown()

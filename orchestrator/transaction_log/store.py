@@ -748,7 +748,10 @@ class LogStore:
         self._memory.stores[name] = uuid, sequence
 
     def _is_fresh(self, request: AppendRequest) -> bool:
-        """Whether the append is newer than all processed so far, rather than an old duplicate."""
+        """Whether the append is newer than all processed so far, rather than an old duplicate.
+
+        If it is, its sequence is recorded as the shard's latest.
+        """
         run, incarnation, takes, last = self._memory.shards.get(request.shard, _NO_SHARD)
         if incarnation != request.incarnation:
             # A successor has taken all of the shard's partitions at once, so every record will be

@@ -155,7 +155,10 @@ class Votes:
             wait.catches[code] = not progress.is_unattended and txn.driver.catches(txn, failure)
 
     def _outwaits_breaker(self, txn: Transaction, progress: StepProgress, refusal: Reply) -> bool:
-        """Whether a step ignores a refusal by a circuit breaker, which leaves no ledger row."""
+        """Whether a step ignores a refusal by a circuit breaker, which leaves no ledger row.
+
+        If it does, the step is marked as turned away.
+        """
         if not subflows.may_outwait_breaker(txn.standing, refusal.code):
             return False
         if not progress.is_turned_away:

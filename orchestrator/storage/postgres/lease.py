@@ -139,7 +139,7 @@ class RenewalWatch:
         self._looked_s = 0.0
 
     def has_expired(self, seen: tuple[int, int]) -> bool:
-        """Note a freshly read term and count of renewals."""
+        """Note a freshly read term and count of renewals, and return whether the lease is over."""
         now_s = time.monotonic()
         self.saw_renewal |= self._seen not in (None, seen)
         if seen != self._seen or now_s - self._looked_s > 2 * RENEW_S:

@@ -70,7 +70,10 @@ class WriteAheadLog:
         self._held = _HELD * pages
 
     def is_due(self) -> bool:
-        """Whether a checkpoint is due; the check costs two small reads."""
+        """Whether a checkpoint is due; the check costs two small reads.
+
+        If the write-ahead log has restarted, the call also resets the limit.
+        """
         salts = self._file.read(_SALTS_BYTES, _SALTS_OF_HEADER)
         # New salts mean that the log has restarted from its beginning.
         if salts != self._salts:

@@ -204,7 +204,7 @@ class ReservedSpace:
     def is_due(self, now_ms: int) -> bool:
         """Whether to try reserving the space again.
 
-        This is due once a second, but not immediately after a release.
+        This is due once a second, but not immediately after a release. The call sets the next time.
         """
         if self.held or self._due_ms - REFILL_EVERY_MS <= now_ms < self._due_ms:
             return False
