@@ -29,6 +29,7 @@ AWAITS_TURN = "waiting for its turn under the provider's rate limit"
 PROVIDER_IS_DOWN = "; the provider is unavailable"
 # Ends the message of a call that met a healthy but busy provider.
 PROVIDER_IS_BUSY = "; a retry may succeed"
+_DOUBLINGS_MAX = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +75,7 @@ class RetryPolicy:
     def delay_ms(self, attempt: int, salt: str) -> int:
         """Return the delay after this attempt (counted from 1), with jitter derived from `salt`."""
         return 1 + _random(f"{salt}/{attempt}") % min(
-            self.backoff_ms_max, self.backoff_ms << min(attempt - 1, 20)
+            self.backoff_ms_max, self.backoff_ms << min(attempt - 1, _DOUBLINGS_MAX)
         )
 
     def postponed_ms(self, now_ms: int, salt: str) -> int:

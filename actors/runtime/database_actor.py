@@ -52,6 +52,8 @@ from raytx.orchestrator.wire.statuses import DatabaseReport, SentStatus, status_
 INQUIRY_CALLS_MAX: Final = 64
 # How often to look whether an operator has closed the log's losses.
 LOSSES_READ_MS: Final = 5_000
+# A tenth of a tick.
+_SURVEY_POLL_S = TICK_MS / 10_000
 
 
 class DatabaseActor(ServiceActor):
@@ -84,7 +86,7 @@ class DatabaseActor(ServiceActor):
         for _survey in range(2):
             self._call(self._sweeper.sweep)
             while self._sweeper.is_surveying:  # noqa: ASYNC110 - no event
-                await asyncio.sleep(TICK_MS / 10_000)
+                await asyncio.sleep(_SURVEY_POLL_S)
         return b""
 
     async def has_callbacks(self, _: bytes = b"") -> bytes:

@@ -187,6 +187,7 @@ def needs_both_days(rule: str) -> bool:
 
     Unix cron does this if one of them begins with `*`, and deployed schedules may rely on it.
     """
+    # The day of the month and the day of the week.
     days = rule.split()[2:5:2]
     return "*" not in days and any(field.startswith("*") for field in days)
 

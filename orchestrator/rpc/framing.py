@@ -111,7 +111,8 @@ def detect_lost_host(transport: asyncio.Transport) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     set_tcp_options(
         sock,
-        TCP_KEEPIDLE=TCP_SILENCE_MS_MAX // 2_000,
+        # Probing begins after half of the allowed silence, in seconds.
+        TCP_KEEPIDLE=TCP_SILENCE_MS_MAX // 1_000 // 2,
         TCP_KEEPINTVL=1,
         TCP_USER_TIMEOUT=TCP_SILENCE_MS_MAX,
     )

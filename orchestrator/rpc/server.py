@@ -42,6 +42,8 @@ from raytx.orchestrator.wire.address import ActorAddress
 HANDSHAKE_S_MAX = 5.0
 # The maximum number of connections that have not completed their handshake.
 UNAUTHENTICATED_MAX = 64
+# Refusals for one reason are reported only when their number reaches one of these.
+_REPORTED_COUNTS = (1, 10, 100, 1_000, 10_000, 100_000)
 
 
 class Endpoint:
@@ -135,7 +137,7 @@ class Endpoint:
     def count(self, reason: str) -> None:
         """Count a refused connection, and log the 1st, 10th, 100th and so on of each reason."""
         self.refused[reason] += 1
-        if self.refused[reason] in (1, 10, 100, 1_000, 10_000, 100_000):
+        if self.refused[reason] in _REPORTED_COUNTS:
             log_event(
                 "connection_refused",
                 level="WARNING",

@@ -19,6 +19,11 @@ from raytx.orchestrator.values.value_types import BEGINS_EXACT
 PARTITIONS = 256
 ID_LENGTH = 32
 _TIME_LENGTH = 12
+_TIME = slice(0, 12)
+_PARTITION = slice(12, 14)
+_EPOCH = slice(14, 22)
+_PARTITION_AND_EPOCH = slice(12, 22)
+_COUNTER = slice(22, None)
 KEY_BYTES_MAX = 256
 # The epochs that a failover or restore has lost are unknown. However, epochs rise by less than one
 # per second, so the clock gives an upper bound. This margin allows for bursts, and for a few lost
@@ -75,34 +80,35 @@ def is_id(text: str) -> bool:
 
 def began_ms_of(transaction: str) -> int:
     """When the id was made, Unix time in milliseconds."""
-    return int(transaction[:12], 16)
+    return int(transaction[_TIME], 16)
 
 
 def begin_order(transaction: str) -> str:
     """Return a text that sorts one shard's transactions in the order in which they began."""
-    return transaction[:12] + transaction[22:] + transaction[12:22]
+    return transaction[_TIME] + transaction[_COUNTER] + transaction[_PARTITION_AND_EPOCH]
 
 
 def partition_of(transaction: str) -> int:
-    return int(transaction[12:14], 16)
+    return int(transaction[_PARTITION], 16)
 
 
 def partition_in(text: str) -> int:
     """Return the partition of a transaction id, or -1 if the text is not an id."""
-    return int(text[12:14], 16) if _ID.fullmatch(text) else -1
+    return int(text[_PARTITION], 16) if _ID.fullmatch(text) else -1
 
 
 def partitions_in(texts: Sequence[str]) -> Sequence[int]:
     """Apply `partition_in` to each text; this is much faster if all of them are ids."""
     joined = "".join(texts)
     if set(map(len, texts)) == {ID_LENGTH} and _DIGITS.fullmatch(joined):
+        # Two digits make a byte, so the partition is the seventh byte of each id.
         return bytes.fromhex(joined)[6 :: ID_LENGTH // 2]
     return [partition_in(text) for text in texts]
 
 
 def epoch_of(transaction: str) -> int:
     """The partition's epoch when the id was made."""
-    return int(transaction[14:22], 16)
+    return int(transaction[_EPOCH], 16)
 
 
 def epoch_after_loss(highest_kept: int, now_ms: int) -> int:

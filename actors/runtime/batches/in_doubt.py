@@ -8,6 +8,7 @@ from raytx.actors.runtime.steps.ledger import Key
 from raytx.orchestrator.retry import RetryPolicy
 
 ASK_AGAIN_MS_MAX = 60_000
+_DOUBLINGS_MAX = 20
 
 
 class InDoubtTracker:
@@ -103,7 +104,8 @@ class InDoubtTracker:
             self._waiting.pop(key, None)
             times = self._asked.get(key, (0, 0))[0] + 1
             # Wait at least half of the maximum, because full jitter could give almost zero.
-            floor_ms = min(self._backoff.backoff_ms_max, self.after_ms << min(times - 1, 20)) // 2
+            doubled_ms = self.after_ms << min(times - 1, _DOUBLINGS_MAX)
+            floor_ms = min(self._backoff.backoff_ms_max, doubled_ms) // 2
             self._asked[key] = (
                 times,
                 now_ms + floor_ms + self._backoff.delay_ms(times, key[0]) // 2,

@@ -63,11 +63,15 @@ class ServiceContents(Contents):
 
     def write(self, changes: ServiceChanges) -> None:
         for row in changes.new + changes.replaced:
+            txn, step, operation, state, fingerprint, request, result, *rest = row
             # Binary values arrive as bytearrays.
-            self._put((*row[:4], bytes(row[4]), bytes(row[5]), bytes(row[6]), *row[7:]))
+            binary = bytes(fingerprint), bytes(request), bytes(result)
+            self._put((txn, step, operation, state, *binary, *rest))
         for state, attempts, finished_ms, crc, txn, step in changes.finished:
             if was := self.ledger.get(txn, {}).get(step):
-                self._put((*was[:3], state, *was[4:9], attempts, was[10], finished_ms, crc))
+                _, _, operation, _, *contents, _, prepared_ms, _, _ = was
+                times = prepared_ms, finished_ms
+                self._put((txn, step, operation, state, *contents, attempts, *times, crc))
         for key, value, crc in changes.values:
             if key not in self.state:
                 insort(self._keys, key)

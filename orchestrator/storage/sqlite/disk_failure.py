@@ -159,6 +159,7 @@ def _apply_log(files: Files, draft: Path) -> None:
 
 
 def _primary_code(error: sqlite3.Error) -> int:
+    """Return the low byte of SQLite's extended result code."""
     return getattr(error, "sqlite_errorcode", 0) & 0xFF
 
 

@@ -71,7 +71,8 @@ def setting_warnings(service: Any, options: Mapping[str, Any]) -> Iterator[str]:
             "exceptions: remove that call if your web app uses mysqlclient"
         )
     # A server that is down must not delay the deploy a second time.
-    with suppress(MysqlError), closing(MysqlLink({**options, "connect_timeout": 2}, 5)) as link:
+    impatient = {**options, "connect_timeout": 2}
+    with suppress(MysqlError), closing(MysqlLink(impatient, read_s_max=5)) as link:
         yield from link.state.ignored
         with suppress(MysqlError):
             link.rows(_RAISE)

@@ -10,6 +10,8 @@ from raytx.actors.runtime.databases.postgres.connection import options_of
 from raytx.actors.runtime.databases.web.definition import base_url_of
 from raytx.orchestrator.errors import DefiniteError
 
+_DEFAULT_PORT = 5432
+
 
 def ignored_variables(service: Any) -> Iterator[str]:
     """Describe each variable that names another server than the one that raytx uses."""
@@ -41,4 +43,4 @@ def _sites(service: Any, given: str) -> tuple[str, str]:
 def _databases(service: Any, given: str) -> tuple[str, str]:
     used = service.connection_options()
     wanted = options_of(service.name, given)
-    return name_of({"port": 5432, **used}), name_of({"port": 5432, **wanted})
+    return name_of({"port": _DEFAULT_PORT, **used}), name_of({"port": _DEFAULT_PORT, **wanted})

@@ -147,7 +147,8 @@ def cause_of_silence(
     """Explain a timeout if the database shows its cause. `connection` still holds the claim."""
     if not (isinstance(error, SilenceError) or error.status == HTTPStatus.GATEWAY_TIMEOUT):
         return ""
-    if connection.rows(_WAITERS.format(*divmod(first.claim, 2**32))):
+    high_bits, low_bits = divmod(first.claim, 2**32)
+    if connection.rows(_WAITERS.format(high_bits, low_bits)):
         return BUFFERED
     is_running = connection.rows(
         "SELECT 1 FROM pg_stat_activity "
