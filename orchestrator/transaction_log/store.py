@@ -444,9 +444,10 @@ class LogStore:
             self._wake_queues.update(changes)
             self._wake_order.update(changes)
             self._save_sequences(requests, changes)
-            if failed := {
+            failed = {
                 txn: code for _, _, _, _, code, *_, txn in changes.aborted if is_failure(code)
-            }:
+            }
+            if failed:
                 self.undone.add(
                     Undone(
                         begun.saga,

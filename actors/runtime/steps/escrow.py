@@ -92,8 +92,8 @@ class Escrow(Generic[E]):
         changers: the entries that take or add, each with what it may take beyond its hold.
         reserved: the sum of those amounts.
         floors: what must remain, for each entry's bounds, if everybody takes all that they may.
-                A changer without a floor here has the floor 0. That is so for an *ordinary* stake,
-                which only takes, has no hold, and relies on no more than it takes.
+            A changer without a floor here has the floor 0. That is so for an *ordinary* stake,
+            which only takes, has no hold, and relies on no more than it takes.
         ceilings: what must not be reached, for each entry's refusals, if all adds commit.
     """
 

@@ -168,7 +168,7 @@ class StoreReader:
             for row in load_lock_rows(self._sql):
                 if lock_of(row) is None:
                     txn, step = row[:2]
-                    yield (f"the lock row of {txn} {step} is damaged: its checksum does not match")
+                    yield f"the lock row of {txn} {step} is damaged: its checksum does not match"
         except StoreError as error:
             yield f"the lock rows cannot be read: {error}"
 

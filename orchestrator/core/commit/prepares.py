@@ -54,7 +54,7 @@ class Prepares:
             return
         # Once a decision is proposed, no deadline would end the wait of the seal that carries it.
         has_breaker = self._delivery.service_limits.open_breakers and txn.deciding is None
-        if has_breaker and self._delivery.postpone_if_breaker_open(txn, progress):
+        if has_breaker and self._delivery.postpone_for_breaker(txn, progress):
             # The step stays unsent: if the transaction aborts meanwhile, there is nothing to undo.
             return
         if txn.fault and (before := txn.fault.attempts.get(step.name, 0)) > progress.attempt:

@@ -181,7 +181,7 @@ class TwoPhaseCommit:
         the final attempt.
         """
         delivery = self.delivery
-        if delivery.paused and delivery.postpone_if_paused(txn, progress, progress.pending_kind):
+        if delivery.paused and delivery.postpone_for_pause(txn, progress, progress.pending_kind):
             return
         unanswered = progress.attempt > progress.answered_attempt and not by_operator
         if unanswered:
