@@ -92,7 +92,7 @@ class Aside(NamedTuple):
     wait: HoldWait
     facts: AsideFacts
     # The execution that took those holds. It stays `txn.held.execution` until the rewind is logged.
-    held_execution: int
+    held: int
 
 
 class HeirWait(NamedTuple):
