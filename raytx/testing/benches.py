@@ -116,7 +116,7 @@ class ServiceBench:
         """
         if (entry := self._locks.entries.get(transaction)) is None:
             raise KeyError(f"{transaction} has no prepared transact_ operation to hold")
-        hold = hold_of(entry.current_rows(), (), self.state.layer().value, 1)
+        hold = hold_of(entry.current_rows(), unsettled=(), read=self.state.layer().value, now_ms=1)
         self._release(transaction)
         self._holds[transaction] = hold
         self._locks.add_hold(hold)
@@ -270,7 +270,7 @@ class ServiceBench:
         if waits := self._blocked(entry, needs):
             return waits
         if encoded is not None:
-            lock = lock_row(command, encoded, needs, entry, 1)
+            lock = lock_row(command, encoded, needs, entry, now_ms=1)
             locks.entries[transaction] = entry
             locks.grant(entry, lock, needs, ())
             self._add_row(command, state, result, encoded)
@@ -309,7 +309,9 @@ class ServiceBench:
             raise KeyError(f"{name} of {transaction} is {was}, not PREPARED")
         entry = self._locks.entries.get(transaction)
         hold = self._holds.get(transaction)
-        rows = entry.current_rows() if entry else [hold] if hold else []
+        rows = [hold] if hold else []
+        if entry:
+            rows = entry.current_rows()
         if state == "COMMITTED" and rows:
             layer = self.state.layer()
             changes = entry.granted if entry else LockSet.of(rows[0])

@@ -57,8 +57,10 @@ def temporary_databases(
     """
     with from_extra("postgres", "temporary_databases"):
         import psycopg  # noqa: F401
-    if project is None and not schemas and (here := read_project()).app:
-        project = here
+    if project is None and not schemas:
+        here = read_project()
+        if here.app:
+            project = here
     if project is not None and (schemas or not isinstance(project, Project)):
         raise config_error("give either the result of load_project(), or SERVICE=SQL keywords")
     with _of_project(project) if project else _of_scripts(schemas) as urls:

@@ -117,9 +117,8 @@ class _HandlerChecks:
             changed = "" if _encoded(call) == given else f"{handler} changed its request or result"
             expect(Rule.READ_ONLY, changed, decode_plain(given[0]))
             used = self._nondeterminism.first_use()
-            expect(
-                Rule.REPLAYS, used and f"{handler} used {used}: a replay would get another value"
-            )
+            problem = f"{handler} used {used}: a replay would get another value" if used else ""
+            expect(Rule.REPLAYS, problem)
             expect(Rule.CODEC, _codec_problem(call.request, f"the request of {handler}"))
             self.check_attributes(handler, call.operation, call.request, sent)
         for problem in dropped:
@@ -234,8 +233,10 @@ class ContractHarness:
         for key in keys:
             with self._books.opened_for(*key):
                 self._participant.answer(key)
-            step = key[1]
-            self._checks.check_attributes(f"the asynchronous part of {step}", step, None, self.sent)
+            _, step = key
+            self._checks.check_attributes(
+                f"the asynchronous part of {step}", step, request=None, sent=self.sent
+            )
         return self._turn()
 
     @property
@@ -345,7 +346,7 @@ class ContractHarness:
 
 
 def transaction_id(number: int) -> str:
-    return make_id(BEGAN_MS, number % 256, 1, number)
+    return make_id(BEGAN_MS, partition=number % 256, epoch=1, counter=number)
 
 
 def number_of(transaction: str) -> int:

@@ -28,7 +28,7 @@ class Rerun:
         """Run a path's flow, possibly with another input; return None unless it has committed."""
         self._answers = path.answers
         self.may_commit = True
-        check = FlowCheck(self._app, flow_of(self._app, path), self, 0)
+        check = FlowCheck(self._app, flow_of(self._app, path), services=self, seed=0)
         last = check.transact(payload or path.begun.input)
         return last if isinstance(last, Commit) and self.may_commit else None
 

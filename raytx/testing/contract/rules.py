@@ -74,7 +74,8 @@ def check_sample(harness: ContractHarness, sample: Sample) -> Reply:
 
 
 def check_pair(harness: ContractHarness, sample: Sample, other: Sample) -> None:
-    for rule in (replays,) if harness.locks else (own_share, finishes):
+    rules = (replays,) if harness.locks else (own_share, finishes)
+    for rule in rules:
         rule(harness, sample, other)
 
 
@@ -190,7 +191,9 @@ def commutes(
             fork.send(*end)
     keys = differing(first.state(), second.state())
     problem = ""
-    for name, requests in queries.items() if keys else ():
+    # A query can show a difference only if the states differ.
+    compared = queries if keys else {}
+    for name, requests in compared.items():
         harness.verdicts.unordered.setdefault(sample.operation, keys)
         for request in [*requests, *_queries_about(harness, name, [sample, other])]:
             one, two = (_shown(fork.query(name, request)) for fork in (first, second))
@@ -290,7 +293,8 @@ def replays(harness: ContractHarness, sample: Sample, earlier: Sample | None = N
 
     The messages start from the initial state, or from the state after an earlier commit.
     """
-    for kinds in sample.lifecycles if earlier is None else [(PREPARE, COMMIT)]:
+    lifecycles = sample.lifecycles if earlier is None else [(PREPARE, COMMIT)]
+    for kinds in lifecycles:
         one = _after(harness, earlier)
         first = []
         if one is None:
@@ -379,7 +383,9 @@ def check_query(
     harness: ContractHarness, name: str, requests: Sequence[bytes], samples: Sequence[Sample]
 ) -> None:
     """Run a query in the initial state, and during and after each prepared operation."""
-    for fork in _situations(harness, samples) if requests else ():
+    if not requests:
+        return
+    for fork in _situations(harness, samples):
         for request in requests:
             sample = Sample(f"query_{name}", prepares=False, request=request)
             first = fork.query(name, request)
@@ -506,8 +512,9 @@ def _check_rollbacks(
     if not gone or any(harness.broke(Rule.RESTORES, plans[number].sample) for number in gone):
         return
     trace, left = _compare(harness, ran, plans, gone)
-    for number in plans if left else ():
-        fewer = [key for key in ran if key[1] != number]
+    suspects = plans if left else ()
+    for number in suspects:
+        fewer = [(part, other) for part, other in ran if other != number]
         if not any(part == "rollback" for part, _ in fewer):
             continue
         shorter, still = _compare(harness, fewer, plans, gone)
@@ -530,7 +537,7 @@ def _compare(
     every = harness.fork()
     rest = harness.fork()
     votes = _replay(every, ran, plans)
-    others = _replay(rest, [key for key in ran if key[1] not in gone], plans)
+    others = _replay(rest, [(part, number) for part, number in ran if number not in gone], plans)
     for number, vote in others.items():
         if number not in votes or not _same(vote, votes[number]):
             # The holds of the rolled-back transactions changed this vote, so the states are not
@@ -572,7 +579,8 @@ class ConflictingRequests:
         return [
             pair
             for (first, prepares), (other, _) in product(operations, repeat=2)
-            for pair in (self._pairs(first, other) if prepares else ())
+            if prepares
+            for pair in self._pairs(first, other)
         ]
 
     def drawn(self, rng: random.Random, count: int) -> list[Sample]:
@@ -589,8 +597,8 @@ class ConflictingRequests:
         pairs = product(writers, repeat=2)
         every = [(a, b) for a, b in pairs if (a.operation, b.operation) == (operation, other)]
         meeting = [pair for pair in every if self._meet(*pair)]
-        apart = [pair for pair in meeting if pair[0] != pair[1]]
-        alike = [pair for pair in meeting if pair[0] == pair[1]]
+        apart = [(a, b) for a, b in meeting if a != b]
+        alike = [(a, b) for a, b in meeting if a == b]
         return [*apart[:PAIRS_MAX], *alike[:PAIRS_MAX]] or every[:1]
 
     def _meet(self, one: Sample, other: Sample) -> bool:

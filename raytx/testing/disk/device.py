@@ -31,7 +31,7 @@ SECTOR: Final = 512
 # The fraction of the surviving unsynced writes that are torn by a power loss.
 _TORN_SHARE: Final = 0.3
 # A path and the file that it refers to after the change.
-_Name = tuple[str, "Inode | None"]
+_Link = tuple[str, "Inode | None"]
 
 
 class Crashed(BaseException):
@@ -78,8 +78,9 @@ class Device:
         self._names: dict[str, Inode] = {}
         self._durable_names: dict[str, Inode] = {}
         # Each element is one change; a rename changes two names.
-        self._unsynced_names: list[tuple[_Name, ...]] = []
+        self._unsynced_names: list[tuple[_Link, ...]] = []
         self._faults: dict[str, list[_Fault]] = {}
+        # Tells whether the latest kill has hit the process that owns a path.
         self._last_killed: Callable[[str], bool] | None = None
         self.used = 0
         self._number = 0
@@ -194,25 +195,30 @@ class Device:
 
     def allocate(self, handle: FileHandle, size: int) -> None:
         """Reserve space for a file."""
-        self._point(handle, "write")
+        self._maybe_crash(handle, "write")
         self._take(max(size - handle.inode.size, 0))
         handle.inode.reserved = max(handle.inode.reserved, size)
 
     def sync(self, handle: FileHandle) -> None:
         """Make a file's writes durable."""
-        self._point(handle, "sync")
+        self._maybe_crash(handle, "sync")
         inode = handle.inode
-        fault = self._due("sync", handle.path)
+        fault = self._consume_fault("sync", handle.path)
         if fault is None:
             inode.sync()
             return
-        share = {True: 1.0, False: 0.0, None: self._random.random()}[fault.applied]
+        # Always draw, so that `applied` does not shift the seed's later choices.
+        share = self._random.random()
+        if fault.applied is not None:
+            share = 1.0 if fault.applied else 0.0
         inode.sync_part(self._random, share)
         raise _os_error(fault.error, handle.path)
 
     def rename(self, source: str, target: str) -> None:
         """Rename a file, replacing any other of that name."""
-        self._change_names("rename", target, (target, self.existing(source)), (source, None))
+        linked = target, self.existing(source)
+        unlinked = source, None
+        self._change_names("rename", target, linked, unlinked)
 
     def remove(self, path: str) -> None:
         """Remove a file, if it exists."""
@@ -246,11 +252,12 @@ class Device:
     def _change(
         self, handle: FileHandle, operation: Operation, change: DiskChange, size: int
     ) -> None:
-        self._point(handle, operation)
-        fault = self._due(operation, handle.path) if self._faults else None
-        if fault is None or (
-            self._random.getrandbits(1) if fault.applied is None else fault.applied
-        ):
+        self._maybe_crash(handle, operation)
+        fault = self._consume_fault(operation, handle.path) if self._faults else None
+        is_applied = True if fault is None else fault.applied
+        if is_applied is None:
+            is_applied = bool(self._random.getrandbits(1))
+        if is_applied:
             inode = handle.inode
             before = inode.size
             if size > before:
@@ -262,7 +269,7 @@ class Device:
         if fault is not None:
             raise _os_error(fault.error, handle.path)
 
-    def _change_names(self, operation: Operation, at: str, *named: _Name) -> None:
+    def _change_names(self, operation: Operation, at: str, *named: _Link) -> None:
         with self._name_operation(operation, at):
             _set_names(self._names, named)
             self._unsynced_names.append(named)
@@ -280,12 +287,13 @@ class Device:
         self._last_killed = None
         if self.on_point is not None:
             self.on_point(path, operation)
-        killed = self._last_killed
-        if killed is not None and (operation == "sync_directory" or killed(path)):
+        is_victim = self._last_killed
+        if is_victim is not None and (operation == "sync_directory" or is_victim(path)):
             raise Crashed
-        fault = self._due(operation, path)
-        if fault is None or fault.applied:
-            yield
+        fault = self._consume_fault(operation, path)
+        if fault is not None and not fault.applied:
+            raise _os_error(fault.error, path)
+        yield
         if fault is not None:
             raise _os_error(fault.error, path)
 
@@ -295,13 +303,14 @@ class Device:
             raise OSError(self.error_when_full, os.strerror(self.error_when_full))
         self.used += grown
 
-    def _point(self, handle: FileHandle, operation: Operation) -> None:
+    def _maybe_crash(self, handle: FileHandle, operation: Operation) -> None:
         if handle.alive and self.on_point is not None:
             self.on_point(handle.path, operation)
         if not handle.alive:
             raise Crashed
 
-    def _due(self, operation: Operation, path: str) -> _Fault | None:
+    def _consume_fault(self, operation: Operation, path: str) -> _Fault | None:
+        """Count an operation against the requested failures, and return the one that is due."""
         for fault in self._faults.get(operation, ()):
             if not path.endswith(fault.path) or not fault.times:
                 continue
@@ -336,7 +345,7 @@ def _os_error(code: int, path: str) -> OSError:
     return OSError(code, os.strerror(code), path)
 
 
-def _set_names(names: dict[str, Inode], named: tuple[_Name, ...]) -> None:
+def _set_names(names: dict[str, Inode], named: tuple[_Link, ...]) -> None:
     for path, inode in named:
         if inode is None:
             names.pop(path, None)
@@ -403,7 +412,8 @@ class Inode:
                 cut = random.randrange(len(change.data) + 1)
                 # Only the last write may be cut within a sector.
                 if index < len(kept) - 1:
-                    cut = max((change.offset + cut) // SECTOR * SECTOR - change.offset, 0)
+                    sector_start = (change.offset + cut) // SECTOR * SECTOR
+                    cut = max(sector_start - change.offset, 0)
                 kept[index] = DiskChange(change.offset, change.data[:cut])
         for change in kept:
             self.durable = applied(self.durable, change)

@@ -3,14 +3,16 @@
 Services connect through a Unix socket in a private folder. Under root, the server runs as `nobody`,
 like other processes may. Its folder then belongs to root and to a group that only the server has.
 
-A variable that the project names gets a URL with a port on loopback and a password instead, because
-no form of a socket's URL suits Django, Alembic and pydantic alike.
+An environment variable that the project names, such as DATABASE_URL, is instead set to a URL with a
+port on loopback and a password, because no form of a socket's URL suits Django, Alembic and
+pydantic alike.
 """
 
 import grp
 import os
 import secrets
 import shutil
+import stat
 import subprocess
 import tempfile
 from collections.abc import Iterator
@@ -23,7 +25,7 @@ from raytx.project.env_file import LIBPQ_VARIABLE
 from raytx.testing.postgres_server import FOR_SERVICES, PORT, USER, PostgresServer
 
 LOOPBACK: Final = "127.0.0.1"
-# The name of a variable's database begins with this text.
+# Each such environment variable has its own database, whose name begins with this text.
 NAMED_PREFIX: Final = "raytx_private_"
 _LOGINS: Final = f"local all all trust\nhost all all {LOOPBACK}/32 scram-sha-256\n"
 # The parameters with which a socket's URL overrides a variable of libpq, if that is set.
@@ -57,7 +59,7 @@ class LoopbackLogin(NamedTuple):
         """Return a variable's URL. Without a driver, that of its present value is kept."""
         scheme = os.environ.get(variable, "").partition("://")[0]
         if driver or not scheme.startswith("postgresql+"):
-            scheme = f"postgresql+{driver}".removesuffix("+")
+            scheme = f"postgresql+{driver}" if driver else "postgresql"
         return f"{scheme}://{USER}:{self.password}@{LOOPBACK}:{self.port}/{database_of(variable)}"
 
 
@@ -116,6 +118,7 @@ class TemporaryServer(GuardedServer):
     @contextmanager
     def _removed_after_a_kill(self) -> Iterator[None]:
         """PostgreSQL stops by itself within a minute once its files are gone."""
+        # `read` returns when this process dies and the pipe closes. `$0` is the folder.
         script = 'read -r _; rm -rf "$0"'
         command = [shutil.which("sh") or "/bin/sh", "-c", script, str(self.directory)]
         with subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True) as cleaner:  # noqa: S603 - a fixed script
@@ -150,5 +153,7 @@ def _temporary_folder() -> str:
     folder = Path(tempfile.gettempdir())
     is_plain = all(letter.isalnum() or letter in "/._-" for letter in str(folder))
     is_short = len(bytes(folder)) <= _TEMPORARY_CHARS_MAX
-    is_open = os.getuid() != 0 or all(one.stat().st_mode & 1 for one in (folder, *folder.parents))
+    is_open = os.getuid() != 0 or all(
+        one.stat().st_mode & stat.S_IXOTH for one in (folder, *folder.parents)
+    )
     return str(folder) if is_plain and is_short and is_open else "/tmp"  # noqa: S108 - the parent of a private folder

@@ -377,7 +377,7 @@ def with_contention(options: Options, rng: SeededRandom) -> Options:
         snapshots=rng.pick("snapshots", (0, 0, 3, 8)),
         # Include a limit of 4 slots, because woken flows get a quarter of the slots as their quota.
         open_max=options.open_max if options.open_max == OPEN_MAX else rng.pick("slots", (1, 4)),
-        calm=options.calm and options.calm + 2,
+        calm=options.calm + 2 if options.calm else 0,
     )
 
 

@@ -269,8 +269,9 @@ class World(ABC):
             # SQL steps have no ledger. Their acknowledgements are checked when they are sent.
             locking = decided.flow.locking if decided.flow else ()
             states |= {step.name: "COMMITTED" for step in locking if step.service in self.databases}
-            for server in self.databases.values() if decided.flow else ():
-                states |= dict.fromkeys(server.finished_steps(transaction), "COMMITTED")
+            if decided.flow:
+                for server in self.databases.values():
+                    states |= dict.fromkeys(server.finished_steps(transaction), "COMMITTED")
             wrong |= {
                 step: states.get(step, "") for step in steps if states.get(step) != "COMMITTED"
             }

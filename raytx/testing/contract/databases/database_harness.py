@@ -123,7 +123,8 @@ class DatabaseHarness(LaneHarness):
         self._scratch = scratch
         self._isolation = ""
         shared = Shared(scratch.settings, scratch.name, operations, rules)
-        super().__init__(service, shared, DatabaseCore(service.name, 1, 1, 0), joined)
+        core = DatabaseCore(service.name, lanes=1, first_ticket=1, mark=0)
+        super().__init__(service, shared, core, joined)
 
     def answer(self, transaction: str, step: FlowStep) -> StepAnswer:
         if not self._called:

@@ -178,17 +178,29 @@ class LaneHarness:
 
     def _run_step(self, transaction: str, step: FlowStep) -> Reply:
         entry = self._core.entries.get(transaction)
-        identity = transaction, step.name, Kind.PREPARE, CONSTRAINT_ATTEMPTS, 1, step.operation
         position = len(entry.answers) if entry else 0
         return self._send(
-            Command(*identity, step.request, execution=1, position=position, identity=transaction)
+            Command(
+                transaction,
+                step.name,
+                Kind.PREPARE,
+                attempt=CONSTRAINT_ATTEMPTS,
+                epoch=1,
+                operation=step.operation,
+                request=step.request,
+                execution=1,
+                position=position,
+                identity=transaction,
+            )
         )
 
     def _commit_plainly(self, entry: SqlEntry) -> None:
         """With `commits_last` or only direct steps, a server needs no prepared transactions."""
         assert entry.lane is not None
         transaction = entry.transaction
-        receipt = jobs.Receipt(transaction, transaction, 1, self._core.next_number(), b"")
+        receipt = jobs.Receipt(
+            transaction, transaction, execution=1, number=self._core.next_number(), steps=b""
+        )
         result = self._do(entry.lane, jobs.Seal(receipt, None, commits=True))
         problem = ""
         if isinstance(result, jobs.Failure):

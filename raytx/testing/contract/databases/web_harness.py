@@ -81,7 +81,8 @@ def web_harnesses(
     with ExitStack() as stack:
         found = {}
         for service in services:
-            if mistakes := mistakes_of(service, rules := rules_of(service.name)):
+            rules = rules_of(service.name)
+            if mistakes := mistakes_of(service, rules):
                 listed = "; ".join(f"{found}: {remedy}" for found, remedy in mistakes)
                 raise config_error(f"web service {service.name!r} needs a test instance: {listed}")
             probe = stack.enter_context(closing(Probe(service, rules)))
@@ -105,7 +106,7 @@ class WebHarness(LaneHarness):
         self._own_commits: set[str] = set()
         settings = copy(service)
         vars(settings)["endpoint"] = lambda: self._recording(service.endpoint())
-        core = DatabaseCore(service.name, 1, 1, 0, prepares_early=True)
+        core = DatabaseCore(service.name, lanes=1, first_ticket=1, mark=0, prepares_early=True)
         super().__init__(service, Shared(settings, probe.store, service.bound, probe.rules), core)
 
     def answer(self, transaction: str, step: FlowStep) -> StepAnswer:

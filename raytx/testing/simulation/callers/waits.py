@@ -76,7 +76,9 @@ class EventSender:
         self._flows[begun.transaction] = begun, flow
         if begun.start_ms and (delay := begun.delay().wait):
             self._sleeps(begun.transaction, 0, delay)
-        for event in flow.events if isinstance(flow, Flow) else ():
+        if not isinstance(flow, Flow):
+            return
+        for event in flow.events:
             if cluster.rng.hits("early event", cluster.options.signal / 4):
                 self._send(cluster.rng.pick("early", (0, 5, 30)), begun.transaction, event.name, "")
 

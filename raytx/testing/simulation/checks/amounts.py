@@ -106,8 +106,9 @@ def _readable(cluster: SimulatedCluster) -> list[ReadableDatabase]:
 @contextmanager
 def _reading(cluster: SimulatedCluster) -> Iterator[None]:
     with ExitStack() as stack:
-        for database in _readable(cluster) if invariants_of(cluster.app) else ():
-            stack.enter_context(database.reading())
+        if invariants_of(cluster.app):
+            for database in _readable(cluster):
+                stack.enter_context(database.reading())
         stack.enter_context(blocked_in_thread())
         yield
 
@@ -139,7 +140,7 @@ def _problem_of(invariant: Invariant, cluster: SimulatedCluster) -> str:
         ]
         text = "; ".join(filter(None, details))
         place = app_line(traceback.extract_tb(error.__traceback__))
-        return placed(place, f"{subject} fails{text and f': {text}'}")
+        return placed(place, f"{subject} fails: {text}" if text else f"{subject} fails")
     except OutsideCall as error:
         text = f"{subject} opens a connection of its own: read through `database(SERVICE)` instead"
         return placed(app_line(traceback.extract_tb(error.__traceback__)), text)

@@ -47,8 +47,9 @@ def lost_work(world: World, records: Sequence[StoredRecord]) -> Iterator[str]:
             if holder is None:
                 is_listed = _is_apps_choice(world, first, record)
             else:
-                is_listed = slept_until.get(holder[1], 0) > since or (txn, record.step) in caught
-                has_slept = slept_until.get(txn, 0) > 0 and slept_until.get(holder[1], 0) > 0
+                holder_id = holder[1]
+                is_listed = slept_until.get(holder_id, 0) > since or (txn, record.step) in caught
+                has_slept = slept_until.get(txn, 0) > 0 and slept_until.get(holder_id, 0) > 0
                 is_listed |= has_slept and record.message.endswith(DEADLOCK)
             if not is_listed:
                 yield f"{txn} has no caller, but was aborted with {record.code}: {record.message}"

@@ -67,7 +67,9 @@ def excess_keys(
         allowed = 1 + retries[parent] + sum(retries[one.begun.transaction] for one in children)
         answered = Counter(name for name, is_answered in calls if is_answered)
         # A single try is an ordinary order, whose limits apply to each of its parts.
-        for name, count in Counter(name for name, _ in calls).items() if children[1:] else ():
+        if len(children) <= 1:
+            continue
+        for name, count in Counter(name for name, _ in calls).items():
             if (
                 answered[name] > REPLACEMENTS_MAX + allowed
                 or count > UNANSWERED_REPLACEMENTS_MAX + allowed

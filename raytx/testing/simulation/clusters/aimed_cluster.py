@@ -106,7 +106,8 @@ class AimedCluster(SimulatedCluster):
             self._pass(f"{when} ({what})", when, self._scheduler.running)
 
     def send(self, message: NetworkMessage) -> None:
-        for kind in kinds_of(message) if self.faulty else ():
+        kinds = kinds_of(message) if self.faulty else ()
+        for kind in kinds:
             self._pass(
                 f"sending {kind}",
                 "before sending",
@@ -127,12 +128,15 @@ class AimedCluster(SimulatedCluster):
 
     def _check_erased(self, answer: NetworkMessage) -> None:
         locks = locks_of(answer.source)
-        for step in self.erasures.remains_in_memory(answer.call, locks) if locks else ():
+        if not locks:
+            return
+        for step in self.erasures.remains_in_memory(answer.call, locks):
             text = f"{answer.source.role} keeps the vote of {step} in memory after its erasure"
             self.violation(Guarantee.INTACT, text)
 
     def _receive(self, process: SimulatedProcess, message: NetworkMessage) -> None:
-        for kind in kinds_of(message) if self.faulty else ():
+        kinds = kinds_of(message) if self.faulty else ()
+        for kind in kinds:
             self.moments[kind].append(self.now_ms)
             has_work = kind != name_of(message)
             if not self._pass(
@@ -143,10 +147,11 @@ class AimedCluster(SimulatedCluster):
         super()._receive(process, message)
 
     def _transmit(self, message: NetworkMessage) -> None:
-        for kind in kinds_of(message) if self.faulty and self.options.delays else ():
-            if self._is_late(kind, message):
-                self._delay(kind, message)
-                return
+        if self.faulty and self.options.delays:
+            for kind in kinds_of(message):
+                if self._is_late(kind, message):
+                    self._delay(kind, message)
+                    return
         super()._transmit(message)
 
     def _is_late(self, kind: str, message: NetworkMessage) -> bool:
@@ -197,6 +202,7 @@ class AimedCluster(SimulatedCluster):
         return True
 
     def _is_struck(self, event: str, *, has_work: bool = True) -> bool:
+        """Count an event, and draw whether a fault strikes at it."""
         self._seen[event] += 1
         self._countdown -= 1
         if self._countdown == 0:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.records import Decided, Parked
 from raytx.testing.contract.flows import await_advice
@@ -12,6 +14,17 @@ from raytx.testing.simulation.world import ViolationError, World
 LEAD_UP_EVENTS = 30
 # These errors abort a flow that has not waited yet. After a wait, they park the flow instead.
 _AFTER_A_WAIT = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY)
+
+
+class Breach(NamedTuple):
+    """A broken guarantee, and a description of what happened."""
+
+    guarantee: str
+    text: str
+
+    def __repr__(self) -> str:
+        """Show a plain pair, because the digests of runs include this text."""
+        return repr(tuple(self))
 
 
 def app_errors(cluster: World) -> list[str]:
@@ -29,14 +42,14 @@ def explained(cluster: World, failure: str) -> str:
     return "\n".join([*app_errors(cluster), failure])
 
 
-def verdict(cluster: World, error: ViolationError) -> tuple[str, str]:
+def verdict(cluster: World, error: ViolationError) -> Breach:
     """Return the broken guarantee and a description that includes the app's errors.
 
     The app's errors come first if a transaction did not end, since they are the likely cause.
     """
     if error.guarantee == Guarantee.LIVE:
-        return error.guarantee, explained(cluster, error.text)
-    return error.guarantee, "\n".join([error.text, *app_errors(cluster)])
+        return Breach(error.guarantee, explained(cluster, error.text))
+    return Breach(error.guarantee, "\n".join([error.text, *app_errors(cluster)]))
 
 
 def events_before(cluster: World, guarantee: str = "") -> list[tuple[int, str, str]]:

@@ -94,7 +94,8 @@ class Probes:
         content = content_of(message)
         sender = message.source
         if isinstance(content, CommandBatch):
-            for command in content.commands if receiver.serving else ():
+            commands = content.commands if receiver.serving else ()
+            for command in commands:
                 yield from self._command(receiver, sender, command)
         elif isinstance(content, ReplyBatch):
             for reply in content.replies:

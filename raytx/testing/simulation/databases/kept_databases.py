@@ -47,7 +47,8 @@ class _Kept:
             servers = self._servers(app, arguments)
             real = self._stack.enter_context(on_scratch_databases(app, servers))
             self._latest = app, arguments, real
-        return self._latest[2]
+        _, _, real = self._latest
+        return real
 
     def close(self) -> None:
         self._latest = None

@@ -130,7 +130,7 @@ class _Race:
             self._real.skips_numbers = False
         columns = _differences(rows, expected) - _differences(expected, self._rows())
         names = ", ".join(sorted({column for _, column in columns}))
-        return names and f"leave other values in {names} than when they run in a row"
+        return f"leave other values in {names} than when they run in a row" if names else ""
 
     def _run(self, crowd: Crowd, later_ms: int = 0) -> TrialResult:
         initial = replace(self._real.initial, ended_ms=self._real.initial.ended_ms + later_ms)
@@ -234,7 +234,9 @@ def _repeat(
     changed = {}
     with database.alone() as do:
         for number, commit in enumerate(commits, 1):
-            receipt = jobs.Receipt(f"repeat{number}", f"repeat{number}", 1, number, b"")
+            receipt = jobs.Receipt(
+                f"repeat{number}", f"repeat{number}", execution=1, number=number, steps=b""
+            )
             do(jobs.Begin(number, receipt.identity))
             for position, step in enumerate(commit.steps):
                 if (answer := _answer_of(do, step, position)) != jobs.Answer(step.result):

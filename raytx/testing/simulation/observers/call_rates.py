@@ -72,7 +72,8 @@ class CallRates:
             return f"exceeded its rate limit with {self._calls_max + 1} calls in {span_ms} ms"
         if any(from_ms < now_ms < until_ms for from_ms, until_ms in self._pauses_ms):
             return "called its provider during a pause that the provider had asked for"
-        if now_ms < self._rejected.get(step, (0, 0, 0))[2]:
+        _, _, retry_at_ms = self._rejected.get(step, (0, 0, 0))
+        if now_ms < retry_at_ms:
             return f"repeated the call of {' '.join(step)} before its Retry-After"
         return ""
 

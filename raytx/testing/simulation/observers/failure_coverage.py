@@ -134,13 +134,12 @@ class FailureCoverage:
     def service_dying(self, commands: Collection[Command], when: str) -> None:
         if not commands or when not in (Point.WRITE, Point.SYNC, Point.SYNCED):
             return
-        self.fire(
-            {
-                Point.WRITE: "service_crash_before_commit",
-                Point.SYNC: "service_crash_before_row",
-                Point.SYNCED: "service_crash_before_reply",
-            }[Point(when)]
-        )
+        crashes = {
+            Point.WRITE: "service_crash_before_commit",
+            Point.SYNC: "service_crash_before_row",
+            Point.SYNCED: "service_crash_before_reply",
+        }
+        self.fire(crashes[Point(when)])
         for kind in {command.kind for command in commands} & _DURING.keys():
             self.fire(_DURING[kind])
         if len(commands) > 1:

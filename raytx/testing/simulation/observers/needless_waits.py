@@ -184,7 +184,9 @@ class WaitCheck:
         self, waiter: str, key: str, value: int | None, held: Mapping[str, int]
     ) -> NeedlessWait | None:
         users = {
-            txn: one for txn in self._running if key in (one := self._footprints[txn]).quantities
+            txn: self._footprints[txn]
+            for txn in self._running
+            if key in self._footprints[txn].quantities
         }
         own = users.pop(waiter)
         if value is None or (

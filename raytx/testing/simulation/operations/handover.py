@@ -133,7 +133,7 @@ class SimulatedHandover(Handover[SimulatedCheck]):
         self._check_fits()
         cluster.app, cluster.bad_release = self._new
         cluster.replace_run(self._new_run, self._standbys)
-        cluster.plan(cluster.rng.between("follow", 1, RESTART_MS[1]), partial(follow, cluster))
+        cluster.plan(cluster.rng.between("follow", 1, max(RESTART_MS)), partial(follow, cluster))
         self._supervisor.step()
 
     def _has_switched(self) -> bool:
@@ -194,7 +194,8 @@ class SimulatedHandover(Handover[SimulatedCheck]):
         self._supervisor.sleep(POLL_S)
         # The new shards may have used a zombie that has taken the store from the current log.
         is_used = cluster.is_serving("log") and cluster.log.owns_store
-        for process in self._current(["log"] * is_used + cluster.shard_roles):
+        roles = ["log", *cluster.shard_roles] if is_used else cluster.shard_roles
+        for process in self._current(roles):
             gate = process.actor._appends if process.role == "log" else process.actor._submits._gate
             # A process that was stopped gets its calls late, and in any order.
             if gate.is_closed and not process.frozen and not process.continued_ms:

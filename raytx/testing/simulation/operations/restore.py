@@ -163,7 +163,7 @@ class _RestoredCluster(AimedCluster):
         self.repeated[begun.key] = begun.transaction
         if self.rng.between("new field", 0, 2) == 0:
             payload = encode_plain(decode_plain(payload) | {"note": ""})
-        self.client.submit(begun.saga, begun.key, payload, 0)
+        self.client.submit(begun.saga, begun.key, payload, deadline_ms=0)
 
     def cancel(self, key: str) -> None:
         self.client.cancel(key)
@@ -222,17 +222,18 @@ class _Reconciler:
         cluster = self._cluster
         with open_log(SimulatedPlace(cluster.stores)) as log:
             pauses = log.pauses().paused
-        for pause in pauses if cluster.client else ():
-            act = Act(
-                transaction="",
-                kind=ActKind.RESUME,
-                who=WHO,
-                reason=WHY,
-                at_ms=cluster.wall_ms,
-                saga=pause.saga,
-                service=pause.service,
-            )
-            cluster.run_as(cluster.client, cluster.client.pause, act)
+        if cluster.client:
+            for pause in pauses:
+                act = Act(
+                    transaction="",
+                    kind=ActKind.RESUME,
+                    who=WHO,
+                    reason=WHY,
+                    at_ms=cluster.wall_ms,
+                    saga=pause.saga,
+                    service=pause.service,
+                )
+                cluster.run_as(cluster.client, cluster.client.pause, act)
         if pauses:
             cluster.after(LOOK_EVERY_MS, None, self._end_pauses)
 
@@ -248,7 +249,9 @@ class _Reconciler:
         """Check that each order keeps the payments of its lost run, unless it was resolved."""
         cluster = self._cluster
         paid = [request for request in self._payments.served_before if request.kind is Kind.COMMIT]
-        for txn in sorted(cluster.decisions.keys() - self._decided_before) if paid else ():
+        if not paid:
+            return
+        for txn in sorted(cluster.decisions.keys() - self._decided_before):
             decided = cluster.decisions[txn]
             order = lineage_of(cluster, txn)
             for step in (request.call.step for request in paid if request.order == order):
@@ -270,10 +273,11 @@ class _Reconciler:
             advice = self._advice(work)
             if advice.first != RESOLVE_OTHER_STEPS or work.transaction not in unresolved:
                 self._run(advice.command)
-        for work in found.sleeping if self._checks_sleepers else ():
-            command = self._advice(work).command
-            if command.startswith("raytx retry"):
-                self._run(command)
+        if self._checks_sleepers:
+            for work in found.sleeping:
+                command = self._advice(work).command
+                if command.startswith("raytx retry"):
+                    self._run(command)
         self._checks_sleepers = False
 
     def _has_work(self) -> bool:

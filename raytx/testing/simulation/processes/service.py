@@ -598,7 +598,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         has_caller = None
         works = self.actor._async_calls._calls.waiting(key)  # noqa: SLF001
         if not any(work.command.kind in _FINISHERS for work in works):
-            served.note_wait(key, self.now_ms, has_caller=(has_caller := self._has_caller(command)))
+            has_caller = self._has_caller(command)
+            served.note_wait(key, self.now_ms, has_caller=has_caller)
         try:
             turn = await take(command)
         finally:

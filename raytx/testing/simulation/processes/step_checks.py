@@ -269,8 +269,9 @@ class _WatchedState(State):
 
     def _listed(self, whole: KeyRange, items: Items, *, reverse: bool = False) -> Items:
         self._footprint.ranges.add(whole)
+        start, end = whole
         for key, value in items:
-            self._ranges.append((key, whole[1]) if reverse else (whole[0], key + "\0"))
+            self._ranges.append((key, end) if reverse else (start, key + "\0"))
             yield key, value
         self._ranges.append(whole)
 

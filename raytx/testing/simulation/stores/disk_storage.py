@@ -63,7 +63,8 @@ class DiskStores(SqlStores):
             return super().read_log()
         if self._last_read is None or self._last_read[0] is not owner:
             self._last_read = owner, super().read_log()
-        return self._last_read[1]
+        _, log = self._last_read
+        return log
 
     def close(self) -> None:
         for name, disk in self.disks.items():

@@ -34,7 +34,7 @@ from raytx.testing.contract.events import bodies_of, is_last_look, sample_item
 from raytx.testing.contract.report import short
 from raytx.testing.contract.side_effects import collector_paused
 from raytx.testing.simulation.callers.waits import WAITS_MAX, cancel_endless_flows
-from raytx.testing.simulation.clusters.app_errors import app_errors, events_before, verdict
+from raytx.testing.simulation.clusters.app_errors import Breach, app_errors, events_before, verdict
 from raytx.testing.simulation.failure_catalogue import Marks
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.schedule import rest
@@ -225,7 +225,7 @@ class TrialResult:
     messages: int
     outcome: str
     trace: list[tuple[int, str, str]]
-    violation: tuple[str, str] | None
+    violation: Breach | None
     marks: Marks = field(default_factory=Marks)
     reached: Sequence[Reached] = ()
     milestones: int = 0
@@ -298,11 +298,11 @@ class Sweep:
         side = None if count_max is None else isqrt(count_max)
         for first in _spread(list(self.singles()), side):
             points = points_of(first) if points_of else self.run(first).points
-            seconds = [
-                replace(first, crashes=(*first.crashes, number), power=power)
-                for number, name in enumerate(points[first.crashes[0] :], first.crashes[0] + 1)
-                for power in ((first.power,) if first.power else _powers(name))
-            ]
+            seconds: list[Trial] = []
+            for number, name in enumerate(points[first.crashes[0] :], first.crashes[0] + 1):
+                powers = (first.power,) if first.power else _powers(name)
+                crashes = (*first.crashes, number)
+                seconds += [replace(first, crashes=crashes, power=power) for power in powers]
             yield from _spread(seconds, side)
 
     def messages(self) -> Iterator[Trial]:
@@ -486,8 +486,9 @@ class _Follower:
                     self._send(record.transaction, delivery)
             return
         self.milestones += 1
-        if self._trial.restart and self._trial.restart[1] == self.milestones:
-            cluster.kill(self._trial.restart[0], power=self._trial.power)
+        role, milestone = self._trial.restart or ("", None)
+        if milestone == self.milestones:
+            cluster.kill(role, power=self._trial.power)
         if isinstance(record, Staged):
             self._staged(record)
         elif self._late is not None:
@@ -511,7 +512,8 @@ class _Follower:
         cluster = self._cluster
         wait = stage.wait
         at = len(cluster.points), cluster.messages
-        self._reach_locking(answered.step for answered in (stage.part.steps if stage.part else ()))
+        locking = stage.part.steps if stage.part else ()
+        self._reach_locking(answered.step for answered in locking)
         self.reached += [Reached(s.name, s.service, s.operation, *at) for s in stage.steps]
         self._cancel_at(KEY, stage)
         if wait is None:
@@ -655,8 +657,9 @@ def _saga_sweeps(
         cases = []
     for service in ("", *refusing):
         yield Sweep(workload, books, service)
-    for case in [*cases, Case(rival=True)] if locking else ():
-        yield Sweep(workload, books, case=case)
+    if locking:
+        for case in [*cases, Case(rival=True)]:
+            yield Sweep(workload, books, case=case)
 
 
 def _flow_sweeps(
@@ -743,8 +746,12 @@ def _other_orders(
         return
     varied = max((arrival.wait for arrival in case.deliveries), default=-1)
     receives = [(number, at) for number, at in enumerate(waits) if at.any_of]
-    for number, at in receives[:ORDERED_WAITS_MAX] if not case.rival else ():
-        for event in at.any_of[1:] if number > varied else ():
+    if case.rival:
+        return
+    for number, at in receives[:ORDERED_WAITS_MAX]:
+        if number <= varied:
+            continue
+        for event in at.any_of[1:]:
             delivery = EventArrival(
                 number, event, item="", timing=ON_TIME, body=bodies_of(flow.by_event[event])[0]
             )

@@ -65,10 +65,9 @@ def described(crowd: Crowd) -> str:
     for is_alone, waves in groupby(crowd, key=lambda wave: len(wave) == 1):
         if not is_alone:
             parts += [f"{_named(wave)} at once" for wave in waves]
-        elif len(orders := orders_of(tuple(waves))) > 1:
-            parts.append(f"{_named(orders)} in a row")
-        else:
-            parts.append(_named(orders))
+            continue
+        orders = orders_of(tuple(waves))
+        parts.append(f"{_named(orders)} in a row" if len(orders) > 1 else _named(orders))
     return ", then ".join(parts) or "no orders"
 
 

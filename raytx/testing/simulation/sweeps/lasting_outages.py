@@ -36,7 +36,9 @@ def _waiting(cluster: SimulatedCluster) -> Iterator[str]:
     log = cluster.served_log()
     shards = (one for one in cluster.roles.values() if isinstance(one, SimulatedShard))
     awake = {txn.id: txn for shard in shards for txn in shard.open}
-    for name, stored in log.held().items() if log else ():
+    if not log:
+        return
+    for name, stored in log.held().items():
         errors = [(parked.code, parked.message) for parked in stored.parked]
         if txn := awake.get(name):
             errors += [

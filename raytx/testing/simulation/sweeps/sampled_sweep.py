@@ -138,7 +138,8 @@ class SampledSweep:
             if not self._add_faultless(workload, UNDISTURBED, path.base):
                 return
         self.run_s = (time.monotonic() - began_s) / len(paths)
-        for case in first_crowds(workload, before) if has_checks else ():
+        crowds = first_crowds(workload, before) if has_checks else ()
+        for case in crowds:
             result = run(Trial(case=case))
             result = shortest(result, run) if result.violation else result
             if not self._add_faultless(workload, CROWDS, result):
@@ -159,8 +160,12 @@ class SampledSweep:
     def leave_out(self, kind: str) -> None:
         """Drop the runs of one kind. The others keep their numbers."""
         dropped = {trial for its_kind, trial in self._planned if its_kind == kind}
-        self._planned = [one for one in self._planned if one[0] != kind]
-        self._waiting = (one for one in self._waiting if one[1][0] != kind)
+        self._planned = [(its_kind, trial) for its_kind, trial in self._planned if its_kind != kind]
+        self._waiting = (
+            (number, (its_kind, trial))
+            for number, (its_kind, trial) in self._waiting
+            if its_kind != kind
+        )
         self.singles -= len(dropped)
         self.first_round -= dropped
 
@@ -187,7 +192,9 @@ class SampledSweep:
 
     def add(self, batch: TrialBatch) -> None:
         self.tracebacks.update(batch.tracebacks)
-        for kind, result in () if self.report.violation else batch.results:
+        if self.report.violation:
+            return
+        for kind, result in batch.results:
             trial = batch.failed if result.violation and batch.failed else result.trial
             number = self._numbers.pop(trial, 0)
             self.first_round.discard(trial)

@@ -252,7 +252,8 @@ class ScriptedCluster(SimulatedCluster):
             if due_ms - self.wall_ms >= _SKIP_MS_MIN:
                 self.skip_to(int(min(due_ms, wake_ms)))
         while self._alarms and self._alarms[0][0] <= self.wall_ms:
-            self.plan(0, self._alarms.pop(0)[1])
+            _, action = self._alarms.pop(0)
+            self.plan(0, action)
         if self._alarms:
             self._plan_tick()
 
