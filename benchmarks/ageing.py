@@ -89,7 +89,8 @@ def main() -> None:
         # Under root, the server runs as another user.
         Path(temporary).chmod(0o755)
         folder = (options.keep or Path(temporary)).resolve()
-        for engine in [options.only] if options.only else ENGINES:
+        engines = [options.only] if options.only else ENGINES
+        for engine in engines:
             say(f"{engine}:")
             run(folder, engine, options.days, options.orders, options.pairs)
 

@@ -82,7 +82,8 @@ def listing(folder: Path, scaled: Scaled) -> str:
     count = buckets * BUCKET_MS
     _write_log(place, count, history)
     with closing(place.read_log()) as sql:
-        assert len([*buckets_with(sql, [saga_term(PLACE_ORDER), ABORTED], "f", "")]) == buckets
+        terms = [saga_term(PLACE_ORDER), ABORTED]
+        assert len([*buckets_with(sql, terms, newest="f", oldest="")]) == buckets
     for _ in range(REPEATS):
         began_s = time.perf_counter()
         with open_log(place) as log:
@@ -195,12 +196,16 @@ def expiry(folder: Path, scaled: Scaled) -> str:
     count = scaled(100_000)
     now_ms = MIDNIGHT_MS
     times_s = []
-    wait = messages.FlowWait("approval", "", MIDNIGHT_MS, MIDNIGHT_MS + 30 * DAY_MS)
+    wait = messages.FlowWait(
+        "approval", item="", since_ms=MIDNIGHT_MS, until_ms=MIDNIGHT_MS + 30 * DAY_MS
+    )
 
     def history(number: int, begun: Begun) -> list[Record]:
         if number % 2:
             return _ended(begun, Decision.COMMIT)
-        stage = records.Staged(begun.transaction, 0, begun.began_ms, [], [], wait)
+        stage = records.Staged(
+            begun.transaction, number=0, at_ms=begun.began_ms, answers=[], steps=[], wait=wait
+        )
         return [msgspec.structs.replace(begun, is_flow=True), stage]
 
     # The server may run as another user, who cannot enter the temporary folder.
@@ -258,13 +263,16 @@ def _write_log(place: Place, count: int, history: Callable[[int, Begun], list[Re
     payload = encode_plain(orders.workload_of(Plan(orders=1)).work(0).input)
     with closing(LogStore(place.open_log(""), "", DAY_MS)) as log:
         (epoch,) = log.take(
-            log_messages.TakeRequest(1, 0, "filler", [0], 0, ""), MIDNIGHT_MS
+            log_messages.TakeRequest(
+                schema=1, shard=0, incarnation="filler", partitions=[0], pid=0, deployment_run=""
+            ),
+            MIDNIGHT_MS,
         ).epochs
         for first in range(0, count, GROUP):
             batch = []
             for number in range(first, min(first + GROUP, count)):
                 at_ms = MIDNIGHT_MS + number
-                txn = make_id(at_ms, 0, epoch, number)
+                txn = make_id(at_ms, partition=0, epoch=epoch, counter=number)
                 begun = Begun(
                     txn,
                     txn,
@@ -280,7 +288,10 @@ def _write_log(place: Place, count: int, history: Callable[[int, Begun], list[Re
                 batch += [
                     log_messages.EpochRecord(epoch, record) for record in history(number, begun)
                 ]
-            log.append([log_messages.AppendRequest(1, 0, "filler", first + 1, batch)], at_ms)
+            append = log_messages.AppendRequest(
+                schema=1, shard=0, incarnation="filler", sequence=first + 1, records=batch
+            )
+            log.append([append], at_ms)
 
 
 def _ended(begun: Begun, decision: Decision) -> list[Record]:
@@ -323,7 +334,8 @@ def _during_backup(data: Path, to: Path, stored: int, placed: Iterator[Interval]
     assert process.returncode == 0
     assert made["transactions"] > stored
     from_s = made["taken_ms"] / 1_000
-    return [span for span in times_s if span[1] >= from_s and span[0] <= from_s + made["seconds"]]
+    until_s = from_s + made["seconds"]
+    return [(began, end) for began, end in times_s if end >= from_s and began <= until_s]
 
 
 def _latency(times_s: Sequence[Interval]) -> str:
@@ -335,7 +347,10 @@ def _prepare(stores: BaselineStores, inputs: Sequence[dict[str, Any]]) -> None:
     """Begin orders and prepare their steps, but leave them undecided."""
     saga = stores.app.saga(PLACE_ORDER)
     now_ms = stores.now_ms()
-    begun = [stores.begun(saga, x["order_id"], saga.encode_input(x), "", now_ms) for x in inputs]
+    begun = [
+        stores.begun(saga, x["order_id"], saga.encode_input(x), business_key="", at_ms=now_ms)
+        for x in inputs
+    ]
     stores.append(begun)
     results: dict[str, dict[str, Any]] = {begin.transaction: {} for begin in begun}
     for step in (step for step in saga.steps if not step.is_performed):
@@ -344,8 +359,16 @@ def _prepare(stores: BaselineStores, inputs: Sequence[dict[str, Any]]) -> None:
             txn = record.transaction
             epoch = stores.epochs[partition_of_key(record.key)]
             request = step.request(Context(txn, saga.decode_input(record.input), results[txn]))
-            fields = messages.Kind.PREPARE, 1, epoch, step.operation, encode_plain(request)
-            works.append(Work(messages.Command(txn, step.name, *fields), ""))
+            command = messages.Command(
+                txn,
+                step.name,
+                messages.Kind.PREPARE,
+                attempt=1,
+                epoch=epoch,
+                operation=step.operation,
+                request=encode_plain(request),
+            )
+            works.append(Work(command, ""))
         for outcome in stores.runners[step.service].run(works, Retention(), now_ms):
             assert outcome.reply is not None
             assert outcome.reply.status is messages.Status.YES, outcome.reply
@@ -365,7 +388,8 @@ def _check_peak_bytes(data: Path, count: int) -> int:
         summary = session.conclude()
         assert summary.tally.orders.committed == count
         assert summary.check.ok
-        return tracemalloc.get_traced_memory()[1]
+        _, peak_bytes = tracemalloc.get_traced_memory()
+        return peak_bytes
 
 
 class _SpanCounter(SpanProcessor):

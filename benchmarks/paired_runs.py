@@ -71,7 +71,8 @@ def compare(sides: Mapping[str, Callable[[], Figures]], pairs: int) -> None:
     """Print the median of each figure, and the ratio of the first side to each other side."""
     runs: dict[str, list[Figures]] = {name: [] for name in sides}
     for _, name in _turns(list(sides), pairs):
-        runs[name].append(figures := sides[name]())
+        figures = sides[name]()
+        runs[name].append(figures)
         say(f"{name}: " + "; ".join(f"{label} {value:,.2f}" for label, value in figures.items()))
     first = next(iter(sides))
     for label in dict.fromkeys(label for side in runs.values() for run in side for label in run):

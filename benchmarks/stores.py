@@ -125,7 +125,7 @@ class BaselineStores:
     def load_seed_data(self, key: str, data: dict[str, Any]) -> None:
         saga = self.app.saga("open_books")
         model = saga.validate_input(data)
-        begun = self.begun(saga, key, saga.encode_input(data), "", self.now_ms())
+        begun = self.begun(saga, key, saga.encode_input(data), business_key="", at_ms=self.now_ms())
         self.append([begun])
         txn = begun.transaction
         epoch = self.epochs[partition_of_key(key)]

@@ -71,7 +71,12 @@ def count_by_store(syncs: Iterable[Sync]) -> Counter[str]:
     counts: Counter[str] = Counter()
     for sync in syncs:
         name, is_database, _ = Path(sync.path).name.partition(".sqlite")
-        counts[name if is_database else "pg_wal" if "/pg_wal/" in sync.path else "other"] += 1
+        if is_database:
+            counts[name] += 1
+        elif "/pg_wal/" in sync.path:
+            counts["pg_wal"] += 1
+        else:
+            counts["other"] += 1
     return counts
 
 

@@ -47,9 +47,13 @@ def find_capacity(plan: LoadPlan, p99_ms_max: float, run: Run, console: Console)
             low = rate
         else:
             high = rate
-        rate = _checked(
-            high / 2 if low == 0 else low * 2 if high == inf else sqrt(low * high), p99_ms_max
-        )
+        if low == 0:
+            rate = high / 2
+        elif high == inf:
+            rate = low * 2
+        else:
+            rate = sqrt(low * high)
+        rate = _checked(rate, p99_ms_max)
     while not search.holds(low):
         low = _checked(low * RETRY_FACTOR, p99_ms_max)
     return CapacityResult(p99_ms_max=p99_ms_max, rate_per_s=round(low, 1), steps=search.steps)
@@ -111,7 +115,9 @@ class _Search:
         )
         self.steps.append(step)
         what = f"{rate_per_s:,.0f}/s" if rate_per_s else "closed loop"
-        verdict = "" if not rate_per_s else ", holds" if step.holds else ", too high"
+        verdict = ""
+        if rate_per_s:
+            verdict = ", holds" if step.holds else ", too high"
         self._console.print(
             f"capacity: {what}: {step.told_per_s:,.0f} orders/s, p99 {p99_ms:,.1f} ms, "
             f"{refused:,} refused{verdict}",

@@ -220,7 +220,9 @@ class LoadCommand:
         finally:
             written = isinstance(result, DryRun) or self._write(result)
         if not isinstance(result, DryRun):
-            raise typer.Exit(EXIT_BAD if not result.ok else 0 if written else EXIT_WRONG_USE)
+            if not result.ok:
+                raise typer.Exit(EXIT_BAD)
+            raise typer.Exit(0 if written else EXIT_WRONG_USE)
 
     def _check_outputs(self) -> None:
         from raytx.loadgen.results.html_report import check_library  # noqa: PLC0415 - as above
@@ -422,13 +424,9 @@ def parse_arrivals(
     By default, generated arrivals last 10 s and recorded arrivals keep their own duration.
     """
     if trace is not None:
-        return read_arrivals(
-            trace,
-            rate_per_s=rate,
-            duration_s=duration_s and duration_s + warm_up_s,
-            seed=seed,
-            form=table,
-        )
+        if duration_s:
+            duration_s += warm_up_s
+        return read_arrivals(trace, rate_per_s=rate, duration_s=duration_s, seed=seed, form=table)
     if rate is None:
         return None
     return Arrivals(rate, (DURATION_S if duration_s is None else duration_s) + warm_up_s, seed)

@@ -352,7 +352,8 @@ def app_for(
     example = example_app(workload, chosen, serializable=serializable, flow=flow)
     if ":" in workload:
         add_deployed_code(place, workload)
-        return _saga_of(workload, chosen or "")[1]
+        _, path, _ = _saga_of(workload, chosen or "")
+        return path
     return app_path(place, example if serializable or flow else chosen, example)
 
 

@@ -117,7 +117,8 @@ class Side:
             raise SystemExit(f"the run is invalid: the outcomes do not match {', '.join(wrong)}")
 
     def _create_database(self, schema: str) -> str:
-        self._net.server.sql(f"CREATE DATABASE {(name := f'run_{uuid4().hex}')}")
+        name = f"run_{uuid4().hex}"
+        self._net.server.sql(f"CREATE DATABASE {name}")
         url = self._net.url_of(name)
         with psycopg.connect(url) as db:
             db.execute(schema.encode())

@@ -122,7 +122,8 @@ class ChaosWorkload:
     def queries(self, numbers: range, draw: random.Random, *, outbox: bool) -> list[Query]:
         """Return queries that read the data changed by the transactions with these numbers."""
         found: list[Query] = []
-        for number in draw.choices(numbers, k=SNAPSHOT_ORDERS) if self.shop else ():
+        order_numbers = draw.choices(numbers, k=SNAPSHOT_ORDERS) if self.shop else ()
+        for number in order_numbers:
             order = self.work(number - number % len(self._sources)).input
             lookup = {"order_id": order["order_id"]}
             found += [
@@ -231,8 +232,10 @@ class ChaosClient:
             self._count("cancelled")
             call = self._history.invoke(key, call=ClientCall.CANCEL)
             self._client.cancel(key=key).add_done_callback(partial(self._history.done, call))
-        if saga in _WAITS and _WAITS[saga][0] in data:
-            self._plan_event(key, _WAITS[saga][1])
+        if saga in _WAITS:
+            field, event = _WAITS[saga]
+            if field in data:
+                self._plan_event(key, event)
         return handle
 
     def send_due_events(self) -> None:

@@ -53,7 +53,8 @@ class PlanText:
             "seconds": float,
             "faults": lambda faults: faults.replace("+", ","),
         }
-        for part in text.split(",") if text != "usual" else ():
+        parts = [] if text == "usual" else text.split(",")
+        for part in parts:
             name, _, value = part.strip().partition("=")
             try:
                 values[name] = kinds[name](value)

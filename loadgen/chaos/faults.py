@@ -555,7 +555,8 @@ class LostReplicas(Fault):
             fault = InjectedFault(number, kind, "active replica", at_ns)
             campaign.record(fault)
             # The answers of the old replica prove no recovery.
-            if (took_ms := campaign.recovery_ms(now_ns := time.monotonic_ns())) is not None:
+            now_ns = time.monotonic_ns()
+            if (took_ms := campaign.recovery_ms(now_ns)) is not None:
                 fault.took_ms = took_ms + (now_ns - at_ns) / 1e6
             campaign.record(fault)
         due_s = campaign.began_s + number * self.options.minutes * 60 / self.rounds

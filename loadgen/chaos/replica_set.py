@@ -170,12 +170,13 @@ class ReplicaSet(ExitStack):
     def lose_active(self, kind: FaultKind) -> Iterator[int]:
         """Yield the time of the fault once a standby has taken over; afterwards, end the fault."""
         old = self.active()
-        cause, exit_code = {
+        faults = {
             FaultKind.NODE: (old.machine.kill, None),
             FaultKind.FREEZE: (old.freeze, EXIT_LOST),
             FaultKind.CUT: (old.is_linked.clear, EXIT_LOST),
             FaultKind.ROLLOUT: (old.terminate, 0),
-        }[kind]
+        }
+        cause, exit_code = faults[kind]
         at_ns = time.monotonic_ns()
         cause()
         _await(lambda: self.active() is not old, f"no standby has taken over after a {kind}")

@@ -154,8 +154,9 @@ class _Order(msgspec.Struct):
 
     def moves(self) -> _Moves:
         yield "payment", self.customer, self.total, self.amount_minor
-        for line in self.lines if self.restock else ():
-            yield "inventory", line.sku, self.total, line.quantity
+        if self.restock:
+            for line in self.lines:
+                yield "inventory", line.sku, self.total, line.quantity
 
 
 class _Return(_Order):
@@ -179,8 +180,9 @@ class _Transfer(msgspec.Struct):
     amount_minor: int
 
     def moves(self) -> _Moves:
-        yield self.banks[0], self.payer, "sold", self.amount_minor
-        yield self.banks[1], self.payee, "returned", self.amount_minor
+        payers_bank, payees_bank = self.banks
+        yield payers_bank, self.payer, "sold", self.amount_minor
+        yield payees_bank, self.payee, "returned", self.amount_minor
 
 
 class _TransferBack(_Transfer):
@@ -222,7 +224,10 @@ class Expected:
         names = set(services)
         self.is_bank = names >= set(BANKS)
         self.is_shop = names >= SERVICES and not self.is_bank
-        self._sagas = _BANK_SAGAS if self.is_bank else _SHOP_SAGAS if self.is_shop else {}
+        if self.is_bank:
+            self._sagas = _BANK_SAGAS
+        else:
+            self._sagas = _SHOP_SAGAS if self.is_shop else {}
         self._asked = asked
         self._returns: list[_Return] = []
         # Both mappings are keyed by service, then by SKU or account.
@@ -356,7 +361,8 @@ class _StateCheck:
         on_hand = 0
         balances = set()
         orders = set()
-        for key, record in as_records(state.items()) if service in SERVICES else state.items():
+        records = as_records(state.items()) if service in SERVICES else state.items()
+        for key, record in records:
             kind, _, name = key.partition("/")
             self.kinds[kind] += 1
             if book is not None and kind == book.kind:

@@ -117,8 +117,9 @@ def check_liveness(
 def gauges(notes: Iterable[Note]) -> dict[str, int]:
     highest: dict[str, int] = {}
     for note in notes:
-        for name, value in note.values.items() if note.what == MEASURED else ():
-            highest[name] = max(value, highest.get(name, value))
+        if note.what == MEASURED:
+            for name, value in note.values.items():
+                highest[name] = max(value, highest.get(name, value))
     return highest
 
 

@@ -115,9 +115,12 @@ def _check_unanswered(
         if logged is not None and whole and not claim.conflicts:
             not_kept(f"a client was refused, so nothing may have begun, but the log says {logged}")
         return
-    state = "absent"
-    if logged is not None:
-        state = "committed" if logged.committed else "aborted" if logged.aborted else "open"
+    if logged is None:
+        state = "absent"
+    elif logged.committed:
+        state = "committed"
+    else:
+        state = "aborted" if logged.aborted else "open"
     report.counts[f"unknown_{state}"] += 1
 
 

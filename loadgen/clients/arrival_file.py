@@ -153,7 +153,8 @@ def _choose(tables: Sequence[Table], form: TableFormat) -> _Layout:
             width = error.header_width or len(table.head[0].cells)
             unfit.append((error.header_width > 1, width, str(error)))
     if not found:
-        raise TableError(max(unfit, key=lambda problem: problem[:2])[2])
+        *_, message = max(unfit, key=lambda problem: problem[:2])
+        raise TableError(message)
     widest = max(layout.width for layout in found)
     best = [layout for layout in found if layout.width == widest]
     names = [layout.table.name for layout in best]

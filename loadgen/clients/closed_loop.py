@@ -144,7 +144,8 @@ class Driver(Loop):
             heapq.heappush(self._due, (time.monotonic() + max(asked_s, backoff_s), number))
             # The retry thread is already waiting for the earliest retry, so wake the thread only if
             # this retry is due sooner.
-            if self._due[0][1] == number:
+            _, first_due = self._due[0]
+            if first_due == number:
                 self._wake.set()
 
     def _retry_due(self) -> None:

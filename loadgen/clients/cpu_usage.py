@@ -51,7 +51,8 @@ class Usage:
         whole_s = 0.0
         busy_s = 0.0
         for before, after in pairwise(self.samples):
-            whole_s += (span_s := (after.at_ns - before.at_ns) / 1e9 * processors)
+            span_s = (after.at_ns - before.at_ns) / 1e9 * processors
+            whole_s += span_s
             busy_s += after.busy * span_s
         if whole_s < SAMPLED_S_MIN * processors or busy_s < FULL_SHARE * whole_s:
             return 0.0

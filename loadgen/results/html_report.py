@@ -223,10 +223,11 @@ def _times(axes: Axes, result: LoadResult, label: str) -> list[int]:
 
 def _legend(axes: Axes) -> None:
     """Put the legend above the plot, so that it hides no data."""
+    _, labels = axes.get_legend_handles_labels()
     axes.legend(
         loc="lower left",
         bbox_to_anchor=(0.0, 1.0),
-        ncols=4 if len(axes.get_legend_handles_labels()[1]) <= LEGEND_ROW else 3,
+        ncols=4 if len(labels) <= LEGEND_ROW else 3,
         fontsize=9,
         frameon=False,
         handlelength=1.2,

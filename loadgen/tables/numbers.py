@@ -59,9 +59,10 @@ class Numbers:
 
         Set `whole` for a column of integers, in which 1,450 can only mean 1450.
         """
-        self._marks_seen.update(
-            marks[0] for text in texts if len(marks := _marks(_readings(text), whole=whole)) == 1
-        )
+        for text in texts:
+            marks = _marks(_readings(text), whole=whole)
+            if len(marks) == 1:
+                self._marks_seen[marks[0]] += 1
 
     def read(self, text: str, *, whole: bool = False) -> Decimal:
         """Return the number in a cell. `whole` means the same as in `learn`.

@@ -24,7 +24,9 @@ def example_app(
     Raises:
         DefiniteError: E_INVALID_INPUT if an option cannot apply to the app or the workload.
     """
-    option = "--serializable" if serializable else "--flow" if flow else ""
+    option = "--flow" if flow else ""
+    if serializable:
+        option = "--serializable"
     if option and (workload in (BANK, DATABASES) or ":" in workload):
         message = f"{option} applies to the shop and append workloads, not to {workload}: drop it"
         raise invalid_input(message)

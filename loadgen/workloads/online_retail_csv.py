@@ -296,19 +296,19 @@ class _Sorter:
         if row.problem:
             raise _BadRowError(row.problem)
         cells = row.cells
-        at = self._at
+        invoice_at, sku_at, quantity_at, price_at, customer_at, country_at = self._at
         if len(cells) != self._width and not has_width(cells, self._width):
             raise _BadRowError(f"{len(cells)} cells, but the header has {self._width}")
-        invoice = _name("InvoiceNo", cells[at[0]])
-        sku = _name("StockCode", cells[at[1]]).upper()
-        quantity = self._cells.quantity(cells[at[2]])
-        price = self._cells.pence(cells[at[3]])
-        customer = _customer(cells[at[4]])
+        invoice = _name("InvoiceNo", cells[invoice_at])
+        sku = _name("StockCode", cells[sku_at]).upper()
+        quantity = self._cells.quantity(cells[quantity_at])
+        price = self._cells.pence(cells[price_at])
+        customer = _customer(cells[customer_at])
         if not invoice:
             raise _BadRowError("empty", "InvoiceNo")
         reason = _skip_reason(invoice, sku, quantity, price, customer)
         if reason is None:
-            country = _country(cells[at[5]]) if at[5] >= 0 else UNKNOWN_COUNTRY
+            country = _country(cells[country_at]) if country_at >= 0 else UNKNOWN_COUNTRY
             if invoice not in self._orders:
                 self._sequence.add(int(invoice), cells)
             self._sale(invoice, customer, country, self._line(sku, quantity, price))

@@ -327,8 +327,9 @@ def _seed_lines(
     amounts: Mapping[str, int], fields: tuple[str, str], amount_max: int
 ) -> list[list[dict[str, Any]]]:
     """Return the lines of each seed transaction, splitting amounts above `amount_max`."""
+    name_field, amount_field = fields
     lines = [
-        {fields[0]: name, fields[1]: min(amount_max, amount - done)}
+        {name_field: name, amount_field: min(amount_max, amount - done)}
         for name, amount in amounts.items()
         # Also open accounts that only receive money, whose amount is 0.
         for done in range(0, max(amount, 1), amount_max)

@@ -48,8 +48,10 @@ def existing(data: Path) -> Place:
 def deployed_versions(place: Place) -> dict[str, list[int]]:
     """Return each saga's deployed versions, which may differ from those in the app's files."""
     record = place.record()
+    if not record or not record.definitions:
+        return {}
     found = dict[str, list[int]]()
-    for key in record.definitions.sagas if record and record.definitions else ():
+    for key in record.definitions.sagas:
         name, _, version = key.rpartition(" ")
         found.setdefault(name, []).append(int(version))
     return {name: sorted(found[name]) for name in sorted(found)}

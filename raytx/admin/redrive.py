@@ -233,7 +233,7 @@ class RedriveRun:
 
     def _done(self, match: Selected, attempt: str, message: str) -> RedriveResult:
         done = ActionStatus.DRY_RUN if self._dry_run else ActionStatus.DONE
-        return replace(_result(match, done, "", message), redriven_as=attempt)
+        return replace(_result(match, done, code="", message=message), redriven_as=attempt)
 
 
 def _refused(match: Selected, code: str, message: str) -> RedriveResult:

@@ -65,6 +65,7 @@ def parse_moment(option: str, text: str) -> Moment:
     if _AGE.fullmatch(typed.lower()):
         return _at(now_ms - parse_age(option, typed))
     if _UNIX.fullmatch(typed):
+        # Pad a time in seconds to the 13 digits of one in milliseconds.
         return _at(int(typed.ljust(13, "0")))
     if typed.lower() == "now":
         return _at(now_ms)

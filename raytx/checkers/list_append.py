@@ -39,6 +39,9 @@ KEYS = 16
 TRANSACTIONS_PER_KEY = 8
 OPERATIONS_MAX: Final = 5
 REFUSED_ONE_IN: Final = 20
+# Some examples of the flow first wait for an event.
+_WAITS_ONE_IN: Final = 4
+_WAIT_MS: Final = 1_000
 
 
 class ListOperation(BaseModel):
@@ -197,13 +200,12 @@ async def _run_flow(tx: Tx, data: Operations) -> None:
 
 
 def _flow_example(number: int) -> dict[str, Any]:
-    # Use a different seed, because the flow shares its keys with the saga's examples and must
-    # append different values.
     data = make_transaction(number, seed=1)
     for operation in data["operations"]:
         if operation["value"] is not None:
+            # The flow shares its keys with the saga's examples, whose values are never negative.
             operation["value"] = -1 - operation["value"]
-    return data | {"wait_ms": 0 if number % 4 else 1_000}
+    return data | {"wait_ms": _WAIT_MS if number % _WAITS_ONE_IN == 0 else 0}
 
 
 def _make_app(services: Sequence[Service]) -> App:
@@ -274,7 +276,8 @@ def check_appends(history: Sequence[Observed]) -> list[Found]:
     lists = _Lists(history)
     found = [*lists.wrong_reads(), *lists.lost_values()]
     counted = [observed for observed in history if lists.has_committed(observed)]
-    if cycles := find_anomalies(_in_real_time(counted, map(lists.accesses, counted))):
+    with_clock = _in_real_time(counted, map(lists.accesses, counted))
+    if cycles := find_anomalies(with_clock):
         without_clock = find_anomalies(map(lists.accesses, counted))
         found += without_clock or [_stale(cycle) for cycle in cycles]
     return found
@@ -392,16 +395,16 @@ def _missed_own_appends(one: Observed) -> Iterator[Found]:
     """A read must show the transaction's earlier appends in order, and none of its later ones."""
     for index, read in enumerate(one.operations):
         if isinstance(read, Read):
-            own = [
-                (at < index, append.value)
-                for at, append in enumerate(one.operations)
-                if isinstance(append, Append) and append.key == read.key
-            ]
-            earlier = [value for is_earlier, value in own if is_earlier]
-            shown = [value for value in read.values if any(value == mine for _, mine in own)]
+            own = _values_appended(one.operations, read.key)
+            earlier = _values_appended(one.operations[:index], read.key)
+            shown = [value for value in read.values if value in own]
             if shown != earlier:
                 text = f"{one.name} appended {earlier} to {read.key}, then read {list(read.values)}"
                 yield Found(Anomaly.INTERNAL, (one.name,), text)
+
+
+def _values_appended(operations: Sequence[Append | Read], key: str) -> list[int]:
+    return [one.value for one in operations if isinstance(one, Append) and one.key == key]
 
 
 # This prefix marks graph nodes that are points in time rather than transactions.
@@ -420,8 +423,9 @@ def _in_real_time(
     for index, (_, name) in enumerate(ended):
         before = [f"{_MOMENT}{index - 1}"] if index else []
         yield ObservedTransaction(f"{_MOMENT}{index}", after=[name, *before])
+    end_times = [end for end, _ in ended]
     for observed, transaction in zip(history, transactions, strict=True):
-        if count := bisect_left(ended, (observed.began,)):
+        if count := bisect_left(end_times, observed.began):
             transaction.after.append(f"{_MOMENT}{count - 1}")
         yield transaction
 

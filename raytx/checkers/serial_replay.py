@@ -210,7 +210,8 @@ class _Replay:
         for sequence, logged in _with_rows(_decisions(records()), rows_of):
             self._check_snapshots(sequence)
             while following is not None and following[0] < sequence:
-                self._refusing[following[1].begun.transaction] = following[1]
+                _, refusing = following
+                self._refusing[refusing.begun.transaction] = refusing
                 following = next(upcoming, None)
             self._try_refusals()
             self._decide(logged)
@@ -630,7 +631,9 @@ class _Attempt:
         recorded = self._recorded.get(call.step)
         decided = self._decided
         is_blamed = not self._commits and call.step == decided.step
-        code = decided.code if is_blamed else recorded.code if recorded else ""
+        code = recorded.code if recorded else ""
+        if is_blamed:
+            code = decided.code
         answer = self._run_handlers(call)
         if not self._commits:
             if is_blamed and answer.code:
@@ -802,10 +805,9 @@ def _known_events(records: FlowRecords) -> int:
 def _identity(stage: Staged) -> object:
     wait = stage.wait and wait_identity(stage.wait)
     # A step that was left out and then needed after all is logged after its siblings.
-    part = stage.part and (
-        {identity_of(answered.step) for answered in stage.part.steps},
-        stage.part.undone,
-    )
+    part = None
+    if stage.part:
+        part = {identity_of(answered.step) for answered in stage.part.steps}, stage.part.undone
     return wait, part, [(step.name, step.service, step.fingerprint) for step in stage.steps]
 
 

@@ -331,7 +331,9 @@ def default_operator() -> str:
 def exit_code(results: list[Any]) -> int:
     """Return the exit code for the worst result, where unknown is worse than refused."""
     done = {str(result.done) for result in results}
-    return EXIT_UNREACHABLE if "unknown" in done else EXIT_BAD if "refused" in done else 0
+    if "unknown" in done:
+        return EXIT_UNREACHABLE
+    return EXIT_BAD if "refused" in done else 0
 
 
 def results_json(results: Sequence[ActionResult]) -> dict[str, Any]:
@@ -411,7 +413,9 @@ def _is_confirmed(question: str) -> bool:
 def _target(saga: str | None, service: str | None, schedule: str | None = None) -> str:
     if schedule:
         return f"schedule {schedule}"
-    return f"flow {saga}" if saga else f"service {service}" if service else "the deployment"
+    if saga:
+        return f"flow {saga}"
+    return f"service {service}" if service else "the deployment"
 
 
 def _action_json(stored: StoredAct) -> dict[str, Any]:

@@ -60,7 +60,8 @@ def _note_data(context: typer.Context, data: Path) -> Path:
     source = context.get_parameter_source("data")
     url = find_url(data)
     is_typed = source is not None and source.name == "COMMANDLINE"
-    Typed.data = (url.text if url else data) if is_typed else None
+    location = url.text if url else data
+    Typed.data = location if is_typed else None
     DevFolder(data).share_variables()
     return data
 

@@ -104,7 +104,9 @@ def _detached(stream: TextIO) -> Iterator[TextIO]:
         yield stream
         return
     stream.flush()
-    with os.fdopen(os.dup(_STDOUT), "w", 1, stream.encoding, stream.errors) as moved:
+    with os.fdopen(
+        os.dup(_STDOUT), "w", buffering=1, encoding=stream.encoding, errors=stream.errors
+    ) as moved:
         os.dup2(_STDERR, _STDOUT)
         try:
             yield moved

@@ -75,7 +75,9 @@ def _parse_queries(words: list[str]) -> dict[str, tuple[str, str, Any]]:
             request = parse_json(words.pop(0), "JSON")
         if len(words) == 1:
             raise invalid_input(f"NAME: the query for service {words[0]!r} is missing")
-        counts[label := f"{service}.{name}"] += 1
-        label = label if counts[label] == 1 else f"{label}.{counts[label]}"
+        label = f"{service}.{name}"
+        counts[label] += 1
+        if counts[label] > 1:
+            label = f"{label}.{counts[label]}"
         queries[label] = service, name, request
     return queries

@@ -175,12 +175,13 @@ def _failing_messages(place: Place, found: Sequence[TransactionSummary]) -> list
         for summary in found
         if 0 < summary.decided_ms < decided_before_ms and not (summary.ended_ms or summary.parked)
     }
+    failures = failing_in(statuses_if_running(place)) if late else ()
     return _by_message(
         (
             failure.transaction,
             f"{failure.service}/{failure.step} is failing: {failure.code}: {failure.message}",
         )
-        for failure in (failing_in(statuses_if_running(place)) if late else ())
+        for failure in failures
         if failure.transaction in late
     )
 
@@ -265,9 +266,10 @@ def watch(
         for last in changes:
             _print_change(last, as_json=as_json)
     if transaction is not None and last is not None:
-        if last[1].code:
+        _, summary = last
+        if summary.code:
             raise typer.Exit(EXIT_BAD)
-        if not last[1].decided_ms:
+        if not summary.decided_ms:
             raise typer.Exit(EXIT_UNREACHABLE)
 
 

@@ -124,7 +124,10 @@ def connect(
 
 def _is_drivers_app(directory: Path, app: str | App | None) -> bool:
     """Whether a task has a copy of an app that runs inside a program, and has no import path."""
-    if not isinstance(app, App) or not is_ray_worker() or is_hosted(place := place_at(directory)):
+    if not isinstance(app, App) or not is_ray_worker():
+        return False
+    place = place_at(directory)
+    if is_hosted(place):
         return False
     record = place.running()
     return record is not None and not record.app and app.saga_names == set(record.input_shapes)
@@ -133,9 +136,10 @@ def _is_drivers_app(directory: Path, app: str | App | None) -> bool:
 def _check_deployment(deployment: Deployment, *, may_deploy: bool) -> None:
     # An in-process deployment logs its warnings in this program anyway.
     is_unheard = deployment.owned and not deployment.record.in_process
-    for warning in deployment.warnings if is_unheard else ():
-        if warning.startswith((COPIED, UPGRADED, LEFT_OUT, CHECK_SETTINGS, NO_WAY_BACK)):
-            tell_program(logging.WARNING, "%s: %s", deployment.place.data, warning)
+    if is_unheard:
+        for warning in deployment.warnings:
+            if warning.startswith((COPIED, UPGRADED, LEFT_OUT, CHECK_SETTINGS, NO_WAY_BACK)):
+                tell_program(logging.WARNING, "%s: %s", deployment.place.data, warning)
     # Every task would repeat its driver's warning.
     if not is_ray_worker():
         follow_edits(deployment, may_deploy=may_deploy)
@@ -199,7 +203,9 @@ def _connect(
 
 
 def _with_advice(in_use: DefiniteError, directory: Path) -> DefiniteError:
-    if (record := (place := place_at(directory)).running()) is None:
+    place = place_at(directory)
+    record = place.running()
+    if record is None:
         return in_use
     advice = f"{in_use.message}. To use that deployment, connect without in_process=True"
     return DefiniteError(in_use.code, out_of_reach(place, record) or advice)
@@ -211,7 +217,7 @@ def _join_as_standby(
     """Join another program's deployment; return None if it is an in-process one that has gone."""
     record = place_at(directory).running()
     if record is not None and not record.in_process:
-        return _connect_to_other_process(directory, app, settings, None)
+        return _connect_to_other_process(directory, app, settings, address=None)
     try:
         deployment = join_running(place_at(directory), named_app(app)[0])
         use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))

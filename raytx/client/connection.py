@@ -68,8 +68,9 @@ RETRY_S = 0.05
 WAITING_MAX = 100_000
 FULL_RETRY_MS = 100
 # A backlog is sent in parts, this often. A shard judges a whole batch at once, so a single batch
-# could take the room of all other sagas. This many parts would fill the shard.
+# could take the room of all other sagas.
 BACKLOG_PAUSE_S = 0.025
+# Each part is a shard's capacity divided by this number.
 BACKLOG_PARTS = 16
 # How long to wait for cancelled tasks. A task started by a user's callback may never finish.
 CANCEL_S_MAX = 2.0
@@ -81,7 +82,10 @@ _STALE_ENDS_MAX = 1_000
 
 # A shard and a saga. The saga is included because a shard may be full for just one saga.
 Slot = tuple[int, str]
-HostLeft = Callable[[Callable[[str], None]], None]
+# Fails all requests with a message.
+FailAll = Callable[[str], None]
+# Called when the program that ran an in-process deployment has left.
+HostLeft = Callable[[FailAll], None]
 
 __all__ = ["Connection", "InheritedConnection", "Request", "open_connection"]
 
@@ -98,7 +102,7 @@ _REJECTED = OutcomeStatus.REJECTED
 _WAITING = OutcomeStatus.WAITING
 _OUTCOME_STATUSES = (OutcomeStatus.COMMITTED, OutcomeStatus.ABORTED, OutcomeStatus.ACTED)
 # Refusals that do not say when to retry, but that a repair or a deploy can end.
-_MAY_PASS = (ErrorCode.DISK_FULL, ErrorCode.UNKNOWN_SAGA, ErrorCode.INVALID_INPUT)
+_TEMPORARY_CODES = (ErrorCode.DISK_FULL, ErrorCode.UNKNOWN_SAGA, ErrorCode.INVALID_INPUT)
 
 
 def open_connection(
@@ -132,7 +136,7 @@ def open_connection(
         fail,
         stays=deployment.used,
         connected=deployment.connected,
-        host_left=host_left and partial(host_left, fail),
+        host_left=partial(host_left, fail) if host_left else None,
         objection=deployment.objection,
     )
     # Only the gateway is sure to be within reach of a client that has yet to see a run.
@@ -366,6 +370,7 @@ class Connection:
         return key in self._admission.keys
 
     def why_waiting(self, number: int = 0) -> str:
+        """Explain why a request waits. Numbers start at 1, so the default names no request."""
         is_queued = self._admission.is_queued(number)
         return self.wait_reason.text or ("the deployment is full" if is_queued else "")
 
@@ -390,7 +395,7 @@ class Connection:
     def close(self) -> bool:
         """Close the connection and fail pending handles.
 
-        Returns False if the connection was already closed.
+        Returns whether the deployment stops as a result, which only the first call can cause.
         """
         with self._lock:
             if self._closed:
@@ -534,9 +539,9 @@ class Connection:
             )
 
     def _shard_of(self, request: Request) -> int:
-        by_id = not isinstance(request, SubmitRequest) and request.transaction
-        partition = partition_of(request.transaction) if by_id else partition_of_key(request.key)  # type: ignore[union-attr]
-        return partition % self._shards
+        if isinstance(request, SubmitRequest) or not request.transaction:
+            return partition_of_key(request.key) % self._shards  # type: ignore[union-attr]
+        return partition_of(request.transaction) % self._shards
 
     def _deliver(self, shard: int, outcomes: list[OutcomeMessage]) -> None:
         again: list[int] = []
@@ -545,7 +550,7 @@ class Connection:
             if message.number in follower.questions:
                 follower.receive(message)
             elif message.status not in _OUTCOME_STATUSES:
-                if self._needs_retry(shard, message):
+                if self._handle_without_outcome(shard, message):
                     again.append(message.number)
             elif (handle := self._drop(message.number)) is not None:
                 handle.settle(*from_message(message, handle.key, handle._value_type))
@@ -556,7 +561,7 @@ class Connection:
         if again:
             self._loop.call_later(RETRY_S, self._ask_again, again)
 
-    def _needs_retry(self, shard: int, message: OutcomeMessage) -> bool:
+    def _handle_without_outcome(self, shard: int, message: OutcomeMessage) -> bool:
         """Handle an answer without an outcome; return whether to send the request again."""
         if message.status is _RETRY:
             return not self._refuse_unavailable(shard, message)
@@ -591,7 +596,7 @@ class Connection:
         Every copy of a request with an invalid key fails. Other copies may still succeed: when one
         arrives, an overload may be over, or another release may have been deployed.
         """
-        is_temporary = isinstance(error, RefusedForNowError) or error.code in _MAY_PASS
+        is_temporary = isinstance(error, RefusedForNowError) or error.code in _TEMPORARY_CODES
         if is_temporary and number in self._in_doubt:
             error = unreachable_error(
                 f"the request was sent again after a lost connection, and one copy was refused "
@@ -693,14 +698,16 @@ class AdmissionQueue:
 
     def join_backlog(self, request: SubmitRequest, refusal: OutcomeMessage, now_s: float) -> bool:
         """Queue a request that may wait for its turn, or return False if its time is over."""
-        if is_new := request.number not in self:
+        is_new = request.number not in self
+        if is_new:
             self.add(request, now_s + refusal.wait_ms / 1000)
         elif not self.put_back(request.number, now_s):
             return False
         next_s = now_s + refusal.retry_after_ms / 1000
         slot = self._shard_of(request), request.saga
         # Newcomers must not keep putting off those that wait already.
-        self.backlogs[slot] = self.backlogs.get(slot, next_s) if is_new else next_s
+        if not is_new or slot not in self.backlogs:
+            self.backlogs[slot] = next_s
         return True
 
     def regroup(self) -> None:
@@ -713,7 +720,8 @@ class AdmissionQueue:
 
     def forget(self, number: int) -> None:
         if found := self._requests.pop(number, None):
-            self.keys.discard(found[0].key)
+            request, _ = found
+            self.keys.discard(request.key)
             self._queued.discard(number)
 
     def take(self, count: int, now_s: float, backlog_part: int) -> list[SubmitRequest]:
@@ -737,8 +745,11 @@ class AdmissionQueue:
 
     def take_ended(self, now_s: float) -> list[int]:
         ended = []
-        while self._deadlines and self._deadlines[0][0] <= now_s:
-            _, number = heapq.heappop(self._deadlines)
+        while self._deadlines:
+            end_s, number = self._deadlines[0]
+            if end_s > now_s:
+                break
+            heapq.heappop(self._deadlines)
             if number in self._queued:
                 self.forget(number)
                 ended.append(number)
@@ -747,7 +758,8 @@ class AdmissionQueue:
     def next_s(self, now_s: float) -> float:
         """Return when to check the queue again, if no answer frees capacity before then."""
         untils = map(self._opens_s, self._queues)
-        return min([self._deadlines[0][0], *(until_s for until_s in untils if until_s > now_s)])
+        first_end_s, _ = self._deadlines[0]
+        return min([first_end_s, *(until_s for until_s in untils if until_s > now_s)])
 
     def _opens_s(self, slot: Slot) -> float:
         return max(self._full_until_s.get(slot, 0.0), self.backlogs.get(slot, 0.0))

@@ -308,12 +308,14 @@ class Follower:
     async def _signal_in_time(
         self, make: Callable[[int], SignalRequest], wait_ms: int, timeout_s: float | None
     ) -> str:
+        limit_s = timeout_s + wait_ms / 1000 if timeout_s else timeout_s
         with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s and timeout_s + wait_ms / 1000):
+            async with asyncio.timeout(limit_s):
                 return await self._signal(make, wait_ms)
         why = self.why_waiting()
+        detail = f" ({why})" if why else ""
         raise unreachable_error(
-            f"no answer within {timeout_s:g} s{why and f' ({why})'}, so the event may or may not "
+            f"no answer within {timeout_s:g} s{detail}, so the event may or may not "
             "have been accepted: send it again"
         )
 
@@ -418,7 +420,8 @@ class Follower:
         number = 0
         try:
             async with self._room:
-                self.questions[number := self._shards.send_question(make)] = future
+                number = self._shards.send_question(make)
+                self.questions[number] = future
                 await self._wait(future, HELD_S, unless)
             await self._wait(future, None, unless)
             return future.result(), self._shards.is_in_doubt(number)

@@ -362,7 +362,11 @@ class Pending(Generic[T]):
             if not isinstance(timeout_s, Real | None):
                 raise wrong_type("timeout_s", "a number of seconds", timeout_s)
             event = threading.Event()
-            self.add_done_callback(wake := lambda _: event.set())
+
+            def wake(_: object) -> None:
+                event.set()
+
+            self.add_done_callback(wake)
             try:
                 is_done = event.wait(
                     None if timeout_s is None else float(min(timeout_s, threading.TIMEOUT_MAX / 2))
@@ -382,7 +386,8 @@ class Pending(Generic[T]):
             fate = "the request may not have been sent, and this client keeps trying"
         else:
             fate = "this client keeps waiting for it"
-        return IndefiniteError(ErrorCode.PENDING, f"{late}{why and f', because {why}'}; {fate}")
+        because = f", because {why}" if why else ""
+        return IndefiniteError(ErrorCode.PENDING, f"{late}{because}; {fate}")
 
     def _reason(self) -> str:
         """Say what keeps the request or its answer from getting through, or return ""."""
@@ -392,7 +397,11 @@ class Pending(Generic[T]):
         if not self._done:
             loop = asyncio.get_running_loop()
             future: asyncio.Future[None] = loop.create_future()
-            self.add_done_callback(wake := lambda _: _wake_on(loop, future))
+
+            def wake(_: object) -> None:
+                _wake_on(loop, future)
+
+            self.add_done_callback(wake)
             try:
                 yield from future
             except asyncio.CancelledError:

@@ -138,7 +138,7 @@ def needs_log(
     if saga and len(sagas) == 1 and not sagas[0].is_flow:
         return False
     choices = [
-        [*_result_models(app, sagas, result.step, None).values()] for result in found.encoded
+        [*_result_models(app, sagas, result.step, logged=None).values()] for result in found.encoded
     ]
     if isinstance(found, Outcome) and found.encoded_value:
         choices.append([value_model(saga) for saga in sagas if saga.is_flow])
@@ -329,7 +329,8 @@ def _result_models(
         elif step_name in saga.by_name:
             found.append(saga.by_name[step_name])
     models: dict[str, _Model] = {}
-    for step in found if logged is None else [logged]:
+    steps = found if logged is None else [logged]
+    for step in steps:
         service = app.by_service.get(step.service)
         if isinstance(service, Service) and step.operation in service.bound:
             source = result_source(step.service, step.operation)

@@ -109,7 +109,8 @@ class QuerySender:
         with self._lock:
             if self._failure:
                 raise unreachable_error(self._failure)
-            if is_full := len(self._waiting) >= WAITING_MAX:
+            is_full = len(self._waiting) >= WAITING_MAX
+            if is_full:
                 wake = False
             else:
                 self._waiting[number] = _Waiting(handle, query.service, timeout_s)
@@ -183,6 +184,7 @@ class QuerySender:
 
     def _restart_default_timeout(self, number: int) -> None:
         waiting = self._waiting.get(number)
+        # Compare by identity: a caller's own timeout of equal length is never extended.
         if waiting is not None and waiting.timeout_s is QUERY_S_DEFAULT:
             self._timers[number].cancel()
             self._timers[number] = self._loop.call_later(QUERY_S_DEFAULT, self._give_up, number)
@@ -195,7 +197,9 @@ class QuerySender:
         self._clients[waiting.service].forget(number)
         problem = self._problems.get(waiting.service, "")
         text = f"service {waiting.service!r} has not answered within {waiting.timeout_s:g} s"
-        waiting.handle.settle(None, unreachable_error(f"{text}{problem and f': {problem}'}"))
+        if problem:
+            text += f": {problem}"
+        waiting.handle.settle(None, unreachable_error(text))
 
 
 class SnapshotReader:
@@ -218,6 +222,7 @@ class SnapshotReader:
                     try:
                         return await self._attempt(queries, attempt)
                     except IndefiniteError as error:
+                        # Compare by identity; see `QUERY_S_DEFAULT`.
                         if attempt.is_migrating and timeout_s is QUERY_S_DEFAULT:
                             timeout.reschedule(asyncio.get_running_loop().time() + timeout_s)
                         problem = error.message
@@ -264,10 +269,12 @@ class SnapshotReader:
             payload = encode(QueryBatch(SCHEMA_VERSION, requests, position))
             found = _REPLIES.decode(await self._port(service).call(payload)).replies
             ready = {reply.number: reply for reply in found if reply.code != ErrorCode.NOT_READY}
-            for reply in found:
-                if reply.code == ErrorCode.EXPIRED or not ready:
-                    attempt.is_migrating = reply.is_migrating
-                    raise unreachable_error(reply.message)
+            # The attempt fails if no reply is ready, or if one has expired.
+            expired = [reply for reply in found if reply.code == ErrorCode.EXPIRED]
+            failed = expired if ready else found
+            if failed:
+                attempt.is_migrating = failed[0].is_migrating
+                raise unreachable_error(failed[0].message)
             attempt.replies.update(ready)
             attempt.silent.discard(service)
             if any(reply.code in CATALOGUE for reply in ready.values()):
@@ -303,6 +310,7 @@ class _QueryChannel(Channel[QueryRequest, QueryReply]):
         return encode(QueryBatch(SCHEMA_VERSION, operations))
 
     def decode(self, answer: bytes) -> tuple[str, list[QueryReply], int]:
+        # The answer has neither a session id nor a count of sent results.
         return "", _REPLIES.decode(answer).replies, 0
 
     def deliver(self, results: list[QueryReply]) -> None:

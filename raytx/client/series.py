@@ -27,7 +27,8 @@ async def cancel_series(
     # The list grows during the loop.
     for member in series:
         try:
-            outcomes.append(outcome := await cancel(member))
+            outcome = await cancel(member)
+            outcomes.append(outcome)
         except DefiniteError as error:
             if error.code != ErrorCode.REDRIVEN:
                 raise
@@ -52,8 +53,10 @@ def successors(place: Place, transaction: str) -> list[str] | None:
     # These starts have not taken effect, and never will by themselves.
     given_up = {step.step for step in stored.parked if step.code == ErrorCode.KEY_ABORTED}
     given_up |= {step.step for step in stored.resolved}
+    if not stored.decided.flow:
+        return []
     found = []
-    for step in stored.decided.flow.performs if stored.decided.flow else ():
+    for step in stored.decided.flow.performs:
         send = decode_send(step.request) if step.service == OWN_SERVICE else None
         if not isinstance(send, StartStep) or send.saga != stored.begun.saga:
             continue

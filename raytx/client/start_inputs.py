@@ -113,6 +113,7 @@ class StartInput:
         )
 
     def _is_disputable(self) -> bool:
+        """Return whether the deployment can be asked about the input; prepare that question."""
         if not self._question and self._deployment.record.checks_inputs:
             with suppress(Exception):
                 plain = encoded_data(self.name, self._data, INPUT_BYTES_MAX)

@@ -101,7 +101,10 @@ class Start:
         if will_run or await self._connection.starts.has_no_caller(self._place, transaction):
             return
         self._obstacle = f"transaction {transaction}, which a submit began, is still undecided"
-        if await handle.waiting() is None and not (outcome := await handle).committed:
+        if await handle.waiting() is not None:
+            return
+        outcome = await handle
+        if not outcome.committed:
             raise DefiniteError(
                 ErrorCode.KEY_ABORTED,
                 f"key: nothing was started, because a submit or a cancel has used this key, and "

@@ -25,6 +25,8 @@ TRANSACTIONS_MAX = 500
 REASON_LENGTH_MAX = 500
 NAME_LENGTH_MAX = 128
 RESULTS_MAX = 100
+# A longer number is not parsed, because `int` raises an error for thousands of digits.
+_NUMBER_DIGITS_MAX = 127
 _PAUSES = ("pause", "resume")
 NAMES = (*ACTION_STATES, *_PAUSES)
 
@@ -137,7 +139,7 @@ class ActionPages:
 
     def result(self, request: Request) -> Response:
         text = request.path_params["number"]
-        is_number = text.isdecimal() and len(text) < NAME_LENGTH_MAX
+        is_number = text.isdecimal() and len(text) <= _NUMBER_DIGITS_MAX
         found = self._results.get(int(text)) if is_number else None
         if found is None:
             raise RequestRefused(
@@ -232,10 +234,13 @@ def _action_of(fields: QueryParams, ids: Sequence[str]) -> ConsoleAction:
 
 
 def _served(fields: QueryParams) -> tuple[str, ...] | None:
+    """Return the served steps: () if the form confirms none, and None if it does not say."""
     steps = tuple(fields.get("served", "").replace(",", " ").split())
     if steps and fields.get("not_served"):
         raise invalid_input("served: either name the served steps, or confirm that there are none")
-    return steps if steps or fields.get("not_served") else None
+    if steps:
+        return steps
+    return () if fields.get("not_served") else None
 
 
 def _local_path(target: str) -> str:

@@ -246,10 +246,13 @@ def _choices(option: Schema) -> dict[str, str]:
     if option.get("type") == "boolean" and "const" not in option:
         return {"true": "Yes", "false": "No"}
     values = [option["const"]] if "const" in option else option.get("enum", [])
-    return {
-        json.dumps(value): "Yes" if value is True else "No" if value is False else str(value)
-        for value in values
-    }
+    return {json.dumps(value): _choice_label(value) for value in values}
+
+
+def _choice_label(value: object) -> str:
+    if isinstance(value, bool):
+        return "Yes" if value else "No"
+    return str(value)
 
 
 def _field(name: str, part: Schema, options: list[Schema], *, is_required: bool) -> Field | None:
@@ -262,7 +265,9 @@ def _field(name: str, part: Schema, options: list[Schema], *, is_required: bool)
     types = {option.get("type") for option in typed}
     form = typed[0].get("format", "")
     # A Decimal may be a number or a string, but only a string preserves all its digits.
-    kind = "choice" if choices else "text" if "string" in types else "number"
+    kind = "text" if "string" in types else "number"
+    if choices:
+        kind = "choice"
     if kind == "text" and (form == "password" or is_secret_name(name)):
         kind = "secret"
     default = part.get("default")

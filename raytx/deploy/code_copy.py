@@ -222,7 +222,8 @@ def remove_other_code(data_dir: Path, *kept: str) -> None:
     for path in (data_dir / FOLDER).iterdir():
         if path.name not in kept and path.is_dir():
             with suppress(FileNotFoundError), ExitStack() as stack:
-                stack.callback(os.close, folder := os.open(path, os.O_RDONLY))
+                folder = os.open(path, os.O_RDONLY)
+                stack.callback(os.close, folder)
                 if try_lock(folder):
                     remove_code(data_dir, path.name)
 
@@ -240,7 +241,8 @@ def using_code(data_dir: Path, digest: str) -> Iterator[None]:
     """Keep `remove_other_code` from removing a copy."""
     with ExitStack() as stack:
         with suppress(OSError):
-            stack.callback(os.close, folder := os.open(data_dir / FOLDER / digest, os.O_RDONLY))
+            folder = os.open(data_dir / FOLDER / digest, os.O_RDONLY)
+            stack.callback(os.close, folder)
             try_lock(folder, fcntl.LOCK_SH)
         yield
 
@@ -526,7 +528,8 @@ def _loaded(modules: Mapping[str, ModuleType]) -> Iterator[tuple[Path, str]]:
 def _names_in(file: Path) -> set[str]:
     """Return the top-level names in a module's imports, and in strings such as "plugins.paper"."""
     names = names_imported_by(file, with_strings=True)
-    return {top for name in names if (top := name.partition(".")[0]).isidentifier()}
+    tops = {name.partition(".")[0] for name in names}
+    return {top for top in tops if top.isidentifier()}
 
 
 def _find_module(name: str, entries: Iterable[Path]) -> tuple[Path, str] | None:

@@ -221,10 +221,11 @@ def refuse_embedded(place: Place, record: DeploymentRecord) -> None:
         return
     (answer,) = ask(record.gateway, [("users", 0)], stretched(USERS_S_MAX))
     pids = ", ".join(map(str, msgspec.msgpack.decode(answer))) if answer is not None else ""
+    which = f" (pid {pids})" if pids else ""
     raise DefiniteError(
         ErrorCode.DATA_DIR_IN_USE,
         f"the deployment on {place.data} was started by a program, and stops when the last "
-        f"program that uses it exits: stop those programs{pids and f' (pid {pids})'}",
+        f"program that uses it exits: stop those programs{which}",
     )
 
 

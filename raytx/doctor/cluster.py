@@ -112,7 +112,10 @@ def _nodes(place: Place) -> Diagnosis:
     shards = nodes_with(settings.shard_resource)
     found = f"{len(stores)} for log and services, {len(shards)} for shards"
     nodes = nodes_with(settings.store_resource, settings.shard_resource)
-    if text := describe_problems(node_problems(place.data, "", nodes, stores, ANSWER_S_MAX)):
+    problems = node_problems(
+        place.data, app_path="", nodes=nodes, store_nodes=stores, timeout_s=ANSWER_S_MAX
+    )
+    if text := describe_problems(problems):
         return Diagnosis("nodes", Health.BAD, found, text)
     if (fewest := min(len(stores), len(shards))) > 1:
         return Diagnosis("nodes", Health.OK, f"{found}; they reach the database")

@@ -110,7 +110,9 @@ def _after_statement(conn: Any, statement: str, parameters: Any, **details: Any)
         return
     if not loan.lender.confines_handler:
         check_read(loan, conn.connection, statement, parameters)
-    elif (read := OutsideRead(loan, conn.connection, statement, parameters)).written_tables:
+        return
+    read = OutsideRead(loan, conn.connection, statement, parameters)
+    if read.written_tables:
         _correct(read, conn.engine, details["context"])
 
 

@@ -142,7 +142,10 @@ def _code_of(text: str) -> str:
 def _last_argument(code: str, start: int) -> str:
     depth = 0
     for found in re.compile(r"[(),]").finditer(code, start):
-        depth += {"(": 1, ")": -1, ",": 0}[found[0]]
+        if found[0] == "(":
+            depth += 1
+        elif found[0] == ")":
+            depth -= 1
         if depth < 0:
             return code[start : found.start()].strip()
         if found[0] == "," and not depth:

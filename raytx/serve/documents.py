@@ -270,9 +270,12 @@ def as_page(found: list[TransactionSummary], limit: int, values: Mapping[str, An
 
 def _listed(one: TransactionSummary, value: Any) -> Listed:
     wait = None if one.decided_ms else one.wait
+    status: Literal["OPEN", "ABORTED", "COMMITTED"] = "OPEN"
+    if one.decided_ms:
+        status = "ABORTED" if one.code else "COMMITTED"
     return Listed(
         transaction=one.transaction,
-        status="OPEN" if not one.decided_ms else "ABORTED" if one.code else "COMMITTED",
+        status=status,
         key=one.key,
         saga=one.saga,
         began=iso(one.began_ms),

@@ -156,9 +156,11 @@ def _events(sagas: Iterable[Saga]) -> dict[str, list[type[BaseModel]]]:
 
 
 def _queries(app: App | None) -> dict[tuple[str, str], Query]:
+    if not app:
+        return {}
     return {
         (service.name, name): query
-        for service in (app.services if app else ())
+        for service in app.services
         if isinstance(service, Service)
         for name, query in service.bound_queries.items()
     }
@@ -225,7 +227,12 @@ def _changes() -> Json:
             _parameter(
                 "after", "query", "The last `position`, or `now`; omit it for the oldest commit."
             ),
-            _integer("limit", f"The page size; {CHANGES_LIMIT} by default.", 1, SEARCH_LIMIT_MAX),
+            _integer(
+                "limit",
+                f"The page size; {CHANGES_LIMIT} by default.",
+                minimum=1,
+                maximum=SEARCH_LIMIT_MAX,
+            ),
             _wait("How many seconds to wait for a change", 0),
         ],
         "responses": _responses("ChangePage", statuses),
@@ -242,7 +249,12 @@ def _search() -> Json:
             _parameter("saga", "query", "The name of a flow."),
             _parameter("state", "query", "The state.", enum=[*STATES, "open"]),
             _parameter("after", "query", "The `next` of the previous page."),
-            _integer("limit", f"The page size; {SEARCH_LIMIT} by default.", 1, SEARCH_LIMIT_MAX),
+            _integer(
+                "limit",
+                f"The page size; {SEARCH_LIMIT} by default.",
+                minimum=1,
+                maximum=SEARCH_LIMIT_MAX,
+            ),
         ],
         "responses": _responses("Page", {"200": "One page."}),
     }
@@ -311,7 +323,7 @@ def _submit(saga: Saga, schema: Json) -> Json:
         "to the same transaction.",
     )
     about = f"Time until the decision; {saga.deadline_ms} by default."
-    deadline = _integer("deadline_ms", about, 1, DEADLINE_MS_MAX)
+    deadline = _integer("deadline_ms", about, minimum=1, maximum=DEADLINE_MS_MAX)
     at = _parameter("at", "query", "When to start; by default, at once.", format="date-time")
     operation = _operation(f"Submit {saga.name}", [key, deadline, at, _until()], WAIT_S)
     operation["responses"] = _responses("Transaction", _SUBMIT_STATUSES)
@@ -357,7 +369,10 @@ def _webhook() -> Json:
 def _wait(purpose: str, default_s: int) -> Json:
     about = f"{purpose}, at most {WAIT_S_MAX}; {default_s} by default."
     return _integer(
-        "wait", f"{about} The header Prefer: wait=SECONDS does the same.", 0, WAIT_S_MAX
+        "wait",
+        f"{about} The header Prefer: wait=SECONDS does the same.",
+        minimum=0,
+        maximum=WAIT_S_MAX,
     )
 
 

@@ -42,9 +42,11 @@ def after_commit(function: Callable[[], object]) -> None:
             context.run(loan.orm.keep_objects)
         loop = loan.line[0].get_loop() if loan.line else running_loop()
         loan.callbacks.append(partial(_call_in, context, loop, function))
-    elif not isawaitable(result := function()):
         return
-    elif running_loop():
+    result = function()
+    if not isawaitable(result):
+        return
+    if running_loop():
         task = asyncio.ensure_future(result)
         _TASKS.add(task)
         task.add_done_callback(_TASKS.discard)

@@ -20,7 +20,8 @@ class Cookies(CookieJar):
     def added_to(self, request: Request) -> Request:
         if request.cookies is None or not (self or self._deleted):
             return request
-        self.add_cookie_header(sent := urllib.request.Request(request.url))  # noqa: S310 - it is never opened
+        sent = urllib.request.Request(request.url)  # noqa: S310 - it is never opened
+        self.add_cookie_header(sent)
         fixed = set(request.cookies.fixed)
         new = [one for one in _split(sent.get_header("Cookie", "")) if _name(one) not in fixed]
         outdated = {*map(_name, new), *self._deleted} - fixed

@@ -45,8 +45,12 @@ class Decisions:
 
     def watch(self, undecided: Undecided) -> None:
         # Python waits for this thread before it exits, because it is not a daemon.
-        arguments = self._watch, undecided
-        thread = threading.Thread(None, Context().run, "raytx-callbacks", arguments, daemon=False)
+        thread = threading.Thread(
+            target=Context().run,
+            name="raytx-callbacks",
+            args=(self._watch, undecided),
+            daemon=False,
+        )
         self._threads.add(thread)
         thread.start()
 

@@ -223,7 +223,10 @@ class Secrets:
     def __init__(self, secret: object) -> None:
         """Accept one secret, or several in a list or separated by white space."""
         given = secret if isinstance(secret, list | tuple) else [secret]
-        texts = [text for one in given for text in (one.split() if isinstance(one, str) else [""])]
+        texts = []
+        for one in given:
+            # Any other type counts as an empty secret, which is refused below.
+            texts += one.split() if isinstance(one, str) else [""]
         self._keys = [_key_of(text) for text in texts]
         if min(map(len, self._keys), default=0) < SECRET_BYTES_MIN:
             raise ValueError(
@@ -252,16 +255,18 @@ def parse(body: bytes) -> Envelope:
     except (ValueError, RecursionError):
         raise MalformedError("the envelope is not JSON") from None
     requests = _typed(fields.get("requests"), list, "requests")
-    kept = _number(fields.get("kept", 0), "kept", 0, REQUESTS_MAX)
+    kept = _number(fields.get("kept", 0), "kept", lowest=0, highest=REQUESTS_MAX)
     if (count := kept + len(requests)) > REQUESTS_MAX:
         raise MalformedError(
             f"a transaction may have at most {REQUESTS_MAX:,} requests, not {count:,}"
         )
     return Envelope(
-        claim=_number(fields.get("claim"), "claim", 0, 2**63 - 1),
+        claim=_number(fields.get("claim"), "claim", lowest=0, highest=2**63 - 1),
         session=_text(fields.get("session"), _SQL_TEXT, "session"),
-        lock_timeout_ms=_number(fields.get("lock_timeout_ms"), "lock_timeout_ms", 1, _INT_MAX),
-        timeout_ms=_number(fields.get("timeout_ms"), "timeout_ms", 1, _INT_MAX),
+        lock_timeout_ms=_number(
+            fields.get("lock_timeout_ms"), "lock_timeout_ms", lowest=1, highest=_INT_MAX
+        ),
+        timeout_ms=_number(fields.get("timeout_ms"), "timeout_ms", lowest=1, highest=_INT_MAX),
         prepare=None if fields.get("prepare") is None else _prepare(fields["prepare"]),
         requests=[
             _request(request, at, redirects_succeed=fields.get("redirects_succeed") is True)
@@ -287,8 +292,8 @@ def _open(fields: dict[str, object]) -> Open:
     key = bytes.fromhex(_text(fields.get("key"), _KEY, "open.key"))
     return Open(
         key,
-        _number(fields.get("timeout_ms"), "open.timeout_ms", 1, _INT_MAX),
-        _number(fields.get("heartbeat_ms", 0), "open.heartbeat_ms", 0, _INT_MAX),
+        _number(fields.get("timeout_ms"), "open.timeout_ms", lowest=1, highest=_INT_MAX),
+        _number(fields.get("heartbeat_ms", 0), "open.heartbeat_ms", lowest=0, highest=_INT_MAX),
     )
 
 
@@ -341,11 +346,12 @@ def _header(value: object, name: str) -> tuple[str, str]:
 
 def _reference(value: object, at: int, name: str) -> Reference:
     fields = _typed(value, dict, name)
-    response = _number(fields.get("response"), f"{name}: response", 0, at - 1)
+    response = _number(fields.get("response"), f"{name}: response", lowest=0, highest=at - 1)
     field = _place(fields.get("field"), f"{name}: field")
     if fields.get("segment") is None:
         return Reference(response, field, _place(fields.get("json"), f"{name}: json"))
-    return Reference(response, field, _number(fields["segment"], f"{name}: segment", 0, _INT_MAX))
+    segment = _number(fields["segment"], f"{name}: segment", lowest=0, highest=_INT_MAX)
+    return Reference(response, field, segment)
 
 
 def _place(value: object, name: str) -> Place:

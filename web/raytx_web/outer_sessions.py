@@ -61,9 +61,10 @@ def without_outer_changes(
     left = [
         (one, changed) for one, earlier in before.items() for changed in unflushed(one) - earlier
     ]
-    for session, changed in left if rules.refuses(Hazard.DROPPED_WRITE) else ():
-        if changed in session:
-            session.expunge(changed)
+    if rules.refuses(Hazard.DROPPED_WRITE):
+        for session, changed in left:
+            if changed in session:
+                session.expunge(changed)
     if left and response.is_success:
         loan.meet(Hazard.DROPPED_WRITE, _LEFT)
     return response

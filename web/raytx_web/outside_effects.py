@@ -90,7 +90,9 @@ class _Recording:
         found = []
         for path, (before, place) in list(self._files.items()):
             if (after := _kind_of(path)) != before or after == "file":
-                action = "creates" if not before else "changes" if after else "deletes"
+                action = "creates"
+                if before:
+                    action = "changes" if after else "deletes"
                 found.append(
                     OutsideEffect(self._request, f"{action} the {before or after}", path, place)
                 )
@@ -98,7 +100,9 @@ class _Recording:
 
 
 def _kind_of(path: str) -> str:
-    return "folder" if Path(path).is_dir() else "file" if os.path.lexists(path) else ""
+    if Path(path).is_dir():
+        return "folder"
+    return "file" if os.path.lexists(path) else ""
 
 
 @cache
@@ -131,8 +135,10 @@ def _on_event(event: str, arguments: tuple[Any, ...]) -> None:
             recording.add("runs the program", _program(event, arguments), whole_stack())
         elif event in _OF_SOCKETS:
             _note_send(recording, arguments[1] or arguments[0].getpeername())
-        elif Path(path := os.fsdecode(arguments[0])).name not in ("", ":memory:"):
-            recording.add("opens the SQLite database", path, whole_stack())
+        else:
+            path = os.fsdecode(arguments[0])
+            if Path(path).name not in ("", ":memory:"):
+                recording.add("opens the SQLite database", path, whole_stack())
 
 
 def _note_files(recording: _Recording, event: str, arguments: tuple[Any, ...]) -> None:

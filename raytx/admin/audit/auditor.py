@@ -390,8 +390,10 @@ class _Audit:
         # Comparing hashes needs little memory. Only keys with equal hashes are read again in full.
         hashes = sorted(self._keys)
         shared = {digest for digest, other in pairwise(hashes) if digest == other}
+        if not shared:
+            return
         owners: dict[str, str] = {}
-        for summary in self._later.iterate() if shared else ():
+        for summary in self._later.iterate():
             if hash(summary.key) not in shared:
                 continue
             txn = summary.transaction

@@ -123,6 +123,7 @@ class BarrierAudit:
             self._missing[identity] = violation
 
     def _is_excused(self, transaction: str, step: str) -> bool:
+        """Return whether an operator has accepted this loss, and count it if so."""
         records = (stored.record for stored in self._later.history(transaction))
         is_excused = began_ms_of(transaction) <= self._database.accepted_ms or any(
             isinstance(record, Resolved) and record.step == step for record in records

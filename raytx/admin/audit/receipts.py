@@ -160,6 +160,7 @@ class ReceiptAudit:
         yield Violation(Check.ATOMICITY, transaction, text)
 
     def _is_accepted(self, at_ms: int) -> bool:
+        """Return whether an operator has accepted a loss at this time, and count it if so."""
         is_accepted = at_ms <= self._database.accepted_ms
         if is_accepted:
             self._excused += 1

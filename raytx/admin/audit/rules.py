@@ -393,7 +393,9 @@ def states_between(
     `earlier` is None if the transaction had not begun.
     """
     path = _PATHS[now]
-    return path[path.index(earlier) :] if earlier in path else path if earlier is None else (now,)
+    if earlier in path:
+        return path[path.index(earlier) :]
+    return path if earlier is None else (now,)
 
 
 class _Case(NamedTuple):

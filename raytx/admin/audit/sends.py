@@ -78,7 +78,8 @@ def _parents(stored: StoredTransaction) -> list[Parent]:
 
 
 def _linked_ids(stored: StoredTransaction) -> Iterator[str]:
-    yield from (sent.target for sent in (stored.flow.sent if stored.flow else ()))
+    if stored.flow:
+        yield from (sent.target for sent in stored.flow.sent)
     yield from (origin.transaction for origin in _parents(stored))
 
 

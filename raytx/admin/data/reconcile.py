@@ -243,7 +243,7 @@ class _Finder:
         at_ms = self._loss.at_ms
         for summary, stored in self._undecided:
             if stored.sleeper and stored.checked_loss_ms < at_ms:
-                yield self._work(summary, stored, WHOLE_TRANSACTION, "")
+                yield self._work(summary, stored, WHOLE_TRANSACTION, service="")
 
     def under_way(self, listed: Container[str]) -> list[str]:
         return [
@@ -331,7 +331,9 @@ class _Finder:
             f"{call.step}/{call.role}.{call.number}": f"{subflow_identity(begun.identity, call)}-"
             for call in calls
         }
-        return known and known | {"any other try": oldest_id(began_ms_of(begun.identity))}
+        if known:
+            known["any other try"] = oldest_id(began_ms_of(begun.identity))
+        return known
 
     def _steps_of(self, stored: StoredTransaction) -> list[str] | None:
         """Name the steps that providers may have served, which only a declared saga has fixed."""
@@ -356,7 +358,9 @@ def _open_calls(place: Place, providers: _Providers) -> dict[str, list[OpenCall]
     """Return the steps whose rollback may reach a provider, by transaction."""
     manifest = place.manifest()
     found = dict[str, list[OpenCall]]()
-    for service in manifest.services if manifest else ():
+    if not manifest:
+        return found
+    for service in manifest.services:
         with closing(place.read_service(service)) as store:
             query = f"SELECT txn, step, operation FROM {store.prefix}ledger"  # noqa: S608 - constants
             for txn, step, operation in store.stream(f"{query} WHERE state IN {OPEN_STATES}"):

@@ -82,7 +82,9 @@ def _all_jumps(
         for good, release, end_ms in zip(releases, releases[1:], ends_ms, strict=False)
         if now_ms - release.deployed_ms < SHOWN_MS
     ]
-    for saga in log.names("saga") if deploys else ():
+    if not deploys:
+        return
+    for saga in log.names("saga"):
         decisions = _Decisions(log, saga)
         lasting = set[str]()
         for good, deployed_ms, end_ms in deploys[-DEPLOYS_MAX:]:
@@ -92,7 +94,8 @@ def _all_jumps(
             # If the aborts go on although the good release is back, the deploy was not their cause.
             is_cleared = not jump.until_ms and good.identity == releases[-1].identity
             if not is_cleared and _has_orders_left(log, jump):
-                lasting.update(() if jump.until_ms else [jump.example.code])
+                if not jump.until_ms:
+                    lasting.add(jump.example.code)
                 yield jump
 
 

@@ -75,7 +75,8 @@ def jumps(observed: Observed) -> Iterator[Advice]:
     for jump in observed.abort_jumps:
         saga = jump.saga
         example = jump.example
-        aborted = {"saga": jump.orders[0], "code": jump.orders[1], "since": iso(jump.since_ms)}
+        aborted_saga, code = jump.orders
+        aborted = {"saga": aborted_saga, "code": code, "since": iso(jump.since_ms)}
         aborted |= {"until": iso(jump.until_ms)} if jump.until_ms else {}
         deploy = "a deploy that has since been replaced" if jump.until_ms else "a deploy"
         brief = (

@@ -105,9 +105,11 @@ def times_of(view: Timeline, drawn: Sequence[TimelineTrack]) -> set[int]:
 
 def _without_start(view: Timeline) -> set[str]:
     """Name a flow's locking steps whose `started_ms` may precede the end of an untimed step."""
+    if not view.flow:
+        return set()
     found = set()
     known_ms = 0.0
-    for step in view.steps if view.flow else ():
+    for step in view.steps:
         if step.is_performed:
             continue
         if step.stage is None and step.started_ms < known_ms:
@@ -160,7 +162,7 @@ def _spans(step: StepView, before: list[StepView], view: Timeline, now_ms: int) 
         is_early = step.abandoned and 0 < step.finished_ms < (view.decided_ms or inf)
         if _voted_yes(step):
             until_ms = step.finished_ms if is_early else view.decided_ms
-            yield _span(TrackPhase.HELD, step.prepared_ms, until_ms, 0, now_ms)
+            yield _span(TrackPhase.HELD, step.prepared_ms, until_ms, cut_ms=0, now_ms=now_ms)
         if view.decided_ms and not is_early:
             phase = (
                 TrackPhase.COMMIT
@@ -178,7 +180,7 @@ def _subflow_spans(step: StepView, view: Timeline, now_ms: int) -> Iterator[Span
     is_undone = step.state in ("ROLLED_BACK", "ABORTING")
     is_early = is_undone and 0 < step.finished_ms < (view.decided_ms or inf)
     until_ms = step.finished_ms if is_early else view.decided_ms
-    yield _span(TrackPhase.APPLIED, step.prepared_ms, until_ms, 0, now_ms)
+    yield _span(TrackPhase.APPLIED, step.prepared_ms, until_ms, cut_ms=0, now_ms=now_ms)
     if is_undone and view.decided_ms and not is_early:
         finished_ms = step.finished_ms if step.state == "ROLLED_BACK" else 0
         yield _span(TrackPhase.ROLLBACK, view.decided_ms, finished_ms, view.ended_ms, now_ms)

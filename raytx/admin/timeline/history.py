@@ -202,7 +202,9 @@ class Timeline(msgspec.Struct, frozen=True):
 
     @property
     def awaited(self) -> str:
-        return "its start" if self.is_queued else awaited(self.wait) if self.wait else ""
+        if self.is_queued:
+            return "its start"
+        return awaited(self.wait) if self.wait else ""
 
     @property
     def awaited_handlers(self) -> list[str]:
@@ -380,11 +382,12 @@ def with_live_state(view: Timeline, statuses: Sequence[ActorStatus]) -> Timeline
         for failure in failing_in(statuses)
         if failure.transaction == view.transaction
     }
+    known = view.steps if view.decision else _with_carried_locks(view, statuses)
     steps = [
         replace(step, attempts=one.attempts, code=one.code, message=one.message)
         if (one := failing.get(step.step))
         else step
-        for step in (view.steps if view.decision else _with_carried_locks(view, statuses))
+        for step in known
     ]
     lock_waits = own + caused[:LOCKS_SHOWN_MAX]
     view = replace(view, lock_waits=lock_waits, failing=list(failing.values()), steps=steps)
@@ -423,7 +426,7 @@ def _with_carried_locks(view: Timeline, statuses: Sequence[ActorStatus]) -> list
             if lock.transaction == view.transaction:
                 key = lock.step, status.role
                 steps[key] = replace(
-                    steps.get(key) or StepView(*key, lock.operation),
+                    steps.get(key) or StepView(lock.step, status.role, lock.operation),
                     locks=[GrantedLock(*granted) for granted in lock.locks],
                     state=lock.state,
                     code=lock.code,
@@ -480,7 +483,8 @@ def log_events(stored: StoredRecord, *, is_delayed: bool = False) -> Iterator[Ra
     def event(what: str, step: str = "", message: str = "", **more: Any) -> TimelineEvent:
         return TimelineEvent(stored.at_ms, LOG_SOURCE, what, step, message=redact(message), **more)
 
-    match record := stored.record:
+    record = stored.record
+    match record:
         case Begun():
             begun = f"begun: {record.saga} version {record.version}"
             yield _BEGUN, event(begun if record.saga else "key bound by a cancel before its submit")
@@ -590,7 +594,8 @@ def _flow_view(records: FlowRecords, decided: Decided | None) -> FlowView:
     for stage in records.stages:
         view = StageView(stage.number, stage.at_ms, [step.name for step in stage.steps], stage.wait)
         if stage.wait is not None and (woken := wakes.get(stage.number)):
-            cause = "event" if woken.by_event else "timeout" if stage.wait.event else "timer"
+            by_time = "timeout" if stage.wait.event else "timer"
+            cause = "event" if woken.by_event else by_time
             if stage is records.stages[-1] and cancelled_ms <= woken.at_ms:
                 cause = "cancel"
             view = replace(view, woken_ms=woken.at_ms, woken_by=cause)

@@ -358,9 +358,11 @@ def _bases(records: FlowRecords, end: FlowEnd | None) -> dict[float, str]:
         own = {step.name for step in end.locking if step.operation not in BUILT_IN}
         parts.append([answer for answer in end.answers if answer.step in own])
     stages = [stage for stage in records.stages if stage.basis and stage.steps]
+    if not stages:
+        return {}
     last = {
         digest_of_answers(answers[:count]): answer.step
-        for answers in (parts if stages else ())
+        for answers in parts
         for count, answer in enumerate(answers, 1)
     }
     return {stage.number: last[stage.basis] for stage in stages if stage.basis in last}

@@ -43,7 +43,9 @@ def lost_subflows(
 
 def undone_step(log: LogReader, databases: ServiceDatabases, parent: StoredTransaction) -> str:
     """Return a subflow step of an undecided flow that a lost run has undone, or ""."""
-    for stage in parent.flow.stages if parent.flow else ():
+    if not parent.flow:
+        return ""
+    for stage in parent.flow.stages:
         for step in stage.steps:
             order = OrderName(ChildName.of(parent.begun, step.name, "undo").encode())
             if step.service == step.operation and databases.having(order, "", log.watermark_ms):

@@ -198,7 +198,8 @@ def _serve(run: DevRun, client: Client, path: str) -> None:
     place = run.folder.place
     failures = list[str]()
     api = create_app(client, token=token_in_environment())
-    cookie = f"raytx_console_{run.server.listener.getsockname()[1]}"
+    port = run.server.listener.getsockname()[1]
+    cookie = f"raytx_console_{port}"
     connection = ConsoleConnection(place)
     console = build_site(Queries(place, path), connection, Access(cookie=cookie, secret=run.secret))
 

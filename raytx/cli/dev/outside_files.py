@@ -32,8 +32,9 @@ def imported_from_outside(root: Path, error: BaseException | None) -> list[str]:
     for file in map(Path, {*_files_of_modules(), *_files_in(error)}):
         if _is_outside(file, root):
             found.add(file)
-            # A handler may import the package's other modules later.
-            found.update(file.parent.glob("*.py") if file.name == "__init__.py" else ())
+            if file.name == "__init__.py":
+                # A handler may import the package's other modules later.
+                found.update(file.parent.glob("*.py"))
     return sorted(map(str, found))
 
 
@@ -51,10 +52,12 @@ def _files_of_modules() -> Iterator[str]:
 
 
 def _files_in(error: BaseException | None) -> Iterator[str]:
-    cause = error and (error.__cause__ or error)
+    if not error:
+        return
+    cause = error.__cause__ or error
     if isinstance(cause, SyntaxError) and cause.filename:
         yield cause.filename
-    for frame, _ in traceback.walk_tb(cause.__traceback__) if cause else ():
+    for frame, _ in traceback.walk_tb(cause.__traceback__):
         yield frame.f_code.co_filename
 
 

@@ -100,9 +100,10 @@ def definition_of(app: App, saga: Saga) -> SagaDefinition:
         )
         for step in saga.steps
     }
+    services = saga.services if isinstance(saga, Flow) else ()
     operations = {
         f"{service.name}.{name}": handler_kind(app, service.name, name)
-        for service in (saga.services if isinstance(saga, Flow) else ())
+        for service in services
         for name in service.bound
     }
     return SagaDefinition(steps, saga.rollback_order.value, operations)

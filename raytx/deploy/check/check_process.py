@@ -257,7 +257,8 @@ class Checker(ReleaseCheck):
             if self._old is not None:
                 task = _Task(_Job.NEXT_REQUESTS, file.name, None if only is None else sorted(only))
                 try:
-                    self._crashes_before.update(_run(self._old, task, lambda _: None)[1])
+                    _, crashes = _run(self._old, task, lambda _: None)
+                    self._crashes_before.update(crashes)
                 except DefiniteError as error:
                     self._progress(
                         f"requests that have not been sent yet cannot be compared: {error.message}"
@@ -422,10 +423,11 @@ class _Worker:
             refuse_own_tables(app.services, NOT_ON_A_DIRECTORY)
         if running is not None:
             check_faults(Settings.model_validate(running.all_settings).faults, app)
-        for service in app.services if checks_settings else ():
-            service.check_settings()
-        for database in app.databases.values() if checks_settings else ():
-            database.check_database()
+        if checks_settings:
+            for service in app.services:
+                service.check_settings()
+            for database in app.databases.values():
+                database.check_database()
         shapes = {name: shape_of(saga) for name, saga in newest(app.sagas).items()}
         return Outline(VERSION, list(app.by_service), shapes, self._definitions, worker_counts(app))
 

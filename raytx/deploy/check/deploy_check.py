@@ -193,8 +193,10 @@ def open_steps(place: Place) -> Iterator[tuple[str, bool, list[Columns]]]:
     The row of such a step may outlive its transaction, until an inquiry removes the row.
     """
     manifest = place.manifest()
+    if not manifest:
+        return
     sources = {"locks": True} | {f"ledger WHERE state = {state}": False for state in OPEN_STATES}
-    for service in manifest.services if manifest else ():
+    for service in manifest.services:
         with closing(place.read_service(service)) as store:
             for source, is_locking in sources.items():
                 query = f"SELECT txn, step FROM {store.prefix}{source} ORDER BY txn LIMIT ?"  # noqa: S608 - constants
@@ -309,7 +311,9 @@ def _changed_steps(old: SagaDefinition, new: SagaDefinition) -> Iterator[str]:
     yield from (f"step {n!r} was removed or renamed" for n in old.steps if n not in new.steps)
     yield from (f"step {n!r} was added" for n in new.steps if n not in old.steps)
     for name, step in old.steps.items():
-        for part, was in msgspec.structs.asdict(step).items() if name in new.steps else ():
+        if name not in new.steps:
+            continue
+        for part, was in msgspec.structs.asdict(step).items():
             if was is not None and was != (now := getattr(new.steps[name], part)):
                 yield f"`{part}` of step {name!r} was {was!r} and is now {now!r}"
     if old.rollback_order not in (None, new.rollback_order):
@@ -333,9 +337,9 @@ def _replays(
         # Open the log before the ledgers, so that the ledgers contain every vote on which the
         # logged decisions are based.
         log = stack.enter_context(closing(place.read_log_of_any_release()))
+        services = manifest.services if manifest else ()
         ledgers = {
-            name: stack.enter_context(closing(place.read_service(name)))
-            for name in (manifest.services if manifest else ())
+            name: stack.enter_context(closing(place.read_service(name))) for name in services
         }
         ids = [unfinished.id for unfinished in _selected(log, only) if unfinished.id > after]
         votes = {logged.transaction: logged for logged in logged_votes(log)}

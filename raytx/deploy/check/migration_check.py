@@ -37,8 +37,10 @@ WITH RECURSIVE related (key) AS (
 def applied_migrations(place: Place) -> dict[str, list[str]]:
     """Return the labels of the migrations that each store has had, if it has had any."""
     manifest = place.manifest()
+    if not manifest:
+        return {}
     found = {}
-    for name in manifest.services if manifest else ():
+    for name in manifest.services:
         with closing(place.read_service(name)) as store:
             if applied := decode_identities(store.meta.get(STATE_MIGRATIONS)):
                 found[name] = [identity.label for identity in applied]

@@ -177,8 +177,9 @@ class Replay:
         if previous.has_drifted:
             self._is_defined = False
         self._check_steps()
-        for problem in moved_fields(previous.layouts, self.layouts()) if previous.layouts else ():
-            raise self._refusal(problem)
+        if previous.layouts:
+            for problem in moved_fields(previous.layouts, self.layouts()):
+                raise self._refusal(problem)
         if self._is_quarantined:
             return
         for service, row in self._service_rows:
@@ -206,9 +207,11 @@ class Replay:
         return False
 
     def next_requests(self) -> dict[str, Built]:
+        if self._is_quarantined:
+            return {}
         found = {}
         with suppress(DefiniteError):
-            for step, context in () if self._is_quarantined else self._contexts():
+            for step, context in self._contexts():
                 if self._is_next(step):
                     found[step.name] = self._try_build(step, context)
         return found
@@ -332,7 +335,8 @@ class Replay:
         try:
             request = self._build(step, context)
         except DefiniteError:
-            if previous.request if previous else is_complete:
+            must_build = previous.request if previous else is_complete
+            if must_build:
                 raise
             return
         new = self._as_read(step, request, must_fit=previous.fits if previous else is_complete)
@@ -562,9 +566,9 @@ class FlowReplay(Replay):
             FlowRun(
                 self._saga,
                 self._stored.begun,
-                None,
-                reached,
-                self._app.by_saga,
+                data=None,
+                records=reached,
+                sagas=self._app.by_saga,
                 limit=thread_limit(),
             )
         ) as run:

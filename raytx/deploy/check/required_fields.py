@@ -56,8 +56,9 @@ def _input_of(saga: str) -> str:
 def _caller_models(app: App) -> Iterator[tuple[str, type[BaseModel]]]:
     for name, saga in newest(app.sagas).items():
         yield _input_of(name), saga.input
-        for event in saga.events if isinstance(saga, Flow) else ():
-            yield f"the event {event.name} of {name}", event.body_model
+        if isinstance(saga, Flow):
+            for event in saga.events:
+                yield f"the event {event.name} of {name}", event.body_model
     for service in app.services:
         for name, query in getattr(service, "bound_queries", {}).items():
             yield f"the query {name} of {service.name}", query.request
@@ -77,7 +78,10 @@ def _newly_required(before: Schema, after: Schema) -> Iterator[str]:
                 for candidate in news
                 if len(news) == 1 or candidate.get("title") == old.get("title")
             ]
-            if not same or (id(old), id(new := same[0])) in seen:
+            if not same:
+                continue
+            new = same[0]
+            if (id(old), id(new)) in seen:
                 continue
             seen.add((id(old), id(new)))
             had = old.get("required", ())

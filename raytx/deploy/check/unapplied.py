@@ -49,7 +49,7 @@ def pending_changes(service: str, store: StoreSnapshot, log: StoreSnapshot) -> P
 
     for rows, part in entries:
         if part is not None:
-            holds[rows[0].row.transaction] = hold_of(rows, part.unsettled, read, 0)
+            holds[rows[0].row.transaction] = hold_of(rows, part.unsettled, read, now_ms=0)
     for rows in (*commits, *unapplied_votes(service, store, logged_votes(log))):
         holds.pop(rows[0].row.transaction, None)
         writes.update(applied(reduce(LockSet.joined, map(LockSet.of, rows)), read))

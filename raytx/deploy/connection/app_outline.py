@@ -35,7 +35,8 @@ class AppOutline(App):
 def services_with_data(place: Place, app: App) -> dict[str, Participant]:
     """Return an app's services, and an outline of each removed one, whose store remains."""
     manifest = place.manifest()
-    names = [name for name in (manifest.services if manifest else ()) if name not in app.by_service]
+    stored = manifest.services if manifest else ()
+    names = [name for name in stored if name not in app.by_service]
     return {**app.by_service, **{name: _ServiceOutline(name) for name in names}}
 
 

@@ -21,7 +21,7 @@ import msgspec
 
 from raytx.deploy.code_copy import add_deployed_code, fetch_code, prefer_deployed_code
 from raytx.deploy.connection.app_outline import AppOutline
-from raytx.deploy.connection.gateway_client import RECORD_S_MAX, ask, silence_of
+from raytx.deploy.connection.gateway_client import RECORD_S_MAX, ask, describe_silence
 from raytx.deploy.connection.wait_reason import WaitReason
 from raytx.deploy.record import (
     START_S_MAX,
@@ -190,7 +190,7 @@ class Deployment:
         )
         found: list[SentStatus] = [] if answer is None else msgspec.msgpack.decode(answer)
         return found or [
-            unreachable(name, silence_of(self.record, "the deployment"))
+            unreachable(name, describe_silence(self.record, "the deployment"))
             for name in self.actor_names
         ]
 

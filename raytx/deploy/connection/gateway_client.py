@@ -63,6 +63,7 @@ TAKEOVER_S_MAX = 10.0
 # How long the event loop may block while the deployment record is read from a database.
 RECORD_S_MAX = 0.02
 
+_NO_PAYLOAD = 0
 _READ_BYTES = 1 << 16
 
 
@@ -196,7 +197,7 @@ class GatewayTransport:
                 if self._stays and not record.keeper:
                     await self._register(session)
         except (OSError, TimeoutError) as error:
-            what = silence_of(record, f"the deployment on {self._place.data}")
+            what = describe_silence(record, f"the deployment on {self._place.data}")
             raise unreachable_error(f"{what} ({error})") from None
         # No proxy can stand before a Unix socket.
         if not record.gateway.path:
@@ -220,7 +221,7 @@ class GatewayTransport:
             assert record.gateway is not None
             await open_session(record.gateway, session)
             # Another replica may have the address by now, and refuses the token.
-            await session.call("leads", 0)
+            await session.call("leads", _NO_PAYLOAD)
 
         try:
             await self._unless_replaced(record, asyncio.create_task(greet()), REJOIN_S)
@@ -237,7 +238,7 @@ class GatewayTransport:
         """Leave a replica that has been replaced. If it is frozen or cut off, it never hangs up."""
 
         async def confirm() -> None:
-            while not await session.call("leads", 0):  # noqa: ASYNC110 - no event
+            while not await session.call("leads", _NO_PAYLOAD):  # noqa: ASYNC110 - no event
                 await asyncio.sleep(LEADS_S)
 
         with suppress(IndefiniteError):
@@ -255,7 +256,8 @@ class GatewayTransport:
         try:
             await asyncio.wait([task], timeout=quiet_s)
             while not task.done():
-                if (now := self._watch.running(0)) is None or now.run != record.run:
+                current = self._watch.running(wait_s=0)
+                if current is None or current.run != record.run:
                     raise unreachable_error(f"the replica on {record.host} has been replaced")
                 if self._session is not None and self._session.open:
                     self._note_wait(
@@ -275,7 +277,7 @@ class GatewayTransport:
             # Yield, so that the task above sends its `stay` request before the next call.
             await asyncio.sleep(0)
             # The gateway answers this call only after it has accepted or refused the registration.
-            await session.call("users", 0)
+            await session.call("users", _NO_PAYLOAD)
             await asyncio.sleep(0)
         except asyncio.CancelledError:
             session.end()
@@ -293,15 +295,15 @@ class GatewayTransport:
         if record is None or record.state != "serving":
             self._note_absence(restarts=record is not None)
             raise unreachable_error(_describe_absence(self._place, record))
-        text = self._objection(record)
+        objection = self._objection(record)
         if record.protocol != PROTOCOL_VERSION or record.gateway is None:
-            text = (
+            objection = (
                 f"another version of raytx is now running on {self._place.data}: restart this "
                 "program"
             )
-        if text:
-            self._ended(text)
-            raise unreachable_error(text)
+        if objection:
+            self._ended(objection)
+            raise unreachable_error(objection)
         return record
 
     def _note_absence(self, *, restarts: bool) -> None:
@@ -310,15 +312,16 @@ class GatewayTransport:
             self._is_absent = False
             return
         path = self._place.data
-        host_left = self._host_left if self._record.in_process else None
-        if host_left is not None and not restarts:
-            host_left()
-        if self._record.in_process and self._stays and not (restarts or host_left):
+        on_host_left = self._host_left if self._record.in_process else None
+        awaits_successor = on_host_left is not None
+        if on_host_left is not None and not restarts:
+            on_host_left()
+        if self._record.in_process and self._stays and not (restarts or awaits_successor):
             self._ended(
                 f"the deployment on {path} has stopped, together with the client of process "
                 f"{self._record.owner.pid} that ran it: connect again"
             )
-        elif not (self._record.keeper or host_left or is_alive(self._record.owner)):
+        elif not (self._record.keeper or awaits_successor or is_alive(self._record.owner)):
             self._ended(
                 f"the deployment on {path} has stopped (process {self._record.owner.pid}, see "
                 f"{self._place.path}/logs): connect again"
@@ -359,7 +362,7 @@ def _describe_absence(place: Place, record: DeploymentRecord | None) -> str:
     return f"no deployment is serving on {place.data}: it is {record.state}"
 
 
-def silence_of(record: DeploymentRecord, name: str) -> str:
+def describe_silence(record: DeploymentRecord, name: str) -> str:
     if record.has_replicas and (at := record.gateway):
         return (
             f"{name} does not answer at {at.host}:{at.port}, and no standby has taken over: check "

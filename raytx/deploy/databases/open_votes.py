@@ -58,7 +58,7 @@ def finish_votes(place: Place, record: DeploymentRecord) -> None:
     is_quiet = _stop_sealing(record)
     is_quiet &= _release_unsealed(record, databases)
     reports = live_reports(record)
-    call_actors(record, map(service_actor, reports), "save_mark", b"")
+    call_actors(record, map(service_actor, reports), "save_mark", payload=b"")
     votes = votes_in(reports)
     known = [name for name in reports if is_quiet and not reports[name].problem]
     left = [vote.describe() for vote in votes]
@@ -75,7 +75,7 @@ def await_callbacks(record: DeploymentRecord, keep_frozen: Callable[[], object])
     """Let the callbacks of the committed flows finish, while the shards seal nothing new."""
     actors = list(map(service_actor, record.definitions.databases if record.definitions else ()))
     until_s = time.monotonic() + stretched(CALLBACKS_S_MAX)
-    while actors and any(call_actors(record, actors, "has_callbacks", b"")):
+    while actors and any(call_actors(record, actors, "has_callbacks", payload=b"")):
         if time.monotonic() >= until_s:
             message = f"on_commit callbacks are abandoned after {CALLBACKS_S_MAX:g} s"
             log_event("database_warning", level="WARNING", message=message)
@@ -142,7 +142,7 @@ def _release_unsealed(record: DeploymentRecord, services: Iterable[str]) -> bool
     """Free the rows of the flows that have called a web service, and wait for running requests."""
     patience = Patience(VOTES_S_MAX)
     actors = list(map(service_actor, services))
-    while any(call_actors(record, actors, "release_unsealed", b"")):
+    while any(call_actors(record, actors, "release_unsealed", payload=b"")):
         if patience.is_over():
             return False
         time.sleep(POLL_S)

@@ -378,8 +378,10 @@ def _parking(stored: StoredTransaction | None) -> list[Parked]:
     """Keep the next start from aborting an order, even if nobody has declared the restore."""
     if stored is None or stored.sleeper or stored.predates_loss:
         return []
-    where = stored.begun.transaction, WHOLE_TRANSACTION
-    return [Parked.park(*where, _now_ms(), code=ErrorCode.FAILOVER, message=_PROVEN)]
+    txn = stored.begun.transaction
+    return [
+        Parked.park(txn, WHOLE_TRANSACTION, _now_ms(), code=ErrorCode.FAILOVER, message=_PROVEN)
+    ]
 
 
 def _unasked(problems: Mapping[str, str]) -> str:

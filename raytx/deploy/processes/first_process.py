@@ -30,6 +30,7 @@ def _watch(child: int) -> NoReturn:
         ended, status = os.waitpid(-1, os.WNOHANG)
         if ended == child:
             code = os.waitstatus_to_exitcode(status)
+            # As in a shell, a process that a signal has killed yields 128 plus its number.
             sys.exit(code if code >= 0 else 128 - code)
         if not ended and (number := signal.sigwait(_AWAITED)) != signal.SIGCHLD:
             os.kill(child, number)

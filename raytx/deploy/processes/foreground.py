@@ -51,6 +51,7 @@ class Foreground:
         status = supervisor.returncode
         if self.must_stop and status == -signal.SIGTERM:
             return 0
+        # As in a shell, a process that a signal has killed yields 128 plus its number.
         return status if status >= 0 else 128 - status
 
     def _stop(self, *_: object) -> None:

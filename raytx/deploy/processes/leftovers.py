@@ -129,7 +129,8 @@ def _written_files(pid: int, prefix: str) -> list[str]:
         for number in os.listdir(directory):  # noqa: PTH208 - names are all that is asked for, thousands of them
             # The file may have been closed in the meantime.
             with contextlib.suppress(FileNotFoundError):
-                name = os.readlink(link := f"{directory}/{number}")  # noqa: PTH115 - as above
+                link = f"{directory}/{number}"
+                name = os.readlink(link)  # noqa: PTH115 - as above
                 # The link's permissions are the mode in which the file was opened.
                 if name.startswith(prefix) and os.lstat(link).st_mode & stat.S_IWUSR:
                     names.append(name)

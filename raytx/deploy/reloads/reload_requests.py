@@ -22,6 +22,8 @@ RELOAD_SIGNAL = signal.SIGUSR1
 # This file is stored next to the copies of the code. It names the copy that a reload has requested,
 # until the supervisor has answered the request.
 _WANTED = "wanted"
+# What `reload_in_progress` returns in place of a digest while the code is being checked.
+_CHECKING = ""
 
 
 @contextmanager
@@ -30,13 +32,16 @@ def reload_turn(place: Place, progress: Callable[[str], None]) -> Iterator[None]
     with directory_errors(place.path):
         folder = os.open(place.path / CODE_FOLDER, os.O_RDONLY)
 
-    def is_free() -> bool:
-        return try_lock(folder) and not ((now := place.running()) and _requested(place, now))
+    def try_take_turn() -> bool:
+        if not try_lock(folder):
+            return False
+        record = place.running()
+        return not (record and _requested(place, record))
 
     try:
-        if not poll(is_free, bool, LOOK_S_MAX):
+        if not poll(try_take_turn, is_done=bool, wait_s=LOOK_S_MAX):
             progress("waiting for the reload that is in progress")
-            if not poll(is_free, bool, RELOAD_S_MAX, 5 * POLL_S):
+            if not poll(try_take_turn, is_done=bool, wait_s=RELOAD_S_MAX, every_s=5 * POLL_S):
                 raise config_error(
                     f"another reload is still in progress after {RELOAD_S_MAX:.0f} s, so this one "
                     "has deployed nothing: see `raytx status`, and try again"
@@ -57,7 +62,7 @@ def reload_in_progress(place: Place, record: DeploymentRecord) -> str | None:
     except OSError:
         return None
     try:
-        return None if try_lock(folder, fcntl.LOCK_SH) else ""
+        return None if try_lock(folder, fcntl.LOCK_SH) else _CHECKING
     finally:
         os.close(folder)
 

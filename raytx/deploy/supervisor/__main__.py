@@ -329,7 +329,8 @@ def _await_crash(
     with ExitStack() as stack:
         events = {} if unused is None else {unused: ""}
         for name, pid in record.servers.items():
-            stack.callback(os.close, fd := open_pidfd(pid))
+            fd = open_pidfd(pid)
+            stack.callback(os.close, fd)
             events[fd] = f"{name} exited"
         while not (ready := wait_for_end(events, SOCKETS_CHECK_S)):
             if Stopped.was_raised or is_deleted():

@@ -24,6 +24,7 @@ SERVING_SIGNAL = signal.SIGUSR2
 BACKOFF_S_MAX = 30.0
 # After serving for this long, a deployment restarts with the shortest delay again.
 STABLE_S = 60.0
+_STOP_POLL_S = 0.1
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
@@ -63,6 +64,7 @@ class Guardian:
                 self._pause(backoff_s(failures))
         if self._must_stop or -status in _STOP_SIGNALS:
             return 0
+        # As in a shell, a process that a signal has killed yields 128 plus its number.
         return status if status >= 0 else 128 - status
 
     def _supervise(self, options: list[str], *files: int) -> int:
@@ -83,7 +85,7 @@ class Guardian:
     def _pause(self, seconds: float) -> None:
         end_s = time.monotonic() + seconds
         while not self._must_stop and time.monotonic() < end_s:
-            time.sleep(0.1)
+            time.sleep(_STOP_POLL_S)
 
     def _note_serving(self, *_: object) -> None:
         if self._mode == DETACH:
@@ -106,7 +108,8 @@ def _working_folder() -> Path:
         return Path.cwd()
     except FileNotFoundError:
         # A deploy has removed the release's folder; see `leave_deleted_folder`.
-        return named if (named := Path(os.environ.get("PWD", "/"))).is_dir() else Path("/")
+        named = Path(os.environ.get("PWD", "/"))
+        return named if named.is_dir() else Path("/")
 
 
 if __name__ == "__main__":

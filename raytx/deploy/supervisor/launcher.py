@@ -458,10 +458,11 @@ def problem_of_this_node(data: str, app_path: str, store_nodes: list[str]) -> st
             "`ray start`"
         )
     try:
-        for service in app.services if app else ():
-            service.check_settings()
-        for database in app.databases.values() if app else ():
-            database.connection_options()
+        if app:
+            for service in app.services:
+                service.check_settings()
+            for database in app.databases.values():
+                database.connection_options()
     except RaytxError as error:
         return f"lacks a setting in the environment of its `ray start` ({error.message})"
     return ""

@@ -23,7 +23,9 @@ def report_lost_actors() -> Callable[[], None]:
     def report(data: dict[str, Any], *more: Any, **options: Any) -> None:
         if (found := _EXIT.search(" ".join(data["lines"]))) is None:
             printer(data, *more, **options)
-        elif not has_explained_exit(pid := int(found[1])):
+            return
+        pid = int(found[1])
+        if not has_explained_exit(pid):
             message = f"process {pid} was killed or has crashed, and Ray restarts its actor"
             log_event("actor_lost", level="WARNING", message=message)
 

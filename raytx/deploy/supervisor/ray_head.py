@@ -263,7 +263,8 @@ def _start(
     undo.callback(report_lost_actors())
     undo.callback(remove_head, temp_dir)
     # systemd-tmpfiles spares a directory that is locked; see tmpfiles.d(5).
-    undo.callback(os.close, descriptor := os.open(temp_dir, os.O_RDONLY))
+    descriptor = os.open(temp_dir, os.O_RDONLY)
+    undo.callback(os.close, descriptor)
     with suppress(OSError):
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
     port = ports.reserve_from(DASHBOARD_PORT) if dashboard else 0
@@ -409,7 +410,9 @@ def find_actor(namespace: str, name: str) -> Any:
 
 
 def kill_actors(namespace: str, names: list[str]) -> None:
-    for name in names if ray.is_initialized() else []:
+    if not ray.is_initialized():
+        return
+    for name in names:
         with suppress(ValueError, RayError, ConnectionError):
             ray.kill(ray.get_actor(name, namespace=namespace_of(name, namespace)), no_restart=True)
 
@@ -423,9 +426,9 @@ def kill_run(record: DeploymentRecord) -> None:
 def kill_other_runs(namespace: str) -> None:
     """Kill the shards and services that this run has replaced, or that were to replace it."""
     with suppress(RayError, ConnectionError):
-        for actor in (
-            ray.util.list_named_actors(all_namespaces=True) if ray.is_initialized() else []
-        ):
+        if not ray.is_initialized():
+            return
+        for actor in ray.util.list_named_actors(all_namespaces=True):
             name = actor["name"]
             found = actor["namespace"]
             if of_start(found) == of_start(namespace) and found != namespace_of(name, namespace):

@@ -100,6 +100,7 @@ if __name__ == "__main__":
         Path.cwd()
     except FileNotFoundError:
         # The release's folder in which the head started is gone; see `leave_deleted_folder`.
-        os.chdir(_named if Path(_named := os.environ.get("PWD", "/")).is_dir() else "/")
+        _named = os.environ.get("PWD", "/")
+        os.chdir(_named if Path(_named).is_dir() else "/")
     if not _is_forked():
         run_worker(find_worker())

@@ -210,6 +210,7 @@ class TransactionTurns:
                 loan.warn(_LONG_QUEUE.format(loan.lender.locate(stack_of(claim.line[0]))))
 
     def _has_long_queue(self) -> bool:
+        """Return whether too many are waiting. A queue that was once too long stays marked."""
         expected_s = len(self._waiting) * self._all_idle_s / (self._ended + 1)
         # The first tenth of that time shows how long a turn takes.
         self._is_queue_long |= min(expected_s, 10 * self._all_idle_s) > QUEUE_S_MAX

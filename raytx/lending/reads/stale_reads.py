@@ -163,7 +163,8 @@ class OutsideRead:
         same = [row for row in theirs if row in written]
         if theirs and not same:
             same = self.rows(_SUBSCRIBED)
-        return {(row[2], row[3]) for row in same} & {(row[2], row[3]) for row in written}
+        copied = {(schema, name) for _, _, schema, name in same}
+        return copied & {(schema, name) for _, _, schema, name in written}
 
 
 class _ReadOfHandler(OutsideRead):
@@ -278,5 +279,6 @@ def _tables_in(plan: object) -> Iterator[_Table]:
         if "Relation Name" in plan:
             yield plan["Schema"], plan["Relation Name"]
         plan = list(plan.values())
-    for part in plan if isinstance(plan, list) else ():
-        yield from _tables_in(part)
+    if isinstance(plan, list):
+        for part in plan:
+            yield from _tables_in(part)

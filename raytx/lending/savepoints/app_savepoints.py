@@ -158,6 +158,7 @@ class SharedSavepoints:
             self._stack, self._levels, self._step = before
 
     def has_failed(self, borrower: Borrower) -> bool:
+        """Set the borrower's failure aside, then return whether anything has failed."""
         self._set_failure_aside(borrower)
         return borrower.has_failed or self._has_failed()
 

@@ -88,8 +88,9 @@ class Mentions:
     def effects_of(self, text: str, parameters: object = None) -> Effect:
         """Return what a statement, and the stored functions that it calls, may do."""
         effects = effects_of(text, parameters)
-        for name in calls_in(text) & self._functions.keys() if self._functions else ():
-            effects |= self._functions[name]
+        if self._functions:
+            for name in calls_in(text) & self._functions.keys():
+                effects |= self._functions[name]
         return effects
 
     def note(self, statement: object, parameters: object = None) -> Effect:

@@ -62,6 +62,7 @@ class LoopActivity(Activity):
         self._unanswered = 0
 
     def is_waiting(self) -> bool:
+        """Return whether the thread waits. Each call also probes its event loop."""
         if not super().is_waiting() or self._loop is None:
             return False
         self._unanswered += 1

@@ -81,14 +81,14 @@ class KeyedWrites:
     def _note(self, name: str, digests: str) -> str:
         store, _, transaction, *_ = self._prepare.receipt
         ((xid,),) = self._link.rows("SELECT txid_current()")
-        names = store, f"(key) {name} {xid}", f"{transaction}:{name}:{xid}"
-        row = *names, "0", "0", digests
+        identity = f"(key) {name} {xid}"
+        row = store, identity, f"{transaction}:{name}:{xid}", "0", "0", digests
         self._outside(
             f"{assume_role(self._prepare)}; INSERT INTO {table(self._prepare)} "
             f"VALUES ({', '.join(map(literal, row))}) "
             "ON CONFLICT (store, identity) DO UPDATE SET steps = excluded.steps"
         )
-        return names[1]
+        return identity
 
     def _earlier(self, name: str, bodies: tuple[str, str]) -> list[list[str]]:
         """Return the status and the digests of the uncommitted runs that may be replayed."""

@@ -112,11 +112,13 @@ class LeftSessions:
 
     def hand_over(self, inner_scopes: Iterable[Message], scope: Message) -> None:
         """Let ASGI middlewares find the sessions where a plain request would have left them."""
-        for inner in inner_scopes if self._left else ():
+        if not self._left:
+            return
+        for inner in inner_scopes:
             for name, value in inner.get("state", {}).items():
                 if session_of(value) in self._left:
                     scope.setdefault("state", {})[name] = value
-        if self._left and _HELD in scope:
+        if _HELD in scope:
             self.is_held = True
             scope[_HELD].append(self)
 
