@@ -36,7 +36,8 @@ class _Wait:
     def is_over(self, value):
         self._reads += 1
         wants_any = self._expected is _ANY_TRUE_VALUE
-        if value if wants_any else value == self._expected:
+        is_met = value if wants_any else value == self._expected
+        if is_met:
             return True
         if time.monotonic() - self._began_s >= self._timeout_s:
             wanted = "a true value" if wants_any else repr(self._expected)

@@ -94,7 +94,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for path in asked.chaos:
         occurrences.add(f"chaos run {path.name}", chaos_marks(path).counts)
     held = True
-    for saga in SAGAS if asked.seeds else ():
+    sagas = SAGAS if asked.seeds else ()
+    for saga in sagas:
         plan = CheckPlan(
             saga,
             seeds=asked.seeds,

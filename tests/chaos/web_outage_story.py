@@ -40,9 +40,8 @@ def longest_wait_s(site, has_ended):
 def fail(site, kind, is_down):
     time.sleep(4)
     is_down.set()
-    site.faults += (
-        [lambda deliver: BAD_GATEWAY if is_down.is_set() else deliver()] * 9_999 * (kind == "502")
-    )
+    if kind == "502":
+        site.faults += [lambda deliver: BAD_GATEWAY if is_down.is_set() else deliver()] * 9_999
     if kind == "refused":
         site.refuse_connections(OUTAGE_S)
     else:

@@ -104,7 +104,8 @@ def _losses(release: str, before: Sequence[Figures], now: Sequence[Figures]) -> 
     # A release that commits more orders may need longer, so compare the same number of commits.
     shared = [min(len(run.commits_s) for run in pair) for pair in pairs]
     old, new = (_measures(runs, shared) for runs in zip(*pairs, strict=True))
-    commits_min = old[Measure.COMMITS] * (1 - TOTAL_COMMITS_SLACK * (len(pairs) > 1))
+    slack = TOTAL_COMMITS_SLACK if len(pairs) > 1 else 0.0
+    commits_min = old[Measure.COMMITS] * (1 - slack)
     is_worse = {
         Measure.COMMITS: new[Measure.COMMITS] < commits_min,
         Measure.CHARGES: new[Measure.CHARGES] > old[Measure.CHARGES] * SLACK,

@@ -88,7 +88,8 @@ def _cell(runs: Sequence[Figures]) -> str:
     charges = sum(run.charges for run in runs)
     seconds = sum(max((run.aborts_s, *run.commits_s)) for run in runs)
     failures = sum(bool(run.failure) for run in runs)
-    return f"{commits} / {charges} / {seconds:.0f}" + f" ({failures} failed)" * bool(failures)
+    text = f"{commits} / {charges} / {seconds:.0f}"
+    return f"{text} ({failures} failed)" if failures else text
 
 
 def _line(name: str, cells: Iterable[str]) -> str:

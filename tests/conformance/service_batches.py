@@ -214,7 +214,9 @@ class ServiceBatches:
             )
             first = Kind.PERFORM if operation == "tell" else Kind.PREPARE
             kinds = rng.choices([first, first, *Kind], k=rng.randint(1, 3))
-            for kind in [first, *kinds[1:]] if rng.random() < 0.7 else kinds:
+            if rng.random() < 0.7:
+                kinds[0] = first
+            for kind in kinds:
                 epoch = (1 << 31) + len(self._steps) // 20 - (rng.random() < 0.05)
                 command = Command(txn, step, kind, rng.randint(1, 3), epoch, operation, request)
                 works.append(Work(command, "peer", answer=rng.choice([UNASKED, 3])))

@@ -47,7 +47,9 @@ def test_pages_of_labelled_transactions_equal_a_filter_over_all(log) -> None:
         begun = labelled(log, NOW + 100 * number, saga, **(labels if number % 7 else {}))
         txn = begun.transaction
         facts[txn] = dict(begun.labels), saga, state
-        records += [begun, *[wait(txn)] * (state == "asleep")]
+        records.append(begun)
+        if state == "asleep":
+            records.append(wait(txn))
         if state in ("committed", "aborted"):
             how = (COMMIT,) if state == "committed" else (ABORT, "NO")
             records += [decided(txn, *how), Ended(txn, NOW)]

@@ -120,7 +120,8 @@ class Steps(ExitStack):
     def take_notes(self) -> list[str]:
         found = self.other.execute("SELECT name FROM notes")
         # PyMySQL's cursor returns a count, and has the rows itself.
-        names = sorted(name for (name,) in (self.other if isinstance(found, int) else found))
+        cursor = self.other if isinstance(found, int) else found
+        names = sorted(name for (name,) in cursor)
         self.other.execute("DELETE FROM notes")
         return names
 

@@ -103,7 +103,8 @@ async def delayed(tx: Tx, fee: Fee) -> None:
 async def instalments(tx: Tx, fee: Fee) -> None:
     await tx.wait(approval)
     # A repeated run may start the same children in another order.
-    for period in (1, 2) if tx.now.microsecond // 1_000 % 2 else (2, 1):
+    periods = (1, 2) if tx.now.microsecond // 1_000 % 2 else (2, 1)
+    for period in periods:
         tx.start("collect", Fee(who=fee.who, period=period), key=f"{fee.who}/part {period}")
 
 

@@ -72,7 +72,9 @@ class Operations(ExitStack):
     def start_replica(self, version=__version__, **variables):
         port = free_port("127.0.0.1")
         command = ["raytx.cli.main", "up", "--foreground", "--app", "ledgered_shop:app"]
-        command += ["--listen", f"127.0.0.1:{port}", *["--no-inherit"] * (version == __version__)]
+        command += ["--listen", f"127.0.0.1:{port}"]
+        if version == __version__:
+            command.append("--no-inherit")
         replica = Program(self, "replica", command, self.paths[version] | variables)
         replica.port = port
         return replica

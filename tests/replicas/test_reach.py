@@ -68,13 +68,14 @@ def active(banks, postgres_url):
 def test_a_standby_with_a_wrong_setting_is_not_ready(active, mistake):
     rig = active.rig
     assert active.verdict(active.standby()) == []
-    changes = {
+    mistakes = {
         "no server": lambda: {"url": NOWHERE},
         "no app": lambda: {"base_url": f"{rig.site.url}/elsewhere"},
         "other app": lambda: {"base_url": rig.sites[1].url},
         "secret": lambda: {"secret": "whsec_" + "b3RoZXJz" * 4},
         "old copy": lambda: {"url": make_conninfo(new_database(rig.server), user="finisher")},
-    }[mistake]()
+    }
+    changes = mistakes[mistake]()
     reach = active.standby(**changes)
     until(partial(active.verdict, reach), ["east"])
     assert reach.problem == "it cannot use east"
@@ -135,7 +136,7 @@ def test_a_standby_that_misses_a_service_takes_only_a_vacant_lease(
     old = contender().lead(is_switching=True)
     standby = contender()
     standby.reach.is_known = is_known
-    standby.reach.missing = ["east"] * is_known
+    standby.reach.missing = ["east"] if is_known else []
     assert standby.look() is Ballot.HELD
     assert standby.presence.role == ("unfit" if is_known else "starting")
     monkeypatch.setattr(election, "MISSING_WAITS_S", 3_600)

@@ -114,7 +114,7 @@ def hunt(bug: Bug, seeds: Iterable[int], options: Options | None = None) -> Caug
             count += 1
             run = tried.run(seed, options)
             if run.violation is not None:
-                by = f"{run.violation[0]}: {run.violation[1].splitlines()[0]}"
+                by = f"{run.violation.guarantee}: {run.violation.text.splitlines()[0]}"
                 return Caught(bug, seed, count, by, time.perf_counter() - began, run.options)
     return Caught(bug, -1, count, "", time.perf_counter() - began)
 

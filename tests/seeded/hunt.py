@@ -101,7 +101,8 @@ def _is_clean(workload: str, seeds: int) -> bool:
     for seed in range(seeds):
         violation = simulator(workload).run(seed).violation
         if violation is not None:
-            print(f"{workload}: the unchanged product, seed {seed}: {violation[0]}: {violation[1]}")
+            guarantee, text = violation
+            print(f"{workload}: the unchanged product, seed {seed}: {guarantee}: {text}")
             return False
     print(f"{workload}: the unchanged product breaks nothing in {seeds} seeds")
     return True

@@ -4,6 +4,7 @@ from collections import defaultdict
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
+from typing import NamedTuple
 
 from pydantic import BaseModel
 
@@ -213,6 +214,11 @@ async def start(tx: Tx, script: Script) -> None:
     tx.start("order", script, key=script.key)
 
 
+class Watched(NamedTuple):
+    state: str
+    taken_s: int
+
+
 class BoxOffice(Driven):
     def order(
         self, actions: list[Action], kind: str = "submitted", *, then_s: float = 0.3, **more
@@ -264,13 +270,13 @@ class BoxOffice(Driven):
             return "parked" if stored.parked else "waits"
         return decided.code or self.app.saga("order").read_value(decided.flow.value)
 
-    def watch(self, seconds: int) -> tuple[str, int]:
+    def watch(self, seconds: int) -> Watched:
         """Run until the order is decided or parked, and return its state and the time taken."""
         taken_s = 0
         while self.state() == "waits" and taken_s < seconds:
             self.run_for(1_000)
             taken_s += 1
-        return self.state(), taken_s
+        return Watched(self.state(), taken_s)
 
     def heal(self) -> str:
         World.is_healed = True

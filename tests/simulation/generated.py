@@ -195,8 +195,9 @@ def _broad_plan(number: int, draw: random.Random, style: random.Random) -> Plan:
     plan = _plan(draw, style, services, ("no", "no", "never"))
     plan = _with_timeouts(plan, draw, style) if number in EXTREME else plan
     plan = _keeping_the_counter(plan._replace(stages=stages), has_parts=pauses > 0)
+    attempt_share = style.choice((0, 0.2, 0.8))
     # A flow that adds to the counter must not go on without one of its steps.
-    attempts = some(2, style.choice((0, 0.2, 0.8)) * (plan.role != "add"))
+    attempts = some(2, 0 if plan.role == "add" else attempt_share)
     return _with_attempts(plan, [other("abort") for _ in attempts], draw)
 
 
@@ -205,8 +206,8 @@ def _calling_plan(draw: random.Random) -> Plan:
     starts = [
         Stage("start", choice=draw.randrange(10, 1_000, 15)) for _ in range(draw.choice((0, 2)))
     ]
-    sleeps = [Stage("sleep", ms=600)] * (draw.random() < 0.2)
-    receipts = [Stage("after_commit")] * (draw.random() < 0.3)
+    sleeps = [Stage("sleep", ms=600)] if draw.random() < 0.2 else []
+    receipts = [Stage("after_commit")] if draw.random() < 0.3 else []
     task = Task("carrier", Program(), depends=False, is_optional=False)
     return Plan([task], [*starts, *sleeps, *receipts, Stage("gather", [[0]])])
 
@@ -246,7 +247,9 @@ def _focused_plan(subjects: Sequence[str], draw: random.Random, style: random.Ra
     else:
         stages = [stage(one) for one in (*subjects, *subjects[: draw.random() < 0.7])]
         draw.shuffle(stages)
-    stages += [Stage("abort", choice=draw.randrange(3))] * (draw.random() < 0.3)
+    abort_stage = Stage("abort", choice=draw.randrange(3))
+    if draw.random() < 0.3:
+        stages.append(abort_stage)
     role = draw.choice(style.choice((("",), ("",), ("add", "look"))))
     operations = style.choice((CONFLICTS, CONFLICTS, CONFLICTS, AMOUNTS, FLOORED, ODD_AMOUNTS))
     if subjects is BRANCHES:
@@ -323,10 +326,11 @@ def _contending(
 def _additions(draw: random.Random, services: list[str], role: str) -> list[list[Op]]:
     """Spread the additions to all pieces of the counter over the steps."""
     pieces: list[list[Op]] = [[] for _ in services]
-    for service in ("left", "right") if role == "add" and {*LOCKING} <= {*services} else ():
-        places = [index for index, one in enumerate(services) if one == service]
-        for piece in PIECES:
-            pieces[draw.choice(places)].append(Op("add", piece))
+    if role == "add" and {*LOCKING} <= {*services}:
+        for service in ("left", "right"):
+            places = [index for index, one in enumerate(services) if one == service]
+            for piece in PIECES:
+                pieces[draw.choice(places)].append(Op("add", piece))
     return pieces
 
 
@@ -379,7 +383,8 @@ def _plan(
         program = Program(ops=ops, salt=draw.randrange(1_000), loops=draw.random() < 0.5, mood=mood)
         is_optional = not adds and draw.random() < 0.15
         has_timeout = mood == "never" or (service in LOCKING and draw.random() < 0.05)
-        tasks.append(Task(service, program, draw.random() < 0.4, is_optional, 1_500 * has_timeout))
+        timeout_ms = 1_500 if has_timeout else 0
+        tasks.append(Task(service, program, draw.random() < 0.4, is_optional, timeout_ms))
     return Plan(tasks, role=role)
 
 
@@ -472,7 +477,8 @@ class _FlowRun:
             )
             results.append(await step)
             self._returned.append((len(results), index))
-            holds += [name] * (task.service == "depot")
+            if task.service == "depot":
+                holds.append(name)
         return results
 
     async def wait(self, stage: Stage, index: int) -> None:

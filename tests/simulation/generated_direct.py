@@ -64,7 +64,8 @@ def plan_of(saga: str, number: int, locking: Sequence[str] = SQL) -> Plan:
     catches, attempts, waits, hurries, locks = (style.choice((0, 0.3, 0.8)) for _ in range(5))
 
     def task(operation: str = "") -> list[int]:
-        service = draw.choice({"run": locking, "kept": SQL, "": services}[operation])
+        services_for = {"run": locking, "kept": SQL, "": services}
+        service = draw.choice(services_for[operation])
         ops = [Op("update" if operation == "run" else draw.choice(_KINDS), draw.choice(rows))]
         if service not in SQL:
             operation = "run"

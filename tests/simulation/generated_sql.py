@@ -70,7 +70,8 @@ def plan_of(saga: str, number: int) -> Plan:
         program = Program(
             ops=ops, salt=draw.randrange(1_000), mood=draw.choice(["yes"] * 5 + ["no"])
         )
-        timeout_ms = draw.choice((20, 300, 1_500)) * (draw.random() < hurries / 4)
+        short_ms = draw.choice((20, 300, 1_500))
+        timeout_ms = short_ms if draw.random() < hurries / 4 else 0
         is_optional = draw.random() < depends / 4
         tasks.append(Task(service, program, draw.random() < depends, is_optional, timeout_ms))
         return len(tasks) - 1
@@ -83,7 +84,8 @@ def plan_of(saga: str, number: int) -> Plan:
         branches = [[task() for _ in range(length)] for length in lengths]
         gather = Stage("gather", branches, draw.random() < catches, choice=draw.choice((0, 0, 1)))
         is_guarded = draw.random() < attempts / 3
-        return gather._replace(guards=draw.choices(generated.GUARDS, k=len(branches) * is_guarded))
+        guard_count = len(branches) if is_guarded else 0
+        return gather._replace(guards=draw.choices(generated.GUARDS, k=guard_count))
 
     stages = [*plan.stages, *(stage(0) for _ in range(draw.choice((1, 1, 2, 2, 3))))]
     if ending := draw.choice(("",) * 20 + ("abort", "sleep", "start", "after_commit")):
@@ -161,7 +163,7 @@ class SqlWorkload(generated.GeneratedWorkload):
             )
         loses = rng.pick("what is restored", ("", "", "", "", "database", "log"))
         is_restored = loses == "log" and not options.clock_jump_ms
-        downtime_ms = options.restore_after_ms or 60_000 * is_restored
+        downtime_ms = options.restore_after_ms or (60_000 if is_restored else 0)
         return replace(
             options,
             transactions=rng.pick("sql crowd", CROWDS),

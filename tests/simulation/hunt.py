@@ -144,9 +144,10 @@ def hunt(
         f"{search.failures} failed, with {told} distinct violations",
         flush=True,
     )
-    for run in search.findings.values() if shrink else ():
-        text = report(run, _workload_of(run.seed, only), on_disk=_is_on_disk(run.seed))
-        print(f"\n{text}", flush=True)
+    if shrink:
+        for run in search.findings.values():
+            text = report(run, _workload_of(run.seed, only), on_disk=_is_on_disk(run.seed))
+            print(f"\n{text}", flush=True)
     sys.exit(1 if told else 0)
 
 

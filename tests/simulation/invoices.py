@@ -81,12 +81,16 @@ app = App(
 class Billing(Workload):
     def draw(self, rng: SeededRandom) -> Options:
         options = super().draw(rng)
+        transactions = rng.pick("renewals", (2, 3, 4))
+        first_example = rng.between("features", 0, 3)
+        outage_ms = rng.pick("outage", (0, 8_000, 15_000, 15_000))
+        downtime_ms = rng.pick("downtime", (0, 0, 60_000))
         return replace(
             options,
-            transactions=rng.pick("renewals", (2, 3, 4)),
-            first_example=rng.between("features", 0, 3),
-            call_outage_ms=rng.pick("outage", (0, 8_000, 15_000, 15_000)),
-            restore_after_ms=rng.pick("downtime", (0, 0, 60_000)) * (not options.clock_jump_ms),
+            transactions=transactions,
+            first_example=first_example,
+            call_outage_ms=outage_ms,
+            restore_after_ms=0 if options.clock_jump_ms else downtime_ms,
             bad_release="",
         )
 

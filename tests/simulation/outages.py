@@ -101,9 +101,12 @@ class _Outage(ChargeCounter):
         for work, count in charges.items():
             if count > most and not (kind == "no caller" and _faults(cluster)):
                 cluster.violation(Guarantee.EFFICIENT, f"an outage cost {count} charges for {work}")
-        for txn, decided in cluster.decisions.items() if not _faults(cluster) else ():
-            if decided.decision is Decision.ABORT:
-                cluster.violation(Guarantee.EFFICIENT, f"an outage ended {txn}: {decided.message}")
+        if not _faults(cluster):
+            for txn, decided in cluster.decisions.items():
+                if decided.decision is Decision.ABORT:
+                    cluster.violation(
+                        Guarantee.EFFICIENT, f"an outage ended {txn}: {decided.message}"
+                    )
 
 
 class _Customer:

@@ -23,7 +23,7 @@ def is_found(bug: AbstractContextManager, text: str, **options: object) -> bool:
     healthy = simulator()
     with bug:
         failed = (run for run in small_runs(**options) if run.violation)
-        run = next((run for run in failed if text in run.violation[1]), None)
+        run = next((run for run in failed if text in run.violation.text), None)
     return run is not None and healthy.run(run.seed, run.options).violation is None
 
 

@@ -54,7 +54,7 @@ async def renewal(tx: Tx, data: Input) -> None:
     take = Op("update", ROWS[is_odd and "two rows" in plan])
     first, last = ("depot", "shop") if is_odd and "two databases" in plan else ("shop", "shop")
     operation = "other" if is_odd and "two kinds" in plan else "run"
-    ops = [*[take] * ("locks first" in plan), Op("insert", "")]
+    ops = [take, Op("insert", "")] if "locks first" in plan else [Op("insert", "")]
     order = await tx.step(f"{first}.{operation}", Program(ops=ops))
     await tx.step("carrier.run", Program(salt=order.digest), name="charge")
     await tx.step(f"{last}.run", Program(ops=[take]))
@@ -106,10 +106,13 @@ class ChargeCounter(Model):
             if count > most and (has_only_conflicts or "renewal/" not in work):
                 text = f"{cause} have caused {count} charges for {work}"
                 cluster.violation(Guarantee.EFFICIENT, text)
-        for txn, decided in cluster.decisions.items() if not faults else ():
-            if decided.decision is Decision.ABORT:
-                text = f"without any fault, {txn} has lost too many conflicts: {decided.message}"
-                cluster.violation(Guarantee.EFFICIENT, text)
+        if not faults:
+            for txn, decided in cluster.decisions.items():
+                if decided.decision is Decision.ABORT:
+                    text = (
+                        f"without any fault, {txn} has lost too many conflicts: {decided.message}"
+                    )
+                    cluster.violation(Guarantee.EFFICIENT, text)
 
 
 @cache

@@ -189,7 +189,7 @@ class _Interpreter:
             state.update(kept)
             return removed
 
-        return {
+        operations = {
             "get": lambda: state.get(key),
             "item": lambda: key in state and state[key],
             "in": lambda: key in state,
@@ -219,7 +219,8 @@ class _Interpreter:
             "q set": lambda: state.__setitem__(key, op.limit),
             "q pop": lambda: state.pop(key, None),
             "q scan": lambda: list(state.scan("q")),
-        }[op.kind]()
+        }
+        return operations[op.kind]()
 
 
 class Machine(_Interpreter, SerializableService):

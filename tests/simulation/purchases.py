@@ -37,7 +37,8 @@ async def order(tx: Tx, data: Input) -> None:
     await tx.sleep(timedelta(milliseconds=200))
     await payout(tx, data)
     if "pays out" in plan:
-        delay = timedelta(days=9 * _luck(tx) * ("delays" in plan))
+        days = 9 * _luck(tx)
+        delay = timedelta(days=days if "delays" in plan else 0)
         tx.start("payout", data, key=f"payout/{tx.transaction}", at=tx.now + delay)
 
 

@@ -74,7 +74,8 @@ async def _move(tx: Tx, plan: Plan) -> None:
     entry = await book(first)
     if "naps" in plan.features:
         await tx.sleep(timedelta(milliseconds=20))
-    for accounts in [others] if "gathers" in plan.features else zip(others):
+    groups = [others] if "gathers" in plan.features else [(other,) for other in others]
+    for accounts in groups:
         await tx.step("carrier.run", Program(salt=entry), name=f"check{accounts[0]}")
         entry = sum(await tx.gather(*map(book, accounts)))
 

@@ -1,4 +1,4 @@
-"""Erasing a flow removes the events that it has received, and all records of which it took."""
+"""Erasing a flow removes the events that it has received, and the records of which ones it took."""
 
 from __future__ import annotations
 
@@ -43,7 +43,9 @@ def test_received_events_are_erased_and_not_reported_as_never_taken(data) -> Non
             client.signal(symptom, note, key=handle.key, item=item).answer(WAIT_S)
         ended = clinic.answered(client, handle, ANN).transaction
         settle(client)
-        assert forget(client) == [("done", "")]
+        ((done, code),) = forget(client)
+        assert done == "done"
+        assert code == ""
         assert places_of(ANN, data) == []
         assert_audit_passes(place, app)
         assert [one.taken for one in timeline(place.path, app, ended).flow.events] == [True] * 3

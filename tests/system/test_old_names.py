@@ -135,7 +135,8 @@ def test_a_projects_folder_comes_before_the_old_names(is_installed: bool, tmp_pa
     for name in ("actors", "orchestrator", "loadgen"):
         folder = tmp_path / "project" / name
         folder.mkdir(parents=True)
-        for module in ("worker", "models", *["__init__"] * is_installed):
+        modules = ["worker", "models", "__init__"] if is_installed else ["worker", "models"]
+        for module in modules:
             (folder / f"{module}.py").write_text("MINE = 1\n")
     code = """
 import sys, raytx.actors.models

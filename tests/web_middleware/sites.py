@@ -140,7 +140,8 @@ class Site(ExitStack):
             except Exception as error:  # noqa: BLE001 - there are no URLs for Django's error page
                 return HttpResponse(repr(error), status=500)
 
-        app = {"wsgi": WSGIHandler, "asgi": ASGIHandler}[self.driver]()
+        handlers = {"wsgi": WSGIHandler, "asgi": ASGIHandler}
+        app = handlers[self.driver]()
         app.resolve_request = lambda _: (view, (), {})
         return app
 

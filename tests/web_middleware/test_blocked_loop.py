@@ -168,7 +168,12 @@ def test_an_envelope_does_not_wait_for_the_apps_threads(site_of):
 
     @site.app.post("/add")
     async def add() -> None:
-        await asyncio.to_thread(lambda: (busy.append(2), site.execute(note("b"))))
+
+        def note_and_write():
+            busy.append(2)
+            site.execute(note("b"))
+
+        await asyncio.to_thread(note_and_write)
 
     filled = asyncio.run_coroutine_threadsafe(fill(), site.loop)
     until(lambda: len(busy) == 2)

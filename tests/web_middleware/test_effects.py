@@ -158,7 +158,12 @@ def test_after_commit_runs_once_after_a_commit_and_at_once_outside_a_flow(site_o
     assert decided(site, "COMMIT") == ["a"]
     assert calls == [["a"], "async"]
     assert "ZeroDivisionError" in caplog.text
-    site.plainly(lambda _: (after_commit(calls.clear), after_commit(call_async)))
+
+    def add_callbacks(_):
+        after_commit(calls.clear)
+        after_commit(call_async)
+
+    site.plainly(add_callbacks)
     until(lambda: calls == ["async"])
 
 
@@ -220,7 +225,12 @@ def test_background_tasks(site_of, caplog):
     @site.app.post("/add")
     def add(db: Annotated[Session, fastapi.Depends(session)], tasks: fastapi.BackgroundTasks):
         db.add(Note(name="a"))
-        tasks.add_task(lambda: (db.add(Note(name="b", parent="a")), db.commit()))
+
+        def add_child():
+            db.add(Note(name="b", parent="a"))
+            db.commit()
+
+        tasks.add_task(add_child)
         tasks.add_task(db.add, Note(name="uncommitted"))
 
     assert site.http.post("/add").is_success

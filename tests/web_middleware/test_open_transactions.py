@@ -79,7 +79,12 @@ def test_writes_reads_and_a_failure_share_a_transaction(site_of, call, stack, le
 @pytest.mark.parametrize("stack", ["flask psycopg2", "fastapi asyncpg", "django asgi"])
 def test_heartbeats_leave_the_transaction_whole(site_of, call, monkeypatch, stack):
     def after(self, last, beat, own=mailbox.Mailbox.after):
-        return own(self, last, lambda: (beat(), beats.append(1)))
+
+        def counted_beat():
+            beat()
+            beats.append(1)
+
+        return own(self, last, counted_beat)
 
     def script(web):
         web.post("/jobs/0")

@@ -28,7 +28,12 @@ with Site("flask psycopg", sys.argv[1]) as site:
 
 
 def effects_of(site, work):
-    answer = site.attempt(lambda _: (site.execute(note("a")), work()), lists_effects=True)
+
+    def write_and_work(_):
+        site.execute(note("a"))
+        work()
+
+    answer = site.attempt(write_and_work, lists_effects=True)
     assert site.abort() == []
     assert all(request == "POST /jobs/0" for request, *_ in answer["effects"])
     assert all("test_outside_effects.py, line" in place for *_, place in answer["effects"])
@@ -94,7 +99,12 @@ def test_a_send_on_an_old_connection_or_in_a_thread_is_listed(site_of):
         assert effects_of(site, work) == [
             "sends to {}:{}".format(*one.getsockname()) for one in (broker, stats)
         ]
-        assert site.attempt(lambda _: (site.execute(note("a")), work()))["effects"] == []
+
+        def write_and_work(_):
+            site.execute(note("a"))
+            work()
+
+        assert site.attempt(write_and_work)["effects"] == []
 
 
 @pytest.mark.variant

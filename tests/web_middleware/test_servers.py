@@ -97,7 +97,12 @@ def test_commits_aborts_a_killed_worker_and_a_graceful_shutdown(server, url, nam
 def test_a_prepared_request_and_its_callback_survive_a_crash_of_the_database(server, url, site_of):
     site = site_of("flask psycopg2")
     calls = []
-    site.run(lambda _: (site.execute(note("a")), after_commit(lambda: calls.append("called"))))
+
+    def write_with_callback(_):
+        site.execute(note("a"))
+        after_commit(lambda: calls.append("called"))
+
+    site.run(write_with_callback)
     with server.crashing():
         pass
     with Coordinator(url, site.http) as raytx:

@@ -59,7 +59,12 @@ def test_a_session_that_is_left_open_is_rolled_back(site_of):
     db = Session(site.engine)
     site.run(work)
     assert site.commit() == ["a"]
-    assert site.plainly(lambda _: (db.add(Note(name="c")), db.commit())) == ["c"]
+
+    def add_and_commit(_):
+        db.add(Note(name="c"))
+        db.commit()
+
+    assert site.plainly(add_and_commit) == ["c"]
 
 
 @pytest.mark.parametrize("stack", ["flask psycopg", "fastapi psycopg"])
@@ -69,11 +74,8 @@ def test_a_streamed_body_writes_or_fails_or_never_ends(site_of, stack):
     def parts(how):
         yield "first"
         site.execute(note("a"))
-        yield from {
-            "writes": ["last"],
-            "fails": map(str, map(int, "x")),
-            "endless": repeat("x" * 999),
-        }[how]
+        rests = {"writes": ["last"], "fails": map(str, map(int, "x")), "endless": repeat("x" * 999)}
+        yield from rests[how]
 
     is_flask = site.framework == "flask"
 
@@ -88,7 +90,12 @@ def test_a_streamed_body_writes_or_fails_or_never_ends(site_of, stack):
 
 def test_a_commit_before_an_error_response_is_discarded(site_of):
     site = site_of("flask psycopg")
-    answer = site.attempt(lambda _: (site.execute(note("failed login")), flask.abort(401)))
+
+    def write_and_refuse(_):
+        site.execute(note("failed login"))
+        flask.abort(401)
+
+    answer = site.attempt(write_and_refuse)
     assert answer["outcome"] == "rolled_back"
     assert statuses(answer) == [401]
     assert site.take_notes() == []

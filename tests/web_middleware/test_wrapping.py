@@ -162,7 +162,12 @@ def test_a_write_in_an_outer_block_is_refused_at_once(site_of, write):
 
     site = site_of("fastapi psycopg")
     join_inside(site, in_block)
-    answer = site.attempt(lambda _: (site.db.add(Note(name="a")), write(site.db)))
+
+    def add_and_write(_):
+        site.db.add(Note(name="a"))
+        write(site.db)
+
+    answer = site.attempt(add_and_write)
     assert_refused(site, answer, "`whole_app=True`")
 
 
@@ -170,9 +175,12 @@ def test_a_write_in_an_outer_block_is_refused_at_once(site_of, write):
 def test_an_outer_middleware_may_discard_a_write(site_of, end):
     site = site_of("fastapi psycopg")
     join_inside(site, session_middleware(site, end))
-    assert_work_joins(
-        site, lambda _: (site.execute(note("a")), site.db.execute(sa.text(note("draft")))), ["a"]
-    )
+
+    def write_both_ways(_):
+        site.execute(note("a"))
+        site.db.execute(sa.text(note("draft")))
+
+    assert_work_joins(site, write_both_ways, ["a"])
 
 
 def copy_a_note(driver):
@@ -313,7 +321,12 @@ def test_a_write_before_an_undone_savepoint_is_noticed(site_of):
     site = site_of("fastapi psycopg")
     join_inside(site, session_middleware(site, Session.commit))
     site.plainly(lambda _: None)
-    site.works = [lambda _: (site.db.execute(sa.text(note("b"))), undo_a_write(site.db))]
+
+    def write_and_undo_another(_):
+        site.db.execute(sa.text(note("b")))
+        undo_a_write(site.db)
+
+    site.works = [write_and_undo_another]
     assert_commit_is_noticed(site, "/jobs/0")
 
 
@@ -328,7 +341,12 @@ def test_a_later_request_may_commit_a_session_that_a_flow_has_left(site_of, bloc
     join_inside(site, pass_on)
     with Session(site.engine) as db:
         site.plainly(lambda _: None)
-        site.attempt(lambda _: (site.execute(note("b")), db.add(Note(name="draft"))))
+
+        def write_and_leave_draft(_):
+            site.execute(note("b"))
+            db.add(Note(name="draft"))
+
+        site.attempt(write_and_leave_draft)
         assert site.commit() == ["b"]
         assert site.plainly(work) == ["a"]
 
@@ -361,7 +379,12 @@ def test_the_answer_is_sent_although_a_middleware_fails_afterwards(site_of):
     site = site_of("fastapi psycopg")
     join_inside(site, Failing)
     site.plainly(lambda _: None)
-    site.attempt(lambda _: (site.execute(note("a")), Session(site.engine).add(Note(name="draft"))))
+
+    def write_and_leave_draft(_):
+        site.execute(note("a"))
+        Session(site.engine).add(Note(name="draft"))
+
+    site.attempt(write_and_leave_draft)
     assert site.commit() == ["a"]
 
 

@@ -353,7 +353,8 @@ def test_an_app_that_caches_its_answers_is_reported(site):
 
 @pytest.mark.parametrize("attribute", ["base_url", "url"])
 def test_two_addresses_stop_a_test_and_make_a_deployment_warn(site, monkeypatch, attribute):
-    other = {"base_url": "http://127.0.0.1:2", "url": "postgresql://127.0.0.1:2/live"}[attribute]
+    others = {"base_url": "http://127.0.0.1:2", "url": "postgresql://127.0.0.1:2/live"}
+    other = others[attribute]
     monkeypatch.setattr(Notes, attribute, other)
     words = f"RAYTX_NOTES_{attribute.upper()} is ignored"
     ended = run_test()

@@ -222,7 +222,12 @@ def test_paths_with_ids_do_not_crowd_other_warnings_out(rig, caplog):
 
 def test_a_silent_stream_gets_heartbeats(rig, monkeypatch):
     def after(self, last, beat, own=mailbox.Mailbox.after):
-        return own(self, last, lambda: (beat(), beats.append(1)))
+
+        def counted_beat():
+            beat()
+            beats.append(1)
+
+        return own(self, last, counted_beat)
 
     def script(web):
         add(web)

@@ -132,7 +132,7 @@ def slow(*values):
 def test_a_result_that_no_serial_order_gives_is_a_warning(check, steps, level, is_wrong):
     school = type("Isolated", (School,), {"transaction_isolation": level} if level else {})()
     reports = check(flow_of("enrol", school, steps, example=example))
-    assert hazards_of(reports) == "unlocked_read" * is_wrong
+    assert hazards_of(reports) == ("unlocked_read" if is_wrong else "")
 
 
 @pytest.mark.slow

@@ -127,7 +127,12 @@ def test_other_threads_use_the_engine_as_before(url, steps_of):
     engine = new_engine(url, "psycopg")
     steps = steps_of(service_on(engine))
     with ThreadPoolExecutor() as web:
-        steps.run(lambda _: (write(engine, "step"), web.submit(write, engine, "web").result()))
+
+        def write_in_both_threads(_):
+            write(engine, "step")
+            web.submit(write, engine, "web").result()
+
+        steps.run(write_in_both_threads)
     assert steps.abort() == ["web"]
 
 
@@ -136,8 +141,18 @@ def test_a_scoped_session_carries_nothing_into_the_next_step(url, steps_of):
     session = scoped_session(sessionmaker(engine))
     steps = steps_of(service_on(engine))
     steps.run(lambda _: session.add(Note(name="pending")))
-    steps.run(lambda _: (session.add(Note(name="kept")), session.commit()))
-    steps.run(lambda _: (session.add(Note(name="flushed")), session.flush()))
+
+    def add_and_commit(_):
+        session.add(Note(name="kept"))
+        session.commit()
+
+    steps.run(add_and_commit)
+
+    def add_and_flush(_):
+        session.add(Note(name="flushed"))
+        session.flush()
+
+    steps.run(add_and_flush)
     steps.run(lambda _: session.commit())
     assert steps.commit() == ["kept"]
     assert "without a commit" in steps.shared.warnings[0]

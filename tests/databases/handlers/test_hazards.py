@@ -238,12 +238,12 @@ def test_a_read_by_django_in_a_thread(meets, django_service):
 def test_a_read_that_misses_nothing_is_harmless(url, is_harmless, query):
     sql(url, "CREATE TABLE others ()")
     engine = new_engine(url, "psycopg")
-    is_harmless(
-        Plain(url),
-        lambda db: (db.execute(ADD), on(engine, query)),
-        ["a"],
-        only_by_its_rows="notes" in query,
-    )
+
+    def add_and_read(db):
+        db.execute(ADD)
+        on(engine, query)
+
+    is_harmless(Plain(url), add_and_read, ["a"], only_by_its_rows="notes" in query)
 
 
 @pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
@@ -251,12 +251,12 @@ def test_an_asynchronous_read_that_misses_nothing_is_harmless(url, is_harmless, 
     engine = new_engine(url, driver)
     second = new_engine(url, driver)
     query = f"{COUNT} WHERE name = 'b'"
-    is_harmless(
-        service_on(engine),
-        lambda _: (on(engine, ADD), on(second, query)),
-        ["a"],
-        only_by_its_rows=True,
-    )
+
+    def add_and_read(_):
+        on(engine, ADD)
+        on(second, query)
+
+    is_harmless(service_on(engine), add_and_read, ["a"], only_by_its_rows=True)
 
 
 @pytest.mark.parametrize("source", ["public.notes", '"All notes"', "parent", "all_notes()"])
@@ -354,7 +354,12 @@ def test_a_read_with_a_driver_that_takes_no_none_for_its_parameters(url, meets):
             return super().execute(query, params if len(params) else None)
 
     engine = new_engine(url, "psycopg", connect_args={"cursor_factory": Strict})
-    meets("stale_read", Plain(url), lambda db: (db.execute(ADD), on(engine, COUNT)), kept=["a"])
+
+    def add_and_count(db):
+        db.execute(ADD)
+        on(engine, COUNT)
+
+    meets("stale_read", Plain(url), add_and_count, kept=["a"])
 
 
 @pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
@@ -408,4 +413,4 @@ def test_a_write_in_autocommit_mode_of_another_database(url, meets, mode, tmp_pa
     on(engine, "CREATE TABLE notes (name text)")
     meets("outside_write", Plain(url), work, HERE, kept=[], commits=False)
     with engine.connect() as db:
-        assert db.exec_driver_sql(COUNT).scalar() == 2 * (mode is not EditionMode.STRICT)
+        assert db.exec_driver_sql(COUNT).scalar() == (0 if mode is EditionMode.STRICT else 2)

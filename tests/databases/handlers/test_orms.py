@@ -303,7 +303,12 @@ def test_a_url_keeps_the_server_settings_of_the_alias_unless_it_has_its_own(shop
     )
     shop.east.url = f"{shop.urls[0]}&options=-cwork_mem%3D9MB"
     seen = []
-    shop.east.also = lambda _: (note(), transaction.on_commit(note, "east"))
+
+    def note_now_and_on_commit(_):
+        note()
+        transaction.on_commit(note, "east")
+
+    shop.east.also = note_now_and_on_commit
     assert [shop.run(transfer, 1).code for _ in range(2)] == ["", ""]
     assert seen == [("shop", "far south", "9MB", "serializable")] * 4
     assert shop.client.query(shop.east.query_balance, 0).answer() == 98

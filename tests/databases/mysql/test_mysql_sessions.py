@@ -264,7 +264,7 @@ def test_nothing_is_written_to_a_read_only_server(url, steps_of, setting, end):
     assert "read-only" in failure.message
     assert MYSQL.rows(url, "SHOW BINARY LOG STATUS") == before
     sql(url, "SET GLOBAL read_only = OFF")
-    assert steps._finish(commit=1) == ["hunter2"] * bool(end)
+    assert steps._finish(commit=1) == (["hunter2"] if end else [])
 
 
 def test_the_locks_of_another_program_are_listed_at_most_once(url, steps_of):
@@ -295,7 +295,12 @@ def test_the_error_of_a_callback_quotes_no_value(url, steps_of, monkeypatch):
     lane = "raytx.actors.runtime.databases.lanes.lane"
     monkeypatch.setattr(f"{lane}.log_event", lambda *_, **fields: logged.append(fields))
     steps = steps_of(Notebook(url))
-    steps.run(lambda db: (rows(ADD)(db), after_commit(lambda: sql(url, ADD))))
+
+    def add_now_and_after_commit(db):
+        rows(ADD)(db)
+        after_commit(lambda: sql(url, ADD))
+
+    steps.run(add_now_and_after_commit)
     steps.commit()
     assert "duplicate entry" in str(logged)
     assert "hunter2" not in str(logged)

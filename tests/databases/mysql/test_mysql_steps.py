@@ -122,7 +122,12 @@ def test_what_cannot_take_part_is_refused_with_its_line_even_if_it_is_caught(
 ):
     sql(url, "CREATE PROCEDURE commits() COMMIT")
     sql(url, "CREATE PROCEDURE commits_late() BEGIN SELECT 1; COMMIT; END")
-    failure = steps.attempt(lambda db: (send(add("a"))(db), caught(work)(db)))
+
+    def add_and_catch(db):
+        send(add("a"))(db)
+        caught(work)(db)
+
+    failure = steps.attempt(add_and_catch)
     assert failure.cause is FailureCause.MISFIT
     assert words in failure.message
     assert "test_mysql_steps.py" in failure.message

@@ -130,7 +130,7 @@ def test_a_receipt_of_release_0_3_is_found_by_key(rig, ops, monkeypatch, note):
 def test_a_child_that_begins_again_finds_its_receipt(rig, ops, monkeypatch, is_old, has_id):
     async def parent(tx):
         child = Script(name="transfer", arguments=[10])
-        tx.start("run", child, key=f"child/{tx.transaction * has_id}")
+        tx.start("run", child, key=f"child/{tx.transaction if has_id else ''}")
 
     def back_up_and_commit(*given):
         patch.undo()
@@ -140,7 +140,8 @@ def test_a_child_that_begins_again_finds_its_receipt(rig, ops, monkeypatch, is_o
     rig.functions["transfer"] = transfer
     with release_0_3(monkeypatch) if is_old else nullcontext(), monkeypatch.context() as patch:
         patch.setattr(FlowDriver, "_commit", back_up_and_commit)
-        key = f"child/{rig.run(parent, key='order').transaction * has_id}"
+        parent_id = rig.run(parent, key="order").transaction
+        key = f"child/{parent_id if has_id else ''}"
         until(rig.balances, [90, 110])
         ops.restore()
     ops.await_parking()
@@ -158,7 +159,7 @@ def test_a_child_that_begins_again_finds_the_receipt_of_its_lost_redrive(
     rig, ops, monkeypatch, has_id
 ):
     async def parent(tx):
-        tx.start("run", Script(name="child"), key=f"child/{tx.transaction * has_id}")
+        tx.start("run", Script(name="child"), key=f"child/{tx.transaction if has_id else ''}")
 
     async def child(tx):
         if is_faulty:
@@ -174,7 +175,8 @@ def test_a_child_that_begins_again_finds_the_receipt_of_its_lost_redrive(
     with monkeypatch.context() as patch:
         patch.setattr(FlowDriver, "_commit", back_up_and_commit)
         is_faulty = True
-        key = f"child/{rig.run(parent, key='order').transaction * has_id}"
+        parent_id = rig.run(parent, key="order").transaction
+        key = f"child/{parent_id if has_id else ''}"
     for is_last in (False, True):
         until(lambda: (found := ops.stored(key)) and found.ended_ms)
         is_faulty = not is_last

@@ -177,7 +177,7 @@ def test_an_unread_refusal_is_raised_at_the_end_of_the_block(tmp_path, caplog, m
     except DefiniteError as error:
         raised.append(error.code)
         check_refusal("unread_refusal", error.message, "1 of this client's requests")
-    assert raised == ["E_KEY_CONFLICT"] * (mode is EditionMode.STRICT)
+    assert raised == (["E_KEY_CONFLICT"] if mode is EditionMode.STRICT else [])
     assert ("E_KEY_CONFLICT" in caplog.text) is not mode.value[1]
     assert "E_TOO_LATE" in caplog.text
 
@@ -208,7 +208,8 @@ def test_an_unstored_change_fails_only_the_contract_check(mode):
     given(app).submitted("errand", Errand(way="counter.forget")).expect("COMMITTED")
     report = check_app(app, services=["counter"], examples=1)[0]
     mode.check_warnings(name, report.notes, HERE)
-    assert [one.rule for one in report.findings] == [Rule.STORES] * (mode is EditionMode.STRICT)
+    broken_rules = [Rule.STORES] if mode is EditionMode.STRICT else []
+    assert [one.rule for one in report.findings] == broken_rules
 
 
 @pytest.mark.parametrize("in_process", [True, pytest.param(False, marks=pytest.mark.slow)])

@@ -323,9 +323,8 @@ def test_down_under_load_keeps_acknowledged_orders_and_leaves_no_process(
         for key, transaction, status in told:
             found = log.by_key(key)
             assert found.begun.transaction == transaction
-            assert (
-                found.decided.decision.name == {"COMMITTED": "COMMIT", "ABORTED": "ABORT"}[status]
-            )
+            decisions = {"COMMITTED": "COMMIT", "ABORTED": "ABORT"}
+            assert found.decided.decision.name == decisions[status]
     transaction = next(one for _, one, status in told if status == "COMMITTED")
     shown = raytx("show", transaction, "--json")
     assert json.loads(shown)["state"] == "COMMITTED"

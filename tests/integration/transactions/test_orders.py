@@ -79,7 +79,8 @@ def test_a_refusal_aborts_at_every_service_and_gives_its_reason(
     assert outcome.status == OutcomeKind.ABORTED
     assert outcome.code == code
     assert outcome.step == step
-    assert outcome.service == {"reserve": "inventory", "authorize": "payment"}[step]
+    service_of = {"reserve": "inventory", "authorize": "payment"}
+    assert outcome.service == service_of[step]
     assert outcome.attempts == 1
     assert outcome.message
     assert change(before, shop.audit()) == {"aborted": 1}

@@ -113,4 +113,5 @@ if __name__ == "__main__":
     assert WITHOUT_SPANS in Path(raytx.__file__).parts
     old_shop = AgedShop(Path(sys.argv[2]), is_on_postgres=True)
     with old_shop.prepared():
-        {"age": age, "finish": finish}[sys.argv[1]](old_shop)
+        phases = {"age": age, "finish": finish}
+        phases[sys.argv[1]](old_shop)

@@ -287,7 +287,12 @@ def test_a_server_crash_during_a_handler_keeps_tables_and_ledger_consistent(post
     with PostgresServer(fsync="off") as server, Database(server.url) as database:
         owner = database.open()
         owner.run(1)
-        owner.plans[3] = lambda _: (server.stop(), server.start())
+
+        def restart_server(_):
+            server.stop()
+            server.start()
+
+        owner.plans[3] = restart_server
         with pytest.raises(SupersededError):
             owner.run(2, 3)
         assert database.open().run(2) == [Status.FENCED]

@@ -131,7 +131,12 @@ def work_of(program: Program):
         nested = ([], [], [])
         users = [db, Session(engine), engine.connect()]
         with ExitStack() as stack:
-            stack.callback(lambda: (users[1].close(), users[2].close()))
+
+            def close_users():
+                users[1].close()
+                users[2].close()
+
+            stack.callback(close_users)
             for number, (user, operation) in enumerate(program):
                 perform(users[user], operation, f"{user}-{number}", nested[user])
                 if (user, operation) == (2, "close"):

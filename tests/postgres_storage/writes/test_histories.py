@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple
 
 import pytest
 
@@ -19,6 +20,15 @@ from raytx.orchestrator.storage.tables import StoreUnavailableError, SupersededE
 from raytx.testing.postgres_server import PostgresServer, url_of_all
 from system.orchestrator.storage.sqlite.small_disk import fill, mount
 
+NO_SHARD = -1
+FROM_WAITING_BACKENDS = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+
+
+class Loss(NamedTuple):
+    turns: int
+    decisions: int
+    is_counted: bool
+
 
 @pytest.fixture(scope="module")
 def pristine(postgres_installed):
@@ -27,7 +37,7 @@ def pristine(postgres_installed):
 
 
 @pytest.fixture
-def pair(pristine):
+def servers_and_stores(pristine):
     """A primary, an empty server, and a deployment on whichever of them is the primary."""
     with PostgresServer(empty=True) as primary, PostgresServer(empty=True) as other:
         primary.copy(pristine)
@@ -43,9 +53,13 @@ def stores(postgres_url):
 
 
 @pytest.fixture
-def beside(monkeypatch):
-    """Run a call in a thread, because it blocks on its server."""
+def waits_reported_at_once(monkeypatch):
     monkeypatch.setattr(tables, "SLOW_S", 0.001)
+
+
+@pytest.fixture
+def in_thread(waits_reported_at_once):
+    """Run a call in a thread, because it blocks on its server."""
     pool = ThreadPoolExecutor(2)
     yield pool.submit
     pool.shutdown(wait=False)
@@ -65,18 +79,18 @@ class Running:
         for owner in (self.log, self.service, self.log, self.service, self.log):
             owner.turn()
 
-    def is_replaced(self):
+    def assert_replaced(self):
         """Check that both owners exit, their epoch is fenced, and their successors continue."""
         for call in (self.service.turn, self.log.tables.confirm):
             with pytest.raises(SupersededError, match="restarted or replaced"):
                 call()
-        self.has_successors()
+        self.assert_successors_continue()
 
-    def has_successors(self):
+    def assert_successors_continue(self):
         service = self.stores.open(Service)
         floor = service.tables.epochs().get(PARTITION)
         assert floor is not None, "a service obeys the old shards"
-        assert self.stores.rows("SELECT DISTINCT shard FROM partitions") == [(-1,)]
+        assert self.stores.rows("SELECT DISTINCT shard FROM partitions") == [(NO_SHARD,)]
         log = self.stores.open(Log)
         assert log.epoch > floor > self.log.epoch, "an epoch is given twice"
         for kind, owner in ((Log, log), (Service, service)):
@@ -85,42 +99,41 @@ class Running:
 
 
 @pytest.mark.slow
-def test_owners_wait_for_a_server_restart_and_lose_nothing(pair, beside):
-    primary, _, stores = pair
+def test_owners_wait_for_a_server_restart_and_lose_nothing(servers_and_stores, in_thread):
+    primary, _, stores = servers_and_stores
     running = Running(stores)
     primary.stop()
-    waiting = beside(running.log.turn)
+    waiting = in_thread(running.log.turn)
     until(lambda: "connection" in running.log.tables.waiting_for)
     with pytest.raises(StoreUnavailableError):
         stores.open(Service)
     primary.start()
     assert isinstance(waiting.exception(WAIT_S), SupersededError)
-    running.is_replaced()
+    running.assert_replaced()
     assert stores.losses() == []
 
 
 @pytest.mark.slow
-def test_a_synchronous_standby_has_every_confirmed_write(pair, beside):
-    primary, standby, stores = pair
+def test_a_synchronous_standby_has_every_confirmed_write(servers_and_stores, in_thread):
+    primary, standby, stores = servers_and_stores
     standby.follow(primary, synchronous=True)
     running = Running(stores)
     primary.hold_replication()
-    waiting = beside(running.log.turn)
-    held = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
-    primary.wait_for(f"SELECT true {held}")
+    waiting = in_thread(running.log.turn)
+    primary.wait_for(f"SELECT true {FROM_WAITING_BACKENDS}")
     # The server reports a cancelled wait as a success, with a warning.
-    cancelled = primary.sql(f"SELECT pid, pg_cancel_backend(pid) {held}")
-    primary.wait_for(f"SELECT pid <> {cancelled} {held}")
+    cancelled_pid = primary.sql(f"SELECT pid, pg_cancel_backend(pid) {FROM_WAITING_BACKENDS}")
+    primary.wait_for(f"SELECT pid <> {cancelled_pid} {FROM_WAITING_BACKENDS}")
     primary.stop()
     standby.promote()
     assert isinstance(waiting.exception(WAIT_S), SupersededError)
-    running.is_replaced()
+    running.assert_replaced()
     assert stores.losses() == []
 
 
 @pytest.mark.slow
-def test_writes_missing_from_a_lagging_standby_are_counted(pair, monkeypatch):
-    primary, standby, stores = pair
+def test_writes_missing_from_a_lagging_standby_are_counted(servers_and_stores, monkeypatch):
+    primary, standby, stores = servers_and_stores
     events = []
     monkeypatch.setattr(
         histories,
@@ -134,21 +147,21 @@ def test_writes_missing_from_a_lagging_standby_are_counted(pair, monkeypatch):
     running.work()
     primary.stop()
     standby.promote()
-    running.is_replaced()
-    assert stores.losses() == [(5, 3, True)]
+    running.assert_replaced()
+    assert stores.losses() == [Loss(turns=5, decisions=3, is_counted=True)]
     assert events == [("history_cut", 2, 0), ("history_cut", 3, 3)]
 
 
 @pytest.mark.slow
-def test_writes_missing_from_a_base_backup_are_counted(pair):
-    primary, backup, stores = pair
+def test_writes_missing_from_a_base_backup_are_counted(servers_and_stores):
+    primary, backup, stores = servers_and_stores
     running = Running(stores)
     backup.copy(primary)
     running.work()
     primary.stop()
     backup.start()
-    running.is_replaced()
-    assert stores.losses() == [(5, 3, True)]
+    running.assert_replaced()
+    assert stores.losses() == [Loss(turns=5, decisions=3, is_counted=True)]
 
 
 def test_a_dump_can_be_restored_while_the_actors_are_running(stores):
@@ -156,8 +169,8 @@ def test_a_dump_can_be_restored_while_the_actors_are_running(stores):
     restore = dump(stores)
     running.work()
     restore()
-    running.is_replaced()
-    assert stores.losses() == [(5, 3, True)]
+    running.assert_replaced()
+    assert stores.losses() == [Loss(turns=5, decisions=3, is_counted=True)]
 
 
 def test_after_a_restore_a_service_exits_even_if_it_lost_no_writes(stores):
@@ -166,8 +179,8 @@ def test_after_a_restore_a_service_exits_even_if_it_lost_no_writes(stores):
     restore = dump(stores)
     running.log.turn()
     restore()
-    running.is_replaced()
-    assert stores.losses() == [(1, 1, True)]
+    running.assert_replaced()
+    assert stores.losses() == [Loss(turns=1, decisions=1, is_counted=True)]
 
 
 def test_the_epoch_floor_exceeds_the_epochs_of_lost_histories(stores):
@@ -179,7 +192,7 @@ def test_the_epoch_floor_exceeds_the_epochs_of_lost_histories(stores):
         running.log = stores.open(Log)
         running.service = stores.open(Service)
     restore()
-    running.is_replaced()
+    running.assert_replaced()
 
 
 def restore_while_stopped(stores):
@@ -189,12 +202,12 @@ def restore_while_stopped(stores):
         running.log = stores.open(Log)
     stores.close()
     restore()
-    running.has_successors()
+    running.assert_successors_continue()
 
 
 def test_a_dump_can_be_restored_while_the_deployment_is_stopped(stores):
     restore_while_stopped(stores)
-    assert stores.losses() == [(0, 0, False)]
+    assert stores.losses() == [Loss(turns=0, decisions=0, is_counted=False)]
 
 
 @pytest.mark.parametrize("has_started", [False, True])
@@ -225,7 +238,7 @@ def test_a_predecessor_does_not_confirm_its_successors_writes(stores):
     stores.open(Service)
     with pytest.raises(SupersededError):
         predecessor.tables.confirm()
-    assert stores.losses() == [(0, 0, False)]
+    assert stores.losses() == [Loss(turns=0, decisions=0, is_counted=False)]
 
 
 def test_a_missing_epoch_floor_is_caught(stores, monkeypatch):
@@ -252,7 +265,7 @@ def test_a_table_that_was_restored_alone_is_refused(stores, table):
         with pytest.raises(DefiniteError, match=f"E_STORE_REFUSED.*{table}.*whole schema"):
             stores.open(kind)
     restore_all()
-    running.has_successors()
+    running.assert_successors_continue()
 
 
 def test_a_table_may_be_rewritten(stores):
@@ -262,7 +275,7 @@ def test_a_table_may_be_rewritten(stores):
 
 
 @pytest.mark.slow
-def test_owners_wait_for_free_disk_space(pristine, beside):
+def test_owners_wait_for_free_disk_space(pristine, in_thread):
     with (
         mount(pristine.directory / "disk", 100) as disk,
         PostgresServer(str(disk), empty=True) as server,
@@ -274,7 +287,7 @@ def test_owners_wait_for_free_disk_space(pristine, beside):
             large = random.Random(1).randbytes(30_000)
             owners = {Log: running.log, Service: running.service}
             fill(disk)
-            waiting = {kind: beside(one.turn, payload=large) for kind, one in owners.items()}
+            waiting = {kind: in_thread(one.turn, payload=large) for kind, one in owners.items()}
             until(lambda: all("No space" in one.tables.waiting_for for one in owners.values()))
             (disk / "filler").unlink()
             for kind, turn in waiting.items():

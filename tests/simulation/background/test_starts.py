@@ -31,7 +31,7 @@ def test_the_sweep_crashes_at_each_point_between_the_commit_and_the_start() -> N
     with Edit(where, "in stored.sent_steps", "in self.steps").applied():
         found = sweep(workload, books, pairs_max=0).violation
     assert found.trial.crashes
-    assert "its step 'start' never took effect" in found.violation[1]
+    assert "its step 'start' never took effect" in found.violation.text
 
 
 @pytest.mark.parametrize("order", [("withdrawn", "answer"), ("answer", "answer", "withdrawn")])
@@ -47,6 +47,6 @@ def test_the_checks_of_raytx_test_try_every_order_of_the_events(order: tuple[str
     )
     workload = Workload(App(services=[seats], sagas=[flow]), "parent")
     found = sweep(workload, Simulator(workload).books, pairs_max=0).violation
-    assert "an unexpected order" in found.violation[1]
+    assert "an unexpected order" in found.violation.text
     (report,) = (one for one in check_app(workload.app, cases=3) if one.is_flow)
     assert "an unexpected order" in str(report)

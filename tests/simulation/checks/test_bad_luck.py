@@ -22,7 +22,7 @@ def violation(monkeypatch, failures: float) -> str:
     monkeypatch.setattr(Draws, "hits", hits)
     monkeypatch.setattr(transfers, "plan_of", lambda *_: transfers.Plan([0, 1], True, "yes", []))
     run = transfers.simulator().run(1, Options(transactions=1, transient=0.5))
-    return run.violation[1] if run.violation else ""
+    return run.violation.text if run.violation else ""
 
 
 @pytest.mark.slow

@@ -32,8 +32,8 @@ def test_a_planted_bug_is_found(bug: tuple, text: str) -> None:
     loads = (Options(transactions=4, first_example=BLOCK * n, delay_ms=10) for n in range(200))
     with patch.object(*bug):
         runs = (simulator().run(0, options) for options in loads)
-        run = next(run for run in runs if run.violation and text in run.violation[1])
-    assert run.violation[0] == Guarantee.SPARED
+        run = next(run for run in runs if run.violation and text in run.violation.text)
+    assert run.violation.guarantee == Guarantee.SPARED
     assert simulator().run(0, run.options).violation is None
 
 
@@ -43,7 +43,7 @@ def test_a_waiter_that_never_steps_aside_is_found() -> None:
     with patch.object(holds, "allows_stepping_aside", return_value=False):
         runs = (waiters.simulator().run(0, options) for options in loads)
         run = next(run for run in runs if run.violation)
-    assert "without any fault, the good order" in run.violation[1]
+    assert "without any fault, the good order" in run.violation.text
     assert waiters.simulator().run(0, run.options).violation is None
 
 

@@ -32,7 +32,7 @@ def test_a_step_that_is_trusted_on_a_void_vote_is_found() -> None:
 def test_an_erasure_that_leaves_a_vote_in_memory_is_found() -> None:
     with patch.object(erasure, "_advance", lambda *_: ""):
         runs = map(run_case, range(0, 8 * SEEDS_MAX, FOCUSED_ON_DISK_EVERY))
-        assert any("in memory after" in run.violation[1] for run in runs if run.violation)
+        assert any("in memory after" in run.violation.text for run in runs if run.violation)
 
 
 def test_inquiries_that_never_look_up_the_owner_again_are_found() -> None:

@@ -90,9 +90,10 @@ class DatabaseChecks:
 
     def _repeats(self, server: Server, prepared: Prepared) -> Findings:
         vote = prepared.vote
-        for earlier in _same_order(server, prepared) if prepared.steps else ():
-            if earlier.steps and not self._is_key_reused(server, earlier, vote.transaction):
-                yield Guarantee.EXACTLY_ONCE, f"commits twice: {earlier.vote}, then {vote}"
+        if prepared.steps:
+            for earlier in _same_order(server, prepared):
+                if earlier.steps and not self._is_key_reused(server, earlier, vote.transaction):
+                    yield Guarantee.EXACTLY_ONCE, f"commits twice: {earlier.vote}, then {vote}"
 
     def _is_key_reused(self, server: Server, earlier: Prepared, transaction: str) -> bool:
         """Whether a log has known the earlier order for its retention period, and forgotten it."""
@@ -146,7 +147,8 @@ class DatabaseChecks:
             for commit in server.contents.commits
             if commit.vote in server.contents.unlogged
         }
-        for txn, stored in self._cluster.ended.items() if lost else ():
+        ended = self._cluster.ended.items() if lost else ()
+        for txn, stored in ended:
             first = lost.get(key_of(self._cluster, txn))
             decided = stored.decided
             if not (first and decided and first.vote.transaction < txn):

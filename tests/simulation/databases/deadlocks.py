@@ -54,7 +54,9 @@ class DeadlockWatch:
         flows = [txn for one in processes if isinstance(one, SimulatedShard) for txn in one.open]
         current = {txn.id: Vote(txn.id, txn.execution_number) for txn in flows}
         for txn in flows:
-            for step in txn.execution.sent if txn.execution and txn.is_undecided else ():
+            if not txn.execution or not txn.is_undecided:
+                continue
+            for step in txn.execution.sent:
                 lock = txn.lock_wait_of(step)
                 if lock and lock.holder in current and step.step.service not in txn.databases:
                     yield current[txn.id], {current[lock.holder]}

@@ -63,7 +63,7 @@ class DatabaseFaults:
             self._soon(partial(self._restore, server))
         elif cluster.faulty and self._rng.hits("at a vote", cluster.options.database_faults / 30):
             self._soon(self._strike)
-        chance = cluster.options.database_faults / 10 * bool(cluster.worker_roles)
+        chance = cluster.options.database_faults / 10 if cluster.worker_roles else 0.0
         if cluster.faulty and self._rng.hits("worker at a vote", chance):
             self._soon(partial(self._strike_worker, server))
 
@@ -73,7 +73,8 @@ class DatabaseFaults:
 
     def _strike(self) -> None:
         faults = [self._crash, self._end_sessions, self._run_program]
-        faults += [self._strike_worker] * 3 * bool(self._cluster.worker_roles)
+        if self._cluster.worker_roles:
+            faults += [self._strike_worker] * 3
         self._rng.pick("which database fault", faults)(self._rng.pick("database", self._servers))
 
     def _strike_worker(self, server: Server) -> None:

@@ -157,7 +157,7 @@ class SimulatedDatabase:
         if fault in ("before", "late"):
             self._reply(lane, 1, LOST)
             return
-        done: Done = partial(self._reply, lane, delay_ms * (fault == "slow result"))
+        done: Done = partial(self._reply, lane, delay_ms if fault == "slow result" else 0)
         if fault == "after":
             done = partial(self._lose_result, lane)
         attempt = partial(self._attempt, lane, job, done)
@@ -192,7 +192,8 @@ class SimulatedDatabase:
         elif isinstance(job, jobs.Undo | jobs.Seal):
             self._continue(self._open.get(lane), job, done)
         else:
-            until_ms = max(self._server.down_until_ms, self.cut_until_ms * (lane not in self._open))
+            cut_until_ms = 0 if lane in self._open else self.cut_until_ms
+            until_ms = max(self._server.down_until_ms, cut_until_ms)
             result = _DOWN if self._cluster.now_ms < until_ms else self._do(lane, job)
             if first := isinstance(job, jobs.Begin) and job.then(result):
                 self._run(lane, first, lambda ran: done(result.with_result(ran)))

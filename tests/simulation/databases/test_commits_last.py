@@ -120,5 +120,5 @@ def test_a_planted_bug_is_found(name):
     bug, words, faults = BUGS[name]
     with bug:
         runs = (run(seed, SMALL | faults) for seed in range(SEEDS_MAX))
-        found = next(one for one in runs if one.violation and words in one.violation[1])
+        found = next(one for one in runs if one.violation and words in one.violation.text)
     assert simulator().run(found.seed, found.options).violation is None

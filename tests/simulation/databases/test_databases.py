@@ -96,7 +96,7 @@ BUGS = {
 def test_a_planted_bug_is_found(words: str) -> None:
     bug, options = BUGS[words]
     with bug:
-        run = next(one for one in runs(**options) if one.violation and words in one.violation[1])
+        run = next(one for one in runs(**options) if one.violation and words in one.violation.text)
     assert simulator().run(run.seed, run.options).violation is None
 
 

@@ -200,7 +200,8 @@ def test_when_an_order_aborts(cause, kind):
         for (row, kinds, other), ends in DIFFERENCES.items()
         if row == cause and kind in kinds.split()
     }
-    for other in (Locking,) if cause in ONLY_DATABASES else (Provider, Locking):
+    others = (Locking,) if cause in ONLY_DATABASES else (Provider, Locking)
+    for other in others:
         usual = ending(other, cause, kind)
         assert is_same(usual, direct) == (other not in listed), (other, usual, direct)
         for found, text in zip((usual, direct), listed.get(other, ()), strict=False):
@@ -281,7 +282,7 @@ def test_how_often_a_provider_is_called():
         with office_with(Bank(), tables, deadline_ms=600_000) as office:
             office.order([INSERT, PAY, POLLED_CALL], in_subflow=False)
             for _ in range(12):
-                if office.watch(4)[0] == "waits":
+                if office.watch(4).state == "waits":
                     office.restart()
             return office.state(), office.keys()
 

@@ -54,7 +54,7 @@ def test_a_planted_bug_is_found(words):
     bug, options = BUGS[words]
     with bug:
         runs = (run(seed, **options) for seed in range(300))
-        found = next(one for one in runs if one.violation and words in one.violation[1])
+        found = next(one for one in runs if one.violation and words in one.violation.text)
     assert simulator().run(found.seed, found.options).violation is None
 
 

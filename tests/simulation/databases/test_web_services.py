@@ -61,7 +61,7 @@ def runs(simulator=simulator, **options):
 def test_a_planted_bug_is_found(rule: str) -> None:
     bug, options, words = BUGS[rule]
     with bug:
-        run = next(one for one in runs(**options) if one.violation and words in one.violation[1])
+        run = next(one for one in runs(**options) if one.violation and words in one.violation.text)
     assert simulator().run(run.seed, run.options).violation is None
 
 
@@ -82,6 +82,6 @@ def test_flows_that_give_up_their_lanes_keep_every_guarantee(simulator, workers:
 def test_a_deadlock_over_workers_is_found_if_the_service_cannot_see_it(monkeypatch) -> None:
     monkeypatch.setattr(SimulatedOpenDatabase, "_do", SimulatedDatabase._do)
     crowds = runs(generated_open.simulator, transactions=8, spread_ms=0)
-    run = next(one for one in crowds if one.violation and "left to a timeout" in one.violation[1])
+    run = next(one for one in crowds if one.violation and "left to a timeout" in one.violation.text)
     monkeypatch.undo()
     assert generated_open.simulator().run(run.seed, run.options).violation is None

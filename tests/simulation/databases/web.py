@@ -181,7 +181,7 @@ class SimulatedWebDatabase(SimulatedDatabase):
             arrive(*((delay_ms, 0) if fault == "late copy" else (1, delay_ms)), lambda *_: None)
             self._cluster.after(2, None, partial(answer, lost))
         else:
-            arrive(1, delay_ms * (fault == "slow app"), answer)
+            arrive(1, delay_ms if fault == "slow app" else 0, answer)
         if fault == "second copy":
             arrive(self._cluster.rng.pick("copy after", (1, 1, 300)), delay_ms, lambda *_: None)
 

@@ -234,7 +234,8 @@ def run_alone(program: str, final: dict[str, list[int]]) -> list[list[int]]:
         if action == "read":
             reads.append(final.get(key, [0])[-1:])
         elif action == "scan":
-            reads.append(final.get({"north": "row/a", "south": "row/b"}[service], []))
+            row_of = {"north": "row/a", "south": "row/b"}
+            reads.append(final.get(row_of[service], []))
         else:
             final.setdefault(key, []).append(int(*value) if value else reads[-1][0] + 1)
     return reads

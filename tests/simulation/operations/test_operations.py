@@ -26,6 +26,8 @@ RELOAD = {"handover": True, "transactions": 4, "spread_ms": 200, "phase_ms": 200
 CHANGE = RELOAD | {"bad_release": "changed", "transactions": 1, "spread_ms": 0, "delay_ms": 30}
 MIGRATION = RELOAD | {"migrations": 1, "bad_migration": "entries"}
 RESTORE = {"restore_after_ms": 2 * DAY_MS, "phase_ms": 100}
+# The sequence numbers of a decision and of the last flow record, when there is neither.
+NO_PROGRESS = (0, 0)
 
 
 async def _count(tx: Tx, data: Input) -> None:
@@ -51,9 +53,8 @@ async def _renew(tx: Tx, data: Input) -> None:
 def _app(migrations: int) -> App:
     services = [Machine("desk", migrations), Carrier()]
     same = {"input": Input, "services": services, "example": lambda number: {"number": number}}
-    return App(
-        services, [Flow(name=f.__name__[1:], run=f, **same) for f in (_count, _wait, _renew)]
-    )
+    functions = {"count": _count, "wait": _wait, "renew": _renew}
+    return App(services, [Flow(name=name, run=run, **same) for name, run in functions.items()])
 
 
 class Migrating(Workload):
@@ -65,26 +66,26 @@ def assert_found(bug, flow: str, options: dict, sign: str) -> None:
     simulator = Simulator(Migrating(_app(0), flow))
     with bug:
         runs = (simulator.run(seed, Options(**options)) for seed in range(SEEDS_MAX))
-        run = next(run for run in runs if run.violation and sign in run.violation[1])
+        run = next(run for run in runs if run.violation and sign in run.violation.text)
     assert simulator.run(run.seed, run.options).violation is None
 
 
-_try = MigrationTrials._try
-_replace_state = Migrator._replace_state
+original_try = MigrationTrials._try
+original_replace_state = Migrator._replace_state
 
 
 def _try_once(self, trial):
     if trial.service.name not in self._notes:
-        _try(self, trial)
+        original_try(self, trial)
 
 
 def _record_first(self, pending, held):
-    _replace_state(self, (), held)
-    _replace_state(self, pending, held)
+    original_replace_state(self, (), held)
+    original_replace_state(self, pending, held)
 
 
 def _ignore_progress(_log, ids):
-    return dict.fromkeys(ids, (0, 0))
+    return dict.fromkeys(ids, NO_PROGRESS)
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,7 @@ def test_a_wrong_assumption_about_the_lost_run_is_found(sign) -> None:
     bug, first_seed = BUGS[sign]
     with bug:
         runs = (simulator().vary(seed, "") for seed in range(first_seed, first_seed + SEEDS_MAX))
-        run = next(run for run in runs if run.violation and sign in run.violation[1])
+        run = next(run for run in runs if run.violation and sign in run.violation.text)
     assert simulator().vary(run.seed, "").violation is None
 
 
@@ -68,5 +68,5 @@ def test_a_second_charge_for_a_lost_order_that_is_submitted_again_is_found() -> 
     with patch.object(decisions.Decisions, "_may_repeat_call", lambda *_: False):
         runs = (simulator().run(seed, options) for seed in range(SEEDS_MAX))
         run = next(run for run in runs if run.violation)
-    assert "is charged twice" in run.violation[1]
+    assert "is charged twice" in run.violation.text
     assert simulator().run(run.seed, options).violation is None

@@ -160,7 +160,7 @@ def test_generated_schedules_find_an_unfair_service(owner, name, wrong, options,
             simulator.run(seed, Options(first_example=first, **load, **options))
             for seed, first in enumerate(generated.CALLING[:: generated.BLOCK][:100])
         )
-        failed = next(run for run in runs if run.violation and text in run.violation[1])
+        failed = next(run for run in runs if run.violation and text in run.violation.text)
     assert simulator.run(failed.seed, failed.options).violation is None
 
 

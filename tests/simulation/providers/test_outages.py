@@ -20,7 +20,7 @@ def problem(plan, outage_s=10):
     options = Options(transactions=1, first_example=BLOCK * outages.PLANS.index(plan), spread_ms=0)
     times = {"phase_ms": outage_s * 1_000, "deadline_ms": outage_s * 2_000 + 10_000}
     run = outages.simulator().run(1, replace(options, overtime_ms=OVERTIME_MS, **times))
-    return run.violation[1] if run.violation else ""
+    return run.violation.text if run.violation else ""
 
 
 @pytest.mark.parametrize("plan", outages.PLANS, ids=" ".join)

@@ -59,5 +59,5 @@ def test_a_missing_rule_is_found(sign) -> None:
             workload.simulator().vary(seed, "")
             for seed in range(first_seed, first_seed + SEEDS_MAX)
         )
-        run = next(run for run in runs if run.violation and sign in run.violation[1])
+        run = next(run for run in runs if run.violation and sign in run.violation.text)
     assert workload.simulator().vary(run.seed, "").violation is None

@@ -281,7 +281,7 @@ def test_overlapping_calls_expose_a_lookup_before_the_charge() -> None:
     with pytest.raises(AssertionError, match="/again' held, not captured"):
         careless.provider("cards", "overlap").run()
     found = explore(Simulator(Workload(careless.app, "buy")), range(300))
-    assert "/again' held" in found.violation.violation[1]
+    assert "/again' held" in found.violation.violation.text
 
 
 @pytest.mark.parametrize(

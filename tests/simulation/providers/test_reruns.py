@@ -57,5 +57,5 @@ def test_a_planted_bug_is_found(bug, workload, options, words) -> None:
         for seed, first in enumerate(BLOCKS[:SEEDS_MAX])
     )
     with bug:
-        run = next(run for run in runs if run.violation and words in run.violation[1])
+        run = next(run for run in runs if run.violation and words in run.violation.text)
     assert simulator.run(run.seed, run.options).violation is None

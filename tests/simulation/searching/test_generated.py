@@ -62,7 +62,7 @@ def test_a_planted_bug_is_found(owner: type, name: str, wrong: object, options: 
 def test_an_erasure_that_misses_the_ledgers_is_found() -> None:
     with patch.object(erasure, "erase_ledger_rows", lambda *_: ""):
         run = first_failure(on_disk=True, transactions=3, erasures=2)
-    assert "after its erasure" in run.violation[1]
+    assert "after its erasure" in run.violation.text
     assert simulator(on_disk=True).run(run.seed, run.options).violation is None
 
 
@@ -111,7 +111,12 @@ def test_a_few_schedules_give_every_check_something_to_compare(monkeypatch) -> N
         reached["purged"] += len(cluster.ended.keys() - cluster.log.contents.transactions.keys())
 
     monkeypatch.setattr(schedule, "findings", observed)
-    monkeypatch.setattr(programs, "_loop", lambda: (reached.update(["loop"]), loop()))
+
+    def observed_loop():
+        reached.update(["loop"])
+        loop()
+
+    monkeypatch.setattr(programs, "_loop", observed_loop)
     options = Options(**CROWD, signal=0.4, snapshots=2, migrations=1, reshard=True)
     options = replace(options, retention_ms=1_000, shards=2)
     expected = {"transactions", "refusals", "snapshots", "keys", "restarts", "clock", "purged"}

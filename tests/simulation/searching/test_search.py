@@ -210,7 +210,7 @@ def test_a_short_search_starts_no_processes() -> None:
 
 def test_the_printed_command_repeats_a_violation_of_a_varied_schedule() -> None:
     def findings(cluster):
-        return [(Guarantee.KEPT, "it was varied")] * bool(cluster.options.variation)
+        return [(Guarantee.KEPT, "it was varied")] if cluster.options.variation else []
 
     def violation(command: str) -> str:
         result = CliRunner().invoke(cli, [*shlex.split(command), "--json"])
@@ -234,5 +234,5 @@ def test_shrinking_does_not_turn_a_violation_into_another_of_the_same_guarantee(
 
     with patch.object(schedule, "findings", findings):
         small = trips.shrink(trips.run(0, Options(transactions=3)))
-    assert small.violation[1] == "a rare bug"
+    assert small.violation.text == "a rare bug"
     assert len(small.submits) == 2

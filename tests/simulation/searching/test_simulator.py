@@ -172,7 +172,7 @@ def test_the_sweep_finds_a_repeated_commit_that_is_not_acknowledged() -> None:
         report = sweep(workload, books, pairs_max=0, refusing=[])
     assert report.violation is not None
     assert report.violation.violation is not None
-    assert "nothing was changed" in report.violation.violation[1]
+    assert "nothing was changed" in report.violation.violation.text
 
 
 def test_the_command_prints_a_summary_of_its_runs() -> None:

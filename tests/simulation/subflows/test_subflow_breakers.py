@@ -79,7 +79,7 @@ def test_a_waiter_that_becomes_a_probe_gives_up_only_if_the_outage_lasts(refusin
     with box_office(parent=PARENT) as office:
         office.order([call], catches=True, then_s=2)
         refusing.clear()
-        assert office.watch(4)[0] == end
+        assert office.watch(4).state == end
         assert office.keys(call.name) == 1
         World.is_healed = True
         office.check()
@@ -91,11 +91,11 @@ def test_a_waiter_that_becomes_a_probe_gives_up_only_if_the_outage_lasts(refusin
 def test_a_fallback_inside_the_child_runs_at_once(refusing, actions):
     with box_office() as office:
         office.order(actions)
-        assert office.watch(3)[0] == "booked"
+        assert office.watch(3).state == "booked"
         assert office.keys("ship") == 0
 
 
 def test_an_order_without_a_subflow_is_refused_at_once(refusing):
     with box_office() as office:
         office.order([SHIP], in_subflow=False)
-        assert office.watch(3)[0] == "E_UNAVAILABLE"
+        assert office.watch(3).state == "E_UNAVAILABLE"

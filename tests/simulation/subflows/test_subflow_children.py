@@ -46,7 +46,7 @@ def no_pauses():
 def test_a_failure_after_a_charge_gets_no_second_try(actions, kind, end):
     with box_office() as office:
         office.order([PAY, *actions], kind, catches=True)
-        assert office.watch(10)[0] == end
+        assert office.watch(10).state == end
         assert office.keys() == 1
         office.check()
 
@@ -55,7 +55,7 @@ def test_a_failure_after_a_charge_gets_no_second_try(actions, kind, end):
 def test_a_parked_child_parks_its_parent_and_both_recover_with_the_same_keys(trouble):
     with box_office(parent={"deadline_ms": 3_000}) as office:
         office.order([PAY, trouble], "started")
-        assert office.watch(20)[0] == "parked"
+        assert office.watch(20).state == "parked"
         assert "KeyError" in office.stored("order").parked[0].message
         assert office.heal() == "booked"
         assert office.keys() == 1
@@ -165,7 +165,7 @@ def test_the_deadline_of_do_ends_each_try(kind, trouble):
 def test_a_submitted_order_aborts_when_its_tries_have_used_up_the_keys(no_pauses, frees_rows, keys):
     with box_office(do={"deadline_ms": 100}, frees_rows=frees_rows) as office:
         office.order([PAY, POLLED_CALL], catches=True)
-        assert office.watch(30)[0] == "E_FINGERPRINT"
+        assert office.watch(30).state == "E_FINGERPRINT"
         assert office.keys() == keys
 
 

@@ -51,7 +51,29 @@ EXCEPTIONS = {
     ("A sleeping flow has reserved a state key that a step needs.", "started"): "waits",
     ("A parked flow has reserved that key.", "late"): "waits",
 }
-COLUMNS = {"submitted": 0, "woken": 1, "late": 1, "started": 2}
+# The page's columns, and the one that applies to each kind of order.
+HEADINGS = ("Foreground", "Resumed", "Background")
+COLUMNS = {
+    "submitted": "Foreground",
+    "woken": "Resumed",
+    "late": "Resumed",
+    "started": "Background",
+}
+# The two limits on the calls of one step: the first call, plus ten or four replacements.
+USUAL_CALLS_MAX = 11
+LOWER_CALLS_MAX = 5
+# The page says "aborts" where the code is the app's own.
+PAGE_WORDS = {"DECLINED": "aborts", "NO": "aborts"}
+
+
+def head_start_s(rival):
+    """A rival that is to be parked must first use up its retries."""
+    return 12 if rival == PARKED else 1.5
+
+
+def has_aborted(state):
+    """The state of an aborted order is its code, in capitals."""
+    return state.isupper()
 
 
 def directly_and_in_a_subflow(run):
@@ -62,27 +84,32 @@ def directly_and_in_a_subflow(run):
 @pytest.mark.parametrize(("cause", "cells"), table("Cause").items())
 def test_when_an_order_aborts(cause, cells, kind):
     actions, rival, fault = CAUSES[cause]
+    # Locks last for up to 60 s.
+    watch_s = 65 if "locks" in cause else 45
 
     def run(in_subflow):
         with box_office(parent={"deadline_ms": 30_000} if "deadline" in cause else {}) as office:
             if fault:
                 office.disturb_courier(fault)
             if rival:
-                office.rival(rival, then_s=12 if rival == PARKED else 1.5)
+                office.rival(rival, then_s=head_start_s(rival))
             office.order([PAY, *actions], kind, in_subflow=in_subflow)
-            return *office.watch(65 if "locks" in cause else 45), office.keys()
+            state, taken_s = office.watch(watch_s)
+            return state, taken_s, office.keys()
 
     (direct, direct_s, direct_keys), (inside, inside_s, keys) = directly_and_in_a_subflow(run)
-    assert direct.replace("DECLINED", "aborts").replace("NO", "aborts") in cells[COLUMNS[kind]]
+    assert PAGE_WORDS.get(direct, direct) in cells[HEADINGS.index(COLUMNS[kind])]
     assert inside == EXCEPTIONS.get((cause, kind), direct)
     assert keys == direct_keys
-    if direct.isupper() and inside == direct:
+    if has_aborted(direct) and inside == direct:
         assert abs(inside_s - direct_s) <= 2
 
 
 @pytest.mark.parametrize("order", [order for order in lock_times() if "client" not in order])
 def test_how_long_locks_last(order):
-    kind, _, has_longer_deadline = order.partition(",")
+    kind = order.removesuffix(", with a longer deadline")
+    has_longer_deadline = kind != order
+    locked_at_most, _ = lock_times()[order]
 
     def run(in_subflow):
         with box_office(parent={"deadline_ms": 600_000} if has_longer_deadline else {}) as office:
@@ -94,7 +121,7 @@ def test_how_long_locks_last(order):
                 office.run_for(500)
             return f"{round((office.now_ms - began_ms) / 1_000)} s"
 
-    assert set(directly_and_in_a_subflow(run)) == {lock_times()[order][0]}
+    assert set(directly_and_in_a_subflow(run)) == {locked_at_most}
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -102,7 +129,7 @@ def test_how_long_locks_last(order):
 def test_when_a_fallback_is_offered(holder, kind):
     def run(in_subflow):
         with box_office() as office:
-            office.rival(holder, then_s=12 if holder == PARKED else 1.5)
+            office.rival(holder, then_s=head_start_s(holder))
             office.order([PAY, take_seat("A", otherwise="B")], kind, in_subflow=in_subflow)
             return office.watch(20)
 
@@ -111,13 +138,15 @@ def test_when_a_fallback_is_offered(holder, kind):
     assert abs(inside_s - direct_s) <= 2
 
 
-@pytest.mark.parametrize(("frees_rows", "keys"), [(False, 11), (True, 5)])
+@pytest.mark.parametrize(
+    ("frees_rows", "keys"), [(False, USUAL_CALLS_MAX), (True, LOWER_CALLS_MAX)]
+)
 def test_how_often_a_provider_is_called(frees_rows, keys):
     def run(in_subflow):
         options = {"parent": {"deadline_ms": 600_000}, "frees_rows": frees_rows}
         with box_office(has_sql=True, **options) as office:
             office.order([INSERT, PAY, POLLED_CALL], in_subflow=in_subflow)
-            while office.watch(4)[0] == "waits":
+            while office.watch(4).state == "waits":
                 office.restart()
             return office.state(), office.keys()
 

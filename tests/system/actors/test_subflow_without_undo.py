@@ -17,7 +17,7 @@ async def note(tx: Tx, meal: Meal) -> None:
 
 @Flow.define(services=[tickets])
 async def number(tx: Tx, meal: Meal) -> Ticket:
-    await tx.sleep(timedelta(seconds=5 * (meal.dish == "stew")))
+    await tx.sleep(timedelta(seconds=5 if meal.dish == "stew" else 0))
     return Ticket(id=meal.id, number=7)
 
 

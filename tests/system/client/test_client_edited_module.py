@@ -58,6 +58,10 @@ def added(field: str, to: str) -> str:
     return MODULE.replace(f"class {to}(BaseModel):", f"class {to}(BaseModel):\n    {field}")
 
 
+def inserted(code: str, *, into: str, before: str) -> str:
+    return into.replace(f"class {before}", f"{code}class {before}")
+
+
 WITH_PETS = added("pets: int = 0", to="Stay")
 WITH_COTS = added("cots: int = 0", to="Room")
 PLAIN_ROOM = "class Room(BaseModel):"
@@ -137,7 +141,12 @@ def reload(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     """Restart a deployment with new code; `meanwhile` runs when the client has lost it."""
     noticed = threading.Event()
     lost = GatewayTransport._lost
-    monkeypatch.setattr(GatewayTransport, "_lost", lambda self: (lost(self), noticed.set()))
+
+    def note_loss(self):
+        lost(self)
+        noticed.set()
+
+    monkeypatch.setattr(GatewayTransport, "_lost", note_loss)
 
     def run(
         deployment: SmallDeployment, source: str, meanwhile: Callable[[], None] = lambda: None
@@ -154,7 +163,7 @@ def reload(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     return run
 
 
-def is_placed(client: Client, data: Any) -> bool:
+def submit_commits(client: Client, data: Any) -> bool:
     return client.submit("stay", data).outcome(WAIT_S).committed
 
 
@@ -164,7 +173,7 @@ def test_a_field_that_this_program_would_drop_is_named(edited, edit: str) -> Non
     client, _ = edited(here=MODULE, deployed=source)
     with pytest.raises(DefiniteError, match=f"E_INVALID_INPUT: .*{field}' {ONLY_DEPLOYED}"):
         client.submit("stay", data)
-    assert is_placed(client, {"guest": {"name": "Ida"}})
+    assert submit_commits(client, {"guest": {"name": "Ida"}})
 
 
 @pytest.mark.parametrize(("here", "deployed"), [(WITH_PETS, MODULE), (MODULE, WITH_PETS)])
@@ -194,7 +203,7 @@ def test_a_field_that_the_deployment_would_drop_is_named(edited, edit: str) -> N
     for given in (data, model(**data)):
         with pytest.raises(DefiniteError, match=f"E_INVALID_INPUT: .*{field}' {ONLY_HERE}"):
             client.submit("stay", given)
-    assert is_placed(client, model(guest={"name": "Ida"}))
+    assert submit_commits(client, model(guest={"name": "Ida"}))
 
 
 def appended(stays: Any) -> Any:
@@ -237,18 +246,21 @@ def test_an_input_that_contains_itself_is_invalid(edited) -> None:
 
 def test_a_dict_key_is_not_treated_as_a_field(edited) -> None:
     client, _ = edited(here=MODULE, deployed=WITH_PETS)
-    assert is_placed(client, {"by_floor": {"pets": {}}})
+    assert submit_commits(client, {"by_floor": {"pets": {}}})
 
 
 def test_mutually_recursive_models_are_compared(edited) -> None:
-    union = " | ".join(f"Rule{number}" for number in range(14))
+    # With this many models, a comparison that followed every path would never end.
+    count = 14
+    union = " | ".join(f"Rule{number}" for number in range(count))
     rules = "".join(
         f"class Rule{number}(BaseModel):\n    part{number}: '{union} | None' = None\n"
-        for number in range(14)
+        for number in range(count)
     )
-    source = added("rule: Rule0 | None = None", to="Stay").replace("class G", f"{rules}class G")
-    source = source.replace("class Desk", "Stay.model_rebuild()\nclass Desk")
-    client, _ = edited(here=source, deployed=source.replace("part13", "last"))
+    source = added("rule: Rule0 | None = None", to="Stay")
+    source = inserted(rules, into=source, before="Guest")
+    source = inserted("Stay.model_rebuild()\n", into=source, before="Desk")
+    client, _ = edited(here=source, deployed=source.replace(f"part{count - 1}", "last"))
     with pytest.raises(DefiniteError, match=f"'rule.part0.part7.last' {ONLY_DEPLOYED}"):
         client.submit("stay", {"rule": {"part0": {"part7": {"last": None}}}})
 
@@ -263,7 +275,7 @@ def test_the_first_submit_after_a_reload_is_checked_against_the_new_code(
         with pytest.raises(DefiniteError, match="nights"):
             client.submit("stay", {"nights": "many"})
 
-    assert is_placed(client, {"nights": 2})
+    assert submit_commits(client, {"nights": 2})
     reload(deployment, WITH_PETS, sends_nothing if tries_meanwhile else lambda: None)
     with pytest.raises(DefiniteError, match=f"'pets' {ONLY_DEPLOYED}"):
         client.submit("stay", {"pets": 2})
@@ -282,13 +294,13 @@ def test_a_refused_field_is_accepted_after_the_recommended_reload(
 ) -> None:
     client, deployment = edited(here=WITH_PETS, deployed=MODULE)
 
-    def is_refused() -> None:
+    def assert_refused() -> None:
         with pytest.raises(DefiniteError, match=f"'pets' {ONLY_HERE}"):
             client.submit("stay", {"pets": 2})
 
-    is_refused()
-    reload(deployment, WITH_PETS, is_refused if tries_meanwhile else lambda: None)
-    assert is_placed(client, {"pets": 2})
+    assert_refused()
+    reload(deployment, WITH_PETS, assert_refused if tries_meanwhile else lambda: None)
+    assert submit_commits(client, {"pets": 2})
 
 
 def test_a_check_made_by_another_thread_during_a_reload_is_not_cached(
@@ -299,18 +311,22 @@ def test_a_check_made_by_another_thread_during_a_reload_is_not_cached(
     def overtaken(*arguments: Any) -> FieldCheck:
         monkeypatch.setattr(client_module, "FieldCheck", FieldCheck)
         reload(deployment, WITH_PETS)
-        assert is_placed(client, {"pets": 1})
+        assert submit_commits(client, {"pets": 1})
         return FieldCheck(*arguments)
 
     monkeypatch.setattr(client_module, "FieldCheck", overtaken)
-    assert is_placed(client, {"nights": 2})
-    assert is_placed(client, {"pets": 2})
+    assert submit_commits(client, {"nights": 2})
+    assert submit_commits(client, {"pets": 2})
 
 
 def test_while_the_database_is_unavailable_the_last_known_run_is_used(edited) -> None:
     client, deployment = edited(here=MODULE, deployed=MODULE)
     back = threading.Event()
-    place: Any = SimpleNamespace(is_shared=True, path=Path(), running=back.wait)
+
+    def hang_like_a_dead_database() -> bool:
+        return back.wait()
+
+    place: Any = SimpleNamespace(is_shared=True, path=Path(), running=hang_like_a_dead_database)
     attached = Deployment(place, deployment.record, client.deployment.app)
     shapes = deployed_shapes(WITH_PETS)
     attached.update(msgspec.structs.replace(deployment.record, input_shapes=shapes))

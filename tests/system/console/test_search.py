@@ -71,7 +71,8 @@ def test_the_search_finds_labels_and_business_keys_and_an_exact_key_wins(client,
     answer = get(client, "/search", text=text)
     ids = set(re.findall(r"/transactions/(\w{32})", answer.headers.get("location", answer.text)))
     assert {one.key for one in client.transactions().answer() if one.transaction in ids} == keys
-    assert answer.status_code == {0: 404, 1: 303, 2: 200}[len(keys)]
+    status_by_count = {0: 404, 1: 303, 2: 200}
+    assert answer.status_code == status_by_count[len(keys)]
 
 
 def test_a_search_with_many_matches_links_to_all_of_them(client, monkeypatch):

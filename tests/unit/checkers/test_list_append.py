@@ -90,7 +90,8 @@ def test_a_serial_run_of_the_workload_is_clean_until_one_read_is_stale(seed):
         results = defaultdict(lambda: {"lists": []})
         commits = draw.random() < 0.9
         is_known = draw.random() < 0.9
-        for one in data["operations"] if commits else ():
+        applied = data["operations"] if commits else ()
+        for one in applied:
             if one["value"] is None:
                 results[f"{one['service']}_{one['round']}"]["lists"].append([*lists[one["key"]]])
             else:

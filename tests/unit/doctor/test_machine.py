@@ -6,7 +6,7 @@ import os
 import time
 from importlib.metadata import requires
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 from packaging.requirements import Requirement
@@ -16,10 +16,17 @@ from raytx.doctor import machine as preflight
 from raytx.doctor.machine import CHECKS, SLOW, Machine, examine
 from raytx.orchestrator.errors import IndefiniteError
 
+
+class Clock(NamedTuple):
+    stepped_ms: float
+    passed_ms: float
+
+
+NO_ERROR = ""
 GOOD: dict[str, Any] = {
     "python": (3, 11, 9),
     "package": "2.60.1",
-    "imports": "",
+    "imports": NO_ERROR,
     "sqlite": (3, 40, 1),
     "file_system": "ext4",
     "free_bytes": 50 << 30,
@@ -29,30 +36,30 @@ GOOD: dict[str, Any] = {
     "is_directory": True,
     "readable_by_others": [],
     "not_mine": [],
-    "clock": (0.01, 200.0),
+    "clock": Clock(stepped_ms=0.01, passed_ms=200.0),
     "now_ms": 1_000_000_000,
     "newest_ms": 999_999_000,
     "open_files": 65_536,
     "memory_bytes": 8 << 30,
     "processors": 4,
-    "listens": "",
-    "resolves": "",
+    "listens": NO_ERROR,
+    "resolves": NO_ERROR,
     "socket_directory": "/tmp",
     "starts_ray": 3.2,
     "variable": "",
 }
 
 
-class Told:
+class FakeMachine:
     """A fake machine with given readings; a reading that is an exception is raised."""
 
     def __init__(self, **changed: Any) -> None:
         self.data = Path("/srv/orders")
-        self._told = GOOD | changed
-        assert self._told.keys() == GOOD.keys()
+        self._readings = GOOD | changed
+        assert self._readings.keys() == GOOD.keys()
 
     def __getattr__(self, name: str) -> Any:
-        value = self._told[name]
+        value = self._readings[name]
 
         def read(*_: object) -> Any:
             if isinstance(value, Exception):
@@ -101,8 +108,18 @@ CASES: list[tuple[Any, dict[str, Any], Health, str]] = [
         Health.BAD,
         "not supported",
     ),
-    (preflight.clock, {"clock": (0.0, 0.0)}, Health.BAD, "does not advance"),
-    (preflight.clock, {"clock": (-3_600_000.0, 200.0)}, Health.WARN, "stepped by -3600000 ms"),
+    (
+        preflight.clock,
+        {"clock": Clock(stepped_ms=0.0, passed_ms=0.0)},
+        Health.BAD,
+        "does not advance",
+    ),
+    (
+        preflight.clock,
+        {"clock": Clock(stepped_ms=-3_600_000.0, passed_ms=200.0)},
+        Health.WARN,
+        "stepped by -3600000 ms",
+    ),
     (preflight.clock, {"newest_ms": 1_000_120_000}, Health.WARN, "120 s in the future"),
     (preflight.open_files, {"open_files": 128}, Health.BAD, "128"),
     (preflight.open_files, {"open_files": 1_000}, Health.WARN, "1000"),
@@ -129,7 +146,7 @@ CASES: list[tuple[Any, dict[str, Any], Health, str]] = [
 
 
 def test_a_good_machine_passes_every_check() -> None:
-    findings = list(examine(Told(), with_ray=True))
+    findings = list(examine(FakeMachine(), with_ray=True))
     assert [finding for finding in findings if finding.health is not Health.OK or finding.do] == []
     assert len({finding.check for finding in findings}) == len(CHECKS) + len(SLOW)
 
@@ -138,20 +155,22 @@ def test_a_good_machine_passes_every_check() -> None:
 def test_each_check_fails_on_a_machine_with_its_problem(
     check: Any, changed: dict[str, Any], health: Health, found: str
 ) -> None:
-    finding = check(Told(**changed))
+    finding = check(FakeMachine(**changed))
     assert finding.health is health
     assert found in finding.found
     assert finding.do
 
 
 def test_every_check_has_a_failing_test_case() -> None:
-    assert {case[0] for case in CASES} == {*CHECKS, *SLOW}
+    assert {check for check, *_ in CASES} == {*CHECKS, *SLOW}
 
 
 def test_a_check_that_cannot_run_counts_as_failed() -> None:
     findings = {
         f.check: f
-        for f in examine(Told(free_bytes=PermissionError(13, "Permission denied")), with_ray=False)
+        for f in examine(
+            FakeMachine(free_bytes=PermissionError(13, "Permission denied")), with_ray=False
+        )
     }
     assert findings["room"].health is Health.BAD
     assert "Permission denied" in findings["room"].found
@@ -165,13 +184,13 @@ def test_the_accepted_ray_versions_match_the_package_requirements() -> None:
         if one.name == "ray" and one.marker is None
     ]
     for version in (f"2.{minor}.0" for minor in range(45, 70)):
-        health = preflight.ray(Told(package=version)).health
+        health = preflight.ray(FakeMachine(package=version)).health
         assert (health is Health.OK) is allowed.contains(version)
 
 
 def test_a_directory_that_does_not_exist_yet_passes() -> None:
-    assert preflight.permissions(Told(mode=None)).health is Health.OK
-    assert preflight.clock(Told(newest_ms=None)).health is Health.OK
+    assert preflight.permissions(FakeMachine(mode=None)).health is Health.OK
+    assert preflight.clock(FakeMachine(newest_ms=None)).health is Health.OK
 
 
 def test_readable_files_and_the_newest_timestamp_are_detected(tmp_path: Path) -> None:
@@ -195,7 +214,7 @@ def test_readable_files_and_the_newest_timestamp_are_detected(tmp_path: Path) ->
 def test_a_cluster_that_requires_a_token_passes() -> None:
     found = {"RAY_ADDRESS": "192.0.2.7:6379", "RAY_AUTH_MODE": "token"}
 
-    class Joined(Told):
+    class Joined(FakeMachine):
         def variable(self, name: str) -> str:
             return found[name]
 

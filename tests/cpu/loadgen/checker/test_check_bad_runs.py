@@ -467,14 +467,12 @@ def found(monkeypatch):
     """All violations that are found, by letter and text."""
     message = []
     add = CheckReport.add
-    monkeypatch.setattr(
-        CheckReport,
-        "add",
-        lambda self, invariant, about, text, **more: (
-            message.append((invariant.value, text)),
-            add(self, invariant, about, text, **more),
-        ),
-    )
+
+    def note_and_add(self, invariant, about, text, **more):
+        message.append((invariant.value, text))
+        add(self, invariant, about, text, **more)
+
+    monkeypatch.setattr(CheckReport, "add", note_and_add)
     return message
 
 

@@ -26,6 +26,10 @@ from raytx.testing import ServiceBench
 PENCE = 1_530
 NOW_MS = time.time_ns() // 1_000_000
 NO_FAULT = ""
+# The requests of a prepare, in their order.
+CREATE_CARD, CREATE_PAYMENT, CONFIRM = range(3)
+# The length of the pages that the service asks for.
+PAGE_SIZE = 100
 
 
 class Shop:
@@ -60,7 +64,7 @@ def shop() -> Iterator[Shop]:
 
 
 def call(number: int = 1, age_ms: int = 0) -> Call:
-    transaction = make_id(NOW_MS - age_ms, 9, 1, number)
+    transaction = make_id(NOW_MS - age_ms, partition=9, epoch=1, counter=number)
     return Call(
         f"{transaction}-authorize",
         request_key="",
@@ -121,7 +125,8 @@ async def test_a_hold_is_released_once(shop: Shop) -> None:
     await shop.rollback(call(), held)
     assert {p["status"] for p in shop.provider.payments.values()} == {"canceled"}
     refused = await shop.commit(call(), held)
-    assert refused == Refused("PAYMENT_REFUSED", refused.message)
+    assert isinstance(refused, Refused)
+    assert refused.code == "PAYMENT_REFUSED"
 
 
 @pytest.mark.parametrize(
@@ -148,7 +153,7 @@ async def test_an_order_that_costs_nothing_needs_no_provider(shop: Shop) -> None
 
 
 @pytest.mark.parametrize("fault", ["lost", "html", "500", "busy"])
-@pytest.mark.parametrize("request_number", [0, 1, 2])
+@pytest.mark.parametrize("request_number", [CREATE_CARD, CREATE_PAYMENT, CONFIRM])
 async def test_an_unanswered_prepare_is_retried_or_undone(
     shop: Shop, fault: str, request_number: int
 ) -> None:
@@ -164,7 +169,8 @@ async def test_an_unanswered_prepare_is_retried_or_undone(
         assert held.authorization in shop.provider.payments
     await shop.rollback(call())
     # If a payment's creation has a stored 500 response, no request can learn its id.
-    left = "requires_payment_method" if (fault, request_number) == ("500", 1) else "canceled"
+    is_id_unknown = fault == "500" and request_number == CREATE_PAYMENT
+    left = "requires_payment_method" if is_id_unknown else "canceled"
     assert {p["status"] for p in shop.provider.payments.values()} == {left}
 
 
@@ -259,14 +265,14 @@ async def test_lists_and_searches_are_read_to_their_last_page(shop: Shop) -> Non
     payment = await paid(shop)
     await shop.pay_back(old, payment, 30)
     held = provider.payments[(await shop.prepare(old)).authorization]
-    for number in range(1_000, 1_100):
+    for number in range(1_000, 1_000 + PAGE_SIZE):
         provider.refunds.append(provider.refunds[0] | {"id": f"re_{number}", "amount": 1})
         provider.refunds[-1]["metadata"] = {}
         provider.payments[f"pi_{number}"] = held | {"id": f"pi_{number}", "status": "canceled"}
     provider.forget_keys()
     await shop.pay_back(old, payment, 30)
     await shop.rollback(old)
-    assert provider.refunded_minor == 130
+    assert provider.refunded_minor == 30 + PAGE_SIZE
     assert provider.held_minor == 0
 
 
@@ -353,7 +359,6 @@ def test_a_refund_is_taken_from_the_payment_of_its_order() -> None:
     audit = bench.audit()
     assert audit.violations == []
     assert audit.totals == {"captured_minor": 100, "refunded_minor": 60, "held_minor": 0}
-    bench.state["payment/o"] |= {"claimed_minor": 70}
     del bench.state["payment/o"]
     assert "account ann: captured" in bench.audit().violations[0]
 

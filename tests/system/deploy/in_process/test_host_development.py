@@ -29,7 +29,13 @@ def test_print_and_logging_reach_the_program(
 ) -> None:
     lines: list[str] = []
     sink = logger.add(lines.append, format="{message}")
-    hooks[where] = lambda: (print("printed"), logging.warning("logged"), logger.info("loguru"))  # noqa: LOG015, T201
+
+    def write_everywhere():
+        print("printed")  # noqa: T201
+        logging.warning("logged")  # noqa: LOG015
+        logger.info("loguru")
+
+    hooks[where] = write_everywhere
     with connect(tmp_path, app=app, in_process=True) as client:
         book(client, "R1")
     logger.remove(sink)

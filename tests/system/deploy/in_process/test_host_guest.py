@@ -148,7 +148,7 @@ def test_logging_that_raises_harms_no_transaction(
 ) -> None:
     hooks["flow"] = lambda: (hooks.clear(), 1 / 0)
     called = threading.Event()
-    owner, name, value = {
+    failing_parts = {
         "filter": (logging.getLogger("raytx"), "filters", [fail]),
         "handler": (
             logging.getLogger("raytx"),
@@ -156,7 +156,8 @@ def test_logging_that_raises_harms_no_transaction(
             [SimpleNamespace(level=0, handle=fail)],
         ),
         "record factory": (logging, "_logRecordFactory", fail),
-    }[part]
+    }
+    owner, name, value = failing_parts[part]
     with monkeypatch.context() as patch:
         patch.setattr(owner, name, value)
         with connect(tmp_path, app=app, in_process=True) as client:

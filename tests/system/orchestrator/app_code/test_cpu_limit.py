@@ -61,7 +61,7 @@ def compute(seconds: float) -> int:
 
 
 def recursion(depth: int = 200) -> int:
-    return depth and recursion(depth - 1) + recursion(depth - 1)
+    return recursion(depth - 1) + recursion(depth - 1) if depth else 0
 
 
 def calls_a_library() -> None:

@@ -327,8 +327,8 @@ def test_the_sweep_finds_a_bug_without_the_contract_check(swept, letter, text) -
     workload = Workload(swept, "send")
     failed = sweep(workload, Simulator(workload).books, pairs_max=0).violation
     assert failed is not None
-    assert failed.violation[0] == letter
-    assert text in failed.violation[1]
+    assert failed.violation.guarantee == letter
+    assert text in failed.violation.text
 
 
 def test_the_sweep_rolls_back_a_fallback_that_is_the_last_step() -> None:

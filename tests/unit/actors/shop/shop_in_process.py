@@ -137,8 +137,9 @@ class Shop:
         )
 
     def close(self) -> None:
-        for owned in (self.log, *self.stores.values()) if not self._closed else ():
-            owned.close()
+        if not self._closed:
+            for owned in (self.log, *self.stores.values()):
+                owned.close()
         self._closed = True
 
 

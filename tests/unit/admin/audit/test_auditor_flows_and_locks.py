@@ -119,7 +119,7 @@ class Case:
         if state.startswith("commit"):
             decided = Decided(id_of(1), Decision.COMMIT, 5, execution=EXECUTION)
             decided = replace(decided, commits=["book.2", "add"], flow=END) if is_flow else decided
-        after_abort = (LoggedStep("sorry", "post", "tell"),) * is_flow
+        after_abort = (LoggedStep("sorry", "post", "tell"),) if is_flow else ()
         self.log.records[id_of(1)] = StoredTransaction(
             Begun(
                 id_of(1),

@@ -267,4 +267,4 @@ def test_other_programs_are_named_only_if_they_filled_the_machine(
     monkeypatch.setattr("os.cpu_count", lambda: 4)
     samples = [CpuSample(0, {}, 0.0), CpuSample(2 * 10**9, {"log": own_s}, busy)]
     notes = summary(usage=Usage(samples=samples)).all_notes()
-    assert ["took 75% of its CPU" in note for note in notes] == [True] * is_noted
+    assert ["took 75% of its CPU" in note for note in notes] == ([True] if is_noted else [])

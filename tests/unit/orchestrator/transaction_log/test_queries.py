@@ -107,13 +107,9 @@ def path(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def fits(one: TransactionSummary, parked: dict[str, list[Parked]], query: TransactionQuery) -> bool:
     """Whether a query must return this transaction, computed independently of the indexes."""
-    marks = (
-        [("", "")]
-        if not (query.code or query.service)
-        else [(one.code, one.service)]
-        if one.code
-        else []
-    )
+    marks = [("", "")]
+    if query.code or query.service:
+        marks = [(one.code, one.service)] if one.code else []
     if query.parked is not False:
         marks += [(mark.code, mark.service) for mark in parked.get(one.transaction, [])]
     is_open = not one.ended_ms

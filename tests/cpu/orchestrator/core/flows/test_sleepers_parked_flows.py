@@ -4,8 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from raytx.orchestrator.core.flows.sleepers import FULL_REPORT_MS
+from raytx.orchestrator.core.state.open_transactions import PARKED_PER_SLOT
 from raytx.orchestrator.wire.records import TransactionState
 from unit.orchestrator.core.flows.flow_bench import FlowBench, approval, flow_of, take
+
+SLOTS = 64
+CROWDED_SAGAS = 6
+# More than fit into the largest quota, a quarter of the slots, even if they are all parked.
+FLOWS_PER_SAGA = SLOTS // 4 * PARKED_PER_SLOT + 12
 
 
 async def healthy(tx, _) -> None:
@@ -25,19 +32,19 @@ async def stuck(tx, _) -> None:
 @pytest.mark.parametrize("function", [buggy, stuck])
 @pytest.mark.slow
 def test_sagas_that_fill_their_wake_quotas_do_not_delay_other_sagas(function) -> None:
-    bench = FlowBench(healthy, open_max=64)
+    bench = FlowBench(healthy, open_max=SLOTS)
     bench.is_checked = False
-    names = [f"crowd{number}" for number in range(6)]
+    names = [f"crowd{number}" for number in range(CROWDED_SAGAS)]
     bench.other_flows = [flow_of(function, name=name) for name in names]
     bench.restart()
     bench.submit()
-    keys = {f"{name}/{number}": name for name in names for number in range(140)}
+    keys = {f"{name}/{number}": name for name in names for number in range(FLOWS_PER_SAGA)}
     for key, name in keys.items():
         bench.submit(key, saga=name)
     bench.silent = {"take"}
     for key in keys:
         bench.signal(key=key)
-    bench.tick(6_000)
+    bench.tick(FULL_REPORT_MS + 1_000)
     assert bench.core.crowded == names
     bench.signal()
     assert bench.stored().state is TransactionState.COMMITTED

@@ -121,7 +121,7 @@ def test_the_same_outage_still_aborts_a_clients_transaction(define) -> None:
 def test_the_work_survives_a_stopped_deployment(define, before_ms, delay_ms) -> None:
     bench = FlowBench(define())
     bench.silent = {"pay"}
-    tick(bench, start_ms=delay_ms and bench.now_ms + delay_ms)
+    tick(bench, start_ms=bench.now_ms + delay_ms if delay_ms else 0)
     bench.tick(delay_ms + 100 + before_ms)
     assert "pay" in bench.steps(Kind.PREPARE)
     bench.now_ms += 3 * DAY_MS

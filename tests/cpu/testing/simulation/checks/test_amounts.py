@@ -109,7 +109,7 @@ def test_a_true_invariant_survives_random_schedules():
 
 def test_a_random_schedule_checks_the_invariants():
     simulator = Simulator(Workload(app_with(gifts_arrive, box=LeakyBox()), "donate"))
-    assert "gifts_arrive fails" in simulator.run(1, Options(transactions=9)).violation[1]
+    assert "gifts_arrive fails" in simulator.run(1, Options(transactions=9)).violation.text
 
 
 def test_a_finding_has_the_line_the_values_the_shortest_run_and_its_replay(raytx_test):

@@ -14,7 +14,8 @@ def locks(text: str) -> LockSet:
     """A lower-case letter reads its key, an upper-case one inserts it, and "*" scans a to c."""
     writes = {key.lower(): b"1" for key in text if key.isupper()}
     reads = dict.fromkeys(filter(str.islower, text))
-    return LockSet(reads, writes, writes, (("a", "d"),) * ("*" in text))
+    ranges = (("a", "d"),) if "*" in text else ()
+    return LockSet(reads, writes, writes, ranges)
 
 
 def entry(**fields) -> Entry:

@@ -152,7 +152,9 @@ def test_backlogs_take_turns(kind) -> None:
     desk = Desk(taking(0.01), RateLimit(1))
     for backlog in "ab":
         for number in range(9):
-            desk.send(f"{backlog}{number}", 0.1 * (backlog == "b"), backlog=backlog, **KINDS[kind])
+            desk.send(
+                f"{backlog}{number}", 0.1 if backlog == "b" else 0.0, backlog=backlog, **KINDS[kind]
+            )
     desk.run(7)
     assert "".join(step[0] for step in desk.began_s) == "aababab"
 

@@ -116,7 +116,7 @@ def test_an_ended_transaction_counts_as_applied_once_all_ledgers_agree(
     decision: Decision, is_resolved: bool
 ) -> None:
     bench = CoreBench(ORDER)
-    resolved = [Resolved(ID, "a", decision, "operator", reason="", at_ms=1)] * is_resolved
+    resolved = [Resolved(ID, "a", decision, "operator", reason="", at_ms=1)] if is_resolved else []
     effects = looked_up(bench, stored_transaction(1, decision, ended=True, resolved=resolved))
     for command in commands(effects):
         if not command.resolved:

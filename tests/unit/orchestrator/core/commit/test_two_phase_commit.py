@@ -184,7 +184,7 @@ def test_attempts_of_a_prepare_can_be_limited() -> None:
         effects = waiting.tick(5_000)
         assert sent(effects) == [("a", "PREPARE", attempt)]
         assert effects.log_events == []
-        assert [record.event for record in effects.records] == ["waiting"] * (attempt == 2)
+        assert [record.event for record in effects.records] == (["waiting"] if attempt == 2 else [])
         (prepare,) = commands(effects)
         assert not waiting.reply(prepare, Status.NOT_YET).records
 

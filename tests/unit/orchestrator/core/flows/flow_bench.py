@@ -228,7 +228,7 @@ class FlowBench:
 
     def said(self, number: int) -> tuple[str, str] | None:
         answer = self.answers.get(number)
-        return answer and (answer.status.name, answer.code)
+        return (answer.status.name, answer.code) if answer else None
 
     def steps(self, kind: Kind) -> list[str]:
         """The steps that were sent this kind of command, in order."""

@@ -278,7 +278,7 @@ def test_a_fallback_waits_for_a_silent_sibling_only_if_it_needs_it(is_needed):
 def test_a_sibling_that_is_needed_after_all_runs_before_the_next_steps_of_other_branches(
     is_interrupted,
 ):
-    interruptions = [TookTooLongError] * is_interrupted
+    interruptions = [TookTooLongError] if is_interrupted else []
 
     async def first(tx):
         await step(tx, "left: need x")

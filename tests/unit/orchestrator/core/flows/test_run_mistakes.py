@@ -66,7 +66,7 @@ def test_a_flow_cannot_use_the_tx_of_another_flow(is_performed: bool) -> None:
     assert bench.said(first) == FAILED
     assert bench.said(second) == ("COMMITTED", "")
     assert "another flow" in bench.answers[first].message
-    assert bench.steps(PERFORM) == ["mail"] * is_performed
+    assert bench.steps(PERFORM) == (["mail"] if is_performed else [])
 
 
 def test_a_retry_loop_cannot_swallow_a_programming_error() -> None:

@@ -42,7 +42,7 @@ def parked_after_a_deploy(logged: str, changed) -> str:
     bench.submit()
     bench.wait(DAY_MS // 2)
     if "approval" in logged:
-        bench.signal(item="7" * ("7" in logged))
+        bench.signal(item="7" if "7" in logged else "")
     bench.restart(second)
     bench.wait(3 * DAY_MS)
     (parked,) = bench.stored().parked

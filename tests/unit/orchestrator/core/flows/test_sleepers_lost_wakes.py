@@ -112,7 +112,12 @@ def test_only_a_parked_flow_is_resolved_and_its_rollback_then_spares_the_provide
 
 
 def retried_and_asleep_again() -> FlowBench:
-    bench = after_lost_commit(delayed_and_approved, lambda it: (it.wait(DAY_MS), it.signal()))
+
+    def wait_and_signal(it):
+        it.wait(DAY_MS)
+        it.signal()
+
+    bench = after_lost_commit(delayed_and_approved, wait_and_signal)
     bench.wait(1)
     assert bench.marks() == PARKED
     bench.act(ActKind.RETRY)

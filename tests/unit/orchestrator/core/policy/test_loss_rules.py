@@ -54,7 +54,8 @@ def test_a_sleeper_ends_only_in_a_way_that_its_evidence_permits(evidence, action
                 if action is Permission.DROP_CALL:
                     raise Abort("UNWANTED")
 
-    bench = restored(flow, *["pay"] * (evidence is Evidence.RETRIED))
+    retried = ["pay"] if evidence is Evidence.RETRIED else []
+    bench = restored(flow, *retried)
     findings = {Evidence.CLEAR: (), Evidence.RETRIED: None, Evidence.SERVED: ("pay",)}
     if evidence in findings:
         bench.act(ActKind.RETRY, served=findings[evidence])

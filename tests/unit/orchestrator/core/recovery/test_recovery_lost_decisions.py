@@ -101,7 +101,8 @@ def test_an_operator_can_cancel_the_parked_transaction(was_retried: bool) -> Non
     if was_retried:
         act(bench, ActKind.RETRY)
     cancelled = act(bench, ActKind.CANCEL)
-    assert codes(cancelled) == [*[UNPARKED] * (not was_retried), ("Decided", "E_CANCELLED")]
+    unparked = [] if was_retried else [UNPARKED]
+    assert codes(cancelled) == [*unparked, ("Decided", "E_CANCELLED")]
     aborted = bench.stored(cancelled)
     assert answers(bench.acknowledged(aborted)) == [(2, "ABORTED", "E_CANCELLED")]
     assert sorted(sent(aborted)) == [("a", "ROLLBACK", 1), ("b", "ROLLBACK", 1)]

@@ -26,7 +26,7 @@ class RenewalBench(FlowBench):
         self.requests = {}
         super().__init__(Saga(name="renewal", input=Number, steps=steps, **options))
         self.silent = {"ship"}
-        self.submit("renewal", saga="renewal", start_ms=(self.now_ms + 1) * is_started)
+        self.submit("renewal", saga="renewal", start_ms=self.now_ms + 1 if is_started else 0)
         self.wait(1_000)
 
     def crash(self, *silent):
