@@ -284,8 +284,14 @@ class Server:
         self._tell("direct", commit)
 
     def proves_lost_decision(self, vote: Vote) -> bool:
-        """Whether the vote has committed here. A decider does so before the log has decided."""
-        return vote in self.ever_committed and vote not in self.decided
+        """Whether the vote has committed here. A decider does so before the log has decided.
+
+        After a restore of the log, another order with the same key may find the decider's receipt,
+        and commit the other votes while the log's copy of the decision is still on its way.
+        """
+        if vote in self.decided:
+            return self.era > 0 and vote not in self.lost
+        return vote in self.ever_committed
 
     def has_bound_others_to(self, vote: Vote) -> bool:
         """A decider that has lost its commit may let the flow run again, if nobody has heard."""
