@@ -162,7 +162,8 @@ def execute(plan: Plan) -> Measured:
             process.send_signal(signal.SIGINT)
             process.wait(CLEAN_UP_S)
             raise
-        if code or not (encoded := result.read()):
+        encoded = b"" if code else result.read()
+        if not encoded:
             output.seek(0)
             tail = "".join(output.readlines()[-_TAIL_LINES:])
             raise FailedRunError(f"{plan.system} exited with code {code}:\n{tail}")

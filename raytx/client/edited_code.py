@@ -32,9 +32,11 @@ def follow_edits(deployment: Deployment, *, may_deploy: bool) -> None:
     # A client's image may differ from that of the replicas, which no reload can change.
     if record.has_replicas:
         return
-    if not record.code or (code := read_code(place.path, record.code)) is None:
+    code = read_code(place.path, record.code) if record.code else None
+    if code is None:
         return
-    if not (edited := _not_reloaded(code) if deployment.owned else code.changed()):
+    edited = _not_reloaded(code) if deployment.owned else code.changed()
+    if not edited:
         return
     is_redefined = _STARTED.get(record.owner, deployment.app) is not deployment.app
     if may_deploy and is_redefined and not record.is_without_ray:

@@ -655,7 +655,10 @@ async def _in_either_spelling(
     try:
         return await submit(data)
     except DefiniteError as error:
-        if error.code != ErrorCode.KEY_CONFLICT or not (short := with_shortest_numbers(data)):
+        if error.code != ErrorCode.KEY_CONFLICT:
+            raise
+        short = with_shortest_numbers(data)
+        if not short:
             raise
         return await submit(short)
 

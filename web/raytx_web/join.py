@@ -150,7 +150,8 @@ def _is_asgi(app: Any) -> bool:
 
 def _in_flask_context(engine: Any, app: Any) -> Any:
     """Flask-SQLAlchemy's `db.engine` needs the app's context, which only a request would enter."""
-    if not callable(engine) or (flask := _flask_of(app)) is None:
+    flask = _flask_of(app) if callable(engine) else None
+    if flask is None:
         return engine
 
     def find() -> Any:

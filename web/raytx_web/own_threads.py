@@ -60,7 +60,8 @@ def _hook_into_anyio(to_thread: Any) -> None:
 def _run_in_executor(
     own: Callable[..., Any], executor: Executor | None, func: Callable[..., Any], *values: Any
 ) -> Any:
-    if executor is not None or not (LOAN.get() and (spare := _SPARE.get())):
+    spare = _SPARE.get() if executor is None and LOAN.get() else None
+    if not spare:
         return own(executor, func, *values)
     outcome = Future[Any]()
     is_taken = threading.Lock()

@@ -427,7 +427,10 @@ class Replay:
 
         Otherwise a renamed field would silently get its default value.
         """
-        if not self._is_defined or (encoded := encode_unchecked(model)) in (payload, b""):
+        if not self._is_defined:
+            return
+        encoded = encode_unchecked(model)
+        if encoded in (payload, b""):
             return
         for field, now in differences(decode_plain(payload), decode_plain(encoded)):
             if now is ABSENT:

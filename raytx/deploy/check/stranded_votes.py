@@ -34,13 +34,16 @@ def stranded_votes(place: Place, app: App, before: Definitions) -> Iterator[Obst
 def _change_of(place: Place, app: App, name: str, address: str) -> str:
     if (service := app.databases.get(name)) is None:
         return "is no longer a DatabaseService" if name in app.by_service else "was removed"
-    if not address or (now := address_of(service)) in ("", address):
+    if not address:
+        return ""
+    new_address = address_of(service)
+    if new_address in ("", address):
         return ""
     # A promoted standby is the same database at another address.
     with suppress(RaytxError), closing(open_database(place, service)) as database:
         if database.is_known():
             return ""
-    return f"now uses {now}"
+    return f"now uses {new_address}"
 
 
 def _dependents(place: Place, before: Definitions, name: str) -> Iterator[str]:

@@ -179,7 +179,10 @@ class DatabaseHarness(LaneHarness):
 
     def _check_nothing_committed(self, operations: list[str]) -> None:
         before = self._digests
-        if not operations or before is None or (now := self._scratch.digests()) is None:
+        if not operations or before is None:
+            return
+        now = self._scratch.digests()
+        if now is None:
             return
         changed = sorted({table for table, _ in before.items() ^ now.items()})
         problem = (
