@@ -216,7 +216,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "split the transaction, or return less data",
     ),
     ErrorCode.TOO_LITTLE: CatalogueEntry(
-        "`state.take` found less than it needs, after subtracting what other flows hold",
+        "`state.take` asked for more than a quantity (a counter) has left, after subtracting the "
+        "amounts that other flows have reserved",
         "add to the quantity, or catch `TooLittle` in the handler to refuse with your own code",
     ),
     ErrorCode.HELD: CatalogueEntry(
@@ -254,15 +255,16 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ),
     ErrorCode.UNAVAILABLE: CatalogueEntry(
         "a service, its provider or PostgreSQL is unavailable",
-        "if the submit was refused, wait `retry_after_ms`, then retry with the same key. An "
-        "outcome with this code is a final abort. `raytx status` shows the cause",
+        "if the submit was refused, wait `retry_after_ms`, then retry with the same key. If "
+        "a transaction's outcome has this code instead, the transaction has aborted for good. "
+        "`raytx status` shows the cause",
         aborted_remedy=f"fix the cause that `raytx status` shows, {_NEW_KEY}",
         parked_remedy="fix the cause that `raytx status` shows; the step is retried automatically",
     ),
     ErrorCode.TIMEOUT: CatalogueEntry(
         "a step exceeded its timeout, or the transaction aborted because it passed its deadline "
-        "or kept locks for 60 s. After the decision, this code instead marks a step that is "
-        "parked because it has been polling for a day",
+        "or kept locks for 60 s. If the transaction has already been decided, the code has "
+        "another meaning: a step is parked because its handler has answered `NotYet` for a day",
         "find the slow step with `raytx show`",
         aborted_remedy="redrive it, or submit with a new key and perhaps a longer `deadline_ms`",
         parked_remedy="`raytx show ID` says what the step is waiting for; it is retried "
@@ -363,8 +365,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         definite=False,
     ),
     ErrorCode.PENDING: CatalogueEntry(
-        "the client's wait for the outcome timed out; the message says why, if the deployment is "
-        "out of reach",
+        "the client's wait for the outcome timed out. If the client cannot reach the deployment, "
+        "the message gives the reason",
         "wait again on the handle, or look the transaction up by id or key, as with "
         "`client.lookup`",
         definite=False,
@@ -431,8 +433,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         field="after",
     ),
     ErrorCode.NOT_RESOLVABLE: CatalogueEntry(
-        "only a parked step, or a transaction that a restore or failover has put in doubt, can be "
-        "resolved",
+        "`raytx resolve` applies only to a parked step, or to a transaction whose outcome is in "
+        "doubt after a restore or failover",
         "after a restore or failover, follow `raytx reconcile`; otherwise wait, or use `raytx "
         "retry` or `raytx cancel`",
     ),
@@ -476,8 +478,9 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         aborted_remedy="redrive it or submit with a new key, if the work should still happen",
     ),
     ErrorCode.SCHEDULE_HELD: CatalogueEntry(
-        "a schedule has stopped because the clock may be wrong: it has missed more than 1,000 "
-        "ticks, is over 27 days late, or has already passed a time that is now in the future",
+        "a schedule has stopped because the clock may be wrong. The schedule has missed more than "
+        "1,000 ticks (scheduled runs), or is over 27 days late. Or the clock has moved backwards, "
+        "so that a tick that counts as done is in the future again",
         "check the machine's clock, then run `raytx catch-up NAME` to start the missed ticks, or "
         "add `--skip` to drop them",
     ),
@@ -494,8 +497,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         is_missing=True,
     ),
     ErrorCode.EVENT_CONFLICT: CatalogueEntry(
-        "the flow has already accepted an event with this name and `item`, but with a different "
-        "body or from another transaction's `tx.signal`",
+        "the flow has already accepted an event with this name and `item`. The earlier event had a "
+        "different body, or came from another transaction's `tx.signal`",
         "see `raytx show` for the accepted event; use `item` to send several events of one name",
         parked_remedy="the target already has this event and item: send the event with "
         "`raytx signal TARGET EVENT BODY --item NEW`, run `raytx resolve ID STEP`, and give each "
@@ -522,8 +525,9 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "read the message, which says whether `--include` can allow it",
     ),
     ErrorCode.REDRIVEN: CatalogueEntry(
-        "a cancel named the id of an aborted transaction that has been redriven",
-        "cancel the key, or the id in the message",
+        "a cancel named the id of an aborted transaction that has been redriven, which means that "
+        "an operator has run it again under a new id",
+        "cancel the transaction by its key, or by the new id that the message gives",
     ),
 }
 
