@@ -184,11 +184,11 @@ class CardPayment(Service):
         self, call: Call, request: PayBackRequest
     ) -> PaidBack | Refused | NotYet:
         if request.amount_minor:
-            found = await self.provider.refund(
+            refusal_or_not_yet = await self.provider.refund(
                 call.key, request.authorization, request.amount_minor, is_old=_is_old(call)
             )
-            if found is not None:
-                return found
+            if refusal_or_not_yet is not None:
+                return refusal_or_not_yet
         return PaidBack(amount_minor=request.amount_minor)
 
     def audit(

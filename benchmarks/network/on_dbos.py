@@ -80,7 +80,8 @@ def main(program: str, own: str, stock: str, wallets: str, *variant: str) -> Non
             "db_engine_kwargs": {"pool_pre_ping": False},
         }
     )
-    pay, sell = (with_steps if "steps" in variant else with_datasources)(stock, wallets)
+    chosen = with_steps if "steps" in variant else with_datasources
+    pay, sell = chosen(stock, wallets)
 
     @DBOS.workflow()
     def order(number: int, item: int) -> bool:
@@ -109,7 +110,8 @@ def main(program: str, own: str, stock: str, wallets: str, *variant: str) -> Non
 
     def place(number: int, item: int) -> bool:
         with SetWorkflowID(str(number)):
-            return (order_at_provider if "provider" in variant else order)(number, item)
+            chosen = order_at_provider if "provider" in variant else order
+            return chosen(number, item)
 
     DBOS.launch()
     try:

@@ -128,6 +128,7 @@ class ChaosOptions:
         return self.flow or self.workload in (MIXED, DATABASES)
 
     def replay(self) -> str:
+        # None marks an option that is left out: by default, one that is zero, empty or false.
         flags = {field.name: getattr(self, field.name) or None for field in fields(ChaosOptions)}
         is_timed = not (self.zombies or self.partitions or self.failovers)
         flags["minutes"] = f"{self.minutes:g}" if is_timed else None
@@ -137,6 +138,9 @@ class ChaosOptions:
         flags["data"] = None
         words = ["raytx", "chaos"]
         for name, value in flags.items():
-            if value is not None:
-                words += [f"--{name.replace('_', '-')}", *([] if value is True else [str(value)])]
+            if value is None:
+                continue
+            words.append(f"--{name.replace('_', '-')}")
+            if value is not True:
+                words.append(str(value))
         return shlex.join(words)

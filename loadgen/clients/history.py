@@ -236,7 +236,10 @@ class HistoryWriter:
         self._add(Unknown(*_now(), number=number, code=code))
 
     def raised(self, number: int, error: RaytxError) -> None:
-        (self.fail if isinstance(error, DefiniteError) else self.unknown)(number, error.code)
+        if isinstance(error, DefiniteError):
+            self.fail(number, error.code)
+        else:
+            self.unknown(number, error.code)
 
     def done(self, number: int, handle: Pending, *, with_results: bool = False) -> None:
         try:

@@ -133,7 +133,8 @@ def sync_file(fd: int, *, data_only: bool = False) -> None:
                 raise
         else:
             return
-    (getattr(os, "fdatasync", os.fsync) if data_only else os.fsync)(fd)
+    flush = getattr(os, "fdatasync", os.fsync) if data_only else os.fsync
+    flush(fd)
 
 
 def allocate(fd: int, size: int) -> None:

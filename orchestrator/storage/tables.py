@@ -613,7 +613,8 @@ class Sql(ABC):
     def together(self, *queries: SqlQuery) -> list[Rows]:
         """Run queries in order, and return the rows of each. A server gets them in one message."""
         return [
-            (self.rows_in if is_in else self.rows)(text, values) for text, values, is_in in queries
+            self.rows_in(text, values) if is_in else self.rows(text, values)
+            for text, values, is_in in queries
         ]
 
     def value(self, query: str, values: Sequence[Any] = ()) -> Any:

@@ -78,6 +78,7 @@ def _is_secret(value: Any, name: str) -> bool:
 
 def _scalar(value: Any) -> Any:
     if isinstance(value, int):
+        # Unlike `Decimal`, `str` refuses an integer with thousands of digits.
         return value if abs(value) <= EXACT_INT_MAX else format(Decimal(value), "f")
     if isinstance(value, float):
         return value if math.isfinite(value) else json.dumps(value)

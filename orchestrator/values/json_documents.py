@@ -114,7 +114,8 @@ def exact_input(
     has_numbers = has_exact_numbers(document)
     if not is_large and not has_numbers:
         return document
-    read = read or (fail_fast_reader if is_large else input_reader)(model)
+    make_reader = fail_fast_reader if is_large else input_reader
+    read = read or make_reader(model)
     try:
         # Pass a copy, because a validator may modify its argument.
         value = read(_with_floats(document, lambda _: False))

@@ -272,7 +272,8 @@ def _sorted_sets(value: Any, *, sorts_numbers: bool = False) -> Any:
     if isinstance(value, dict) or (is_dataclass(value) and not isinstance(value, type)):
         return {key: convert(item) for key, item in _members(value)}
     if isinstance(value, list | tuple | deque):
-        return (deque if isinstance(value, deque) else list)(map(convert, value))
+        container = deque if isinstance(value, deque) else list
+        return container(map(convert, value))
     if isinstance(value, set | frozenset) and (sorts_numbers or not _hashes_alike(value)):
         return sorted(map(convert, value), key=_ENCODER.encode)
     return value

@@ -59,7 +59,8 @@ class OrderName(NamedTuple):
         return cls(*identity.split("/"))
 
     def encode(self) -> str:
-        return "/".join(self if self.barrier else self[:-1])
+        order = f"{self.name}/{self.former}/{self.fingerprint}"
+        return f"{order}/{self.barrier}" if self.barrier else order
 
     def matches(self, identity: str) -> bool:
         return identity.startswith(self.name) or identity == (self.former or self.name)
@@ -98,7 +99,7 @@ class ChildName(NamedTuple):
         return None
 
     def encode(self) -> str:
-        return ":".join((*self[:3], self.key.encode().hex()))
+        return ":".join((self.parent, self.role, self.step, self.key.encode().hex()))
 
 
 class CommittedVote(NamedTuple):

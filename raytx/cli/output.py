@@ -113,8 +113,14 @@ def _detached(stream: TextIO) -> Iterator[TextIO]:
         finally:
             # Text that is still in a buffer must go to stderr too.
             stream.flush()
-            ctypes.CDLL(None).fflush(None)
+            _flush_c_streams()
             os.dup2(moved.fileno(), _STDOUT)
+
+
+def _flush_c_streams() -> None:
+    """Flush every stream of the C library, through which extension modules print."""
+    c_library = ctypes.CDLL(None)
+    c_library.fflush(None)
 
 
 def result_stream() -> TextIO:
@@ -138,7 +144,10 @@ def print_note(text: str) -> None:
 
 
 class Typed:
-    """Remembers the `--data` value that the user typed for the running command."""
+    """Remembers the `--data` value that the user typed for the running command.
+
+    The class is never instantiated: `Typed.data` is one variable for the whole process.
+    """
 
     data: Path | str | None = None
 
@@ -191,10 +200,13 @@ def progress_bar() -> Iterator[Callable[[str, int, int], None]]:
 
 
 def deployment_json(record: DeploymentRecord, data: str) -> dict[str, Any]:
-    found = {"data": data, "pid": record.owner.pid}
+    found: dict[str, Any] = {"data": data, "pid": record.owner.pid}
     found |= {name: getattr(record, name) for name in (*_RUN_FIELDS, *_APP_FIELDS)}
-    found |= {"in_process": True} if record.is_without_ray else {}
-    return found | {"host": record.host} if record.on_cluster else found
+    if record.is_without_ray:
+        found["in_process"] = True
+    if record.on_cluster:
+        found["host"] = record.host
+    return found
 
 
 def deployment_text(record: DeploymentRecord, data: str) -> Text:
@@ -243,34 +255,33 @@ class ReasonLines:
     right: int | None = None
 
     def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
-        *headers, header = self.headers
+        *headers, reason_header = self.headers
         widths = [max(map(cell_len, column)) for column in zip(headers, *self.rows, strict=True)]
         room = options.max_width - sum(widths) - len(_GAP) * len(widths)
-        yield Text(
-            self._line([*headers, header if len(header) <= room else ""], [*widths, 0]), "bold"
-        )
-        for row, reason, style in zip_longest(
-            self.rows, self.reasons, self.styles[: len(self.rows)], fillvalue=""
-        ):
+        last_column_start = sum(widths[:-1]) + len(_GAP) * (len(widths) - 1)
+        indent = " " * last_column_start
+        shown_header = reason_header if len(reason_header) <= room else ""
+        yield Text(self._line(headers, widths, shown_header), "bold")
+        styles = self.styles[: len(self.rows)]
+        for row, reason, style in zip_longest(self.rows, self.reasons, styles, fillvalue=""):
             beside = len(reason) <= room and "\n" not in reason
-            line = self._line([*row, reason if beside else ""], [*widths, 0])
-            last = sum(widths[:-1]) + len(_GAP) * (len(widths) - 1)
-            text = Text(
-                textwrap.fill(
-                    line, options.max_width, subsequent_indent=" " * last, replace_whitespace=False
-                )
+            line = self._line(row, widths, reason if beside else "")
+            wrapped = textwrap.fill(
+                line, options.max_width, subsequent_indent=indent, replace_whitespace=False
             )
+            text = Text(wrapped)
             text.stylize(style, 0, len(row[0]))
             yield text
             if not beside:
                 yield Padding(Text(reason), (0, 0, 0, _INDENT))
 
-    def _line(self, cells: Sequence[str], widths: Sequence[int]) -> str:
-        padded = [
-            f"{space}{cell}" if number == self.right else f"{cell}{space}"
-            for number, (cell, width) in enumerate(zip(cells, widths, strict=True))
-            for space in [" " * (width - cell_len(cell))]
-        ]
+    def _line(self, cells: Sequence[str], widths: Sequence[int], reason: str) -> str:
+        """Pad each cell to its width, and add the reason."""
+        padded = []
+        for index, (cell, width) in enumerate(zip(cells, widths, strict=True)):
+            space = " " * (width - cell_len(cell))
+            padded.append(f"{space}{cell}" if index == self.right else f"{cell}{space}")
+        padded.append(reason)
         return _GAP.join(padded).rstrip()
 
 

@@ -57,9 +57,11 @@ class LentSession:
         # What each handler finds, once the connection has been set up for the app.
         self._usual_settings: Settings | None = None
         self._usual_prepared: list[list[str]] = []
-        # The SQL that restores the session as it was opened, and that for the two layers above it.
+        # The SQL that restores the session as it was opened.
         self._restore = ""
+        # The SQL for the local settings that the owner has passed to `opening`.
         self._own_settings = ""
+        # The SQL for the settings that the app has made while setting the connection up.
         self._app_settings = ""
         # The callbacks of the steps that have a savepoint, by position.
         self._steps: dict[int, list[Callable[[], object]]] = {}
@@ -81,8 +83,10 @@ class LentSession:
         return self._opening(f"ISOLATION LEVEL {self._isolation}")
 
     def enter(self, position: int) -> None:
-        """Set the savepoint of a step. That of the first attempt exists from the beginning."""
-        if self._steps or position:
+        """Set the savepoint of a step."""
+        # `opening` has already set the savepoint of step 0.
+        has_savepoint = position == 0 and not self._steps
+        if not has_savepoint:
             is_timing_changed = self._mentions.sets_constraints
             if self.deferrables.has_triggers and self._steps:
                 settings = self._mentions.settings_of(self.link)
@@ -91,7 +95,7 @@ class LentSession:
                 else:
                     self._mark(settings, ends_step=True)
             timing = declared_timing(self.link) if is_timing_changed else ""
-            self._release(
+            self._run_and_clean_session(
                 f"{self._reset()}; {self._app_settings}; {timing}; {FORBID_COMMIT}; "
                 f"SAVEPOINT raytx_{position}"
             )
@@ -108,7 +112,10 @@ class LentSession:
         """Return the loan for the latest step's handler."""
         link = self.link
         position = max(self._steps)
-        savepoints = SharedSavepoints(link, len(self._steps.keys() | {0}) + 1, f"raytx_{position}")
+        # The savepoint of step 0 always exists, and the transaction itself is one more level.
+        step_savepoints = len(self._steps.keys() | {0})
+        levels = step_savepoints + 1
+        savepoints = SharedSavepoints(link, levels, f"raytx_{position}")
         loan = Loan(
             self.lender, link, savepoints, self._mentions, self.deferrables, self._isolation
         )
@@ -133,7 +140,7 @@ class LentSession:
     def _end(self, receipt: str, statement: str) -> None:
         locks = LOCKS_INTO_TRANSACTION if self._mentions.has_locks else ""
         # In a failed or replaced transaction, `statement` would seem to succeed, but RELEASE fails.
-        self._release(
+        self._run_and_clean_session(
             f"RELEASE raytx_0; {self._final_checks()}; {self._reset()}; {locks}; {_UNLOCK}; "
             f"{receipt}; {statement}"
         )
@@ -141,7 +148,7 @@ class LentSession:
     def rollback(self) -> None:
         """Undo everything; close the connection if its session cannot be reset."""
         try:
-            self._release(f"{ROLLBACK}; {_UNLOCK}")
+            self._run_and_clean_session(f"{ROLLBACK}; {_UNLOCK}")
         except Error:
             self.link.close()
 
@@ -198,9 +205,9 @@ class LentSession:
     def _reset(self) -> str:
         return f"{self._restore}; {self._own_settings}"
 
-    def _release(self, after: str) -> None:
+    def _run_and_clean_session(self, statements: str) -> None:
         """Run statements, and then drop the session state that would survive a rollback."""
-        self._deallocate(self.link.rows(f"{after}; DISCARD SEQUENCES; {_PREPARED}"))
+        self._deallocate(self.link.rows(f"{statements}; DISCARD SEQUENCES; {_PREPARED}"))
 
     def _deallocate(self, statements: list[list[str]]) -> None:
         for (statement,) in (row for row in statements if row not in self._usual_prepared):

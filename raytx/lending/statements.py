@@ -78,7 +78,8 @@ def text_of(statement: object) -> str:
 
 
 def effects_of(text: str, parameters: object = None) -> Effect:
-    effects, scopes = (_cached if len(text) <= _CACHED_CHARS_MAX else _read)(text)
+    parse = _cached if len(text) <= _CACHED_CHARS_MAX else _read
+    effects, scopes = parse(text)
     for scope in scopes:
         is_open = not scope.startswith(("true", "false"))
         is_local = scope.startswith("true") or (is_open and "False" not in repr(parameters))

@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from typing import NamedTuple
 
 import pytest
 
@@ -15,7 +16,14 @@ from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.testing.postgres_server import PostgresServer, url_of_all
 
-POSSIBLE_LOSS = [(0, 0, False)]
+
+class Loss(NamedTuple):
+    turns: int
+    decisions: int
+    is_counted: bool
+
+
+POSSIBLE_LOSS = [Loss(turns=0, decisions=0, is_counted=False)]
 
 
 @pytest.fixture(scope="module")
@@ -28,13 +36,15 @@ class Zone(ExitStack):
     """A primary and an active replica, which has noted that commits are synchronous."""
 
     def start(self, pristine, contender):
-        self.primary, self.standby = (self.enter_context(PostgresServer(empty=True)) for _ in "ab")
+        self.primary = self.enter_context(PostgresServer(empty=True))
+        self.standby = self.enter_context(PostgresServer(empty=True))
         self.primary.copy(pristine)
         self.primary.start()
         self.standby.follow(self.primary, synchronous=True)
         url = url_of_all(self.primary, self.standby)
         self.stores = self.enter_context(Stores(url))
-        self.active, self.witness = (self.enter_context(contender(url=url)) for _ in "ab")
+        self.active = self.enter_context(contender(url=url))
+        self.witness = self.enter_context(contender(url=url))
         self.active.lead(run="run", **split_settings(Settings(synchronous_failover=True)))
         return self
 
@@ -113,7 +123,8 @@ def test_a_survivor_proves_the_declaration_wrong(zone, survivor):
     else:
         with pytest.raises(SupersededError):
             service.turn()
-    assert zone.losses() == [(int(survivor == "service"), 0, False)]
+    lost_turns = 1 if survivor == "service" else 0
+    assert zone.losses() == [Loss(turns=lost_turns, decisions=0, is_counted=False)]
 
 
 def test_a_standby_proves_a_loss_while_the_history_is_beginning(zone):

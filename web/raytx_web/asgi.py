@@ -259,7 +259,8 @@ class _NewThread(Executor):
 
 
 def _hold_envelopes(app: AsgiApp, scope: Message, receive: Receive, send: Send) -> Awaitable[None]:
-    return (partial(hold_response, app) if _is_envelope(scope) else app)(scope, receive, send)
+    serve = partial(hold_response, app) if _is_envelope(scope) else app
+    return serve(scope, receive, send)
 
 
 def _is_middleware(scope: Message) -> bool:

@@ -20,6 +20,10 @@ from .receipts import assume_role, table
 _NONCE_BYTES: Final = 12
 _LOCK_TIMEOUT: Final = "55P03"
 _AFTER_WAIT: Final = "ROLLBACK TO raytx_mail; RELEASE raytx_mail"
+# A statement without any effect, which stands in for one that has run already.
+_NO_OP: Final = "SELECT"
+# raytx signs every later envelope with this timestamp.
+_TIMESTAMP: Final = "0"
 
 
 class ExpiredError(Exception):
@@ -42,7 +46,7 @@ class Mailbox:
         self._owner = owner
         self._secrets = secrets
         self._end_s = end_s
-        self._cipher = _cipher()
+        self._cipher_class = _import_aesgcm()
 
     def after(self, last: Envelope, beat: Callable[[], None]) -> bytes | None:
         """Wait for the next envelope, on the transaction's own connection.
@@ -56,9 +60,10 @@ class Mailbox:
         if not rows:
             return None
         row = bytes.fromhex(rows[0][0])
-        signed = self._cipher(last.open.key).decrypt(row[:_NONCE_BYTES], row[_NONCE_BYTES:], None)
+        cipher = self._cipher_class(last.open.key)
+        signed = cipher.decrypt(row[:_NONCE_BYTES], row[_NONCE_BYTES:], None)
         signatures, _, body = bytes(signed).partition(b"\n")
-        if not self._secrets.have_signed(name, "0", signatures.decode("latin-1"), body):
+        if not self._secrets.have_signed(name, _TIMESTAMP, signatures.decode("latin-1"), body):
             raise MalformedError("a later envelope has a wrong signature")
         return body
 
@@ -84,14 +89,15 @@ class Mailbox:
             "SAVEPOINT raytx_mail; SET LOCAL statement_timeout = 0; "
             f"SET LOCAL lock_timeout = {left_ms:d}; SELECT pg_advisory_xact_lock_shared({claim:d})"
         )
+        store = owner.receipt[0]
         select = (
             f"{assume_role(owner)}; SELECT encode(steps, 'hex') FROM {table(owner)} "
-            f"WHERE store = {literal(owner.receipt[0])} AND identity = '{name}'"
+            f"WHERE store = {literal(store)} AND identity = '{name}'"
         )
         if link.driver and "gevent" in sys.modules:
             # Unlike `rows`, psycopg's own wait lets other greenlets run.
             link.driver.execute(wait.encode())
-            wait = "SELECT"
+            wait = _NO_OP
         if self._connection.sees_commits:
             rows = link.rows(f"{wait}; {select}")
         else:
@@ -101,7 +107,7 @@ class Mailbox:
         return rows
 
 
-def _cipher() -> Any:
+def _import_aesgcm() -> Any:
     try:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415 - it is optional
     except ImportError:

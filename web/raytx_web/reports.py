@@ -41,10 +41,12 @@ class Warnings:
         """Warn once for each place, because the text names a request, whose path may vary."""
         if (hazard, place) not in self._places and len(self._places) < _PLACES_MAX:
             self._places.add((hazard, place))
-            is_repeated = (
-                sum(one == hazard for one, _ in self._places.copy()) <= _REPEATED_PLACES_MAX
-            )
-            (self.add if is_repeated else warn_once)(tagged(hazard, text))
+            place_count = sum(one == hazard for one, _ in self._places.copy())
+            fits_in_answers = place_count <= _REPEATED_PLACES_MAX
+            if fits_in_answers:
+                self.add(tagged(hazard, text))
+            else:
+                warn_once(tagged(hazard, text))
 
     def add(self, text: str) -> None:
         warn_once(text)

@@ -403,7 +403,8 @@ class KeysUsed:
         """Yield the items of a range, and lock only the part of it that the handler has reached."""
         (start, end) = whole
         index = len(self._ranges)
-        first_pending = (max if reverse else min)(pending, default=None)
+        first_of = max if reverse else min
+        first_pending = first_of(pending, default=None)
         held = self._holds.written_in(start, end, reverse=reverse) if self._holds.writers else ()
         first_held = next((k for k in held if self._is_waiting(self._holds.writers[k])), None)
         self._ranges.append((start, start))

@@ -71,7 +71,9 @@ class Children:
             return
         txn.complete_begun(begun)
         call = begun.called_by
-        if call and call.is_undo and txn.saga and (field := _lost_by(txn.saga, begun.input)):
+        if not (call and call.is_undo and txn.saga and _accepts(txn.saga, begun.input)):
+            return
+        if field := _dropped_field(txn.saga, begun.input):
             message = (
                 f"version {begun.version} of flow {begun.saga!r} ignores the field {field!r} of "
                 "the value that it undoes: add the field to its input"
@@ -80,7 +82,10 @@ class Children:
 
     def answer(self, txn: Transaction, caller: ReplyTo, terms: ChildTerms) -> bool:
         """Report on a child at once; return False if the caller should await its outcome."""
-        if _is_settling(txn) or self.ends_try(txn, terms):
+        if _is_settling(txn):
+            return False
+        is_aborted = self.abort_if_due(txn, terms)
+        if is_aborted:
             return False
         if terms.is_retried and not txn.lost_run.is_in_doubt:
             self._recovery.retry_for_operator(txn)
@@ -95,7 +100,7 @@ class Children:
         )
         self._call.answer(caller, answer)
 
-    def ends_try(self, txn: Transaction, terms: ChildTerms) -> bool:
+    def abort_if_due(self, txn: Transaction, terms: ChildTerms) -> bool:
         """Abort a child if `subflows.on_question` says so, and return whether it does."""
         if _is_settling(txn) or txn.run_state is RunState.QUEUED:
             return False
@@ -120,22 +125,34 @@ class Children:
 
 
 def _undo_for(value: bytes, chosen: Saga, versions: Iterable[Saga]) -> Saga:
-    """Pass over a pin if a newer version reads more, and any version that refuses the value."""
+    """Return the version of an `undo` that should read a value.
+
+    That is `chosen` if it reads every field, or else the newest later version that does. Failing
+    that, it is one that accepts the value, preferably `chosen`. If none does, it is `chosen`.
+    """
     newest_first = sorted(versions, key=lambda saga: -saga.version)
     if len(newest_first) == 1:
         return chosen
-    lost = {saga.version: _lost_by(saga, value) for saga in newest_first}
-    fitting = [saga for saga in (chosen, *newest_first) if lost[saga.version] is not None]
-    whole = (saga for saga in fitting if saga.version >= chosen.version and not lost[saga.version])
-    return next(whole, fitting[0] if fitting else chosen)
+    dropped = {
+        saga.version: _dropped_field(saga, value) for saga in newest_first if _accepts(saga, value)
+    }
+    fitting = [saga for saga in (chosen, *newest_first) if saga.version in dropped]
+    for saga in fitting:
+        if saga.version >= chosen.version and not dropped[saga.version]:
+            return saga
+    return fitting[0] if fitting else chosen
 
 
-def _lost_by(undo: Saga, value: bytes) -> str | None:
-    """Return a field that a flow's input drops, or "", or None if it refuses the value."""
+def _accepts(undo: Saga, value: bytes) -> bool:
     try:
         undo.decode_input(value)
     except Exception:  # noqa: BLE001 - a user's validator may raise anything
-        return None
+        return False
+    return True
+
+
+def _dropped_field(undo: Saga, value: bytes) -> str:
+    """Return a field of an accepted value that the flow's input drops, or "" if it keeps all."""
     return lost_field(value, undo.encode_again(value))
 
 

@@ -229,7 +229,8 @@ def parked(observed: Observed) -> Iterator[Advice]:
         where = f" at {service}" if service else ""
         message = observed.backlog.parked_messages.get((service, code), "")
         example = f" ({clipped(message, MESSAGE_CHARS_SHOWN)})" if message else ""
-        yield (problem if code == ErrorCode.FAILOVER else warning)(
+        make_advice = problem if code == ErrorCode.FAILOVER else warning
+        yield make_advice(
             f"{at_least}{count} parked{where}: {code or 'no code'}{example}",
             f"`raytx list --parked` lists them; {parked_remedy_of(code)}",
             brief=f"{at_least}{count} parked{where}"
@@ -301,7 +302,8 @@ def schedules(observed: Observed) -> Iterator[Advice]:
         if report.code:
             is_stuck = report.code in _SCHEDULE_REMEDIES
             remedy = _SCHEDULE_REMEDIES.get(report.code, "the tick is retried automatically")
-            yield (problem if is_stuck else warning)(
+            make_advice = problem if is_stuck else warning
+            yield make_advice(
                 f"schedule {report.name} cannot start its tick of {iso(report.next_ms)} "
                 f"({report.code}): {clipped(report.message, MESSAGE_CHARS_SHOWN)}",
                 remedy.format(name=report.name, tick=report.next_tick),

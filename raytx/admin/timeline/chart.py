@@ -68,7 +68,8 @@ def tracks(view: Timeline, now_ms: int) -> list[TimelineTrack]:
     untimed = _without_start(view)
     for step in view.steps:
         before = [by_name[name] for name in step.after if name in by_name]
-        spans = list((_perform_spans if step.is_performed else _spans)(step, before, view, now_ms))
+        spans_of = _perform_spans if step.is_performed else _spans
+        spans = list(spans_of(step, before, view, now_ms))
         if step.step in untimed:
             spans = [span for span in spans if span.phase not in _BEFORE_THE_VOTE]
         parked = [

@@ -205,7 +205,10 @@ def _serve(run: DevRun, client: Client, path: str) -> None:
 
     async def site(scope: Scope, receive: Receive, send: Send) -> None:
         is_api = scope["type"] == "lifespan" or scope["path"].startswith(_API_PATHS)
-        await (api if is_api else console)(scope, receive, send)
+        if is_api:
+            await api(scope, receive, send)
+        else:
+            await console(scope, receive, send)
 
     client.deployment.on_failure(failures.append)
     connection.start()
@@ -220,7 +223,7 @@ def _serve(run: DevRun, client: Client, path: str) -> None:
             lifespan=True,
             until=lambda: bool(failures),
         )
-    say("\n".join(failures[:1]), "red")
+    say(failures[0] if failures else "", "red")
 
 
 def _source_of(error: SyntaxError) -> str:

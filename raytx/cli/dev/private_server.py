@@ -14,7 +14,7 @@ import stat
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import psutil
 
@@ -32,21 +32,32 @@ from raytx.testing.private_databases.guarded_server import (
 _SOCKETS: Final = Path("/var/tmp")  # noqa: S108 - `_is_own` checks the owner
 _PID_FILE: Final = "postmaster.pid"
 _START_AGAIN: Final = "press Ctrl-C, and start again from nothing with `raytx dev --fresh`"
+_GROUP_AND_OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
+
+
+class _PidFile(NamedTuple):
+    """The first lines of PostgreSQL's pid file. A missing line is empty."""
+
+    pid: str = ""
+    data: str = ""
+    start_time: str = ""
+    port: str = ""
+    socket_folder: str = ""
 
 
 class PrivateServer(GuardedServer):
     def __init__(self, data: Path, login: LoopbackLogin | None = None) -> None:
         super().__init__(str(socket_folder(data)), login)
-        self._is_complete = data / SERVER_MARK
+        self._completion_mark = data / SERVER_MARK
         self._data = _files_of(data)
 
     def ensure_running(self) -> None:
         """Create or start the server, or adopt one that a killed command has left."""
-        if not self._is_complete.exists():
+        if not self._completion_mark.exists():
             self.stop()
             shutil.rmtree(self._data, ignore_errors=True)
             self._create()
-            self._is_complete.touch()
+            self._completion_mark.touch()
         elif not (self._data / "postgresql.conf").exists():
             raise config_error(
                 f"the private databases are no longer in {self._data}, but the orders that used "
@@ -81,14 +92,15 @@ class PrivateServer(GuardedServer):
     def _serves_here(self) -> bool:
         if _postmaster_of(self._data) is None:
             return False
-        return _lock_lines(self._data)[3:5] == [str(self.port), str(self.directory)]
+        found = _read_pid_file(self._data)
+        return found.port == str(self.port) and found.socket_folder == str(self.directory)
 
     def _remove_stale_locks(self) -> None:
-        """PostgreSQL removes the lock files of a dead process itself, but not those of a stranger.
+        """Remove the socket's lock files, and the pid file if its pid is invalid or reused.
 
-        The former also let it check that no backend of the dead server is left.
+        The pid file of a dead process stays: PostgreSQL needs it to check that no backend is left.
         """
-        pid = "".join(_lock_lines(self._data)[:1])
+        pid = _read_pid_file(self._data).pid
         if not pid.isdecimal() or psutil.pid_exists(int(pid)):
             (self._data / _PID_FILE).unlink(missing_ok=True)
         for lock in self.directory.glob(".s.PGSQL.*.lock"):
@@ -109,7 +121,7 @@ def is_private(address: str, data: Path) -> bool:
 def listening_port(data: Path) -> int | None:
     """Return the port of the directory's server, if that is running."""
     files = _files_of(data)
-    port = "".join(_lock_lines(files)[3:4])
+    port = _read_pid_file(files).port
     return int(port) if port.isdecimal() and _postmaster_of(files) else None
 
 
@@ -117,7 +129,7 @@ def stop_server(data: Path, *, deletes: bool = False) -> None:
     """Stop the directory's server, if it has one."""
     folder = socket_folder(data)
     has_folder = _is_own(folder)
-    if has_folder or os.getuid():
+    if has_folder or not _is_root():
         _stop(_files_of(data))
     if not has_folder:
         return
@@ -129,7 +141,7 @@ def stop_server(data: Path, *, deletes: bool = False) -> None:
 
 
 def _files_of(data: Path) -> Path:
-    return data / "postgres" if os.getuid() else socket_folder(data) / "data"
+    return socket_folder(data) / "data" if _is_root() else data / "postgres"
 
 
 def _is_own(folder: Path) -> bool:
@@ -140,24 +152,29 @@ def _is_own(folder: Path) -> bool:
     if not stat.S_ISDIR(found.st_mode):
         return False
     if found.st_uid == os.getuid():
-        return not found.st_mode & (0o077 if os.getuid() else 0o007)
+        forbidden = stat.S_IRWXO if _is_root() else _GROUP_AND_OTHERS
+        return not found.st_mode & forbidden
     # Earlier releases gave root's folder to the server's user.
-    is_released = not os.getuid() and found.st_uid == pwd.getpwnam("nobody").pw_uid
-    return is_released and not found.st_mode & 0o077
+    is_from_earlier_release = _is_root() and found.st_uid == pwd.getpwnam("nobody").pw_uid
+    return is_from_earlier_release and not found.st_mode & _GROUP_AND_OTHERS
 
 
-def _lock_lines(files: Path) -> list[str]:
-    """Return the server's pid, data, start time, port, socket folder and so on."""
+def _is_root() -> bool:
+    return os.getuid() == 0
+
+
+def _read_pid_file(files: Path) -> _PidFile:
     try:
-        return (files / _PID_FILE).read_text(errors="replace").splitlines()
+        lines = (files / _PID_FILE).read_text(errors="replace").splitlines()
     except OSError:
-        return []
+        return _PidFile()
+    return _PidFile(*lines[: len(_PidFile._fields)])
 
 
 def _postmaster_of(files: Path) -> psutil.Process | None:
     """Find the server that runs on these files. A pid file may be stale, or a copy."""
     with suppress(psutil.Error, OSError, ValueError, IndexError):
-        process = psutil.Process(int(_lock_lines(files)[0]))
+        process = psutil.Process(int(_read_pid_file(files).pid))
         words = process.cmdline()
         # A server's other processes have the same name, but replace their command line.
         if Path(words[0]).name != "postgres" or words[1] != "-D":

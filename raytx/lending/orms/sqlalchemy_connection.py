@@ -75,7 +75,10 @@ class LentConnection(Proxy):
         return self
 
     def __exit__(self, error_class: object, *_: object) -> None:
-        (self.rollback if error_class else self.commit)()
+        if error_class:
+            self.rollback()
+        else:
+            self.commit()
 
     def cursor(self, *values: Any, **options: Any) -> CursorProxy:
         self.loan.current()
@@ -152,10 +155,16 @@ class LentConnection(Proxy):
             with loan.link.turn():
                 # PostgreSQL's COMMIT rolls a failed transaction back.
                 keeps = keeps and not loan.current().has_failed(borrower)
-            (self.commit if keeps else self.rollback)()
+            if keeps:
+                self.commit()
+            else:
+                self.rollback()
         elif keeps or not loan.has_ended:
             with loan.link.turn():
-                (loan.current().commit if keeps else loan.rollback)(borrower, nested)
+                if keeps:
+                    loan.current().commit(borrower, nested)
+                else:
+                    loan.rollback(borrower, nested)
 
     def bypass(self) -> None:
         """Prepare for statements that do not pass through `send`, without waiting."""
@@ -164,7 +173,10 @@ class LentConnection(Proxy):
         self.borrower.statements = None
         self.borrower.is_unobserved = True
         can_send = loan.link.driver is not None and not loan.is_sending
-        (loan.use if can_send else loan.current().bypass)(self.borrower)
+        if can_send:
+            loan.use(self.borrower)
+        else:
+            loan.current().bypass(self.borrower)
 
     def _set_session(self, isolation_level: object = None, *values: Any, **options: Any) -> None:
         given = dict(zip(("readonly", "deferrable", "autocommit"), values, strict=False))

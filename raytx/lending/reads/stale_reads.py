@@ -255,7 +255,8 @@ def check_read(loan: Loan, connection: Any, text: str, parameters: Any) -> None:
     if not loan.lender.checks_reads or Hazard.STALE_READ in loan.lender.rules.allowed:
         return
     is_beside = not (threading.current_thread() is loan.thread or loan.link.is_on_loop())
-    read = (_ReadBesideHandler if is_beside else _ReadOfHandler)(loan, connection, text, parameters)
+    read_class = _ReadBesideHandler if is_beside else _ReadOfHandler
+    read = read_class(loan, connection, text, parameters)
     try:
         is_stale = read.written_tables and not read.has_same_rows
     except Exception:
@@ -270,7 +271,10 @@ def check_read(loan: Loan, connection: Any, text: str, parameters: Any) -> None:
 def _rows(connection: Any, text: str, parameters: Any = None) -> list[list[Any]]:
     with closing(connection.cursor()) as cursor:
         # pg8000 does not accept None.
-        cursor.execute(*([text] if parameters is None else [text, parameters]))
+        if parameters is None:
+            cursor.execute(text)
+        else:
+            cursor.execute(text, parameters)
         return [list(row) for row in cursor.fetchall()]
 
 

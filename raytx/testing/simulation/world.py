@@ -121,6 +121,8 @@ class World(ABC):
         self.submits: list[Submit] = []
         # The requests that services have received, in the order of their first arrival.
         self.requests: dict[bytes, None] = {}
+        # After a restore: the lost transaction of each key that a caller has submitted again.
+        self.repeated: dict[str, str] = {}
         self.answers: list[Answer] = []
         # The transactions whose cancel was answered with ABORTED.
         self.withdrawn: set[str] = set()

@@ -63,8 +63,8 @@ def test_a_chaos_run_injects_faults_heals_and_checks_the_deployment(tmp_path):
 
 
 def test_two_databases_agree_after_crashes_and_ended_connections(postgres_installed):
-    faults = "--faults", "database,connections", "--concurrency", 8, "--shards", 1
-    ended = raytx("chaos", "--workload", "databases", "--minutes", 0.2, *faults, "--json")
+    options = ["--faults", "database,connections", "--concurrency", 8, "--shards", 1]
+    ended = raytx("chaos", "--workload", "databases", "--minutes", 0.2, *options, "--json")
     told = json.loads(ended.stdout)
     assert ended.returncode == 0, told["failures"]
     assert told["counted"]["list_transactions"] > 0

@@ -31,6 +31,16 @@ from raytx.testing.run_all import CheckPlan, run_all
 
 DAY = timedelta(days=1)
 PAST = datetime(2000, 1, 1, tzinfo=UTC)
+# What a scenario reports for a step that has not run.
+NOT_RUN = ""
+
+# How a step of a script should go.
+REFUSES = "no"  # the handler refuses
+BUSY = "busy"  # the handler answers `NotYet`
+DOWN = "down"  # the handler raises a connection error
+BUG = "bug"  # the handler raises a `KeyError`
+TWICE = "twice"  # the flow runs the step twice at once
+UNDONE = "undone"  # the flow aborts the attempt after the step
 
 
 class Script(BaseModel):
@@ -69,9 +79,9 @@ class Archive(SqlService):
 
 
 def act(how):
-    if error := {"down": ConnectionError, "bug": KeyError}.get(how):
+    if error := {DOWN: ConnectionError, BUG: KeyError}.get(how):
         raise error
-    return {"no": Refused("NO"), "busy": NotYet("busy")}.get(how)
+    return {REFUSES: Refused("NO"), BUSY: NotYet(BUSY)}.get(how)
 
 
 class Fake(SerializableService):
@@ -119,13 +129,13 @@ async def follow(tx: Tx, script: Script) -> None:
             await tx.wait(go, timeout=3 * DAY)
         elif step == "archive.tell":
             tx.after_commit(step, how)
-        elif how == "twice":
+        elif how == TWICE:
             await tx.gather(tx.step(step, ""), tx.step(step, ""))
         else:
             with suppress(StepError, Abort):
                 async with tx.attempt():
                     await tx.step(step, how)
-                    if how == "undone":
+                    if how == UNDONE:
                         raise Abort("UNDONE")
 
 
@@ -137,12 +147,14 @@ def flow_of(name, steps):
 
 
 go = Event("go", Script)
-services = [Shop(), OpenShop(), Tables(), Archive(), Card(), Fake("own")]
+real_shop = Shop()
+own_service = Fake("own")
+services = [real_shop, OpenShop(), Tables(), Archive(), Card(), own_service]
 local = flow_of("local", ["own.buy"])
 remote = flow_of("remote", ["shop.buy"])
 real = App(services, [flow_of("follow", []), local, remote])
 faked = with_fakes(real, Fake(), Fake("open"), Fake("tables"), FakeArchive())
-pair = [services[0], services[-1]]
+pair = [real_shop, own_service]
 small = App(pair, [replace(flow, services=pair) for flow in (local, remote)])
 small_faked = with_fakes(small, Fake())
 
@@ -155,11 +167,11 @@ def scenario(steps=(), app=faked, *, child_steps=(), **options):
     ("steps", "code"),
     [
         (["shop.look", "shop.look", "shop.buy", "archive.tell"], ""),
-        ([("shop.buy", "no"), ("shop.buy", "undone"), "shop.buy"], ""),
-        (["open.buy", "open.look", ("open.buy", "twice"), ("tables.buy", "twice")], ""),
+        ([("shop.buy", REFUSES), ("shop.buy", UNDONE), "shop.buy"], ""),
+        (["open.buy", "open.look", ("open.buy", TWICE), ("tables.buy", TWICE)], ""),
         (["shop.buy", "shop.buy"], "E_SERVICE_DEFINITION"),
         (["shop.buy", "card.pay", "shop.look"], "E_SERVICE_DEFINITION"),
-        ([("shop.buy", "twice")], "E_SERVICE_DEFINITION"),
+        ([("shop.buy", TWICE)], "E_SERVICE_DEFINITION"),
         (["shop.look", "wait"], "E_FLOW_FAILED"),
         (["open.buy", "wait"], "E_FLOW_FAILED"),
         (["tables.buy", "card.pay", "own.buy", "wait"], "E_FLOW_FAILED"),
@@ -239,7 +251,7 @@ def test_the_command_sweeps_flows_with_fakes_and_flows_that_need_none():
 
 
 @pytest.mark.parametrize(
-    "last", ["wait", ("card.pay", "down"), ("card.pay", "busy"), ("shop.buy", "down")]
+    "last", ["wait", ("card.pay", DOWN), ("card.pay", BUSY), ("shop.buy", DOWN)]
 )
 def test_a_scenario_can_end_while_a_flow_has_holds(last):
     first = scenario(["card.pay", "own.buy", last], at=PAST)
@@ -249,15 +261,15 @@ def test_a_scenario_can_end_while_a_flow_has_holds(last):
     assert ended.stored("own") == {"bought": 1}
 
 
-@pytest.mark.parametrize("how", ["down", "busy"])
+@pytest.mark.parametrize("how", [DOWN, BUSY])
 def test_a_scenario_can_end_before_an_after_commit_step(how):
-    scenario([("archive.tell", how)]).lasting(DAY).expect("COMMITTED", tell="")
+    scenario([("archive.tell", how)]).lasting(DAY).expect("COMMITTED", tell=NOT_RUN)
 
 
 @pytest.mark.parametrize("step", ["own.buy", "card.pay", "archive.tell"])
 def test_a_bug_is_not_taken_for_an_outage(step):
     with pytest.raises(AssertionError, match="KeyError"):
-        scenario(child_steps=[(step, "bug")]).lasting(DAY).run()
+        scenario(child_steps=[(step, BUG)]).lasting(DAY).run()
 
 
 def test_nothing_happens_after_the_end():

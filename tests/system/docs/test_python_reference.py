@@ -81,10 +81,16 @@ def page(tmp_path_factory: pytest.TempPathFactory) -> str:
 def sections(page: str) -> dict[str, set[str]]:
     """The words of each public name's section."""
     _, *parts = re.split(r'<h3 id="\w+">(raytx(?:_web)?\.[\w.]+)', page)
-    return {
-        name: set(re.findall(r"\w+", html.unescape(re.sub(r"(?s)<h2.*|<[^>]*>", " ", text))))
-        for name, text in zip(parts[::2], parts[1::2], strict=True)
-    }
+    names = parts[::2]
+    texts = parts[1::2]
+    return {name: words_of(text) for name, text in zip(names, texts, strict=True)}
+
+
+def words_of(markup: str) -> set[str]:
+    """The words of some HTML, up to the next chapter's heading."""
+    without_tags = re.sub(r"(?s)<h2.*|<[^>]*>", " ", markup)
+    text = html.unescape(without_tags)
+    return set(re.findall(r"\w+", text))
 
 
 def members(kind: type) -> set[str]:
@@ -126,7 +132,8 @@ def test_the_markdown_matches_the_docstrings() -> None:
 
 def test_every_public_name_has_a_section(sections: dict[str, set[str]]) -> None:
     assert sections.keys() == PUBLIC.keys()
-    assert set(orchestrator.__all__) | set(service.__all__) - {"Operation"} <= set(raytx.__all__)
+    exported = set(orchestrator.__all__) | (set(service.__all__) - {"Operation"})
+    assert exported <= set(raytx.__all__)
 
 
 @pytest.mark.parametrize("name", INTERNAL)

@@ -27,14 +27,16 @@ class LockHolders:
     def of(self, waits: list[list[str]]) -> Iterator[tuple[str, str]]:
         """Yield the threads of waiter and holder for the rows of `WAITS`. A vote's thread is ""."""
         votes = {transaction for transaction, _ in self._rows(VOTES)}
-        known = self._threads
-        self._threads = {}
+        # The new cache gets only the entries that this call uses, so ended holders drop out.
+        previous = self._threads
+        current: dict[tuple[str, str], str] = {}
+        self._threads = current
         for waiter, transaction, named in waits:
             key = transaction, named
             if transaction in votes:
                 yield waiter, ""
-            elif thread := known.get(key) or self._thread_of(transaction):
-                known[key] = self._threads[key] = thread
+            elif thread := current.get(key) or previous.get(key) or self._thread_of(transaction):
+                current[key] = thread
                 yield waiter, thread
 
     def _thread_of(self, transaction: str) -> str:

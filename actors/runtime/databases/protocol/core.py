@@ -511,7 +511,10 @@ class DatabaseCore:
         if is_crash and (step := jobs.step_of(job)):
             self._suspects.note_crash([mark_of(step)])
         if self.is_live(entry):
-            (self.fail if isinstance(result, Failure) else then)(entry, result)
+            if isinstance(result, Failure):
+                self.fail(entry, result)
+            else:
+                then(entry, result)
             self._advance(entry)
 
     def _on_ran(self, entry: SqlEntry, answer: Answer) -> None:

@@ -174,7 +174,8 @@ class DatabaseHarness(LaneHarness):
         observing = self._scratch.observing(loan, self.statements.add)
         with blocked_in_process(_AFTER_COMMIT), observing, dropped_writes() as dropped:
             result = handler(db, request)
-        self.verdicts.expect(Rule.ENDS_SESSIONS, not dropped, name, "".join(dropped[:1]))
+        first_dropped = dropped[0] if dropped else ""
+        self.verdicts.expect(Rule.ENDS_SESSIONS, not dropped, name, first_dropped)
         return result
 
     def _check_nothing_committed(self, operations: list[str]) -> None:

@@ -21,12 +21,15 @@ _UNLISTED = frozenset(ErrorCode).difference(_LISTED)
 # These aborts name no step, but are never a flow's own choice.
 _FAULTS = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY, ErrorCode.FINGERPRINT, ErrorCode.QUARANTINED)
 _HOLDER = re.compile(r"is held by transaction (\w+)")
+# The values of `slept_until` other than the position in the log at which a flow was woken.
+_NOT_YET_SLEPT = 0
+_STILL_ASLEEP = inf
 
 
 def lost_work(world: World, records: Sequence[StoredRecord]) -> Iterator[str]:
     """Find work without a caller that has aborted for a reason that the manual does not list."""
     begun: dict[str, tuple[Begun, int]] = {}
-    # The position up to which each flow has slept with a hold.
+    # The position up to which each flow has slept with a hold. Flows without one are absent.
     slept_until: dict[str, float] = {}
     # A flow that has logged a step's refusal has caught it, and chooses whether to abort later.
     caught: set[tuple[str, str]] = set()
@@ -38,8 +41,10 @@ def lost_work(world: World, records: Sequence[StoredRecord]) -> Iterator[str]:
         if isinstance(record, Begun) and record.has_no_caller:
             begun[txn] = record, stored.sequence
         elif isinstance(record, Staged) and (record.part or txn in slept_until):
-            slept_until[txn] = inf if record.wait else slept_until.get(txn, 0)
-        elif isinstance(record, Woken) and slept_until.get(txn) == inf:
+            slept_until[txn] = (
+                _STILL_ASLEEP if record.wait else slept_until.get(txn, _NOT_YET_SLEPT)
+            )
+        elif isinstance(record, Woken) and slept_until.get(txn) == _STILL_ASLEEP:
             slept_until[txn] = stored.sequence
         elif isinstance(record, Decided) and record.code in _UNLISTED and txn in begun:
             first, since = begun[txn]
@@ -48,8 +53,10 @@ def lost_work(world: World, records: Sequence[StoredRecord]) -> Iterator[str]:
                 is_listed = _is_apps_choice(world, first, record)
             else:
                 holder_id = holder[1]
-                is_listed = slept_until.get(holder_id, 0) > since or (txn, record.step) in caught
-                has_slept = slept_until.get(txn, 0) > 0 and slept_until.get(holder_id, 0) > 0
+                own_sleep = slept_until.get(txn, _NOT_YET_SLEPT)
+                holder_sleep = slept_until.get(holder_id, _NOT_YET_SLEPT)
+                is_listed = holder_sleep > since or (txn, record.step) in caught
+                has_slept = own_sleep > _NOT_YET_SLEPT and holder_sleep > _NOT_YET_SLEPT
                 is_listed |= has_slept and record.message.endswith(DEADLOCK)
             if not is_listed:
                 yield f"{txn} has no caller, but was aborted with {record.code}: {record.message}"
@@ -65,8 +72,10 @@ def harmed(world: World, bystanders: Iterable[Begun]) -> Iterator[str]:
 
 def _is_apps_choice(world: World, begun: Begun, decided: Decided) -> bool:
     """Whether the flow has raised `Abort` with one of raytx's codes, or its time limit expired."""
-    if decided.code != ErrorCode.TIMEOUT or not decided.message.startswith("not decided within"):
-        is_raised = begun.is_flow and not decided.step and decided.code not in _FAULTS
-        return is_raised or decided.reason_code == Reason.STEP_TIMEOUT
-    saga = world.sagas.get((begun.saga, begun.version))
-    return saga is not None and saga.has_own_deadline
+    is_timeout = decided.code == ErrorCode.TIMEOUT
+    has_missed_deadline = is_timeout and decided.message.startswith("not decided within")
+    if has_missed_deadline:
+        saga = world.sagas.get((begun.saga, begun.version))
+        return saga is not None and saga.has_own_deadline
+    is_raised = begun.is_flow and not decided.step and decided.code not in _FAULTS
+    return is_raised or decided.reason_code == Reason.STEP_TIMEOUT

@@ -57,7 +57,9 @@ class Network:
             return
         delay_ms = self._delay_ms()
         self.deliver_after(delay_ms, message)
-        if delay_ms == options.late_ms and rng.between("gives up", 0, 1):
+        is_late = delay_ms == options.late_ms
+        caller_gives_up = is_late and rng.between("gives up", 0, 1) == 1
+        if caller_gives_up:
             self.break_call(message)
         if options.double and rng.hits("double", options.double):
             world.note("doubled", f"{message.method} to {target}")
@@ -89,7 +91,8 @@ class Network:
             self.break_call(message)
             return
         if isinstance(target, str):
-            process.received.setdefault(message.call)
+            # The dictionary serves as an ordered set.
+            process.received[message.call] = None
         if self.may_overtake:
             self._world.coverage.arrived(message.source.name, process.name, order, late=late)
         if process.frozen:

@@ -1,4 +1,4 @@
-"""Names work as its workload means it, without the identities that raytx derives."""
+"""Gives transactions names that do not depend on generated ids."""
 
 import re
 
@@ -40,8 +40,7 @@ def lineage_of(cluster: SimulatedCluster, transaction: str) -> str:
     if isinstance(parent, Parent):
         key = begun.key.replace(parent.transaction, "")
         return f"{lineage_of(cluster, parent.transaction)}/{key}"
-    repeated: dict[str, str] = getattr(cluster, "repeated", {})
-    return begun.key if begun.origin else repeated.get(begun.key, transaction)
+    return begun.key if begun.origin else cluster.repeated.get(begun.key, transaction)
 
 
 def order_of(lineage: str) -> str:

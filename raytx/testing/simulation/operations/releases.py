@@ -58,7 +58,11 @@ def migrations_of(app: App, service: str) -> list[StateMigration]:
 
 
 def _edited(migration: StateMigration, flaw: str) -> StateMigration:
-    """Add a flaw. The result has no attributes, so a fixed release has the same migration."""
+    """Add a flaw that is no part of the identity of the resulting migration.
+
+    The identity covers the values that a function captures, and the attributes of a callable
+    object. This object has none, so a release that fixes the flaw has the same migration.
+    """
 
     class Migration:
         def __call__(self, key: str, value: Any) -> Mapping[str, Any]:
@@ -69,7 +73,12 @@ def _edited(migration: StateMigration, flaw: str) -> StateMigration:
     return Migration()
 
 
+def _runs_inside_service() -> bool:
+    """Tell a service's migration from the deploy's trial, which has no simulated loop."""
+    return isinstance(events._get_running_loop(), SimulatedLoop)  # noqa: SLF001 - it does not raise
+
+
 def _fails(flaw: str, entry: str) -> bool:
     if flaw == IN_THE_SERVICE:
-        return isinstance(events._get_running_loop(), SimulatedLoop)  # noqa: SLF001 - it does not raise
+        return _runs_inside_service()
     return flaw == ON_SOME_ENTRIES and crc32(entry.encode()) % _ENTRIES_PER_FAILURE == 0

@@ -136,7 +136,7 @@ class BackupAndRestore:
         cluster = _RestoredCluster(
             backup.state, replace(options, migrations=0, deployments=0, variation=""), lost.rng
         )
-        vars(cluster).update(backup.history, repeated={})
+        vars(cluster).update(backup.history)
         cluster.stores.inherit_log(backup.records)
         cluster.succeed(lost, wall_ms)
         if wall_ms - backup.wall_ms > TICKS_LATE_MS_MAX:
@@ -154,8 +154,6 @@ class _RestoredCluster(AimedCluster):
     """A cluster whose callers only cancel, and repeat what the log has lost."""
 
     events_sent = 0
-    # The lost transaction of each key that a caller has submitted again.
-    repeated: dict[str, str]
 
     def resubmit(self, begun: Begun) -> None:
         """Submit a lost order again. A deploy may have added a field to its input."""

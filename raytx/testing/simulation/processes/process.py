@@ -212,7 +212,10 @@ class SimulatedProcess(Process):
         answer = message.call.answer
         if not answer.done():
             failed = isinstance(message.body, IndefiniteError)
-            (answer.set_exception if failed else answer.set_result)(message.body)
+            if failed:
+                answer.set_exception(message.body)
+            else:
+                answer.set_result(message.body)
 
     def wall_ms(self) -> int:
         return self.cluster.wall_ms

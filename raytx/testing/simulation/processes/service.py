@@ -313,7 +313,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             if command.kind is Kind.ROLLBACK and key in self._external_calls.values():
                 self.cluster.coverage.fire("rollback_during_external_call")
             if command.request:
-                self.cluster.requests.setdefault(command.request)
+                self.cluster.requests[command.request] = None
             if command.resolved:
                 self.cluster.outside.resolved(self.role, command)
             self._check_decided(command)

@@ -45,7 +45,10 @@ class JournalSql(SqliteSql, StoreSnapshot):
             self._create()
         for turn in entries[len(self._applied) :]:
             if turn.purged:
-                (self._purge_log if self._is_log else self._purge_ledger)(turn.purged)
+                if self._is_log:
+                    self._purge_log(turn.purged)
+                else:
+                    self._purge_ledger(turn.purged)
             if turn.changes is not None:
                 self._write(turn.changes)
             self._applied.append(turn)

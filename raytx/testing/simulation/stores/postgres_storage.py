@@ -134,7 +134,8 @@ class PostgresStores(SqlStores):
 
     def open_service(self, name: str) -> ServiceTables:
         has_own_tables = self._world.app.by_service[name].raytx_kind is ServiceKind.SQL
-        return (_AppTables if has_own_tables else _ServiceTables)(self, name, self._world.run)
+        tables_class = _AppTables if has_own_tables else _ServiceTables
+        return tables_class(self, name, self._world.run)
 
     def read_service(self, name: str) -> LedgerReader:
         service: Any = self._world.app.by_service[name]

@@ -132,14 +132,24 @@ def test_sampling_does_not_block_while_an_actor_is_down(start):
     assert not asked[1].is_alive()
 
 
+class StatusRequestError(Exception):
+    pass
+
+
 def test_a_failed_status_request_is_reported_to_the_sampler(start):
     process = start()
     answers = [[status("shard-0", process.pid)]]
-    meter = Meter(answers.pop)
+
+    def answer_only_once():
+        if not answers:
+            raise StatusRequestError
+        return answers.pop()
+
+    meter = Meter(answer_only_once)
     process.kill()
     process.wait()
     meter.sample()
-    with pytest.raises(IndexError):
+    with pytest.raises(StatusRequestError):
         meter.stop()
 
 

@@ -19,6 +19,8 @@ from raytx.orchestrator.errors import DefiniteError, IndefiniteError, Overloaded
 COMMITTED = Outcome("t", "k", OutcomeKind.COMMITTED)
 # The relative precision of a histogram.
 PRECISION = 1.01
+DURATION_S = 0.4
+DURATION_NS = round(DURATION_S * 1e9)
 
 
 class Client:
@@ -35,8 +37,10 @@ class Client:
         answer = self.answer(number)
         handle = Handle(key, number, lambda handle: handle)
         self.handles.append(handle)
-        if answer is not None:
-            handle.settle(*((answer, None) if isinstance(answer, Outcome) else (None, answer)))
+        if isinstance(answer, Outcome):
+            handle.settle(answer, None)
+        elif answer is not None:
+            handle.settle(None, answer)
         return handle
 
 
@@ -65,12 +69,19 @@ def feed(orders=10_000):
     return OrderFeed(ShopWorkload(made, orders=orders, run="run"))
 
 
-def run(client, *, rate=500.0, duration=0.4, seed=7, patience_s=60.0, orders=10_000, **options):
+def run(
+    client, *, rate=500.0, duration=DURATION_S, seed=7, patience_s=60.0, orders=10_000, **options
+):
     work = feed(orders)
     loop = OpenLoop(
         client, work, [Arrivals(rate, duration, seed)], patience_s=patience_s, **options
     )
     return loop, loop.run(), work
+
+
+def percentile(counts, percent):
+    values = sorted(counts.elements())
+    return values[len(values) * percent // 100]
 
 
 def intended(seed):
@@ -108,7 +119,7 @@ def test_the_latency_of_an_unanswered_order_is_the_time_waited():
     slowest_us = max(ended - began for began, ended in answered) / 1_000
     assert tally.latencies.get_value_at_percentile(75) <= slowest_us * PRECISION
     assert tally.ended_in_window == sum(
-        ended <= loop.begin_ns + 400_000_000 for _, ended in answered
+        ended <= loop.begin_ns + DURATION_NS for _, ended in answered
     )
     assert sum(second.latencies_us.total() for second in tally.seconds.values()) == len(
         client.times
@@ -158,7 +169,7 @@ def test_the_lateness_of_submits_is_measured():
     assert len(client.times) * 0.6 < measured < len(client.times)
     assert tally.lateness_ms()["max"] >= 180
     # 100 of the 200 orders were due while the submit was blocked.
-    assert sorted(tally.lateness_us.elements())[tally.lateness_us.total() * 4 // 5] >= 20_000
+    assert percentile(tally.lateness_us, 80) >= 20_000
     slow = answering_together(50, after_s=0.31)
     intended: list[int] = []
     _, tally, _ = run(
@@ -166,7 +177,8 @@ def test_the_lateness_of_submits_is_measured():
     )
     assert tally.latencies.get_max_value() >= 300_000
     late_ms = [
-        left * 1e3 - began / 1e6 for left, began in zip(slow.times, sorted(intended), strict=True)
+        submitted_s * 1e3 - intended_ns / 1e6
+        for submitted_s, intended_ns in zip(slow.times, sorted(intended), strict=True)
     ]
     assert tally.lateness_ms()["max"] <= max(late_ms) * PRECISION
 
@@ -252,7 +264,9 @@ def test_arrivals_out_of_range_are_refused(rate, duration):
 
 
 def test_the_expected_number_of_arrivals_is_high_enough():
-    assert Arrivals(100, 10).expected > 1_000 + 5 * 31
+    mean = 1_000
+    standard_deviation = 31
+    assert Arrivals(100, 10).expected > mean + 5 * standard_deviation
 
 
 def test_phases_follow_each_other_without_a_pause():

@@ -16,6 +16,12 @@ from raytx.orchestrator.storage.place import DeployedRelease
 from raytx.orchestrator.transaction_log.queries import Backlog, TransactionSummary
 from unit.admin.health_fixtures import DATABASE, FAILING, LOCK_WAIT, NOW_MS, WELL, actor, shard
 
+
+def refusal(*, count, at_ms, message):
+    """A shard's figures for one code of refusal."""
+    return [count, at_ms, message]
+
+
 ERROR = "ConnectError: all connection attempts failed"
 FAILURE = FAILING | {
     "transaction": "b",
@@ -29,7 +35,7 @@ WALLET = actor(
     lock_waits=[LOCK_WAIT],
     figures={"metrics": {"in_doubt": [{"service": "wallet", "value": 3}]}},
 )
-REFUSALS = {"E_UNAVAILABLE": [7, NOW_MS, ERROR]}
+REFUSALS = {"E_UNAVAILABLE": refusal(count=7, at_ms=NOW_MS, message=ERROR)}
 OUTAGE = replace(
     WELL,
     actors=[shard({"failing": [FAILURE], "refusals": REFUSALS}, payment="open"), WALLET],

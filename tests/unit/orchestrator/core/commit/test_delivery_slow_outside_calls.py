@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 from pydantic import BaseModel
@@ -55,6 +55,11 @@ SAGAS = [
 ]
 
 
+class Sent(NamedTuple):
+    at_ms: int
+    command: Command
+
+
 class Shard:
     """One shard and the bank; the test gives the bank's answers."""
 
@@ -64,7 +69,7 @@ class Shard:
         self.core.take_partitions(dict.fromkeys(range(256), 1), [], 0)
         self.now_ms = 0
         self.number = 0
-        self.sent: list[tuple[int, Command]] = []
+        self.sent: list[Sent] = []
         self.told: dict[int, object] = {}
 
     def submit(self, name: str, duration_ms: int = 0, **more: Any) -> int:
@@ -77,7 +82,7 @@ class Shard:
 
     def take(self, effects: Effects) -> None:
         for commands in effects.commands.values():
-            self.sent += [(self.now_ms, command) for command in commands]
+            self.sent += [Sent(self.now_ms, command) for command in commands]
         self.told.update({caller.number: outcome for caller, outcome in effects.outcomes})
         if effects.records:
             stored = [
@@ -116,16 +121,16 @@ def test_the_message_of_a_slow_call_is_repeated_only_rarely(name: str, again_ms:
     shard = Shard()
     shard.submit(name)
     shard.wait(300)
-    shard.say(shard.sent[0][1], Status.WORKING, 1)
+    shard.say(shard.sent[0].command, Status.WORKING, calls=1)
     shard.wait(again_ms)
     assert [(at_ms, command.attempt) for at_ms, command in shard.sent] == [
         (0, 1),
         (300 + again_ms, 2),
     ]
-    shard.say(shard.sent[1][1], Status.WORKING, 1)
+    shard.say(shard.sent[1].command, Status.WORKING, calls=1)
     shard.wait(again_ms - 1)
     assert len(shard.sent) == 2
-    shard.say(shard.sent[1][1], Status.YES)
+    shard.say(shard.sent[1].command, Status.YES)
     assert shard.told[1].status is OutcomeStatus.COMMITTED
 
 
@@ -134,16 +139,16 @@ def test_an_abort_reports_the_number_of_calls_rather_than_messages() -> None:
     shard.submit("call", duration_ms=30_000)
     # The service is slow to report that it is working on the step.
     shard.wait(2_500)
-    shard.say(shard.sent[-1][1], Status.WORKING, 1)
-    assert shard.sent[-1][1].attempt > 1
+    shard.say(shard.sent[-1].command, Status.WORKING, calls=1)
+    assert shard.sent[-1].command.attempt > 1
     shard.wait(27_500)
     outcome = shard.told[1]
     assert outcome.code == "E_TIMEOUT"
     assert outcome.attempts == 1
     assert "an external system (calls: 1)" in outcome.message
-    rollback = shard.sent[-1][1]
+    rollback = shard.sent[-1].command
     assert rollback.kind is Kind.ROLLBACK
-    shard.say(rollback, Status.WORKING, 1)
+    shard.say(rollback, Status.WORKING, calls=1)
     sent = len(shard.sent)
     shard.wait(9_000)
     assert len(shard.sent) == sent
@@ -155,7 +160,7 @@ def test_an_abort_reports_the_number_of_calls_rather_than_messages() -> None:
 def test_a_step_with_one_attempt_waits_until_its_call_times_out() -> None:
     shard = Shard()
     shard.submit("once")
-    shard.say(shard.sent[0][1], Status.WORKING, 1)
+    shard.say(shard.sent[0].command, Status.WORKING, calls=1)
     shard.wait(9_999)
     assert shard.told == {}
     shard.wait(1)
@@ -166,7 +171,7 @@ def test_slow_external_calls_block_only_the_sagas_that_use_them() -> None:
     shard = Shard()
     for _ in range(OUTSIDE_MAX):
         shard.submit("call")
-        shard.say(shard.sent[-1][1], Status.WORKING, 1)
+        shard.say(shard.sent[-1].command, Status.WORKING, calls=1)
     refused = shard.told[shard.submit("call")]
     assert refused.status == OutcomeStatus.REJECTED
     assert refused.code == "E_OVERLOADED"
@@ -179,10 +184,10 @@ def test_slow_external_calls_block_only_the_sagas_that_use_them() -> None:
     # These transactions use the same service, but make no slow call.
     for _ in range(100):
         number = shard.submit("look")
-        shard.say(shard.sent[-1][1], Status.YES)
+        shard.say(shard.sent[-1].command, Status.YES)
         assert shard.told[number].status is OutcomeStatus.COMMITTED
-        shard.say(shard.sent[-1][1], Status.ACK)
-    shard.say(shard.sent[0][1], Status.YES)
+        shard.say(shard.sent[-1].command, Status.ACK)
+    shard.say(shard.sent[0].command, Status.YES)
     assert shard.core.overloaded == {}
     assert shard.submit("call") not in shard.told
 
@@ -204,10 +209,10 @@ def in_two_steps(shard: Shard) -> None:
 def after_the_commit(shard: Shard) -> None:
     for _ in range(OUTSIDE_MAX):
         shard.submit("receipt")
-        shard.say(shard.sent.pop()[1], Status.YES)
-        (commit,) = [sent for sent in shard.sent if sent[1].kind is Kind.COMMIT]
+        shard.say(shard.sent.pop().command, Status.YES)
+        (commit,) = [sent for sent in shard.sent if sent.command.kind is Kind.COMMIT]
         shard.sent.remove(commit)
-        shard.say(commit[1], Status.ACK)
+        shard.say(commit.command, Status.ACK)
 
 
 def in_rollbacks(shard: Shard) -> None:
@@ -227,7 +232,7 @@ def test_slow_calls_after_the_commit_keep_nothing_out() -> None:
     after_the_commit(shard)
     for _, command in list(shard.sent):
         assert command.kind is Kind.PERFORM
-        shard.say(command, Status.WORKING, 1)
+        shard.say(command, Status.WORKING, calls=1)
     assert shard.core.overloaded == {}
 
 
@@ -248,7 +253,7 @@ def test_every_slow_call_counts_for_its_operation_at_its_service(
     slow = [command for _, command in shard.sent]
     assert {command.kind for command in slow} == {kind}
     for command in slow:
-        shard.say(command, Status.WORKING, 1)
+        shard.say(command, Status.WORKING, calls=1)
     assert set(shard.core.overloaded) == kept_out
     for name in sorted(kept_out):
         assert "waiting for external calls" in shard.told[shard.submit(name)].message
@@ -264,12 +269,12 @@ def test_failing_external_calls_block_only_the_sagas_that_use_them() -> None:
             shard.submit("call", duration_ms=1_000)
         for _, command in shard.sent[:]:
             if command.kind is kind:
-                shard.say(command, Status.ERROR, 1, "E_SERVICE_ERROR")
+                shard.say(command, Status.ERROR, calls=1, code="E_SERVICE_ERROR")
         assert set(shard.core.overloaded) == {"call", "twice"}
         assert shard.told[shard.submit("call")].code == "E_OVERLOADED"
         assert shard.submit("look") not in shard.told
-        shard.say(shard.sent[-1][1], Status.YES)
-        shard.say(shard.sent[-1][1], Status.ACK)
+        shard.say(shard.sent[-1].command, Status.YES)
+        shard.say(shard.sent[-1].command, Status.ACK)
         shard.wait(1_000)
     for _, command in shard.sent[:]:
         shard.say(command, Status.ACK)
@@ -282,15 +287,15 @@ def test_slow_calls_do_not_change_the_average_answer_time() -> None:
     shard = Shard()
     for _ in range(20):
         shard.submit("call")
-        call = shard.sent[-1][1]
-        shard.say(call, Status.WORKING, 1)
+        call = shard.sent[-1].command
+        shard.say(call, Status.WORKING, calls=1)
         shard.wait(8_000)
         shard.say(call, Status.YES)
-        shard.say(shard.sent[-1][1], Status.ACK)
+        shard.say(shard.sent[-1].command, Status.ACK)
     shard.submit("look")
     shard.wait(1_000)
     # A lost message is resent as quickly as before.
-    assert shard.sent[-1][1].attempt == 2
+    assert shard.sent[-1].command.attempt == 2
 
 
 def admitted(shard: Shard, name: str, count: int, status: Status | None, **more: Any) -> int:
@@ -300,7 +305,7 @@ def admitted(shard: Shard, name: str, count: int, status: Status | None, **more:
         sent = len(shard.sent)
         shard.submit(name, **more)
         if status is not None and shard.sent[sent:]:
-            shard.say(shard.sent[sent][1], status, 1)
+            shard.say(shard.sent[sent].command, status, calls=1)
     shard.core.check()
     return len(shard.sent) - before
 
@@ -312,12 +317,11 @@ def test_orders_and_work_without_a_caller_leave_room_for_each_other(
     origin: Parent | Tick, status: Status | None, *, orders_first: bool
 ) -> None:
     shard = Shard()
-    groups = [{"origin": origin}, {}]
-    room = [OUTSIDE_MAX, OUTSIDE_MAX if status else OPEN_MAX // 2]
-    order = slice(None, None, -1 if orders_first else 1)
-    assert [admitted(shard, "call", OPEN_MAX, status, **more) for more in groups[order]] == room[
-        order
-    ]
+    groups = [({"origin": origin}, OUTSIDE_MAX), ({}, OUTSIDE_MAX if status else OPEN_MAX // 2)]
+    if orders_first:
+        groups.reverse()
+    for more, room in groups:
+        assert admitted(shard, "call", OPEN_MAX, status, **more) == room
 
 
 def test_work_without_a_caller_takes_at_most_half_of_the_shard() -> None:
@@ -334,12 +338,12 @@ def test_steps_that_are_set_aside_keep_no_order_out(status: Status) -> None:
     shard = Shard()
     for _ in range(2 * OPEN_MAX):
         assert shard.submit("call", duration_ms=1_000) not in shard.told
-        shard.say(shard.sent[-1][1], status, 1, "E_OVERLOADED", is_set_aside=True)
+        shard.say(shard.sent[-1].command, status, calls=1, code="E_OVERLOADED", is_set_aside=True)
     shard.wait(1_100)
     rollbacks = {one.transaction: one for _, one in shard.sent if one.kind is Kind.ROLLBACK}
     assert len(rollbacks) == 2 * OPEN_MAX
     for command in rollbacks.values():
-        shard.say(command, status, 1, "E_OVERLOADED", is_set_aside=True)
+        shard.say(command, status, calls=1, code="E_OVERLOADED", is_set_aside=True)
     assert shard.core.overloaded == {}
     assert admitted(shard, "call", OUTSIDE_MAX, Status.WORKING) == OUTSIDE_MAX
 
@@ -349,16 +353,19 @@ def test_rejected_steps_need_no_retry_budget() -> None:
     shard = Shard(open_max=count)
     for _ in range(count):
         shard.submit("call")
-        shard.say(shard.sent[-1][1], Status.ERROR, 1, "E_OVERLOADED", is_set_aside=True)
+        shard.say(
+            shard.sent[-1].command, Status.ERROR, calls=1, code="E_OVERLOADED", is_set_aside=True
+        )
     shard.wait(100)
     assert len(shard.sent) == 2 * count
 
 
 def test_a_queued_renewal_is_not_parked_because_its_reminder_is_postponed(monkeypatch) -> None:
+    """The renewal is work without a caller; its reminder is the retry of its queued step."""
     shard = Shard()
     shard.submit("call", duration_ms=1_000, origin=Parent("parent", "start"))
-    command = shard.sent[0][1]
-    shard.say(command, Status.WORKING, 1, "E_OVERLOADED")
+    command = shard.sent[0].command
+    shard.say(command, Status.WORKING, calls=1, code="E_OVERLOADED")
     monkeypatch.setattr(shard.core.service_limits, "may_retry", lambda *_: False)
     shard.wait(30_000)
     shard.say(command, Status.YES)
@@ -369,9 +376,9 @@ def test_rejected_emails_do_not_delay_the_first_attempt_of_another() -> None:
     shard = Shard()
     for _ in range(OPEN_MAX // 2):
         shard.submit("receipt")
-        shard.say(shard.sent[-1][1], Status.YES)
+        shard.say(shard.sent[-1].command, Status.YES)
         commit, mail = (command for _, command in shard.sent[-2:])
         assert commit.kind == Kind.COMMIT
         assert mail.kind == Kind.PERFORM
         shard.say(commit, Status.ACK)
-        shard.say(mail, Status.ERROR, 1, "E_OVERLOADED", is_set_aside=True)
+        shard.say(mail, Status.ERROR, calls=1, code="E_OVERLOADED", is_set_aside=True)

@@ -3,11 +3,22 @@ import pytest
 from raytx.actors.runtime.databases.web import envelope as wire
 from raytx.actors.runtime.databases.web.outcomes import failure_of_error, failure_of_reply
 
+LOCK_MS = 2_000
+LOCK_NOT_AVAILABLE = "55P03"
+SERIALIZATION_FAILURE = "40001"
+
 
 def cause_of(outcome, statuses=(), sqlstate="", *, is_prepared=False, waited_ms=0):
-    prepare = wire.Prepare("", "", "", ("",) * 5)
+    prepare = wire.Prepare(name="", role="", schema="", receipt=("",) * 5)
     request = wire.WebRequest("POST", "/")
-    envelope = wire.WebEnvelope(1, "", 2_000, 10_000, prepare, [request] * 2)
+    envelope = wire.WebEnvelope(
+        claim=1,
+        session="",
+        lock_timeout_ms=LOCK_MS,
+        timeout_ms=10_000,
+        prepare=prepare,
+        requests=[request] * 2,
+    )
     responses = [wire.WebResponse(status) for status in statuses]
     reply = wire.WebReply(wire.WebOutcome(outcome), "", sqlstate, responses)
     failure = failure_of_reply(envelope, reply, is_prepared=is_prepared, waited_ms=waited_ms)
@@ -35,10 +46,13 @@ def test_a_handler_gets_only_responses_that_fit_the_outcome(outcome, statuses, c
 
 
 def test_only_a_real_wait_for_a_free_name_is_repeated_in_the_same_execution():
-    assert cause_of("conflict", (), "55P03", waited_ms=2_000) == "LOCKED"
-    assert cause_of("conflict", (), "55P03", waited_ms=2_000, is_prepared=True) == "CONFLICT"
-    assert cause_of("conflict", (), "55P03") == "CONFLICT"
-    assert cause_of("conflict", (), "40001") == "STALE"
+    assert cause_of("conflict", (), LOCK_NOT_AVAILABLE, waited_ms=LOCK_MS) == "LOCKED"
+    assert (
+        cause_of("conflict", (), LOCK_NOT_AVAILABLE, waited_ms=LOCK_MS, is_prepared=True)
+        == "CONFLICT"
+    )
+    assert cause_of("conflict", (), LOCK_NOT_AVAILABLE) == "CONFLICT"
+    assert cause_of("conflict", (), SERIALIZATION_FAILURE) == "STALE"
 
 
 @pytest.mark.parametrize(
