@@ -46,6 +46,9 @@ def _look(cluster: SimulatedCluster) -> None:
             has_failed = is_error and not one.step and is_planned
             if one.code == ErrorCode.VIOLATION and txn in lost:
                 _act(cluster, ActKind.RESOLVE, txn, one.step)
+            elif one.code == ErrorCode.QUARANTINED and one.step and cluster.worker_roles:
+                # The same losses quarantine a commit or rollback, which a retry releases.
+                _act(cluster, ActKind.RETRY, txn, "")
             elif has_failed or any(text in one.message for text in _PLANNED_MISTAKES):
                 _act(cluster, ActKind.CANCEL, txn, "")
 
