@@ -111,3 +111,15 @@ def test_a_send_on_an_old_connection_or_in_a_thread_is_listed(site_of):
 def test_nothing_is_hooked_until_a_test_asks(url):
     paths = {"PYTHONPATH": os.pathsep.join(sys.path)}
     subprocess.run([sys.executable, "-c", UNASKED, url], env=os.environ | paths, check=True)
+
+
+def test_the_hooks_are_installed_on_a_socket_class_that_another_library_has_replaced():
+    """gevent and eventlet do that."""
+    program = (
+        "import socket, ssl\n"
+        "socket.socket = type('GreenSocket', (socket.socket,), {})\n"
+        "from raytx_web.outside_effects import OutsideEffects\n"
+        "OutsideEffects()\n"
+        "assert 'send' in vars(socket.socket)"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True)

@@ -7,7 +7,6 @@ production never has them.
 import os
 import re
 import socket
-import ssl
 import sys
 import sysconfig
 import traceback
@@ -15,6 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, wraps
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -109,10 +109,9 @@ def _kind_of(path: str) -> str:
 def _install() -> None:
     listen_to((*_OF_FILES, *_OF_PROGRAMS, *_OF_SOCKETS, "sqlite3.connect"), _on_event)
     # These have no events, and a client's pool may have connected long before.
-    for kind in (socket.socket, ssl.SSLSocket):
-        for name in ("send", "sendall"):
-            target = f"{kind.__module__}:{kind.__name__}.{name}"
-            patches.install(target, _noting(getattr(kind, name)))
+    for kind in ("socket:socket", "ssl:SSLSocket"):
+        for target in (f"{kind}.send", f"{kind}.sendall"):
+            patches.install(target, _noting(resolve_name(target)))
 
 
 def _noting(own: Callable[..., Any]) -> Callable[..., Any]:

@@ -115,10 +115,11 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
 def _guard_psycopg() -> None:
     """Guard psycopg's `wait`, which runs every statement, even on connections opened earlier."""
     psycopg: Any = import_module("psycopg")
-    for kind in (psycopg.Connection, psycopg.AsyncConnection):
+    for name in ("Connection", "AsyncConnection"):
+        kind = getattr(psycopg, name)
         connect = classmethod(_guarded(kind.connect.__func__, "psycopg"))
-        patches.install(f"psycopg:{kind.__name__}.connect", connect)
-        patches.install(f"psycopg:{kind.__name__}.wait", _guarded(kind.wait, "psycopg"))
+        patches.install(f"psycopg:{name}.connect", connect)
+        patches.install(f"psycopg:{name}.wait", _guarded(kind.wait, "psycopg"))
     patches.install("psycopg:connect", psycopg.Connection.connect)
 
 
