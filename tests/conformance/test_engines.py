@@ -96,7 +96,7 @@ BROKEN = [
     (run_service, PURGE, "not in exempt", "not in ()"),
     (run_service, PURGE, "txn < end", "False"),
     (run_service, "memory.tables:MemoryTables.confirm", "!= self.epoch", "< 0"),
-    (run_service, "memory.tables:MemoryTables.rollback", "(), None", "self._purged, None"),
+    (run_service, "memory.tables:MemoryTables.rollback", "self._purged = ()", "pass"),
     (run_service, "postgres.connection:_TextLoader.load", r'"\1" in text', "False"),
 ]
 

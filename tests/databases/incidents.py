@@ -21,6 +21,7 @@ from raytx.console.site import build_site
 from raytx.deploy.in_process.host import Host
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.wire.statuses import read_statuses
 from unit.console.site import FakeConnection
 
 NOWHERE = OnPostgres.NOWHERE
@@ -117,6 +118,6 @@ class Incidents:
 
     def console(self, path):
         connection = FakeConnection()
-        connection.attach(*self.rig.client.deployment.statuses())
+        connection.attach(*read_statuses(self.rig.client.deployment.statuses()))
         site = build_site(Queries(self.place, ""), connection, Access())
         return TestClient(site, base_url="http://127.0.0.1:8300").get(path).raise_for_status().text

@@ -388,6 +388,8 @@ KEPT = {
     *("identity", "receipt_name", "doubted_sagas", "served", "marks"),
     # A redrive's fixed words, and the id of its new attempt.
     *("include", "redriven_as"),
+    # A fixed word, a step's name, and a step's name with a four-byte digest of its request.
+    *("reason_code", "failed_step", "confirmation"),
     # The log removes carried votes from a decision before it stores the record.
     "rows",
 }

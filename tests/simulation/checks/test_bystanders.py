@@ -5,6 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
+from raytx.orchestrator.compatibility.old_messages import reason_in
 from raytx.orchestrator.core.locks.held_keys import HeldKeys
 from raytx.orchestrator.core.policy import holds
 from raytx.orchestrator.wire.records import Begun, Decided, Decision
@@ -74,6 +75,14 @@ def test_only_listed_reasons_may_end_work_without_a_caller(code, message, step, 
         is_flow=True,
         start_ms=1,
     )
-    decided = Decided("t", Decision.ABORT, at_ms=0, code=code, message=message, step=step)
+    decided = Decided(
+        "t",
+        Decision.ABORT,
+        at_ms=0,
+        code=code,
+        message=message,
+        step=step,
+        reason_code=reason_in(message),
+    )
     records = [SimpleNamespace(sequence=n, record=one) for n, one in enumerate((begun, decided))]
     assert any(lost_work(SimpleNamespace(sagas={}), records)) is is_lost
