@@ -117,7 +117,7 @@ class SimulatedProcess(Process):
         """The code with which the actor refuses to serve, "" if it gives none, or else None."""
         if getattr(self.actor, "_state", "") != "refused":
             return None
-        return self.actor._refusal.code  # noqa: SLF001
+        return str(self.actor._refusal.code)  # noqa: SLF001
 
     def boot(self) -> None:
         """Start the actor on the loop. The process may crash during startup."""
