@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from raytx.actors.runtime.databases.protocol.jobs import Vote
 from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.messages import BUILT_IN
+from raytx.orchestrator.wire.messages import BUILT_IN, epoch_of_execution, first_execution
 from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
@@ -49,7 +49,10 @@ class DatabaseChecks:
     def _forbidden(self, _server: Server, tombstone: Prepared) -> Findings:
         """Once the faults have ended, a new execution must be able to commit."""
         txn = tombstone.vote.transaction
-        if not self._cluster.faulty:
+        # Each new shard forbids all earlier epochs, also after a planned restart.
+        forbidden = -tombstone.vote.execution
+        is_from_new_shard = forbidden + 1 == first_execution(epoch_of_execution(forbidden + 1))
+        if not (self._cluster.faulty or is_from_new_shard):
             self._tombstones[txn] += 1
         if self._tombstones[txn] > CALM_TOMBSTONES_MAX:
             yield Guarantee.LIVE, f"keeps refusing the commits of {txn}"
