@@ -121,8 +121,8 @@ BUGS = {
     ),
     "a key moves twice": Edit(
         "raytx.orchestrator.transaction_log.append:AppendBatch._redrive",
-        "txn, acts = origin.transaction, self._acts_on(origin.transaction)",
-        "txn = bound = origin.transaction; acts = []; self._stored.setdefault(txn, SEEN.get(txn)); "
+        "acts = self._acts_on(origin.transaction)",
+        "bound = txn; acts = []; self._stored.setdefault(txn, SEEN.get(txn)); "
         "SEEN[txn] = self._stored[txn]",
     ),
 }
