@@ -255,7 +255,8 @@ class Sweeper:
         """Adopt the database's list of votes, and ask about those that have no entry."""
         core = self._core
         owned = {entry.vote for entry in core.by_lane.values()}
-        for vote in known - found.keys() - owned:
+        active = {entry.vote for entry in core.by_lane.values() if not self._has_rested(entry)}
+        for vote in known - found.keys() - active:
             core.votes.pop(vote, None)
         for vote, age_ms in found.items():
             if vote not in known and vote not in core.ended:
@@ -266,6 +267,12 @@ class Sweeper:
                     vote.transaction, self._step, epoch=1, execution=vote.execution, is_sealed=True
                 )
                 core.effects.inquiries.append(inquiry)
+
+    def _has_rested(self, entry: SqlEntry) -> bool:
+        """Whether an unsealed entry has run no job since the latest survey began."""
+        if not self._core.is_live(entry) or entry.is_sealed or entry.busy_ms is not None:
+            return False
+        return entry.idle_ms is not None and entry.idle_ms < self._survey_ms
 
     def _end_strays(self, tickets: list[int]) -> None:
         """End the sessions of predecessors, of broken connections, and of handlers that hang."""

@@ -104,6 +104,33 @@ def test_a_vote_that_was_settled_by_hand_gives_its_connection_back():
     assert rig.core.votes == {}
 
 
+def test_an_early_vote_that_was_settled_by_hand_no_longer_counts_as_one():
+    rig = DatabaseCoreRig()
+    rig.core.prepares_early = True
+    rig.step(OLD)
+    rig.sweep(votes=[jobs.Vote(OLD, 1)])
+    rig.sweep()
+    assert rig.inquiries[-1].is_sealed
+    assert rig.core.votes == {}
+    # A shard that no longer knows the order now frees the connection.
+    rig.sweep()
+    assert rig.inquiries[-1].is_carried
+
+
+@pytest.mark.parametrize("has_answered", [False, True])
+def test_a_survey_proves_nothing_about_a_step_that_has_run_meanwhile(has_answered):
+    rig = DatabaseCoreRig()
+    rig.core.prepares_early = True
+    rig.step(OLD)
+    rig.sweep(votes=[jobs.Vote(OLD, 1)])
+    rig._call(rig.sweeper.sweep)
+    rig.send(OLD, position=1)
+    if has_answered:
+        rig.answer(jobs.Run, jobs.Answer(b""))
+    rig.answer(jobs.Survey, jobs.Surveyed({}, [], 0, 10))
+    assert list(rig.core.votes) == [jobs.Vote(OLD, 1)]
+
+
 @pytest.mark.parametrize("kind", [Kind.COMMIT, Kind.ROLLBACK])
 def test_a_vote_that_has_ended_during_a_survey_is_not_adopted(kind):
     rig = DatabaseCoreRig()
