@@ -46,13 +46,15 @@ class DatabaseChecks:
         }
         self._report(server, checks[event](server, prepared))
 
-    def _forbidden(self, _server: Server, tombstone: Prepared) -> Findings:
+    def _forbidden(self, server: Server, tombstone: Prepared) -> Findings:
         """Once the faults have ended, a new execution must be able to commit."""
         txn = tombstone.vote.transaction
         # Each new shard forbids all earlier epochs, also after a planned restart.
         forbidden = -tombstone.vote.execution
         is_from_new_shard = forbidden + 1 == first_execution(epoch_of_execution(forbidden + 1))
-        if not (self._cluster.faulty or is_from_new_shard):
+        # While a predecessor is alive, a seal may reach another process than its steps did.
+        is_split = server.name in self._cluster.zombies
+        if not (self._cluster.faulty or is_from_new_shard or is_split):
             self._tombstones[txn] += 1
         if self._tombstones[txn] > CALM_TOMBSTONES_MAX:
             yield Guarantee.LIVE, f"keeps refusing the commits of {txn}"
