@@ -17,6 +17,7 @@ FOLDERS = {
     CORE: ("orchestrator/core", "orchestrator/wire"),
     "raytx.actors.runtime": ("actors/runtime",),
     "raytx.orchestrator.storage.postgres": ("orchestrator/storage/postgres",),
+    "raytx.orchestrator.transaction_log": ("orchestrator/transaction_log",),
     "raytx.admin": ("raytx/admin",),
     "raytx.deploy": ("raytx/deploy",),
     "raytx.lending": ("raytx/lending", "raytx/editions"),
