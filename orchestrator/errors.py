@@ -289,9 +289,9 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "it names and run `raytx reload`; the step is retried automatically",
     ),
     ErrorCode.QUARANTINED: CatalogueEntry(
-        "the app's code repeatedly crashed or hung an actor for this transaction or query, so "
-        "raytx stopped running it",
-        "read that actor's log, and deploy a fix",
+        "the app's code repeatedly crashed or hung its process while it ran this transaction or "
+        "query. To protect the others, raytx no longer runs this one",
+        "look for the cause in raytx's log files or on Ray's dashboard, and deploy a fix",
         parked_remedy="its shard or service died repeatedly while running it: read that process's "
         "log, deploy a fix, then run `raytx retry ID`",
     ),
@@ -497,9 +497,10 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         is_missing=True,
     ),
     ErrorCode.EVENT_CONFLICT: CatalogueEntry(
-        "the flow has already accepted an event with this name and `item`. The earlier event had a "
-        "different body, or came from another transaction's `tx.signal`",
-        "see `raytx show` for the accepted event; use `item` to send several events of one name",
+        "a flow accepts one event of each name, and has already accepted another one. You may "
+        "repeat an event, but not with a different body, or from another transaction's `tx.signal`",
+        "see `raytx show` for the accepted event. To send several events of one name, give each "
+        "its own value for the argument `item`",
         parked_remedy="the target already has this event and item: send the event with "
         "`raytx signal TARGET EVENT BODY --item NEW`, run `raytx resolve ID STEP`, and give each "
         "`tx.signal` its own `item`",
