@@ -22,6 +22,7 @@ from raytx.orchestrator.wire.log_messages import (
     Pauses,
 )
 from raytx.orchestrator.wire.messages import ActKind, Committing, Parent
+from raytx.orchestrator.wire.reasons import Reason
 from raytx.orchestrator.wire.records import (
     Act,
     Begun,
@@ -414,6 +415,7 @@ class LogModel:
                 record.at_ms,
                 "E_CANCELLED",
                 "cancelled before it was submitted",
+                reason_code=Reason.UNKNOWN_KEY,
             )
             entry.ended = self._end_ms(record.at_ms)
         return AppendResult(AppendStatus.STORED, entry.decided)
