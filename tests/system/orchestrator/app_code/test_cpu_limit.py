@@ -13,6 +13,7 @@ import traceback
 from contextlib import suppress
 from functools import partial
 from itertools import count
+from math import inf
 
 import pytest
 from loguru import logger
@@ -29,6 +30,8 @@ SECONDS = 0.01
 def limit(monkeypatch):
     """A limit that a thread checks continuously, and that grants no extra time to a first call."""
     monkeypatch.setattr(cpu_limit, "FIRST_S_MIN", 0)
+    # Elapsed time is counted in checks, which are fifty times as frequent here as usual.
+    monkeypatch.setattr(cpu_limit, "WAIT_S_MAX", inf)
     # The finalizers of earlier tests' garbage would fail if they ran at the limit of a recursion.
     gc.collect()
     made = CpuLimit()
@@ -188,10 +191,7 @@ def test_other_exceptions_reach_the_caller(limit) -> None:
         limit.run(SECONDS, lambda: 1 // 0)
 
 
-def test_waiting_and_other_threads_do_not_count(limit, monkeypatch) -> None:
-    # The fixture checks far more often than every `CHECK_S`.
-    monkeypatch.setattr(cpu_limit, "WAIT_S_MAX", 1e9)
-
+def test_waiting_and_other_threads_do_not_count(limit) -> None:
     def waits() -> str:
         other = threading.Thread(target=compute, args=[20 * SECONDS])
         other.start()
