@@ -9,7 +9,7 @@ import pytest
 from polling import WAIT_S, until
 from raytx import App, DefiniteError, Service
 from raytx.actors.runtime.migrations import migrator
-from raytx.deploy.check import check_process
+from raytx.deploy.in_process import host
 from raytx.orchestrator.core.locks import locking_steps
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.wire.messages import Kind
@@ -31,7 +31,7 @@ def migrating(*migrations) -> App:
 
 
 def skip_the_deploy_check(monkeypatch) -> None:
-    monkeypatch.setattr(check_process, "refuse", lambda _: None)
+    monkeypatch.setattr(host, "refuse", lambda _: None)
 
 
 @pytest.mark.slow
