@@ -146,6 +146,7 @@ def test_a_copy_with_a_directory_of_its_own_can_start_after_down(
     assert copy.running() is None
 
 
+@pytest.mark.variant
 @pytest.mark.parametrize("is_of_old_release", [True, False])
 def test_a_copy_that_is_down_does_not_fall_back_on_the_originals_record(
     environments, contender, supervisor, monkeypatch, is_of_old_release
@@ -162,6 +163,7 @@ def test_a_copy_that_is_down_does_not_fall_back_on_the_originals_record(
     assert supervisor.poll() is None
 
 
+@pytest.mark.variant
 def test_other_variables_for_the_same_server_find_the_deployment(
     environments, contender, monkeypatch
 ):
@@ -178,6 +180,7 @@ def test_other_variables_for_the_same_server_find_the_deployment(
     assert place.running() == active.record
 
 
+@pytest.mark.variant
 @pytest.mark.parametrize("survivor", ["supervisor", "log"])
 def test_the_original_confirms_its_record_after_a_restart(environments, contender, survivor):
     active = contender(url=URL).lead(gateway=GATEWAY)
@@ -214,6 +217,7 @@ def test_a_standby_outlives_a_restart_that_the_active_replica_does_not(
     assert standby.look() is (Ballot.STOPPED if is_stopped else Ballot.ELECTED)
 
 
+@pytest.mark.variant
 def test_a_killed_supervisor_is_cleaned_up_after_a_restart_of_the_server(environments, contender):
     with ChildProcess([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as left:
         dead = replace(lease.this_process(), started=0)

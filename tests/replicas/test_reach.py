@@ -81,6 +81,7 @@ def test_a_standby_with_a_wrong_setting_is_not_ready(active, mistake):
     assert reach.problem == "it cannot use east"
 
 
+@pytest.mark.variant
 def test_one_look_leaves_a_new_standby_undecided(active):
     reach = active.standby(url=NOWHERE)
     reach.look(active.record)
@@ -88,11 +89,13 @@ def test_one_look_leaves_a_new_standby_undecided(active):
     assert reach.missing == []
 
 
+@pytest.mark.variant
 def test_an_outage_of_a_web_app_that_both_see_makes_nobody_unfit(active):
     active.rig.site.faults.extend([lambda _: BAD_GATEWAY] * 100)
     assert active.verdict(active.standby()) == []
 
 
+@pytest.mark.variant
 def test_an_active_replica_with_a_wrong_setting_excuses_no_standby(active):
     active.rig.site.faults.extend([lambda _: BAD_GATEWAY] * 100)
     active.reach.missing = ["east"]
@@ -103,6 +106,7 @@ def test_an_active_replica_with_a_wrong_setting_excuses_no_standby(active):
     assert active.reach.missing == []
 
 
+@pytest.mark.variant
 def test_a_standby_is_unfit_only_until_the_active_replica_fails_too(active):
     reach = active.standby(url=NOWHERE)
     name = active.rig.urls[0].split("/")[3].partition("?")[0]
@@ -115,6 +119,7 @@ def test_a_standby_is_unfit_only_until_the_active_replica_fails_too(active):
     until(partial(active.verdict, reach), ["east"])
 
 
+@pytest.mark.variant
 def test_a_silent_active_replica_leaves_a_standby_as_ready_as_it_was(active):
     silent = replace(active.record, gateway=None)
     ready = active.standby()
@@ -124,6 +129,7 @@ def test_a_silent_active_replica_leaves_a_standby_as_ready_as_it_was(active):
     assert active.verdict(active.standby(), silent) == ["east"]
 
 
+@pytest.mark.variant
 def test_a_service_that_the_active_replica_lacks_halts_no_rollout(active):
     record = msgspec.structs.replace(active.record, services=["west"])
     assert active.verdict(active.standby(url=NOWHERE), record) == []

@@ -106,6 +106,7 @@ def test_a_migration_that_disturbs_a_hold_names_the_holder(data, monkeypatch, is
     assert state_of(data) == {"A1": "ann", "B1": "ann", "tea": 7}
 
 
+@pytest.mark.variant
 @only_sqlite
 def test_a_new_unit_is_noticed_although_the_held_quantity_is_absent(data) -> None:
     with start(data) as client:
@@ -216,6 +217,7 @@ def selling(block: str) -> App:
     return app_with(sell=sell)
 
 
+@pytest.mark.variant
 @only_sqlite
 @pytest.mark.parametrize(
     ("old", "refused", "problem", "accepted", "left"),

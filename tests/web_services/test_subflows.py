@@ -168,6 +168,7 @@ def test_a_redriven_order_runs_do_again_and_a_child_cannot_be_redriven(rig, ops)
     assert ops.violations() == []
 
 
+@pytest.mark.variant
 def test_a_parent_is_shown_and_erased_with_its_children(rig, ops):
     rig.waiting()
     parent = ops.stored(KEY).begun.transaction

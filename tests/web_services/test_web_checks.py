@@ -248,6 +248,7 @@ def test_doctor_notices_a_server_without_prepared_transactions(
         assert doctor(tmp_path) == FINE
 
 
+@pytest.mark.variant
 def test_a_correct_service_passes_and_keeps_no_row(site):
     site.serve()
     report = site.report()
@@ -327,6 +328,7 @@ def test_a_write_that_survives_the_rollback_is_reported(site):
     assert finding.told.startswith("POST /notes or POST /notes/")
 
 
+@pytest.mark.variant
 @pytest.mark.parametrize("escapes", [False, True])
 def test_the_later_calls_of_an_open_transaction_are_checked_too(site, tmp_path, escapes):
     class OpenNotes(Notes):

@@ -154,6 +154,7 @@ def test_a_reply_for_another_claim_is_not_believed(rig, monkeypatch):
     assert rig.balances()[0] == 103
 
 
+@pytest.mark.variant
 def test_both_sides_may_be_behind_a_pooler_in_transaction_mode(rig):
     rig.west.scripts["between"] = str
     with (
@@ -335,6 +336,7 @@ def test_cookies_last_for_one_flow_and_are_undone_with_their_step(rig):
     assert [rig.run(visit).value for _ in range(2)] == [["{}", "{'a': '1'}"]] * 2
 
 
+@pytest.mark.variant
 def test_a_cached_answer_to_an_undone_call_fails_the_step(rig):
     async def hesitant(tx):
         await tx.step("east.add", (0, 1))
@@ -349,6 +351,7 @@ def test_a_cached_answer_to_an_undone_call_fails_the_step(rig):
     assert "Idempotency-Key" in rig.run(hesitant).message
 
 
+@pytest.mark.variant
 def test_a_stalled_flow_gives_way_to_an_ordinary_request(rig):
     with ThreadPoolExecutor() as pool:
         rig.west.scripts["between"] = lambda web: web.post("/status/503")

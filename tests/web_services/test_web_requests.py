@@ -59,6 +59,7 @@ def test_a_request_inherits_what_a_proxy_has_set(rig, own):
     assert not {"Webhook-Signature", "Content-Type"} & seen.keys()
 
 
+@pytest.mark.variant
 @pytest.mark.parametrize("sender", ["app", "gateway"])
 def test_a_retry_is_not_earlier_than_retry_after(rig, sender):
     def script(web):

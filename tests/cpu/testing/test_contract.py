@@ -262,6 +262,7 @@ def test_expected_differences_can_be_declared():
     assert not check(wrong.ForgetsToRelease(), ignore_keys=["rollbacks"]).ok
 
 
+@pytest.mark.variant
 def test_explicit_requests_and_an_opening_are_used():
     requests = {
         "receive": [{"lines": [{"sku": "A", "quantity": 1}]}],

@@ -292,6 +292,7 @@ def test_a_schema_that_can_run_only_once_costs_a_check_but_fails_none(check, tmp
     assert any("not checked" in note and "already exists" in note for note in reports[0].notes)
 
 
+@pytest.mark.variant
 def test_a_missing_table_is_traced_to_the_schema_file(check):
     reports = check(flow_of("enrol", School(), [["SELECT 1 FROM fees"]], example=example))
     assert "add it to the --schema file" in reports[0].findings[0].told

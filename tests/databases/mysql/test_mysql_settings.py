@@ -123,6 +123,7 @@ def test_an_ordinary_user_logs_in_with_any_password(url):
     assert sql(url, "SHOW TABLES LIKE 'raytx%'") is None
 
 
+@pytest.mark.variant
 @pytest.mark.parametrize(
     ("grants", "words"),
     [

@@ -82,6 +82,7 @@ def test_schedules_and_trials_start_from_the_same_state_and_find_a_broken_engine
         assert simulator.run(1, options).digest == first.digest
 
 
+@pytest.mark.variant
 def test_a_lost_server_is_not_reported_as_a_violation(postgres_url, admin) -> None:
     allow(admin)
 

@@ -249,6 +249,7 @@ def test_a_serving_supervisor_stops_its_deployment_when_asked(tmp_path: Path) ->
     assert '"event":"stopped"' in events.read_text()
 
 
+@pytest.mark.variant
 @pytest.mark.parametrize(
     ("edited", "named"),
     [

@@ -252,6 +252,7 @@ def test_a_run_too_short_for_any_fault_is_refused_before_any_order_is_placed(run
     assert not run.path.exists()
 
 
+@pytest.mark.variant
 def test_the_result_of_a_search_says_how_long_its_steps_were(run, monkeypatch):
     monkeypatch.setattr(
         load,

@@ -101,6 +101,7 @@ def test_an_edit_that_would_change_an_open_transaction_is_refused(
     assert "raytx list --state open --flow stay" in refusal
 
 
+@pytest.mark.variant
 def test_every_edit_is_accepted_if_no_transaction_is_open(hostel: Hostel) -> None:
     hostel.run("ends")
     for edits in HARMFUL.values():
@@ -303,6 +304,7 @@ def charge(context):
     assert [line.split()[1] for line in said[1:]] == [kills, hangs]
 
 
+@pytest.mark.variant
 def test_a_builder_that_always_crashes_does_not_block_a_start(hostel: Hostel, monkeypatch) -> None:
     monkeypatch.setattr(check_process, "SKIPPED_MAX", 1)
     first, _ = hostel.run("waits-1", "waits-2")
@@ -343,6 +345,7 @@ def test_a_start_that_fails_keeps_the_previous_definitions(hostel: Hostel, monke
     assert stored_definitions(hostel.place) == before.definitions
 
 
+@pytest.mark.variant
 def test_backups_and_copies_include_the_saga_definitions(
     hostel: Hostel, tmp_path, postgres_url
 ) -> None:

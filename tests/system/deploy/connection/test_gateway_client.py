@@ -244,6 +244,7 @@ def test_an_embedded_deployment_runs_until_its_last_user_has_left(
     looking.close()
 
 
+@pytest.mark.variant
 def test_an_embedded_deployment_waits_for_its_users_to_reconnect(tmp_path: Path, deploy) -> None:
     deployment = deploy(keeper=False)
     script = "import raytx, sys; c = raytx.connect('data'); print(flush=True); sys.stdin.read()"

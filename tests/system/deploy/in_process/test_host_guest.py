@@ -132,6 +132,7 @@ for module in (late, plain):
     assert run_script(tmp_path, LOOK + program).stdout == f"{UP} 2\n{EVEN} 2\n"
 
 
+@pytest.mark.variant
 def test_an_app_without_a_module_keeps_the_context_of_its_definition(tmp_path: Path) -> None:
     source = TILL.format(before="decimal.getcontext().rounding = decimal.ROUND_DOWN", after=HALF_UP)
     program = f"{source}\nprint(look_at(connect('data', app=app, in_process=True)))"
@@ -192,6 +193,7 @@ def test_a_flows_log_lines_have_its_id_and_no_secrets(tmp_path: Path) -> None:
     assert "tok_4242" not in f"{lines}{event}"
 
 
+@pytest.mark.variant
 def test_a_fork_waits_for_the_running_handler_or_else_the_child_refuses(tmp_path: Path) -> None:
     program = """
 import threading

@@ -62,6 +62,7 @@ def test_only_the_failed_actor_is_reopened(
     assert audit(tmp_path, app).ok
 
 
+@pytest.mark.variant
 def test_a_disk_error_reopens_the_store_from_a_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -91,6 +92,7 @@ def test_simulated_crashes_lose_nothing(tmp_path: Path) -> None:
     assert audit(tmp_path, app).ok
 
 
+@pytest.mark.variant
 @pytest.mark.parametrize(
     ("where", "error"),
     [("book", KeyboardInterrupt), ("book", pytest.fail.Exception), ("draft", KeyboardInterrupt)],
