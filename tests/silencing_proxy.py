@@ -36,6 +36,10 @@ class ProxiedLink:
         if drops_session:
             _hang_up(self.server)
 
+    def delay(self, seconds):
+        self.silence()
+        threading.Timer(seconds, self.resume).start()
+
     def resume(self):
         """Deliver the bytes that were held back, and all later ones."""
         self.holds_answer = False

@@ -1,15 +1,12 @@
 """Opens a link with the app's own settings, which usually limit no wait."""
 
 import os
-from typing import Final
 
 from .drivers.driver_errors import ReadOnlySessionError
 from .link import Link
 from .silence.routes import POSTGRES_LOGIN, PostgresRoute
 from .silence.sockets import detect_lost_host
 from .silence.watcher import Watch
-
-_CONNECT_S_MAX: Final = 5
 
 
 def open_app_link(route: PostgresRoute) -> Link:
@@ -33,8 +30,8 @@ def open_app_link(route: PostgresRoute) -> Link:
     return link
 
 
-def connect_limit(driver: str) -> dict[str, int]:
+def connect_limit(driver: str, limit_s: int) -> dict[str, int]:
     """Return a driver's default arguments, with which it gives up a host that hangs."""
     if driver == "asyncpg":
-        return {"timeout": _CONNECT_S_MAX}
-    return {} if "PGCONNECT_TIMEOUT" in os.environ else {"connect_timeout": _CONNECT_S_MAX}
+        return {"timeout": limit_s}
+    return {} if "PGCONNECT_TIMEOUT" in os.environ else {"connect_timeout": limit_s}

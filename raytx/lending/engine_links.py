@@ -28,6 +28,7 @@ from .link import STANDBY_WAIT, Link, Note, Psycopg2Link, PsycopgLink, as_text, 
 from .loan import LOAN
 from .orms.sqlalchemy_connection import LentConnection
 from .silence.activity import Activity, LoopActivity, follow_psycopg
+from .silence.login_limit import LoginLimit
 from .silence.routes import PostgresRoute
 
 T = TypeVar("T")
@@ -336,12 +337,15 @@ def _limit_connecting(dialect: Any) -> None:
         return
     _LIMITED.add(dialect)
     connect = dialect.connect
+    limit = LoginLimit()
 
     def limited(*values: Any, **options: Any) -> Any:
         # A creator takes no options, and a connection string may have a limit of its own.
         is_plain = "async_creator_fn" not in options and "timeout" not in repr(values)
-        if _IS_CONNECTING.get() and is_plain:
-            options = connect_limit(dialect.driver) | options
-        return connect(*values, **options)
+        if not (_IS_CONNECTING.get() and is_plain):
+            return connect(*values, **options)
+        with limit.attempt() as limit_s:
+            defaults = connect_limit(dialect.driver, limit_s)
+            return connect(*values, **(defaults | options))
 
     dialect.connect = limited

@@ -22,3 +22,14 @@ def test_a_silent_connection_is_replaced(server, site_of, stack, monkeypatch, ca
         assert proxy.silence()
         result_of(site.raytx.prepare)
     assert "gave up a silent database connection" in caplog.text
+
+
+@pytest.mark.slow
+def test_an_alias_may_log_in_slowly(server, site_of, monkeypatch):
+    with SilencingProxy(socket_of(server)) as proxy:
+        address = {"host": "127.0.0.1", "port": proxy.port}
+        options = connections.settings["east"]["OPTIONS"] | address
+        monkeypatch.setitem(connections.settings["east"], "OPTIONS", options)
+        site = site_of(next(stack for stack in STACKS if "django" in stack))
+        proxy.prepare = lambda link: link.delay(6)
+        assert site.raytx.prepare()

@@ -23,6 +23,7 @@ from .lending.loan import Loan
 from .lending.orms.django_caches import without_query_cache
 from .lending.orms.sqlalchemy_connection import LentConnection
 from .lending.silence.activity import Activity, follow_psycopg
+from .lending.silence.login_limit import LoginLimit
 from .lending.silence.routes import PostgresRoute
 from .reports import LOGGER
 
@@ -46,6 +47,7 @@ class DjangoAlias:
                     f"{', '.join(connections)}"
                 )
         self._aliases = list(dict.fromkeys(aliases))
+        self._login_limit = LoginLimit()
         # The app's own tests may run on SQLite, where they need no flows.
         self._check_vendors(ValueError, "postgresql", "sqlite")
         watch_other_connections()
@@ -74,8 +76,9 @@ class DjangoAlias:
 
     def _connect(self) -> Link:
         wrapper = _without_pool(self._aliases[0])
-        with as_psycopg_errors(repr):
-            parameters = connect_limit(wrapper.Database.__name__) | wrapper.get_connection_params()
+        with as_psycopg_errors(repr), self._login_limit.attempt() as limit_s:
+            defaults = connect_limit(wrapper.Database.__name__, limit_s)
+            parameters = defaults | wrapper.get_connection_params()
             wrapper.connection = wrapper.get_new_connection(parameters)
             wrapper.connection.autocommit = True
         return _AliasLink(wrapper, self._aliases)

@@ -2,6 +2,7 @@
 
 import logging
 import time
+from contextlib import closing
 from functools import partial
 from threading import Event
 from unittest.mock import Mock
@@ -14,11 +15,12 @@ from databases.banks import BanksRig, transfer
 from databases.dialects import OnMysql
 from databases.stacks import DRIVERS, new_engine, service_on
 from polling import WAIT_S, until
+from raytx.actors.runtime.databases.mysql.link import MysqlLink
 from raytx.actors.runtime.databases.mysql.options import options_of
 from raytx.actors.runtime.databases.protocol import jobs
-from raytx.lending import app_links
 from raytx.lending.drivers.psycopg_names import Error
 from raytx.lending.engine_links import open_engine_link
+from raytx.lending.silence import login_limit
 from raytx.testing.postgres_server import PostgresServer
 from silencing_proxy import SilencingProxy, in_background, quick_watcher, result_of, socket_of  # noqa: F401 - a fixture
 
@@ -108,13 +110,31 @@ def test_a_copy_that_waits_for_its_source_is_kept(proxy, url, steps_of):
 @pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 def test_an_engine_does_not_wait_for_ever_for_its_login(proxy, monkeypatch, driver):
-    monkeypatch.setattr(app_links, "_CONNECT_S_MAX", 2)
+    monkeypatch.setattr(login_limit, "LOGIN_S_MAX", 2)
     proxy.prepare = lambda link: link.silence()
     engine = new_engine(proxy.postgres_url(), driver)
     with pytest.raises(Error):
         in_background(lambda: open_engine_link(engine, None, repr, Mock(), is_named=True)).result(
             100
         )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("driver", DRIVERS)
+def test_an_engine_may_log_in_slowly(proxy, url, steps_of, driver):
+    proxy.prepare = lambda link: link.delay(6)
+    steps = steps_through(proxy, url, steps_of, driver)
+    assert steps.run(lambda db: db.scalar(sa.text("SELECT 7"))) == 7
+    steps.abort()
+
+
+@pytest.mark.slow
+def test_a_connect_timeout_does_not_limit_the_login_to_mysql(mysql):
+    with SilencingProxy(mysql.socket) as proxy:
+        proxy.prepare = lambda link: link.delay(2)
+        url = f"mysql://root@127.0.0.1:{proxy.port}/mysql?ssl_mode=DISABLED&connect_timeout=1"
+        with closing(MysqlLink(options_of("east", url))) as link:
+            assert link.rows("SELECT 7") == [["7"]]
 
 
 @pytest.mark.variant

@@ -4,6 +4,7 @@ import re
 import socket
 import ssl
 import sys
+from collections import defaultdict
 from typing import Any, Final
 
 import pymysql
@@ -15,6 +16,7 @@ from raytx.actors.runtime.databases.mysql.statements import NOT_CODE, statements
 from raytx.editions.hazards import Hazard
 from raytx.lending.loan import HAS_RETURNED, Loan
 from raytx.lending.silence.activity import Activity
+from raytx.lending.silence.login_limit import LoginLimit
 
 NAMED_LOCK: Final = "a lock from GET_LOCK would end before the flow commits: lock a row instead"
 _REFUSED: Final = {
@@ -34,7 +36,8 @@ _DROPPED: Final = (
     "a handler closes `db`, as `with db:` does, and so discards its writes: leave `db` open, or "
     "call its commit() or rollback() first"
 )
-_LOGIN_S_MAX: Final = 10
+# The limits by the server's address.
+_LOGIN_LIMITS: Final = defaultdict[tuple[object, ...], LoginLimit](LoginLimit)
 _GETS_LOCK: Final = re.compile(rf"{NOT_CODE}|\b(get_lock)\s*\(", re.IGNORECASE)
 _SETS_LEVEL: Final = re.compile(
     r"\s*set\b.*?transaction[\s_]+isolation(?:\s+level)?\W+(\w+(?:[-\s]+(?:\w*committed|read))?)",
@@ -49,9 +52,11 @@ class BareDriver(pymysql.Connection):
 
     def __init__(self, *, read_timeout: float | None = None, **options: Any) -> None:
         self.activity = Activity()
-        # PyMySQL's `connect_timeout` would not cover the login.
-        login_s = options.get("connect_timeout", _LOGIN_S_MAX)
-        super().__init__(**options, read_timeout=login_s)
+        address = tuple(options.get(name) for name in ("host", "port", "unix_socket"))
+        # PyMySQL's `connect_timeout` does not cover the login.
+        with _LOGIN_LIMITS[address].attempt() as limit_s:
+            login_s = min(limit_s, read_timeout or limit_s)
+            super().__init__(**options, read_timeout=login_s)
         vars(self)["_read_timeout"] = read_timeout
 
     def fileno(self) -> int:

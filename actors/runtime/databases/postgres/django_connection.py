@@ -29,6 +29,7 @@ from raytx.lending.app_links import connect_limit
 from raytx.lending.loan import LOAN, Loan
 from raytx.lending.orms.django_caches import without_query_cache
 from raytx.lending.settings.session_state import statement_for, without_own
+from raytx.lending.silence.login_limit import LOGIN_S_MAX
 from raytx.lending.statements import Effect
 from raytx.orchestrator.storage.postgres.watched import watched_link
 
@@ -126,7 +127,7 @@ def _caller_as_of_now(service: Any, wrapper: Any, loan: Loan) -> Callable[..., N
     settings = statement_for({**of_alias, **own}, is_local=is_local)
 
     def current_options() -> dict[str, Any]:
-        defaults = {"client_encoding": "UTF8", **connect_limit("psycopg")}
+        defaults = {"client_encoding": "UTF8", **connect_limit("psycopg", LOGIN_S_MAX)}
         return {**defaults, **service.connection_options()}
 
     def open_connection(**given: Any) -> psycopg.Connection[Any]:
