@@ -28,8 +28,8 @@ REFUSED = {
 LISTED = {
     "MySQLdb": {"driver's method": "`info()`", "description": "`cursor.description`"},
     "pymysql": {
-        "model with zero dates": "zero dates as `None`",
-        "bytes as a number": '`b"7"` means 7',
+        "model with zero dates": "zero date, `0000-00-00`, as `None`",
+        "bytes as a number": '`b"7"`, means that number',
         "option file": "`init-command`",
     },
 }
