@@ -27,7 +27,6 @@ from raytx.orchestrator.definitions.settings import LogLevel
 from raytx.orchestrator.telemetry.event_log import configure_logging
 from raytx.testing.simulation.failure_catalogue import FAILURES, Made, Marks
 from unit_guard import forbidden_calls, pytest_runtest_protocol, pytest_runtest_teardown  # noqa: F401 - a fixture and hooks
-from variants import pytest_pycollect_makeitem  # noqa: F401 - a hook
 
 
 class MarksWriter:

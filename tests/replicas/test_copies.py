@@ -115,7 +115,6 @@ def test_nothing_in_a_copy_leads_to_the_original(
 
 
 @pytest.mark.parametrize("has_replicas", [True, False])
-@pytest.mark.variant
 def test_a_copy_on_the_originals_machine_needs_a_directory_of_its_own(
     environments, contender, has_replicas
 ):
@@ -133,7 +132,6 @@ def test_a_copy_on_the_originals_machine_needs_a_directory_of_its_own(
     assert (place.path / "deployment.json").read_bytes() == written
 
 
-@pytest.mark.variant
 def test_a_copy_with_a_directory_of_its_own_can_start_after_down(
     environments, contender, monkeypatch, tmp_path
 ):
@@ -146,7 +144,6 @@ def test_a_copy_with_a_directory_of_its_own_can_start_after_down(
     assert copy.running() is None
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("is_of_old_release", [True, False])
 def test_a_copy_that_is_down_does_not_fall_back_on_the_originals_record(
     environments, contender, supervisor, monkeypatch, is_of_old_release
@@ -163,7 +160,6 @@ def test_a_copy_that_is_down_does_not_fall_back_on_the_originals_record(
     assert supervisor.poll() is None
 
 
-@pytest.mark.variant
 def test_other_variables_for_the_same_server_find_the_deployment(
     environments, contender, monkeypatch
 ):
@@ -180,7 +176,6 @@ def test_other_variables_for_the_same_server_find_the_deployment(
     assert place.running() == active.record
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("survivor", ["supervisor", "log"])
 def test_the_original_confirms_its_record_after_a_restart(environments, contender, survivor):
     active = contender(url=URL).lead(gateway=GATEWAY)
@@ -193,7 +188,6 @@ def test_the_original_confirms_its_record_after_a_restart(environments, contende
     assert active.place.running() == active.record
 
 
-@pytest.mark.variant
 def test_a_log_that_a_command_opens_confirms_nothing(environments, contender):
     contender(url=URL).lead(gateway=GATEWAY)
     copy = environments.enter_copy("snapshot")
@@ -217,7 +211,6 @@ def test_a_standby_outlives_a_restart_that_the_active_replica_does_not(
     assert standby.look() is (Ballot.STOPPED if is_stopped else Ballot.ELECTED)
 
 
-@pytest.mark.variant
 def test_a_killed_supervisor_is_cleaned_up_after_a_restart_of_the_server(environments, contender):
     with ChildProcess([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as left:
         dead = replace(lease.this_process(), started=0)

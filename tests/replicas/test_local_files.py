@@ -5,8 +5,6 @@ from io import BytesIO
 from pathlib import Path
 from zipfile import ZipFile
 
-import pytest
-
 from raytx.deploy.code_copy import CodeCopier, entries_of, fetch_code, pack_code
 from raytx.deploy.replicas.folder import ReplicaFolder
 from raytx.deploy.supervisor.ray_worker import HEAD_PREFIX
@@ -30,7 +28,6 @@ def test_only_the_files_of_a_killed_replica_are_removed(tmp_path):
     first.lock.release()
 
 
-@pytest.mark.variant
 def test_stored_code_has_no_hidden_files_but_finds_those_of_its_machine(tmp_path, postgres_url):
     package = tmp_path / "project" / "store"
     package.mkdir(parents=True)

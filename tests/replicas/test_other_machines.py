@@ -181,7 +181,6 @@ def prepared(rig, ops, postgres_url):
         ops.kill()
 
 
-@pytest.mark.variant
 @pytest.mark.usefixtures("prepared")
 @pytest.mark.parametrize("has_replicas", [False, True])
 def test_settle_does_not_wait_for_a_lost_machine_to_decide(
@@ -201,7 +200,6 @@ def test_settle_does_not_wait_for_a_lost_machine_to_decide(
     assert rig.prepared() == [0, 0]
 
 
-@pytest.mark.variant
 def test_unfit_code_frees_the_rows_without_losing_the_order(prepared, rig, ops):
     assert free_rows(ops.place, rig.app)
     assert rig.prepared() == [0, 0]

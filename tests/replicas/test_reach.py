@@ -81,7 +81,6 @@ def test_a_standby_with_a_wrong_setting_is_not_ready(active, mistake):
     assert reach.problem == "it cannot use east"
 
 
-@pytest.mark.variant
 def test_one_look_leaves_a_new_standby_undecided(active):
     reach = active.standby(url=NOWHERE)
     reach.look(active.record)
@@ -89,13 +88,11 @@ def test_one_look_leaves_a_new_standby_undecided(active):
     assert reach.missing == []
 
 
-@pytest.mark.variant
 def test_an_outage_of_a_web_app_that_both_see_makes_nobody_unfit(active):
     active.rig.site.faults.extend([lambda _: BAD_GATEWAY] * 100)
     assert active.verdict(active.standby()) == []
 
 
-@pytest.mark.variant
 def test_an_active_replica_with_a_wrong_setting_excuses_no_standby(active):
     active.rig.site.faults.extend([lambda _: BAD_GATEWAY] * 100)
     active.reach.missing = ["east"]
@@ -106,7 +103,6 @@ def test_an_active_replica_with_a_wrong_setting_excuses_no_standby(active):
     assert active.reach.missing == []
 
 
-@pytest.mark.variant
 def test_a_standby_is_unfit_only_until_the_active_replica_fails_too(active):
     reach = active.standby(url=NOWHERE)
     name = active.rig.urls[0].split("/")[3].partition("?")[0]
@@ -119,7 +115,6 @@ def test_a_standby_is_unfit_only_until_the_active_replica_fails_too(active):
     until(partial(active.verdict, reach), ["east"])
 
 
-@pytest.mark.variant
 def test_a_silent_active_replica_leaves_a_standby_as_ready_as_it_was(active):
     silent = replace(active.record, gateway=None)
     ready = active.standby()
@@ -129,7 +124,6 @@ def test_a_silent_active_replica_leaves_a_standby_as_ready_as_it_was(active):
     assert active.verdict(active.standby(), silent) == ["east"]
 
 
-@pytest.mark.variant
 def test_a_service_that_the_active_replica_lacks_halts_no_rollout(active):
     record = msgspec.structs.replace(active.record, services=["west"])
     assert active.verdict(active.standby(url=NOWHERE), record) == []
@@ -153,7 +147,6 @@ def test_a_standby_that_misses_a_service_takes_only_a_vacant_lease(
     assert standby.look() is Ballot.ELECTED
 
 
-@pytest.mark.variant
 def test_a_standby_with_an_old_password_takes_no_lease(postgres_installed, contender):
     with PostgresServer(fsync="off") as server, ExitStack() as stack:
         server.sql("CREATE ROLE shop LOGIN SUPERUSER PASSWORD 'first'")

@@ -91,7 +91,6 @@ def test_a_dump_restored_on_the_same_server_is_reported(
         assert zone.losses() == POSSIBLE_LOSS
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("doubt", ["setting is off", "asynchronous", "server began later"])
 def test_any_other_failover_may_have_lost_commits(zone, doubt):
     if doubt == "setting is off":
@@ -108,7 +107,6 @@ def test_any_other_failover_may_have_lost_commits(zone, doubt):
     assert zone.losses() == POSSIBLE_LOSS
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("survivor", ["service", "standby"])
 def test_a_survivor_proves_the_declaration_wrong(zone, survivor):
     service = zone.stores.open(Service)
@@ -129,7 +127,6 @@ def test_a_survivor_proves_the_declaration_wrong(zone, survivor):
     assert zone.losses() == [Loss(turns=lost_turns, decisions=0, is_counted=False)]
 
 
-@pytest.mark.variant
 def test_a_standby_proves_a_loss_while_the_history_is_beginning(zone):
     zone.stop_waiting()
     zone.primary.hold_replication()

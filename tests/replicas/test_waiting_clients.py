@@ -115,7 +115,6 @@ def test_a_short_outage_is_not_logged_and_a_long_one_is_logged_once(caplog):
     ]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("app", [APP, None])
 @pytest.mark.parametrize("is_database_down", [True, False])
 def test_a_lazy_client_works_once_the_deployment_runs(own_server, stack, app, is_database_down):
@@ -138,7 +137,6 @@ def test_a_lazy_client_works_once_the_deployment_runs(own_server, stack, app, is
     assert client.query("tally", "total").answer() == 1
 
 
-@pytest.mark.variant
 def test_a_lazy_client_sends_nothing_to_another_app(own_server, stack):
     client = lazy_client(stack, f"{own_server.url}&port=5432", app="raytx.actors.shop:app")
     early = client.lookup(key="any")
@@ -147,7 +145,6 @@ def test_a_lazy_client_sends_nothing_to_another_app(own_server, stack):
         early.outcome(WAIT_S)
 
 
-@pytest.mark.variant
 def test_a_lazy_client_is_lazy_in_a_forked_worker_too(own_server, stack):
     own_server.stop()
     client = lazy_client(stack, own_server.url, app=APP)
@@ -169,7 +166,6 @@ def test_a_mistake_is_not_waited_for(url, options, refusal):
         connect(url, **options)
 
 
-@pytest.mark.variant
 def test_the_smallest_role_of_the_manual_submits_but_cannot_read_the_log(own_server, stack, caplog):
     stack.enter_context(connect(own_server.url, app=APP, in_process=True))
     url = web_role(own_server, ["deployment", "catalog", "code", "notes"])

@@ -67,7 +67,6 @@ def test_a_commit_that_no_service_has_applied_is_in_every_file(client, tmp_path,
     assert found["till"] == {"total": "19.90"}
 
 
-@pytest.mark.variant
 def test_the_services_agree_in_exports_under_load(client, tmp_path) -> None:
     visit(client, ANN, fee=1)
     for number in range(5):

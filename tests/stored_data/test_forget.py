@@ -84,7 +84,6 @@ def test_no_trace_remains_and_keys_keep_their_outcomes(client, data) -> None:
 
 @pytest.mark.parametrize("data", ["postgres"], indirect=True)
 @pytest.mark.parametrize("others", [[], [BOB]], ids=["emptied", "shared"])
-@pytest.mark.variant
 def test_the_statistics_of_postgres_keep_no_sample(client, data, others) -> None:
     for email in (ANN, *others):
         history(client, email)
@@ -136,7 +135,6 @@ def test_the_http_api_still_reports_an_erased_outcome(client, data) -> None:
     assert sorted(statuses) == ["ABORTED"] * 3 + ["COMMITTED"] * 2
 
 
-@pytest.mark.variant
 def test_an_open_transaction_is_refused_and_can_still_commit(client, data) -> None:
     visit(client, ANN)
     handle = asleep(client, ANN)
@@ -162,7 +160,6 @@ def test_a_flow_names_the_transactions_that_it_has_passed_data_to(client, data) 
     assert_audit_passes(client.deployment.place)
 
 
-@pytest.mark.variant
 def test_a_transaction_names_the_flows_that_it_has_received_data_from(client, data) -> None:
     sleeper = asleep(client, BOB, "of bob")
     parent = visit(client, ANN, "refer", notes="of bob").transaction
@@ -177,7 +174,6 @@ def test_a_transaction_names_the_flows_that_it_has_received_data_from(client, da
     assert places_of(BOB, data) == []
 
 
-@pytest.mark.variant
 def test_a_refused_signal_does_not_copy_the_abort_message_of_its_target(client, data) -> None:
     answered(client, asleep(client, ANN, "declined"), ANN, "no")
     visit(client, BOB, "refer", key="late", notes="declined")
@@ -192,7 +188,6 @@ def test_a_refused_signal_does_not_copy_the_abort_message_of_its_target(client, 
     assert places_of(ANN, data) == []
 
 
-@pytest.mark.variant
 def test_more_transactions_than_a_page_or_a_write_holds_are_erased(client, data) -> None:
     count = 2 * erasures.TRANSACTIONS_MAX + 1
     for handle in [client.submit("walk_in", {"email": ANN, "fee": -1}) for _ in range(count)]:
@@ -202,7 +197,6 @@ def test_more_transactions_than_a_page_or_a_write_holds_are_erased(client, data)
     assert places_of(ANN, data) == []
 
 
-@pytest.mark.variant
 @on_sqlite
 def test_state_that_a_transaction_has_deleted_leaves_no_trace_either(client, data) -> None:
     visit(client, ANN, "register", notes="allergic " * 3_000)
@@ -214,7 +208,6 @@ def test_state_that_a_transaction_has_deleted_leaves_no_trace_either(client, dat
     assert places_of("allergic", data) == places_of(ANN, data) == []
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("is_durable", [False, True])
 def test_an_erasure_finishes_by_itself_after_a_crash_at_every_write(
     client, data, monkeypatch, is_durable
@@ -289,7 +282,6 @@ def test_a_dangerous_request_is_refused(client, selection, reason, problem) -> N
         forget(client, selection, reason=reason)
 
 
-@pytest.mark.variant
 @on_sqlite
 @pytest.mark.parametrize(
     ("empty", "field"),
@@ -344,7 +336,6 @@ def test_the_list_points_out_a_misspelt_label_name(client, data) -> None:
     assert "label named 'email'; there are patient" in ran.stderr
 
 
-@pytest.mark.variant
 def test_an_erasure_can_be_repeated_after_the_last_label_of_its_name_is_gone(client) -> None:
     visit(client, ANN)
     settle(client)
@@ -354,7 +345,6 @@ def test_an_erasure_can_be_repeated_after_the_last_label_of_its_name_is_gone(cli
         forget(client, TransactionQuery(labels={"Patient": ANN}))
 
 
-@pytest.mark.variant
 @on_sqlite
 def test_a_label_that_the_app_no_longer_sets_is_still_known(data) -> None:
     with connect(data, app=clinic.app, in_process=True) as client:

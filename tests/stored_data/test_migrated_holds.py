@@ -106,7 +106,6 @@ def test_a_migration_that_disturbs_a_hold_names_the_holder(data, monkeypatch, is
     assert state_of(data) == {"A1": "ann", "B1": "ann", "tea": 7}
 
 
-@pytest.mark.variant
 @only_sqlite
 def test_a_new_unit_is_noticed_although_the_held_quantity_is_absent(data) -> None:
     with start(data) as client:
@@ -115,7 +114,6 @@ def test_a_new_unit_is_noticed_although_the_held_quantity_is_absent(data) -> Non
         start(data, migrating(lambda key, value: {key: value * 100}))
 
 
-@pytest.mark.variant
 def test_the_check_and_the_service_migrate_a_commit_that_only_the_log_has(data, monkeypatch):
     theatre.commit_without_applying(data, monkeypatch, "book")
     assert state_of(data) == {}
@@ -127,7 +125,6 @@ def test_the_check_and_the_service_migrate_a_commit_that_only_the_log_has(data, 
 
 
 @only_sqlite
-@pytest.mark.variant
 def test_a_service_stays_serializable_until_it_has_applied_its_commits(data, monkeypatch) -> None:
     class PlainHall(Service):
         name = "hall"
@@ -153,7 +150,6 @@ def test_a_service_stays_serializable_until_it_has_applied_its_commits(data, mon
 
 
 @only_sqlite
-@pytest.mark.variant
 def test_the_check_replays_logged_parts_and_built_in_steps(data, monkeypatch) -> None:
     async def without_fallback(tx, order):
         await tx.step(hall.transact_book, order, name="seat")
@@ -185,7 +181,6 @@ def test_the_check_replays_logged_parts_and_built_in_steps(data, monkeypatch) ->
     assert state_of(data) == {"B1": "ann", "Standing ann": "ann", "tea": 3}
 
 
-@pytest.mark.variant
 def test_the_hold_of_an_aborted_flow_blocks_no_migration(data, monkeypatch) -> None:
     with start(data) as client:
         run(client, "restock", teas=10)
@@ -217,7 +212,6 @@ def selling(block: str) -> App:
     return app_with(sell=sell)
 
 
-@pytest.mark.variant
 @only_sqlite
 @pytest.mark.parametrize(
     ("old", "refused", "problem", "accepted", "left"),

@@ -80,7 +80,6 @@ def test_the_key_moves_to_a_new_attempt_and_the_id_keeps_its_outcome(client) -> 
     assert_audit_passes(client.deployment.place, pharmacy.app)
 
 
-@pytest.mark.variant
 def test_racing_operators_start_one_attempt_of_each_key(client) -> None:
     patients = [f"patient-{number:02}" for number in range(20)]
     old = refuse(client, *patients)
@@ -257,7 +256,6 @@ def test_a_version_that_lacks_a_stored_field_is_refused_and_a_pin_is_followed(da
         assert pharmacy.paid() == ["ann"]
 
 
-@pytest.mark.variant
 def test_forgetting_one_attempt_erases_all_and_prevents_a_redrive(client) -> None:
     old, _ = refuse(client, "ann", "bob")
     (result,) = redrive(client, [old], reason="ann has called")
@@ -280,7 +278,6 @@ def test_a_key_that_was_never_submitted_has_nothing_to_run(client) -> None:
         client.start("fill", {"patient": "ann"}, key="ann").answer(WAIT_S)
 
 
-@pytest.mark.variant
 @on_sqlite
 @pytest.mark.parametrize("by_operator", [False, True])
 def test_a_series_continues_with_its_redriven_child(client, data, by_operator) -> None:
@@ -306,7 +303,6 @@ def status(data: str) -> dict:
     return json.loads(raytx(data, "status", "--json").stdout)
 
 
-@pytest.mark.variant
 @on_sqlite
 def test_a_parent_that_found_its_childs_key_aborted_continues_after_the_redrive(client) -> None:
     refuse(client, "ann")
@@ -320,7 +316,6 @@ def test_a_parent_that_found_its_childs_key_aborted_continues_after_the_redrive(
 
 
 @on_sqlite
-@pytest.mark.variant
 def test_a_copy_keeps_the_key_with_the_newest_attempt(data, postgres_url, tmp_path) -> None:
     pharmacy.reset(minimum=5)
     with connect(data, app=pharmacy.app, in_process=True) as client:
@@ -338,7 +333,6 @@ def test_a_copy_keeps_the_key_with_the_newest_attempt(data, postgres_url, tmp_pa
             assert_audit_passes(client.deployment.place, pharmacy.app)
 
 
-@pytest.mark.variant
 @on_sqlite
 def test_a_redrive_that_a_restore_has_lost_charges_nobody_twice(client, data, tmp_path) -> None:
     refuse(client, "ann", "bob")
@@ -357,7 +351,6 @@ def test_a_redrive_that_a_restore_has_lost_charges_nobody_twice(client, data, tm
         assert "--include restored" in refusal(restored, "bob")
 
 
-@pytest.mark.variant
 @on_sqlite
 def test_an_interrupted_redrive_can_be_repeated(client, monkeypatch) -> None:
     monkeypatch.setattr(redrive_module, "BATCH", 2)
@@ -376,7 +369,6 @@ def test_an_interrupted_redrive_can_be_repeated(client, monkeypatch) -> None:
     assert all(outcome_of(client, key).committed for key in "abcde")
 
 
-@pytest.mark.variant
 @on_sqlite
 def test_the_command_asks_first_and_sums_up_a_large_redrive(client, data) -> None:
     refuse(client, *(f"patient-{number}" for number in range(22)))
@@ -418,7 +410,6 @@ def test_bad_input_changes_nothing(client, selection, options, field) -> None:
     assert Operator(client).acts() == []
 
 
-@pytest.mark.variant
 @on_sqlite
 def test_a_deployment_of_an_older_release_is_not_asked(client, monkeypatch) -> None:
     refuse(client, "ann")
@@ -448,7 +439,6 @@ class Prescription(BaseModel):
     reference: UUID = Field(default_factory=uuid4)
 
 
-@pytest.mark.variant
 @on_sqlite
 def test_every_attempt_gets_the_same_input_labels_and_business_key(data) -> None:
     seen = []
@@ -488,7 +478,6 @@ def test_every_attempt_gets_the_same_input_labels_and_business_key(data) -> None
     assert seen == [given] * 4
 
 
-@pytest.mark.variant
 @on_sqlite
 def test_a_bug_that_is_still_there_parks_the_attempt_until_a_deploy_fixes_it(data) -> None:
     async def broken(tx: Tx, refill: pharmacy.Refill) -> int:
@@ -506,7 +495,6 @@ def test_a_bug_that_is_still_there_parks_the_attempt_until_a_deploy_fixes_it(dat
         assert pharmacy.paid() == ["ann"]
 
 
-@pytest.mark.variant
 def test_the_manuals_commands_work_as_written(tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     block = block_with("raytx redrive")

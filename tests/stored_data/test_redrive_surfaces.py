@@ -140,7 +140,6 @@ def confirm(browser, page: str, reason: str = "rule fixed"):
     return browser.post("/acts/redrives", content=body, headers=headers)
 
 
-@pytest.mark.variant
 def test_the_button_redrives_one_transaction_and_the_pages_link_the_attempts(client, browser):
     (old,) = refuse(client, "ann")
     assert old in browser.get("/").text
@@ -160,7 +159,6 @@ def test_the_button_redrives_one_transaction_and_the_pages_link_the_attempts(cli
     assert f'{new}">redriven</a>' in browser.get("/transactions?state=aborted").text
 
 
-@pytest.mark.variant
 def test_the_bulk_action_covers_what_was_shown_and_what_was_included(client, browser) -> None:
     refuse(client, "ann", "bob", "cleo")
     client.cancel(key="bob").outcome(WAIT_S)

@@ -98,7 +98,6 @@ def test_only_a_deployed_version_can_be_pinned(tmp_path) -> None:
         assert Operator(client).acts() == []
 
 
-@pytest.mark.variant
 def test_the_ledger_of_a_removed_service_is_audited_shown_and_copied(data, tmp_path) -> None:
     with start(data) as client:
         paid = client.submit("stay", {"email": ANN}).applied().answer(WAIT_S).transaction
@@ -169,7 +168,6 @@ NEW_RENEWAL = Flow(name="renewal", version=2, input=NewPeriod, run=renew_anew, s
 RENEWALS = App([rooms], [RENEWAL, NEW_RENEWAL])
 
 
-@pytest.mark.variant
 def test_a_newer_version_accepts_the_input_model_of_an_older_one(tmp_path) -> None:
     starter = Flow(name="starter", input=Period, run=renew, services=[rooms])
     expected = [7, "1.10", "abc", "any", 1]

@@ -111,7 +111,6 @@ def test_carried_locks_come_from_the_service(data, monkeypatch) -> None:
         client.deployment.stop()
 
 
-@pytest.mark.variant
 def test_the_locks_of_an_unapplied_commit_come_from_the_log(data, monkeypatch) -> None:
     unapplied = theatre.commit_without_applying(data, monkeypatch, "book", seat="B1")
     assert shown(data, unapplied).steps[0].locks == [GrantedLock("B1", "exclusive")]

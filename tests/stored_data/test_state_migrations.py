@@ -98,7 +98,6 @@ def test_a_sleeping_hold_commits_under_the_new_code_on_the_migrated_state(used) 
     clinic.assert_audit_passes(place_at(used), app_with(CentsTill(), SwappedRooms()))
 
 
-@pytest.mark.variant
 def test_a_new_store_starts_with_all_migrations(data) -> None:
     for _ in range(2):
         with start(data, till_with(add_suffix)) as client:
@@ -106,7 +105,6 @@ def test_a_new_store_starts_with_all_migrations(data) -> None:
     assert state_of(data, "till") == {"total": 2}
 
 
-@pytest.mark.variant
 def test_only_new_migrations_run_and_code_that_changes_the_list_is_refused(used) -> None:
     start(used, till_with(to_cents)).close()
     start(used, till_with(to_cents, add_suffix)).close()
@@ -124,7 +122,6 @@ def test_only_new_migrations_run_and_code_that_changes_the_list_is_refused(used)
     assert state_of(used, "till") == {"cents!": 1_990}
 
 
-@pytest.mark.variant
 def test_a_backward_compatible_migration_allows_a_rollback_and_never_runs_twice(used) -> None:
     def mark(key, value):
         return {key: value, f"{key} was migrated": True}
@@ -152,7 +149,6 @@ def times(factor: int):
     return migrate
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("old", "new"), [(lambda k, v: {k: v * 100}, lambda k, v: {k: v * 2}), (times(100), times(2))]
 )
@@ -210,7 +206,6 @@ def test_a_crash_during_or_after_the_write_migrates_nothing_twice(used, monkeypa
     assert state_of(used, "till") == {"total!": Decimal("19.90")}
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("caution", [Caution.NONE, Caution.ALONE], ids=["carried", "stored"])
 @pytest.mark.parametrize("is_decided", [True, False])
 def test_a_locking_step_that_is_open_takes_effect_once_in_the_new_form(
@@ -250,7 +245,6 @@ def test_a_locking_step_that_is_open_takes_effect_once_in_the_new_form(
     clinic.assert_audit_passes(place_at(used), app_with(CentsTill()))
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("data", ["postgres"], indirect=True)
 def test_a_copy_to_another_engine_remembers_the_migrations(used, tmp_path) -> None:
     start(used, till_with(add_suffix)).close()

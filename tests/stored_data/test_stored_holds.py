@@ -57,7 +57,6 @@ def test_an_export_applies_the_logged_votes_and_leaves_out_the_holds(busy, tmp_p
     assert found["hall"] == {"B1": "bob", "tea": 13}
 
 
-@pytest.mark.variant
 def test_a_copy_on_the_other_engine_has_the_holds_and_redoes_the_votes(
     busy, postgres_url, tmp_path, monkeypatch
 ) -> None:
@@ -127,7 +126,6 @@ def test_nothing_remains_of_an_erased_flow_with_parts(data) -> None:
 
 
 @on_sqlite
-@pytest.mark.variant
 def test_an_erasure_waits_until_older_votes_have_left_the_log(data, monkeypatch) -> None:
     monkeypatch.setattr(eraser, "VOTES_CHECKS", 1)
     with start(data) as client:

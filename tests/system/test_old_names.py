@@ -87,7 +87,6 @@ print([import_module(old) is import_module(now) is sys.modules[old] for old, now
     assert found == [str([True] * 3), str([True] * 4)]
 
 
-@pytest.mark.variant
 def test_a_moved_module_can_be_imported_from_its_old_package(tmp_path: Path) -> None:
     codes = [
         f"from {package} import {last} as module; print(module.__name__)"
@@ -113,7 +112,6 @@ def test_an_old_module_runs_as_a_program(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", [True, False])
-@pytest.mark.variant
 def test_a_users_module_with_an_old_name_does_not_shadow_raytx(
     folder: bool, tmp_path: Path
 ) -> None:

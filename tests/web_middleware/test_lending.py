@@ -33,13 +33,11 @@ def test_a_sessionmaker(site_of, stack):
     compare_sessions(site, sessionmaker(site.engine))
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("stack", DJANGO_STACKS)
 def test_django(site_of, stack):
     compare(site_of(stack), use_django, use_django)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("stack", ENGINE_STACKS)
 def test_tasks_row_locks_local_settings_and_the_drivers_own_blocks(url, site_of, stack):
     def run(groups, _db=None):

@@ -107,7 +107,6 @@ def test_a_send_on_an_old_connection_or_in_a_thread_is_listed(site_of):
         assert site.attempt(write_and_work)["effects"] == []
 
 
-@pytest.mark.variant
 def test_nothing_is_hooked_until_a_test_asks(url):
     paths = {"PYTHONPATH": os.pathsep.join(sys.path)}
     subprocess.run([sys.executable, "-c", UNASKED, url], env=os.environ | paths, check=True)

@@ -102,7 +102,6 @@ def lose_waiting_order(rig, ops):
 
 
 @pytest.mark.parametrize("accepts", [False, True])
-@pytest.mark.variant
 def test_a_lost_order_is_listed_and_takes_its_subflow_over_when_it_is_resubmitted(
     rig, ops, accepts
 ):
@@ -123,7 +122,6 @@ def test_a_lost_order_is_listed_and_takes_its_subflow_over_when_it_is_resubmitte
 
 
 @pytest.mark.parametrize("survives", [False, True])
-@pytest.mark.variant
 def test_an_order_whose_lost_run_was_undone_never_commits_and_is_not_undone_again(
     rig, ops, survives
 ):
@@ -168,7 +166,6 @@ def test_a_redriven_order_runs_do_again_and_a_child_cannot_be_redriven(rig, ops)
     assert ops.violations() == []
 
 
-@pytest.mark.variant
 def test_a_parent_is_shown_and_erased_with_its_children(rig, ops):
     rig.waiting()
     parent = ops.stored(KEY).begun.transaction
@@ -219,7 +216,6 @@ def test_the_children_are_part_of_their_parents_trace(rig):
         assert child.attributes["raytx.parent"] == parent.attributes["raytx.transaction"]
 
 
-@pytest.mark.variant
 def test_a_deploy_must_read_the_stored_value_and_its_undo_runs(rig):
     class Renamed(BaseModel):
         amount: int

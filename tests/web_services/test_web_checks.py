@@ -235,7 +235,6 @@ def test_doctor_notices_a_member_that_may_not_assume_the_role(site, tmp_path):
     assert doctor(tmp_path) == FINE
 
 
-@pytest.mark.variant
 def test_doctor_notices_a_server_without_prepared_transactions(
     postgres_installed, tmp_path, monkeypatch
 ):
@@ -248,7 +247,6 @@ def test_doctor_notices_a_server_without_prepared_transactions(
         assert doctor(tmp_path) == FINE
 
 
-@pytest.mark.variant
 def test_a_correct_service_passes_and_keeps_no_row(site):
     site.serve()
     report = site.report()
@@ -258,7 +256,6 @@ def test_a_correct_service_passes_and_keeps_no_row(site):
     assert "write_in_get" not in str(site.report())
 
 
-@pytest.mark.variant
 def test_the_guides_flow_passes(site, monkeypatch):
     site.serve()
     address = os.environ["RAYTX_NOTES_BASE_URL"]
@@ -277,7 +274,6 @@ def test_a_test_without_an_instance_says_what_is_missing(site):
     assert "wrap the app in raytx_web.Join" in ended.output
 
 
-@pytest.mark.variant
 def test_effects_are_printed_before_anything_is_repeated(site, tmp_path):
     def cancel():
         if request.path == "/notes":
@@ -328,7 +324,6 @@ def test_a_write_that_survives_the_rollback_is_reported(site):
     assert finding.told.startswith("POST /notes or POST /notes/")
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("escapes", [False, True])
 def test_the_later_calls_of_an_open_transaction_are_checked_too(site, tmp_path, escapes):
     class OpenNotes(Notes):
@@ -413,7 +408,6 @@ def test_the_participant_for_node_conforms_and_takes_part_in_flows(site, tmp_pat
     assert site.notes() == ["keep", f"to {kept.value} and {kept.value}"]
 
 
-@pytest.mark.variant
 def test_an_app_on_node_cannot_end_the_flows_transaction(site):
     def outcome_of(*statements):
         headers = [("content-type", "application/json")]

@@ -68,7 +68,6 @@ def test_a_flow_that_survives_a_lost_response_does_not_commit_its_write(rig):
     assert rig.balances() == [100, 101]
 
 
-@pytest.mark.variant
 def test_an_old_replica_runs_nothing(rig):
     rig.site.faults += [lambda deliver: deliver(rig.site.plain)] * 2
     assert rig.run(transfer, 1).committed
@@ -76,7 +75,6 @@ def test_an_old_replica_runs_nothing(rig):
     assert rig.balances() == [99, 101]
 
 
-@pytest.mark.variant
 def test_a_changed_envelope_runs_nothing(rig):
     def change(deliver):
         body = json.dumps(rig.site.envelopes[0], separators=(",", ":")).encode()
@@ -153,7 +151,6 @@ def test_a_copy_of_an_undone_write_does_not_commit_with_its_flow(rig, overlappin
     assert rig.prepared() == [0, 0]
 
 
-@pytest.mark.variant
 def test_a_copy_cannot_take_the_place_of_a_write_that_was_lost(rig, ops, overlapping_copy):
     async def order(tx):
         entry = await enter(tx)
@@ -197,7 +194,6 @@ def test_a_successor_leaves_the_vote_of_its_predecessor_alone(rig):
     sql(rig.urls[0], f"ROLLBACK PREPARED '{rig.site.names[0]}'")
 
 
-@pytest.mark.variant
 def test_a_commit_that_the_database_has_lost_is_parked(rig, ops, monkeypatch):
     def lose_and_commit(*given):
         ops.roll_back_by_hand(rig.urls[0])
@@ -209,7 +205,6 @@ def test_a_commit_that_the_database_has_lost_is_parked(rig, ops, monkeypatch):
     assert "neither the prepared transaction nor its receipt" in ops.await_parking().message
 
 
-@pytest.mark.variant
 def test_a_write_that_is_older_than_its_seal_proves_nothing(rig, ops, monkeypatch):
     """A restore to a moment before the seal may bring back an undone write with the same name."""
 
@@ -264,7 +259,6 @@ def test_a_commit_needs_neither_the_app_nor_the_connections_of_the_seal(rig, mon
     assert rig.prepared() == [0, 0]
 
 
-@pytest.mark.variant
 def test_a_request_that_raytx_may_not_cancel_is_left_to_finish(rig, monkeypatch):
     def note(*given, **options):
         interrupt(*given, **options)
@@ -305,7 +299,6 @@ def test_a_reply_that_the_database_contradicts_is_not_believed(rig):
     assert rig.balances() == [99, 100]
 
 
-@pytest.mark.variant
 def test_each_mistake_in_the_set_up_is_named_after_the_last_attempt(rig):
     def message():
         rig.stop()

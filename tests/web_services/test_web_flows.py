@@ -49,7 +49,6 @@ def test_reads_and_undone_or_refused_writes_may_precede_the_write(rig):
     assert rig.cards.calls == ["prepare card", "commit card"]
 
 
-@pytest.mark.variant
 def test_a_handler_that_refuses_after_its_write_undoes_it(rig):
     assert rig.call(lambda web: web.post("/accounts/0", json=TAKE) and Refused("NO")).code == "NO"
     assert rig.balances() == [100, 100]
@@ -113,7 +112,6 @@ def test_a_refusal_discards_the_requests_that_were_sent_with_it(rig):
     assert rig.balances() == [100, 100]
 
 
-@pytest.mark.variant
 def test_the_status_decides_between_a_refusal_and_a_retry(rig):
     async def ask(tx):
         try:
@@ -134,7 +132,6 @@ def test_the_status_decides_between_a_refusal_and_a_retry(rig):
     assert rig.prepared() == [0, 0]
 
 
-@pytest.mark.variant
 def test_a_handler_can_catch_a_status_and_write_something_else(rig):
     def script(web):
         with suppress(httpx2.HTTPStatusError):

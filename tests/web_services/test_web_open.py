@@ -154,7 +154,6 @@ def test_a_reply_for_another_claim_is_not_believed(rig, monkeypatch):
     assert rig.balances()[0] == 103
 
 
-@pytest.mark.variant
 def test_both_sides_may_be_behind_a_pooler_in_transaction_mode(rig):
     rig.west.scripts["between"] = str
     with (
@@ -188,7 +187,6 @@ def test_a_forged_row_runs_nothing(rig, monkeypatch, fault):
     assert len(rig.site.requests) == 3
 
 
-@pytest.mark.variant
 def test_no_token_reaches_the_servers_files_or_its_log(postgres_installed, tmp_path):
     def script(web):
         web.headers["Authorization"] = "Bearer t0ps3cret"
@@ -232,7 +230,6 @@ def test_a_deadlock_over_workers_needs_no_timeout(rig):
     assert all(handle.applied().answer(WAIT_S).committed for handle in handles)
 
 
-@pytest.mark.variant
 def test_a_lack_of_workers_is_named(rig):
     rig.east.base_url = rig.enter_context(Site(rig.urls[0], 1)).url
     may_end = threading.Event()
@@ -249,7 +246,6 @@ def test_a_lack_of_workers_is_named(rig):
     )
 
 
-@pytest.mark.variant
 def test_a_buffering_proxy_is_named(rig):
     rig.site.faults += [lambda deliver: deliver()] * 3
     rig.east.lock_timeout_ms = 500
@@ -336,7 +332,6 @@ def test_cookies_last_for_one_flow_and_are_undone_with_their_step(rig):
     assert [rig.run(visit).value for _ in range(2)] == [["{}", "{'a': '1'}"]] * 2
 
 
-@pytest.mark.variant
 def test_a_cached_answer_to_an_undone_call_fails_the_step(rig):
     async def hesitant(tx):
         await tx.step("east.add", (0, 1))
@@ -351,7 +346,6 @@ def test_a_cached_answer_to_an_undone_call_fails_the_step(rig):
     assert "Idempotency-Key" in rig.run(hesitant).message
 
 
-@pytest.mark.variant
 def test_a_stalled_flow_gives_way_to_an_ordinary_request(rig):
     with ThreadPoolExecutor() as pool:
         rig.west.scripts["between"] = lambda web: web.post("/status/503")

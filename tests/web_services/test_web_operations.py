@@ -67,7 +67,6 @@ def test_settle_frees_the_rows_of_a_killed_deployment_without_the_app(rig, ops):
     assert len(rig.site.envelopes) == 1
 
 
-@pytest.mark.variant
 def test_a_restart_runs_an_unsealed_flow_again(rig, ops):
     with unsealed(rig):
         ops.kill()
@@ -127,7 +126,6 @@ def test_receipts_are_found_whatever_the_search_path_of_the_app(rig):
     assert sql(rig.urls[0], "SELECT count(*) FROM finisher.raytx_receipts") == 2
 
 
-@pytest.mark.variant
 def test_an_erasure_takes_the_requests_out_of_the_timeline(rig, ops):
     transaction = rig.run(transfer, 1, key="order").transaction
     until(lambda: ops.stored().ended_ms)

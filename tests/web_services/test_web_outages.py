@@ -41,7 +41,6 @@ def test_an_outage_is_named_and_rows_are_freed_if_the_service_says_so(rig, ops, 
     assert len(charges) == 1 + frees_rows
 
 
-@pytest.mark.variant
 def test_an_ordinary_request_never_replaces_a_charge_that_rests_on_a_read(rig):
     async def priced(tx):
         await tx.step("cards.charge", str(await tx.step("east.read", 0)))
@@ -61,7 +60,6 @@ def test_an_ordinary_request_never_replaces_a_charge_that_rests_on_a_read(rig):
 
 
 @pytest.mark.parametrize("kind", [BanksRig, WebBanksRig])
-@pytest.mark.variant
 def test_a_lack_of_prepared_slots_is_named(postgres_installed, tmp_path, kind):
     with PostgresServer(max_prepared_transactions="1", fsync="off") as server:
         sql(server.url, "CREATE ROLE finisher LOGIN; CREATE ROLE app LOGIN IN ROLE finisher")

@@ -96,7 +96,6 @@ def test_a_charge_stays_although_the_value_behind_it_has_changed(rig):
     assert overtaken(rig, priced) == [[100, 111]]
 
 
-@pytest.mark.variant
 def test_a_flow_whose_write_was_undone_gives_way(rig):
     async def hesitant(tx):
         with suppress(Abort):

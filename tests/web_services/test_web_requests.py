@@ -59,7 +59,6 @@ def test_a_request_inherits_what_a_proxy_has_set(rig, own):
     assert not {"Webhook-Signature", "Content-Type"} & seen.keys()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("sender", ["app", "gateway"])
 def test_a_retry_is_not_earlier_than_retry_after(rig, sender):
     def script(web):
@@ -245,7 +244,6 @@ def test_a_cached_answer_to_a_rolled_back_write_fails_the_step(rig, cache, rollb
     assert "Idempotency-Key" in outcome.message
 
 
-@pytest.mark.variant
 def test_a_key_whose_write_commits_may_be_repeated(rig, ops, cache):
     def twice(web):
         web.send_all([web.build_request("POST", "/charges", headers={"Idempotency-Key": "k"})] * 2)

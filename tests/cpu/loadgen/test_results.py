@@ -331,7 +331,6 @@ def test_the_report_page_is_self_contained_and_shows_the_run(tmp_path):
         assert outside not in page, outside
 
 
-@pytest.mark.variant
 def test_the_report_page_of_a_failed_run_says_so_and_escapes_its_text(tmp_path):
     path = tmp_path / "report.html"
     plain = {
@@ -441,7 +440,6 @@ def test_a_file_in_a_data_directory_that_does_not_exist_yet_is_accepted(tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("found", "code"), [({}, 2), ({"check": broken()}, 1)])
-@pytest.mark.gate_sample(1)
 def test_the_result_is_shown_even_if_its_files_cannot_be_written(
     tmp_path, monkeypatch, found, code
 ):

@@ -47,7 +47,6 @@ def broken(report):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("service", app.services, ids=lambda service: service.name)
-@pytest.mark.gate_sample(2)
 def test_the_shipped_services_keep_the_contract(service):
     (report,) = check_app(app, services=[service.name], examples=5, cases=8, seed=1)
     assert str(report).startswith(f"service {service.name} keeps the contract (")
@@ -213,7 +212,6 @@ def test_a_finding_shows_the_state_and_the_messages():
     ]
 
 
-@pytest.mark.variant
 def test_random_cases_find_reproducible_bugs_that_pairs_of_requests_miss():
     report = check(wrong.RestoresASnapshot(), requests={"take": [{"quantity": 3}]}, cases=15)
     finding = next((f for f in report.findings if f.rule is Rule.OWN_SHARE), None)
@@ -245,7 +243,6 @@ def test_requests_about_the_same_keys_are_paired():
     assert finding.difference == ("ada: expected [2], found nothing",)
 
 
-@pytest.mark.variant
 def test_the_same_seed_gives_the_same_report():
     first, again = (check(wrong.NeedsThree(), requests=SMALL, cases=20, seed=4) for _ in range(2))
     assert first == again
@@ -262,7 +259,6 @@ def test_expected_differences_can_be_declared():
     assert not check(wrong.ForgetsToRelease(), ignore_keys=["rollbacks"]).ok
 
 
-@pytest.mark.variant
 def test_explicit_requests_and_an_opening_are_used():
     requests = {
         "receive": [{"lines": [{"sku": "A", "quantity": 1}]}],
@@ -287,7 +283,6 @@ def test_explicit_requests_and_an_opening_are_used():
     assert "receive: the sample request is invalid: receive: lines: " in str(report)
 
 
-@pytest.mark.variant
 def test_an_operation_that_no_example_reaches_is_reported():
     (report,) = check_app(
         App(app.services, [s for s in app.sagas if s.name != "return_items"], app.opening),
@@ -428,7 +423,6 @@ def over(store, make_participant=LocalService):
         (Store, AnswersRepeatsOtherwise, {Rule.IDEMPOTENT}),
     ],
 )
-@pytest.mark.gate_sample(2)
 def test_a_participant_whose_ledger_is_broken_is_found(store, make_participant, rules):
     report = check(
         over(store, make_participant), requests={**SAMPLES, "tell": [{"quantity": 1}]}, cases=30

@@ -89,7 +89,6 @@ async def breaks_in_its_fallback(tx: Tx, order: Order) -> None:
         (catches_exceptions, "`except Exception` in line"),
     ],
 )
-@pytest.mark.gate_sample(2)
 def test_the_check_passes_with_a_note_for_each_trap(run, expected) -> None:
     reports = check_app(app_of(run), cases=2)
     assert all(report.ok for report in reports), "\n".join(map(str, reports))
@@ -135,7 +134,6 @@ def test_a_held_transaction_refuses_others_until_it_ends(ending, parts) -> None:
         bench.hold("ann")
 
 
-@pytest.mark.variant
 def test_the_serializable_shop_keeps_the_contract() -> None:
     reports = check_app(serializable_app, examples=4, cases=2, flows=[])
     assert all(report.ok for report in reports), "\n".join(map(str, reports))

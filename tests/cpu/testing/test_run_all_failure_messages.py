@@ -148,7 +148,6 @@ def test_a_difference_from_the_serial_run_names_its_likely_cause() -> None:
         scenario.expect("COMMITTED")
 
 
-@pytest.mark.variant
 def test_every_part_reports_its_progress(monkeypatch) -> None:
     monkeypatch.setattr(crash_sweep, "CASES_MAX", 1)
     monkeypatch.setattr(crash_sweep, "MESSAGE_FAULTS", ())

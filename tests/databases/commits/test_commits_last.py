@@ -107,7 +107,6 @@ def test_a_failed_commit_is_no_answer(rig, harm, runs):
     assert tombstones(rig) == 0
 
 
-@pytest.mark.variant
 def test_a_commit_that_was_visible_but_never_confirmed_is_no_loss(rig):
     """A commit that has stopped waiting for the standby is visible until that one is promoted."""
 
@@ -172,7 +171,6 @@ def test_a_cancel_waits_for_a_slow_commit(rig):
     assert rig.cards.calls == CAPTURED
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("keeps_attribute", [True, False])
 def test_a_new_shard_copies_the_decision_without_running_the_flow(rig, ops, keeps_attribute):
     with in_doubt(ops, purchase, commits=True):
@@ -188,7 +186,6 @@ def test_a_new_shard_copies_the_decision_without_running_the_flow(rig, ops, keep
     assert rig.west.calls == 1
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("keeps_attribute", [True, False])
 def test_a_late_commit_of_a_dead_shard_has_no_effect(rig, ops, keeps_attribute):
     with in_doubt(ops, purchase, commits=False):
@@ -234,7 +231,6 @@ def test_only_the_orders_in_doubt_wait_for_a_silent_decider(rig, ops):
         assert resumed(rig).committed
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("commits", [True, False])
 def test_settle_asks_the_decider_and_leaves_the_order_in_doubt_without_it(rig, ops, commits):
     with in_doubt(ops, purchase, commits=commits):
@@ -308,7 +304,6 @@ def test_settle_completes_a_commit_from_before_a_restore_while_the_deployment_is
     assert rig.prepared() == [0, 0]
 
 
-@pytest.mark.variant
 def test_a_restore_parks_an_order_instead_of_copying_its_decision(rig, ops):
     with in_doubt(ops, purchase, commits=True) as transaction:
         ops.back_up()
@@ -383,7 +378,6 @@ def test_it_works_behind_a_pooler_in_transaction_mode(rig, ops, commits):
         rig.stop()
 
 
-@pytest.mark.variant
 def test_one_service_has_direct_steps_and_commits_last(rig, ops):
     async def both(tx):
         await tx.step("east.take", 1)
@@ -502,7 +496,6 @@ def test_a_deferred_check_aborts_the_order_and_leaves_a_tombstone(rig):
     assert rig.cards.calls == ["prepare card", "rollback card"]
 
 
-@pytest.mark.variant
 @pytest.mark.postgres_only
 def test_it_may_notify_and_the_error_of_another_database_offers_that(rig):
     async def notify(tx, number):
@@ -601,7 +594,6 @@ def to_cents(key, value):
     return {key: value * 100}
 
 
-@pytest.mark.variant
 @pytest.mark.postgres_only
 def test_a_state_migration_keeps_the_vote_of_an_order_that_only_the_decider_knows(rig, ops):
     def fence_after_the_migration(lane, job):

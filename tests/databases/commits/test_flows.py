@@ -81,7 +81,6 @@ def test_an_undo_that_would_take_another_step_with_it_fails_the_flow(rig):
     assert rig.balances() == [100, 100]
 
 
-@pytest.mark.variant
 def test_a_flow_may_wait_before_an_sql_step_but_not_after_one(rig):
     async def order(tx, waits_first):
         await tx.step("points.earn", 1)
@@ -95,7 +94,6 @@ def test_a_flow_may_wait_before_an_sql_step_but_not_after_one(rig):
     assert rig.balances() == [99, 101]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("connections", [1, 16])
 def test_deadlocks_across_databases_need_no_lock_timeout(rig, connections):
     async def order(tx, direction):
@@ -114,7 +112,6 @@ def test_deadlocks_across_databases_need_no_lock_timeout(rig, connections):
     assert rig.cards.calls.count("prepare visa") == 8
 
 
-@pytest.mark.variant
 def test_a_flow_runs_again_until_another_program_releases_its_row(rig):
     # Without a statement timeout, only the lock timeout can end the wait.
     rig.east.lock_timeout_ms = 20
@@ -231,14 +228,12 @@ def test_queries_read_committed_rows_and_cannot_write(rig):
         rig.dialect.end_sessions(rig.urls[0])
 
 
-@pytest.mark.variant
 def test_a_stopped_deployment_keeps_no_connection(rig):
     rig.run(transfer, 1)
     rig.stop()
     until(lambda: rig.dialect.sessions(rig.urls[0]) == 1)
 
 
-@pytest.mark.variant
 def test_an_outage_of_a_database_is_logged_with_its_end(rig, caplog):
     assert rig.run(transfer, 1).committed
     rig.server.stop()
@@ -260,7 +255,6 @@ def test_a_deployment_starts_and_recovers_while_a_server_is_down(rig):
     assert rig.run(transfer, 1).value == [101, 99]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("statement", ["SELECT 1", "DEALLOCATE ALL"])
 @pytest.mark.postgres_only
 def test_the_planned_look_up_is_renewed_and_survives_a_handler(rig, monkeypatch, statement):
@@ -274,7 +268,6 @@ def test_the_planned_look_up_is_renewed_and_survives_a_handler(rig, monkeypatch,
     assert len({one.value for one in outcomes}) == 1
 
 
-@pytest.mark.variant
 @pytest.mark.postgres_only
 def test_a_flow_runs_again_if_a_step_fires_the_triggers_of_another_tenant(rig):
     async def order(tx):

@@ -28,7 +28,6 @@ def test_a_frequent_statement_survives_a_new_column(rig):
     assert [rig.run(order).message for _ in range(2)] == ["", ""]
 
 
-@pytest.mark.variant
 def test_a_deferred_constraint_may_be_dropped_between_two_orders(rig):
     async def order(tx):
         return await tx.step("east.add", (0, 1))
@@ -50,7 +49,6 @@ def test_a_database_need_not_use_utf8(rig, encoding):
     assert rig.run(order, key="注文").value == "café"
 
 
-@pytest.mark.variant
 def test_logins_may_rotate_if_they_share_a_role(rig):
     async def order(tx):
         await tx.step("east.run", ["SET ROLE NONE"])
@@ -70,7 +68,6 @@ def test_an_isolation_level_in_the_class_is_refused():
         type("Strict", (Bank,), {"isolation_level": "SERIALIZABLE"})("east", None)
 
 
-@pytest.mark.variant
 def test_idle_connections_make_room_on_a_full_server(rig):
     rig.east.url = log_in(rig, "scarce", "CONNECTION LIMIT 3")
     for _ in range(2):

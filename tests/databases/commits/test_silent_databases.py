@@ -61,7 +61,6 @@ def test_a_handlers_statement_on_a_silent_engine_fails(proxy, url, steps_of, dri
     assert failure.cause is jobs.FailureCause.LOST
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("driver", DRIVERS)
 def test_a_handler_that_waits_for_a_lock_or_for_nothing_is_kept(proxy, url, steps_of, driver):
     steps = steps_through(proxy, url, steps_of, driver)
@@ -83,7 +82,6 @@ def test_a_handler_that_waits_for_a_lock_or_for_nothing_is_kept(proxy, url, step
     steps.abort()
 
 
-@pytest.mark.variant
 def test_a_copy_that_waits_for_its_source_is_kept(proxy, url, steps_of):
     steps = steps_through(proxy, url, steps_of, "psycopg2")
     lines = [b"7\n", b""]
@@ -137,7 +135,6 @@ def test_a_connect_timeout_does_not_limit_the_login_to_mysql(mysql):
             assert link.rows("SELECT 7") == [["7"]]
 
 
-@pytest.mark.variant
 @pytest.mark.each_dialect
 @pytest.mark.parametrize("drops", [True, False], ids=["dropped", "still on the server"])
 def test_orders_and_queries_resume_after_all_connections_fall_silent(rig, east, drops, caplog):
@@ -150,7 +147,6 @@ def test_orders_and_queries_resume_after_all_connections_fall_silent(rig, east, 
     assert "connection_silent" in caplog.text
 
 
-@pytest.mark.variant
 @pytest.mark.each_dialect
 @pytest.mark.parametrize("is_delivered", [True, False], ids=["answer lost", "delivered late"])
 @pytest.mark.parametrize("statement", ["prepare", "commit"])

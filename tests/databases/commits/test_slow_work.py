@@ -36,7 +36,6 @@ def test_the_orders_for_a_locked_row_leave_connections_to_the_others(rig):
     assert sorted(handle.outcome(WAIT_S).value for handle in blocked) == list(range(101, 107))
 
 
-@pytest.mark.variant
 @pytest.mark.postgres_only
 def test_a_flow_can_catch_an_error_that_cannot_pass(rig):
     async def order(tx):
@@ -48,7 +47,6 @@ def test_a_flow_can_catch_an_error_that_cannot_pass(rig):
     assert rig.run(order).value == ["E_SERVICE_ERROR", 101, 99]
 
 
-@pytest.mark.variant
 @pytest.mark.postgres_only
 def test_a_timeout_says_why_the_flow_kept_running_again(rig):
     async def order(tx):

@@ -72,7 +72,6 @@ def test_a_sound_flow_passes_and_the_other_flows_are_simulated(check):
     ("level", "statement", "is_noted"),
     [("SERIALIZABLE", NEW_ID, True), ("SERIALIZABLE", "SELECT 1", False), ("", NEW_ID, False)],
 )
-@pytest.mark.variant
 def test_a_call_that_conflicts_would_replace_is_noted(
     check, monkeypatch, level, statement, is_noted
 ):
@@ -89,7 +88,6 @@ def test_a_call_that_conflicts_would_replace_is_noted(
         ("SELECT missing", Rule.ANSWERS),
     ],
 )
-@pytest.mark.variant
 def test_a_mistake_is_found(check, statement, rule):
     results = check(statement, parts=("contract",))
     assert rule in {found.rule for report in results.contracts for found in report.findings}
@@ -187,7 +185,6 @@ def test_the_search_path_of_the_address_applies(server, tmp_path):
     assert not report_on(server, tmp_path, east).findings
 
 
-@pytest.mark.variant
 def test_the_error_names_what_is_missing(check, postgres):
     with pytest.raises(DefiniteError, match="add --schema FILE"):
         check(NEW_ID, schema=None)

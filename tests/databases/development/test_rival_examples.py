@@ -257,7 +257,6 @@ def test_an_undo_is_judged_by_the_rows_that_it_leaves(check, undone, hazard):
 
 @pytest.mark.parametrize("check", ["server"], indirect=True)
 @pytest.mark.parametrize("driver", [*map(slow, DRIVERS[:-1]), DRIVERS[-1]])
-@pytest.mark.variant
 def test_examples_race_on_every_kind_of_engine(check, driver):
     engine = new_engine("postgresql:///school?host=/missing", driver, poolclass=None)
     kind = AsyncSchool if engine.dialect.is_async else School
@@ -292,7 +291,6 @@ def test_a_schema_that_can_run_only_once_costs_a_check_but_fails_none(check, tmp
     assert any("not checked" in note and "already exists" in note for note in reports[0].notes)
 
 
-@pytest.mark.variant
 def test_a_missing_table_is_traced_to_the_schema_file(check):
     reports = check(flow_of("enrol", School(), [["SELECT 1 FROM fees"]], example=example))
     assert "add it to the --schema file" in reports[0].findings[0].told

@@ -148,7 +148,6 @@ def test_on_commit_runs_once_after_the_commit_of_each_handler(rig, monkeypatch):
     assert seen == [("prepare", 90), ("commit", 89), ("prepare", 69), ("rollback", 89)]
 
 
-@pytest.mark.variant
 @pytest.mark.each_dialect
 def test_serializable_handlers_that_read_and_then_write_lose_no_update(rig, ops):
     class Careless(DirectTill):
@@ -193,7 +192,6 @@ def test_the_rollback_of_a_provider_may_take_the_reason(rig, till):
     assert rig.cards.calls[1::2] == ["rollback first (E_ABANDONED)", "rollback second (NO_TRAIN)"]
 
 
-@pytest.mark.variant
 def test_the_reversed_order_includes_providers(rig, till):
     class Noting(Cards):
         async def rollback_charge(self, call: Call, request: str, result: str | None) -> None:

@@ -269,7 +269,6 @@ STORIES = {
 
 
 @pytest.mark.parametrize(("tell", "kind"), [(tell, kind) for tell in STORIES for kind in STEPS])
-@pytest.mark.gate_sample(3)
 @pytest.mark.usefixtures("till")
 def test_a_story_ends_as_listed(rig, ops, monkeypatch, tell, kind):
     ends = STORIES[tell]

@@ -288,7 +288,6 @@ def test_the_commits_and_rollbacks_of_sqlalchemy_stay_within_their_step(rig):
     assert sql(rig.urls[0], "SELECT sum(balance) FROM accounts") == 1_007
 
 
-@pytest.mark.variant
 @pytest.mark.postgres_only
 def test_a_url_keeps_the_server_settings_of_the_alias_unless_it_has_its_own(shop):
     def note(*_):

@@ -45,7 +45,6 @@ def test_a_sessionmaker(url, steps_of, driver):
     compare_sessions(steps_of(service_on(engine)), sessionmaker(engine))
 
 
-@pytest.mark.variant
 def test_a_scoped_session_of_sqlmodel_on_a_copy_of_the_engine(url, steps_of):
     engine = new_engine(url, "psycopg")
     copy = engine.execution_options(logging_token="copy")
@@ -69,7 +68,6 @@ def test_flask_sqlalchemy(url, steps_of):
     compare_sessions(steps, request)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("kind", [Orm, AsyncOrm])
 @pytest.mark.parametrize("inside", [nullcontext, lambda db: Session(bind=db.connection())])
 def test_the_handlers_session_and_one_that_is_bound_to_it(url, steps_of, kind, inside):
@@ -84,7 +82,6 @@ def test_psycopg(url, steps_of):
     compare(steps_of(Plain(url)), lambda calls: use(calls, psycopg.connect(url)), use)
 
 
-@pytest.mark.variant
 def test_django(url, steps_of):
     set_up_django()
     connections.settings["east"]["OPTIONS"] = conninfo_to_dict(url)
@@ -108,7 +105,6 @@ def test_a_session_that_is_bound_to_the_handlers_connection(url, steps_of):
     compare(steps_of(Core(url)), partial(use, bind=new_engine(url, "psycopg")), use)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("driver", DRIVERS)
 def test_tasks_row_locks_local_settings_and_the_drivers_own_blocks(url, steps_of, driver):
     def run(groups, db=None):

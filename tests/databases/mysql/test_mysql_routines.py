@@ -202,7 +202,6 @@ def test_an_allowed_hazard_passes_without_a_warning(url, steps_of):
     assert steps.shared.warnings == []
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("options", "warnings"),
     [({}, 1), ({"allow": ["east.swallowed_refusal"]}, 0), ({"edition": 2027}, None)],

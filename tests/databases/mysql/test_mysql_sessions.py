@@ -218,7 +218,6 @@ def test_a_routine_that_catches_a_refusal_of_xa_fails_only_its_step(url, steps_o
     assert isinstance(lenient.attempt(work), jobs.Answer)
 
 
-@pytest.mark.variant
 def test_a_routine_that_catches_a_refusal_fails_its_query_with_an_edition(mysql, tmp_path):
     refused = SET_LEVEL, "CREATE TEMPORARY TABLE one (id int)", "DELETE FROM entries"
     with BanksRig(mysql, tmp_path / "data") as rig:

@@ -123,7 +123,6 @@ def test_an_ordinary_user_logs_in_with_any_password(url):
     assert sql(url, "SHOW TABLES LIKE 'raytx%'") is None
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("grants", "words"),
     [

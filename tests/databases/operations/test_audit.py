@@ -54,7 +54,6 @@ def test_work_that_the_log_has_lost_is_reported_once_its_backup_has_started(rig,
     assert ops.violations() == ["orphan_hold", "unknown_transaction"]
 
 
-@pytest.mark.variant
 def test_a_copy_needs_no_database_and_keeps_its_receipts(rig, ops, postgres_url):
     rig.run(purchase)
     rig.stop()

@@ -51,7 +51,6 @@ def test_the_slots_of_one_server_are_added_up(rig, doctor, each, health):
     assert f"has 64, and needs {2 * each}: {each} for east + {each} for west" in text
 
 
-@pytest.mark.variant
 def test_a_dropped_table_of_receipts_is_named_with_the_way_back(rig, ops, doctor):
     def advice():
         return " ".join(one["what"] for one in ops.command("status")["advice"])

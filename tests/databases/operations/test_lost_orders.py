@@ -64,7 +64,6 @@ def lose_purchase(rig, ops, *, is_closed=False):
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
-@pytest.mark.variant
 def test_a_lost_order_with_a_receipt_is_not_charged_twice(rig, ops, is_closed):
     lost = lose_purchase(rig, ops, is_closed=is_closed)
     handle = rig.submit(purchase, key="order")
@@ -89,7 +88,6 @@ def test_a_lost_order_with_a_receipt_is_not_charged_twice(rig, ops, is_closed):
     assert ops.violations() == []
 
 
-@pytest.mark.variant
 def test_a_paid_order_cannot_be_cancelled_after_its_loss_is_closed(rig, ops):
     lose_purchase(rig, ops, is_closed=True)
     for _ in range(2):
@@ -220,7 +218,6 @@ def test_a_lost_key_cannot_commit_on_a_path_without_its_databases(rig, ops):
 
 
 @pytest.mark.parametrize("code", ["", "E_CANCELLED"])
-@pytest.mark.variant
 def test_a_new_order_waits_for_an_unused_database_without_its_locks(rig, ops, monkeypatch, code):
     async def only_east(tx):
         await tx.step("cards.charge", "card")
@@ -246,7 +243,6 @@ def test_a_new_order_waits_for_an_unused_database_without_its_locks(rig, ops, mo
     assert ("rollback card" in rig.cards.calls) == bool(code)
 
 
-@pytest.mark.variant
 def test_a_lost_receipt_lasts_until_the_loss_is_closed(rig, ops, monkeypatch):
     def watermark_after_other_work():
         rig.run(transfer, 0)
@@ -269,7 +265,6 @@ def test_a_lost_receipt_lasts_until_the_loss_is_closed(rig, ops, monkeypatch):
 
 @pytest.mark.parametrize(("sealed", "is_lost"), [("0", True), ("-1 h", False), ("1 h", False)])
 @pytest.mark.postgres_only
-@pytest.mark.variant
 def test_a_key_with_an_old_id_is_kept_if_it_was_sealed_during_the_loss(rig, ops, sealed, is_lost):
     def watermark():
         rig.run(only_points)
@@ -298,7 +293,6 @@ def test_a_key_with_an_old_id_is_kept_if_it_was_sealed_during_the_loss(rig, ops,
     assert rig.balances() == ([90, 110] if is_lost else [80, 120])
 
 
-@pytest.mark.variant
 def test_a_backup_leaves_the_votes_of_its_running_original_alone(rig, ops, tmp_path):
     with ops.stalled():
         ops.back_up()
@@ -315,7 +309,6 @@ def test_a_backup_leaves_the_votes_of_its_running_original_alone(rig, ops, tmp_p
 
 
 @pytest.mark.postgres_only
-@pytest.mark.variant
 def test_a_backup_sees_an_idle_original_that_has_another_login(rig, ops, tmp_path):
     def log_in(login):
         rig.server.sql(f"CREATE ROLE {login} LOGIN IN ROLE clerks")
@@ -334,7 +327,6 @@ def test_a_backup_sees_an_idle_original_that_has_another_login(rig, ops, tmp_pat
 
 
 @pytest.mark.postgres_only
-@pytest.mark.variant
 def test_the_start_after_a_failover_outlasts_the_sessions_of_a_dead_machine(rig, ops, monkeypatch):
     rig.run(transfer, 1)
     rig.stop()

@@ -85,7 +85,6 @@ def test_an_old_vote_is_named_everywhere(rig, ops, impatient, caplog, monkeypatc
 
 
 @pytest.mark.postgres_only
-@pytest.mark.variant
 def test_a_service_with_votes_may_move_only_together_with_its_database(rig, ops):
     async def charge_last(tx):
         await transfer(tx, 10)
@@ -104,7 +103,6 @@ def test_a_service_with_votes_may_move_only_together_with_its_database(rig, ops)
     assert rig.prepared() == [0, 0]
 
 
-@pytest.mark.variant
 def test_a_settled_service_may_get_another_database(rig, ops):
     with ops.stalled():
         ops.kill()

@@ -35,7 +35,6 @@ def test_a_half_committed_order_cannot_be_cancelled_and_its_retry_runs_no_handle
     assert ops.violations() == []
 
 
-@pytest.mark.variant
 def test_an_order_that_no_database_has_committed_is_cancelled_once_all_have_said_so(rig, ops):
     ops.lose_decision("east", "west")
     ops.await_parking()
@@ -50,7 +49,6 @@ def test_an_order_that_no_database_has_committed_is_cancelled_once_all_have_said
     assert rig.balances() == [100, 100]
 
 
-@pytest.mark.variant
 def test_an_order_that_cannot_repeat_its_requests_is_resolved_as_committed(rig, ops):
     async def purchase(tx):
         await tx.step("points.earn", 5)
@@ -73,7 +71,6 @@ def test_an_order_that_cannot_repeat_its_requests_is_resolved_as_committed(rig, 
     assert ops.stored().state.name == "COMMITTED"
 
 
-@pytest.mark.variant
 def test_a_lost_key_neither_aborts_before_it_reaches_a_database_nor_commits_twice(rig, ops):
     async def declined(tx):
         await tx.step("cards.charge", "bad")
@@ -97,7 +94,6 @@ def test_a_lost_key_neither_aborts_before_it_reaches_a_database_nor_commits_twic
     assert ops.violations() == []
 
 
-@pytest.mark.variant
 def test_a_lost_key_that_is_submitted_again_gets_its_first_results(rig, ops):
     assert rig.client
     ops.back_up()
@@ -109,7 +105,6 @@ def test_a_lost_key_that_is_submitted_again_gets_its_first_results(rig, ops):
     assert ops.violations() == []
 
 
-@pytest.mark.variant
 def test_a_backup_from_before_the_services_existed_finds_their_receipts_and_votes(rig, ops):
     with connect(rig.data, app=App(services=[rig.points], sagas=[]), in_process=True):
         ops.back_up()
@@ -157,7 +152,6 @@ def test_a_restored_sleeper_is_cancelled_only_if_it_has_not_committed(rig, ops):
     assert rig.client.cancel(key="order").outcome(WAIT_S).code == "E_CANCELLED"
 
 
-@pytest.mark.variant
 def test_receipts_expire_and_an_expired_key_is_a_new_order(rig, ops, monkeypatch):
     monkeypatch.setattr("raytx.orchestrator.transaction_log.actor.PURGE_EVERY_S", 0.1)
     rig.settings = Settings(retention_ms=1_000)

@@ -38,7 +38,6 @@ def test_an_undecided_flow_is_aborted_everywhere(rig, ops, postgres_url, is_shar
     assert ops.violations() == []
 
 
-@pytest.mark.variant
 def test_settling_does_not_disturb_a_busy_deployment(rig, ops):
     handles = [rig.submit(transfer, 1, number % 10) for number in range(60)]
     for handle in handles[::6]:
@@ -102,7 +101,6 @@ def test_a_lost_decision_without_a_receipt_needs_a_choice(rig, ops):
 
 
 @pytest.mark.postgres_only
-@pytest.mark.variant
 def test_the_vote_of_a_restored_sleeper_needs_a_choice(rig, ops):
     async def later(tx):
         await tx.sleep(timedelta(days=1))
@@ -157,7 +155,6 @@ def test_a_restored_database_serves_again_once_its_loss_is_accepted(rig, ops, is
     assert ops.violations() == ["atomicity"]
 
 
-@pytest.mark.variant
 def test_a_vote_that_was_rolled_back_by_hand_parks_its_seal_until_it_is_resolved(rig, ops):
     with ops.stalled("west"):
         ops.kill()
@@ -183,7 +180,6 @@ def test_no_vote_is_rolled_back_while_a_database_that_may_have_its_receipt_is_do
     assert rig.balances() == [90, 110]
 
 
-@pytest.mark.variant
 def test_a_vote_can_be_rolled_back_once_the_loss_of_the_other_database_is_accepted(rig, ops):
     transaction = ops.lose_decision("west")
     rig.east.url = new_database(rig.server)

@@ -37,7 +37,6 @@ def test_a_copied_directory_is_refused(rig, ops, tmp_path):
         ops.kill()
 
 
-@pytest.mark.variant
 def test_a_snapshot_of_the_server_is_refused(rig, ops, servers):
     production, staging = servers
     rig.data = production.url
@@ -51,7 +50,6 @@ def test_a_snapshot_of_the_server_is_refused(rig, ops, servers):
         ops.kill()
 
 
-@pytest.mark.variant
 def test_a_copy_that_has_run_on_its_own_is_still_refused(rig, ops, servers):
     production, staging = servers
     rig.data = production.url
@@ -66,7 +64,6 @@ def test_a_copy_that_has_run_on_its_own_is_still_refused(rig, ops, servers):
         ops.kill()
 
 
-@pytest.mark.variant
 def test_an_operator_cannot_decide_votes_while_a_copy_counts_as_running(
     rig, ops, servers, monkeypatch
 ):

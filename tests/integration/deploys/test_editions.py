@@ -232,7 +232,6 @@ careless_app = app_of(Limited())
 
 
 @pytest.mark.parametrize("name", ["plain_app", "strict_app"])
-@pytest.mark.variant
 def test_the_test_and_the_doctor_mention_a_missing_edition_once(tmp_path, name):
     for words in (
         ["test", f"{__name__}:{name}", "--only", "contract"],

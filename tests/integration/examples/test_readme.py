@@ -144,7 +144,6 @@ def test_one_trip_commits_under_load(tmp_path: Path) -> None:
     assert result["aborted_by_code"] == {"FULL": 99}
 
 
-@pytest.mark.variant
 def test_the_shop_example_prints_the_same_output_twice_and_serves_the_outcome(
     tmp_path: Path,
 ) -> None:

@@ -47,7 +47,6 @@ def test_status_fails_on_request_while_an_actor_is_silent(billing, monkeypatch, 
         assert [billing.run("status", *flags).exit_code for flags in ([], [flag])] == [0, 1]
 
 
-@pytest.mark.variant
 def test_ticks_from_before_the_restore_wait_for_an_operator(billing: Billing) -> None:
     billing.start(scheduled).close()
     backup = billing.back_up()
@@ -95,7 +94,6 @@ def test_ticks_from_before_the_restore_wait_for_an_operator(billing: Billing) ->
     assert billing.run("audit").exit_code == 0
 
 
-@pytest.mark.variant
 def test_a_series_repeats_no_period_of_the_lost_window(billing: Billing) -> None:
     with billing.start() as client:
         client.submit("renew", ANN, key="renew/ann/1").waiting().answer(WAIT_S)
@@ -128,7 +126,6 @@ def test_a_series_repeats_no_period_of_the_lost_window(billing: Billing) -> None
         assert billing.ask("acts")["acts"][0]["act"] == "close_loss"
 
 
-@pytest.mark.variant
 def test_a_delayed_start_is_parked_unless_an_operator_has_checked_it(billing: Billing) -> None:
     with billing.start() as client:
         for days in (1, 4, 5):
@@ -226,7 +223,6 @@ def test_a_second_restore_keeps_the_doubts_of_the_first(billing: Billing) -> Non
         assert charges() == []
 
 
-@pytest.mark.variant
 def test_steps_after_an_earlier_commit_wait_for_an_operator(billing: Billing) -> None:
     billing_app.broken.add("mail")
     with billing.start() as client:
@@ -247,7 +243,6 @@ def test_steps_after_an_earlier_commit_wait_for_an_operator(billing: Billing) ->
     assert billing_app.mailed == ["unsent"]
 
 
-@pytest.mark.variant
 def test_a_restored_dump_parks_overdue_ticks(postgres, tmp_path, monkeypatch) -> None:
     billing = Billing(tmp_path, postgres.url, monkeypatch)
     billing.days_ahead = -1
@@ -333,7 +328,6 @@ def test_a_moved_deployment_names_its_successor(billing: Billing, tmp_path: Path
         assert billing.ask("reconcile")["losses"] == []
 
 
-@pytest.mark.variant
 def test_a_copied_deployment_warns_until_it_has_changed(billing: Billing, tmp_path, caplog) -> None:
     billing.start().close()
     billing.ask("copy", billing.data, tmp_path / "copy")

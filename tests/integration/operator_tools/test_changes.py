@@ -151,7 +151,6 @@ def test_a_restore_cuts_off_later_positions_even_once_they_are_reused(billing: B
             keys_after(client, int(lost.partition("-")[0]))
 
 
-@pytest.mark.variant
 def test_a_restore_names_the_last_surviving_position_after_any_restarts(billing: Billing) -> None:
     def run(name: str) -> str:
         with billing.start() as client:
@@ -257,7 +256,6 @@ async def test_a_long_poll_ends_when_its_client_has_gone(billing: Billing) -> No
         await change_page(client.deployment, request, anybody, lambda: False)
 
 
-@pytest.mark.variant
 def test_a_restore_that_raytx_cannot_notice_cuts_off_positions_too(tmp_path, monkeypatch) -> None:
     billing = Billing(tmp_path, "", monkeypatch)
     positions = []
@@ -284,7 +282,6 @@ def test_positions_survive_restarts_and_a_move(billing: Billing, tmp_path) -> No
         assert [len(keys_after(client, one)) for one in positions] == [3, 2, 1]
 
 
-@pytest.mark.variant
 def test_only_a_position_before_an_expired_commit_has_expired(billing: Billing) -> None:
     billing.days_ahead = -9
     with billing.start() as client:

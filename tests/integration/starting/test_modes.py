@@ -25,7 +25,6 @@ def test_a_lost_or_changed_outcome_is_found(tmp_path):
         assert lost_outcomes(client, wrong) == ["books", "missing"]
 
 
-@pytest.mark.variant
 def test_a_load_runs_in_process_but_without_chaos(tmp_path):
     command = ["load", "--in-process", "--orders", "20", "--data", str(tmp_path), "--json"]
     result = json.loads(CliRunner().invoke(cli, command).stdout)

@@ -113,7 +113,6 @@ def test_a_return_refunds_and_restocks_part_of_an_order(shop: Shop) -> None:
     }
 
 
-@pytest.mark.variant
 def test_backups_during_a_load_pass_the_audit(shop: Shop, tmp_path: Path) -> None:
     copied = threading.Event()
 

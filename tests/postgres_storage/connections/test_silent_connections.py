@@ -118,7 +118,6 @@ def test_an_inquiry_that_meets_silence_is_repeated(proxy, connect, monkeypatch):
     assert len(proxy.links) > 2
 
 
-@pytest.mark.variant
 def test_a_lock_wait_is_kept_until_its_link_falls_silent(proxy, connect, lock):
     kept = connect()
     lost = connect()
@@ -161,7 +160,6 @@ def test_a_slow_reader_of_a_stream_is_not_waiting_for_the_server(proxy, connect,
     assert wait.result(WAIT_S) == 1
 
 
-@pytest.mark.variant
 def test_a_busy_connection_causes_no_inquiry(proxy, connect, monkeypatch):
     monkeypatch.setattr(watcher, "QUIET_LOOKS", 20)
     connection = connect()
@@ -170,7 +168,6 @@ def test_a_busy_connection_causes_no_inquiry(proxy, connect, monkeypatch):
     assert len(proxy.links) == 1
 
 
-@pytest.mark.variant
 def test_behind_a_pooler_only_the_silent_connection_is_given_up(postgres, proxy, connect, lock):
     with pgbouncer(postgres, postgres.url, pool_mode="session"):
         proxy.target = socket_of(postgres, POOLER_PORT)
@@ -214,7 +211,6 @@ def place(proxy):
     return made
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("kind", [Log, Service])
 @pytest.mark.parametrize("is_delivered", [True, False], ids=["answer lost", "delivered late"])
 def test_a_write_on_a_silent_connection_is_stored_once(proxy, place, kind, is_delivered):
@@ -233,7 +229,6 @@ def test_a_write_on_a_silent_connection_is_stored_once(proxy, place, kind, is_de
             assert kind.stored(connection) == written
 
 
-@pytest.mark.variant
 @ends
 def test_readers_and_the_presence_connect_again(proxy, place, stack, drops):
     presence = stack.enter_context(closing(Presence(place.url, this_process(), "here:1")))

@@ -127,7 +127,6 @@ def test_old_data_recovers_in_small_steps(log, place):
     assert log.keys() == {f"parked {day}" for day in range(30)}
 
 
-@pytest.mark.variant
 def test_an_idle_purge_reads_no_old_partition(log, monkeypatch):
     age(log, range(7))
     for day in (20, 21):
@@ -137,7 +136,6 @@ def test_an_idle_purge_reads_no_old_partition(log, monkeypatch):
     assert log.store.purge(NOW + 21 * DAY + 4_000, 5) == 0
 
 
-@pytest.mark.variant
 def test_large_partitions_stay_apart_until_they_have_shrunk(log, place, monkeypatch):
     monkeypatch.setattr(expiry, "SPAN_ROWS_MAX", 3)
     parked = age(log, range(6))
@@ -203,7 +201,6 @@ def test_a_copy_puts_the_survivors_into_one_span(log, ledger, place, postgres_ur
         assert layout(target) == [(-TODAY, 12)]
 
 
-@pytest.mark.variant
 def test_a_later_migration_gives_each_span_its_new_tables(log, place, monkeypatch):
     age(log, range(5))
     added = schema.Migration("CREATE TABLE raytx_new (txn text) PARTITION BY RANGE (txn);", "")
@@ -215,7 +212,6 @@ def test_a_later_migration_gives_each_span_its_new_tables(log, place, monkeypatc
         connection.script("INSERT INTO raytx_new SELECT txn FROM transactions")
 
 
-@pytest.mark.variant
 def test_a_ledger_merges_its_open_steps_and_takes_the_new_steps_of_old_flows(ledger, place):
     held = [step(day, day, PREPARED) for day in range(8)]
     for day, row in enumerate(held):
@@ -240,7 +236,6 @@ def create_day_like_release_8(place, kind: str, day: int, then: str = "") -> Non
             connection.script(then)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("day", "split"), [(0, [(0, 1), (1, 5)]), (2, [(0, 2), (2, 3), (3, 5)]), (4, [(0, 4), (4, 5)])]
 )
@@ -256,7 +251,6 @@ def test_an_earlier_release_can_create_a_day_within_a_span(log, place, day, spli
     assert log.keys() == {f"parked {day}" for day in range(5)}
 
 
-@pytest.mark.variant
 def test_an_earlier_release_can_update_that_day_in_the_same_transaction(log, ledger, place):
     age(log, range(5))
     log.purge(NOW + 10 * DAY)

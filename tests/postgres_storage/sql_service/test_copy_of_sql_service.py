@@ -117,14 +117,12 @@ def test_restoring_a_backup_to_postgresql_requires_the_tables_match_flag(databas
     assert json.loads(text)["left_out"] == [LEFT_OUT]
 
 
-@pytest.mark.variant
 def test_a_copy_within_one_database_needs_no_flag_if_no_transaction_is_open(database):
     code, text = raytx("copy", database.data, another_schema(database))
     assert code == 0
     assert f"left out: {LEFT_OUT}" in text
 
 
-@pytest.mark.variant
 def test_a_copy_with_open_transactions_needs_the_tables_match_flag(database):
     begin_transaction(database)
     assert "--tables-match" in raytx("copy", database.data, another_schema(database))[1]

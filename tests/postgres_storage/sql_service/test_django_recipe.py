@@ -131,7 +131,6 @@ def run_block(entry, chance: random.Random, depth: int = 0) -> None:
             return
 
 
-@pytest.mark.variant
 def test_generated_atomic_blocks_leave_the_same_rows(entry, bench) -> None:
     def take_names() -> list[str]:
         names = sorted(entry.objects.values_list("name", flat=True))

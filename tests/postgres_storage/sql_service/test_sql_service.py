@@ -90,7 +90,6 @@ def test_a_rollback_before_its_prepare_runs_no_handler(owner):
     assert owner.service.calls == 0
 
 
-@pytest.mark.variant
 def test_a_failing_step_is_undone_without_affecting_its_batch(database, owner, events):
     def wrapping(db):
         try:
@@ -429,7 +428,6 @@ def test_the_public_names_can_be_imported_without_psycopg():
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
-@pytest.mark.variant
 def test_an_app_with_database_services_can_be_imported_without_psycopg():
     script = "import sys; sys.modules['psycopg'] = None; import raytx.loadgen.chaos.databases_app"
     subprocess.run([sys.executable, "-c", script], check=True)

@@ -134,7 +134,6 @@ def test_damaged_data_is_not_copied(tmp_path, postgres_url):
     assert not place_at(postgres_url).exists()
 
 
-@pytest.mark.variant
 def test_a_copy_that_differs_is_removed(tmp_path, postgres_url, monkeypatch):
     source = unpack("bank", tmp_path)
     whole = loading.chunks_of
@@ -155,7 +154,6 @@ def test_a_deployment_that_has_moved_does_not_start_on_a_cluster(tmp_path, postg
         supervise_cluster(place, None, None, None)
 
 
-@pytest.mark.variant
 def test_a_backup_shows_one_moment_while_orders_run(tmp_path, postgres_url):
     with closing(Shop(postgres_url)) as shop:
         shop.submit("books", "open_books", BOOKS)
@@ -193,7 +191,6 @@ def test_a_copy_includes_the_code_but_not_the_actor_names(tmp_path, monkeypatch,
     assert place_at(tmp_path / "backup").record().namespace == ""
 
 
-@pytest.mark.variant
 def test_a_backup_names_the_code_that_was_deployed_at_its_snapshot(
     tmp_path, postgres_url, monkeypatch
 ):

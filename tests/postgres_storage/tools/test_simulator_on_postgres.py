@@ -57,7 +57,6 @@ def test_raytx_test_uses_a_server_only_if_the_command_line_names_one(tmp_path) -
     assert "E_UNREACHABLE" in run_on(nowhere).stderr
 
 
-@pytest.mark.variant
 def test_schedules_and_trials_start_from_the_same_state_and_find_a_broken_engine(
     postgres_url,
 ) -> None:
@@ -82,7 +81,6 @@ def test_schedules_and_trials_start_from_the_same_state_and_find_a_broken_engine
         assert simulator.run(1, options).digest == first.digest
 
 
-@pytest.mark.variant
 def test_a_lost_server_is_not_reported_as_a_violation(postgres_url, admin) -> None:
     allow(admin)
 

@@ -100,7 +100,6 @@ def test_a_store_survives_connections_cut_while_daily_tables_are_created(stores,
     assert len(stores.rows("TABLE days")) == len(done)
 
 
-@pytest.mark.variant
 def test_a_store_survives_connections_cut_while_it_is_opened(stores, proxy, kind):
     draw = random.Random(3)
     done = []
@@ -135,7 +134,6 @@ def test_a_superseded_owner_cannot_write(stores, kind):
     take_over(stores, kind)
 
 
-@pytest.mark.variant
 def test_a_superseded_owner_stays_fenced_after_its_claim_was_deleted(stores, kind):
     take_over(stores, kind, turns=1_000)
     assert stores.rows("SELECT min(number) FROM turns") == [(500,)]

@@ -173,7 +173,6 @@ def test_a_dump_can_be_restored_while_the_actors_are_running(stores):
     assert stores.losses() == [Loss(turns=5, decisions=3, is_counted=True)]
 
 
-@pytest.mark.variant
 def test_after_a_restore_a_service_exits_even_if_it_lost_no_writes(stores):
     """Its next write might commit a step whose decision the log has lost."""
     running = Running(stores)
@@ -184,7 +183,6 @@ def test_after_a_restore_a_service_exits_even_if_it_lost_no_writes(stores):
     assert stores.losses() == [Loss(turns=1, decisions=1, is_counted=True)]
 
 
-@pytest.mark.variant
 def test_the_epoch_floor_exceeds_the_epochs_of_lost_histories(stores):
     running = Running(stores)
     restore = dump(stores)
@@ -207,13 +205,11 @@ def restore_while_stopped(stores):
     running.assert_successors_continue()
 
 
-@pytest.mark.variant
 def test_a_dump_can_be_restored_while_the_deployment_is_stopped(stores):
     restore_while_stopped(stores)
     assert stores.losses() == [Loss(turns=0, decisions=0, is_counted=False)]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("has_started", [False, True])
 def test_a_copy_knows_that_its_source_was_restored(stores, tmp_path, has_started):
     restore = dump(stores)
@@ -233,7 +229,6 @@ def test_a_copy_knows_that_its_source_was_restored(stores, tmp_path, has_started
     assert log.epoch > lost_epoch
 
 
-@pytest.mark.variant
 def test_a_predecessor_does_not_confirm_its_successors_writes(stores):
     predecessor = stores.open(Log)
     running = Running(stores)
@@ -246,21 +241,18 @@ def test_a_predecessor_does_not_confirm_its_successors_writes(stores):
     assert stores.losses() == [Loss(turns=0, decisions=0, is_counted=False)]
 
 
-@pytest.mark.variant
 def test_a_missing_epoch_floor_is_caught(stores, monkeypatch):
     monkeypatch.setattr(histories, "_fence_all", lambda *_: None)
     with pytest.raises(AssertionError, match="obeys the old shards"):
         restore_while_stopped(stores)
 
 
-@pytest.mark.variant
 def test_an_epoch_that_is_assigned_twice_is_detected(stores, monkeypatch):
     monkeypatch.setattr(histories, "epoch_after_loss", lambda highest, _: highest + 1)
     with pytest.raises(AssertionError, match="given twice"):
         restore_while_stopped(stores)
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("table", ["s1_stock_state", "turns"])
 def test_a_table_that_was_restored_alone_is_refused(stores, table):
     running = Running(stores)

@@ -88,7 +88,6 @@ def test_transactions_are_flagged_only_after_a_possible_loss(
         assert flagged(stores) == expected
 
 
-@pytest.mark.variant
 def test_a_wake_is_flagged_if_it_may_predate_a_loss_of_commits(postgres_url):
     with Stores(postgres_url) as stores:
         log = FlowLog(stores.place.open_log)

@@ -71,7 +71,6 @@ def test_readers_treat_missing_tables_as_empty_and_migrate_nothing(stores) -> No
         assert version(stores) == 1
 
 
-@pytest.mark.variant
 def test_a_reader_follows_an_upgrade(stores) -> None:
     with closing(LogReader(stores.place.read_log())) as reader:
         log = FlowLog(stores.place.open_log)
@@ -125,7 +124,6 @@ def kill_after(patched, point: int) -> None:
     patched.setattr(PostgresConnection, "rows", dying(PostgresConnection.rows))
 
 
-@pytest.mark.variant
 def test_processes_that_start_together_migrate_once(stores) -> None:
     place = stores.place
     starts = [
@@ -154,7 +152,6 @@ def test_daily_tables_from_before_the_upgrade_accept_flows_and_expire(stores) ->
     log.store.close()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("is_read", [False, True])
 def test_every_table_and_partition_gets_the_identity_that_a_publication_needs(stores, is_read):
     unidentified = """

@@ -104,7 +104,6 @@ def test_a_child_is_kept_while_its_parent_is_open(log) -> None:
     assert keys_after(log, range(9, 16)) == []
 
 
-@pytest.mark.variant
 def test_a_parent_is_kept_while_the_receipts_of_a_child_with_a_fast_clock_are_valid(log) -> None:
     parent = parent_in(log)
     child = child_of(log, parent, at_ms=NOW + 9 * DAY)

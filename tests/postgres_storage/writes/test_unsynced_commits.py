@@ -77,7 +77,6 @@ def test_an_owner_continues_after_a_crash_if_it_had_synced(server, stores, make_
     commit(tables, 3, sync=True)
 
 
-@pytest.mark.variant
 def test_a_restart_that_loses_only_unsynced_commits_reports_no_loss(server, stores):
     tables = lose_second_commit(server, stores)
     server.stop()
@@ -100,7 +99,6 @@ def test_a_restart_that_keeps_unsynced_commits_is_still_reported_as_harmless(ser
     assert stores.rows("SELECT lost_turns FROM losses WHERE store = 1") == [(0,)]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("sync", [False, True])
 def test_a_superseded_owner_cannot_sync(stores, sync):
     tables = stores.open(Service).tables

@@ -35,7 +35,6 @@ def test_the_sweep_crashes_at_each_point_between_the_commit_and_the_start() -> N
 
 
 @pytest.mark.parametrize("order", [("withdrawn", "answer"), ("answer", "answer", "withdrawn")])
-@pytest.mark.gate_sample(1)
 def test_the_checks_of_raytx_test_try_every_order_of_the_events(order: tuple[str, ...]) -> None:
     async def run(tx: Tx, _: Entry) -> None:
         found = tuple([(await tx.receive(answer, club.withdrawn)).event for _ in order])

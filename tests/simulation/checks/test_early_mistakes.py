@@ -3,8 +3,6 @@
 import threading
 from unittest.mock import patch
 
-import pytest
-
 from raytx.actors.runtime.batches import erasure
 from raytx.actors.runtime.locking import runner
 from raytx.actors.runtime.steps.ledger import Retention
@@ -31,14 +29,12 @@ def test_a_step_that_is_trusted_on_a_void_vote_is_found() -> None:
     assert is_found(bug, "has voided an earlier vote", transactions=8)
 
 
-@pytest.mark.variant
 def test_an_erasure_that_leaves_a_vote_in_memory_is_found() -> None:
     with patch.object(erasure, "_advance", lambda *_: ""):
         runs = map(run_case, range(0, 8 * SEEDS_MAX, FOCUSED_ON_DISK_EVERY))
         assert any("in memory after" in run.violation.text for run in runs if run.violation)
 
 
-@pytest.mark.variant
 def test_inquiries_that_never_look_up_the_owner_again_are_found() -> None:
     async def first_shard(*_):
         return 0

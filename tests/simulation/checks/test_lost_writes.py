@@ -44,7 +44,6 @@ def test_each_kind_of_loss_exposes_a_missing_sync(monkeypatch, scope, name) -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("scope", sorted(set(LOSS_SCOPES)))
-@pytest.mark.gate_sample(1)
 def test_lost_commits_are_redone(monkeypatch, scope) -> None:
     monkeypatch.setattr("raytx.testing.simulation.clusters.cluster.LOSS_SCOPES", [scope])
     runs = (simulator("locking order").run(seed, LOSSES) for seed in SEEDS)

@@ -33,7 +33,6 @@ def _without_a_wakeup(locks, entry, remove=LockTable.remove):
         (Entry, "may_follow", lambda *_: False, NeedlessWait.COULD_FOLLOW),
     ],
 )
-@pytest.mark.gate_sample(1)
 def test_a_planted_wait_is_found(owner, name, wrong, why) -> None:
     assert is_found(patch.object(owner, name, wrong), why)
 

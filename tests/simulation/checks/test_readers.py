@@ -28,7 +28,6 @@ def _always_expired(_positions, position):
         (positions.Positions, "check", _always_expired, "has expired, but none has"),
     ],
 )
-@pytest.mark.gate_sample(1)
 def test_a_wrong_feed_is_found(owner, name, wrong, text) -> None:
     assert is_found(patch.object(owner, name, wrong), text, feed_reads=3)
 
@@ -43,7 +42,6 @@ def test_a_position_that_does_not_survive_a_restart_is_found() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["unapplied_votes", "load_lock_rows", "_holds"])
-@pytest.mark.gate_sample(1)
 def test_an_export_that_ignores_open_steps_is_found(name) -> None:
     assert is_found(patch.object(settled_state, name, lambda *_: []), "the export at", exports=2)
 

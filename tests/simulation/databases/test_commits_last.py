@@ -115,7 +115,6 @@ BUGS = {
 
 
 @pytest.mark.parametrize("name", BUGS)
-@pytest.mark.gate_sample(2)
 def test_a_planted_bug_is_found(name):
     bug, words, faults = BUGS[name]
     with bug:

@@ -92,7 +92,6 @@ BUGS = {
 
 
 @pytest.mark.parametrize("words", BUGS)
-@pytest.mark.gate_sample(2)
 def test_a_planted_bug_is_found(words: str) -> None:
     bug, options = BUGS[words]
     with bug:

@@ -192,7 +192,6 @@ def parsed(text):
 
 
 @pytest.mark.parametrize(("cause", "kind"), [(cause, kind) for cause in CAUSES for kind in KINDS])
-@pytest.mark.gate_sample(4)
 def test_when_an_order_aborts(cause, kind):
     direct = ending(Direct, cause, kind)
     listed = {
@@ -231,7 +230,6 @@ def test_a_rate_limit_of_a_database_is_ignored_with_a_warning():
 
 
 @pytest.mark.parametrize("order", [order for order in lock_times() if "client" not in order])
-@pytest.mark.gate_sample(1)
 def test_how_long_rows_stay_locked(order):
     """A direct step has committed before the next call hangs, so it differs in every row."""
     kind, _, has_longer_deadline = order.partition(",")
@@ -252,7 +250,6 @@ def test_how_long_rows_stay_locked(order):
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("holder", [ASLEEP, PARKED, RUNNING])
-@pytest.mark.gate_sample(1)
 def test_when_a_fallback_is_offered(holder, kind):
     def run(bank):
         with office_with(bank()) as office:

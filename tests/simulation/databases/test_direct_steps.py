@@ -49,7 +49,6 @@ BUGS = {
 
 
 @pytest.mark.parametrize("words", BUGS)
-@pytest.mark.gate_sample(2)
 def test_a_planted_bug_is_found(words):
     bug, options = BUGS[words]
     with bug:
@@ -129,7 +128,6 @@ def test_one_fake_stands_in_for_both_kinds_of_step(steps, contents, words):
     assert words in ended._outcome("").message
 
 
-@pytest.mark.variant
 def test_the_contract_check_lets_a_fake_keep_traces_and_fees():
     assert [str(one) for one in check_app(faked(FakeShop()), cases=5) if not one.ok] == []
 

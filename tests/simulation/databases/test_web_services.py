@@ -57,7 +57,6 @@ def runs(simulator=simulator, **options):
 
 
 @pytest.mark.parametrize("rule", BUGS)
-@pytest.mark.gate_sample(1)
 def test_a_planted_bug_is_found(rule: str) -> None:
     bug, options, words = BUGS[rule]
     with bug:
@@ -68,7 +67,6 @@ def test_a_planted_bug_is_found(rule: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize("simulator", [simulator, generated_open.simulator], ids=["call", "open"])
-@pytest.mark.gate_sample(1)
 def test_flows_that_give_up_their_lanes_keep_every_guarantee(simulator, workers: int) -> None:
     def has_resumed(run) -> bool:
         assert run.violation is None, (run.seed, run.violation)

@@ -201,7 +201,6 @@ BUGS = {
 
 
 @pytest.mark.parametrize("words", BUGS)
-@pytest.mark.gate_sample(1)
 def test_a_planted_bug_is_found(words):
     bug, options = BUGS[words]
     options = options | {"workers": 2, "transactions": 4, "phase_ms": 500, "ticks": False}

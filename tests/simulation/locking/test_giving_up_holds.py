@@ -208,7 +208,6 @@ def test_a_caller_that_stands_aside_is_refused_when_the_holder_is_parked(shop):
         assert shop.calls(waiter) == ["charge"]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("flow", ["follow", "start"])
 def test_it_outlasts_the_limit_on_locks_and_takes_no_whole_slot(shop, flow):
     shop.order([write("a"), sleep_ms(1), SLOW_CALL], "start")

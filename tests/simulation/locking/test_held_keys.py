@@ -342,7 +342,6 @@ def test_a_deadlock_is_found_although_no_new_wait_begins(shop):
     assert {*map(shop.end, keys)} == {"COMMITTED"}
 
 
-@pytest.mark.variant
 def test_a_parked_holder_refuses_callers_and_delays_other_work(shop):
     with patch.object(BROKEN, "is_broken", new=True):
         holder = shop.order([write("a"), CHARGE, write("z"), BROKEN_CALL], "start")

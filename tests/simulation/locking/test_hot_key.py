@@ -289,7 +289,6 @@ def last_first(works: list[Work]) -> list[Work]:
         (None, last_first, "later orders were served"),
     ],
 )
-@pytest.mark.gate_sample(1)
 def test_the_check_detects_a_broken_shop(
     inventory: Inventory | None, order: Order, complaint: str
 ) -> None:

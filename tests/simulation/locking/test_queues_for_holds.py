@@ -67,7 +67,6 @@ def test_a_stream_of_others_does_not_starve_a_waiter_that_has_stepped_aside(shop
     assert len(shop.calls(waiter)) == 2
 
 
-@pytest.mark.variant
 def test_a_retry_long_after_the_fifth_charge_gets_new_time(shop):
     for number in range(5):
         shop.order([write(f"k{number}"), sleep_ms(1), gate(f"gate{number}"), write("a")], "start")

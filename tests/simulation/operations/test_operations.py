@@ -98,7 +98,6 @@ def _ignore_progress(_log, ids):
         (Handover, "_clean_up", lambda _: None, "holds requests after a handover"),
     ],
 )
-@pytest.mark.gate_sample(1)
 def test_a_bug_in_the_handover_is_found(owner, name, wrong, sign) -> None:
     assert_found(patch.object(owner, name, wrong), "wait", CHANGE, sign)
 

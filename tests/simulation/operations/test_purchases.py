@@ -29,7 +29,6 @@ BUGS = {
 
 
 @pytest.mark.parametrize("sign", BUGS)
-@pytest.mark.gate_sample(1)
 def test_a_wrong_assumption_about_the_lost_run_is_found(sign) -> None:
     bug, first_seed = BUGS[sign]
     with bug:

@@ -151,7 +151,6 @@ def _forget_longer_pause(self, pause_ms: int) -> None:
         (Turns, "pause", _forget_longer_pause, {"rate_limited": 0.5}, "during a pause"),
     ],
 )
-@pytest.mark.gate_sample(1)
 def test_generated_schedules_find_an_unfair_service(owner, name, wrong, options, text) -> None:
     simulator = generated.simulator()
     load = {"transactions": 4, "spread_ms": 1_000, "ticks": False}

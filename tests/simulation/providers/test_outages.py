@@ -41,7 +41,6 @@ def test_an_order_outlasts_an_outage(plan):
         ((driver, "ANY_REQUEST", b"?"), ("site", "fallback"), 10, "E_FINGERPRINT"),
     ],
 )
-@pytest.mark.gate_sample(2)
 def test_each_rule_is_needed(rule, plan, outage_s, sign):
     assert problem(plan, outage_s) == ""
     with patch.object(*rule):

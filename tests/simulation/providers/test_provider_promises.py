@@ -51,7 +51,6 @@ BUGS = {
 
 
 @pytest.mark.parametrize("sign", BUGS)
-@pytest.mark.gate_sample(1)
 def test_a_missing_rule_is_found(sign) -> None:
     workload, bug, first_seed = BUGS[sign]
     with bug:

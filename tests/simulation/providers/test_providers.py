@@ -59,7 +59,6 @@ def _without_call(self, work, row, batch):
         (BatchRunner, "_finish_outside", _without_call),
     ],
 )
-@pytest.mark.gate_sample(1)
 def test_a_buggy_service_leaves_a_hold_at_a_provider(owner: type, name: str, wrong: object) -> None:
     with patch.object(owner, name, wrong):
         _, found = explored(500)

@@ -49,7 +49,6 @@ def reusing_refusals():
         (patch.object(calls, "UNANSWERED_REPLACEMENTS_MAX", 0), generated, OUTAGE, "E_FINGERPRINT"),
     ],
 )
-@pytest.mark.gate_sample(1)
 def test_a_planted_bug_is_found(bug, workload, options, words) -> None:
     simulator = workload.simulator()
     runs = (

@@ -250,7 +250,6 @@ def test_the_command_sweeps_flows_with_fakes_and_flows_that_need_none():
             check()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     "last", ["wait", ("card.pay", DOWN), ("card.pay", BUSY), ("shop.buy", DOWN)]
 )

@@ -143,7 +143,6 @@ def swallows_a_signal(seed: int, variation: str) -> Run:
     return made_up(seed, variation, ("K", "the flow raised KeyboardInterrupt"))
 
 
-@pytest.mark.variant
 def test_a_signal_inside_a_worker_is_no_finding() -> None:
     with patch.object(search, "IN_PROCESS", 0), pytest.raises(KeyboardInterrupt):
         searched(swallows_a_signal, 1, workers=2)
@@ -209,7 +208,6 @@ def test_a_short_search_starts_no_processes() -> None:
     pool.assert_not_called()
 
 
-@pytest.mark.variant
 def test_the_printed_command_repeats_a_violation_of_a_varied_schedule() -> None:
     def findings(cluster):
         return [(Guarantee.KEPT, "it was varied")] if cluster.options.variation else []

@@ -152,7 +152,6 @@ def test_the_same_seed_gives_the_same_trace_in_any_process() -> None:
     assert there.stdout.strip() == str(here)
 
 
-@pytest.mark.variant
 def test_a_ledger_without_tombstones_is_detected_and_the_schedule_reduced() -> None:
     simulator = Simulator(Workload(trips, "book_trip"))
     with patch.dict(ledger.TABLE, {(None, Kind.ROLLBACK): Action.ACK}):

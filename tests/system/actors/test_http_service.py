@@ -315,7 +315,6 @@ def test_a_missing_dependency_names_the_extra_to_install(monkeypatch: pytest.Mon
         award(URL)
 
 
-@pytest.mark.variant
 def test_the_http_client_is_loaded_only_on_the_first_request() -> None:
     code = (
         "import sys; from raytx import HttpService; HttpService('a', 'http://a', operations=['b']);"

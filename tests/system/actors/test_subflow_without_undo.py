@@ -62,7 +62,6 @@ def test_a_cancel_stops_a_do_that_is_still_running():
     assert codes == {"dine": "E_CANCELLED", "note": "", "number": "E_CANCELLED"}
 
 
-@pytest.mark.variant
 def test_the_contract_check_runs_do():
     reports = {report.service: report.ok for report in check_app(app, examples=2, cases=2)}
     assert [reports[name] for name in ("dine", "note", "number")] == [True] * 3

@@ -60,7 +60,6 @@ def test_the_supervisor_ends_with_a_killed_command(tmp_path):
 
 
 @needs_containers
-@pytest.mark.variant
 def test_as_the_first_process_of_a_container_it_reaps_orphans_and_obeys_sigterm(tmp_path):
     orphan = "import os\nos.system('sleep 601 &')\n"
     with foreground(tmp_path, APP + orphan, *NEW_CONTAINER) as (up, (first, *_)):

@@ -45,7 +45,6 @@ def test_connections_fit_the_open_file_limit(monkeypatch, capsys, limits, raised
     assert ("allows 615 connections" in capsys.readouterr().err) == (expected[0] < 10_000)
 
 
-@pytest.mark.variant
 def test_excess_connections_get_a_503_and_are_then_closed():
     with ExitStack() as stack:
         server = stack.enter_context(

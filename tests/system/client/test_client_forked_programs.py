@@ -95,7 +95,6 @@ def data(
     deployment.stop()
 
 
-@pytest.mark.gate_sample(1)
 def test_parent_and_child_both_place_orders(data: Path) -> None:
     """The programs run in one process, each with a client of its own."""
     program = f"""{HEAD}

@@ -110,7 +110,6 @@ def test_the_copy_module_still_makes_real_copies():
     assert flow.run == club.pay
 
 
-@pytest.mark.variant
 def test_a_task_can_use_an_app_without_an_import_path(tmp_path, monkeypatch):
     app = App(services=[], sagas=club.flows)
     with connect(tmp_path, app=app, in_process=True) as client:

@@ -53,7 +53,6 @@ def told(where: Path, *arguments: str, given: str | None = None) -> str:
         ("App(services=[], sagas=[])", ""),
     ],
 )
-@pytest.mark.gate_sample(2)
 def test_an_app_is_found_in_the_running_script(tmp_path: Path, app: str, attribute: str) -> None:
     (tmp_path / "shop.py").write_text(SHOP + TELL.format(app=app))
     assert told(tmp_path, "shop.py") == (
@@ -61,14 +60,12 @@ def test_an_app_is_found_in_the_running_script(tmp_path: Path, app: str, attribu
     )
 
 
-@pytest.mark.variant
 def test_an_app_is_found_in_a_module_run_with_dash_m(tmp_path: Path) -> None:
     (tmp_path / "stores").mkdir()
     (tmp_path / "stores" / "shop.py").write_text(SHOP + TELL.format(app="app"))
     assert told(tmp_path, "-m", "stores.shop") == "stores.shop:app True"
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("way", ["-c", "-"])
 def test_an_app_without_a_file_cannot_be_imported_by_other_processes(
     tmp_path: Path, way: str
@@ -77,7 +74,6 @@ def test_an_app_without_a_file_cannot_be_imported_by_other_processes(
     assert told(tmp_path, *((way, text) if way == "-c" else (way,)), given=text) == "E_CONFIG True"
 
 
-@pytest.mark.variant
 def test_an_imported_app_is_named_by_the_module_that_defines_it(tmp_path: Path) -> None:
     assert named_app(bank) == ("raytx.actors.bank:app", bank)
     (tmp_path / "shop.py").write_text(SHOP)
@@ -109,7 +105,6 @@ def test_a_module_that_connects_on_import_gets_advice_to_add_a_main_guard(
     assert not (tmp_path / "data").exists()
 
 
-@pytest.mark.variant
 def test_an_app_is_named_after_its_module_but_known_under_its_importers(tmp_path) -> None:
     files = {
         "factory": "from raytx import App\ndef create(): return App(flows=[])",

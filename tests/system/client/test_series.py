@@ -33,7 +33,6 @@ def test_a_late_cancel_ends_the_series_and_spares_other_flows(host, tmp_path, by
     until(lambda: open_keys(host), ["receipt-0", "receipt-1"])
 
 
-@pytest.mark.variant
 def test_a_cancel_waits_for_a_successor_that_has_not_begun(host):
     host.submit("renew", {}, key="month-0").waiting().answer(WAIT_S)
     Operator(host).pause(saga="renew", who="ann", reason="stocktaking")

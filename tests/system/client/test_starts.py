@@ -142,7 +142,6 @@ def test_a_pause_delays_a_start_and_its_timeout_says_to_try_again(client, monkey
     assert [found.key for found in client.transactions().answer()] == ["patient"]
 
 
-@pytest.mark.variant
 def test_a_burst_beyond_the_capacity_is_stored_by_the_time_the_client_closes(client, tmp_path):
     with connect(tmp_path, start=False) as consumer:
         for number in range(100):

@@ -131,7 +131,6 @@ def seen(data: Path, code: code_copy.DeployedCode, expression: str, *entries: Pa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PROJECTS)
-@pytest.mark.gate_sample(3)
 def test_actors_import_the_code_that_was_deployed(tmp_path: Path, name: str) -> None:
     files, folders, app, expression = PROJECTS[name]
     project = lay_out(tmp_path / "project", files)

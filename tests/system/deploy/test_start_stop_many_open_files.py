@@ -61,7 +61,6 @@ def test_workers_are_forked(server: ForkServer, tmp_path: Path) -> None:  # noqa
     assert start_worker(tmp_path)["parent"] == server.pid
 
 
-@pytest.mark.variant
 def test_a_program_connects_and_down_stops_its_deployment(tmp_path: Path) -> None:
     with in_a_process(tmp_path / "data", 1) as process:
         with connect(tmp_path / "data") as client:

@@ -98,7 +98,6 @@ def test_a_crashed_supervisor_is_restarted_until_it_serves_its_deployed_code(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("action", ["down", "up", "delete", "SIGTERM"])
-@pytest.mark.gate_sample(1)
 def test_restarts_end_when_the_operator_takes_over(action: str, tmp_path: Path) -> None:
     shop = tmp_path / "project/shop.py"
     shop.parent.mkdir()
@@ -140,7 +139,6 @@ def test_a_restart_never_deploys_edits_in_place_of_a_lost_copy(tmp_path: Path) -
         assert next_run(directory, first).namespace == "old"
 
 
-@pytest.mark.variant
 def test_an_unexpected_error_restarts_the_supervisor(tmp_path: Path) -> None:
     shop = tmp_path / "project/shop.py"
     shop.parent.mkdir()
@@ -154,7 +152,6 @@ def test_an_unexpected_error_restarts_the_supervisor(tmp_path: Path) -> None:
         assert "ZeroDivisionError" in (directory.path / "logs/keeper.log").read_text()
 
 
-@pytest.mark.variant
 def test_a_stop_request_counts_even_if_the_app_swallows_it(tmp_path: Path) -> None:
     shop = tmp_path / "project/shop.py"
     shop.parent.mkdir()
@@ -249,7 +246,6 @@ def test_a_serving_supervisor_stops_its_deployment_when_asked(tmp_path: Path) ->
     assert '"event":"stopped"' in events.read_text()
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("edited", "named"),
     [
@@ -276,7 +272,6 @@ def test_broken_code_leaves_the_running_deployment_alone(
     assert after.code == before.code
 
 
-@pytest.mark.variant
 def test_a_supervisor_loads_new_code_only_on_request(directory: DataDirectory, shop: Path) -> None:
     shop.write_text(APP)
     first = directory.running()

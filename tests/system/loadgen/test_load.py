@@ -152,7 +152,6 @@ def _notes_at_the_end(_plan, _run, history, pipe):
     history.write_text("noted")
 
 
-@pytest.mark.variant
 def test_drivers_write_their_histories_when_a_run_is_interrupted(tmp_path, monkeypatch):
     monkeypatch.setattr(place, "_work", _notes_at_the_end)
     plan = LoadPlan(data=tmp_path, app="a:b", processes=1)
@@ -252,7 +251,6 @@ def test_a_run_too_short_for_any_fault_is_refused_before_any_order_is_placed(run
     assert not run.path.exists()
 
 
-@pytest.mark.variant
 def test_the_result_of_a_search_says_how_long_its_steps_were(run, monkeypatch):
     monkeypatch.setattr(
         load,

@@ -50,7 +50,6 @@ def test_a_log_recovers_from_a_restart_with_a_wrong_clock(log, error_ms, restart
 
 
 @pytest.mark.parametrize("seed", range(4))
-@pytest.mark.gate_sample(1)
 def test_retention_holds_under_any_clock_steps_and_restarts(log, seed):
     machine = ClockMachine(log)
     rng = Random(seed)

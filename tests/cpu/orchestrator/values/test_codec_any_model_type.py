@@ -66,7 +66,6 @@ def fault_at(border, model, value, *, may_refuse):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.gate_sample(25)
 def test_a_value_arrives_as_it_was_sent_or_is_refused(seed):
     grammar, model, value = example(seed)
     # This validator's change cannot be undone, so the value may be refused.

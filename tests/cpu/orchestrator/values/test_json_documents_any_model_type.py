@@ -18,7 +18,6 @@ def answer_as_json(model, value):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.gate_sample(25)
 def test_an_answer_has_the_json_form_of_its_model(seed):
     grammar, model, value = example(seed)
     try:

@@ -170,7 +170,6 @@ def test_a_handler_that_never_recovers_from_a_failed_call_gets_a_note(monkeypatc
 
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("allow", [[], ["deposits.unstable_key"]])
-@pytest.mark.variant
 def test_a_warning_fails_only_a_strict_test_that_does_not_allow_it(monkeypatch, strict, allow):
     service = deposits(hold=sending(lambda _: ""))
     passes = bool(allow) or not strict

@@ -96,7 +96,6 @@ async def test_money_is_held_then_captured_then_refunded(shop: Shop) -> None:
     assert "charge_already_refunded" in refused.message
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("fault", [NO_FAULT, "late"])
 async def test_simultaneous_calls_with_one_key_move_money_once(shop: Shop, fault: str) -> None:
     async def twice(handler: Callable[[], Awaitable[object]]) -> object:

@@ -82,7 +82,6 @@ def test_a_parked_order(client, show):
     assert "The flow has raised an exception" in show("k")
 
 
-@pytest.mark.variant
 def test_an_order_that_waits_and_the_victim_of_a_deadlock(client, show):
     client.start("send", Transfer(), key="first").answer()
     until(lambda: ("waiting", "not_yet") in rules(show("first", "--json")))

@@ -101,7 +101,6 @@ def test_an_edit_that_would_change_an_open_transaction_is_refused(
     assert "raytx list --state open --flow stay" in refusal
 
 
-@pytest.mark.variant
 def test_every_edit_is_accepted_if_no_transaction_is_open(hostel: Hostel) -> None:
     hostel.run("ends")
     for edits in HARMFUL.values():
@@ -257,7 +256,6 @@ def test_without_definitions_the_log_and_the_ledgers_are_checked(
     assert named in hostel.refusal(*edits)
 
 
-@pytest.mark.variant
 def test_the_step_lists_and_code_copy_of_an_earlier_release_are_used(hostel: Hostel) -> None:
     hostel.run("waits")
     with closing(CodeCopier(hostel.place.path, APP, [str(hostel.folder)])) as copier:
@@ -282,7 +280,6 @@ def test_data_of_earlier_releases_passes_the_check_only_with_the_matching_app(
             check_app(place, App([], []), definitions_of(App([], []), path, ""))
 
 
-@pytest.mark.variant
 def test_a_transaction_that_hangs_or_kills_the_check_is_skipped(hostel: Hostel) -> None:
     kills, hangs, last = hostel.run("waits-kills", "waits-hangs", "waits")
     harmful = """
@@ -304,7 +301,6 @@ def charge(context):
     assert [line.split()[1] for line in said[1:]] == [kills, hangs]
 
 
-@pytest.mark.variant
 def test_a_builder_that_always_crashes_does_not_block_a_start(hostel: Hostel, monkeypatch) -> None:
     monkeypatch.setattr(check_process, "SKIPPED_MAX", 1)
     first, _ = hostel.run("waits-1", "waits-2")
@@ -345,7 +341,6 @@ def test_a_start_that_fails_keeps_the_previous_definitions(hostel: Hostel, monke
     assert stored_definitions(hostel.place) == before.definitions
 
 
-@pytest.mark.variant
 def test_backups_and_copies_include_the_saga_definitions(
     hostel: Hostel, tmp_path, postgres_url
 ) -> None:

@@ -246,7 +246,6 @@ def test_only_the_oldest_sleepers_of_each_version_are_replayed(inn: Hostel, monk
         assert {one.id for one in unfinished_in(log)} == {*old[:2], new}
 
 
-@pytest.mark.variant
 def test_the_startup_check_on_postgresql_names_the_failing_line(inn: Hostel, postgres_url) -> None:
     inn.place = place_at(postgres_url)
     inn.run("waits")
@@ -280,7 +279,6 @@ def test_a_service_changes_its_kind_only_without_open_steps(inn: Hostel) -> None
     assert "raytx pause --service till" in refusal
 
 
-@pytest.mark.variant
 def test_a_lock_row_is_still_checked_after_its_transaction_has_ended(inn: Hostel) -> None:
     (orphan,) = inn.run("ends", edits=(AS_SAGA,), lost="door")
     store(inn, Decided(orphan, Decision.ABORT, START_MS), Ended(orphan, START_MS))

@@ -64,7 +64,6 @@ def test_only_new_and_failing_transactions_are_checked_again(hostel: Hostel) -> 
             assert set(noted.read_text().split()) == {"waits-2"}
 
 
-@pytest.mark.variant
 def test_a_transaction_that_ends_in_time_is_no_obstacle(hostel: Hostel) -> None:
     ends, parked = hostel.run("waits-1", "waits-2")
     hostel.append(Parked(parked, "review", ErrorCode.SERVICE_ERROR, "it fails", at_ms=1))
@@ -83,7 +82,6 @@ def test_a_transaction_that_ends_in_time_is_no_obstacle(hostel: Hostel) -> None:
     assert [list(one.transactions) for one in left] == [[parked]]
 
 
-@pytest.mark.variant
 def test_a_reload_rejects_code_that_crashes_the_check(hostel: Hostel, monkeypatch) -> None:
     monkeypatch.setattr(check_process, "SKIPPED_MAX", 1)
     ids = hostel.run("waits-1", "waits-2")

@@ -67,7 +67,6 @@ def test_a_client_needs_no_ray(deploy: Callable[..., SmallDeployment], transport
 
 
 @pytest.mark.parametrize(("before", "after"), [(1, 1), (1, 3), (4, 2), (2, 1), (3, 3)])
-@pytest.mark.gate_sample(2)
 def test_pending_submits_are_sent_once_the_deployment_is_up_again(
     deploy: Callable[..., SmallDeployment], tmp_path: Path, before: int, after: int
 ) -> None:
@@ -244,7 +243,6 @@ def test_an_embedded_deployment_runs_until_its_last_user_has_left(
     looking.close()
 
 
-@pytest.mark.variant
 def test_an_embedded_deployment_waits_for_its_users_to_reconnect(tmp_path: Path, deploy) -> None:
     deployment = deploy(keeper=False)
     script = "import raytx, sys; c = raytx.connect('data'); print(flush=True); sys.stdin.read()"

@@ -118,7 +118,6 @@ print(*map(look, clients))
     assert run_script(tmp_path, LOOK + program).stdout == f"ROUND_HALF_EVEN\n{UP} {EVEN} {UP}\n"
 
 
-@pytest.mark.variant
 def test_the_programs_decimal_settings_do_not_reach_an_imported_app(tmp_path: Path) -> None:
     write_tills(tmp_path)
     program = """
@@ -132,7 +131,6 @@ for module in (late, plain):
     assert run_script(tmp_path, LOOK + program).stdout == f"{UP} 2\n{EVEN} 2\n"
 
 
-@pytest.mark.variant
 def test_an_app_without_a_module_keeps_the_context_of_its_definition(tmp_path: Path) -> None:
     source = TILL.format(before="decimal.getcontext().rounding = decimal.ROUND_DOWN", after=HALF_UP)
     program = f"{source}\nprint(look_at(connect('data', app=app, in_process=True)))"
@@ -193,7 +191,6 @@ def test_a_flows_log_lines_have_its_id_and_no_secrets(tmp_path: Path) -> None:
     assert "tok_4242" not in f"{lines}{event}"
 
 
-@pytest.mark.variant
 def test_a_fork_waits_for_the_running_handler_or_else_the_child_refuses(tmp_path: Path) -> None:
     program = """
 import threading
@@ -237,7 +234,6 @@ def test_green_threads_are_refused_before_anything_starts(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the order of events is inotify's")
-@pytest.mark.variant
 def test_a_watcher_of_the_project_sees_only_the_developers_edits(tmp_path: Path) -> None:
     (tmp_path / "routes").mkdir()
     write_tills(tmp_path)

@@ -98,7 +98,6 @@ def test_a_removed_directory_starts_afresh(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has locks that survive a close")
-@pytest.mark.variant
 def test_reading_the_database_files_does_not_release_their_locks(tmp_path: Path) -> None:
     # Closing any descriptor of a file drops the process's POSIX locks on that file. Another
     # program would then take itself for the last user, and delete the write-ahead log.

@@ -85,7 +85,6 @@ def test_a_running_deployment_does_not_keep_closed_clients(tmp_path: Path) -> No
         assert connection() is None
 
 
-@pytest.mark.variant
 def test_closing_leaves_no_threads_or_files_open(tmp_path: Path) -> None:
     def use() -> None:
         with connect(tmp_path, app=app, in_process=True) as client:
@@ -101,7 +100,6 @@ def test_closing_leaves_no_threads_or_files_open(tmp_path: Path) -> None:
     assert len(os.listdir("/dev/fd")) <= files  # noqa: PTH208
 
 
-@pytest.mark.variant
 def test_two_deployments_in_one_process_are_independent(tmp_path: Path) -> None:
     with connect(tmp_path / "one", app=app, in_process=True) as one:
         with connect(tmp_path / "other", app=app, in_process=True) as other:

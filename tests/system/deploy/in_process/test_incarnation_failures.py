@@ -62,7 +62,6 @@ def test_only_the_failed_actor_is_reopened(
     assert audit(tmp_path, app).ok
 
 
-@pytest.mark.variant
 def test_a_disk_error_reopens_the_store_from_a_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -92,7 +91,6 @@ def test_simulated_crashes_lose_nothing(tmp_path: Path) -> None:
     assert audit(tmp_path, app).ok
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize(
     ("where", "error"),
     [("book", KeyboardInterrupt), ("book", pytest.fail.Exception), ("draft", KeyboardInterrupt)],
@@ -132,7 +130,6 @@ def test_an_actor_that_cannot_start_fails_the_connect(
         connect(tmp_path, app=app, in_process=True)
 
 
-@pytest.mark.variant
 def test_a_stuck_handler_is_named_and_keeps_the_data_locked_until_it_returns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

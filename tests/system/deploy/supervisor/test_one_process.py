@@ -173,7 +173,6 @@ def test_stuck_code_ends_the_process_and_is_named(up, tmp_path, how, code):
         assert order.outcome(WAIT_S).value == 1
 
 
-@pytest.mark.variant
 def test_replicas_take_over_after_a_stop_and_a_kill(up, postgres_url):
     first = up(postgres_url, *REPLICA)
     second = up(postgres_url, *REPLICA)

@@ -174,7 +174,6 @@ for address, port in zip(sys.argv[1::2], sys.argv[2::2]):
 """
 
 
-@pytest.mark.variant
 def test_an_address_that_cannot_be_joined_is_refused_with_the_reason() -> None:
     with contextlib.ExitStack() as stack:
         ports = [str(stack.enter_context(listener())) for _, listener, _ in ADDRESSES]

@@ -106,7 +106,6 @@ def test_an_actor_without_the_library_loses_nothing_and_fails_the_run(shim, tmp_
     assert list(cuts.problems()) == ["stock ignored LD_PRELOAD, so its power cuts lost no writes"]
 
 
-@pytest.mark.variant
 @pytest.mark.parametrize("kind", sorted(SERVER_KINDS))
 def test_a_server_crash_exposes_a_store_that_does_not_sync(postgres_installed, kind):
     with PostgresServer(fsync="off", autovacuum="off", bgwriter_lru_maxpages="0") as server:

@@ -212,7 +212,6 @@ def test_a_query_that_keeps_waiting_is_interrupted_in_the_end(limit, monkeypatch
     assert limit.run(1_000, polls) is None
 
 
-@pytest.mark.variant
 def test_a_slow_log_sink_does_not_count(limit) -> None:
     def logs() -> str:
         logger.bind(slow=True).error("one line")

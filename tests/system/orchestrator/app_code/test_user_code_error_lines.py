@@ -400,13 +400,7 @@ OPENING = [("sample", {})]
     ("make", "only", "exit_code", "first"),
     [
         (lambda: app_of(Purse("commit_hold")), "sweep", 1, "commit_hold"),
-        pytest.param(
-            lambda: app_of(Purse("perform_tell")),
-            "simulator",
-            1,
-            "perform_tell",
-            marks=pytest.mark.variant,
-        ),
+        (lambda: app_of(Purse("perform_tell")), "simulator", 1, "perform_tell"),
         # Every transaction aborts, which breaks no guarantee
         (lambda: app_of(Purse(), missing), "simulator", 0, "missing"),
         (lambda: app_of(Purse("prepare_hold"), opening=OPENING), "contract", 2, "prepare_hold"),

@@ -70,7 +70,6 @@ def test_a_released_lock_has_no_holder(path: Path) -> None:
     assert path.read_bytes() == b""
 
 
-@pytest.mark.variant
 def test_a_process_that_released_the_lock_is_not_killed(
     path: Path, holder: subprocess.Popen[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -85,7 +84,6 @@ def test_a_process_that_released_the_lock_is_not_killed(
     os.close(successor)
 
 
-@pytest.mark.variant
 def test_a_holder_that_is_releasing_the_lock_is_not_killed(
     path: Path, holder: subprocess.Popen[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -101,7 +99,6 @@ def test_a_holder_that_is_releasing_the_lock_is_not_killed(
     assert holder.poll() is None
 
 
-@pytest.mark.variant
 def test_a_process_that_is_no_longer_the_holder_is_not_killed(
     holder: subprocess.Popen[str],
 ) -> None:
@@ -111,7 +108,6 @@ def test_a_process_that_is_no_longer_the_holder_is_not_killed(
     assert holder.poll() is None
 
 
-@pytest.mark.variant
 def test_waiting_for_a_lock_inherited_by_a_dead_holders_child_does_not_spin(
     path: Path, holder: subprocess.Popen[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

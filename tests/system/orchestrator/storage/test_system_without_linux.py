@@ -114,7 +114,6 @@ def test_a_deployment_on_ray_is_refused_at_once(python, tmp_path: Path) -> None:
     assert not (tmp_path / "data").exists()
 
 
-@pytest.mark.variant
 def test_a_killed_program_is_not_mistaken_for_a_process_with_its_pid(python) -> None:
     program = """
 import os, msgspec, raytx

@@ -42,7 +42,6 @@ def test_an_agent_that_disconnects_during_its_answer_is_named() -> None:
     assert scraped.result().startswith(f"# no answer from {address}: ")
 
 
-@pytest.mark.variant
 def test_the_actors_are_queried_if_the_agents_have_no_metrics(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(
         Deployment, "statuses", lambda _: [msgspec.to_builtins(status_of_a_shard())]

@@ -174,7 +174,6 @@ def test_a_mistake_in_a_flow_is_reported_with_its_line_and_a_remedy(run, advice)
     assert advice in finding.told
 
 
-@pytest.mark.variant
 def test_iteration_over_a_set_is_detected_under_another_hash_seed(monkeypatch) -> None:
     monkeypatch.setattr(flows, "HASH_SEEDS", (1,))
     (finding,) = findings_of(parcels.unordered)

@@ -137,7 +137,6 @@ def test_failures_of_chaos_runs_are_skipped_only_on_request(
         assert command.main([*asked, "--chaos", str(report)]) == expected
 
 
-@pytest.mark.variant
 def test_a_test_records_its_failures_only_once_it_has_passed(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text((TESTS / "conftest.py").read_text())
     (tmp_path / "test_some.py").write_text("""

@@ -253,7 +253,6 @@ class Bank(dict):
 
 
 @pytest.mark.parametrize("first_seed", range(0, 200, 50))
-@pytest.mark.gate_sample(1)
 def test_random_chains_give_the_results_of_a_serial_run_and_always_end(first_seed) -> None:
     verbs = ["get {}", "add {} 1", "put {} 5", "need {}", "scan x", "first x", "len"]
     for seed in range(first_seed, first_seed + 50):

@@ -11,7 +11,6 @@ from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, take
 
 
 @pytest.mark.parametrize("waits", [1_024, 1_025])
-@pytest.mark.gate_sample(1)
 def test_a_flow_may_wait_1024_times(waits: int) -> None:
     async def sleeps(tx, _) -> None:
         await take(tx)

@@ -117,7 +117,6 @@ def run_to_the_end(seed, key):
 
 
 @pytest.mark.parametrize("key", ["state", "sql"])
-@pytest.mark.gate_sample(1)
 def test_exactly_the_calls_of_the_last_run_commit(key):
     replaced = 0
     for seed in range(SEEDS):

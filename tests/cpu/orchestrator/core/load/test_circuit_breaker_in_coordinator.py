@@ -11,7 +11,6 @@ from unit.orchestrator.core.failing_services import Deployment
 
 @pytest.mark.slow
 @pytest.mark.parametrize("answer", [Status.NO, Status.NOT_YET, Status.ERROR, Status.WORKING])
-@pytest.mark.gate_sample(1)
 def test_errors_about_one_transaction_do_not_open_the_breaker(answer: Status) -> None:
     world = down(answer, seconds=40)
     assert world.turned() == []

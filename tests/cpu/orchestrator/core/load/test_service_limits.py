@@ -16,7 +16,6 @@ NO_BREAKER = ServiceLimitsPolicy(breaker=BreakerPolicy(failures=0))
 
 
 @pytest.mark.parametrize("answer", [None, Status.ERROR, Status.NOT_YET])
-@pytest.mark.gate_sample(1)
 def test_a_failing_service_gets_few_retries_and_throughput_recovers_at_once(
     answer: Status | None, occurred
 ) -> None:
@@ -45,7 +44,6 @@ def test_a_failing_service_gets_few_retries_and_throughput_recovers_at_once(
     occurred("retry_storm")
 
 
-@pytest.mark.variant
 def test_transactions_that_do_not_need_a_stopped_service_continue(occurred) -> None:
     world = Deployment(open_max=1_600, policy=NO_BREAKER, per_turn=PER_TURN)
     world.run(2, "order", "count")

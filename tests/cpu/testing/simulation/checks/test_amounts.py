@@ -112,7 +112,6 @@ def test_a_random_schedule_checks_the_invariants():
     assert "gifts_arrive fails" in simulator.run(1, Options(transactions=9)).violation.text
 
 
-@pytest.mark.variant
 def test_a_finding_has_the_line_the_values_the_shortest_run_and_its_replay(raytx_test):
     app = app_with(gifts_arrive, box=LeakyBox())
     (found,) = json.loads(raytx_test(app, "--only sweep --json").stdout)["violations"]

@@ -147,7 +147,6 @@ def test_a_crash_in_a_snapshot_counts_against_the_step_and_not_the_query(lives):
     assert lives.one(message(C, 1), queries=[{}], committing=[]) == ["ACK", ""]
 
 
-@pytest.mark.variant
 def test_a_successful_snapshot_resets_its_crash_count(lives):
     assert lives.one(message(P, 1, at="rollback")) == ["YES"]
     for _ in range(CRASHES_MAX):
@@ -162,7 +161,6 @@ def test_a_query_that_crashes_in_a_snapshot_is_not_blamed_on_a_step(lives):
     assert lives.one(message(R, 1)) == ["ACK"]
 
 
-@pytest.mark.variant
 def test_after_a_retry_the_step_finishes_or_crashes_once_more(lives):
     quarantine_a_commit(lives)
     retry = replace(message(C, 1), attempt=7, retried=True)
@@ -171,7 +169,6 @@ def test_after_a_retry_the_step_finishes_or_crashes_once_more(lives):
     assert lives.one(replace(retry, attempt=9), is_fixed=True) == ["ACK"]
 
 
-@pytest.mark.variant
 def test_after_a_deploy_the_step_finishes_or_crashes_once_more(lives):
     quarantine_a_commit(lives)
     assert lives.until_answered(message(C, 1), run="second") == (1, [REFUSED])
@@ -184,20 +181,17 @@ def test_a_resolved_step_does_not_run_its_handler(lives, operation, reply):
     assert lives.one(replace(message(C, 1), resolved=True)) == [reply]
 
 
-@pytest.mark.variant
 def test_kills_during_a_waiting_call_are_not_blamed_on_any_step(lives):
     assert lives.one(message(P, 1, "order", at="commit", how="killed while waiting")) == ["YES"]
     assert lives.until_answered(message(C, 1)) is None
 
 
-@pytest.mark.variant
 def test_simulated_crashes_are_not_blamed_on_any_step(lives):
     faults = {"faults": {"labels": {"crash_before": 1}}}
     assert lives.until_answered(message(P, 1), settings=faults) is None
     assert lives.one(message(P, 1)) == ["YES"]
 
 
-@pytest.mark.variant
 def test_quarantine_works_on_postgres(program, postgres_url):
     place_at(postgres_url).create_stores(["labels"])
     lives = Lives(program, postgres_url)

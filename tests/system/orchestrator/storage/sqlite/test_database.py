@@ -56,7 +56,6 @@ def test_a_live_lock_holder_is_killed_and_its_uncommitted_work_is_discarded(
     assert items(path) == ["pen"]
 
 
-@pytest.mark.variant
 def test_a_stopped_holder_is_killed_too(path: Path, holder: subprocess.Popen[str]) -> None:
     holder.send_signal(signal.SIGSTOP)
     OwnedDatabase(path, "shop", "run").close()
@@ -71,7 +70,6 @@ def test_a_reused_pid_is_never_killed(holder: subprocess.Popen[str]) -> None:
     assert holder.poll() is None
 
 
-@pytest.mark.variant
 def test_the_commits_of_a_killed_owner_are_readable(
     path: Path, holder: subprocess.Popen[str]
 ) -> None:

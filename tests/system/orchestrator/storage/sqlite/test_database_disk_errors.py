@@ -92,7 +92,6 @@ def test_a_transient_error_does_not_refuse_the_database(path: Path, error: int) 
         OwnedDatabase(path, "shop", "run", files=FailingLock(error))
 
 
-@pytest.mark.variant
 def test_opening_fails_cleanly_when_file_descriptors_run_out(path: Path, occurred) -> None:
     before = contents(path)
     # Use a separate process, because Ray's threads in this one would take the free descriptors.

@@ -72,7 +72,6 @@ def test_a_successor_opens_the_log_on_the_full_disk(disk: Path) -> None:
         LogStore(SqliteLogTables(path, "run", reserved_bytes=RESERVED), "run", 7 * DAY)
 
 
-@pytest.mark.variant
 def test_a_service_refuses_new_work_on_a_full_disk_and_resumes_later(disk: Path) -> None:
     path = disk / "vault.sqlite"
     create_store(path, "vault")
