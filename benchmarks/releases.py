@@ -18,7 +18,7 @@ from raytx.deploy.record import poll
 from raytx.loadgen.chaos.ray_cluster import free_port
 
 # The commits of the previous release, and of the last one with an older data format.
-PREVIOUS: Final = "407b5b58"
+PREVIOUS: Final = "a4d8fbca"
 OLDER_FORMAT: Final = "417db3c4"
 # Stands for the working tree.
 CURRENT: Final = "current"
