@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import signal
 import subprocess
 import sys
 import time
@@ -49,6 +50,7 @@ from raytx.orchestrator.wire import log_messages, messages, records
 from raytx.orchestrator.wire.ids import make_id, partition_of_key
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended, Record
 from raytx.testing.postgres_server import PostgresServer
+from tests.signals import send_signal
 
 DAY_MS = 86_400_000
 # The start of a day, and therefore of a bucket of the log's time index.
@@ -307,7 +309,7 @@ def _restart_cpu_s(client: Client, name: str) -> float:
 
     killed = serving_pid()
     assert killed, f"{name} is not serving"
-    psutil.Process(killed).kill()
+    send_signal(killed, signal.SIGKILL)
     until_s = time.monotonic() + orders.PATIENCE_S
     while (successor := serving_pid()) in (None, killed):
         assert time.monotonic() < until_s, f"{name} does not serve again"

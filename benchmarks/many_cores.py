@@ -21,6 +21,7 @@ from benchmarks.paired_runs import Figures, compare, parser_for
 from benchmarks.run_plan import Plan
 from benchmarks.stores import SERIALIZABLE_FLOW_SHOP
 from raytx import Settings, connect
+from tests.signals import send_signal
 
 SLICE_S = 0.002
 START_S_MAX = 60.0
@@ -57,6 +58,10 @@ def throttled(pids: list[int], share: float) -> Iterator[None]:
 
 
 def _throttle(pids: list[int], share: float, running: Event) -> None:
+    # Refuse strangers once, because that check takes as long as a slice. The loop ends as soon as
+    # an actor has exited.
+    for pid in pids:
+        send_signal(pid, signal.SIGCONT)
     allowed_s = {pid: _cpu_s(pid) for pid in pids}
     last_s = time.monotonic()
     paused = set[int]()
@@ -75,7 +80,7 @@ def _throttle(pids: list[int], share: float, running: Event) -> None:
     finally:
         for pid in pids:
             with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGCONT)
+                send_signal(pid, signal.SIGCONT)
 
 
 def _cpu_s(pid: int) -> float:

@@ -3,6 +3,7 @@
 import http.client
 import os
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -16,6 +17,7 @@ import psutil
 from benchmarks.orders import PATIENCE_S
 from raytx.deploy.record import poll
 from raytx.loadgen.chaos.ray_cluster import free_port
+from tests.signals import send_signal
 
 # The commits of the previous release, and of the last one with an older data format.
 PREVIOUS: Final = "a4d8fbca"
@@ -120,12 +122,12 @@ def hand_over(active: ReleaseReplica, successor: ReleaseReplica, rival: ReleaseR
     """Stop the active replica. The rival standby is held back only until it has lost the race."""
     with ExitStack() as stack:
         for supervisor in psutil.Process(rival.process.pid).children():
-            supervisor.suspend()
-            stack.callback(supervisor.resume)
-        active.process.terminate()
+            send_signal(supervisor, signal.SIGSTOP)
+            stack.callback(send_signal, supervisor, signal.SIGCONT)
+        send_signal(active.process, signal.SIGTERM)
         successor.await_role("active")
 
 
 def _stop(process: subprocess.Popen[bytes]) -> int:
-    process.terminate()
+    send_signal(process, signal.SIGTERM)
     return process.wait(PATIENCE_S)

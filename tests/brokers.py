@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import socket
 import subprocess
 import sys
@@ -14,6 +15,7 @@ from child_processes import ChildProcess
 from manual import write_examples
 from polling import until
 from raytx import TransactionQuery, connect
+from signals import send_signal
 
 RABBITMQ = "/usr/lib/rabbitmq/bin/rabbitmq-server"
 # The guide's flow, with other after-commit steps.
@@ -77,8 +79,8 @@ class Program:
 
     def kill(self):
         for process in self._tree():
-            with suppress(psutil.NoSuchProcess):
-                process.kill()
+            with suppress(ProcessLookupError):
+                send_signal(process, signal.SIGKILL)
         self.process.wait()
         if self._port:
             # A child that owns the port may outlive its parent for a moment.
@@ -107,7 +109,7 @@ def restarted(name, folder):
                 runs.append(process)
                 while process.poll() is None and not stop.wait(0.1):
                     pass
-                process.kill()
+                send_signal(process, signal.SIGKILL)
 
     thread = threading.Thread(target=keep)
     thread.start()

@@ -3,6 +3,7 @@
 import os
 import pty
 import re
+import signal
 import subprocess
 import sys
 import threading
@@ -13,6 +14,7 @@ import psutil
 
 from child_processes import ChildProcess
 from polling import WAIT_S, until
+from signals import send_signal
 
 RUNNING = "is running. Save"
 STOPPED = "The app has stopped"
@@ -26,7 +28,7 @@ def dev_terminal(folder, *arguments, python=sys.executable):
     with ChildProcess(command, cwd=folder, start_new_session=True, **streams) as process:
         os.close(theirs)
         yield DevTerminal(folder, process, ours)
-        process.terminate()
+        send_signal(process, signal.SIGTERM)
 
 
 def are_gone(processes):

@@ -1,6 +1,5 @@
 """Orders placed with raytx, on a new deployment whose data directory is audited at the end."""
 
-import os
 import signal
 import time
 from collections.abc import Callable, Iterable
@@ -28,6 +27,7 @@ from raytx.orchestrator.transaction_log.reader import wait_until_finished
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.statuses import ActorStatus, read_statuses
 from raytx.testing.disk.sync_shim import count_recorded
+from tests.signals import send_signal
 
 APPS = {
     System.RAYTX: SHOP,
@@ -142,15 +142,15 @@ class _Run:
         before = self._look()
         meter = Meter(self._statuses)
         with ThreadPoolExecutor(1, "bench-placing") as thread:
-            os.kill(pids[STOPPED], signal.SIGSTOP)
+            send_signal(pids[STOPPED], signal.SIGSTOP)
             try:
                 placing = thread.submit(self._place_all)
                 self._wait_until_open()
                 while_open = self._look()
                 killed_s = time.time()
-                os.kill(pids[KILLED], signal.SIGKILL)
+                send_signal(pids[KILLED], signal.SIGKILL)
             finally:
-                os.kill(pids[STOPPED], signal.SIGCONT)
+                send_signal(pids[STOPPED], signal.SIGCONT)
         tally, outcome_s = placing.result()
         self._wait_until_ended()
         rest_s = time.time()

@@ -33,6 +33,8 @@ from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
 
+from signals import send_signal
+
 TESTS = Path(__file__).resolve().parents[1]
 COMMAND_S_MAX = 1_800.0
 # Database files are not searched, because they are meant to store the data.
@@ -173,7 +175,7 @@ def kill(raytx: Raytx, *names: str) -> None:
     """Kill actors with SIGKILL."""
     for actor in json.loads(raytx("status", "--json"))["actors"]:
         if actor["name"] in names:
-            os.kill(actor["pid"], signal.SIGKILL)
+            send_signal(actor["pid"], signal.SIGKILL)
 
 
 def submit(raytx: Raytx) -> None:

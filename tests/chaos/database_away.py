@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
-import os
 import shutil
 import signal
 import subprocess
@@ -32,6 +31,7 @@ from raytx.orchestrator.errors import IndefiniteError, RefusedForNowError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.testing.postgres_server import PostgresServer
+from signals import send_signal
 
 REFUSED = "E_UNAVAILABLE: the transaction log is waiting for the database"
 ORDERS = 300
@@ -99,13 +99,13 @@ def live_through(outage, seconds, place, orders):
     until(lambda: open_count(place) == 0)
     with ExitStack() as stack:
         # Orders hold stock and wait for their payment when the outage begins
-        os.kill(processes["payment"].pid, signal.SIGSTOP)
+        send_signal(processes["payment"].pid, signal.SIGSTOP)
         for _ in range(ORDERS):
             orders.submit()
         until(lambda: open_count(place) == ORDERS)
         stack.enter_context(outage)
         end_s = time.monotonic() + seconds
-        os.kill(processes["payment"].pid, signal.SIGCONT)
+        send_signal(processes["payment"].pid, signal.SIGCONT)
         print("refused after", seconds_until(lambda: orders.attempt(0.5).startswith(REFUSED)), "s")
         while (left_s := end_s - time.monotonic()) > 0:
             time.sleep(min(left_s, 10))

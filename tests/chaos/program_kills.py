@@ -12,6 +12,7 @@ import itertools
 import json
 import os
 import random
+import signal
 import subprocess
 import sys
 import tempfile
@@ -22,12 +23,13 @@ from pathlib import Path
 from raytx import Client, DefiniteError, connect
 from raytx.admin.audit.auditor import audit
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.processes import end_process
+from raytx.orchestrator.storage.processes import wait_for_exit
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from integration.shop import POOR, order
 from polling import WAIT_S
+from signals import send_signal
 
 APP = "raytx.actors.shop:app"
 IN_FLIGHT = 32
@@ -66,9 +68,11 @@ def kill_once(data: str, mode: str, prefix: str, draw: random.Random) -> Reporte
             time.sleep(draw.random() * (0.3 if is_early else 0.02))
             assert program.poll() is None, "the program has ended by itself"
             if mode == "ray":
-                assert end_process(place_at(data).running().owner, WAIT_S)
+                owner = place_at(data).running().owner
+                send_signal(owner, signal.SIGKILL)
+                assert wait_for_exit(owner, WAIT_S)
         finally:
-            program.kill()
+            send_signal(program, signal.SIGKILL)
         lines += program.stdout
     return {key: rest for key, *rest in filter(None, map(json.loads, lines))}
 

@@ -16,7 +16,6 @@ nearly all were committed at the end; and the audit is ok.
 from __future__ import annotations
 
 import argparse
-import os
 import signal
 import sys
 import threading
@@ -40,6 +39,7 @@ from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.workloads.workload import Answer, OrderFeed
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.wire.statuses import read_statuses
+from signals import send_signal
 
 BEFORE_S = 5
 AFTER_S = 15
@@ -201,10 +201,10 @@ def experiment(client: Client, feed: OrderFeed, options: argparse.Namespace) -> 
     times: dict[str, float] = {}
 
     def stop_for_a_while() -> None:
-        os.kill(pid, signal.SIGSTOP)
+        send_signal(pid, signal.SIGSTOP)
         times["stopped"] = time.monotonic()
         time.sleep(options.seconds)
-        os.kill(pid, signal.SIGCONT)
+        send_signal(pid, signal.SIGCONT)
         times["went_on"] = time.monotonic()
 
     stopper = threading.Timer(BEFORE_S, stop_for_a_while)
@@ -215,7 +215,7 @@ def experiment(client: Client, feed: OrderFeed, options: argparse.Namespace) -> 
     finally:
         stopper.cancel()
         if "stopped" in times and "went_on" not in times:
-            os.kill(pid, signal.SIGCONT)
+            send_signal(pid, signal.SIGCONT)
     return figures(options, loop, tally, watcher, times)
 
 

@@ -18,6 +18,7 @@ from databases.mixed_banks import ACCOUNTS, OPENING, SCHEMA, Entry, Transfer
 from integration.user_programs import run
 from polling import until
 from raytx.testing.postgres_server import PostgresServer
+from signals import send_signal
 
 TRANSFERS = int(os.environ.get("RAYTX_TRANSFERS", "150"))
 CALLERS = 12
@@ -54,7 +55,7 @@ def pid_of(client, name: str) -> int | None:
 
 def kill(client, name: str) -> None:
     with suppress(ProcessLookupError):
-        os.kill(until(partial(pid_of, client, name)), signal.SIGKILL)
+        send_signal(until(partial(pid_of, client, name)), signal.SIGKILL)
 
 
 class BankRun(ExitStack):

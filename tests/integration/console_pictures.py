@@ -34,6 +34,7 @@ from raytx.orchestrator import Settings, connect
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
+from signals import send_signal
 
 WIDTHS = {"": DESK, "-phone": PHONE}
 ABOVE_THE_STEPS = {"x": 0, "y": 0, "width": DESK["width"], "height": 570}
@@ -147,7 +148,7 @@ def shop(data: Path, out: Path, rate: int, seconds: int) -> None:
         (pid,) = [
             status["pid"] for status in client.deployment.statuses() if status["role"] == "payment"
         ]
-        os.kill(pid, signal.SIGSTOP)
+        send_signal(pid, signal.SIGSTOP)
         try:
             # Wait until the service's circuit breaker opens.
             time.sleep(14)
@@ -162,7 +163,7 @@ def shop(data: Path, out: Path, rate: int, seconds: int) -> None:
                 _take(page, out, name, path)
             _terminal(page, out, "top", ["top", "--data", str(data), "--every", "4", "--once"])
         finally:
-            os.kill(pid, signal.SIGCONT)
+            send_signal(pid, signal.SIGCONT)
 
 
 @contextmanager

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import os
 import signal
 import time
 from collections.abc import Iterator
@@ -17,6 +16,7 @@ from raytx.client.client import Client
 from raytx.orchestrator import Settings, connect
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
+from signals import send_signal
 
 APP = "actors.orders:app"
 STOCK = 1_000_000
@@ -85,7 +85,7 @@ class Shop:
     def kill(self, role: str) -> int:
         """Kill the process of a role with SIGKILL; returns its pid."""
         (pid,) = [s["pid"] for s in self.statuses() if s["role"] == role]
-        os.kill(pid, signal.SIGKILL)
+        send_signal(pid, signal.SIGKILL)
         return pid
 
     def audit(self) -> dict[str, Any]:

@@ -14,6 +14,7 @@ import psutil
 from polling import WAIT_S
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.processes import identify, wait_for_exit
+from signals import send_signal
 
 
 def run(where: Path, *arguments: str, fails: bool = False) -> list[str]:
@@ -46,5 +47,5 @@ def kill_deployment(data):
     ]
     for process in filter(None, processes):
         with suppress(ProcessLookupError):
-            os.kill(process.pid, signal.SIGKILL)
+            send_signal(process, signal.SIGKILL)
     assert all(wait_for_exit(process, WAIT_S) for process in filter(None, processes))

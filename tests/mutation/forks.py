@@ -19,6 +19,8 @@ import coverage
 import pytest
 from _pytest.runner import runtestprotocol
 
+from signals import send_signal
+
 TEST_S_MAX = 30
 # A test hangs if it takes this much longer than it did without the mutant.
 HANG_S = 3
@@ -103,5 +105,5 @@ def _forked(config: pytest.Config, run: Callable[[Connection], None]) -> Iterato
             yield ours
         finally:
             with suppress(ProcessLookupError):
-                os.killpg(pid, signal.SIGKILL)
+                send_signal(pid, signal.SIGKILL, to_group=True)
             os.waitpid(pid, 0)

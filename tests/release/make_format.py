@@ -34,6 +34,7 @@ from actors.bank import sample_transfer
 from orchestrator import Client, Settings, connect
 from polling import WAIT_S
 from release.reading import DIRECTORIES, contents, folder, raytx, unpack, wait_until_ended
+from signals import send_signal
 
 # The commits that have written the formats keep this function in different modules.
 for module in ("raytx.deploy.processes.leftovers", "raytx.orchestrator.deploy.leftovers", "orchestrator.processes"):
@@ -148,7 +149,7 @@ def write(name: str, data: Path) -> None:
     for process in (record.owner, *record.processes):  # the owner first: it would write down that it has stopped
         if process.pid != os.getpid():
             with suppress(ProcessLookupError):  # it ended with another one that was killed before it
-                os.kill(process.pid, signal.SIGKILL)
+                send_signal(process.pid, signal.SIGKILL)
     os.kill(os.getpid(), signal.SIGKILL)
 
 

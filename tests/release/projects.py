@@ -8,7 +8,6 @@ A sample has dumps in place of its private PostgreSQL server, and placeholders i
 """
 
 import json
-import os
 import re
 import signal
 import subprocess
@@ -27,6 +26,7 @@ from raytx.cli.new import installed_from
 from raytx.testing.postgres_server import find_programs
 from release.folders import FOLDERS
 from release.make_format import NOBODY
+from signals import send_signal
 
 KINDS = {"state": [], "postgres": ["--postgres"]}
 RAYTX = ("-m", "raytx.cli.main")
@@ -88,7 +88,7 @@ def _develop(project: Path) -> None:
         dev.expect(RUNNING)
         for order in ORDERS:
             buy(dev, *order)
-        os.killpg(dev.process.pid, signal.SIGINT)
+        send_signal(dev.process.pid, signal.SIGINT, to_group=True)
         assert dev.process.wait(WAIT_S) == 0
 
 

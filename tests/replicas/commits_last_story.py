@@ -6,7 +6,7 @@ back a COMMIT, or the answer to one.
 
 import os
 import random
-import re
+import signal
 import threading
 import time
 from collections import Counter
@@ -32,6 +32,7 @@ from raytx.orchestrator.wire.messages import first_execution
 from raytx.testing.postgres_server import PostgresServer
 from replicas.deciding_books import KINDS, ShopBooks, kind_of
 from replicas.deciding_shop import ITEMS, STOCK_SCHEMA, WALLETS_SCHEMA
+from signals import innermost_pid, send_signal
 from silencing_proxy import SilencingProxy, socket_of
 
 pytestmark = pytest.mark.slow
@@ -210,8 +211,7 @@ def process_of(replica, client, actor):
     inner = until(partial(pid_of, client, actor))
     for process in replica.processes():
         with suppress(OSError):
-            status = Path(f"/proc/{process.pid}/status").read_text()
-            if re.search(rf"(?m)^NSpid:\s{process.pid}\s.*\b{inner}$", status):
+            if innermost_pid(process.pid) == inner != process.pid:
                 return process
     raise AssertionError(f"the active replica has no process of {actor}")
 
@@ -222,7 +222,7 @@ def harm_processes_and_connections(orders, stock, replicas):
             processes = [process_of(replicas.active(), orders.client, one) for one in victims]
             with stock.holding(answers=answers):
                 for process in processes:
-                    process.kill()
+                    send_signal(process, signal.SIGKILL)
             orders.await_orders(f"killed {', '.join(victims)}")
     for answers in (True, False) * 3:
         stock.cut(answers=answers)

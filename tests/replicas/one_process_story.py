@@ -28,6 +28,7 @@ from raytx.testing.postgres_server import PostgresServer
 from replicas import rollout_shop
 from replicas.programs import PATIENCE_S, PREVIOUS_VERSION, Program, WebTier, path_of, say
 from replicas.rollout_orders import RolloutShop
+from signals import send_signal
 
 MEGABYTES_MAX = 200
 IN_PROCESS = "--in-process"
@@ -196,18 +197,18 @@ def take_over_from_the_previous_release(shop):
 
 
 def kill(shop):
-    shop.site.take_active().process.kill()
+    send_signal(shop.site.take_active().process, signal.SIGKILL)
     shop.site.await_active()
     shop.site.add_replica(1)
 
 
 def freeze(shop):
     frozen = shop.site.take_active().process
-    frozen.send_signal(signal.SIGSTOP)
+    send_signal(frozen, signal.SIGSTOP)
     try:
         shop.site.await_active()
     finally:
-        frozen.send_signal(signal.SIGCONT)
+        send_signal(frozen, signal.SIGCONT)
     assert frozen.wait(PATIENCE_S) == 3
     shop.site.add_replica(1)
 

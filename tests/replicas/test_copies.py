@@ -1,5 +1,6 @@
 """A dump or a snapshot names the original's deployment, and must never lead a process to it."""
 
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -24,6 +25,7 @@ from raytx.orchestrator.storage.postgres.reader_pool import _close_idle
 from raytx.orchestrator.storage.processes import identify
 from raytx.orchestrator.wire.address import ActorAddress
 from raytx.testing.postgres_server import PostgresServer, find_programs
+from signals import send_signal
 
 # libpq's variables decide which server this names.
 URL = "postgresql://postgres@/postgres"
@@ -76,7 +78,7 @@ def environments(postgres_installed, monkeypatch, tmp_path):
 def supervisor():
     with ChildProcess([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
         yield process
-        process.kill()
+        send_signal(process, signal.SIGKILL)
 
 
 @pytest.mark.parametrize("kind", ["dump", "snapshot"])

@@ -3,13 +3,13 @@
 import asyncio
 import json
 import re
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import httpx2
-import psutil
 import pytest
 
 from child_processes import ChildProcess
@@ -22,6 +22,7 @@ from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.replica_set import ReplicaSet
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.lease import read_lease
+from signals import send_signal
 from system.serve.webhook_receiver import SECRET
 
 pytestmark = pytest.mark.slow
@@ -70,7 +71,7 @@ def web_server(*words):
         url = re.search(r"http://\S+", server.stdout.readline())[0]
         with httpx2.Client(base_url=url, trust_env=False, timeout=WAIT_S) as http:
             yield server, http
-        server.terminate()
+        send_signal(server, signal.SIGTERM)
 
 
 @needs_containers
@@ -133,7 +134,8 @@ def restore(folder, url):
         assert len(replicas.place.losses()) == 1
         last = replicas.active()
         until(lambda: "raytx_standbys" in last.probe("/metrics", Authorization="Bearer secret")[1])
-        next(process for process in last.processes() if process.name() == "gcs_server").kill()
+        gcs = next(process for process in last.processes() if process.name() == "gcs_server")
+        send_signal(gcs, signal.SIGKILL)
         # The rig notices an exit code that it was not told to expect.
         (problem,) = replicas.problems_after_down()
         assert "the exit code is 3, not 0" in problem
@@ -157,10 +159,10 @@ def test_a_successor_on_the_same_machine_brings_its_migration_and_settings(
             with ChildProcess([*up, "--shards", "2"]) as new:
                 assert raytx("reload", "--check")["changed"]
                 until(place.count_standbys)
-                old.terminate()
+                send_signal(old, signal.SIGTERM)
                 assert old.wait(WAIT_S) == 0
                 assert client.submit("add", {}).outcome(WAIT_S).value == 101
-                new.terminate()
+                send_signal(new, signal.SIGTERM)
     assert new.returncode == 0
     assert (last := place.running()).shards == 2
     assert not Path(last.temp_dir).exists()
@@ -187,6 +189,6 @@ def test_a_replica_that_is_locked_out_during_a_takeover_gives_up_the_lease(
 
 def test_serve_exits_when_the_deployment_that_it_started_is_lost(tmp_path):
     with web_server("serve", "--app", "tallies:app", "--data", str(tmp_path)) as (server, _):
-        psutil.Process(place_at(tmp_path).running().owner.pid).kill()
+        send_signal(place_at(tmp_path).running().owner, signal.SIGKILL)
         assert server.wait(WAIT_S) == 3
     raytx("down", "--data", str(tmp_path))

@@ -4,13 +4,13 @@ Set ORDERS for a longer run, and pass -s to see its progress.
 """
 
 import os
+import signal
 import time
 from collections import Counter
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from itertools import cycle
 
-import psutil
 import psycopg
 import pytest
 
@@ -25,6 +25,7 @@ from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.replica_set import ReplicaSet
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.testing.postgres_server import PostgresServer
+from signals import innermost_pid, send_signal
 
 ORDERS = int(os.environ.get("ORDERS", "48"))
 PATIENCE_S = 600
@@ -90,7 +91,7 @@ class FoodRun(ExitStack):
         until_s = time.monotonic() + 5
         while time.monotonic() < until_s and not self.tables["tickets"].sql(BUSY):
             time.sleep(0.002)
-        process.kill()
+        send_signal(process, signal.SIGKILL)
 
     def check_waiting(self, keys):
         """Wait until only sleepers are open, and lock all rows at once."""
@@ -122,8 +123,8 @@ class FoodRun(ExitStack):
 
 def _has_pid(process, pid):
     """Whether a process has this id in its replica's namespace."""
-    with suppress(OSError, psutil.Error), open(f"/proc/{process.pid}/status") as lines:  # noqa: PTH123
-        return any(line.startswith("NSpid") and line.split()[-1] == str(pid) for line in lines)
+    with suppress(OSError):
+        return innermost_pid(process.pid) == pid
     return False
 
 

@@ -3,6 +3,7 @@
 Run it by name, with -s to see each refusal. It needs the repository's history.
 """
 
+import signal
 import subprocess
 import sys
 from contextlib import ExitStack, suppress
@@ -24,6 +25,7 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import NO_WAY_BACK, data_version
 from raytx.testing.postgres_server import PostgresServer
 from replicas import deciding_shop
+from signals import send_signal
 from silencing_proxy import SilencingProxy, socket_of
 
 pytestmark = pytest.mark.slow
@@ -124,10 +126,10 @@ def family_of(pid):
     return [parent, *parent.children(recursive=True)]
 
 
-def signal_all(processes, action):
+def signal_all(processes, number):
     for process in processes:
-        with suppress(psutil.NoSuchProcess):
-            action(process)
+        with suppress(ProcessLookupError):
+            send_signal(process, number)
 
 
 def test_old_standbys_with_the_same_code_never_take_over(site):
@@ -138,15 +140,13 @@ def test_old_standbys_with_the_same_code_never_take_over(site):
     assert site.data_format() == 25
     with ExitStack() as stack:
         sleepers = family_of(asleep.process.pid)
-        stack.callback(signal_all, sleepers, psutil.Process.resume)
-        signal_all(sleepers, psutil.Process.suspend)
+        stack.callback(signal_all, sleepers, signal.SIGCONT)
+        signal_all(sleepers, signal.SIGSTOP)
         hand_over(active, new, awake)
         until(site.data_format, 27)
         with connect(site.data, start=False) as client:
             victims = family_of(new.process.pid)
-            transaction = site.leave_in_doubt(
-                client, lambda: signal_all(victims, psutil.Process.kill)
-            )
+            transaction = site.leave_in_doubt(client, lambda: signal_all(victims, signal.SIGKILL))
         before = site.contents()
     for standby in (awake, asleep):
         assert standby.process.wait(WAIT_S) in (2, 3)

@@ -18,6 +18,7 @@ from child_processes import ChildProcess
 from polling import WAIT_S, until
 from postgres_storage.pgbouncer import pgbouncer
 from raytx_web import after_commit
+from signals import send_signal
 from web_middleware.coordinator import SECRET, Coordinator, request
 from web_middleware.sites import note
 
@@ -52,7 +53,7 @@ def serving(command: str, url: str):
             httpx2.Client(base_url=address, timeout=WAIT_S, trust_env=False) as http,
         ):
             yield main, http
-            main.terminate()
+            send_signal(main, signal.SIGTERM)
 
 
 def worker_of(answer: dict) -> psutil.Process:
@@ -82,11 +83,11 @@ def test_commits_aborts_a_killed_worker_and_a_graceful_shutdown(server, url, nam
         assert http.post("/add/b").is_success
         raytx.finish("ROLLBACK")
         until(raytx.notes, ["a", "after a", "after b", "b"])
-        worker_of(raytx.prepare(request("/add/killed"))).kill()
+        send_signal(worker_of(raytx.prepare(request("/add/killed"))), signal.SIGKILL)
         raytx.finish("COMMIT")
         with httpx2.Client(base_url=http.base_url, timeout=WAIT_S, trust_env=False) as raytx.http:
             worker = worker_of(raytx.prepare(request("/add/last")))
-        main.send_signal(signal.SIGTERM)
+        send_signal(main, signal.SIGTERM)
         with suppress(psutil.TimeoutExpired):
             worker.wait(1)
         raytx.finish("COMMIT")

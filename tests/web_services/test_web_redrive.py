@@ -24,6 +24,7 @@ from child_processes import ChildProcess
 from databases.banks import new_database, sql
 from polling import WAIT_S, until
 from raytx import Operator, TransactionQuery, connect
+from signals import send_signal
 
 ORDERS = int(os.environ.get("RAYTX_REDRIVE_ORDERS", "120"))
 APP = "web_services.refusing_shop:app"
@@ -95,7 +96,7 @@ def kill(client, name: str) -> None:
 
     victim = until(pid)
     with suppress(ProcessLookupError):
-        os.kill(victim, signal.SIGKILL)
+        send_signal(victim, signal.SIGKILL)
 
 
 @pytest.mark.slow

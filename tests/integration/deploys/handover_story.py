@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import sys
 import uuid
 from pathlib import Path
@@ -19,6 +20,7 @@ from integration.two_machines import Site
 from integration.two_machines import site as site
 from polling import until
 from raytx import connect
+from signals import innermost_pid, send_signal
 
 NAMED_ACTORS = """
 import ray
@@ -45,7 +47,10 @@ def test_the_next_supervisor_finishes_or_repeats_a_reload(site: Site, tmp_path: 
 
     def kill_supervisor() -> None:
         owner = releases.place.running().owner
-        head.run("bash", "-c", f"kill -KILL {owner.pid}", environment=releases.environment)
+        # The record has the pid within the head's namespace.
+        alike = (one for one in head.processes() if one.started == owner.started)
+        (supervisor,) = (one for one in alike if innermost_pid(one.pid) == owner.pid)
+        send_signal(supervisor, signal.SIGKILL)
         until(lambda: releases.place.running().owner != owner)
 
     releases.up("--address", "auto", "--shards", "1", "--working-dir", ".")

@@ -28,6 +28,7 @@ from integration.releases import (
 from polling import WAIT_S, until
 from raytx import connect
 from raytx.deploy.reloads.reload_requests import wanted_code
+from signals import send_signal
 
 pytestmark = pytest.mark.slow
 
@@ -74,7 +75,7 @@ def test_callers_are_served_through_a_reload_and_a_rollback(releases: Releases) 
 
         # Each actor that restarts finds the run of the reload.
         for pid in after.values():
-            os.kill(pid, signal.SIGKILL)
+            send_signal(pid, signal.SIGKILL)
         assert release_of(client) == 2
 
         assert releases.raytx("reload", "--previous")["reloaded"]
@@ -145,20 +146,20 @@ def test_a_kill_during_a_reload_leaves_one_whole_release(releases: Releases) -> 
     with connect(releases.data) as client, callers(client):
         releases.write(2, STOPS_AT_IMPORT)
         with releases.stopped_at("import") as reload:
-            os.kill(releases.place.running().servers["gcs_server"], signal.SIGKILL)
+            send_signal(releases.place.running().servers["gcs_server"], signal.SIGKILL)
             assert "has interrupted this one" in json.dumps(finish(reload, 2))
         assert release_of(client) == 1
 
         with releases.stopped_at("import") as reload:
-            reload.kill()
+            send_signal(reload, signal.SIGKILL)
             reload.communicate()
-            os.kill(pids_of(client)["log"], signal.SIGKILL)
+            send_signal(pids_of(client)["log"], signal.SIGKILL)
         until(lambda: not wanted_code(releases.place.path))
         assert release_of(client) == 2
 
         releases.write(3, STOPS_IN_MIGRATION)
         with releases.stopped_at("migration") as reload:
-            os.kill(releases.place.running().servers["gcs_server"], signal.SIGKILL)
+            send_signal(releases.place.running().servers["gcs_server"], signal.SIGKILL)
         assert finish(reload)["reloaded"]
         assert release_of(client) == 3
 
@@ -168,7 +169,7 @@ def test_a_reload_waits_for_one_that_goes_on_after_an_interrupt(releases: Releas
     releases.write(2, STOPS_AT_IMPORT)
     with releases.stopped_at("import") as first:
         wrong = wanted_code(releases.place.path)
-        first.terminate()
+        send_signal(first, signal.SIGTERM)
         assert f"the deploy of release {wrong} goes on" in first.communicate()[1]
         assert releases.raytx("status")["code"]["deploying"] == wrong
         releases.write(1)
@@ -223,7 +224,7 @@ def test_releases_in_folders_of_their_own_outlive_the_first(tmp_path: Path) -> N
         releases.write(3)
         assert running() == 2
         before = releases.place.running()
-        os.kill(before.servers["gcs_server"], signal.SIGKILL)
+        send_signal(before.servers["gcs_server"], signal.SIGKILL)
         until(lambda: releases.place.running().run != before.run)
         assert running() == 2
         assert elsewhere.raytx("reload")["reloaded"]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,6 +14,7 @@ from polling import WAIT_S
 from raytx import DefiniteError, connect
 from raytx.deploy.reloads import reload
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from signals import send_signal
 
 pytestmark = pytest.mark.slow
 APP = """
@@ -90,7 +90,7 @@ def test_deployed_code_keeps_running_until_it_is_reloaded(
         data.with_name("office.py").write_text(APP.replace("first", "second"))
         data.with_name("stamps.py").write_text("STAMP = 'red'")
         status = raytx(data, "status")
-        os.kill(
+        send_signal(
             next(actor["pid"] for actor in status["actors"] if actor["name"] == "service-post"),
             signal.SIGKILL,
         )
@@ -101,7 +101,7 @@ def test_deployed_code_keeps_running_until_it_is_reloaded(
             "stamps.py",
         ]
         assert any("raytx reload" in advice["do"] for advice in status["advice"])
-        os.kill(client.deployment.server_pids()["gcs_server"], signal.SIGKILL)
+        send_signal(client.deployment.server_pids()["gcs_server"], signal.SIGKILL)
         assert stamp() == "first blue"
 
         data.with_name("office.py").write_text(APP.replace("version=1", "version=2"))

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -27,7 +28,8 @@ from brokers import (
 from manual import write_examples
 from polling import WAIT_S, until
 from raytx import TransactionQuery
-from raytx.orchestrator.storage.processes import end_process
+from raytx.orchestrator.storage.processes import wait_for_exit
+from signals import send_signal
 
 OUTAGE_S = 60
 # The guide's app, with a provider that can be down, and that notes each capture in a file.
@@ -141,7 +143,9 @@ def test_500_orders_through_rabbitmq_while_everything_fails(tmp_path, monkeypatc
         (tmp_path / "down").touch()
         back_s = time.monotonic() + OUTAGE_S
         arrive(200)
-        assert end_process(client.deployment.place.running().owner, 60)
+        owner = client.deployment.place.running().owner
+        send_signal(owner, signal.SIGKILL)
+        assert wait_for_exit(owner, 60)
         arrive(300)
         broker.kill()
         broker.start()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 import sys
@@ -16,6 +15,7 @@ from raytx import FaultSettings, Settings, SqlService
 from raytx.admin.audit.auditor import audit
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
+from signals import send_signal
 from sql_example import FILES, PAGE, own_tables
 
 ORDERS = 400
@@ -61,7 +61,7 @@ def kill_under_load(client, other) -> None:
     line = {"sku": "screw", "quantity": 1}
     handles = [client.submit("sale", line, deadline_ms=600_000) for _ in range(ORDERS)]
     handles[0].outcome(WAIT_S)
-    os.kill(pid, signal.SIGKILL)
+    send_signal(pid, signal.SIGKILL)
     assert audit(deployment.data_dir, deployment.app).ok
     assert all(handle.outcome(WAIT_S).committed for handle in handles)
     wait_until_finished(place_at(deployment.data_dir), WAIT_S)

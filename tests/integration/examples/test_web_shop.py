@@ -22,6 +22,7 @@ from manual import ROOT, block_with
 from polling import until
 from raytx import Settings, connect
 from raytx.loadgen.chaos.find_processes import Targets
+from signals import send_signal
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("postgres_installed")]
 
@@ -59,8 +60,8 @@ class Faults:
     def kill_a_worker(self):
         server = self.random.choice(self.servers)
         if workers := psutil.Process(server.replicas[0].pid).children():
-            with suppress(psutil.NoSuchProcess):
-                self.random.choice(workers).kill()
+            with suppress(ProcessLookupError):
+                send_signal(self.random.choice(workers), signal.SIGKILL)
         else:
             server.kill(server.replicas[0])
             server.replicas.insert(0, server.start())
@@ -87,7 +88,7 @@ class Faults:
 
     def _kill(self, name):
         process = until(lambda: self.targets.actor(name))
-        os.kill(process.pid, signal.SIGKILL)
+        send_signal(process, signal.SIGKILL)
 
 
 ROUND = [

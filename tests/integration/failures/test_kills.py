@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import threading
 import time
@@ -14,6 +13,7 @@ import pytest
 from integration.shop import POOR, Shop, order
 from polling import WAIT_S
 from raytx.orchestrator import Settings
+from signals import send_signal
 
 pytestmark = [pytest.mark.slow, pytest.mark.gate]
 
@@ -78,7 +78,7 @@ def test_a_deployment_recovers_unprompted_after_all_actors_are_killed(shop: Shop
     handles = [shop.client.submit("place_order", order(f"all-{n}")) for n in range(ORDERS)]
     handles[0].outcome(WAIT_S)
     for pid in [status["pid"] for status in shop.statuses()]:
-        os.kill(pid, signal.SIGKILL)
+        send_signal(pid, signal.SIGKILL)
     assert all(handle.outcome(WAIT_S).committed for handle in handles)
     assert shop.audit()["committed"] - earlier["committed"] == ORDERS
     occurred("all_services_killed")
@@ -94,7 +94,7 @@ def test_a_restarted_shard_finishes_transactions_without_callers(
     # Simulate the exit of the driver.
     shop.client._connection.close()
     for pid in [s["pid"] for s in shop.statuses() if s["role"] == "orchestrator"]:
-        os.kill(pid, signal.SIGKILL)
+        send_signal(pid, signal.SIGKILL)
     assert shop.audit()["open"] == 0
     # Leaving the client's `with` block would rightly raise over the submits that got no answer.
     shop.client.close(0)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import time
 from collections.abc import Callable
@@ -19,6 +18,7 @@ from raytx.orchestrator import Outcome, Settings
 from raytx.orchestrator.errors import RefusedForNowError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.wire.statuses import read_statuses
+from signals import send_signal
 
 SETTINGS = Settings(breaker_failures=5, breaker_silent_ms=300, breaker_probe_ms=200)
 
@@ -44,7 +44,7 @@ def test_a_deployment_recovers_when_a_frozen_service_resumes(shop_of: Callable[.
     assert until(lambda: payment_breaker(shop))["state"] == "closed"
     (pid,) = [status["pid"] for status in shop.statuses() if status["role"] == "payment"]
     first = order()
-    os.kill(pid, signal.SIGSTOP)
+    send_signal(pid, signal.SIGSTOP)
     try:
         waiting = [shop.client.submit("place_order", order()) for _ in range(20)]
         waiting.append(shop.client.submit("place_order", first, key="mine"))
@@ -66,7 +66,7 @@ def test_a_deployment_recovers_when_a_frozen_service_resumes(shop_of: Callable[.
         assert refused.value.code == "E_UNAVAILABLE"
         assert refused.value.retry_after_ms == 200
     finally:
-        os.kill(pid, signal.SIGCONT)
+        send_signal(pid, signal.SIGCONT)
     assert all(handle.outcome(WAIT_S).committed for handle in waiting)
     until(lambda: payment_breaker(shop).get("state"), "closed")
     assert once_it_may(shop, order()).committed

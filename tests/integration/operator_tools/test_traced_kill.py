@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import time
 from collections.abc import Callable, Sequence
@@ -17,6 +16,7 @@ from integration.span_tree import Span, parent, problems, spans_of, transactions
 from polling import WAIT_S
 from raytx.admin.timeline.history import timeline
 from raytx.orchestrator import DefiniteError, FaultSettings, Settings
+from signals import send_signal
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 DRIVER = "00f067aa0ba902b7"
@@ -52,7 +52,7 @@ def test_a_trace_remains_a_single_tree_across_a_shard_crash(shop_of: Callable[..
     with trace.use_span(NonRecordingSpan(above)):
         handle = shop.client.submit("place_order", order(), deadline_ms=600_000)
     spans(shop, held)
-    os.kill(pid, signal.SIGKILL)
+    send_signal(pid, signal.SIGKILL)
     transaction = handle.outcome(WAIT_S).transaction
     written = spans(
         shop,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 from pathlib import Path
 
@@ -10,6 +9,7 @@ import pytest
 
 from polling import WAIT_S
 from raytx import DefiniteError, connect
+from signals import send_signal
 
 APP = "integration.main_thread_app:app"
 
@@ -22,7 +22,7 @@ def test_an_app_may_set_signal_handlers_and_run_loops(tmp_path: Path) -> None:
         signal.signal(signal.SIGUSR2, before)
         assert client.submit("greet", {}).outcome(WAIT_S).results == expected
         for status in client.deployment.statuses():
-            os.kill(status["pid"], signal.SIGKILL)
+            send_signal(status["pid"], signal.SIGKILL)
         assert client.submit("greet", {}).outcome(WAIT_S).results == expected
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import threading
 import time
@@ -18,6 +17,7 @@ from raytx.orchestrator import FaultSettings, OutcomeKind, RefusedForNowError, S
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
+from signals import send_signal
 
 SETTINGS = Settings(shards=2, faults={"shipping": FaultSettings(latency_ms=6_000)})
 
@@ -52,7 +52,7 @@ def test_a_drain_finishes_open_transactions_and_refuses_new_ones(shop: Shop) -> 
         draining = pool.submit(drain, shop.deployment, 60.0, lambda _: waiting.set())
         assert waiting.wait(WAIT_S)
         # The successor of a killed shard drains too
-        os.kill(shop.statuses()[-1]["pid"], signal.SIGKILL)
+        send_signal(shop.statuses()[-1]["pid"], signal.SIGKILL)
         joined = shop.client.lookup(key="open-0")
         report = draining.result()
     # Submit enough transactions to reach every shard.

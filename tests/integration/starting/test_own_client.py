@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from pathlib import Path
 
 import pytest
@@ -9,8 +10,9 @@ import pytest
 from app_folders import in_own_folder
 from polling import WAIT_S
 from raytx import connect
-from raytx.orchestrator.storage.processes import ask_to_end, is_alive
+from raytx.orchestrator.storage.processes import is_alive, wait_for_exit
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
+from signals import send_signal
 
 
 @pytest.mark.slow
@@ -24,5 +26,7 @@ def test_an_embedded_deployment_stops_even_if_a_handler_has_a_client_open(
         assert client.lookup(key="month-2").outcome(WAIT_S).committed
     supervisor = client.deployment.record.owner
     still_runs = is_alive(supervisor)
-    ask_to_end(supervisor, 60)
+    if still_runs:
+        send_signal(supervisor, signal.SIGTERM)
+        wait_for_exit(supervisor, 60)
     assert not still_runs

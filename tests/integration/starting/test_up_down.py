@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import json
-import os
 import shutil
 import signal
 import socket
@@ -32,9 +31,10 @@ from raytx.deploy.connection.attachment import attach
 from raytx.deploy.loopback import is_loopback
 from raytx.deploy.processes.leftovers import processes_of_head
 from raytx.deploy.processes.ray_logs import session_of
-from raytx.orchestrator.storage.processes import end_process, is_alive
+from raytx.orchestrator.storage.processes import is_alive, wait_for_exit
 from raytx.orchestrator.telemetry.prometheus import TARGETS
 from raytx.orchestrator.transaction_log.reader import LogReader, wait_until_finished
+from signals import send_signal
 
 pytestmark = pytest.mark.slow
 BOOKS = {
@@ -182,7 +182,7 @@ def test_an_actor_that_dies_is_restarted_by_the_fork_server(raytx, record):
     # Kill the actor often enough to use up the workers that Ray started in advance.
     for _ in range(3):
         killed = shard_pid(deployment)
-        os.kill(killed, signal.SIGKILL)
+        send_signal(killed, signal.SIGKILL)
         while (pid := shard_pid(deployment)) in (None, killed):
             assert time.monotonic() < end_s
             time.sleep(0.05)
@@ -191,7 +191,7 @@ def test_an_actor_that_dies_is_restarted_by_the_fork_server(raytx, record):
 
 def test_a_ray_head_is_restarted_if_one_of_its_server_processes_dies(raytx, record, occurred):
     raylet = next(p for p in record.processes if read_proc(p, "comm").strip() == b"raylet")
-    os.kill(raylet.pid, signal.SIGKILL)
+    send_signal(raylet.pid, signal.SIGKILL)
     until(lambda: raytx.directory.record().run != record.run)
     # This waits until the deployment serves
     status = raytx.json("status")
@@ -216,7 +216,7 @@ def test_every_order_gets_its_outcome_after_the_supervisor_is_killed(raytx, reco
         submit = partial(client.submit, "place_order", deadline_ms=600_000)
         handles = [*map(submit, orders[:500])]
         handles[0].outcome(WAIT_S)
-        os.kill(record.owner.pid, signal.SIGKILL)
+        send_signal(record.owner, signal.SIGKILL)
         assert gone(record.processes)
         handles += map(submit, orders[500:])
         assert all(handle.outcome(WAIT_S).committed for handle in handles)
@@ -256,7 +256,7 @@ def acknowledging(raytx, path, count):
             time.sleep(0.01)
         yield driver
     finally:
-        driver.kill()
+        send_signal(driver, signal.SIGKILL)
         driver.wait()
 
 
@@ -270,18 +270,13 @@ def told_in(path):
 def test_up_recovers_after_everything_is_killed_under_load(raytx, record, tmp_path, occurred):
     acknowledged = tmp_path / "acknowledged"
     with acknowledging(raytx, acknowledged, 300) as driver:
-        for pid in [
-            record.guardian.pid,
-            record.owner.pid,
-            *(process.pid for process in record.processes),
-            driver.pid,
-        ]:
+        for process in [record.guardian, record.owner, *record.processes, driver]:
             with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+                send_signal(process, signal.SIGKILL)
     told = told_in(acknowledged)
     assert len(told) >= 300
     # A killed process keeps its lock until it has exited.
-    assert end_process(record.owner, WAIT_S) or not is_alive(record.owner)
+    assert wait_for_exit(record.owner, WAIT_S)
     raytx("status", expect=3)
     again = raytx.up()
     assert again["run"] != record.run
@@ -296,7 +291,7 @@ def test_up_recovers_after_everything_is_killed_under_load(raytx, record, tmp_pa
     assert (audit["ok"], audit["open"]) == (True, 0)
     record = raytx.directory.record()
     # Kill only the supervisor. `raytx down` must stop the processes that it leaves behind.
-    os.kill(record.owner.pid, signal.SIGKILL)
+    send_signal(record.owner, signal.SIGKILL)
     assert raytx.json("down")["stopped"]
     assert gone([record.guardian, *record.processes])
     assert not Path(record.temp_dir).exists()
@@ -345,7 +340,7 @@ def test_up_in_the_foreground_finds_an_app_in_the_working_directory(raytx, tmp_p
         monkeypatch.chdir("/")
         assert raytx.json("status")["healthy"]
         record = raytx.directory.record()
-        process.send_signal(signal.SIGTERM)
+        send_signal(process, signal.SIGTERM)
         assert process.wait(WAIT_S) == 0
     assert gone([record.owner, *record.processes])
     assert raytx.json("audit")["ok"]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 from pathlib import Path
 
@@ -13,6 +12,7 @@ from integration.bank_app import NAMESPACE, SILENT, Bank
 from integration.shop import running
 from polling import WAIT_S, until
 from raytx.admin.audit.auditor import audit
+from signals import send_signal
 
 APP = "integration.bank_app:app"
 
@@ -32,7 +32,7 @@ def test_the_records_of_an_external_bank_match_the_orders(head: None, tmp_path: 
         lost = client.submit("charge", {"amount": SILENT}, deadline_ms=5_000)
         until(lambda: books()[0])
         (pid,) = [s["pid"] for s in client.deployment.statuses() if s["role"] == "cards"]
-        os.kill(pid, signal.SIGKILL)
+        send_signal(pid, signal.SIGKILL)
         assert not lost.outcome(WAIT_S).committed
         until(lambda: len(books()[2]) >= 2)
         assert books()[:2] == ({}, 12)

@@ -1,6 +1,5 @@
 """Started transfers among a few accounts all commit on two real shards, despite kills."""
 
-import os
 import random
 import signal
 from collections import Counter
@@ -13,6 +12,7 @@ from integration.transfers_app import Transfer, app
 from polling import WAIT_S, until
 from raytx import Settings
 from raytx.admin.audit.auditor import audit
+from signals import send_signal
 
 APP = "integration.transfers_app:app"
 TRANSFERS = 500
@@ -43,7 +43,7 @@ def test_all_commit_without_an_operator_and_the_money_adds_up(head: None, tmp_pa
         for number in range(TRANSFERS):
             if number % KILL_EVERY == 0:
                 actors = until(pids)
-                os.kill(actors[number // KILL_EVERY % len(actors)], signal.SIGKILL)
+                send_signal(actors[number // KILL_EVERY % len(actors)], signal.SIGKILL)
             outcome = client.lookup(key=str(number)).applied().answer(600)
             assert outcome.committed, outcome
         assert {one: client.query("balances", "balance", one).answer() for one in due} == due

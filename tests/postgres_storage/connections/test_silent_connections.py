@@ -1,6 +1,7 @@
 """A connection that will never answer is given up, and one that is only slow never is."""
 
 import os
+import signal
 import socket
 from contextlib import ExitStack, closing
 from functools import partial
@@ -23,6 +24,7 @@ from raytx.orchestrator.storage.postgres.reader_pool import _close_idle, borrowe
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.processes import this_process
 from raytx.testing.postgres_server import PostgresServer, url_of_all
+from signals import send_signal
 from silencing_proxy import SilencingProxy, in_background, quick_watcher, result_of, socket_of  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.usefixtures("quick_watcher")
@@ -197,8 +199,8 @@ def test_a_synchronous_commit_is_kept_until_a_hanging_primary_has_a_successor(co
     assert not commit.done()
 
     for process in (psutil.Process(pid), psutil.Process(pid).parent()):
-        process.suspend()
-        stack.callback(process.resume)
+        send_signal(process, signal.SIGSTOP)
+        stack.callback(send_signal, process, signal.SIGCONT)
     standby.start()
     standby.promote()
     assert isinstance(commit.exception(WAIT_S), psycopg.OperationalError)

@@ -27,6 +27,7 @@ from release import gallery, gallery_orders
 from release.make_format import KEPT_MS, NOBODY, pack, remove_head
 from release.postgres_dumps import dump, restore
 from release.reading import contents, folder, raytx, unpack
+from signals import send_signal
 
 # The deployment imports its app from here, so a wait without a timeout lasts for centuries and the samples never expire.
 # Tests that read a sample import it too, and must keep the real limit
@@ -47,7 +48,7 @@ def write(client: Client, data: Path) -> None:
     (originals,) = [one["pid"] for one in client.deployment.statuses() if one["name"].endswith("originals")]
     locked = gallery_orders.submit(client, "locked").accepted().answer(WAIT_S)
     until(lambda: any(step["state"] == "ASKED" for step in raytx(data, "show", locked)["steps"]))
-    os.kill(originals, signal.SIGSTOP)
+    send_signal(originals, signal.SIGSTOP)
     until(lambda: raytx(data, "list", "--key", "locked")["transactions"][0]["state"] == "committing")
 
 
@@ -65,7 +66,7 @@ def write_and_kill(location: str) -> None:
     # The supervisor first, or it would start the others again
     for pid in (*(one.pid for one in (record.owner, *record.processes)), *actors, os.getpid()):
         with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
+            send_signal(pid, signal.SIGKILL)
 
 
 def run_writer(location: str) -> None:

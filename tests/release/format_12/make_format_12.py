@@ -7,7 +7,6 @@ From the folder `tests`, with a release that writes these formats:
 
 from __future__ import annotations
 
-import os
 import signal
 import time
 from pathlib import Path
@@ -17,6 +16,7 @@ from raytx import Client
 from release.make_format_4 import main
 from release.make_format_8 import states
 from release.reading import raytx
+from signals import send_signal
 
 
 def write(client: Client, data: Path) -> None:
@@ -27,11 +27,11 @@ def write(client: Client, data: Path) -> None:
     client.submit("sell", {"buyer": "bob", "count": 3, "waits": True}, key="held").waiting().answer(WAIT_S)
     until(lambda: states(data)["sold"] == "committed" and raytx(data, "audit")["ok"])
     # The second service is frozen until the first has voted and is frozen in turn
-    os.kill(pids["pears"], signal.SIGSTOP)
+    send_signal(pids["pears"], signal.SIGSTOP)
     client.submit("deliver", {"count": 100}, key="carried")
     time.sleep(0.5)
-    os.kill(pids["apples"], signal.SIGSTOP)
-    os.kill(pids["pears"], signal.SIGCONT)
+    send_signal(pids["apples"], signal.SIGSTOP)
+    send_signal(pids["pears"], signal.SIGCONT)
     until(lambda: states(data).get("carried") == "committing")
 
 

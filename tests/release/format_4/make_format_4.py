@@ -24,6 +24,7 @@ from release.make_format import KEPT_MS, is_asked, pack
 from release.postgres_dumps import make
 from release.reading import folder, raytx
 from release.theatre import Approval, Booking, approval, book
+from signals import send_signal
 
 
 def write(client: Client, data: Path) -> None:
@@ -39,7 +40,7 @@ def write(client: Client, data: Path) -> None:
     (seats,) = [one["pid"] for one in client.deployment.statuses() if one["name"].endswith("seats")]
     client.submit(book, Booking(guest="slow", seat="4"), key="locked")
     until(lambda: is_asked(data))
-    os.kill(seats, signal.SIGSTOP)
+    send_signal(seats, signal.SIGSTOP)
     until(lambda: raytx(data, "list", "--key", "locked")["transactions"][0]["state"] == "committing")
 
 
@@ -55,7 +56,7 @@ def write_and_kill(data: Path | str, app: str, write: Callable[[Client, Path], N
     # The supervisor first, or it would start the others again
     for pid in (*(one.pid for one in (record.owner, *record.processes)), *actors, os.getpid()):
         with suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
+            send_signal(pid, signal.SIGKILL)
 
 
 def main(name: str, dump_folder: Path, write: Callable[[Client, Path], None]) -> None:

@@ -7,7 +7,6 @@ From the folder `tests`, with a release that writes these formats:
 
 from __future__ import annotations
 
-import os
 import signal
 import time
 from pathlib import Path
@@ -17,6 +16,7 @@ from raytx import Client, Operator, TransactionQuery
 from release.choir import Singer, answer, duet, joining, payment
 from release.make_format_4 import main
 from release.reading import raytx, wait_until_ended
+from signals import send_signal
 
 
 def write(client: Client, data: Path) -> None:
@@ -30,13 +30,13 @@ def write(client: Client, data: Path) -> None:
     client.submit(duet, Singer(name="cleo"), key="duet").waiting().answer(WAIT_S)
     until(lambda: len(states(data)) == 4 and states(data)["parent"] == "committed")
     pids = {one["name"].removeprefix("service-"): one["pid"] for one in client.deployment.statuses()}
-    os.kill(pids["seats"], signal.SIGSTOP)
+    send_signal(pids["seats"], signal.SIGSTOP)
     for key in ("first", "second"):
         transaction = client.submit(payment, Singer(name=key), key=key).accepted().answer(WAIT_S)
         until(lambda: any(step["locks"] for step in raytx(data, "show", transaction)["steps"]))  # noqa: B023
     time.sleep(1)  # until the vote has reached the shard
-    os.kill(pids["fees"], signal.SIGSTOP)
-    os.kill(pids["seats"], signal.SIGCONT)
+    send_signal(pids["fees"], signal.SIGSTOP)
+    send_signal(pids["seats"], signal.SIGCONT)
     until(lambda: states(data)["second"] == "committing")
 
 

@@ -20,6 +20,7 @@ from raytx.cli.dev.private_server import stop_server
 from raytx.cli.dev.reloader import is_source
 from raytx.cli.main import cli
 from raytx.testing import temporary_databases
+from signals import send_signal
 
 RAYTX = ("-m", "raytx.cli.main")
 ORDER = {"customer": "ada", "card": "visa", "item": {"sku": "lamp", "count": 1}}
@@ -79,7 +80,7 @@ def test_each_mistake_is_shown_once_and_the_next_save_recovers(project):
 
         assert not list(folder.rglob("*.ballast"))
         family = psutil.Process(dev.process.pid).children(recursive=True)
-        os.killpg(dev.process.pid, signal.SIGINT)
+        send_signal(dev.process.pid, signal.SIGINT, to_group=True)
         assert dev.process.wait(WAIT_S) == 0
         assert are_gone(family)
 
@@ -142,7 +143,7 @@ def test_private_databases_outlast_a_kill_but_no_process_does(project, postgres_
             server = psutil.Process(value_in(url, backend)).parent()
             family = psutil.Process(dev.process.pid).children(recursive=True)
             for process in [*(family if kills_all else ()), dev.process]:
-                process.kill()
+                send_signal(process, signal.SIGKILL)
     until(lambda: are_gone([server, *family]))
     with dev_terminal(folder) as dev:
         dev.expect(RUNNING)
@@ -183,7 +184,7 @@ def test_a_fresh_start_frees_the_rows_of_a_supplied_database_and_keeps_them(
             assert "RAYTX_STOCK_URL" not in dev.expect(RUNNING)
             dev.submit("buy", "stalled", **ORDER)
             until(lambda: value_in(url, prepared))
-            os.killpg(dev.process.pid, signal.SIGKILL)
+            send_signal(dev.process.pid, signal.SIGKILL, to_group=True)
         (folder / ".env").write_text(f"RAYTX_STOCK_URL={url}/gone")
         with dev_terminal(folder, "--fresh") as dev:
             assert "has deleted nothing" in dev.expect(STOPPED)

@@ -15,6 +15,7 @@ from containers import NEW_CONTAINER, needs_containers
 from polling import WAIT_S, until
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.processes import identify
+from signals import send_signal
 
 WITHOUT_RAY = Path(__file__).parents[1] / "deploy/supervisor_without_ray"
 APP = "from raytx import App\napp = App([], [])\nTEXT = ''\n"
@@ -40,14 +41,14 @@ def foreground(folder, app, *prefix):
             yield up, started
         finally:
             for process in started:
-                with suppress(psutil.Error):
-                    process.kill()
+                with suppress(ProcessLookupError):
+                    send_signal(process, signal.SIGKILL)
 
 
 @pytest.mark.slow
 def test_sigterm_during_the_start_stops_the_supervisor(tmp_path):
     with foreground(tmp_path, SLOW_APP) as (up, (supervisor, *_)):
-        up.terminate()
+        send_signal(up, signal.SIGTERM)
         assert up.wait(WAIT_S) == 0
         assert identify(supervisor.pid) is None
 
@@ -55,7 +56,7 @@ def test_sigterm_during_the_start_stops_the_supervisor(tmp_path):
 @pytest.mark.slow
 def test_the_supervisor_ends_with_a_killed_command(tmp_path):
     with foreground(tmp_path, APP) as (up, _):
-        up.kill()
+        send_signal(up, signal.SIGKILL)
         until(DataDirectory(tmp_path / "data").is_taken, False)
 
 
@@ -66,14 +67,14 @@ def test_as_the_first_process_of_a_container_it_reaps_orphans_and_obeys_sigterm(
         orphans = [child for child in first.children() if child.name() == "sleep"]
         assert orphans
         for child in orphans:
-            child.kill()
+            send_signal(child, signal.SIGKILL)
         until(lambda: any(child.is_running() for child in orphans), False)
-        first.terminate()
+        send_signal(first, signal.SIGTERM)
         assert up.wait(WAIT_S) == 0
 
 
 @needs_containers
 def test_as_the_first_process_it_obeys_sigterm_while_it_is_imported():
-    program = f"import raytx.cli, os, time; os.kill(1, {signal.SIGTERM:d}); time.sleep(5)"
+    program = f"import raytx.cli, os, time; os.kill(os.getpid(), {signal.SIGTERM:d}); time.sleep(5)"
     ended = subprocess.run([*NEW_CONTAINER, sys.executable, "-c", program], check=False)
     assert ended.returncode == 128 + signal.SIGTERM

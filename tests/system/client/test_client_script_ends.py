@@ -20,6 +20,7 @@ from raytx import IndefiniteError, connect
 from raytx.client import outbox
 from raytx.deploy.connection import gateway_client
 from raytx.orchestrator.storage.processes import open_pidfd
+from signals import send_signal
 from system.deploy.small_deployment import SmallDeployment
 
 BOOKS = {"accounts": [{"account": "ann", "amount_minor": 1}]}
@@ -41,12 +42,12 @@ def deploy(data, embedded):
 
 def end(number):
     ended = open_pidfd(supervisor)
-    os.kill(supervisor, number)
+    send_signal(supervisor, number)
     select.select([ended], [], [])
 
 def stop():
     gateway_client.LEAVE_S_MAX = 0.05
-    os.kill(supervisor, signal.SIGSTOP)
+    send_signal(supervisor, signal.SIGSTOP)
     # The supervisor's other threads keep answering until one thread has received the signal.
     while psutil.Process(supervisor).status() != psutil.STATUS_STOPPED:
         time.sleep(0.01)
@@ -73,7 +74,7 @@ for name, (embedded, text) in SCRIPTS.items():
     running[name] = script, supervisor
 for name, (script, supervisor) in running.items():
     print(os.waitstatus_to_exitcode(os.waitpid(script, 0)[1]), name)
-    os.kill(supervisor, signal.SIGKILL)
+    send_signal(supervisor, signal.SIGKILL)
     os.waitpid(supervisor, 0)
 """
 # Whether the deployment is an embedded one, and the script's last lines

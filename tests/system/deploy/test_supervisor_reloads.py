@@ -24,8 +24,9 @@ from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import DeploymentRecord
-from raytx.orchestrator.storage.processes import end_process, is_alive
+from raytx.orchestrator.storage.processes import is_alive, wait_for_exit
 from raytx.orchestrator.transaction_log.lost_work import BACKUP_NOTE
+from signals import send_signal
 
 APP = "from raytx import App\napp = App([], [])\nTEXT = 'old'\n"
 
@@ -69,8 +70,9 @@ def next_run(directory: DataDirectory, before: DeploymentRecord) -> DeploymentRe
 
 def crash(directory: DataDirectory) -> DeploymentRecord:
     record = directory.running()
-    assert end_process(record.owner, 60)
-    os.kill(record.servers["head"], signal.SIGKILL)
+    send_signal(record.owner, signal.SIGKILL)
+    assert wait_for_exit(record.owner, 60)
+    send_signal(record.servers["head"], signal.SIGKILL)
     return record
 
 
@@ -119,7 +121,7 @@ def test_restarts_end_when_the_operator_takes_over(action: str, tmp_path: Path) 
         elif action == "delete":
             directory.path.rename(tmp_path / "deleted")
         else:
-            os.kill(first.owner.pid, signal.SIGTERM)
+            send_signal(first.owner, signal.SIGTERM)
         until(lambda: is_alive(first.guardian), False)
         assert directory.running() is None
 
@@ -145,9 +147,9 @@ def test_an_unexpected_error_restarts_the_supervisor(tmp_path: Path) -> None:
     shop.write_text(APP + "import signal\nsignal.signal(signal.SIGHUP, lambda *_: 1 / 0)\n")
     with supervised(shop, tmp_path / "data") as directory:
         first = directory.running()
-        os.kill(first.owner.pid, signal.SIGHUP)
+        send_signal(first.owner, signal.SIGHUP)
         until(lambda: is_alive(first.owner), False)
-        os.kill(first.servers["head"], signal.SIGKILL)
+        send_signal(first.servers["head"], signal.SIGKILL)
         assert next_run(directory, first).crash == "the supervisor exited with code 3"
         assert "ZeroDivisionError" in (directory.path / "logs/keeper.log").read_text()
 
@@ -176,7 +178,7 @@ def test_reloads_still_work_after_a_request_could_not_be_read(tmp_path: Path) ->
     with supervised(shop, tmp_path / "data") as directory:
         wanted = directory.path / "code/wanted"
         wanted.symlink_to("wanted")
-        os.kill(directory.running().owner.pid, RELOAD_SIGNAL)
+        send_signal(directory.running().owner, RELOAD_SIGNAL)
         until(wanted.is_symlink, False)
         shop.write_text(APP.replace("old", "newer"))
         assert reload_code(directory).is_changed
@@ -215,7 +217,7 @@ def test_a_deployment_stops_once_its_directory_is_deleted(tmp_path: Path) -> Non
             until(lambda: is_alive(first.guardian), False)
         finally:
             if is_alive(first.guardian):
-                os.kill(first.guardian.pid, signal.SIGTERM)
+                send_signal(first.guardian, signal.SIGTERM)
         assert not Path(f"/proc/{first.servers['head']}").exists()
         assert directory.record() is None
 
@@ -280,7 +282,7 @@ def test_a_supervisor_loads_new_code_only_on_request(directory: DataDirectory, s
     # The new text has a different length. Otherwise Python would reuse the bytecode cached in the
     # same second.
     shop.write_text(APP.replace("old", "newer"))
-    os.kill(first.servers["head"], signal.SIGKILL)
+    send_signal(first.servers["head"], signal.SIGKILL)
     second = next_run(directory, first)
     assert second.namespace == "old"
     assert second.code == first.code
@@ -295,7 +297,7 @@ def test_a_supervisor_loads_new_code_only_on_request(directory: DataDirectory, s
     assert not reload_code(directory).is_changed
     assert list((directory.path / "code" / third.code).rglob("letter.txt"))
     # After a restart of its head, the supervisor runs the reloaded code.
-    os.kill(third.servers["head"], signal.SIGKILL)
+    send_signal(third.servers["head"], signal.SIGKILL)
     assert next_run(directory, third).namespace == "newer"
 
 

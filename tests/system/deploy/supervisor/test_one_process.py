@@ -19,6 +19,7 @@ from polling import WAIT_S, until
 from raytx import connect
 from raytx.cli.main import cli
 from raytx.orchestrator.storage.engines import place_at
+from signals import send_signal
 
 APP = Path(__file__).with_name("one_process_app.py")
 REPLICA = ("--listen", "127.0.0.1:0")
@@ -72,7 +73,7 @@ def up(tmp_path, monkeypatch):
                 command, stdout=subprocess.PIPE, stderr=errors, env=os.environ | variables
             )
         stack.enter_context(process)
-        stack.callback(process.kill)
+        stack.callback(send_signal, process, signal.SIGKILL)
         started = OneProcess(process, log)
         if waits:
             started.await_start()
@@ -104,7 +105,7 @@ def test_one_process_serves_and_its_clients_outlast_a_restart(up, tmp_path):
         refused = raytx("reload", "--data", data)
         assert refused.exit_code == 2
         assert "rollout" in refused.output
-        first.process.terminate()
+        send_signal(first.process, signal.SIGTERM)
         assert first.exit_code() == 0
         waiting = client.submit("add", {})
         second = up(data)
@@ -178,11 +179,11 @@ def test_replicas_take_over_after_a_stop_and_a_kill(up, postgres_url):
     second = up(postgres_url, *REPLICA)
     with connect(postgres_url, start=False) as client:
         assert client.submit("add", {}).outcome(WAIT_S).value == 1
-        first.process.terminate()
+        send_signal(first.process, signal.SIGTERM)
         assert first.exit_code() == 0
         assert client.submit("add", {}).outcome(WAIT_S).value == 2
         third = up(postgres_url, *REPLICA)
-        second.process.kill()
+        send_signal(second.process, signal.SIGKILL)
         assert client.submit("add", {}).outcome(WAIT_S).value == 3
     assert raytx("down", "--data", postgres_url).exit_code == 0
     assert third.exit_code() == 0

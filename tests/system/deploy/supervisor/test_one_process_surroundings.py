@@ -18,6 +18,7 @@ from raytx import connect
 from raytx.deploy.start_stop import bring_down
 from raytx.loadgen.chaos.ray_cluster import free_port
 from raytx.orchestrator.storage.engines import place_at
+from signals import send_signal
 
 pytestmark = pytest.mark.slow
 APP = Path(__file__).with_name("unruly_app.py")
@@ -32,7 +33,7 @@ class UnrulySite(ExitStack):
         command += ["--data", str(data), "--app", f"{APP.stem}:app", *options]
         process = ChildProcess(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
         self.enter_context(process)
-        self.callback(process.kill)
+        self.callback(send_signal, process, signal.SIGKILL)
         assert process.stdout.readline(), process.stderr.read()
         self.client = self.enter_context(connect(data, start=False))
         return process
@@ -54,8 +55,8 @@ class UnrulySite(ExitStack):
 
 
 def _kill(process):
-    with suppress(psutil.NoSuchProcess):
-        process.kill()
+    with suppress(ProcessLookupError):
+        send_signal(process, signal.SIGKILL)
 
 
 def _is_over(process):
@@ -83,7 +84,7 @@ def test_a_handler_can_print_although_nobody_reads(site, tmp_path, is_closed):
         process.stdout.close()
         process.stderr.close()
     site.do("print_much")
-    process.terminate()
+    send_signal(process, signal.SIGTERM)
     assert process.wait(WAIT_S) == 0
 
 
@@ -91,7 +92,7 @@ def test_a_forked_child_can_be_terminated_and_ends_with_the_replica(site, postgr
     process = site.up_as_replica(postgres_url)
     assert site.do("fork_and_terminate") == str(-signal.SIGTERM)
     child = site.fork(process)
-    process.terminate()
+    send_signal(process, signal.SIGTERM)
     assert process.wait(WAIT_S) == 0
     until(lambda: _is_over(child))
 
@@ -99,7 +100,7 @@ def test_a_forked_child_can_be_terminated_and_ends_with_the_replica(site, postgr
 def test_a_forked_child_does_not_keep_the_port_of_a_killed_replica(site, postgres_url):
     process = site.up_as_replica(postgres_url)
     site.fork(process)
-    process.kill()
+    send_signal(process, signal.SIGKILL)
     process.wait(WAIT_S)
 
     def is_free():
@@ -126,7 +127,7 @@ def test_the_first_process_of_a_container_reaps_orphans_and_stops(site, postgres
     before = first.children(recursive=True)
     site.do("leave_an_orphan")
     until(lambda: first.children(recursive=True), before)
-    first.terminate()
+    send_signal(first, signal.SIGTERM)
     assert container.wait(WAIT_S) == 0
 
 
