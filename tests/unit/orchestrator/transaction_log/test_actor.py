@@ -292,3 +292,18 @@ async def test_a_log_of_another_deployment_is_refused(tmp_path: Path) -> None:
     with pytest.raises(IndefiniteError, match="a different database"):
         await actor.owner(7)
     actor._readers.shutdown()
+
+
+async def test_a_late_append_from_an_earlier_start_is_refused(log) -> None:
+    """The new start may have other code, and none of its shards has taken the partition yet."""
+    await begin(log)
+    log._store.run = "next"
+    commit = EpochRecord(1, Decided(TXN, Decision.COMMIT, at_ms=NOW))
+    late = AppendRequest(schema=1, shard=0, incarnation="first", sequence=2, records=[commit])
+    with pytest.raises(IndefiniteError, match="replaced"):
+        await log.append(encode(late))
+
+    # A shard whose take the log has lost must still learn that it is fenced.
+    unknown = msgspec.structs.replace(late, incarnation="second")
+    reply = msgspec.msgpack.decode(await log.append(encode(unknown)), type=AppendReply)
+    assert [result.status for result in reply.results] == [AppendStatus.FENCED]
