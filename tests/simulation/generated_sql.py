@@ -9,6 +9,7 @@ import random
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import cache, lru_cache
+from itertools import chain
 
 from raytx import App, DatabaseService, Refused, RollbackOrder, Tx
 from raytx.testing import Options, Simulator, Workload
@@ -24,6 +25,8 @@ from simulation.programs import Op, Program, Receipt, Result, draw_ops
 SQL = ("north", "south")
 _KINDS = ("update",) * 8 + ("select",) * 3 + ("insert",) * 3 + ("refuse", "refuse", "violate")
 CROWDS = (1, 2, 2, 2, 3, 3, 3, 5)
+# A replaced call's rollback and the new call each take up to 900 ms.
+ANSWERED_MS = 2_000
 
 
 class Tables(DatabaseService):
@@ -83,6 +86,9 @@ def plan_of(saga: str, number: int) -> Plan:
         lengths = draw.choice(((1,), (1,), (2,), (1, 1), (1, 1), (2, 1)))
         branches = [[task() for _ in range(length)] for length in lengths]
         gather = Stage("gather", branches, draw.random() < catches, choice=draw.choice((0, 0, 1)))
+        if not gather.catches:
+            for index in chain(*branches):
+                tasks[index] = _with_time_to_answer(tasks[index])
         is_guarded = draw.random() < attempts / 3
         guard_count = len(branches) if is_guarded else 0
         return gather._replace(guards=draw.choices(generated.GUARDS, k=guard_count))
@@ -91,6 +97,17 @@ def plan_of(saga: str, number: int) -> Plan:
     if ending := draw.choice(("",) * 20 + ("abort", "sleep", "start", "after_commit")):
         stages.append(Stage(ending, ms=20, choice=draw.randrange(1_000)))
     return plan._replace(tasks=tasks, stages=stages)
+
+
+def _with_time_to_answer(task: Task) -> Task:
+    """Let a provider answer a call whose request changes with each rerun of the SQL steps.
+
+    An uncaught timeout parks a flow again if it has been parked before. Each retry would then make
+    a new call that is too slow, with growing pauses, until an operator cancels the flow.
+    """
+    if task.service in COMPENSATING and task.depends and task.timeout_ms:
+        return task._replace(timeout_ms=max(task.timeout_ms, ANSWERED_MS))
+    return task
 
 
 async def _run(plans: Callable[[str, int], Plan], tx: Tx, data: Input) -> list[int]:
