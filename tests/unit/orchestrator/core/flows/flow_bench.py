@@ -130,11 +130,13 @@ class FlowBench:
         if flow is not None:
             self.flow = flow if isinstance(flow, Saga) else flow_of(flow)
         sagas = {(one.name, one.version): one for one in (self.flow, *self.other_flows)}
-        self.core = Coordinator(sagas, serializable={"wallet"}, **self.options)
+        serializable = {"wallet", *getattr(self.flow, "databases", ())}
+        self.core = Coordinator(sagas, serializable=serializable, **self.options)
         self._incarnation += 1
         self._queue: list[Record] = []
         partitions = list(range(PARTITIONS))
         self._sequence = 0
+        decider = getattr(self.flow, "decider", "")
         request = TakeRequest(
             schema=1,
             shard=0,
@@ -144,8 +146,11 @@ class FlowBench:
             deployment_run="run",
             after="",
             schedules=SCHEDULES,
+            deciders=((self.flow.name, decider),) if decider else (),
         )
         taken = self.log.take(request, self.now_ms)
+        self.core.in_doubt.deciders = taken.deciders
+        self.core.in_doubt.loss_epoch = taken.loss_epoch
         epochs = dict(zip(partitions, taken.epochs, strict=True))
         self.run(self.core.take_partitions(epochs, taken.open, self.now_ms))
 
@@ -252,7 +257,7 @@ class FlowBench:
             self._queue += effects.records
             commands = [one for queue in effects.commands.values() for one in queue]
             self.sent += commands
-            if replies := [self._serve(one) for one in commands if one.step not in self.silent]:
+            if replies := [self._serve(one) for one in commands if not self._is_silent(one)]:
                 if self.spans is not None:
                     self.spans.received(replies)
                 waiting.append(core.receive(replies, now_ms))
@@ -267,6 +272,9 @@ class FlowBench:
                 waiting.append(core.wake(self.log.due(effects.due), now_ms))
             if self._queue and not self.is_log_stopped and not waiting:
                 waiting.append(self._append())
+
+    def _is_silent(self, command: Command) -> bool:
+        return command.step in self.silent
 
     def _serve(self, command: Command) -> Reply:
         if command.step in self.failing:

@@ -1,0 +1,235 @@
+"""A database runs undos newest first, then its seal's commit, then commit handlers oldest first."""
+
+from contextlib import suppress
+
+import pytest
+from psycopg import Connection
+
+from raytx import Abort, DatabaseService, RollbackOrder
+from raytx.orchestrator.wire.messages import ActKind, Kind, Status
+from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, flow_of, stock, take
+
+SEAL = "(seal north)"
+
+
+class North(DatabaseService):
+    """A "full" step has both handlers, an "undone" one only an undo, and a "kept" one no undo."""
+
+    name = "north"
+
+    def prepare_full(self, db: Connection, request: Number) -> Number: ...
+    def commit_full(self, db: Connection, request: Number, result: Number) -> None: ...
+    def transact_pay(self, db: Connection, request: Number) -> Number: ...
+
+    rollback_full = rollback_undone = commit_kept = commit_full
+    prepare_undone = prepare_kept = prepare_full
+    rollback_kept = None
+
+
+class South(North):
+    name = "south"
+
+
+class FinishBench(FlowBench):
+    """Runs a function as a flow. Only the test answers its commits, rollbacks and performs."""
+
+    def __init__(self, function, order=RollbackOrder.PARALLEL):
+        async def run(tx, _):
+            await function(tx)
+
+        self._answered = set()
+        super().__init__(flow_of(run, services=[North(), South(), stock], rollback_order=order))
+        self.submit()
+
+    def waiting(self):
+        """The steps whose messages the test has yet to answer."""
+        return {one.step for one in self.sent if self._is_silent(one)} - self._answered
+
+    def acknowledge(self, *steps):
+        for step in steps:
+            self._answer(step, Status.ACK)
+
+    def park(self, step):
+        self._answer(step, Status.NO, code="E_VIOLATION", message="it has no record")
+        assert (step, "E_VIOLATION") in self.marks()
+
+    def rounds(self):
+        """Acknowledge everything, and return the steps that were under way together."""
+        found = []
+        while steps := self.waiting():
+            found.append(steps)
+            self.acknowledge(*sorted(steps))
+        return found
+
+    def _answer(self, step, status, **fields):
+        self._answered.add(step)
+        self.reply([one for one in self.sent if one.step == step][-1], status, **fields)
+
+    def _is_silent(self, command):
+        return command.kind is not Kind.PREPARE
+
+
+def direct(tx, name, operation="full", service="north"):
+    return tx.step(f"{service}.{operation}", Number(), name=name)
+
+
+def flow(*steps, aborts=False):
+    """Each step is its name, optionally followed by its operation and its service."""
+
+    async def function(tx):
+        for step in steps:
+            await (take(tx) if step == "take" else direct(tx, *step.split()))
+        if aborts:
+            raise Abort("NO")
+
+    return function
+
+
+def test_undos_run_newest_first():
+    bench = FinishBench(flow("a", "b undone", "c", aborts=True))
+    assert bench.rounds() == [{"c"}, {"b"}, {"a"}]
+    assert bench.steps(Kind.ROLLBACK) == ["c", "b", "a"]
+    assert bench.core.open_count == 0
+
+
+def test_commit_handlers_run_oldest_first():
+    bench = FinishBench(flow("c", "a kept", "b"))
+    assert bench.rounds() == [{"c"}, {"a"}, {"b"}]
+    assert bench.steps(Kind.COMMIT) == ["c", "a", "b"]
+    assert bench.core.open_count == 0
+
+
+@pytest.mark.parametrize(("aborts", "first", "second"), [(False, "ab", "cd"), (True, "cd", "ab")])
+def test_each_database_has_an_order_of_its_own(aborts, first, second):
+    bench = FinishBench(flow("a", "b full south", "c", "d full south", aborts=aborts))
+    assert bench.waiting() == set(first)
+    bench.acknowledge(first[0])
+    assert bench.waiting() == {first[1], second[0]}
+
+
+@pytest.mark.parametrize(("aborts", "rounds"), [(True, ["bc", "a"]), (False, ["a", "b", "c"])])
+def test_gathered_steps_are_undone_together_but_committed_in_turn(aborts, rounds):
+    async def function(tx):
+        await direct(tx, "a")
+        await tx.gather(direct(tx, "b"), direct(tx, "c"))
+        await flow(aborts=aborts)(tx)
+
+    assert FinishBench(function).rounds() == [set(one) for one in rounds]
+
+
+def test_a_step_without_an_undo_neither_waits_for_undos_nor_delays_them():
+    bench = FinishBench(flow("a kept", "b", "c", "d kept", aborts=True))
+    assert bench.waiting() == {"a", "c", "d"}
+    bench.acknowledge("c")
+    assert bench.waiting() == {"a", "b", "d"}
+
+
+def test_a_step_without_a_commit_handler_neither_waits_for_those_nor_delays_them():
+    bench = FinishBench(flow("a undone", "b", "c", "d undone"))
+    assert bench.waiting() == {"a", "b", "d"}
+    bench.acknowledge("b")
+    assert bench.waiting() == {"a", "c", "d"}
+
+
+def test_commit_handlers_wait_for_the_seal_of_their_own_database_only():
+    bench = FinishBench(flow("a", "b full south", "pay pay"))
+    assert bench.rounds() == [{SEAL, "b"}, {"a"}]
+
+
+async def with_a_failed_attempt(tx):
+    await direct(tx, "a")
+    await direct(tx, "elsewhere", service="south")
+    with suppress(Abort):
+        async with tx.attempt():
+            await flow("b", "c", aborts=True)(tx)
+
+
+def test_a_commit_handler_waits_for_the_undos_of_a_failed_attempt():
+    bench = FinishBench(with_a_failed_attempt)
+    bench.tick(2_000)
+    assert bench.stored().decided
+    assert bench.rounds() == [{"c", "elsewhere"}, {"b"}, {"a"}]
+    assert set(bench.steps(Kind.ROLLBACK)) == {"b", "c"}
+
+
+def test_a_running_flow_undoes_its_abandoned_steps_newest_first():
+    async def function(tx):
+        await with_a_failed_attempt(tx)
+        await tx.step("north.pay", Number(), name="pay")
+
+    bench = FinishBench(function)
+    assert bench.stored().decided is None
+    assert bench.rounds()[:2] == [{"c"}, {"b"}]
+
+
+@pytest.mark.parametrize(("aborts", "first", "second"), [(True, "b", "a"), (False, "a", "b")])
+def test_a_parked_handler_delays_the_next_one_until_an_operator_resolves_it(aborts, first, second):
+    bench = FinishBench(flow("a", "b", aborts=aborts))
+    bench.park(first)
+    assert bench.waiting() == set()
+    bench.act(ActKind.RESOLVE, first)
+    assert bench.waiting() == {second}
+
+
+@pytest.mark.parametrize(("aborts", "rounds"), [(True, "ba"), (False, "bc")])
+def test_a_new_shard_keeps_the_order(aborts, rounds):
+    bench = FinishBench(flow("a", "b", "c", aborts=aborts))
+    (first,) = bench.waiting()
+    bench.sent.clear()
+    bench.restart()
+    assert bench.rounds() == [{one} for one in (first, *rounds)]
+
+
+def test_in_reverse_order_a_provider_does_not_wait_for_undos_that_need_an_operator():
+    bench = FinishBench(flow("take", "a", "b", aborts=True), RollbackOrder.REVERSED)
+    assert bench.waiting() == {"b"}
+    bench.park("b")
+    assert bench.waiting() == {"take"}
+
+
+def test_in_reverse_order_a_provider_waits_for_undos_that_a_parked_one_does_not_block():
+    bench = FinishBench(flow("take", "a full south", "b", aborts=True), RollbackOrder.REVERSED)
+    bench.park("b")
+    assert bench.rounds() == [{"a"}, {"take"}]
+
+
+def test_in_reverse_order_an_undo_goes_on_after_a_parked_provider():
+    bench = FinishBench(flow("first full south", "a", "take", aborts=True), RollbackOrder.REVERSED)
+    bench.park("take")
+    assert bench.rounds() == [{"a"}, {"first"}]
+
+
+@pytest.mark.parametrize(("operation", "waits"), [("full", True), ("undone", False)])
+def test_an_after_commit_step_waits_for_commit_handlers(operation, waits):
+    async def function(tx):
+        await direct(tx, "a", operation)
+        tx.after_commit(stock.perform_mail, Number())
+
+    bench = FinishBench(function)
+    assert bench.waiting() == ({"a"} if waits else {"a", "mail"})
+    bench.acknowledge("a")
+    assert bench.waiting() == {"mail"}
+
+
+def test_an_after_commit_step_does_not_wait_for_a_resolved_handler():
+    async def function(tx):
+        await direct(tx, "a")
+        tx.after_commit(stock.perform_mail, Number())
+
+    bench = FinishBench(function)
+    bench.park("a")
+    assert bench.waiting() == set()
+    bench.act(ActKind.RESOLVE, "a")
+    assert bench.waiting() == {"mail"}
+
+
+def test_an_after_commit_step_does_not_wait_for_an_undo():
+    async def function(tx):
+        with suppress(Abort):
+            async with tx.attempt():
+                await flow("a", aborts=True)(tx)
+        tx.after_commit(stock.perform_mail, Number())
+
+    bench = FinishBench(function)
+    bench.tick(2_000)
+    assert bench.waiting() == {"a", "mail"}

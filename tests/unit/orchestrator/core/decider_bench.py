@@ -1,0 +1,65 @@
+"""A flow that calls a provider and a database that commits last, whose answers a test gives."""
+
+import msgspec
+from psycopg import Connection
+
+from raytx import DatabaseService
+from raytx.orchestrator.wire.messages import FENCE, RECEIPT, Kind, Status
+from raytx.orchestrator.wire.records import Decided
+from unit.orchestrator.core.flows.flow_bench import FlowBench, Number, _reply, flow_of, stock, take
+
+
+class Bank(DatabaseService):
+    name = "bank"
+    commits_last = True
+
+    def transact_pay(self, db: Connection, request: Number) -> Number: ...
+
+
+bank = Bank()
+
+
+async def buy(tx, order):
+    await take(tx)
+    await tx.step(bank.transact_pay, order)
+
+
+class DeciderBench(FlowBench):
+    """The order "k" has sent its decision to the bank, which answers no seal and no fence itself.
+
+    Attributes:
+        receipt: the `CommittedVote` with which the bank answers a check after a loss, or None.
+    """
+
+    def __init__(self, function=buy):
+        self.receipt = None
+        super().__init__(self.flow_of(function))
+        self.caller = self.submit()
+
+    @staticmethod
+    def flow_of(function):
+        return flow_of(function, services=[stock, bank])
+
+    @property
+    def seals(self):
+        return [one for one in self.sent if one.has_decision]
+
+    @property
+    def fences(self):
+        return [one for one in self.sent if one.operation == FENCE]
+
+    @property
+    def decisions(self):
+        """The decisions that the log was asked to store."""
+        return [one for one in self.records if isinstance(one, Decided)]
+
+    def finishes(self):
+        return [(one.kind.name, one.step) for one in self.sent if one.kind is not Kind.PREPARE]
+
+    def _is_silent(self, command):
+        return command.has_decision or command.operation == FENCE or super()._is_silent(command)
+
+    def _serve(self, command):
+        if command.operation == RECEIPT:
+            return _reply(command, Status.YES, result=msgspec.msgpack.encode(self.receipt))
+        return super()._serve(command)
