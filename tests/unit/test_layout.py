@@ -15,6 +15,7 @@ WITHOUT_MODULE = {"test_architecture.py", "test_docs.py", "test_layout.py", "doc
 # A pattern also finds the imports in programs that tests keep as text.
 IMPORT = re.compile(r"^ *(?:from [\w.]+ )?import (?:\([^)]*|[\w., ]+)", re.MULTILINE)
 RIG = re.compile(r"^class (\w*(?:Rig|Bench))\b", re.MULTILINE)
+LONG_WAITS = re.compile(r"\n(?:from|import) polling\b")
 SIGNAL_WORDS = ("kill", "terminate", "suspend", "send_signal", "end_process", "end_all", "_to_end")
 # Any process may signal itself.
 SIGNAL_BY_PID = re.compile(
@@ -89,6 +90,12 @@ def test_every_signal_goes_through_send_signal(texts) -> None:
     benchmarks = {path: path.read_text("utf-8") for path in (ROOT / "benchmarks").rglob("*.py")}
     found = {path for path, text in (texts | benchmarks).items() if signals_directly(text)}
     assert found == {ROOT / name for name in MAY_SIGNAL}
+
+
+def test_no_unit_test_uses_the_long_waits(texts) -> None:
+    units = {path: text for path, text in texts.items() if TESTS / "unit" in path.parents}
+    found = {path.name for path, text in units.items() if LONG_WAITS.search(text)}
+    assert found == {"waiting.py", "test_polling.py"}
 
 
 def test_the_readme_lists_every_folder(texts) -> None:

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from polling import WAIT_S
 from raytx.actors.shop import app
 from raytx.client import client as client_module
 from raytx.client.client import Client
@@ -19,6 +18,7 @@ from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, OverloadedError, RefusedForNowError
 from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus, SubmitRequest
 from unit.client.scripted_shard import Shard, committed, full, silent
+from unit.waiting import WAIT_S
 
 BOOKS = {"accounts": [{"account": "ann", "amount_minor": 1}]}
 LONG_MS = 600_000

@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from polling import WAIT_S
 from raytx.client import connection as connection_module
 from raytx.client.connection import Connection
 from raytx.client.handle import Handle
@@ -33,6 +32,7 @@ from raytx.orchestrator.wire.messages import (
     SubmitRequest,
 )
 from unit.client.scripted_shard import Shard, committed, full, silent
+from unit.waiting import WAIT_S, async_until, until
 
 
 @pytest.fixture
@@ -152,9 +152,7 @@ def test_an_abandoned_submit_is_not_sent_again(talk) -> None:
     shard.breaks = True
     connection = talk(shard)
     handles = [submit(connection, key) for key in ("given up", "kept")]
-    while len(shard.submits) < len(handles):
-        # Poll, because no event signals that a request was sent.
-        time.sleep(0.001)
+    until(lambda: len(shard.submits) >= len(handles))
     connection.abandon(handles[0].number)
     assert connection.waiting == 1
     shard.answer = committed
@@ -244,9 +242,7 @@ def test_a_submit_that_waits_for_capacity_can_be_abandoned(talk) -> None:
     connection = talk(shard)
     given_up = patient(connection, "given up", 60_000)
     kept = patient(connection, "kept", 60_000)
-    while len(shard.submits) < 2:
-        # Poll, because no event signals that a request was sent.
-        time.sleep(0.001)
+    until(lambda: len(shard.submits) >= 2)
     shard.answer = committed
     connection.abandon(given_up.number)
     assert kept.outcome(WAIT_S).committed
@@ -262,8 +258,7 @@ def test_a_waiting_submit_waits_for_its_new_shard_after_resharding(before, after
     connection = Connection(before, lambda number: shards[number])
 
     async def reshard() -> None:
-        while not connection.refusal(key, "s"):
-            await asyncio.sleep(0.001)
+        await async_until(lambda: connection.refusal(key, "s"))
         shards[:] = new, new
         connection.move(after, 10)
 
@@ -392,9 +387,7 @@ def test_a_capacity_timeout_is_not_definite_if_the_submit_was_sent_twice(talk, m
     monkeypatch.setattr(connection_module, "time", clock)
     connection = after_a_first_copy(talk, "moved", full())
     handle = patient(connection, "k", 1_000)
-    while connection.refusal("k", "s") is None:
-        # Nothing signals that the refused submit is back in the queue
-        time.sleep(0.001)
+    until(lambda: connection.refusal("k", "s") is not None)
     clock.now_s = 2.0
     patient(connection, "wakes the queue", 1_000)
     with pytest.raises(IndefiniteError, match=r"E_UNREACHABLE.*E_OVERLOADED"):

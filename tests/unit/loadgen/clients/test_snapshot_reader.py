@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from polling import WAIT_S
 from raytx.loadgen.clients.history import HistoryWriter, read_history
 from raytx.loadgen.clients.snapshot_reader import HELD, SnapshotWatcher
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.engines import place_at
+from unit.waiting import WAIT_S
 
 ROW = SimpleNamespace(
     transaction="t", operation="reserve", request={"order_id": "o", "lines": [["A", 2], ["A", 1]]}

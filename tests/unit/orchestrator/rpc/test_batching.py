@@ -6,10 +6,10 @@ import asyncio
 from operator import attrgetter
 from typing import NamedTuple
 
-from polling import async_until
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.rpc import batching
 from raytx.orchestrator.rpc.batching import BatchingClient, BatchingServer, Channel
+from unit.waiting import async_until, in_virtual_time
 
 
 class Op(NamedTuple):
@@ -75,6 +75,7 @@ def caller_of(
     return BatchingClient(port, channel)
 
 
+@in_virtual_time
 async def test_operations_accumulate_while_a_call_is_in_flight() -> None:
     port = Port()
     delivered = []
@@ -93,6 +94,7 @@ async def test_operations_accumulate_while_a_call_is_in_flight() -> None:
     await caller.close()
 
 
+@in_virtual_time
 async def test_accumulated_operations_are_sent_if_the_current_call_is_slow() -> None:
     port = Port()
     delivered = []
@@ -107,6 +109,7 @@ async def test_accumulated_operations_are_sent_if_the_current_call_is_slow() -> 
     await caller.close()
 
 
+@in_virtual_time
 async def test_operations_do_not_wait_for_a_call_whose_results_have_already_arrived(
     monkeypatch,
 ) -> None:
@@ -130,6 +133,7 @@ async def test_operations_do_not_wait_for_a_call_whose_results_have_already_arri
     await caller.close()
 
 
+@in_virtual_time
 async def test_a_full_batch_is_sent_without_waiting_for_the_current_call(monkeypatch) -> None:
     monkeypatch.setattr(batching, "BATCH_MAX", 2)
     monkeypatch.setattr(batching, "GATHER_S_MIN", 60)
@@ -152,6 +156,7 @@ async def test_a_full_batch_is_sent_without_waiting_for_the_current_call(monkeyp
     await caller.close()
 
 
+@in_virtual_time
 async def test_an_operation_that_the_current_call_may_wait_for_is_sent_at_once(monkeypatch) -> None:
     monkeypatch.setattr(batching, "GATHER_S_MIN", 600)
     port = Port()
@@ -165,6 +170,7 @@ async def test_an_operation_that_the_current_call_may_wait_for_is_sent_at_once(m
     await caller.close()
 
 
+@in_virtual_time
 async def test_two_full_batches_are_sent_at_once(monkeypatch) -> None:
     monkeypatch.setattr(batching, "BATCH_MAX", 2)
     monkeypatch.setattr(batching, "GATHER_S_MIN", 60)
@@ -177,6 +183,7 @@ async def test_two_full_batches_are_sent_at_once(monkeypatch) -> None:
     await caller.close()
 
 
+@in_virtual_time
 async def test_a_lazy_operation_is_sent_with_others_or_after_a_short_delay() -> None:
     port = Port()
     delivered = []
@@ -195,6 +202,7 @@ async def test_a_lazy_operation_is_sent_with_others_or_after_a_short_delay() -> 
     await caller.close()
 
 
+@in_virtual_time
 async def test_finishing_operations_are_sent_before_new_work(monkeypatch) -> None:
     monkeypatch.setattr(batching, "BATCH_MAX", 3)
     port = Port()
@@ -213,22 +221,24 @@ async def test_finishing_operations_are_sent_before_new_work(monkeypatch) -> Non
     await caller.close()
 
 
+@in_virtual_time
 async def test_large_operations_are_split_across_several_calls(monkeypatch) -> None:
     monkeypatch.setattr(batching, "BATCH_BYTES_MAX", 10)
     port = Port()
     delivered = []
     caller = caller_of(port, delivered, size=lambda op: len(op.key))
     caller.send([Op("four"), Op("five5"), Op("x"), Op("longer than a call may be"), Op("y")])
-    for carried in (["four", "five5", "x"], ["longer than a call may be"], ["y"]):
-        await async_until(
-            lambda carried=carried: port.calls and [op.key for op in port.calls[-1]] == carried
-        )
-        port.responder.put("peer", port.calls[-1])
+    await async_until(
+        lambda: [[op.key for op in call] for call in port.calls if call],
+        [["four", "five5", "x"], ["longer than a call may be"], ["y"]],
+    )
+    port.responder.put("peer", [op for call in port.calls for op in call])
     await async_until(lambda: not caller.outstanding)
     assert len(delivered) == 5
     await caller.close()
 
 
+@in_virtual_time
 async def test_long_results_are_fetched_in_several_calls(monkeypatch) -> None:
     monkeypatch.setattr(batching, "BATCH_BYTES_MAX", 10)
     responder: BatchingServer[Op] = BatchingServer(lambda op: len(op.key))
@@ -242,6 +252,7 @@ async def test_long_results_are_fetched_in_several_calls(monkeypatch) -> None:
     assert await responder.collect("peer") == [Op("y"), Op("z")]
 
 
+@in_virtual_time
 async def test_a_newer_call_makes_an_idle_server_answer_the_older_call() -> None:
     port = Port()
     delivered = []
@@ -257,6 +268,7 @@ async def test_a_newer_call_makes_an_idle_server_answer_the_older_call() -> None
     await caller.close()
 
 
+@in_virtual_time
 async def test_a_result_of_an_older_attempt_does_not_settle_a_newer_attempt() -> None:
     port = Port()
     delivered = []
@@ -270,6 +282,7 @@ async def test_a_result_of_an_older_attempt_does_not_settle_a_newer_attempt() ->
     await caller.close()
 
 
+@in_virtual_time
 async def test_after_an_outage_everything_outstanding_is_sent_again() -> None:
     port = Port()
     delivered = []
@@ -289,6 +302,7 @@ async def test_after_an_outage_everything_outstanding_is_sent_again() -> None:
     await caller.close()
 
 
+@in_virtual_time
 async def test_results_for_an_unknown_caller_are_dropped() -> None:
     responder: BatchingServer[Op] = BatchingServer()
     responder.put("unknown", [Op("a")])
@@ -297,6 +311,7 @@ async def test_results_for_an_unknown_caller_are_dropped() -> None:
     assert await responder.collect("peer") == [Op("b")]
 
 
+@in_virtual_time
 async def test_a_fenced_caller_is_released() -> None:
     responder: BatchingServer[Op] = BatchingServer()
     waiting = asyncio.create_task(responder.collect("peer"))
@@ -305,6 +320,7 @@ async def test_a_fenced_caller_is_released() -> None:
     assert await waiting == []
 
 
+@in_virtual_time
 async def test_a_slow_operation_does_not_hold_the_others_back_after_an_outage() -> None:
     port = Port()
     delivered = []
@@ -325,6 +341,7 @@ async def test_a_slow_operation_does_not_hold_the_others_back_after_an_outage() 
     await caller.close()
 
 
+@in_virtual_time
 async def test_callers_that_are_gone_are_forgotten(monkeypatch) -> None:
     monkeypatch.setattr(batching, "LONG_POLL_S", 0.01)
     monkeypatch.setattr(batching, "PEER_IDLE_S", 0.02)
@@ -336,6 +353,7 @@ async def test_callers_that_are_gone_are_forgotten(monkeypatch) -> None:
     assert list(responder._peers) == ["new"]
 
 
+@in_virtual_time
 async def test_everything_is_resent_to_a_successor_that_answers() -> None:
     """The predecessor answered the open call and died, so no call has failed."""
     port = Port()
@@ -354,6 +372,7 @@ async def test_everything_is_resent_to_a_successor_that_answers() -> None:
     await caller.close()
 
 
+@in_virtual_time
 async def test_earlier_operations_are_resent_when_a_successor_answers_a_new_operation() -> None:
     port = Port()
     delivered = []
@@ -371,6 +390,7 @@ async def test_earlier_operations_are_resent_when_a_successor_answers_a_new_oper
     await caller.close()
 
 
+@in_virtual_time
 async def test_everything_is_resent_to_a_server_that_has_forgotten_its_caller(monkeypatch) -> None:
     port = Port()
     delivered = []
@@ -385,6 +405,7 @@ async def test_everything_is_resent_to_a_server_that_has_forgotten_its_caller(mo
     await caller.close()
 
 
+@in_virtual_time
 async def test_an_operation_is_resent_if_its_result_went_to_an_abandoned_call(monkeypatch) -> None:
     monkeypatch.setattr(batching, "LONG_POLL_S", 0.01)
     port = Port()
@@ -407,6 +428,7 @@ async def test_an_operation_is_resent_if_its_result_went_to_an_abandoned_call(mo
     await caller.close()
 
 
+@in_virtual_time
 async def test_a_result_in_an_overtaken_answer_is_not_treated_as_lost() -> None:
     port = Port()
     delivered = []

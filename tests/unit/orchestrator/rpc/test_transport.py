@@ -10,12 +10,12 @@ import msgspec
 import pytest
 import ray
 
-from polling import WAIT_S
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.ray_calls import RayPort
 from raytx.orchestrator.rpc.transport import RemoteOwners
 from raytx.orchestrator.wire.ids import make_id, partition_of
 from raytx.orchestrator.wire.messages import Command, CommandBatch, Inquiry, Kind
+from unit.waiting import WAIT_S
 
 SILENT = IndefiniteError(ErrorCode.UNREACHABLE, "it did not answer")
 NOTHING = CommandBatch(schema=1, sender="", incarnation="", commands=[])

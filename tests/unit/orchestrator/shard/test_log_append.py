@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 
-from polling import async_until
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.shard import log_append
 from raytx.orchestrator.shard.log_append import Appender
@@ -16,6 +15,7 @@ from raytx.orchestrator.wire.log_messages import (
     AppendStatus,
 )
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended
+from unit.waiting import async_until, in_virtual_time
 
 
 class Log:
@@ -70,6 +70,7 @@ def appender_of(log: Log, told: list) -> Appender:
     )
 
 
+@in_virtual_time
 async def test_an_early_begun_waits_for_the_next_record_or_for_a_caller() -> None:
     log = Log()
     told = []
@@ -87,6 +88,7 @@ async def test_an_early_begun_waits_for_the_next_record_or_for_a_caller() -> Non
     ]
 
 
+@in_virtual_time
 async def test_records_that_arrive_during_an_append_are_sent_together() -> None:
     log = Log()
     told = []
@@ -102,6 +104,7 @@ async def test_records_that_arrive_during_an_append_are_sent_together() -> None:
     assert {item.epoch for r in log.requests for item in r.records} == {7}
 
 
+@in_virtual_time
 async def test_records_are_resent_under_a_new_sequence_number_after_an_unknown_outcome() -> None:
     log = Log()
     told = []
@@ -116,6 +119,7 @@ async def test_records_are_resent_under_a_new_sequence_number_after_an_unknown_o
     assert [r.sequence for r in log.requests] == [1, 2, 3, 4]
 
 
+@in_virtual_time
 async def test_a_lazy_record_waits_a_limited_time_for_other_records() -> None:
     log = Log()
     told = []
@@ -130,6 +134,7 @@ async def test_a_lazy_record_waits_a_limited_time_for_other_records() -> None:
     await async_until(lambda: len(told) == 3)
 
 
+@in_virtual_time
 async def test_records_of_a_partition_that_was_dropped_come_back_fenced() -> None:
     log = Log()
     told = []
@@ -143,6 +148,7 @@ async def test_records_of_a_partition_that_was_dropped_come_back_fenced() -> Non
     }
 
 
+@in_virtual_time
 async def test_long_inputs_are_appended_a_few_at_a_time(monkeypatch) -> None:
     monkeypatch.setattr(log_append, "BATCH_BYTES_MAX", 10)
     log = Log()

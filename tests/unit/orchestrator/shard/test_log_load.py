@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
-from polling import async_until
 from raytx.orchestrator.core.effects import Lookup, ReplyTo, Subscriber
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.shard.log_load import Loader
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.records import Begun, StoredTransaction, TransactionState
+from unit.waiting import async_until, in_virtual_time
 
 
 def stored(number: int) -> StoredTransaction:
@@ -60,6 +60,7 @@ class Log:
         ]
 
 
+@in_virtual_time
 async def test_all_pending_loads_are_sent_in_one_call() -> None:
     log = Log()
     told = []
@@ -82,6 +83,7 @@ async def test_all_pending_loads_are_sent_in_one_call() -> None:
     )
 
 
+@in_virtual_time
 async def test_a_failed_call_is_retried() -> None:
     log = Log()
     told = []
@@ -92,6 +94,7 @@ async def test_a_failed_call_is_retried() -> None:
     assert len(log.calls) == 3
 
 
+@in_virtual_time
 async def test_loads_that_do_not_fit_are_returned_to_the_caller() -> None:
     log = Log()
     told = []

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from polling import WAIT_S
 from raytx.orchestrator.storage import writer_thread as writer_module
 from raytx.orchestrator.storage.writer_thread import QUICK_JOBS, Writer
+from unit.waiting import WAIT_S
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import pytest
 
-from polling import WAIT_S
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.storage.sqlite.schema import create_log
@@ -37,6 +36,7 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
     encode,
 )
+from unit.waiting import WAIT_S
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from polling import WAIT_S
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.storage import writer_thread as writer_module
 from raytx.orchestrator.storage.sqlite.schema import create_log
@@ -28,6 +27,7 @@ from raytx.orchestrator.wire.log_messages import (
     TakeRequest,
 )
 from raytx.orchestrator.wire.records import Begun
+from unit.waiting import WAIT_S
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

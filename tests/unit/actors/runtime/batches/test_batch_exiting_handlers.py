@@ -12,7 +12,6 @@ from typing import Any, NoReturn
 import pytest
 from pydantic import BaseModel
 
-from polling import WAIT_S
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallThread
 from raytx.actors.runtime.providers.provider import Provider
@@ -26,6 +25,7 @@ from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind, Status
+from unit.waiting import WAIT_S
 
 # Libraries written in Rust raise this exception.
 PanicException = type("PanicException", (BaseException,), {"__module__": "pyo3_runtime"})

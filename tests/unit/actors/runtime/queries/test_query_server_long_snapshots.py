@@ -7,7 +7,6 @@ import asyncio
 import msgspec
 import pytest
 
-from polling import async_until
 from raytx.actors.runtime.queries import query_server, views
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.errors import ErrorCode
@@ -15,6 +14,7 @@ from raytx.orchestrator.wire.messages import Position, QueryBatch, QueryReplyBat
 from raytx.orchestrator.wire.records import encode
 from unit.actors.runtime.isolation_rig import IsolationRig, start
 from unit.actors.scripted_services import Script, Seen, Vault, commit, prepare
+from unit.waiting import async_until
 
 __all__ = ["start"]
 
