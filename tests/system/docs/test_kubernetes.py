@@ -9,7 +9,7 @@ import pytest
 import typer.main
 import yaml
 
-from manual import ROOT
+from manual import ROOT, block_with
 from raytx.cli.main import cli
 
 DEPLOYMENT = (ROOT / "docs/examples/kubernetes.yaml").read_text()
@@ -59,3 +59,14 @@ def test_both_files_run_a_replica_and_probe_its_port() -> None:
     assert f"http://{in_service}/ready" in service["healthcheck"]["test"]
     for probe in ("startupProbe", "readinessProbe", "livenessProbe"):
         assert in_pod == f"$(POD_IP):{container[probe]['httpGet']['port']}"
+
+
+def test_the_command_for_a_standby_listens_like_the_deployment() -> None:
+    (container,) = next(yaml.safe_load_all(DEPLOYMENT))["spec"]["template"]["spec"]["containers"]
+    up = typer.main.get_command(cli).commands["up"]
+    shown, in_pod = (
+        up.make_context("up", words[words.index("up") + 1 :]).params
+        for words in (block_with("--listen $POD_IP").split(), container["command"])
+    )
+    assert shown["listen"] == in_pod["listen"].replace("$(POD_IP)", "$POD_IP")
+    assert shown["inherit"] == in_pod["inherit"]

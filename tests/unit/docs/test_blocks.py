@@ -4,6 +4,8 @@ Python examples have their own list, in tests/system/docs/test_examples.py. Here
 identified by a fragment of its text. The tutorial's blocks all run in test_tutorial.py.
 """
 
+import re
+
 from manual import ROOT, TEXT, block_with, other_blocks
 
 RUN_BY = {
@@ -45,14 +47,12 @@ RUN_BY = {
         "withdraw_with_fee",
     ],
     "system/docs/test_front_page.py": ["python two_banks.py"],
-    "system/cli/test_new.py": ["raytx new ../shop"],
     "system/cli/test_dev_migrations.py": ["database_variable ="],
     "smoke/test_readme.py": ["python trip.py"],
     "integration/load_generator/test_demo.py": ["raytx demo  "],
     "system/docs/test_examples.py": ["+from datetime", "use tx.now"],
     "system/orchestrator/storage/test_system_without_linux.py": ["single crashes"],
-    "replicas/test_on_ray.py": ["--listen $POD_IP"],
-    "release/slim_installation.py": ["#subdirectory=slim"],
+    "system/docs/test_kubernetes.py": ["--listen $POD_IP"],
     "replicas/operations_story.py": ["CREATE ROLE web"],
     "system/docs/test_production.py": ["[Service]"],
     "system/docs/test_http_page.py": ["POST / HTTP"],
@@ -69,7 +69,6 @@ RUN_BY = {
     ],
     "databases/development/test_order_guide.py": [
         "-- store.sql",
-        "-- orders.sql",
         "raytx test purchase:app",
         "raytx test books:app",
         "createdb store",
@@ -83,6 +82,7 @@ RUN_BY = {
         "super_read_only",
         "RESET REPLICA",
     ],
+    "web_services/test_food_guide.py": ["-- orders.sql"],
     "web_services/test_web_checks.py": ["GRANT raytx_stock"],
     "integration/examples/test_web_shop.py": ["web_shop/run.py"],
     "unit/docs/test_web_protocol_page.py": ['"claim":', '"outcome": "prepared"'],
@@ -99,9 +99,13 @@ NOT_RUN = {
     "needs a PostgreSQL primary with a standby": ["target_session_attrs=standby"],
     "runs twenty failovers, which takes minutes": ["--failovers 10"],
     "installs packages, as .ci/run does": ["[dev,postgres]'\n"],
+    "installs packages, as release/slim_installation.py does": ["#subdirectory=slim"],
+    "installs packages, and then does what the tutorial's first blocks do": ["raytx new ../shop"],
     "installs and runs this test suite": ["pre-commit install"],
     "shows output, not commands": ["lost 412 decisions", "7.pdf", '"transaction.committed"'],
 }
+MANUAL_IMPORT = re.compile(r"^from (?:manual|manual_shell|sql_example) import", re.MULTILINE)
+PAGE_READ = re.compile(r'"(docs/[\w/-]+\.md)"\)\.read_text')
 
 
 def unlisted(text: str) -> list[str]:
@@ -109,9 +113,32 @@ def unlisted(text: str) -> list[str]:
     return [block for block in other_blocks(text) if block not in listed]
 
 
+def reads(source: str, fragment: str) -> bool:
+    """Whether a test looks a block up by its fragment or its file's name, or reads its page."""
+    name = fragment.removeprefix("python ").removeprefix("-- ").rstrip("\n")
+    if MANUAL_IMPORT.search(source) and name in source:
+        return True
+    pages = (ROOT / page for page in PAGE_READ.findall(source))
+    return any(fragment in page.read_text() for page in pages)
+
+
 def test_every_block_has_a_test_or_a_reason() -> None:
     assert unlisted(TEXT) == []
-    assert [test for test in RUN_BY if not (ROOT / "tests" / test).is_file()] == []
+
+
+def test_every_listed_test_reads_its_blocks_from_the_manual() -> None:
+    sources = {test: (ROOT / "tests" / test).read_text() for test in RUN_BY}
+    pairs = [(test, fragment) for test, fragments in RUN_BY.items() for fragment in fragments]
+    assert [(test, one) for test, one in pairs if not reads(sources[test], one)] == []
+
+
+def test_a_test_that_does_not_read_a_block_is_noticed() -> None:
+    fragment = "--listen $POD_IP"
+    assert reads(f"from manual import block_with\nblock_with('{fragment}')", fragment)
+    assert reads('(ROOT / "docs/how-to/production.md").read_text()', fragment)
+    assert not reads(f"run('raytx up {fragment}')", fragment)
+    assert not reads("from manual import block_with\nblock_with('raytx pin')", fragment)
+    assert not reads('(ROOT / "docs/how-to/upgrade.md").read_text()', fragment)
 
 
 def test_a_new_block_is_noticed_even_inside_a_list() -> None:
