@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import re
 import sys
+import tomllib
 from collections import defaultdict
 from functools import partial
 from pathlib import Path
@@ -48,6 +49,8 @@ ROOT: Final = Path(__file__).resolve().parents[1]
 REFERENCE: Final = ROOT / "docs/reference"
 PROTOCOL: Final = ROOT / "docs/contributing/protocol.md"
 FAILURES: Final = ROOT / "tests" / "chaos" / "README.md"
+# The tables of rules.md whose rows are run by tests.
+TESTED_TABLES: Final = tomllib.loads((ROOT / "tests" / "rules.toml").read_text())
 # Every error code, without its prefix, under the reader who is most likely to meet it.
 CODES_BY_READER: Final = {
     "For callers": """
@@ -199,6 +202,11 @@ def parked_table() -> str:
     return _table(("Code", "Remedy"), rows)
 
 
+def tested_table(name: str) -> str:
+    table = TESTED_TABLES[name]
+    return _table(table["header"], table["rows"].values())
+
+
 def rules_table() -> str:
     """The names that `raytx show` and the console give to the rules."""
     rows = [(f"`{rule.value}`", text) for rule, text in sorted(EXPLANATIONS.items())]
@@ -268,7 +276,10 @@ TABLES: Final[dict[Path, dict[str, Callable[[], str]]]] = {
     REFERENCE / "editions.md": {"hazards": hazards_table},
     REFERENCE / "errors.md": {"errors": errors_table},
     REFERENCE.parent / "how-to" / "troubleshoot.md": {"parked": parked_table},
-    REFERENCE / "rules.md": {"rules": rules_table},
+    REFERENCE / "rules.md": {
+        "rules": rules_table,
+        **{name: partial(tested_table, name) for name in TESTED_TABLES},
+    },
     REFERENCE / "telemetry.md": {"metrics": metrics_table, "events": events_table},
     PROTOCOL: {
         "transaction": transaction_table,

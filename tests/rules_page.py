@@ -1,28 +1,17 @@
-"""Reads the tables of the manual's page of rules."""
+"""Reads the data from which the tables of the manual's page of rules are generated."""
 
-from manual import ROOT
+import tomllib
+from pathlib import Path
 
-PAGE = (ROOT / "docs/reference/rules.md").read_text()
-# The page's words for each kind of transaction, and the source's.
-KINDS = {
-    "foreground": "submitted",
-    "resumed": "woken",
-    "background from": "started by",
-    "background": "started",
-}
+_TABLES = tomllib.loads(Path(__file__).with_name("rules.toml").read_text())
 
 
-def table(heading: str) -> dict[str, list[str]]:
-    """Return the cells of the table with this first heading, by the first cell of each row."""
-    lines = PAGE[PAGE.index(f"| {heading} |") :].partition("\n\n")[0].splitlines()[2:]
-    rows = ([cell.strip() for cell in line.strip("|").split("|")] for line in lines)
-    return {first: others for first, *others in rows}
+def table(name: str) -> dict[str, list[str]]:
+    """Return each row's cells by the row's id, without the first cell, which describes the row."""
+    return {row: cells[1:] for row, cells in _TABLES[name]["rows"].items()}
 
 
-def lock_times() -> dict[str, list[str]]:
-    """Return how long rows stay locked, by the source's name for the kind of transaction."""
-    rows = {}
-    for kind, cells in table("Transaction").items():
-        shown = next(words for words in KINDS if kind.startswith(words))
-        rows[kind.replace(shown, KINDS[shown])] = cells
-    return rows
+def kind_and_options(row: str) -> tuple[str, dict[str, int]]:
+    """Return the kind of transaction and the flow's options for a row of the table of locks."""
+    kind = row.removesuffix("_with_longer_deadline")
+    return kind, {} if kind == row else {"deadline_ms": 600_000}

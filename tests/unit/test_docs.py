@@ -173,11 +173,9 @@ def test_a_broken_link_is_found(tmp_path: Path) -> None:
     assert links(page) == ["#another", "none.md"]
 
 
-def test_every_exemption_quotes_the_guarantees() -> None:
+def test_every_exemption_links_to_a_section_of_the_guarantees_or_the_rules() -> None:
     page = (ROOT / "docs/contributing/verification.md").read_text()
-    pages = (ROOT / "docs" / name for name in ("explanation/guarantees.md", "reference/rules.md"))
-    guarantees = "\n".join(path.read_text() for path in pages)
-    text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", " ".join(guarantees.split()))
-    quotes = re.findall(r'(?m)\| "(.+)" \|$', page)
-    assert quotes
-    assert [quote for quote in quotes if quote not in text] == []
+    _, _, *rows = page.partition("| Exemption |")[2].partition("\n\n")[0].splitlines()
+    assert rows
+    link = re.compile(r"/(?:guarantees|rules)\.md#[\w-]+\) \|$")
+    assert [row for row in rows if not link.search(row)] == []

@@ -1,16 +1,18 @@
 """Each row of the tables in `docs/reference/rules.md` is run, and gives what the page says."""
 
+import re
 from datetime import timedelta
 from functools import partial
 from unittest.mock import patch
 
 import pytest
 
+from manual import ROOT
 from raytx import Abort, Saga, Step
 from raytx.orchestrator.core.policy import locks, yielding
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.messages import Kind, Status, Tick
-from rules_page import PAGE, lock_times, table
+from rules_page import kind_and_options, table
 from simulation.held_shop import (
     BROKEN,
     BROKEN_CALL,
@@ -36,7 +38,7 @@ from unit.orchestrator.core.flows.flow_bench import (
 )
 
 KINDS = ("submitted", "woken", "started")
-CLIENT_START = "started by `client.start`"
+CLIENT_START = "started_by_client"
 WATCH_MS = 100_000
 
 
@@ -139,27 +141,23 @@ def behind(holder: str, kind: str) -> str:
 
 
 CAUSES = {
-    "A service refuses a step.": scripted(lambda tx: take(tx, -1)),
-    "The flow raises `Abort`.": scripted(raising(Abort("NO"))),
-    "A step reaches its `timeout` of 5 s.": scripted(
-        lambda tx: take(tx, timeout=timedelta(seconds=5)), SILENCE
-    ),
-    "The flow raises another exception.": scripted(raising(KeyError("bug"))),
-    "A handler keeps raising an exception.": scripted(take, EXCEPTION),
-    "A service does not answer.": scripted(take, SILENCE),
-    "A service does not answer, and the flow has locks.": scripted(lock_and_call, SILENCE),
-    "A handler keeps answering `NotYet`.": scripted(take, NOT_YET),
-    "The same, and the flow sets `deadline_ms=30_000` itself.": scripted(
-        take, NOT_YET, deadline_ms=30_000
-    ),
-    "A call waits under the service's `rate_limit`.": scripted(take, RATE_LIMIT),
-    "A sleeping flow has reserved a state key that a step needs.": partial(behind, "asleep"),
-    "A parked flow has reserved that key.": partial(behind, "parked"),
-    "A running flow keeps that key reserved for minutes.": partial(behind, "running"),
+    "refusal": scripted(lambda tx: take(tx, -1)),
+    "abort": scripted(raising(Abort("NO"))),
+    "step_timeout": scripted(lambda tx: take(tx, timeout=timedelta(seconds=5)), SILENCE),
+    "flow_raises": scripted(raising(KeyError("bug"))),
+    "handler_raises": scripted(take, EXCEPTION),
+    "silence": scripted(take, SILENCE),
+    "silence_with_locks": scripted(lock_and_call, SILENCE),
+    "not_yet": scripted(take, NOT_YET),
+    "not_yet_with_deadline": scripted(take, NOT_YET, deadline_ms=30_000),
+    "rate_limit": scripted(take, RATE_LIMIT),
+    "sleeping_holder": partial(behind, "asleep"),
+    "parked_holder": partial(behind, "parked"),
+    "running_holder": partial(behind, "running"),
 }
 
 
-@pytest.mark.parametrize(("cause", "cells"), table("Cause").items())
+@pytest.mark.parametrize(("cause", "cells"), table("causes").items())
 def test_when_an_order_aborts(cause, cells):
     assert [CAUSES[cause](kind) for kind in KINDS] == cells
 
@@ -174,10 +172,9 @@ def test_a_wait_ends_after_a_day(kind, end, answer):
     assert round((bench.now_ms - began_ms) / DAY_MS, 2) == 1
 
 
-@pytest.mark.parametrize(("order", "cells"), lock_times().items())
+@pytest.mark.parametrize(("order", "cells"), table("locks").items())
 def test_how_long_locks_last(order, cells):
-    kind, _, has_longer_deadline = order.partition(",")
-    options = {"deadline_ms": 600_000} if has_longer_deadline else {}
+    kind, options = kind_and_options(order)
     bench = ScriptedBench(kind, lock_and_call, SILENCE, **options)
     began_ms = bench.begin()
     while "add" not in bench.steps(Kind.ROLLBACK):
@@ -283,30 +280,27 @@ def keys_in_serialization_failures() -> int:
 
 
 SITUATIONS = {
-    "The provider answers each call.": lambda: keys_in_crashes(
-        UnshippedBench("submitted", lock_and_call)
-    ),
-    "an outage": keys_in_an_outage,
-    "frees_rows_in_outages": keys_with_frees_rows,
-    "lost a deadlock": keys_in_deadlocks,
-    "serialization failures": keys_in_serialization_failures,
-    "`Saga`": keys_of_a_saga,
+    "answered": lambda: keys_in_crashes(UnshippedBench("submitted", lock_and_call)),
+    "outage": keys_in_an_outage,
+    "frees_rows": keys_with_frees_rows,
+    "deadlock": keys_in_deadlocks,
+    "serialization_failures": keys_in_serialization_failures,
+    "saga": keys_of_a_saga,
 }
 
 
-@pytest.mark.parametrize(("situation", "cells"), table("Situation").items())
+@pytest.mark.parametrize(("situation", "cells"), table("calls").items())
 def test_how_often_a_provider_is_called(situation, cells):
-    (count,) = (count for words, count in SITUATIONS.items() if words in situation)
-    assert str(count()) == cells[0]
+    assert str(SITUATIONS[situation]()) == cells[0]
 
 
 @pytest.mark.parametrize(
     ("holder", "actions"),
     [
-        ("is asleep or parked", HOLDERS["asleep"]),
-        ("is asleep or parked", HOLDERS["parked"]),
-        ("has waited earlier, or has a failing step", HOLDERS["running"]),
-        ("is running normally", [write("a"), CHARGE, write("y")]),
+        ("asleep_or_parked", HOLDERS["asleep"]),
+        ("asleep_or_parked", HOLDERS["parked"]),
+        ("slow", HOLDERS["running"]),
+        ("running", [write("a"), CHARGE, write("y")]),
     ],
 )
 def test_when_a_fallback_is_offered(holder, actions):
@@ -322,12 +316,15 @@ def test_when_a_fallback_is_offered(holder, actions):
             assert shop.end(key) == "COMMITTED"
             return describe(shop.stored(key), began_ms).removeprefix("aborts ")
 
-    assert [seconds("follow"), seconds("start")] == table("The flow with the reservation")[holder]
+    assert [seconds("follow"), seconds("start")] == table("fallbacks")[holder]
 
 
 def test_the_other_times_are_those_of_the_rules():
-    text = " ".join(PAGE.split())
-    assert f"frees its rows after {locks.STALL_MS_MAX // 1_000} s" in text
-    aside_s = yielding.RUNNING_HOLDER_MS // 1_000, yielding.SLOW_HOLDER_MS / 1_000
-    sentences = "After {} s, her order releases the invoice number. It does so after only {} s if"
-    assert sentences.format(*aside_s) in text
+    """On the page, a comment after each of these times names its constant."""
+    page = (ROOT / "docs/reference/rules.md").read_text()
+    shown = {name: float(s) * 1_000 for s, name in re.findall(r"([\d.]+) s<!-- (\w+) -->", page)}
+    assert shown == {
+        "STALL_MS_MAX": locks.STALL_MS_MAX,
+        "RUNNING_HOLDER_MS": yielding.RUNNING_HOLDER_MS,
+        "SLOW_HOLDER_MS": yielding.SLOW_HOLDER_MS,
+    }

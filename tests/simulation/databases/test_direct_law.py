@@ -15,7 +15,7 @@ from raytx.actors.runtime.databases.attributes import ignored_attributes
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.orchestrator.errors import ErrorCode
 from raytx.testing.simulation.sweeps.scripted_cluster import ProviderFault
-from rules_page import lock_times, table
+from rules_page import kind_and_options, table
 from simulation import box_office
 from simulation.box_office import (
     ABORT,
@@ -114,44 +114,32 @@ PARKED = [take_seat("A"), sleep_s(1), BUG]
 RUNNING = [take_seat("A"), sleep_s(1), SHIP]
 # For each row: the order's actions, a rival's actions, and the trouble at the bank.
 CAUSES = {
-    "A service refuses a step.": ([DECLINED_CALL], [], nullcontext),
-    "The flow raises `Abort`.": ([PAY, ABORT], [], nullcontext),
-    "A step reaches its `timeout` of 5 s.": ([with_timeout(PAY)], [], silence),
-    "The flow raises another exception.": ([PAY, BUG], [], nullcontext),
-    "A handler keeps raising an exception.": ([RAISING_CALL], [], nullcontext),
-    "A service does not answer.": ([PAY], [], silence),
-    "A service does not answer, and the flow has locks.": ([take_seat("A"), PAY], [], silence),
-    "A sleeping flow has reserved a state key that a step needs.": (
-        [PAY, take_seat("A")],
-        ASLEEP,
-        nullcontext,
-    ),
-    "A parked flow has reserved that key.": ([PAY, take_seat("A")], PARKED, nullcontext),
-    "A running flow keeps that key reserved for minutes.": (
-        [PAY, take_seat("A")],
-        RUNNING,
-        nullcontext,
-    ),
+    "refusal": ([DECLINED_CALL], [], nullcontext),
+    "abort": ([PAY, ABORT], [], nullcontext),
+    "step_timeout": ([with_timeout(PAY)], [], silence),
+    "flow_raises": ([PAY, BUG], [], nullcontext),
+    "handler_raises": ([RAISING_CALL], [], nullcontext),
+    "silence": ([PAY], [], silence),
+    "silence_with_locks": ([take_seat("A"), PAY], [], silence),
+    "sleeping_holder": ([PAY, take_seat("A")], ASLEEP, nullcontext),
+    "parked_holder": ([PAY, take_seat("A")], PARKED, nullcontext),
+    "running_holder": ([PAY, take_seat("A")], RUNNING, nullcontext),
     # The page has no rows for these.
-    "The service is down.": ([CALL_IN_OUTAGE], [], outage),
-    "A constraint is violated.": ([VIOLATING_CALL], [], nullcontext),
-    "Another program has locked the row.": ([PAY], [], locked_row),
+    "outage": ([CALL_IN_OUTAGE], [], outage),
+    "constraint": ([VIOLATING_CALL], [], nullcontext),
+    "locked_row": ([PAY], [], locked_row),
 }
-ONLY_DATABASES = ("A constraint is violated.", "Another program has locked the row.")
+ONLY_DATABASES = ("constraint", "locked_row")
 # No step at a database can meet these, as the two tests of `NotYet` and `rate_limit` show.
-ONLY_PROVIDERS = (
-    "A handler keeps answering `NotYet`.",
-    "The same, and the flow sets `deadline_ms=30_000` itself.",
-    "A call waits under the service's `rate_limit`.",
-)
+ONLY_PROVIDERS = ("not_yet", "not_yet_with_deadline", "rate_limit")
 COLUMNS = {"submitted": 0, "woken": 1, "late": 1, "started": 2}
 # By cause, kinds of order, and the step that the direct one replaces: that step's end, and its own.
 DIFFERENCES = {
     # A direct step has no rows that raytx must free after 60 s, so it waits like a provider's.
-    ("A service does not answer.", "woken late", Locking): ("E_TIMEOUT after 62 s", "waits"),
+    ("silence", "woken late", Locking): ("E_TIMEOUT after 62 s", "waits"),
     # A direct step cannot follow a transact_ step, so the flow fails like any other with a bug.
     **{
-        ("A service does not answer, and the flow has locks.", kinds, other): ends
+        ("silence_with_locks", kinds, other): ends
         for other in (Provider, Locking)
         for kinds, ends in {
             "submitted": ("E_TIMEOUT after 30 s", "E_FLOW_FAILED after 0 s"),
@@ -160,10 +148,10 @@ DIFFERENCES = {
         }.items()
     },
     # An unreachable database counts as silent, whereas a provider's handler has raised.
-    ("The service is down.", "woken late", Provider): ("parked after 8 s", "waits"),
-    ("The service is down.", "started", Provider): ("parked after 7 s", "parked after 30 s"),
+    ("outage", "woken late", Provider): ("parked after 8 s", "waits"),
+    ("outage", "started", Provider): ("parked after 7 s", "parked after 30 s"),
     # A lock timeout counts as `NotYet`, because the order holds no rows while it waits.
-    ("Another program has locked the row.", "started", Locking): ("parked after 30 s", "waits"),
+    ("locked_row", "started", Locking): ("parked after 30 s", "waits"),
 }
 
 
@@ -176,7 +164,7 @@ def ending(bank, cause, kind):
         with trouble(office):
             office.order(actions, kind, in_subflow=False)
             # The simulated provider is silent only for its first call, which ends after 60 s.
-            is_answered_later = bank is Provider and cause == "A service does not answer."
+            is_answered_later = bank is Provider and cause == "silence"
             return office.watch(65 if trouble is silence and not is_answered_later else 35)
 
 
@@ -205,13 +193,13 @@ def test_when_an_order_aborts(cause, kind):
         assert is_same(usual, direct) == (other not in listed), (other, usual, direct)
         for found, text in zip((usual, direct), listed.get(other, ()), strict=False):
             assert is_same(found, parsed(text)), (other, found)
-    if cause in table("Cause") and Provider not in listed:
+    if cause in table("causes") and Provider not in listed:
         state = direct[0].replace("DECLINED", "aborts").replace("NO", "aborts")
-        assert state in table("Cause")[cause][COLUMNS[kind]]
+        assert state in table("causes")[cause][COLUMNS[kind]]
 
 
 def test_every_cause_on_the_page_is_compared():
-    assert table("Cause").keys() - CAUSES.keys() == set(ONLY_PROVIDERS)
+    assert table("causes").keys() - CAUSES.keys() == set(ONLY_PROVIDERS)
 
 
 def test_a_direct_step_cannot_answer_not_yet():
@@ -229,11 +217,10 @@ def test_a_rate_limit_of_a_database_is_ignored_with_a_warning():
     assert "`rate_limit` is ignored" in " ".join(ignored_attributes(Limited()))
 
 
-@pytest.mark.parametrize("order", [order for order in lock_times() if "client" not in order])
+@pytest.mark.parametrize("order", [order for order in table("locks") if "client" not in order])
 def test_how_long_rows_stay_locked(order):
     """A direct step has committed before the next call hangs, so it differs in every row."""
-    kind, _, has_longer_deadline = order.partition(",")
-    options = {"deadline_ms": 600_000} if has_longer_deadline else {}
+    kind, options = kind_and_options(order)
 
     def locked_s(bank):
         with office_with(bank(), **options) as office:
@@ -245,7 +232,7 @@ def test_how_long_rows_stay_locked(order):
                 office.run_for(500)
             return f"{round((office.now_ms - began_ms) / 1_000)} s"
 
-    assert (locked_s(Locking), locked_s(Direct)) == (lock_times()[order][0], "0 s")
+    assert (locked_s(Locking), locked_s(Direct)) == (table("locks")[order][0], "0 s")
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rules_page import lock_times, table
+from rules_page import kind_and_options, table
 from simulation.box_office import (
     ABORT,
     BUG,
@@ -26,30 +26,26 @@ PARKED = [take_seat("A"), sleep_s(1), RAISING_CALL]
 RUNNING = [take_seat("A"), sleep_s(1), POLLED_CALL]
 # For each row: the order's actions, a rival's actions, and a fault of the courier.
 CAUSES = {
-    "A service refuses a step.": ([DECLINED_CALL], [], ""),
-    "The flow raises `Abort`.": ([ABORT], [], ""),
-    "A step reaches its `timeout` of 5 s.": ([with_timeout(SHIP)], [], "never"),
-    "The flow raises another exception.": ([BUG], [], ""),
-    "A handler keeps raising an exception.": ([RAISING_CALL], [], ""),
-    "A service does not answer.": ([SHIP], [], "never"),
-    "A service does not answer, and the flow has locks.": (
-        [take_seat("A"), CHECK_CARD, SHIP],
-        [],
-        "never",
-    ),
-    "A handler keeps answering `NotYet`.": ([POLLED_CALL], [], ""),
-    "The same, and the flow sets `deadline_ms=30_000` itself.": ([POLLED_CALL], [], ""),
-    "A call waits under the service's `rate_limit`.": ([SHIP], [SHIP], "paused"),
-    "A sleeping flow has reserved a state key that a step needs.": ([take_seat("A")], ASLEEP, ""),
-    "A parked flow has reserved that key.": ([take_seat("A")], PARKED, ""),
-    "A running flow keeps that key reserved for minutes.": ([take_seat("A")], RUNNING, ""),
+    "refusal": ([DECLINED_CALL], [], ""),
+    "abort": ([ABORT], [], ""),
+    "step_timeout": ([with_timeout(SHIP)], [], "never"),
+    "flow_raises": ([BUG], [], ""),
+    "handler_raises": ([RAISING_CALL], [], ""),
+    "silence": ([SHIP], [], "never"),
+    "silence_with_locks": ([take_seat("A"), CHECK_CARD, SHIP], [], "never"),
+    "not_yet": ([POLLED_CALL], [], ""),
+    "not_yet_with_deadline": ([POLLED_CALL], [], ""),
+    "rate_limit": ([SHIP], [SHIP], "paused"),
+    "sleeping_holder": ([take_seat("A")], ASLEEP, ""),
+    "parked_holder": ([take_seat("A")], PARKED, ""),
+    "running_holder": ([take_seat("A")], RUNNING, ""),
 }
 EXCEPTIONS = {
-    ("A service does not answer, and the flow has locks.", "woken"): "parked",
-    ("A service does not answer, and the flow has locks.", "late"): "parked",
-    ("A sleeping flow has reserved a state key that a step needs.", "late"): "waits",
-    ("A sleeping flow has reserved a state key that a step needs.", "started"): "waits",
-    ("A parked flow has reserved that key.", "late"): "waits",
+    ("silence_with_locks", "woken"): "parked",
+    ("silence_with_locks", "late"): "parked",
+    ("sleeping_holder", "late"): "waits",
+    ("sleeping_holder", "started"): "waits",
+    ("parked_holder", "late"): "waits",
 }
 # The page's columns, and the one that applies to each kind of order.
 HEADINGS = ("Foreground", "Resumed", "Background")
@@ -81,7 +77,7 @@ def directly_and_in_a_subflow(run):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize(("cause", "cells"), table("Cause").items())
+@pytest.mark.parametrize(("cause", "cells"), table("causes").items())
 def test_when_an_order_aborts(cause, cells, kind):
     actions, rival, fault = CAUSES[cause]
     # Locks last for up to 60 s.
@@ -105,14 +101,13 @@ def test_when_an_order_aborts(cause, cells, kind):
         assert abs(inside_s - direct_s) <= 2
 
 
-@pytest.mark.parametrize("order", [order for order in lock_times() if "client" not in order])
+@pytest.mark.parametrize("order", [order for order in table("locks") if "client" not in order])
 def test_how_long_locks_last(order):
-    kind = order.removesuffix(", with a longer deadline")
-    has_longer_deadline = kind != order
-    locked_at_most, _ = lock_times()[order]
+    kind, options = kind_and_options(order)
+    locked_at_most, _ = table("locks")[order]
 
     def run(in_subflow):
-        with box_office(parent={"deadline_ms": 600_000} if has_longer_deadline else {}) as office:
+        with box_office(parent=options) as office:
             office.disturb_courier("never")
             office.order([take_seat("A"), CHECK_CARD, SHIP], kind, in_subflow=in_subflow)
             key = office.child() if in_subflow else "order"
