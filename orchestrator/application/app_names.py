@@ -2,11 +2,20 @@
 
 import inspect
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import dropwhile
 from types import ModuleType
 from typing import Any
 
+from raytx.orchestrator.application.app_setup import (
+    Origin,
+    Position,
+    changes_elsewhere,
+    import_chain,
+    runs_on_import,
+)
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.values.class_names import MAIN, SCRIPT_NAMES, name_of_script
 
@@ -27,17 +36,17 @@ def portable_path(app: Any) -> str:
 
 
 def path_of(app: Any) -> str:
-    """Return the app's import path, naming the module that defines the app.
+    """Return the app's import path.
 
-    Modules that merely import the app are not used.
+    It names the module that creates the app, unless another module has set the app up.
     """
-    candidates = [(module, name) for module, name, value in module_variables() if value is app]
+    candidates = _variables_with(app)
     if not candidates:
         raise config_error(
             "app: actors import the app by name, but this app has no name: assign it to a "
             "variable at the top level of a module"
         )
-    home = getattr(app, "_raytx_module", "")
+    home = setup_module_of(app) or _origin_of(app).module
     parts = [
         *(type(service).__module__ for service in app.services),
         *(saga.input.__module__ for saga in app.sagas),
@@ -53,12 +62,67 @@ def path_of(app: Any) -> str:
     return f"{importable(module)}:{attribute}"
 
 
-def module_being_run() -> str:
-    """Return the module whose top-level code has led to this call, perhaps through a factory."""
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_code.co_name != "<module>":
-        frame = frame.f_back
-    return str(frame.f_globals.get("__name__", "")) if frame else ""
+def setup_module_of(app: Any) -> str:
+    """Return the module whose import repeats most changes to the app, or "" if there is none."""
+    holders = _holders_of(app)
+    changes = changes_elsewhere(app, _origin_of(app), holders.values())
+    # The nearest module to a change has the fewest other effects.
+    repeated = Counter(
+        position.module
+        for chain in changes
+        for position in chain
+        if position.module in holders and _can_be_repeated(position)
+    )
+    modules = [name for name in repeated if name not in SCRIPT_NAMES] or list(repeated)
+    return max(modules, key=repeated.__getitem__, default="")
+
+
+def doubt_about(app: Any, path: str) -> str:
+    """Warn of a module that may have set the app up, if actors that import a path would skip it."""
+    module = path.partition(":")[0]
+    used = MAIN if module == name_of_script() else module
+    holders = _holders_of(app)
+    for chain in changes_elsewhere(app, _origin_of(app), holders.values()):
+        if not any(position.module == used and _can_be_repeated(position) for position in chain):
+            changer = chain[0].module
+            return (
+                f"app: {'this script' if changer in SCRIPT_NAMES else changer} has changed the app "
+                f"or a service, but the actors import only {module}, and run without that change. "
+                "Make all changes at the top level of a module that has the app and does not call "
+                'connect(), and pass app="MODULE:APP" with the name of that module'
+            )
+    # Python lists a module once its import has finished, so `used` has imported none of these.
+    later = list(dropwhile(lambda name: name != used, holders))[1:]
+    for name in later:
+        is_imported_anyway = module.startswith(f"{name}.") or name.startswith("raytx.")
+        if not (is_imported_anyway or name in SCRIPT_NAMES):
+            return (
+                f"app: the actors import {module}, but not {name}, which also has the app. If "
+                f"{name} sets anything up, such as a real provider, the actors run without that. "
+                f'To choose, pass app="MODULE:APP", with either {name} or {module} as the MODULE'
+            )
+    return ""
+
+
+def _can_be_repeated(position: Position) -> bool:
+    """Return whether actors could import a module, and would then run this line."""
+    if position.module in SCRIPT_NAMES:
+        is_importable = name_of_script() is not None and has_main_guard(sys.modules[MAIN])
+        return is_importable and runs_on_import(position)
+    # A module that is still running is the one that calls `connect`, which actors must not do.
+    return all(position.module != running.module for running in import_chain())
+
+
+def _origin_of(app: Any) -> Origin:
+    return getattr(app, "_raytx_origin", None) or Origin((), frozenset(), {})
+
+
+def _variables_with(app: Any) -> list[tuple[ModuleType, str]]:
+    return [(module, name) for module, name, value in module_variables() if value is app]
+
+
+def _holders_of(app: Any) -> dict[str, ModuleType]:
+    return {module.__name__: module for module, _ in _variables_with(app)}
 
 
 def module_variables() -> Iterator[tuple[ModuleType, str, Any]]:

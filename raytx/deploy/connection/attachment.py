@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +38,7 @@ from raytx.deploy.record import (
 from raytx.deploy.start_stop import bring_up
 from raytx.deploy.successor import check_successor
 from raytx.orchestrator.application.app import App, load_app, not_importable, same_app
+from raytx.orchestrator.application.app_names import doubt_about, setup_module_of
 from raytx.orchestrator.application.input_shape import Shape
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings, make_settings
 from raytx.orchestrator.errors import (
@@ -310,8 +312,16 @@ def app_to_start(place: Place, app_path: str | None, app: App | None) -> tuple[s
             f"app: no deployment has ever run on {place.data}: give the app as "
             "package.module:attribute"
         )
-    code = "" if app else add_deployed_code(place, app_path)
-    return app_path, app or load_app(app_path), code
+    if app is not None:
+        return _path_to_record(app, app_path, last.app if last else ""), app, ""
+    code = add_deployed_code(place, app_path)
+    return app_path, load_app(app_path), code
+
+
+def _path_to_record(app: App, app_path: str, recorded: str) -> str:
+    """Keep an app's recorded name, whose module may set it up in a way that raytx cannot see."""
+    is_kept = recorded and not setup_module_of(app) and same_app(recorded, app_path)
+    return recorded if is_kept else app_path
 
 
 def other_app(place: Place, record: DeploymentRecord, app_path: str) -> str:
@@ -409,8 +419,11 @@ def _start(
     settings: Settings | None,
     address: str | None,
 ) -> Deployment:
+    is_named_by_raytx = app is not None
     app_path, app, code = app_to_start(place, app_path, app)
     require_ray_support()
+    if is_named_by_raytx and (doubt := doubt_about(app, app_path)):
+        _warn_once(doubt)
     settings = settings or make_settings(**place.settings())
     if notice := conversion_notice(place):
         tell_program(logging.WARNING, "%s", notice)
@@ -435,6 +448,11 @@ def _start(
     # Reap the guardian when it exits, so that it does not remain a zombie.
     threading.Thread(target=guardian.wait, name="raytx-supervisor", daemon=True).start()
     return Deployment(place, record, app, owned=True)
+
+
+@cache
+def _warn_once(text: str) -> None:
+    tell_program(logging.WARNING, "%s", text)
 
 
 def _announce(text: str) -> None:

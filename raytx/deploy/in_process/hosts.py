@@ -86,8 +86,8 @@ def share_or_start(
             if not host.failure and _runs(host, app_path, app):
                 return InProcessDeployment(host, owned=False)
             _replace(host)
-        if app is None:
-            app_path, app, _ = app_to_start(place, app_path, None)
+        if app is None or app_path:
+            app_path, app, _ = app_to_start(place, app_path, app)
         host = _HOSTS.by_path[path] = Host(place, app, app_path or "")
         try:
             host.start(settings, copies_code=copies_code)

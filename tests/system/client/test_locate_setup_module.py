@@ -1,0 +1,198 @@
+"""Actors import the module that sets an app up, and `connect` warns where it cannot tell."""
+
+import importlib
+import sys
+
+import pytest
+
+from integration.user_programs import run as run_program
+from raytx import connect
+from raytx.orchestrator.application.app_names import doubt_about, path_of
+
+FLOWS = """
+from functools import cached_property
+from types import SimpleNamespace
+from raytx import App, Call, Flow, Service, Tx
+from pydantic import BaseModel
+
+class Order(BaseModel):
+    id: str
+
+class Cards(Service):
+    name = "cards"
+    provider = "fake"
+
+    def __init__(self):
+        super().__init__()
+        self.options = {"provider": "fake"}
+        self.gateway = SimpleNamespace(url="fake")
+
+    @cached_property
+    def session(self):
+        return object()
+
+    def use(self, provider):
+        self.provider = provider
+
+    async def prepare_charge(self, call: Call, order: Order) -> str:
+        return self.provider
+    async def commit_charge(self, call: Call, order: Order, result: str) -> None: ...
+    async def rollback_charge(self, call: Call, order: Order, result: str | None) -> None: ...
+
+cards = Cards()
+
+@Flow.define(services=[cards])
+async def buy(tx: Tx, order: Order) -> str:
+    return await tx.step(cards.prepare_charge, order)
+
+app = App(flows=[buy], opening=[], edition=2027)
+"""
+IMPORT = "from till_flows import Cards, app, cards\n"
+CHANGES = [
+    "cards.provider = 'real'",
+    "setattr(app.by_service['cards'], 'provider', 'real')",
+    "cards.use('real')",
+    "def configure():\n    cards.provider = 'real'\nconfigure()",
+    "Cards.provider = 'real'",
+    "Cards.region = 'eu'",
+    "cards.options['provider'] = 'real'",
+    "cards.options.update(region='eu')",
+    "cards.gateway.url = 'real'",
+    "app.opening.append(('buy', {'id': 'o1'}))",
+]
+USES = [
+    "",
+    "print(cards.provider, cards.options, app.opening)",
+    "session = cards.session",
+    "cards.gateway.remembered = 1",
+    "def later():\n    cards.provider = 'real'",
+]
+
+
+@pytest.fixture
+def imported(tmp_path, monkeypatch):
+    """Write modules, import the last of them, and return its app."""
+
+    def write_and_import(**modules):
+        modules = {"flows": FLOWS} | modules
+        for name, text in modules.items():
+            (tmp_path / f"till_{name}.py").write_text(text)
+        importlib.invalidate_caches()
+        return importlib.import_module(f"till_{[*modules][-1]}").app
+
+    monkeypatch.syspath_prepend(tmp_path)
+    yield write_and_import
+    for name in [name for name in sys.modules if name.startswith("till_")]:
+        del sys.modules[name]
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_the_module_that_changes_the_app_is_used_but_not_its_importers(imported, change):
+    app = imported(production=IMPORT + change, web="from till_production import app")
+    assert path_of(app) == "till_production:app"
+
+
+@pytest.mark.parametrize("use", USES)
+def test_a_module_that_only_uses_the_app_is_not_imported_but_named(imported, use):
+    app = imported(web=IMPORT + use)
+    assert path_of(app) == "till_flows:app"
+    doubt = doubt_about(app, "till_flows:app")
+    assert all(words in doubt for words in ("till_flows", "till_web", 'app="MODULE:APP"'))
+    assert doubt_about(app, "till_web:app") == ""
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_the_creating_module_may_change_its_own_app(imported, change):
+    app = imported(flows=FLOWS + change, web=IMPORT)
+    assert path_of(app) == "till_flows:app"
+
+
+def test_a_change_in_a_module_without_the_app_is_repeated_through_its_importer(imported):
+    app = imported(
+        wiring="from till_flows import cards\ncards.provider = 'real'",
+        production="import till_wiring\nfrom till_flows import app",
+    )
+    assert path_of(app) == "till_production:app"
+    assert doubt_about(app, "till_production:app") == ""
+
+
+def test_a_change_before_the_app_exists_counts_unless_the_creating_module_may_repeat_it(imported):
+    services, _, flows = FLOWS.partition("@Flow")
+    files = {"services": services, "flows": f"from till_services import *\n@Flow{flows}"}
+    change = "from till_services import cards\ncards.provider = 'real'\n"
+    app = imported(**files, production=change + "from till_flows import app")
+    assert path_of(app) == "till_production:app"
+
+
+def test_services_that_a_web_module_imports_first_are_no_change(imported):
+    services, _, flows = FLOWS.partition("@Flow")
+    files = {"services": services, "flows": f"from till_services import *\n@Flow{flows}"}
+    app = imported(**files, web="import till_services\nfrom till_flows import app")
+    assert path_of(app) == "till_flows:app"
+
+
+def test_of_two_separate_set_ups_the_one_that_is_left_out_is_named(imported):
+    app = imported(
+        cards=IMPORT + "cards.provider = 'real'",
+        regions=IMPORT + "cards.region = 'eu'",
+        main="import till_cards, till_regions\napp = till_cards.app",
+    )
+    assert path_of(app) == "till_main:app"
+    assert "till_regions has changed" in doubt_about(app, "till_cards:app")
+
+
+def test_a_recorded_importing_module_is_kept_and_a_changing_one_replaces_it(imported, tmp_path):
+    def recorded_after_start(app):
+        with connect(tmp_path / "data", app=app, in_process=True) as client:
+            return client.deployment.record.app
+
+    app = imported(web=IMPORT)
+    assert recorded_after_start("till_web:app") == "till_web:app"
+    del sys.modules["till_web"]
+    assert recorded_after_start(app) == "till_web:app"
+    assert recorded_after_start("till_flows:app") == "till_flows:app"
+    imported(production=IMPORT + CHANGES[0])
+    assert recorded_after_start(app) == "till_production:app"
+
+
+TELL = """
+    from raytx.orchestrator.application.app_names import doubt_about, path_of
+    print(path_of(app), "this script has changed" in doubt_about(app, path_of(app)))
+"""
+
+
+@pytest.mark.parametrize(
+    ("script", "told"),
+    [
+        (f"{CHANGES[0]}\nif __name__ == '__main__':", "sell:app False"),
+        (f"if __name__ == '__main__':\n    {CHANGES[0]}", "till_flows:app True"),
+        (f"{CHANGES[0]}\nif True:", "till_flows:app True"),
+    ],
+    ids=["above the guard", "under the guard", "without a guard"],
+)
+def test_a_script_is_used_only_if_importing_it_repeats_its_change(tmp_path, script, told):
+    (tmp_path / "till_flows.py").write_text(FLOWS)
+    (tmp_path / "sell.py").write_text(IMPORT + script + TELL)
+    assert run_program(tmp_path, "sell.py") == [told]
+
+
+SELL = """
+import logging, sys
+from raytx import connect
+from till_web import app
+
+logging.basicConfig(stream=sys.stdout, format="%(message)s")
+with connect("data", app=app) as client:
+    print(client.submit("buy", {"id": "o1"}, deadline_ms=120_000).outcome(150).value)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.on_ray
+def test_actors_run_with_the_set_up_and_connect_names_the_module_that_they_skip(tmp_path):
+    (tmp_path / "till_flows.py").write_text(FLOWS)
+    (tmp_path / "till_production.py").write_text(IMPORT + CHANGES[0])
+    (tmp_path / "till_web.py").write_text("from till_production import app")
+    warning, provider = run_program(tmp_path, "-c", SELL)
+    assert "import till_production, but not till_web" in warning
+    assert provider == "real"
