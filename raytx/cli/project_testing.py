@@ -2,7 +2,8 @@
 
 # ruff: noqa: PLC0415 - late imports keep --help fast, and psycopg is an extra
 
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -10,12 +11,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from raytx.cli.env_for_test import EnvForTest, NeedsOtherVariables, command_line
 from raytx.cli.options import Json
 from raytx.cli.output import print_note
 from raytx.cli.testing import Effort, Setup, prove
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.extras import from_extra
-from raytx.project.env_file import ENV_FILE, load_env_for_tests
 from raytx.project.settings import PYPROJECT, Project, read_project, require_app
 
 if TYPE_CHECKING:
@@ -34,16 +35,25 @@ OptionalTarget = Annotated[
 def prove_project(
     target: OptionalTarget = None, *, effort: Effort, setup: Setup, as_json: Json = False
 ) -> None:
-    with ExitStack() as stack:
-        project = _project_for(target, setup)
-        _load_env()
-        completed = _completed(target, setup, project, stack)
-        # A replay gets these from the project too, which is the only source of a private server.
-        implied = {name for name in ("postgres", "schema") if not getattr(setup, name)}
-        implied.update(["target"] if target is None else [])
-        prove(
-            target or project.app, effort=effort, setup=completed, as_json=as_json, implied=implied
-        )
+    project = _project_for(target, setup)
+    env = EnvForTest(project)
+    env.load()
+    # A replay gets these from the project too, which is the only source of a private server.
+    implied = {name for name in ("postgres", "schema") if not getattr(setup, name)}
+    implied.update(["target"] if target is None else [])
+    try:
+        with _errors_checked(env), ExitStack() as stack:
+            prove(
+                target or project.app,
+                effort=effort,
+                setup=_completed(target, setup, project, stack),
+                as_json=as_json,
+                implied=implied,
+                before_report=env.check_failures,
+            )
+    except NeedsOtherVariables as need:
+        arguments = command_line(target, effort, setup, as_json=as_json)
+        raise typer.Exit(env.start_again(need, arguments)) from None
 
 
 prove_project.__doc__ = prove.__doc__
@@ -61,12 +71,13 @@ def _project_for(target: str | None, setup: Setup) -> Project:
     return read_project(schema=setup.schema) if has_tables else project
 
 
-def _load_env() -> None:
-    """The test may well pass without the file, and needs no extra then."""
+@contextmanager
+def _errors_checked(env: EnvForTest) -> Iterator[None]:
     try:
-        load_env_for_tests()
+        yield
     except DefiniteError as error:
-        print_note(f"{ENV_FILE} is ignored: {error.message}")
+        env.check_failures([error.message])
+        raise
 
 
 def _completed(target: str | None, setup: Setup, project: Project, stack: ExitStack) -> Setup:

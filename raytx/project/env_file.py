@@ -31,7 +31,7 @@ _DATABASE_URL: Final = re.compile(
 )
 _CONNINFO: Final = re.compile(r"\s*(\w+=\S*\s+)*dbname=\S+(\s+\w+=.*)?\s*", re.DOTALL)
 # No name under `.invalid` can be resolved, and a failed connection quotes this one.
-_NOWHERE: Final = "raytx-hides-real-databases.invalid"
+NOWHERE: Final = "raytx-hides-real-databases.invalid"
 
 
 def read_env(file: Path = ENV_FILE) -> dict[str, str]:
@@ -55,44 +55,48 @@ def read_env(file: Path = ENV_FILE) -> dict[str, str]:
 
 
 def load_env(file: Path = ENV_FILE) -> None:
-    _set(read_env(file), file)
+    set_variables(read_env(file), file)
 
 
 def load_env_for_tests(file: Path = ENV_FILE) -> None:
-    """Like `load_env`, but without the addresses of services, deployments and databases.
+    set_variables(for_tests(read_env(file)), file)
+
+
+def for_tests(variables: Mapping[str, str]) -> dict[str, str]:
+    """Leave out the addresses of services, deployments and databases.
 
     An app may need its own variable for a database when it is imported, so that one stays, and
     leads nowhere.
     """
-    variables = {
+    kept = {
         name: value
-        for name, value in read_env(file).items()
+        for name, value in variables.items()
         if not (_ADDRESS_VARIABLE.fullmatch(name) or LIBPQ_VARIABLE.fullmatch(name))
     }
-    _set(leading_nowhere(variables), file)
+    return leading_nowhere(kept)
 
 
 def leading_nowhere(variables: Mapping[str, str]) -> dict[str, str]:
     """Replace the servers and passwords in databases' addresses. Other values are unchanged."""
     return {
-        name: _NOWHERE if _HOST_VARIABLE.fullmatch(name) else _without_server(value)
+        name: NOWHERE if _HOST_VARIABLE.fullmatch(name) else _without_server(value)
         for name, value in variables.items()
     }
 
 
 def _without_server(value: str) -> str:
     if _CONNINFO.fullmatch(value):
-        return f"host={_NOWHERE} dbname=hidden"
+        return f"host={NOWHERE} dbname=hidden"
     if (url := _DATABASE_URL.fullmatch(value)) is None:
         return value
     # `raytx test` applies the session's settings, such as a search path, to its scratch database.
     settings = [one for one in (url["query"] or "").split("&") if one.startswith("options=")]
     user = f"{url['user']}@" if url["user"] else ""
-    address = f"{url['scheme']}://{user}{_NOWHERE}{url['path']}"
+    address = f"{url['scheme']}://{user}{NOWHERE}{url['path']}"
     return "?".join([address, *settings[:1]])
 
 
-def _set(variables: dict[str, str], file: Path) -> None:
+def set_variables(variables: dict[str, str], file: Path) -> None:
     try:
         os.environ.update(variables)
     except (ValueError, OSError) as error:

@@ -8,9 +8,10 @@ from typing import Any, Final
 
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
+from raytx.project.env_file import ENV_FILE
 
 PYPROJECT: Final = Path("pyproject.toml")
-_KEYS: Final = ("app", "schema", "migrate", "database_variable", "database_driver")
+_KEYS: Final = ("app", "schema", "migrate", "database_variable", "database_driver", "env_file")
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")
 
 
@@ -25,6 +26,7 @@ class Project:
         migrate: the shell command that creates and changes the tables, in place of a `schema`.
         database_variables: the variables from which the app reads the URLs of its databases.
         database_driver: the SQLAlchemy driver that those URLs name, such as "asyncpg".
+        env_file: the file of variables, if the project names one.
     """
 
     folder: Path = Path()
@@ -33,6 +35,12 @@ class Project:
     migrate: str = ""
     database_variables: tuple[str, ...] = ()
     database_driver: str = ""
+    env_file: Path | None = None
+
+    @property
+    def env_path(self) -> Path:
+        """The file of variables, which is `.env` by default. It need not exist."""
+        return self.env_file or self.folder / ENV_FILE
 
 
 def read_project(
@@ -47,8 +55,21 @@ def read_project(
         migrate=table.get("migrate", ""),
         database_variables=tuple(dict.fromkeys(_listed(table.get("database_variable", [])))),
         database_driver=table.get("database_driver", ""),
+        env_file=folder / table["env_file"] if "env_file" in table else None,
     )
-    return replace(project, schema=schema, migrate="") if schema else project
+    if not schema:
+        return project
+    # A project that names `migrate` gets its variables even when that command is left out.
+    env_file = project.env_path if project.migrate else project.env_file
+    return replace(project, schema=schema, migrate="", env_file=env_file)
+
+
+def env_path_here() -> Path:
+    """Return this folder's file of variables, even while its pyproject.toml has a mistake."""
+    try:
+        return read_project().env_path
+    except DefiniteError:
+        return ENV_FILE
 
 
 def require_app(project: Project) -> Project:
@@ -83,6 +104,8 @@ def _problem_of(key: str, value: object) -> str:
     if key == "database_variable":
         are_names = all(isinstance(one, str) and _NAME.fullmatch(one) for one in _listed(value))
         return "" if are_names else 'must be a name such as "DATABASE_URL", or a list of names'
+    if key == "env_file":
+        return "" if isinstance(value, str) and value else 'must be a file, such as ".env"'
     if not isinstance(value, str):
         return "must be text"
     if key == "database_driver" and not _NAME.fullmatch(value):

@@ -12,7 +12,7 @@ from unittest.mock import patch
 from raytx.orchestrator.application.app import load_app
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.extras import from_extra
-from raytx.project.env_file import ENV_FILE, load_env_for_tests
+from raytx.project.env_file import load_env_for_tests
 from raytx.project.settings import Project, read_project, require_app
 from raytx.testing.private_databases.guarded_server import TemporaryServer
 from raytx.testing.private_databases.reserved_login import named_urls
@@ -21,8 +21,9 @@ from raytx.testing.private_databases.reserved_login import named_urls
 def load_project(folder: str | Path = ".") -> Project:
     """Read a project's pyproject.toml and `.env` for its tests. Call this before importing the app.
 
-    The variables of `.env` are set, except for the addresses of services and databases. The
-    project's `database_variable` is set to the address that `temporary_databases` will serve.
+    The variables of `.env`, or of the project's `env_file`, are set, except for the addresses of
+    services and databases. The project's `database_variable` is set to the address that
+    `temporary_databases` will serve.
 
     Args:
         folder: the folder with pyproject.toml. It is added to the import path, as by the commands.
@@ -33,7 +34,7 @@ def load_project(folder: str | Path = ".") -> Project:
     project = require_app(read_project(Path(folder).absolute()))
     if str(project.folder) not in sys.path:
         sys.path.append(str(project.folder))
-    load_env_for_tests(project.folder / ENV_FILE)
+    load_env_for_tests(project.env_path)
     os.environ.update(named_urls(project))
     return project
 

@@ -4,12 +4,13 @@ An audit hook intercepts Python's sockets. Compiled drivers open their own socke
 PostgreSQL drivers are guarded at their Python entry points. The hook and the guards cannot be
 removed, but they do nothing outside this module's `with` blocks.
 
-The guards miss sockets and psycopg2 connections that were already open, psycopg's low-level `pq`
-module, and other compiled clients, such as mysqlclient, pyodbc, grpcio and confluent-kafka. Threads
-are covered only if an `async def` handler has started them, and an `audit` method only if it
-belongs to a `DatabaseService`.
+The guards miss sockets and psycopg2 connections that were already open, unless they are in a pool
+of SQLAlchemy. They also miss psycopg's low-level `pq` module, and other compiled clients, such as
+mysqlclient, pyodbc, grpcio and confluent-kafka. Threads are covered only if an `async def` handler
+has started them, and an `audit` method only if it belongs to a `DatabaseService`.
 """
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cache, wraps
@@ -31,6 +32,8 @@ _REMEDY = (
     "and run `raytx test MODULE:FLOW --app MODULE:APP`"
 )
 _EVERY_THREAD = 0
+# No guard sees the statements that these drivers send on an open connection.
+_UNGUARDED_DRIVERS = frozenset({"psycopg2", "pymysql", "MySQLdb"})
 
 # The thread id of each active `with` block.
 _blocked: list[int] = []
@@ -78,6 +81,8 @@ class _Blocked:
 
     def __enter__(self) -> None:
         _install()
+        if "sqlalchemy" in sys.modules:
+            _guard_pools()
         _blocked.append(self._thread)
         _advice.append(self._advice)
 
@@ -127,6 +132,20 @@ def _guard_psycopg2() -> None:
     """Guard `_connect`, which `connect` always looks up. The connection class is compiled."""
     psycopg2: Any = import_module("psycopg2")
     patches.install("psycopg2:_connect", _guarded(psycopg2._connect, "psycopg2"))  # noqa: SLF001
+
+
+@cache
+def _guard_pools() -> None:
+    """Refuse the connections that an app has left in a pool, for example on import."""
+    sqlalchemy: Any = import_module("sqlalchemy")
+
+    def checkout(connection: Any, _record: Any, _proxy: Any) -> None:
+        driver = type(connection).__module__.partition(".")[0]
+        # An exemption comes with a redirection, which replaces such a connection.
+        if driver in _UNGUARDED_DRIVERS and _is_blocked() and not _exemptions:
+            raise _refusal(f"uses a database through {driver}")
+
+    sqlalchemy.event.listen(sqlalchemy.pool.Pool, "checkout", checkout)
 
 
 def _guarded(function: Callable[..., Any], driver: str) -> Callable[..., Any]:

@@ -39,7 +39,7 @@ from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.values.redaction import redact
 from raytx.project.env_file import load_env
-from raytx.project.settings import Project, read_project, require_app
+from raytx.project.settings import Project, env_path_here, read_project, require_app
 from raytx.serve.app import create_app
 
 if TYPE_CHECKING:
@@ -113,11 +113,12 @@ def _run(run: DevRun, *, is_fresh: bool) -> None:
 
 def _load_env(folder: DevFolder) -> None:
     was_set = "RAYTX_DATA" in os.environ
-    load_env()
+    file = env_path_here()
+    load_env(file)
     named = "" if was_set else os.environ.get("RAYTX_DATA", "")
     if named and Path(named).expanduser().resolve() != folder.path:
         say(
-            f"warning: .env sets RAYTX_DATA, which raytx's commands do not read there. This run "
+            f"warning: {file} sets RAYTX_DATA, which raytx's commands do not read there. This run "
             f"uses {folder.typed}: give --data, or export the variable in your shell.",
             "yellow",
         )

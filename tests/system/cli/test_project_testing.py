@@ -35,7 +35,7 @@ def proved(tmp_path, monkeypatch):
 
 
 def test_a_target_without_tables_gets_the_variables_but_no_schema(proved, tmp_path):
-    (tmp_path / "pyproject.toml").write_text("[tool.raytx]\nschema = 'missing'")
+    (tmp_path / "pyproject.toml").write_text("[tool.raytx]\nschema = 'missing'\nenv_file = '.env'")
     (tmp_path / ".env").write_text("CARD_KEY=sandbox")
     found = proved(BANK)
     assert found["variables"]["CARD_KEY"] == "sandbox"
