@@ -132,6 +132,11 @@ MOVED = {
     # These modules moved after commit 407b5b58.
     "actors.accounting": "actors.example_support.accounting",
     "actors.models": "actors.example_support.models",
+    # Pickles of the results of `raytx.testing` have these names.
+    "testing.simulation.clusters.scripted_cluster": "testing.simulation.sweeps.scripted_cluster",
+    "testing.simulation.crash_sweep": "testing.simulation.sweeps.crash_sweep",
+    "testing.simulation.exploration.schedule": "testing.simulation.schedule",
+    "testing.simulation.outside": "testing.outside",
     # These modules moved after commit 417db3c4.
     **{
         f"actors.runtime.databases.{name}": f"actors.runtime.databases.postgres.{name}"
