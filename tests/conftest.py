@@ -18,6 +18,7 @@ import typer.main
 
 from distribution import (  # noqa: F401 - hooks
     pytest_collection_modifyitems,
+    pytest_ignore_collect,
     pytest_itemcollected,
     pytest_xdist_auto_num_workers,
 )
@@ -26,6 +27,7 @@ from postgres_fixtures import postgres, postgres_installed, postgres_url  # noqa
 from raytx.orchestrator.definitions.settings import LogLevel
 from raytx.orchestrator.telemetry.event_log import configure_logging
 from raytx.testing.simulation.failure_catalogue import FAILURES, Made, Marks
+from subjects import GATE, OTHERS
 from unit_guard import forbidden_calls, pytest_runtest_protocol, pytest_runtest_teardown  # noqa: F401 - a fixture and hooks
 
 
@@ -45,6 +47,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--marks", metavar="FILE", help="append which rows of the catalogue of failures occurred"
     )
+    parser.addoption("--subject", choices=[GATE, *OTHERS], help="run only this subject's tests")
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -1,6 +1,6 @@
-"""Spreads a full test run over processes, and gives each deployment on Ray two cores.
+"""Selects the tests of a subject, and spreads a run over processes.
 
-A run of selected files or tests uses a single process.
+Each deployment on Ray gets two cores. A run of selected files or tests uses a single process.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from pathlib import Path
 
 import pytest
 
+from subjects import is_in_ray_folder, subject_of, subjects_in
+
 TESTS = Path(__file__).resolve().parent
 # Every process collects all tests, so the quick tier gets only one for each of two cores. A whole
 # run gets more, because many of its tests wait for disks and timers.
 QUICK_PROCESSES = 2
 PROCESSES = 4
 CORES_PER_DEPLOYMENT = 2
-# The slow tests of these folders need no marker `on_ray` of their own.
-RAY_FOLDERS = frozenset({"integration", "release", "replicas"})
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
@@ -31,16 +31,39 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     return deployments_max() if config.option.markexpr.startswith("on_ray") else PROCESSES
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Leave out the files of other subjects, which every process would otherwise import."""
+    subject = config.getoption("--subject")
+    if subject is None or not collection_path.match("test_*.py"):
+        return None
+    return None if subject in subjects_in(collection_path.relative_to(TESTS).as_posix()) else True
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Add the markers that follow from a test's folder. The gate runs every release test."""
-    folder = item.nodeid.removeprefix("tests/").partition("/")[0]
-    if folder == "release":
-        item.add_marker("gate")
-    if folder in RAY_FOLDERS and has(item, "slow"):
+    if is_in_ray_folder(item.nodeid.removeprefix("tests/")) and has(item, "slow"):
         item.add_marker("on_ray")
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if subject := config.getoption("--subject"):
+        items[:] = [item for item in items if subject_of_item(item) == subject]
+    distribute(items)
+
+
+def subject_of_item(item: pytest.Item) -> str:
+    test = item.nodeid.removeprefix("tests/")
+    # A fixture may ask for the server by the name that the test has as a parameter.
+    parameters = item.callspec.params.values() if hasattr(item, "callspec") else ()
+    is_named = test.startswith("databases/") and any(map(_is_mysql, parameters))
+    needs_mysql = is_named or "new_mysql" in item.fixturenames
+    return subject_of(test, needs_mysql=needs_mysql, on_ray=has(item, "on_ray"))
+
+
+def _is_mysql(parameter: object) -> bool:
+    return isinstance(parameter, str) and parameter == "mysql"
+
+
+def distribute(items: list[pytest.Item]) -> None:
     """Put the slow tests last, because they may leave their process connected to a Ray head.
 
     Among those, the tests on Ray start first, since they wait for each other. The order is

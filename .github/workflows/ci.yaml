@@ -9,15 +9,17 @@ permissions:
   contents: read
 
 jobs:
-  phase:
+  subject:
     strategy:
       fail-fast: false
       matrix:
-        phase: [quick, simulation, clusters, systems]
+        subject: [gate, mysql, web, browser, queues, ray, chaos, loadgen, simulation, state, tools, stories]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
@@ -26,17 +28,17 @@ jobs:
           path: ~/.cache/uv
           key: uv-${{ hashFiles('.ci/constraints.txt') }}
       - uses: mamba-org/setup-micromamba@v2
-      - run: .ci/run ${{ matrix.phase }}
+      - run: .ci/run ${{ matrix.subject }}
         env:
           PYTHON: python
       - uses: actions/upload-artifact@v4
         if: always()
         with:
-          name: test-reports-${{ matrix.phase }}
+          name: test-reports-${{ matrix.subject }}
           path: build/reports
 
   catalogue:
-    needs: phase
+    needs: subject
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:

@@ -17,7 +17,7 @@ def server(postgres_installed):
 
 
 def pytest_generate_tests(metafunc):
-    """The gate leaves out the MySQL half of the shared tests, unless they are marked `gate`."""
+    """Run the shared tests on both servers."""
     marks = {mark.name for mark in metafunc.definition.iter_markers()}
     if "each_dialect" in marks and "postgres_only" not in marks:
         servers = ["server", pytest.param("mysql", marks=pytest.mark.slow)]

@@ -12,7 +12,6 @@ from raytx import DefiniteError, StepError
 pytestmark = pytest.mark.each_dialect
 
 
-@pytest.mark.gate
 def test_both_databases_commit_or_neither(rig):
     assert rig.run(transfer, 30).value == [130, 70]
     assert rig.run(transfer, 71).code == "NO_FUNDS"

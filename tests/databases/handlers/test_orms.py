@@ -53,7 +53,6 @@ def shop(rig, monkeypatch):
     return rig
 
 
-@pytest.mark.gate
 def test_two_aliases_commit_together_under_contention(shop):
     handles = [shop.submit(transfer, 15).applied() for _ in range(8)]
     assert sorted(one.answer(WAIT_S).code for one in handles) == [""] * 6 + ["NO_FUNDS"] * 2

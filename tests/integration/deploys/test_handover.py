@@ -54,9 +54,7 @@ def releases(
         found.raytx("down")
 
 
-@pytest.mark.parametrize(
-    "releases", [pytest.param("sqlite", marks=pytest.mark.gate), "postgres"], indirect=True
-)
+@pytest.mark.parametrize("releases", ["sqlite", "postgres"], indirect=True)
 def test_callers_are_served_through_a_reload_and_a_rollback(releases: Releases) -> None:
     first = releases.place.running()
     with connect(releases.data) as client, callers(client):

@@ -41,7 +41,6 @@ def shop(monkeypatch):
             yield SimpleNamespace(running=running, **modules)
 
 
-@pytest.mark.gate
 def test_one_command_places_orders_kills_a_service_and_audits():
     command = [sys.executable, FOLDER / "run.py"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=600)

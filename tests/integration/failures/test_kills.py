@@ -15,7 +15,7 @@ from polling import WAIT_S
 from raytx.orchestrator import Settings
 from signals import send_signal
 
-pytestmark = [pytest.mark.slow, pytest.mark.gate]
+pytestmark = pytest.mark.slow
 
 ORDERS = 300
 ROLES = ["orchestrator", "log", "inventory", "payment", "shipping", "notification"]

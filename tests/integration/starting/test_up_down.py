@@ -266,7 +266,6 @@ def told_in(path):
     ]
 
 
-@pytest.mark.gate
 def test_up_recovers_after_everything_is_killed_under_load(raytx, record, tmp_path, occurred):
     acknowledged = tmp_path / "acknowledged"
     with acknowledging(raytx, acknowledged, 300) as driver:

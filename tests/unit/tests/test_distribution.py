@@ -2,11 +2,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from distribution import pytest_collection_modifyitems, pytest_itemcollected
+from distribution import distribute, pytest_itemcollected, subject_of_item
 
 
 class Item:
     _fixtureinfo = SimpleNamespace(name2fixturedefs={})
+    fixturenames = ()
 
     def __init__(self, file, *markers):
         self.nodeid = f"tests/{file}::test_it"
@@ -27,11 +28,16 @@ def test_each_deployment_on_ray_has_two_cores(monkeypatch, cores, groups):
     slow = Item("cpu/test_a.py", "slow")
     quick = Item("integration/test_a.py")
     items = [slow, *on_ray, quick]
-    pytest_collection_modifyitems(items)
+    distribute(items)
     assert items == [quick, *on_ray, slow]
     assert len({item.markers["xdist_group"].args for item in on_ray}) == groups
 
 
-def test_the_gate_has_the_slow_tests_of_every_release():
-    assert "gate" in Item("release/0.1.0-f2b2a6e/test_a.py", "slow").markers
-    assert "gate" not in Item("integration/test_a.py", "slow").markers
+def test_a_test_that_needs_mysql_or_ray_leaves_the_gate():
+    by_parameter = Item("databases/direct/test_a.py")
+    by_parameter.callspec = SimpleNamespace(params={"rig": "mysql"})
+    by_fixture = Item("databases/direct/test_a.py")
+    by_fixture.fixturenames = ("new_mysql",)
+    assert subject_of_item(by_parameter) == subject_of_item(by_fixture) == "mysql"
+    assert subject_of_item(Item("databases/direct/test_a.py", "slow")) == "gate"
+    assert subject_of_item(Item("integration/test_a.py", "slow")) == "ray"

@@ -1,0 +1,212 @@
+"""Divides the tests into subjects, and prints the subjects that a change needs.
+
+    python -m tests.subjects COMMIT
+
+Every test has one subject. The gate has all tests that no other subject names, so it runs a new
+test by default. `.ci/run SUBJECT` runs one subject, and so does `pytest tests --subject SUBJECT`.
+"""
+
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+GATE = "gate"
+# The beginnings of the ids of each subject's tests, below `tests/`. The longest match wins.
+# Besides these, `mysql` has every test that needs its server, and `ray` every other test on Ray.
+TESTS = {
+    "mysql": ("databases/mysql/", "replicas/test_mysql_takeover.py"),
+    "web": (
+        "integration/examples/test_web_shop.py",
+        "simulation/databases/test_web_services.py",
+        "system/docs/test_console_blocks.py::test_points_are_redeemed_at_the_node",
+        "system/docs/test_loyalty_example.py",
+        "web_middleware/",
+        "web_services/",
+    ),
+    "browser": (
+        "cpu/console/",
+        "integration/examples/test_marketplace.py",
+        "integration/operator_tools/test_console",
+        "system/console/",
+    ),
+    "queues": ("integration/operator_tools/test_changes.py", "system/docs/test_queues.py"),
+    "ray": (
+        "system/deploy/processes/",
+        "system/deploy/supervisor/",
+        "system/deploy/test_",
+        "system/test_old_names_running_release.py",
+    ),
+    "chaos": (
+        "integration/load_generator/test_chaos.py",
+        "system/loadgen/chaos/",
+        "system/tests/chaos/",
+    ),
+    "loadgen": (
+        "cpu/actors/test_shop_real_orders.py",
+        "cpu/loadgen/",
+        "integration/load_generator/",
+        "system/actors/shop/",
+        "system/benchmarks/",
+        "system/loadgen/",
+    ),
+    "simulation": ("comparison/", "seeded/", "simulation/"),
+    "state": (
+        "cpu/actors/runtime/",
+        "cpu/orchestrator/storage/",
+        "postgres_storage/sql_service/",
+        "property/",
+        "simulation/locking/",
+        "stored_data/",
+        "system/actors/runtime/handler_state/",
+        "system/orchestrator/storage/sqlite/",
+    ),
+    "tools": (
+        "cpu/serve/",
+        "cpu/testing/",
+        "databases/development/test_raytx_test.py",
+        "databases/development/test_real_runs.py",
+        "databases/development/test_rival_examples.py",
+        "system/cli/",
+        "system/docs/test_apps_pass_raytx_test.py",
+        "system/docs/test_example_types.py",
+        "system/docs/test_examples.py",
+        "system/docs/test_marketplace_example.py",
+        "system/orchestrator/app_code/test_user_code_error_lines.py",
+        "system/serve/",
+        "system/testing/",
+    ),
+    # `pytest tests` does not collect these files.
+    "stories": (
+        "databases/direct/direct_story.py",
+        "replicas/commits_last_story.py",
+        "replicas/one_process_story.py",
+    ),
+}
+# The taught style within the folders above, and the gate's one deployment on Ray.
+ALWAYS_IN_GATE = (
+    "integration/failures/test_kills.py",
+    "integration/starting/test_web_workers.py",
+    "release/test_projects.py",
+    "simulation/databases/test_commits_last.py",
+    "simulation/databases/test_direct",
+    "simulation/providers/",
+    "system/cli/test_new.py",
+    "system/deploy/supervisor/test_one_process",
+)
+OTHERS = tuple(TESTS)
+_DATABASES = ("mysql", "web", "simulation", "state", "tools", "stories")
+# The subjects that use each part of the repository. The longest match wins. All subjects use the
+# other parts, such as the core.
+USERS = {
+    "actors/bank/": ("loadgen", "chaos", "ray", "simulation", "state", "tools"),
+    "actors/database_service.py": _DATABASES,
+    "actors/runtime/databases/": _DATABASES,
+    "actors/runtime/databases/mysql/": ("mysql",),
+    "actors/runtime/databases/web/": ("web",),
+    "actors/runtime/sql/": ("state",),
+    "actors/sql_service.py": ("state",),
+    "actors/web_service.py": ("web",),
+    "benchmarks/": ("loadgen",),
+    "docs/": ("mysql", "web", "queues", "ray", "tools"),
+    "docs/contributing/": (),
+    "loadgen/": ("loadgen", "chaos"),
+    "loadgen/chaos/": ("chaos",),
+    "raytx/cli/dev/": ("tools",),
+    "raytx/cli/templates/": ("tools",),
+    "raytx/console/": ("browser", "tools"),
+    "raytx/deploy/replicas/": ("mysql", "ray", "stories"),
+    "raytx/deploy/supervisor/": ("ray", "chaos", "loadgen", "stories"),
+    "raytx/doctor/": ("mysql", "web", "ray", "tools"),
+    "raytx/lending/": _DATABASES,
+    "raytx/project/": ("tools",),
+    "raytx/serve/": ("browser", "ray", "tools"),
+    "raytx/testing/": ("mysql", "web", "simulation", "state", "tools"),
+    "tests/release/": (),
+    "tests/smoke/": (),
+    "tests/unit/": (),
+    "web/": ("web",),
+    "CHANGELOG.md": (),
+    "README.md": ("ray", "tools"),
+}
+
+
+def subject_of(test: str, *, needs_mysql: bool = False, on_ray: bool = False) -> str:
+    """Return the subject of a test, whose id begins below `tests/`."""
+    named = {start: name for name, starts in TESTS.items() for start in starts}
+    subject = _longest_match(test, named, GATE)
+    if needs_mysql and subject != "stories":
+        return "mysql"
+    if test.startswith(ALWAYS_IN_GATE):
+        return GATE
+    return "ray" if on_ray and subject == GATE else subject
+
+
+def subjects_in(file: str) -> set[str]:
+    """Return the subjects that the tests of a file may have, without importing the file."""
+    path = ROOT / "tests" / file
+    text = path.read_text(encoding="utf-8") if path.is_file() else ""
+    is_about_databases = file.startswith(("databases/", "replicas/"))
+    may_start_ray = "on_ray" in text or (is_in_ray_folder(file) and "slow" in text)
+    found = {
+        subject_of(file),
+        subject_of(file, needs_mysql=is_about_databases and _mentions_mysql(text)),
+        subject_of(file, on_ray=may_start_ray),
+    }
+    # A subject may also name single tests of the file.
+    named = (name for name, starts in TESTS.items() for one in starts if f"{file}::" in one)
+    return found | set(named)
+
+
+def is_in_ray_folder(test: str) -> bool:
+    """Whether a slow test needs no marker `on_ray` of its own."""
+    return test.startswith(("integration/", "release/", "replicas/"))
+
+
+def needed_by(changed: list[str]) -> list[str]:
+    """Return the subjects, besides the gate, that changes to these files need."""
+    needed = {subject for file in changed for subject in _users_of(file)}
+    return [subject for subject in OTHERS if subject in needed]
+
+
+def changed_since(commit: str) -> list[str]:
+    """Return the files that differ from a commit, including uncommitted and new ones."""
+    commands = (
+        ["diff", "--name-only", "--no-renames", "-z", "--end-of-options", commit, "--"],
+        ["ls-files", "--others", "--exclude-standard", "-z"],
+    )
+    listed = [subprocess.check_output(["git", *words], cwd=ROOT, text=True) for words in commands]
+    return [file for text in listed for file in text.split("\0") if file]
+
+
+def _users_of(file: str) -> tuple[str, ...] | set[str]:
+    name = Path(file).name
+    if file.startswith("tests/") and (name.startswith("test_") or name.endswith("_story.py")):
+        return subjects_in(file.removeprefix("tests/"))
+    return _longest_match(file, USERS, OTHERS)
+
+
+def _mentions_mysql(text: str) -> bool:
+    return "mysql" in text.lower() or "each_dialect" in text
+
+
+def _longest_match(text, by_start, default):
+    matches = [start for start in by_start if text.startswith(start)]
+    return by_start[max(matches, key=len)] if matches else default
+
+
+def main(arguments: list[str]) -> int:
+    if len(arguments) != 1:
+        sys.stderr.write("usage: python -m tests.subjects COMMIT\n")
+        return 2
+    try:
+        changed = changed_since(arguments[0])
+    except subprocess.CalledProcessError:
+        sys.stderr.write(f"COMMIT: git does not know {arguments[0]!r}: name a commit or a branch\n")
+        return 2
+    sys.stdout.write(" ".join([GATE, *needed_by(changed)]) + "\n")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
