@@ -11,7 +11,7 @@ from typing import Any
 
 from raytx.orchestrator.application.app_setup import (
     Origin,
-    Position,
+    TopLevelLine,
     changes_elsewhere,
     import_chain,
     runs_on_import,
@@ -68,10 +68,10 @@ def setup_module_of(app: Any) -> str:
     changes = changes_elsewhere(app, _origin_of(app), holders.values())
     # The nearest module to a change has the fewest other effects.
     repeated = Counter(
-        position.module
+        line.module
         for chain in changes
-        for position in chain
-        if position.module in holders and _can_be_repeated(position)
+        for line in chain
+        if line.module in holders and _can_be_repeated(line)
     )
     modules = [name for name in repeated if name not in SCRIPT_NAMES] or list(repeated)
     return max(modules, key=repeated.__getitem__, default="")
@@ -83,7 +83,7 @@ def doubt_about(app: Any, path: str) -> str:
     used = MAIN if module == name_of_script() else module
     holders = _holders_of(app)
     for chain in changes_elsewhere(app, _origin_of(app), holders.values()):
-        if not any(position.module == used and _can_be_repeated(position) for position in chain):
+        if not any(line.module == used and _can_be_repeated(line) for line in chain):
             changer = chain[0].module
             return (
                 f"app: {'this script' if changer in SCRIPT_NAMES else changer} has changed the app "
@@ -104,13 +104,13 @@ def doubt_about(app: Any, path: str) -> str:
     return ""
 
 
-def _can_be_repeated(position: Position) -> bool:
+def _can_be_repeated(line: TopLevelLine) -> bool:
     """Return whether actors could import a module, and would then run this line."""
-    if position.module in SCRIPT_NAMES:
+    if line.module in SCRIPT_NAMES:
         is_importable = name_of_script() is not None and has_main_guard(sys.modules[MAIN])
-        return is_importable and runs_on_import(position)
+        return is_importable and runs_on_import(line)
     # A module that is still running is the one that calls `connect`, which actors must not do.
-    return all(position.module != running.module for running in import_chain())
+    return all(line.module != running.module for running in import_chain())
 
 
 def _origin_of(app: Any) -> Origin:

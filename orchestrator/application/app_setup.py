@@ -19,15 +19,15 @@ from types import FrameType, ModuleType
 from typing import Any, NamedTuple
 
 
-class Position(NamedTuple):
+class TopLevelLine(NamedTuple):
     """A line of a module's top-level code."""
 
     module: str
-    line: int
+    number: int
 
 
 # The top-level code that was running at some moment, innermost module first.
-ImportChain = tuple[Position, ...]
+ImportChain = tuple[TopLevelLine, ...]
 
 
 class _Attribute(NamedTuple):
@@ -74,7 +74,7 @@ def import_chain() -> ImportChain:
     frame = inspect.currentframe()
     while frame is not None:
         if frame.f_code.co_name == "<module>":
-            chain.append(Position(str(frame.f_globals.get("__name__", "")), frame.f_lineno))
+            chain.append(TopLevelLine(str(frame.f_globals.get("__name__", "")), frame.f_lineno))
         frame = frame.f_back
     return tuple(chain)
 
@@ -90,13 +90,13 @@ def changes_elsewhere(app: Any, origin: Origin, holders: Iterable[ModuleType]) -
         return changes
     others = (module for module in holders if module.__name__ != origin.module)
     mentions = (_first_mention(module, names) for module in others)
-    return changes + [(position,) for position in mentions if position is not None]
+    return changes + [(line,) for line in mentions if line is not None]
 
 
-def runs_on_import(position: Position) -> bool:
+def runs_on_import(line: TopLevelLine) -> bool:
     """Return whether a line runs when its module is imported, and not only in a script."""
-    statements = _statements_on_import(sys.modules[position.module])
-    return any(one.lineno <= position.line <= (one.end_lineno or 0) for one in statements)
+    statements = _statements_on_import(sys.modules[line.module])
+    return any(one.lineno <= line.number <= (one.end_lineno or 0) for one in statements)
 
 
 def _assignments_of(app: Any) -> Iterator[ImportChain]:
@@ -113,7 +113,7 @@ def _is_elsewhere(chain: ImportChain, origin: Origin) -> bool:
 
 
 def _modules_of(chain: ImportChain) -> list[str]:
-    return [position.module for position in chain]
+    return [line.module for line in chain]
 
 
 def _changed_names(app: Any, origin: Origin) -> set[str]:
@@ -160,13 +160,13 @@ def _variables(owner: object) -> dict[str, object]:
     return {}
 
 
-def _first_mention(module: ModuleType, names: set[str]) -> Position | None:
+def _first_mention(module: ModuleType, names: set[str]) -> TopLevelLine | None:
     for statement in _statements_on_import(module):
         if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             continue
         for node in ast.walk(statement):
             if isinstance(node, ast.Attribute) and node.attr in names:
-                return Position(module.__name__, statement.lineno)
+                return TopLevelLine(module.__name__, statement.lineno)
     return None
 
 
