@@ -61,8 +61,7 @@ class MysqlServer:
 
     def __enter__(self) -> Self:
         try:
-            if self._launch("--initialize-insecure", "--innodb-flush-method=nosync").wait():
-                self._fail()
+            self._create()
             self.start()
             self.sql("CREATE DATABASE test", database=None)
         except BaseException:
@@ -104,6 +103,10 @@ class MysqlServer:
         with closing(connection), connection.cursor() as cursor:
             cursor.execute(statement)
             return (cursor.fetchone() or [None])[0]
+
+    def _create(self) -> None:
+        if self._launch("--initialize-insecure", "--innodb-flush-method=nosync").wait():
+            self._fail()
 
     def _launch(self, *options: str) -> subprocess.Popen[bytes]:
         with self._log.open("ab") as log:
