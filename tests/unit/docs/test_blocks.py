@@ -101,7 +101,7 @@ NOT_RUN = {
     "installs packages, as .ci/run does": ["[dev,postgres]'\n"],
     "installs packages, as release/slim_installation.py does": ["#subdirectory=slim"],
     "installs packages, and then does what the tutorial's first blocks do": ["raytx new ../shop"],
-    "installs and runs this test suite": ["pre-commit install"],
+    "installs and runs this test suite": ["pre-commit install", ".ci/run $("],
     "shows output, not commands": ["lost 412 decisions", "7.pdf", '"transaction.committed"'],
 }
 MANUAL_IMPORT = re.compile(r"^from (?:manual|manual_shell|sql_example) import", re.MULTILINE)
