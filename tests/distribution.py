@@ -46,8 +46,22 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if subject := config.getoption("--subject"):
+        refuse_hidden_tests(items)
         items[:] = [item for item in items if subject_of_item(item) == subject]
     distribute(items)
+
+
+def refuse_hidden_tests(items: list[pytest.Item]) -> None:
+    """A test would never run if its own subject did not collect its file."""
+    files = {item.nodeid.partition("::")[0] for item in items}
+    collectors = {file: subjects_in(file.removeprefix("tests/")) for file in files}
+    for item in items:
+        subject = subject_of_item(item)
+        if subject not in collectors[item.nodeid.partition("::")[0]]:
+            raise pytest.UsageError(
+                f"{item.nodeid} belongs to the subject {subject}, but `subjects_in` does not "
+                "expect that of its file: name the test in tests/subjects.py"
+            )
 
 
 def subject_of_item(item: pytest.Item) -> str:

@@ -50,16 +50,27 @@ TESTS = {
         "system/benchmarks/",
         "system/loadgen/",
     ),
+    "prepared": (
+        "databases/commits/test_workers.py",
+        "databases/development/test_development.py",
+        "databases/development/test_fresh_votes.py",
+        "databases/development/test_guide.py",
+        "databases/operations/test_audit.py",
+        "databases/operations/test_open_votes.py",
+        "databases/operations/test_settle.py",
+        "simulation/databases/",
+    ),
     "simulation": ("comparison/", "seeded/", "simulation/"),
     "state": (
         "cpu/actors/runtime/",
         "cpu/orchestrator/storage/",
+        "cpu/orchestrator/values/",
         "postgres_storage/sql_service/",
         "property/",
         "simulation/locking/",
         "stored_data/",
         "system/actors/runtime/handler_state/",
-        "system/orchestrator/storage/sqlite/",
+        "system/orchestrator/storage/",
     ),
     "tools": (
         "cpu/serve/",
@@ -67,7 +78,10 @@ TESTS = {
         "databases/development/test_raytx_test.py",
         "databases/development/test_real_runs.py",
         "databases/development/test_rival_examples.py",
+        "postgres_storage/tools/",
         "system/cli/",
+        "system/client/test_client_types.py",
+        "system/deploy/check/",
         "system/docs/test_apps_pass_raytx_test.py",
         "system/docs/test_example_types.py",
         "system/docs/test_examples.py",
@@ -95,7 +109,7 @@ ALWAYS_IN_GATE = (
     "system/deploy/supervisor/test_one_process",
 )
 OTHERS = tuple(TESTS)
-_DATABASES = ("mysql", "web", "simulation", "state", "tools", "stories")
+_DATABASES = ("mysql", "web", "prepared", "simulation", "state", "tools", "stories")
 # The subjects that use each part of the repository. The longest match wins. All subjects use the
 # other parts, such as the core.
 USERS = {
@@ -108,11 +122,11 @@ USERS = {
     "actors/sql_service.py": ("state",),
     "actors/web_service.py": ("web",),
     "benchmarks/": ("loadgen",),
-    "docs/": ("mysql", "web", "queues", "ray", "tools"),
+    "docs/": ("mysql", "web", "browser", "queues", "ray", "prepared", "tools"),
     "docs/contributing/": (),
     "loadgen/": ("loadgen", "chaos"),
     "loadgen/chaos/": ("chaos",),
-    "raytx/cli/dev/": ("tools",),
+    "raytx/cli/dev/": ("prepared", "tools"),
     "raytx/cli/templates/": ("tools",),
     "raytx/console/": ("browser", "tools"),
     "raytx/deploy/replicas/": ("mysql", "ray", "stories"),
@@ -121,7 +135,7 @@ USERS = {
     "raytx/lending/": _DATABASES,
     "raytx/project/": ("tools",),
     "raytx/serve/": ("browser", "ray", "tools"),
-    "raytx/testing/": ("mysql", "web", "simulation", "state", "tools"),
+    "raytx/testing/": ("mysql", "web", "prepared", "simulation", "state", "tools"),
     "tests/release/": (),
     "tests/smoke/": (),
     "tests/unit/": (),

@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        subject: [gate, mysql, web, browser, queues, ray, chaos, loadgen, simulation, state, tools, stories]
+        subject: [gate, mysql, web, browser, queues, ray, chaos, loadgen, prepared, simulation, state, tools, stories]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:

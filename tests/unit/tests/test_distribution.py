@@ -2,7 +2,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from distribution import distribute, pytest_itemcollected, subject_of_item
+from distribution import distribute, pytest_itemcollected, refuse_hidden_tests, subject_of_item
 
 
 class Item:
@@ -41,3 +41,9 @@ def test_a_test_that_needs_mysql_or_ray_leaves_the_gate():
     assert subject_of_item(by_parameter) == subject_of_item(by_fixture) == "mysql"
     assert subject_of_item(Item("databases/direct/test_a.py", "slow")) == "gate"
     assert subject_of_item(Item("integration/test_a.py", "slow")) == "ray"
+
+
+def test_a_test_that_no_subject_would_collect_is_refused():
+    refuse_hidden_tests([Item("cpu/test_architecture.py")])
+    with pytest.raises(pytest.UsageError, match="belongs to the subject ray"):
+        refuse_hidden_tests([Item("cpu/test_architecture.py", "on_ray")])

@@ -42,7 +42,10 @@ def test_the_longest_match_names_the_subject(test, subject):
     ("file", "subjects"),
     [
         ("actors/runtime/databases/mysql/errors.py", ["mysql"]),
-        ("raytx/lending/loan.py", ["mysql", "web", "simulation", "state", "tools", "stories"]),
+        (
+            "raytx/lending/loan.py",
+            ["mysql", "web", "prepared", "simulation", "state", "tools", "stories"],
+        ),
         ("orchestrator/core/commit/delegation.py", list(OTHERS)),
         ("a_new_package/module.py", list(OTHERS)),
         ("tests/polling.py", list(OTHERS)),
