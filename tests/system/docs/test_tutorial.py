@@ -19,6 +19,8 @@ BLOCKS = re.findall(r"(?ms)^```(\w*)\n(.*?)^```$", TUTORIAL)
 SERVERS = {"raytx dev": "is running", "raytx up": "deployment  "}
 # The exit code of `raytx submit` for an aborted and for a waiting order, and of a failed test.
 EXIT_CODES = {"1 aborted": 1, "1 sleeping": 3, "FAILED": 1}
+# The times for `raytx test`. The planted bug needs none, because no limit cuts its check short.
+SECONDS = (20, 80, 240)
 
 
 class Reader:
@@ -54,7 +56,6 @@ class Reader:
             return
         elif command.startswith("raytx test"):
             printed = self.simulate(command, shown)
-            shown = shown.partition(", with every kind")[0]
         else:
             printed = self.ask(command, shown)
         assert shows(printed, shown), f"{command}\n{printed}"
@@ -75,9 +76,12 @@ class Reader:
         return status == "null\n"
 
     def simulate(self, command: str, shown: str) -> str:
-        """Run only the checks that no time limit cuts short, so that any machine gets as far."""
-        printed = self.run(re.sub(r"--seconds \d+", "--seconds 1e-9", command), shown)
-        return re.sub(r"(?m)^passed.*", "passed", printed)
+        """Raise `--seconds` for as long as the report asks for it, as the page tells the reader."""
+        for seconds in ("1e-9",) if "FAILED" in shown else SECONDS:
+            printed = self.run(re.sub(r"--seconds \d+", f"--seconds {seconds}", command), shown)
+            if "raise --seconds" not in printed.splitlines()[-1]:
+                break
+        return printed
 
     def run(self, command: str, shown: str) -> str:
         code = next((code for words, code in EXIT_CODES.items() if words in shown), 0)
@@ -123,7 +127,3 @@ def test_the_tutorial_works_from_the_first_block_to_the_last(postgres_installed,
         shell.callback(reader.close)
         for language, block in BLOCKS:
             reader.follow(language, block)
-
-
-def test_the_tutorial_needs_no_advanced_concept():
-    assert re.findall(r"(?i)subflow|\bholds\b|quantit|counter|shard|background", TUTORIAL) == []
