@@ -110,10 +110,11 @@ def test_a_failed_commit_that_has_taken_effect_is_a_yes(failure):
     assert rig.core.mark == receipt.number
 
 
-@pytest.mark.parametrize("found", [None, 2], ids=["no receipt", "another execution's"])
+@pytest.mark.parametrize("found", [None, 0, 2], ids=["no receipt", "earlier", "later"])
 def test_a_failed_commit_that_is_fenced_off_lets_the_flow_run_again_at_the_next_tick(found):
     rig, receipt = after_failed_commit()
-    rig.answer(jobs.FenceOff, Began(found and receipt._replace(execution=found), receipt.number))
+    other = None if found is None else receipt._replace(execution=found)
+    rig.answer(jobs.FenceOff, Began(other, receipt.number))
     assert rig.replies == []
     rig.tick(0)
     assert [(one.status, one.message) for one in rig.replies] == [(Status.DOUBTED, LOST.message)]
