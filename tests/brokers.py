@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager, suppress
 import psutil
 
 from child_processes import ChildProcess
-from manual import write_examples
+from manual import PRESENT
 from polling import until
 from raytx import TransactionQuery, connect
 from signals import send_signal
@@ -153,9 +153,9 @@ def rabbitmq_server(folder, monkeypatch):
 
 
 @contextmanager
-def shop(folder, monkeypatch, definitions="handlers = []"):
+def shop(folder, monkeypatch, definitions="handlers = []", manual=PRESENT):
     """Run the guide's app in another process, with these after-commit steps; yield a client."""
-    write_examples(folder)
+    manual.write_examples(folder)
     (folder / "variant.py").write_text(_VARIANT.format(definitions=definitions))
     monkeypatch.setenv("RAYTX_DATA", str(folder / "data"))
     host = "import raytx, sys\nwith raytx.connect('data', app='variant:app', in_process=True):"

@@ -6,43 +6,47 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-# The tutorial's blocks build on each other, so one test follows all of them in order.
-TUTORIAL = (ROOT / "docs/tutorial/first-app.md").read_text()
-TEXT = "\n".join(page.read_text() for page in PAGES if page.name != "first-app.md")
 
 
-def blocks(language: str, text: str = TEXT) -> list[str]:
+class Manual:
+    """The manual in a source tree, which is the present one or that of a release."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        pages = [root / "README.md", *sorted((root / "docs").rglob("*.md"))]
+        # The tutorial's blocks build on each other, so one test follows all of them in order.
+        self.text = "\n".join(page.read_text() for page in pages if page.name != "first-app.md")
+        # These examples are linked instead of shown.
+        files = [*root.glob("docs/examples/trip/*.py"), *root.glob("docs/examples/two_banks.py")]
+        self.linked = {file.stem: file.read_text() for file in files}
+        # The examples by module name, which is taken from the comment in their first line.
+        self.examples = self._named("python", r"# (\w+)\.py\n") | self.linked
+        # The lines that a script prints, by module name.
+        runs = self._named("console", r"\$ (?:pip .* && )?python (\w+)\.py(?: +#.*)?\n")
+        self.outputs = {name: block.splitlines()[1:] for name, block in runs.items()}
+
+    def write_examples(self, folder: Path) -> None:
+        for name, source in self.examples.items():
+            (folder / f"{name}.py").write_text(source)
+        for name, schema in self._named("sql", r"-- (\w+)\.sql\b").items():
+            (folder / f"{name}.sql").write_text(schema)
+
+    def _named(self, language: str, title: str) -> dict[str, str]:
+        found = _fenced(language, self.text)
+        return {named[1]: block for block in found if (named := re.match(title, block))}
+
+
+def _fenced(language: str, text: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
 
 
-def other_blocks(text: str = TEXT) -> list[str]:
-    """Every block except Python examples, signatures and diagrams."""
-    found = re.findall(r"(?ms)^( *```\w*)\n(.*?)^ *```$", text)
-    return [block for fence, block in found if fence not in {"```python", "```py", "```mermaid"}]
-
-
-def block_with(fragment: str, text: str = TEXT) -> str:
-    """The one block that contains a fragment. The README and the front page may both have it."""
-    found = {block for block in other_blocks(text) if fragment in block}
-    assert len(found) == 1, f"{len(found)} blocks of the manual contain {fragment!r}"
-    return found.pop()
-
-
-# The examples by module name, which is taken from the comment in their first line.
-EXAMPLES = {
-    named[1]: source for source in blocks("python") if (named := re.match(r"# (\w+)\.py\n", source))
-}
-# These are linked instead of shown.
-LINKED = {file.stem: file.read_text() for file in ROOT.glob("docs/examples/trip/*.py")}
-LINKED["two_banks"] = (ROOT / "docs/examples/two_banks.py").read_text()
-EXAMPLES |= LINKED
-# The lines that a script prints, by module name
-OUTPUTS = {
-    run[1]: block.splitlines()[1:]
-    for block in blocks("console")
-    if (run := re.match(r"\$ (?:pip .* && )?python (\w+)\.py(?: +#.*)?\n", block))
-}
+PRESENT = Manual(ROOT)
+TUTORIAL = (ROOT / "docs/tutorial/first-app.md").read_text()
+TEXT = PRESENT.text
+EXAMPLES = PRESENT.examples
+LINKED = PRESENT.linked
+OUTPUTS = PRESENT.outputs
+write_examples = PRESENT.write_examples
 # With this module, the tests of the food order's variants need no database.
 FAKE_ORDERS = """
 from raytx import SerializableService, State
@@ -60,11 +64,21 @@ class FakeOrders(SerializableService):
 """
 
 
-def write_examples(folder: Path) -> None:
-    for name, source in EXAMPLES.items():
-        (folder / f"{name}.py").write_text(source)
-    for name in ("store", "orders"):
-        (folder / f"{name}.sql").write_text(block_with(f"-- {name}.sql"))
+def blocks(language: str, text: str = TEXT) -> list[str]:
+    return _fenced(language, text)
+
+
+def other_blocks(text: str = TEXT) -> list[str]:
+    """Every block except Python examples, signatures and diagrams."""
+    found = re.findall(r"(?ms)^( *```\w*)\n(.*?)^ *```$", text)
+    return [block for fence, block in found if fence not in {"```python", "```py", "```mermaid"}]
+
+
+def block_with(fragment: str, text: str = TEXT) -> str:
+    """The one block that contains a fragment. The README and the front page may both have it."""
+    found = {block for block in other_blocks(text) if fragment in block}
+    assert len(found) == 1, f"{len(found)} blocks of the manual contain {fragment!r}"
+    return found.pop()
 
 
 def patched(source: str, page: str) -> str:

@@ -57,8 +57,9 @@ class Shell(ExitStack):
 
     def run(self, command: str) -> str:
         if command.startswith("export "):
-            name = command.split()[1].partition("=")[0]
-            self.environment[name] = self.run(f"({command}; printenv {name})").strip()
+            names = re.findall(r" (\w+)=", command)
+            values = self.run(f"({command}; printenv {' '.join(names)})").splitlines()
+            self.environment.update(zip(names, values, strict=True))
             return ""
         if command.endswith("&"):
             self._serve(command.removesuffix("&"))

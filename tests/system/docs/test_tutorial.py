@@ -1,121 +1,13 @@
 """A reader who follows every block of the tutorial, in order, sees what the page shows."""
 
 import os
-import re
-import shutil
-import signal
-import subprocess
-from pathlib import Path
 
 import pytest
 
-from manual import TUTORIAL, with_diff
-from manual_shell import Shell, shows
-from polling import WAIT_S, until
+from manual import TUTORIAL
+from manual_reader import Reader
+from manual_shell import Shell
 from raytx.testing.postgres_server import PostgresServer
-
-BLOCKS = re.findall(r"(?ms)^```(\w*)\n(.*?)^```$", TUTORIAL)
-# The commands that stay in the first terminal, and the words with which each says that it is ready.
-SERVERS = {"raytx dev": "is running", "raytx up": "deployment  "}
-# The exit code of `raytx submit` for an aborted and for a waiting order, and of a failed test.
-EXIT_CODES = {"1 aborted": 1, "1 sleeping": 3, "FAILED": 1}
-# The times for `raytx test`. The planted bug needs none, because no limit cuts its check short.
-SECONDS = (20, 80, 240)
-
-
-class Reader:
-    """Edits the project's files, and types into two terminals."""
-
-    def __init__(self, shell: Shell, folder: Path) -> None:
-        self.shell = shell
-        self.output = folder / "first-terminal.txt"
-        self.server: subprocess.Popen | None = None
-        self.has_edited = False
-        # Under root, the private databases are outside the project's folder.
-        self.private_folders: set[str] = set()
-
-    def follow(self, language: str, block: str) -> None:
-        if language == "console":
-            for entry in re.split(r"(?m)^\$ ", block)[1:]:
-                command, _, shown = entry.partition("\n")
-                self.type(command, shown)
-            return
-        title, _, text = block.partition("\n")
-        file = self.shell.folder / title.split()[1]
-        if file.name == "store.sql":  # The page says to stop the app here.
-            self.stop()
-        file.write_text(with_diff(file.read_text(), text) if language == "diff" else text)
-        self.has_edited = True
-
-    def type(self, command: str, shown: str) -> None:
-        if command.startswith(tuple(SERVERS)):
-            printed = self.start(command)
-        elif command.startswith("export "):
-            printed = self.shell.run(command)
-        elif command.startswith("pip "):
-            return
-        elif command.startswith("raytx test"):
-            printed = self.simulate(command, shown)
-        else:
-            printed = self.ask(command, shown)
-        assert shows(printed, shown), f"{command}\n{printed}"
-        if "&& cd " in command:
-            self.shell.folder /= command.rpartition(" ")[2]
-
-    def ask(self, command: str, shown: str) -> str:
-        if "raytx submit" in command and self.has_edited:
-            until(self.has_the_wait)
-        if command.startswith("raytx query"):
-            # A person types too slowly to read a row before the handlers that follow a decision.
-            until(lambda: self.run(command, shown), shown)
-        return self.run(command, shown)
-
-    def has_the_wait(self) -> bool:
-        """Whether `raytx dev` has restarted with the edits that add the wait."""
-        status = self.shell.run("raytx query store status '\"o0\"' || true")
-        return status == "null\n"
-
-    def simulate(self, command: str, shown: str) -> str:
-        """Raise `--seconds` for as long as the report asks for it, as the page tells the reader."""
-        for seconds in ("1e-9",) if "FAILED" in shown else SECONDS:
-            printed = self.run(re.sub(r"--seconds \d+", f"--seconds {seconds}", command), shown)
-            if "raise --seconds" not in printed.splitlines()[-1]:
-                break
-        return printed
-
-    def run(self, command: str, shown: str) -> str:
-        code = next((code for words, code in EXIT_CODES.items() if words in shown), 0)
-        return self.shell.run(f"{{ {command}; }} 2>&1; test $? = {code}")
-
-    def start(self, command: str) -> str:
-        self.stop()
-        self.has_edited = False
-        (ready,) = (words for start, words in SERVERS.items() if command.startswith(start))
-        port = ["--port", "0"] if command.startswith("raytx dev") else []
-        with self.output.open("w") as output:
-            self.server = subprocess.Popen(
-                [*command.split(), *port],
-                cwd=self.shell.folder,
-                env=self.shell.environment,
-                stdout=output,
-                stderr=output,
-            )
-        until(lambda: ready in self.output.read_text() or self.server.poll() is not None)
-        printed = self.output.read_text()
-        assert self.server.poll() is None, printed
-        self.private_folders.update(re.findall(r"host=(/var/tmp/raytx-\w+)", printed))
-        return printed
-
-    def stop(self) -> None:
-        if self.server:
-            self.server.send_signal(signal.SIGINT)
-            self.server.wait(WAIT_S)
-            self.server = None
-
-    def close(self) -> None:
-        self.stop()
-        for folder in self.private_folders:
-            shutil.rmtree(folder)
 
 
 @pytest.mark.slow
@@ -125,5 +17,4 @@ def test_the_tutorial_works_from_the_first_block_to_the_last(postgres_installed,
         shell.environment |= {"PGHOST": os.fspath(server.directory), "PGUSER": "postgres"}
         reader = Reader(shell, tmp_path)
         shell.callback(reader.close)
-        for language, block in BLOCKS:
-            reader.follow(language, block)
+        reader.read(TUTORIAL)
