@@ -12,7 +12,13 @@ import raytx
 from tests.comparison.figures import Figures
 from tests.comparison.rows import EVERY_WORKLOAD, present_figures
 
-COMMITS = {"0.5.0": "24ec799", "0.6.0": "417db3c4", "0.7.0": "ed59cc13", "0.8.0": "407b5b58"}
+COMMITS = {
+    "0.5.0": "24ec799",
+    "0.6.0": "417db3c4",
+    "0.7.0": "ed59cc13",
+    "0.8.0": "407b5b58",
+    "0.9.0": "a4d8fbca",
+}
 _ROOT = Path(__file__).resolve().parents[2]
 _SOURCE = ("actors", "loadgen", "orchestrator", "raytx")
 
