@@ -54,6 +54,39 @@ def test_a_resubmitted_order_takes_its_lost_steps_over(rig, till, ops):
 
 
 @pytest.mark.slow
+def test_the_audit_names_a_lost_order_with_several_steps_once(rig, till, ops):
+    async def two_steps(tx):
+        await tx.step("east.hold", 10)
+        await tx.step("east.take", 10)
+
+    lose(rig, ops, two_steps)
+    assert rig.client
+    assert len(ops.audit().differences["east"]) == 1
+
+
+@pytest.mark.slow
+def test_accepting_dropped_receipts_names_the_orders_that_it_strands(rig, till, ops):
+    def accept(**options):
+        return ops.command("settle", "--accept-loss", "east", **options)
+
+    waiting = rig.submit(sleeper, key="order").waiting().answer(WAIT_S)
+    assert "stranded" not in accept()
+    rig.stop()
+    sql(rig.urls[0], "DROP TABLE raytx_receipts")
+    assert rig.client
+    until(lambda: "raytx_receipts was dropped" in str(ops.command("status")["advice"]))
+    said = " ".join(accept(as_json=False).split())
+    assert "1 open order" in said
+    assert f"order: {waiting.transaction} take" in said
+    rig.submit(sleeper, key="later").waiting().answer(WAIT_S)
+    assert [one["key"] for one in accept()["stranded"]] == ["order"]
+    rig.client.cancel(key="order")
+    assert ops.await_parking().code == "E_VIOLATION"
+    ops.command("resolve", "order", "take", "--reason", "undone by hand")
+    assert "stranded" not in accept()
+
+
+@pytest.mark.slow
 def test_a_lost_paid_order_is_neither_charged_again_nor_cancelled(rig, till, ops):
     lose(rig, ops, purchase)
     with pytest.raises(DefiniteError, match="E_TOO_LATE"):
