@@ -445,8 +445,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         parked_remedy=_REFUSED_SEND,
     ),
     ErrorCode.STILL_OPEN: CatalogueEntry(
-        "`raytx forget` found an unfinished transaction, or `raytx reconcile --close` found that "
-        "a recovery is incomplete",
+        "`raytx forget` found an unfinished transaction, `raytx reconcile --close` found that a "
+        "recovery is incomplete, or `--nothing-lost` was given although commits were lost",
         "let the transaction end, or follow the advice of `raytx reconcile`; then run the command "
         "again",
     ),

@@ -14,14 +14,14 @@ import unicodedata
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from heapq import merge
-from itertools import groupby, islice
+from itertools import chain, groupby, islice
 from operator import itemgetter
 from typing import Any, NamedTuple
 
 import msgspec
 
 from raytx.orchestrator.core.policy.redrive_rules import successor
-from raytx.orchestrator.errors import invalid_input, wrong_type
+from raytx.orchestrator.errors import ErrorCode, invalid_input, wrong_type
 from raytx.orchestrator.limits import is_encodable
 from raytx.orchestrator.storage.log_rows import (
     ABORTED,
@@ -40,6 +40,7 @@ from raytx.orchestrator.storage.log_rows import (
     waits_in,
 )
 from raytx.orchestrator.storage.tables import ASLEEP, Sql, SqlQuery, StoreSnapshot
+from raytx.orchestrator.transaction_log.held_waits import HeldWaits
 from raytx.orchestrator.transaction_log.sleeper_counts import (
     deferred_by_outlet,
     queue_counts,
@@ -93,7 +94,8 @@ _FIELD_TYPES: dict[str, Any] = {
 _INDEX_TERMS = {"saga": saga_term, "code": code_term, "service": service_term}
 _HAS_LABEL = "(SELECT label FROM raytx_labels l WHERE l.txn = transactions.txn AND l.name = ?) = ?"
 _LABELLED = "SELECT txn FROM raytx_labels WHERE name = ? AND label = ? AND txn >= ? AND txn < ?"
-# The number of candidates that are read from the index of labels at a time.
+_IS_OVERDUE = "txn IN (SELECT txn FROM sleepers WHERE wake_ms <= ?)"
+# The number of candidates that are read from an index at a time.
 _CANDIDATES = 100
 # The number of time buckets that one statement examines. It grows by the factor at each statement.
 _BUCKETS_MIN = 4
@@ -248,15 +250,29 @@ class Backlog(NamedTuple):
 NO_BACKLOG = Backlog()
 
 
-def find(sql: StoreSnapshot, query: TransactionQuery) -> list[TransactionSummary]:
+def find(sql: StoreSnapshot, query: TransactionQuery, now_ms: int) -> list[TransactionSummary]:
     """Find the newest transactions that match a query; raises E_INVALID_INPUT for a bad field."""
     _check_limit(query.limit)
+    held = HeldWaits(sql, now_ms)
+    page = _page(sql, query, held)
+    if query.parked is not False:
+        return page
+    # The tables do not have held flows as parked.
+    found = [summary for summary in page if not summary.parked]
+    while len(found) < query.limit and len(page) == query.limit:
+        page = _page(sql, msgspec.structs.replace(query, after=page[-1].transaction), held)
+        found += [summary for summary in page if not summary.parked]
+    return found[: query.limit]
+
+
+def _page(sql: StoreSnapshot, query: TransactionQuery, held: HeldWaits) -> list[TransactionSummary]:
     sources = [_search(sql, query, conditions) for conditions in _alternatives(sql, query)]
+    sources += _held_rows(sql, query, held, [])
     if query.parked is not False and (query.code or query.service):
         sources.append(_parked_rows(sql, query, []))
     newest = merge(*sources, key=itemgetter(0), reverse=True)
     rows = islice((next(same) for _, same in groupby(newest, itemgetter(0))), query.limit)
-    return _details(sql, list(rows))
+    return _details(sql, list(rows), held)
 
 
 def check_query(query: object) -> TransactionQuery:
@@ -304,16 +320,20 @@ def _check_limit(limit: object) -> None:
 
 
 def lookup(
-    sql: StoreSnapshot, transaction: str, query: TransactionQuery
+    sql: StoreSnapshot, transaction: str, query: TransactionQuery, now_ms: int
 ) -> TransactionSummary | None:
     """Find one transaction, if it matches the query."""
     only: Conditions = [("txn = ?", [transaction])]
+    held = HeldWaits(sql, now_ms)
     for conditions in _alternatives(sql, query):
         for row in _rows(sql, conditions + _between(*_bounds(query)) + only, 1):
-            return _details(sql, [row])[0]
+            (summary,) = _details(sql, [row], held)
+            return None if summary.parked and query.parked is False else summary
     if query.parked is not False and (query.code or query.service):
         for row in _parked_rows(sql, query, only):
-            return _details(sql, [row])[0]
+            return _details(sql, [row], held)[0]
+    for row in chain(*_held_rows(sql, query, held, only)):
+        return _details(sql, [row], held)[0]
     return None
 
 
@@ -378,7 +398,7 @@ def backlog_of(sql: StoreSnapshot, now_ms: int) -> Backlog:
             overdue += deadline_ms < now_ms - OVERDUE_MS and not is_limited
         elif not is_parked and decided_ms < now_ms - UNFINISHED_MS and not waits.get(txn):
             unfinished_ms.append(now_ms - decided_ms)
-    parked = find(sql, TransactionQuery(parked=True, limit=PARKED_MAX + 1))
+    parked = find(sql, TransactionQuery(parked=True, limit=PARKED_MAX + 1), now_ms)
     steps = [step for summary in parked[:PARKED_MAX] for step in summary.parked_steps]
     return Backlog(
         open=len(rows),
@@ -448,7 +468,7 @@ def summary_of(row: Row) -> TransactionSummary:
     return TransactionSummary(*fields)
 
 
-def _details(sql: StoreSnapshot, rows: list[Row]) -> list[TransactionSummary]:
+def _details(sql: StoreSnapshot, rows: list[Row], held: HeldWaits) -> list[TransactionSummary]:
     labels = load_labels(sql, [row[0] for row in rows])
     asleep = [
         txn
@@ -456,15 +476,23 @@ def _details(sql: StoreSnapshot, rows: list[Row]) -> list[TransactionSummary]:
         if ended_sequence == ASLEEP and state != _COMMITTING
     ]
     stages = records_of(sql, "sleepers", asleep)
-    return [
-        msgspec.structs.replace(
+    waits = {txn: staged[0].wait for txn, staged in stages.items()}
+    holds = held.among(
+        [txn for txn, wait in waits.items() if wait and wait.until_ms <= held.now_ms]
+    )
+    summaries = []
+    for row in rows:
+        txn = row[0]
+        summary = msgspec.structs.replace(
             summary_of(row),
             parked_steps=_parked_of(sql, row),
-            wait=stages[row[0]][0].wait if row[0] in stages else None,
-            labels=labels.get(row[0], {}),
+            wait=waits.get(txn),
+            labels=labels.get(txn, {}),
         )
-        for row in rows
-    ]
+        if txn in holds:
+            summary = msgspec.structs.replace(summary, parked=True, parked_steps=[holds[txn]])
+        summaries.append(summary)
+    return summaries
 
 
 def how_many(found: Sequence[TransactionSummary], limit: int) -> str:
@@ -673,6 +701,27 @@ def _parked_rows(sql: StoreSnapshot, query: TransactionQuery, only: Conditions) 
                 for parked in _parked_of(sql, row)
             ):
                 yield row
+
+
+def _held_rows(
+    sql: StoreSnapshot, query: TransactionQuery, held: HeldWaits, only: Conditions
+) -> list[Iterator[Row]]:
+    """Find the held flows that a search for parked transactions must return, newest first."""
+    is_wanted = query.code == ErrorCode.FAILOVER if query.code else bool(query.parked)
+    if not is_wanted or query.parked is False or query.service or not held.may_exist:
+        return []
+    plain = msgspec.structs.replace(query, code=None, parked=None)
+    limits = [(_IS_OVERDUE, [held.now_ms]), *_between(*_bounds(plain)), *only]
+    return [
+        _only_held(_rows(sql, conditions + limits, None), held)
+        for conditions in _alternatives(sql, plain)
+    ]
+
+
+def _only_held(rows: Iterator[Row], held: HeldWaits) -> Iterator[Row]:
+    while page := list(islice(rows, _CANDIDATES)):
+        found = held.among([row[0] for row in page])
+        yield from (row for row in page if row[0] in found)
 
 
 def _parked_of(sql: StoreSnapshot, row: Row) -> list[Parked]:

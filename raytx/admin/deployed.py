@@ -21,10 +21,10 @@ class UnreadableStoreError(IndefiniteError, StoreError):
 
 
 @contextmanager
-def open_log(place: Place) -> Iterator[LogReader]:
+def open_log(place: Place, now_ms: int = 0) -> Iterator[LogReader]:
     """Read the log at one moment. A database that fails meanwhile raises E_UNREACHABLE."""
     try:
-        with closing(LogReader(place.read_log())) as log:
+        with closing(LogReader(place.read_log(), now_ms)) as log:
             yield log
     except UnreadableStoreError:
         raise

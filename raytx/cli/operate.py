@@ -393,7 +393,7 @@ def confirmed(action: str, found: Sequence[ActionResult]) -> list[str]:
 
     The action uses these ids and not the filter, so it skips transactions that match only later.
     """
-    if found and not _is_confirmed(f"{action} {plural(len(found), 'transaction')}?"):
+    if found and not is_confirmed(f"{action} {plural(len(found), 'transaction')}?"):
         raise invalid_input(
             "not confirmed, so nothing was changed (--dry-run lists the transactions, and --yes "
             "skips the question)"
@@ -401,7 +401,7 @@ def confirmed(action: str, found: Sequence[ActionResult]) -> list[str]:
     return [result.transaction for result in found]
 
 
-def _is_confirmed(question: str) -> bool:
+def is_confirmed(question: str) -> bool:
     try:
         return typer.confirm(question, err=True)
     except typer.Abort:

@@ -116,9 +116,11 @@ def may_adopt(stored: StoredTransaction, decided: Decided, loss_epoch: int) -> b
     return is_after_loss and known.issuperset(decided.commits or ())
 
 
-def on_restore(evidence: Evidence) -> ParkOrder | None:
+def on_restore(evidence: Evidence, *, is_resubmitted: bool = False) -> ParkOrder | None:
     """A shard has loaded an undecided order from the log."""
-    return None if permits(evidence, Permission.RUN) else _park()
+    if permits(evidence, Permission.RUN):
+        return None
+    return _park("; its caller had sent the key before that" if is_resubmitted else "")
 
 
 def on_abort(evidence: Evidence, abort: Decided) -> ParkOrder | None:

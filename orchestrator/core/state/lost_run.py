@@ -21,6 +21,8 @@ class LostRun(msgspec.Struct, frozen=True, gc=False):
     replaying: frozenset[str] = frozenset()
     # Whether the operator's latest action said that no provider has served the order.
     may_call_again: bool = False
+    # See `lost_requests.has_other_keys`.
+    has_other_keys: bool = False
 
 
 NOTHING_LOST: Final = LostRun()

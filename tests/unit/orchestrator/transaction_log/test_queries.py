@@ -16,7 +16,7 @@ from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.storage.sqlite.schema import LOG_SCHEMA, create_log
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteSql
 from raytx.orchestrator.storage.tables import LOG_KIND, StoreError
-from raytx.orchestrator.transaction_log.queries import buckets_with, lookup
+from raytx.orchestrator.transaction_log.queries import buckets_with
 from raytx.orchestrator.transaction_log.reader import (
     LogReader,
     TransactionQuery,
@@ -420,4 +420,4 @@ def test_a_single_transaction_is_also_checked_against_the_bounds(
     far_apart: Path, query: TransactionQuery, fits_it: bool
 ) -> None:
     with closing(LogReader(SqliteLogSnapshot(far_apart))) as log:
-        assert (lookup(log._sql, id_apart(200), query) is not None) is fits_it
+        assert (log.lookup(id_apart(200), query) is not None) is fits_it

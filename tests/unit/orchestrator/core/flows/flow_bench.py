@@ -152,6 +152,8 @@ class FlowBench:
         self.core.in_doubt.deciders = taken.deciders
         self.core.in_doubt.loss_epoch = taken.loss_epoch
         epochs = dict(zip(partitions, taken.epochs, strict=True))
+        self.core.receipts.loss_ms = taken.loss_ms
+        self.core.repeats.loss_epoch = taken.loss_epoch
         self.run(self.core.take_partitions(epochs, taken.open, self.now_ms))
 
     def submit(self, key: str = "k", n: int = 1, saga: str = "order", **fields: Any) -> int:

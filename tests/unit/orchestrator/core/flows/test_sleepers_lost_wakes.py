@@ -51,15 +51,16 @@ def after_lost_commit(flow, wake) -> FlowBench:
     return bench
 
 
-def test_a_flow_whose_event_was_lost_is_parked_instead_of_rolled_back() -> None:
+def test_a_flow_whose_event_was_lost_is_held_instead_of_rolled_back() -> None:
     bench = after_lost_commit(approved, FlowBench.signal)
     bench.wait(3 * DAY_MS)
     assert bench.steps(Kind.ROLLBACK) == []
-    assert bench.marks() == PARKED
+    assert bench.log.parked_codes() == [["E_FAILOVER"]]
     bench.restart()
     bench.act(ActKind.RETRY)
+    bench.wait(1)
     assert bench.steps(Kind.ROLLBACK) == []
-    assert bench.marks() == PARKED
+    assert bench.log.parked_codes() == [["E_FAILOVER"]]
     bench.act(ActKind.CANCEL)
     assert bench.steps(Kind.ROLLBACK) == ["pay"]
 
@@ -106,6 +107,8 @@ def test_only_a_parked_flow_is_resolved_and_its_rollback_then_spares_the_provide
     bench.act(ActKind.RESOLVE)
     assert bench.stored().decided is None
     bench.wait(3 * DAY_MS)
+    # The shard parks the held flow, and has the client send the request again.
+    assert bench.said(bench.act(ActKind.RESOLVE)) == ("RETRY", "E_NOT_READY")
     bench.act(ActKind.RESOLVE)
     assert [(one.kind, one.resolved) for one in bench.sent] == [(Kind.ROLLBACK, True)]
     assert bench.core.answer_loaded(Inquiry(bench.id(), "pay", 1), bench.stored(), 0).resolved

@@ -1,0 +1,69 @@
+"""Ends a loss that has lost nothing, as after a dump or `pg_upgrade` with everything stopped."""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from raytx.admin.action_results import ActionResult
+from raytx.admin.data.forget import all_matches
+from raytx.admin.deployed import open_log
+from raytx.admin.number_text import plural
+from raytx.admin.operator import IDS_MAX, Operator
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
+
+
+class FreedWork(NamedTuple):
+    is_closed: bool
+    retries: list[ActionResult]
+
+
+def check_nothing_lost(place: Place) -> None:
+    """Refuse an operator's word that nothing was lost, if raytx has seen commits go.
+
+    A loss that was closed by force counts too, for as long as it has left work parked.
+    """
+    losses = place.open_losses()
+    if not losses and parked_by_loss(place):
+        losses = place.losses()[-1:]
+    if turns := sum(loss.turns for loss in losses):
+        raise DefiniteError(
+            ErrorCode.STILL_OPEN,
+            f"--nothing-lost: raytx has counted {plural(turns, 'lost commit')}, so nothing was "
+            "changed: follow the advice of `raytx reconcile`",
+        )
+
+
+def parked_by_loss(place: Place) -> list[TransactionSummary]:
+    with open_log(place) as log:
+        return list(all_matches(log, TransactionQuery(parked=True, code=ErrorCode.FAILOVER.value)))
+
+
+def free_all(place: Place, operator: Operator, *, who: str, reason: str) -> FreedWork:
+    """Close the loss, so that nothing more is parked, and retry everything that it has parked.
+
+    An interrupted call can be repeated.
+    """
+    check_nothing_lost(place)
+    is_closed = operator.close_loss(who=who, reason=reason, force=True)
+    retries: list[ActionResult] = []
+    # Work that was being parked at the close reaches the log a moment later.
+    while left := _not_retried(place, retries):
+        for ids, served in _batches(left):
+            retries += operator.retry(ids, who=who, reason=reason, served=served)
+    return FreedWork(is_closed, retries)
+
+
+def _not_retried(place: Place, retries: list[ActionResult]) -> list[TransactionSummary]:
+    retried = {result.transaction for result in retries}
+    return [summary for summary in parked_by_loss(place) if summary.transaction not in retried]
+
+
+def _batches(parked: list[TransactionSummary]) -> Iterator[tuple[list[str], list[str] | None]]:
+    """Only an undecided transaction takes the finding that nothing was served."""
+    undecided = [summary.transaction for summary in parked if not summary.decided_ms]
+    decided = [summary.transaction for summary in parked if summary.decided_ms]
+    for first in range(0, len(undecided), IDS_MAX):
+        yield undecided[first : first + IDS_MAX], []
+    for first in range(0, len(decided), IDS_MAX):
+        yield decided[first : first + IDS_MAX], None

@@ -1,0 +1,140 @@
+"""What operators and callers see of repeated submits and held waits after a restore."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+from starlette.testclient import TestClient
+from typer.testing import CliRunner
+
+from built_commands import build_cli
+from integration import billing_app
+from integration.billing import Billing, billing, charges, keys  # noqa: F401 - a fixture
+from integration.billing_app import Bill
+from polling import WAIT_S, until
+from raytx import App, Event, Flow, Tx
+from raytx.orchestrator.storage.place import Loss, Place
+from raytx.serve import create_app
+
+# ruff: noqa: F811 - the tests take the fixture
+
+ANN = Bill(what="ann")
+ON_SQLITE = pytest.mark.parametrize("billing", ["sqlite"], indirect=True)
+paid = Event("paid", bool)
+
+
+@Flow.define(services=[], events=[paid])
+async def invoice(tx: Tx, bill: Bill) -> None:
+    await tx.wait(paid, timeout=timedelta(hours=1))
+
+
+@Flow.define(services=[billing_app.cards], events=[paid])
+async def deposit(tx: Tx, bill: Bill) -> None:
+    await tx.step(billing_app.cards.prepare_charge, bill)
+    await tx.wait(paid, timeout=timedelta(hours=1))
+
+
+@Flow.define(services=[])
+async def delegate(tx: Tx, bill: Bill) -> None:
+    tx.start(billing_app.collect, bill, key=f"collect/{bill.what}")
+
+
+app = App(services=[billing_app.cards], sagas=[invoice, deposit, delegate, billing_app.collect])
+
+
+def restore_overdue(billing: Billing, **flows: Flow) -> None:
+    with billing.start(app) as client:
+        for key, flow in flows.items():
+            client.submit(flow, Bill(what=key), key=key).waiting().answer(WAIT_S)
+    billing.restore(billing.back_up())
+    billing.days_ahead = 0.5
+
+
+def test_held_flows_appear_as_parked_until_their_events_are_sent_again(billing: Billing) -> None:
+    restore_overdue(billing, ann=invoice, bob=invoice, cem=deposit)
+    with billing.start(app) as client:
+        client.submit(invoice, ANN, key="new").waiting().answer(WAIT_S)
+        for filters in ({"parked": True}, {"code": "E_FAILOVER"}):
+            assert keys(client, **filters) == ["ann", "bob", "cem"]
+        assert keys(client, parked=True, saga="deposit") == ["cem"]
+        assert keys(client, parked=False) == ["new"]
+        assert "E_FAILOVER" in billing.run("list", "--parked").stdout
+        assert billing.run("status", "--check").exit_code == 1
+        assert "3 parked" in billing.run("status").stdout
+        found = billing.ask("reconcile")
+        assert [work["overdue_event"] for work in found["parked"]] == ["paid"] * 3
+        assert found["sleeping"] == []
+        assert "3 overdue waits" in billing.run("reconcile").stdout
+        assert "3 parked items" in billing.run("reconcile", "--close", "--json").output
+
+        billing.run("retry", "--parked", "--not-served", "--yes")
+        client.signal(paid, True, key="ann").answer(WAIT_S)
+        assert client.lookup(key="ann").outcome(WAIT_S).committed
+        billing.ask("retry", "bob", "--not-served")
+        assert not client.lookup(key="bob").outcome(WAIT_S).committed
+        billing.ask("resolve", "cem", "--reason", "served")
+        assert keys(client, parked=True) == []
+        assert billing.ask("reconcile", "--close")["closed"]
+
+
+@ON_SQLITE
+def test_a_planned_move_takes_one_confirmed_command(billing: Billing) -> None:
+    restore_overdue(billing, ann=deposit, bob=deposit)
+    with billing.start(app) as client:
+        client.signal(paid, True, key="ann").answer(WAIT_S)
+        until(lambda: keys(client, parked=True, sleeping=False), ["ann"])
+        words = ["reconcile", "--nothing-lost", "--data", billing.data, "--json"]
+        assert "not confirmed" in CliRunner().invoke(build_cli(""), words, input="n\n").output
+        assert billing.ask("reconcile")["losses"]
+        assert billing.ask("reconcile", "--nothing-lost", "--yes") == {"closed": True, "freed": 1}
+        assert client.lookup(key="ann").outcome(WAIT_S).committed
+        assert not client.lookup(key="bob").outcome(WAIT_S).committed
+        assert billing.ask("reconcile", "--nothing-lost") == {"closed": False, "freed": 0}
+
+
+@ON_SQLITE
+def test_a_planned_move_is_refused_if_lost_commits_were_counted(billing, monkeypatch) -> None:
+    restore_overdue(billing, ann=invoice)
+    with billing.start(app) as client:
+        counted = Loss(at_ms=2, kept_ms=1, turns=3, decisions=0, is_counted=True)
+        monkeypatch.setattr(Place, "open_losses", lambda _: [counted])
+        refused = billing.run("reconcile", "--nothing-lost", "--yes", "--json")
+        assert refused.exit_code
+        assert "3 lost commits" in refused.output
+        assert keys(client, parked=True) == ["ann"]
+
+
+@ON_SQLITE
+@pytest.mark.parametrize("way", ["submit", "start", "http"])
+@pytest.mark.parametrize(("flow", "parked"), [("collect", "ann"), ("delegate", "collect/ann")])
+def test_a_surviving_client_charges_no_card_twice(billing, way, flow, parked) -> None:
+    def send(key: str) -> None:
+        if way == "http":
+            path = f"/v1/sagas/{flow}/transactions?wait=0"
+            answer = http.post(path, json={"what": key}, headers={"Idempotency-Key": key})
+            assert answer.is_success, answer.text
+        elif way == "start":
+            caller.start(flow, Bill(what=key), key=key).answer(WAIT_S)
+        else:
+            caller.submit(flow, Bill(what=key), key=key)
+
+    with billing.start(app) as caller:
+        backup = billing.back_up()
+        http = TestClient(create_app(caller), base_url="http://localhost")
+        send("ann")
+        until(charges, ["ann/1"])
+        memory = caller._connection.sent_keys
+    billing.restore(backup)
+    with billing.start(app) as caller:
+        # A restore on SQLite has a new location, which the first client cannot follow.
+        caller._connection.sent_keys = memory
+        http = TestClient(create_app(caller), base_url="http://localhost")
+        send("ann")
+        send("bob")
+        until(lambda: (keys(caller, parked=True), charges()), ([parked], ["ann/1", "bob/1"]))
+        (work,) = billing.ask("reconcile")["parked"]
+        assert (work["key"], work["provider_key"]) == (parked, None)
+        assert "--not-served" in billing.run("retry", parked, "--json").stdout
+        billing.ask(*work["if_served"]["command"].split()[1:])
+        assert charges() == ["ann/1", "bob/1"]
