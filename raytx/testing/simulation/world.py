@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from copy import deepcopy
 from typing import Any, NoReturn
 
+from raytx.client.sent_keys import SentKeys
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.storage.memory.log_tables import LogContents
@@ -123,6 +124,10 @@ class World(ABC):
         self.requests: dict[bytes, None] = {}
         # After a restore: the lost transaction of each key that a caller has submitted again.
         self.repeated: dict[str, str] = {}
+        # What each process of the callers remembers of the keys that it has sent.
+        self.sent_keys: list[SentKeys] = []
+        # After a restore: when callers that have survived first sent their keys, in Unix ms.
+        self.first_sends_ms: dict[str, int] = {}
         self.answers: list[Answer] = []
         # The transactions whose cancel was answered with ABORTED.
         self.withdrawn: set[str] = set()

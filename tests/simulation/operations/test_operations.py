@@ -13,6 +13,7 @@ from raytx.deploy.check import release_check
 from raytx.deploy.check.migration_check import MigrationTrials
 from raytx.deploy.check.replay_check import FlowReplay
 from raytx.deploy.reloads.handover import Handover
+from raytx.orchestrator.core.policy import lost_requests
 from raytx.orchestrator.runtime.gate import Gate
 from raytx.orchestrator.shard import relay
 from raytx.orchestrator.transaction_log.lost_work import LastLoss
@@ -49,12 +50,17 @@ async def _renew(tx: Tx, data: Input) -> None:
         tx.start("renew", Input(number=1), key="next")
 
 
+async def _delegate(tx: Tx, data: Input) -> None:
+    tx.start("renew", Input(number=1), key=f"renew/{data.number}")
+
+
 @cache
 def _app(migrations: int) -> App:
     services = [Machine("desk", migrations), Carrier()]
     same = {"input": Input, "services": services, "example": lambda number: {"number": number}}
     functions = {"count": _count, "wait": _wait, "renew": _renew}
-    return App(services, [Flow(name=name, run=run, **same) for name, run in functions.items()])
+    flows = [Flow(name=name, run=run, **same) for name, run in functions.items()]
+    return App(services, [*flows, Flow(name="delegate", run=_delegate, **same | {"services": []})])
 
 
 class Migrating(Workload):
@@ -135,6 +141,13 @@ def _cancel(work):
 )
 def test_a_bug_after_a_restore_is_found(owner, name, wrong, sign) -> None:
     assert_found(patch.object(owner, name, wrong), "renew", RESTORE, sign)
+
+
+@pytest.mark.parametrize(("flow", "shards"), [("renew", 1), ("delegate", 2)])
+def test_a_second_charge_for_a_key_that_its_client_repeats_is_found(flow, shards) -> None:
+    bug = patch.object(lost_requests, "lost_run_ms", lambda _: 0)
+    options = {"restore_after_ms": 1_000, "shards": shards, "transactions": 3, "spread_ms": 3_000}
+    assert_found(bug, flow, RESTORE | options, "is charged twice")
 
 
 def test_a_child_whose_keys_change_in_a_restore_is_found() -> None:

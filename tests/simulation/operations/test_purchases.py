@@ -5,7 +5,7 @@ from unittest.mock import patch
 import pytest
 
 from raytx.orchestrator.core.commit import decisions
-from raytx.orchestrator.core.policy import loss_rules
+from raytx.orchestrator.core.policy import loss_rules, lost_requests
 from raytx.orchestrator.core.policy.loss_rules import PERMITTED, Evidence
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.receipt_names import OrderName
@@ -18,12 +18,9 @@ SEEDS_MAX = 1_000
 _CANCELS = {Evidence.UNCHECKED: PERMITTED[Evidence.NOT_DUE]}
 # Each bug's first seed only shortens the search.
 BUGS = {
-    "is charged twice": (patch.object(loss_rules, "on_commit", lambda *_: None), 434),
+    "is charged twice": (patch.object(loss_rules, "on_commit", lambda *_: None), 488),
     "ends without its captured payment": (patch.dict(PERMITTED, _CANCELS), 366),
-    "commits twice": (
-        patch.object(OrderName, "of", lambda begun: OrderName(begun.receipt_identity)),
-        13,
-    ),
+    "its event may be lost": (patch.object(lost_requests, "may_lack_event", lambda *_: False), 5),
     "its authorization is void": (patch.object(Payments, "has_voided", lambda *_: False), 1_708),
 }
 
@@ -68,4 +65,20 @@ def test_a_second_charge_for_a_lost_order_that_is_submitted_again_is_found() -> 
         runs = (simulator().run(seed, options) for seed in range(SEEDS_MAX))
         run = next(run for run in runs if run.violation)
     assert "is charged twice" in run.violation.text
+    assert simulator().run(run.seed, options).violation is None
+
+
+def test_a_receipt_that_is_named_after_its_input_is_found() -> None:
+    books_for_free = 34
+    options = Options(
+        transactions=2,
+        first_example=books_for_free,
+        spread_ms=3_000,
+        phase_ms=500,
+        restore_after_ms=60_000,
+    )
+    with patch.object(OrderName, "of", lambda begun: OrderName(begun.receipt_identity)):
+        runs = (simulator().run(seed, options) for seed in range(SEEDS_MAX))
+        run = next(run for run in runs if run.violation)
+    assert "commits twice" in run.violation.text
     assert simulator().run(run.seed, options).violation is None

@@ -2,7 +2,7 @@
 
 import re
 
-from raytx.orchestrator.wire.messages import Parent, SubflowCall
+from raytx.orchestrator.wire.messages import Parent, Redrive, SubflowCall
 from raytx.orchestrator.wire.records import Begun
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 
@@ -52,6 +52,15 @@ def parent_or_self(cluster: SimulatedCluster, transaction: str) -> str:
     """Return the transaction itself, or the one that has run it as a subflow."""
     call = begun_of(cluster, transaction).called_by
     return call.transaction if call else transaction
+
+
+def first_ancestor(cluster: SimulatedCluster, transaction: str) -> str:
+    """Follow starts, subflows and redrives back to the transaction that nothing else has caused."""
+    begun = begun_of(cluster, transaction)
+    cause = begun.called_by or begun.origin
+    if isinstance(cause, SubflowCall | Parent | Redrive):
+        return first_ancestor(cluster, cause.transaction)
+    return transaction
 
 
 def _place_of(cluster: SimulatedCluster, call: SubflowCall) -> str:

@@ -77,6 +77,10 @@ class Payments:
         calls = (request.call for request in self._served.values())
         return [call.step for call in calls if call.request_key.startswith(key_prefix)]
 
+    def has_served(self, lineage: str) -> bool:
+        """Whether a search by customer finds anything that the lost run has got for an order."""
+        return any(request.order == lineage for request in self.served_before)
+
     def has_paid_other_attempt(self, lineage: str) -> bool:
         """Whether a search by customer finds a payment under the keys of another attempt."""
         paid = (request.order for request in self.served_before if request.kind is Kind.COMMIT)

@@ -16,6 +16,7 @@ from raytx.checkers.serial_replay import QueryAnswer, TakenSnapshot
 from raytx.client.connection import Connection, Request
 from raytx.client.handle import Handle
 from raytx.client.query_sender import SnapshotQuery
+from raytx.client.sent_keys import SentKeys
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.rpc.transport import call_until_answered, shard_actor
@@ -70,6 +71,12 @@ class SimulatedClient(SimulatedProcess):
             name=self.name,
             waiting_max=self._waiting_max,
         )
+        sent_keys = self.connection.sent_keys = SentKeys(self.loop.time, self.wall_ms)
+        self.cluster.sent_keys.append(sent_keys)
+        for key, at_ms in self.cluster.first_sends_ms.items():
+            age_s = (self.wall_ms() - at_ms) / 1_000
+            first = self.loop.time() - age_s, at_ms, 0
+            sent_keys._remember(key, first)  # noqa: SLF001 - the callers outlive their cluster
 
     @property
     def _waiting_max(self) -> int:
