@@ -5,18 +5,25 @@ the actors do not import that module, they would silently run without the provid
 
 An assignment to a service's attribute is noted as it happens. Other changes, such as those to a
 class, a dictionary or the app itself, are found by comparing the attributes with those at the app's
-creation. They are credited to the modules whose top-level code mentions the attribute.
+creation. They are credited to the modules whose top-level code writes or mentions the attribute.
 """
 
 import ast
 import inspect
 import sys
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from types import FrameType, ModuleType
 from typing import Any, NamedTuple
+
+from raytx.orchestrator.application.setup_source import (
+    SourceReader,
+    Write,
+    nodes_run_by,
+    statements_on_import,
+)
 
 
 class TopLevelLine(NamedTuple):
@@ -38,8 +45,8 @@ class _Attribute(NamedTuple):
     value: int
 
 
-# The last assignment to each attribute, by the service's id and the attribute's name.
-_assignments: dict[int, dict[str, ImportChain]] = {}
+# The assignments to each attribute, by the service's id and the attribute's name.
+_assignments: dict[int, dict[str, set[ImportChain]]] = {}
 
 
 @dataclass(frozen=True)
@@ -65,7 +72,7 @@ def note_assignment(service: object, name: str, caller: FrameType) -> None:
         return
     if id(service) not in _assignments:
         weakref.finalize(service, _assignments.pop, id(service), None)
-    _assignments.setdefault(id(service), {})[name] = import_chain()
+    _assignments.setdefault(id(service), {}).setdefault(name, set()).add(import_chain())
 
 
 def import_chain() -> ImportChain:
@@ -79,29 +86,27 @@ def import_chain() -> ImportChain:
     return tuple(chain)
 
 
-def changes_elsewhere(app: Any, origin: Origin, holders: Iterable[ModuleType]) -> list[ImportChain]:
+def changes_elsewhere(
+    app: Any, origin: Origin, holders: Collection[ModuleType]
+) -> list[ImportChain]:
     """Return the changes that an import of the creating module would not repeat.
 
     `holders` are the modules that have the app in a variable.
     """
     changes = [chain for chain in _assignments_of(app) if _is_elsewhere(chain, origin)]
-    names = _changed_names(app, origin)
-    if not names:
-        return changes
-    others = (module for module in holders if module.__name__ != origin.module)
-    mentions = (_first_mention(module, names) for module in others)
-    return changes + [(line,) for line in mentions if line is not None]
+    return changes + [(line,) for line in _lines_with_other_changes(app, origin, holders)]
 
 
 def runs_on_import(line: TopLevelLine) -> bool:
     """Return whether a line runs when its module is imported, and not only in a script."""
-    statements = _statements_on_import(sys.modules[line.module])
+    statements = statements_on_import(sys.modules[line.module])
     return any(one.lineno <= line.number <= (one.end_lineno or 0) for one in statements)
 
 
 def _assignments_of(app: Any) -> Iterator[ImportChain]:
     for service in app.services:
-        yield from _assignments.get(id(service), {}).copy().values()
+        for chains in _assignments.get(id(service), {}).copy().values():
+            yield from sorted(chains.copy())
 
 
 def _is_elsewhere(chain: ImportChain, origin: Origin) -> bool:
@@ -116,9 +121,44 @@ def _modules_of(chain: ImportChain) -> list[str]:
     return [line.module for line in chain]
 
 
-def _changed_names(app: Any, origin: Origin) -> set[str]:
-    # A copy of an app has other owners throughout. A service notes its own assignments, so any
-    # other new value there is a cached property's.
+def _lines_with_other_changes(
+    app: Any, origin: Origin, holders: Collection[ModuleType]
+) -> Iterator[TopLevelLine]:
+    """Yield each holder's first line that may have made a change other than a noted assignment."""
+    differences = dict(_differences(app, origin))
+    others = [module for module in holders if module.__name__ != origin.module]
+    if not (differences and others):
+        return
+    inside = {one.value: one.name for one, write in differences.items() if write.is_inside}
+    reader = SourceReader(_classes_of(app), inside, _wiring_of(app, origin, holders))
+    # A mention is the only trace of a change through a library's method, or through an alias.
+    unexplained = _names_beyond_use(app, origin) - _names_written_by_creator(origin, reader)
+    for module in others:
+        for statement in statements_on_import(module):
+            nodes = nodes_run_by([statement])
+            mentioned = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+            written = reader.writes(statement, module)
+            if mentioned & unexplained or written.intersection(differences.values()):
+                yield TopLevelLine(module.__name__, statement.lineno)
+                break
+
+
+def _differences(app: Any, origin: Origin) -> Iterator[tuple[_Attribute, Write]]:
+    """Yield the attributes that differ since the app's creation, with the write that they need."""
+    # A copy of an app has other owners throughout.
+    owners = {attribute.owner for attribute in origin.contents}
+    for attribute, content in _contents_of(app):
+        before = origin.contents.get(attribute)
+        if before is not None and content != before:
+            yield attribute, Write(attribute.name, is_inside=True)
+        is_noted = attribute.name in _assignments.get(attribute.owner, {})
+        if before is None and attribute.owner in owners and not is_noted:
+            yield attribute, Write(attribute.name, is_inside=False)
+
+
+def _names_beyond_use(app: Any, origin: Origin) -> set[str]:
+    """Return the public attributes whose difference cannot be the result of merely using them."""
+    # A service notes its own assignments, so any other new value there may be a cached property's.
     owners = {attribute.owner for attribute in origin.contents} - set(map(id, app.services))
     changed = set()
     for attribute, content in _contents_of(app):
@@ -126,20 +166,45 @@ def _changed_names(app: Any, origin: Origin) -> set[str]:
         # An object that has only gained variables, such as an engine, has merely been used.
         is_changed = content[: len(before)] != before if before else False
         is_replaced = before is None and attribute.owner in owners
-        if is_changed or is_replaced:
+        if (is_changed or is_replaced) and not attribute.name.startswith("_"):
             changed.add(attribute.name)
     return changed
 
 
+def _names_written_by_creator(origin: Origin, reader: SourceReader) -> set[str]:
+    creator = sys.modules.get(origin.module)
+    if creator is None:
+        return set()
+    later = (one for one in statements_on_import(creator) if one.lineno > origin.chain[0].number)
+    return {write.attribute for one in later for write in reader.writes(one, creator)}
+
+
+def _wiring_of(app: Any, origin: Origin, holders: Collection[ModuleType]) -> dict[str, ModuleType]:
+    """Return the modules that have a service, its class or the creating module, but not the app."""
+    classes = (kind for kind in _classes_of(app) if not kind.__module__.startswith("raytx."))
+    creator = [sys.modules[origin.module]] if origin.module in sys.modules else []
+    parts = set(map(id, [*app.services, *classes, *creator]))
+    return {
+        name: module
+        for name, module in sys.modules.copy().items()
+        if not parts.isdisjoint(map(id, _variables(module).values()))
+        and module not in [*holders, *creator]
+    }
+
+
+def _classes_of(app: Any) -> list[type]:
+    return [kind for service in app.services for kind in type(service).__mro__[:-1]]
+
+
 def _contents_of(app: Any) -> Iterator[tuple[_Attribute, tuple[int, ...]]]:
-    """Yield the public attributes of the app, its services and their classes."""
-    classes = [kind for service in app.services for kind in type(service).__mro__[:-1]]
-    attributes = {id(owner): _variables(owner) for owner in (app, *app.services, *classes)}
+    """Yield the attributes of the app, its services and their classes."""
+    owners = (app, *app.services, *_classes_of(app))
+    attributes = {id(owner): _variables(owner) for owner in owners}
     for name in ("services", "sagas", "opening", "schedules"):
         attributes[id(app)][name] = getattr(app, name, None)
     for owner, values in attributes.items():
         for name, value in values.items():
-            if not name.startswith("_"):
+            if not name.startswith("__"):
                 yield _Attribute(owner, name, id(value)), _content_of(value)
 
 
@@ -158,26 +223,3 @@ def _variables(owner: object) -> dict[str, object]:
     with suppress(AttributeError, TypeError):
         return dict(object.__getattribute__(owner, "__dict__"))
     return {}
-
-
-def _first_mention(module: ModuleType, names: set[str]) -> TopLevelLine | None:
-    for statement in _statements_on_import(module):
-        if isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            continue
-        for node in ast.walk(statement):
-            if isinstance(node, ast.Attribute) and node.attr in names:
-                return TopLevelLine(module.__name__, statement.lineno)
-    return None
-
-
-def _statements_on_import(module: ModuleType) -> list[ast.stmt]:
-    """Return a module's top-level statements, without `if __name__ == "__main__":`."""
-    try:
-        statements = ast.parse(inspect.getsource(module)).body
-    except (OSError, TypeError, SyntaxError):
-        return []
-    return [
-        statement
-        for statement in statements
-        if not (isinstance(statement, ast.If) and "__name__" in ast.unparse(statement.test))
-    ]

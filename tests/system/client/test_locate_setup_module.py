@@ -15,6 +15,8 @@ from types import SimpleNamespace
 from raytx import App, Call, Flow, Service, Tx
 from pydantic import BaseModel
 
+gateway = SimpleNamespace(url="fake")
+
 class Order(BaseModel):
     id: str
 
@@ -25,7 +27,8 @@ class Cards(Service):
     def __init__(self):
         super().__init__()
         self.options = {"provider": "fake"}
-        self.gateway = SimpleNamespace(url="fake")
+        self.gateway = gateway
+        self._hooks = []
 
     @cached_property
     def session(self):
@@ -33,6 +36,16 @@ class Cards(Service):
 
     def use(self, provider):
         self.provider = provider
+
+    def register(self, hook):
+        self._hooks.append(hook)
+
+    def describe(self):
+        return str(self.options)
+
+    @classmethod
+    def use_everywhere(cls, provider):
+        cls.provider = provider
 
     async def prepare_charge(self, call: Call, order: Order) -> str:
         return self.provider
@@ -47,7 +60,7 @@ async def buy(tx: Tx, order: Order) -> str:
 
 app = App(flows=[buy], opening=[], edition=2027)
 """
-IMPORT = "from till_flows import Cards, app, cards\n"
+IMPORT = "from till_flows import Cards, app, cards, gateway\n"
 CHANGES = [
     "cards.provider = 'real'",
     "setattr(app.by_service['cards'], 'provider', 'real')",
@@ -59,12 +72,21 @@ CHANGES = [
     "cards.options.update(region='eu')",
     "cards.gateway.url = 'real'",
     "app.opening.append(('buy', {'id': 'o1'}))",
+    "cards.gateway.key = 'real'",
+    "gateway.url = 'real'",
+    "cards.register(print)",
+    "Cards.use_everywhere('real')",
+    "Cards._key = 'real'",
+    "setattr(Cards, 'provider', 'real')",
+    "object.__setattr__(cards, 'provider', 'real')",
+    "def inner():\n    Cards.provider = 'real'\ndef outer():\n    inner()\nouter()",
+    "if __name__ != '__main__':\n    Cards.provider = 'real'",
 ]
 USES = [
     "",
     "print(cards.provider, cards.options, app.opening)",
     "session = cards.session",
-    "cards.gateway.remembered = 1",
+    "def remember(client):\n    client.remembered = 1\nremember(cards.gateway)",
     "def later():\n    cards.provider = 'real'",
 ]
 
@@ -103,13 +125,22 @@ def test_a_module_that_only_uses_the_app_is_not_imported_but_named(imported, use
 
 @pytest.mark.parametrize("change", CHANGES)
 def test_the_creating_module_may_change_its_own_app(imported, change):
-    app = imported(flows=FLOWS + change, web=IMPORT)
+    reads = "print(cards.provider, cards.options.get('region'), cards.describe(), gateway.url)"
+    app = imported(flows=FLOWS + change, web=IMPORT + reads)
     assert path_of(app) == "till_flows:app"
 
 
-def test_a_change_in_a_module_without_the_app_is_repeated_through_its_importer(imported):
+def test_a_later_assignment_does_not_hide_the_set_up(imported):
+    app = imported(production=IMPORT + CHANGES[0])
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr(app.by_service["cards"], "provider", "fake")
+    assert path_of(app) == "till_production:app"
+
+
+@pytest.mark.parametrize("change", [change for change in CHANGES if "app" not in change])
+def test_a_change_in_a_module_without_the_app_is_repeated_through_its_importer(imported, change):
     app = imported(
-        wiring="from till_flows import cards\ncards.provider = 'real'",
+        wiring=f"from till_flows import Cards, cards, gateway\n{change}",
         production="import till_wiring\nfrom till_flows import app",
     )
     assert path_of(app) == "till_production:app"
