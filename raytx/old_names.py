@@ -135,7 +135,8 @@ MOVED = {
     # Pickles of the results of `raytx.testing` have these names.
     "testing.simulation.clusters.scripted_cluster": "testing.simulation.sweeps.scripted_cluster",
     "testing.simulation.crash_sweep": "testing.simulation.sweeps.crash_sweep",
-    "testing.simulation.exploration.schedule": "testing.simulation.schedule",
+    "testing.simulation.exploration": "testing.simulation",
+    "testing.simulation.exploration.situations": "testing.simulation.observers.situations",
     "testing.simulation.outside": "testing.outside",
     # These modules moved after commit 417db3c4.
     **{

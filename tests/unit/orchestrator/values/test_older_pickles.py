@@ -10,7 +10,6 @@ import pytest
 
 from raytx import App, Event, Outcome, OutcomeKind, Saga, Settings, Step
 from raytx.orchestrator.values.older_pickles import loads_older_pickles
-from raytx.testing import SweepReport
 from release.public_names import DOCUMENTED, stored
 
 
@@ -71,8 +70,17 @@ def test_settings_get_the_defaults_of_later_settings():
     assert older == Settings(shards=3)
 
 
-def test_a_class_is_found_under_the_module_that_0_8_0_has_pickled():
-    assert pickle.loads(b"craytx.testing.simulation.crash_sweep\nSweepReport\n.") is SweepReport
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("crash_sweep", "SweepReport"),
+        ("exploration.schedule", "Run"),
+        ("exploration.situations", "Reached"),
+        ("exploration.situations", "Situation"),
+    ],
+)
+def test_a_class_is_found_under_the_module_that_0_8_0_has_pickled(module, name):
+    assert pickle.loads(f"craytx.testing.simulation.{module}\n{name}\n.".encode()).__name__ == name
 
 
 @loads_older_pickles
