@@ -16,11 +16,12 @@ from enum import StrEnum
 from tempfile import TemporaryFile
 from typing import Final
 
-from raytx.cli.output import print_note, print_plain
+from raytx.actors.runtime.under_test.blocked_connections import protect_databases_of_import
+from raytx.cli.output import print_note, print_plain, result_stream
 from raytx.cli.testing import Effort, Setup
 from raytx.deploy.processes.child_process import python_path
 from raytx.orchestrator.errors import DefiniteError
-from raytx.project.env_file import NOWHERE, for_tests, read_env, set_variables
+from raytx.project.env_file import NOWHERE, for_tests, leading_nowhere, read_env, set_variables
 from raytx.project.settings import PYPROJECT, Project
 
 # Tells the new process how to load the file.
@@ -71,6 +72,8 @@ class EnvForTest:
             print_note(f"{self._file} is ignored: {error.message}")
             return
         self._left_out = [name for name in for_tests(in_file) if name not in loaded]
+        if not self._has_private_databases and leading_nowhere(in_file) != in_file:
+            protect_databases_of_import()
         if in_file:
             print_note(self._summary(in_file, loaded))
 
@@ -144,8 +147,10 @@ def _named_in(failure: str, variables: Iterable[str]) -> Iterator[str]:
 def _run_in_place_of_this(command: list[str], environment: dict[str, str]) -> int:
     """Run a command, pass this process's signals on to it, and print its output."""
     with TemporaryFile("w+", errors="replace") as output:
+        # The test's default time limit and the width of its report depend on the terminal.
+        stdout = result_stream() if result_stream().isatty() else output
         # In this session, the child would get a terminal's Ctrl-C twice.
-        child = subprocess.Popen(command, env=environment, stdout=output, start_new_session=True)  # noqa: S603 - this interpreter
+        child = subprocess.Popen(command, env=environment, stdout=stdout, start_new_session=True)  # noqa: S603 - this interpreter
         handlers = {
             number: signal.signal(number, lambda received, _: child.send_signal(received))
             for number in _FORWARDED
@@ -157,4 +162,5 @@ def _run_in_place_of_this(command: list[str], environment: dict[str, str]) -> in
                 signal.signal(number, handler)
         output.seek(0)
         print_plain(output.read(), newline=False)
-    return code
+    # A shell reports a signal in the same way.
+    return 128 - code if code < 0 else code

@@ -63,6 +63,7 @@ _FOR_TESTS: Final = (
     "psycopg:Connection.wait",
     "psycopg:AsyncConnection.connect",
     "psycopg:AsyncConnection.wait",
+    # This one is also wrapped while `raytx test` imports an app, to note the connections it opens.
     "psycopg2:_connect",
     # While handlers run on a scratch database, to divert the app's other connections there too.
     # `psycopg2:_connect` is then wrapped a second time. On MySQL, the connections are blocked.

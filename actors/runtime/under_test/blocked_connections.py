@@ -10,11 +10,13 @@ mysqlclient, pyodbc, grpcio and confluent-kafka. Threads are covered only if an 
 has started them, and an `audit` method only if it belongs to a `DatabaseService`.
 """
 
+import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cache, wraps
 from importlib import import_module
+from importlib.util import find_spec
 from threading import get_ident
 from typing import Any
 from weakref import WeakSet
@@ -34,6 +36,8 @@ _REMEDY = (
 _EVERY_THREAD = 0
 # No guard sees the statements that these drivers send on an open connection.
 _UNGUARDED_DRIVERS = frozenset({"psycopg2", "pymysql", "MySQLdb"})
+# A variable, so that the test's worker processes inherit it.
+_PROTECTION_VARIABLE = "RAYTX_TEST_PROTECTS_IMPORT"
 
 # The thread id of each active `with` block.
 _blocked: list[int] = []
@@ -67,6 +71,35 @@ def exempting(is_harmless: Callable[[Any], bool]) -> Iterator[None]:
         yield
     finally:
         _exemptions.remove(is_harmless)
+
+
+def protect_databases_of_import() -> None:
+    """Say that the app's import may open a database that is not temporary."""
+    os.environ[_PROTECTION_VARIABLE] = "1"
+
+
+@contextmanager
+def importing_app() -> Iterator[None]:
+    """Make the psycopg2 connections that this block leaves open read-only, if they need it."""
+    if _PROTECTION_VARIABLE not in os.environ or find_spec("psycopg2") is None:
+        yield
+        return
+    psycopg2: Any = import_module("psycopg2")
+    own_connect = psycopg2._connect  # noqa: SLF001 - `connect` always looks it up
+    opened: WeakSet[Any] = WeakSet()
+
+    def connect(*arguments: Any, **options: Any) -> Any:
+        connection = own_connect(*arguments, **options)
+        opened.add(connection)
+        return connection
+
+    with patches.installed("psycopg2:_connect", connect):
+        yield
+    for connection in opened:
+        # The app may have closed the connection.
+        with suppress(psycopg2.Error):
+            connection.rollback()
+            connection.readonly = True
 
 
 def outside_call(address: object) -> OutsideCall:

@@ -2,6 +2,8 @@
 
 import json
 import os
+import signal
+import sys
 from pathlib import Path
 from unittest.mock import patch
 
@@ -10,7 +12,7 @@ from typer.testing import CliRunner
 
 from databases.banks import new_database, sql
 from forked_commands import run_command
-from raytx.cli import project_testing
+from raytx.cli import env_for_test, project_testing
 from raytx.cli.env_for_test import EnvForTest, Loading, NeedsOtherVariables, command_line
 from raytx.cli.main import cli
 from raytx.project.env_file import NOWHERE
@@ -135,6 +137,19 @@ def test_the_new_process_gets_the_same_options(monkeypatch):
     assert first == second
 
 
+def test_the_new_process_keeps_the_terminal_and_so_its_time_limit(monkeypatch):
+    command = [sys.executable, "-c", "import sys; sys.exit(not sys.stdout.isatty())"]
+    reader, writer = os.openpty()
+    with os.fdopen(reader, "rb"), os.fdopen(writer, "w") as terminal:
+        monkeypatch.setattr(env_for_test, "result_stream", lambda: terminal)
+        assert env_for_test._run_in_place_of_this(command, {}) == 0
+
+
+def test_a_signal_that_ends_the_new_process_gives_the_usual_exit_code():
+    command = [sys.executable, "-c", "import signal; signal.raise_signal(signal.SIGTERM)"]
+    assert env_for_test._run_in_place_of_this(command, {}) == 128 + signal.SIGTERM
+
+
 def result_of(*words, handler="pass", on_import=""):
     Path("till.py").write_text(APP.format(handler=handler, on_import=on_import))
     return run_command("test", "till:app", *QUICK, *words)
@@ -225,3 +240,29 @@ def test_an_app_may_read_its_database_on_import_but_no_handler_writes_there(
     said = ended.stdout + ended.stderr
     assert (ended.returncode == 0) == (in_provider == "pass"), said
     assert ("external calls are blocked" in said) == (in_provider != "pass"), said
+
+
+OPEN_CONNECTION = """
+import dotenv, psycopg2
+dotenv.load_dotenv()
+connection = psycopg2.connect(os.environ["DATABASE_URL"])
+connection.autocommit = {autocommit}
+cursor = connection.cursor()
+cursor.execute("SELECT * FROM orders")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("autocommit", "part"),
+    [(True, ("--only", "contract")), (False, ("--only", "simulator", "--workers", "2"))],
+)
+def test_no_handler_writes_through_a_connection_that_the_import_has_left_open(
+    postgres, autocommit, part
+):
+    url = new_database(postgres, SCHEMA)
+    Path(".env").write_text(f"DATABASE_URL='{url}'")
+    write = "cursor.execute('INSERT INTO orders VALUES (1)'); connection.commit()"
+    ended = result_of(*part, handler=write, on_import=OPEN_CONNECTION.format(autocommit=autocommit))
+    assert sql(url, "SELECT count(*) FROM orders") == 0
+    assert "read-only transaction" in ended.stdout + ended.stderr
