@@ -19,8 +19,8 @@ from types import FrameType, ModuleType
 from typing import Any, NamedTuple
 
 from raytx.orchestrator.application.setup_source import (
+    AttributeWrite,
     SourceReader,
-    Write,
     nodes_run_by,
     statements_on_import,
 )
@@ -143,17 +143,17 @@ def _lines_with_other_changes(
                 break
 
 
-def _differences(app: Any, origin: Origin) -> Iterator[tuple[_Attribute, Write]]:
+def _differences(app: Any, origin: Origin) -> Iterator[tuple[_Attribute, AttributeWrite]]:
     """Yield the attributes that differ since the app's creation, with the write that they need."""
     # A copy of an app has other owners throughout.
     owners = {attribute.owner for attribute in origin.contents}
     for attribute, content in _contents_of(app):
         before = origin.contents.get(attribute)
         if before is not None and content != before:
-            yield attribute, Write(attribute.name, is_inside=True)
+            yield attribute, AttributeWrite(attribute.name, is_inside=True)
         is_noted = attribute.name in _assignments.get(attribute.owner, {})
         if before is None and attribute.owner in owners and not is_noted:
-            yield attribute, Write(attribute.name, is_inside=False)
+            yield attribute, AttributeWrite(attribute.name, is_inside=False)
 
 
 def _names_beyond_use(app: Any, origin: Origin) -> set[str]:

@@ -18,7 +18,7 @@ _COLLECTION_CHANGERS: Final = frozenset(
 _BUILT_IN: Final = frozenset({"raytx", *sys.stdlib_module_names})
 
 
-class Write(NamedTuple):
+class AttributeWrite(NamedTuple):
     """A write that replaces an attribute's value, or one that changes something inside it."""
 
     attribute: str
@@ -44,8 +44,8 @@ class SourceReader:
         self._attributes = attributes
         self._wiring = wiring
 
-    def writes(self, statement: ast.stmt, module: ModuleType) -> set[Write]:
-        writes: set[Write] = set()
+    def writes(self, statement: ast.stmt, module: ModuleType) -> set[AttributeWrite]:
+        writes: set[AttributeWrite] = set()
         seen: set[object] = set()
         pending = [([statement], vars(module))]
         while pending:
@@ -58,10 +58,10 @@ class SourceReader:
                         pending.append(_body_of(code))
         return writes
 
-    def _writes_of(self, node: ast.AST, variables: dict[str, Any]) -> Iterator[Write]:
+    def _writes_of(self, node: ast.AST, variables: dict[str, Any]) -> Iterator[AttributeWrite]:
         match node:
             case ast.Attribute(value=owner, attr=name, ctx=ast.Store() | ast.Del()):
-                yield Write(name, is_inside=False)
+                yield AttributeWrite(name, is_inside=False)
                 yield from self._writes_inside(owner, variables)
             case ast.Subscript(value=owner, ctx=ast.Store() | ast.Del()):
                 yield from self._writes_inside(owner, variables)
@@ -73,15 +73,17 @@ class SourceReader:
                 func=ast.Name(id=setter) | ast.Attribute(attr=setter),
                 args=[owner, ast.Constant(value=str(name)), *_],
             ) if setter in _SETTERS:
-                yield Write(name, is_inside=False)
+                yield AttributeWrite(name, is_inside=False)
                 yield from self._writes_inside(owner, variables)
 
-    def _writes_inside(self, owner: ast.expr, variables: dict[str, Any]) -> Iterator[Write]:
+    def _writes_inside(
+        self, owner: ast.expr, variables: dict[str, Any]
+    ) -> Iterator[AttributeWrite]:
         for node in ast.walk(owner):
             if isinstance(node, ast.Attribute):
-                yield Write(node.attr, is_inside=True)
+                yield AttributeWrite(node.attr, is_inside=True)
             elif isinstance(node, ast.Name) and id(variables.get(node.id)) in self._attributes:
-                yield Write(self._attributes[id(variables[node.id])], is_inside=True)
+                yield AttributeWrite(self._attributes[id(variables[node.id])], is_inside=True)
 
     def _run_by(self, node: ast.AST, variables: dict[str, Any]) -> list[FunctionType | ModuleType]:
         """Return the functions that a node calls, or the wiring that it imports."""
