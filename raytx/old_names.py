@@ -132,12 +132,6 @@ MOVED = {
     # These modules moved after commit 407b5b58.
     "actors.accounting": "actors.example_support.accounting",
     "actors.models": "actors.example_support.models",
-    # Pickles of the results of `raytx.testing` have these names.
-    "testing.simulation.clusters.scripted_cluster": "testing.simulation.sweeps.scripted_cluster",
-    "testing.simulation.crash_sweep": "testing.simulation.sweeps.crash_sweep",
-    "testing.simulation.exploration": "testing.simulation",
-    "testing.simulation.exploration.situations": "testing.simulation.observers.situations",
-    "testing.simulation.outside": "testing.outside",
     # These modules moved after commit 417db3c4.
     **{
         f"actors.runtime.databases.{name}": f"actors.runtime.databases.postgres.{name}"
@@ -154,7 +148,16 @@ MOVED = {
     },
 }
 # Unlike the modules above, these have only ever been imported with the prefix `raytx.`.
-_MOVED_IN_RAYTX = {"admin.settle": "deploy.databases.settle", "web": "web_safety"}
+_MOVED_IN_RAYTX = {
+    "admin.settle": "deploy.databases.settle",
+    "web": "web_safety",
+    # Pickles of the results of `raytx.testing` have these names.
+    "testing.simulation.clusters.scripted_cluster": "testing.simulation.sweeps.scripted_cluster",
+    "testing.simulation.crash_sweep": "testing.simulation.sweeps.crash_sweep",
+    "testing.simulation.exploration": "testing.simulation",
+    "testing.simulation.exploration.situations": "testing.simulation.observers.situations",
+    "testing.simulation.outside": "testing.outside",
+}
 # The packages of the user's project that have one of the old names; see `alias`.
 _SHARED: dict[str, ModuleType] = {}
 
