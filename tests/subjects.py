@@ -94,6 +94,7 @@ TESTS = {
     "stories": (
         "databases/direct/direct_story.py",
         "replicas/commits_last_story.py",
+        "replicas/lost_seconds_story.py",
         "replicas/one_process_story.py",
     ),
 }
