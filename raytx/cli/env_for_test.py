@@ -31,6 +31,7 @@ _OUTER_FRAME: Final = re.compile(r'^  File ".*\n(?:    .*\n)*(?=  File ")', re.M
 _QUOTED_WORD: Final = re.compile(r"""['"](\w+)['"]""")
 # pydantic-settings names the field, which is the end of the variable's name in lower case.
 _MISSING_FIELD: Final = re.compile(r"(\w+):?\s+Field required", re.IGNORECASE)
+_ON_IMPORT: Final = "fails when it is imported"
 _FORWARDED: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -87,7 +88,7 @@ class EnvForTest:
                 reason = f"a failure names {', '.join(named)}, which {self._file} sets"
                 raise NeedsOtherVariables(Loading.HIDING_DATABASES, reason)
         is_hiding = self._loading is Loading.HIDING_DATABASES and not self._has_private_databases
-        if is_hiding and NOWHERE in text and "fails when it is imported" in text:
+        if is_hiding and NOWHERE in text and _ON_IMPORT in text:
             reason = f"the app reads a database of {self._file} when it is imported"
             raise NeedsOtherVariables(Loading.WITHOUT_DATABASES, reason)
 
@@ -136,11 +137,14 @@ def _named_in(failure: str, variables: Iterable[str]) -> Iterator[str]:
     """Yield the variables in a failure's message or line, or in quotes anywhere in a traceback."""
     quoted = set(_QUOTED_WORD.findall(failure))
     words = set(re.findall(r"\w+", _OUTER_FRAME.sub("", failure)))
-    fields = tuple(f"_{field.upper()}" for field in _MISSING_FIELD.findall(failure))
+    fields = {field.upper() for field in _MISSING_FIELD.findall(failure)}
+    # Later in the test, a field such as `id` is more likely an order's than a setting's.
+    endings = tuple(f"_{field}" for field in fields) if _ON_IMPORT in failure else ()
     for name in variables:
         # A name such as `port` may be an ordinary word of the message.
         is_word = name in words and not (name.isalpha() and name.islower())
-        if is_word or name in quoted or f"_{name.upper()}".endswith(fields):
+        is_field = name.upper() in fields or name.upper().endswith(endings)
+        if is_word or is_field or name in quoted:
             yield name
 
 
