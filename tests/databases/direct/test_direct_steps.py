@@ -205,7 +205,8 @@ def test_a_retry_lifts_the_quarantine_of_a_commit_handler(rig, till, ops, monkey
         patch.setattr(DatabaseLane, "_run", crash_in_commit)
         rig.submit(order, key="order")
         assert "use `raytx retry`" in ops.await_parking().message
-    ops.operator.retry(["order"], who="me")
+    (retried,) = ops.operator.retry(["order"], who="me")
+    assert retried.done == "done", retried
     until(lambda: journal(rig)[2:], ["commit 10 (90)", "commit 20 (70)"])
 
 

@@ -87,6 +87,9 @@ class DirectCalls:
     def handle(self, work: Work) -> None:
         command = work.command
         key = command.transaction, command.step
+        if command.retried:
+            # Only this attempt says that an operator has asked, and it may never reach the handler.
+            self._core.quarantine(command)
         running = self._running.get(key)
         if running is not None and running.kind is command.kind and not command.resolved:
             running.repeat(work)

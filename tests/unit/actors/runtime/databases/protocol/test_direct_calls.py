@@ -420,6 +420,29 @@ def test_a_handler_that_keeps_killing_its_process_is_not_run_again():
     assert (rig.call(PREPARE).serve().ran, rig.said) == ([], (Status.NO, "E_QUARANTINED"))
 
 
+def with_quarantined_commit():
+    rig = DirectRig()
+    for _ in range(3):
+        rig.suspects.note_crash([Mark(OWN, "a", COMMIT, sent=(1, 1))])
+    return rig
+
+
+def test_a_retry_lifts_the_quarantine_although_an_earlier_attempt_is_under_way():
+    rig = with_quarantined_commit()
+    rig.call(COMMIT).call(COMMIT, attempt=2, retried=True)
+    rig.replies.clear()
+    assert (rig.serve(barrier(APPLIED)).ran, rig.said) == ([COMMIT], ACK)
+
+
+def test_a_retry_lifts_the_quarantine_although_its_first_attempt_fails():
+    rig = with_quarantined_commit()
+    rig.core.outage = "it is down"
+    rig.call(COMMIT, attempt=2, retried=True)
+    rig.core.outage = ""
+    rig.replies.clear()
+    assert (rig.call(COMMIT, attempt=3).serve(barrier(APPLIED)).ran, rig.said) == ([COMMIT], ACK)
+
+
 def test_commits_without_a_handler_share_one_statement_at_a_time(monkeypatch):
     monkeypatch.setattr(direct_calls, "MARKS_MAX", 2)
     rig = DirectRig()
