@@ -313,15 +313,17 @@ def app_to_start(place: Place, app_path: str | None, app: App | None) -> tuple[s
             "package.module:attribute"
         )
     if app is not None:
-        return _path_to_record(app, app_path, last.app if last else ""), app, ""
+        return path_to_record(app, app_path, last), app, ""
     code = add_deployed_code(place, app_path)
     return app_path, load_app(app_path), code
 
 
-def _path_to_record(app: App, app_path: str, recorded: str) -> str:
+def path_to_record(app: App, app_path: str, last: DeploymentRecord | None) -> str:
     """Keep an app's recorded name, whose module may set it up in a way that raytx cannot see."""
-    is_kept = recorded and not setup_module_of(app) and same_app(recorded, app_path)
-    return recorded if is_kept else app_path
+    if last is None or not (last.app and app_path) or last.app == app_path:
+        return app_path
+    is_kept = not setup_module_of(app) and same_app(last.app, app_path)
+    return last.app if is_kept else app_path
 
 
 def other_app(place: Place, record: DeploymentRecord, app_path: str) -> str:

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from raytx.deploy.check.check_process import obstacles_of_loaded
 from raytx.deploy.check.obstacles import refuse
 from raytx.deploy.code_copy import DeployedCode, copy_code, remove_other_code
+from raytx.deploy.connection.attachment import path_to_record
 from raytx.deploy.databases.open_votes import finish_votes
 from raytx.deploy.databases.own_databases import refuse_connected_original
 from raytx.deploy.decimal_context import decimal_context_of
@@ -44,6 +45,7 @@ from raytx.orchestrator.storage.place import (
     DeploymentRecord,
     DirectoryLock,
     Place,
+    inherited_settings,
     stopped,
 )
 from raytx.orchestrator.telemetry.event_log import (
@@ -68,10 +70,13 @@ class Host:
         failure: why the deployment cannot continue, or "".
     """
 
-    def __init__(self, place: Place, app: App, app_path: str) -> None:
+    def __init__(
+        self, place: Place, app: App, app_path: str, *, keeps_recorded_name: bool = False
+    ) -> None:
         self.place = place
         self.app = app
         self.app_path = app_path
+        self._keeps_recorded_name = keeps_recorded_name
         self.failure = ""
         self.record: DeploymentRecord
         self._listeners: list[Callable[[str], None]] = []
@@ -174,13 +179,16 @@ class Host:
         refuse_surviving_actors(place)
         place.acquire(self._lose_place)
         self._resources.callback(place.release)
+        last = place.record()
+        if self._keeps_recorded_name:
+            self.app_path = path_to_record(app, self.app_path, last)
         code = self._copy_code() if copies_code else None
         warnings += code.warnings if code else []
         definitions = self._checked_definitions(code)
         is_takeover = may_still_be_connected(place, clean_up(place))
         manifest = place.create_stores(app.by_service)
         refuse_connected_original(place, app, is_takeover=is_takeover)
-        settings = settings or make_settings(**place.settings())
+        settings = settings or make_settings(**inherited_settings(last))
         record = new_record(
             place, manifest.log, app, self.app_path, settings, supervision=Supervision(code=code)
         )

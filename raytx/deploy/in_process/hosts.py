@@ -86,9 +86,11 @@ def share_or_start(
             if not host.failure and _runs(host, app_path, app):
                 return InProcessDeployment(host, owned=False)
             _replace(host)
-        if app is None or app_path:
-            app_path, app, _ = app_to_start(place, app_path, app)
-        host = _HOSTS.by_path[path] = Host(place, app, app_path or "")
+        is_named_by_raytx = app is not None
+        if app is None:
+            app_path, app, _ = app_to_start(place, app_path, None)
+        host = Host(place, app, app_path or "", keeps_recorded_name=is_named_by_raytx)
+        _HOSTS.by_path[path] = host
         try:
             host.start(settings, copies_code=copies_code)
         except BaseException:
