@@ -172,9 +172,11 @@ def test_nobody_is_charged_twice_and_no_payment_is_voided(billing, seed, follows
 
 
 def test_the_books_show_a_child_whose_keys_have_changed(tmp_path, monkeypatch):
-    monkeypatch.setattr(
-        "raytx.orchestrator.shard.relay.child_identity", lambda *_: uuid.uuid4().hex
-    )
+    def random_identity(_parent_id, parent_identity, _start):
+        # Like a real identity, it begins with its parent's time.
+        return parent_identity[:12] + uuid.uuid4().hex[12:]
+
+    monkeypatch.setattr("raytx.orchestrator.shard.relay.child_identity", random_identity)
     history = History(Billing(tmp_path, "", monkeypatch), ["timer", "time"])
     books = history.restore(history.backups[0], follows_advice=False)
     assert books.faults() == ["timer 0/1 is charged twice"]
