@@ -64,7 +64,8 @@ class ConsoleAction(NamedTuple):
         if one is None or one.state not in ACTION_STATES[self.name]:
             return False
         if one.sleeping:
-            return self.name == "cancel"
+            # A sleeper is parked while its overdue wait needs an operator's answer.
+            return self.name == "cancel" or (self.name == "retry" and one.parked)
         return self.name != "resolve" or any(self.step == it.step for it in one.parked_steps)
 
 

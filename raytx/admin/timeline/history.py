@@ -339,7 +339,7 @@ def join_timeline(
         step=decided.step,
         attempts=decided.attempts,
         recoveries=stored.recoveries,
-        parked=list(stored.parked),
+        parked=_parkings(log, stored),
         input=redact(shown_value(begun.input)),
         steps=steps,
         children=children,
@@ -359,6 +359,12 @@ def join_timeline(
         redriven_as=_redriven_as(log, stored),
         flow=_flow_view(stored.flow, stored.decided) if stored.flow else None,
     )
+
+
+def _parkings(log: LogReader, stored: StoredTransaction) -> list[Parked]:
+    """A flow that is held after a loss counts as parked, although no record says so."""
+    summary = log.lookup(stored.begun.transaction) if stored.sleeper else None
+    return list(stored.parked or (summary.parked_steps if summary else ()))
 
 
 def _redriven_as(log: LogReader, stored: StoredTransaction) -> str:

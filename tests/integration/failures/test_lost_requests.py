@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import json
+import subprocess
+import sys
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 from starlette.testclient import TestClient
@@ -14,11 +18,16 @@ from integration.billing import Billing, billing, charges, keys  # noqa: F401 - 
 from integration.billing_app import Bill
 from polling import WAIT_S, until
 from raytx import App, Event, Flow, Tx
+from raytx.console.security import Access
+from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import Loss, Place
 from raytx.serve import create_app
+from unit.console.site import ConsoleSite, form_token
 
 # ruff: noqa: F811 - the tests take the fixture
 
+RAYTX = Path(sys.executable).with_name("raytx")
+TESTS = Path(__file__).parents[2]
 ANN = Bill(what="ann")
 ON_SQLITE = pytest.mark.parametrize("billing", ["sqlite"], indirect=True)
 paid = Event("paid", bool)
@@ -76,6 +85,50 @@ def test_held_flows_appear_as_parked_until_their_events_are_sent_again(billing: 
         billing.ask("resolve", "cem", "--reason", "served")
         assert keys(client, parked=True) == []
         assert billing.ask("reconcile", "--close")["closed"]
+
+
+@ON_SQLITE
+def test_a_held_flow_is_parked_in_every_view_and_the_console_can_retry_it(billing) -> None:
+    restore_overdue(billing, ann=invoice)
+    with billing.start(app):
+        shown = billing.ask("show", "ann")
+        assert [parked["code"] for parked in shown["parked"]] == ["E_FAILOVER"]
+        checked = billing.run("status", "--check", "--json")
+        assert checked.exit_code == 1
+        advice = json.loads(checked.stdout)["advice"]
+        (problem,) = [one["what"] for one in advice if one["severity"] == "bad"]
+        assert problem.startswith("1 parked: E_FAILOVER")
+    txn = shown["transaction"]
+    site = ConsoleSite(DataDirectory(Path(billing.data)), Access(), app="")
+    site.link.attach()
+    browser = site.browser()
+    for path in ("/parked", "/transactions?parked=yes", f"/transactions/{txn}"):
+        assert "is overdue" in browser.get(path).text, path
+    details = browser.get(f"/transactions/{txn}").text
+    assert "the wait times out" not in details
+    assert "act=retry" in details
+    page = browser.get(f"/acts/new?act=retry&id={txn}").text
+    form = {"act": "retry", "id": txn, "reason": "compared", "not_served": "yes"}
+    browser.post("/acts", data=form | {"form_token": form_token(page)})
+    assert [arguments["served"] for _, arguments in site.link.requested] == [()]
+
+
+@ON_SQLITE
+@pytest.mark.slow
+def test_a_start_names_an_open_loss_and_the_next_command(billing, tmp_path) -> None:
+    billing.start().close()
+    billing.restore(billing.back_up())
+    words = ["up", "--in-process", "--app", "integration.billing_app:app", "--data", billing.data]
+    output = tmp_path / "output"
+    with output.open("w") as file:
+        up = subprocess.Popen([RAYTX, *words], cwd=TESTS, stdout=file, stderr=file)
+    try:
+        until(lambda: "--nothing-lost" in output.read_text() or up.poll() is not None)
+    finally:
+        up.terminate()
+        up.wait()
+    assert "may have lost commits" in output.read_text()
+    assert f"`raytx reconcile --data {billing.data}`" in output.read_text()
 
 
 @ON_SQLITE
