@@ -9,6 +9,7 @@ from raytx.actors.runtime.databases.protocol.jobs import Vote
 from raytx.orchestrator.core.flows.progress import answers_of
 from raytx.orchestrator.wire.direct_steps import Direct
 from raytx.orchestrator.wire.messages import Kind
+from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.orchestrator.wire.records import LoggedStep, Resolved, StoredTransaction
 from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
@@ -132,7 +133,7 @@ class DirectChecks:
                 owners.add(lost)
         # An heir that has aborted has ended the lost run's step, and its key may since be reused.
         others = {one.transaction for one in effects}
-        others |= _keepers(server, key_of(self._cluster, txn), step)
+        others |= _keepers(server, OrderName.of_step(stored.begun, step).barrier)
         heirs = {other for other in others if min(owners) < other < txn}
         return [one for one in effects if one.transaction in ({txn} if heirs else owners)]
 
@@ -159,14 +160,16 @@ class DirectChecks:
             self._cluster.violation(guarantee, f"the database of {server.name} {text}")
 
 
-def _keepers(server: Server, key: str, step: str) -> set[str]:
-    """Return the transactions that have aborted with a step that has no undo, and so no effect."""
+def _keepers(server: Server, identity: str) -> set[str]:
+    """Return the transactions that have aborted with a step that has no undo, and so no effect.
+
+    The key does not identify the step, because every redrive of an order has a barrier of its own.
+    """
     barriers = [Barrier.of(commit.receipt) for commit in server.contents.direct]
     return {
         barrier.owner
         for barrier in barriers
-        if barrier.stage is Stage.KEPT
-        and (barrier.contents.key, barrier.contents.step) == (key, step)
+        if barrier.stage is Stage.KEPT and barrier.identity == identity
     }
 
 

@@ -12,9 +12,11 @@ from raytx.actors.runtime.databases.protocol.barriers import Stage
 from raytx.actors.runtime.databases.protocol.direct_calls import DirectCall
 from raytx.orchestrator.core.commit import direct_order
 from raytx.testing import Options, check_app, given, with_fakes
+from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.schedule import Run
 from simulation.generated import BLOCK, FOCUSED
 from simulation.generated_direct import simulator
+from simulation.hunt import run_case
 from simulation.planted import instead
 
 SMALL = {"transactions": 3, "delay_ms": 10, "phase_ms": 500, "ticks": False}
@@ -55,6 +57,12 @@ def test_a_planted_bug_is_found(words):
         runs = (run(seed, **options) for seed in range(300))
         found = next(one for one in runs if one.violation and words in one.violation.text)
     assert simulator().run(found.seed, found.options).violation is None
+
+
+def test_a_redrive_takes_over_its_lost_step_although_a_later_redrive_was_lost_too():
+    found = run_case(6_000_010)
+    assert found.reached.situations[Situation.REDRIVEN_IN_DOUBT]
+    assert found.violation is None
 
 
 class Order(BaseModel):
