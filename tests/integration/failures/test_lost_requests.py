@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 from datetime import timedelta
@@ -17,7 +18,7 @@ from integration import billing_app
 from integration.billing import Billing, billing, charges, keys  # noqa: F401 - a fixture
 from integration.billing_app import Bill
 from polling import WAIT_S, until
-from raytx import App, Event, Flow, Tx
+from raytx import App, Event, Flow, IndefiniteError, Tx
 from raytx.console.security import Access
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import Loss, Place
@@ -191,3 +192,20 @@ def test_a_surviving_client_charges_no_card_twice(billing, way, flow, parked) ->
         assert "--not-served" in billing.run("retry", parked, "--json").stdout
         billing.ask(*work["if_served"]["command"].split()[1:])
         assert charges() == ["ann/1", "bob/1"]
+
+
+@ON_SQLITE
+def test_a_program_that_connects_again_for_an_outcome_charges_no_card_twice(billing) -> None:
+    with billing.start(app) as client:
+        backup = billing.back_up()
+        handle = client.submit(deposit, ANN, key="ann")
+        handle.add_done_callback(lambda _: None)
+        handle.waiting().answer(WAIT_S)
+    with pytest.raises(IndefiniteError):
+        handle.outcome(WAIT_S)
+    shutil.rmtree(billing.data)
+    shutil.copytree(backup, billing.data, symlinks=True)
+    with billing.start(app) as client:
+        client.submit(deposit, ANN, key="ann")
+        until(lambda: keys(client, parked=True), ["ann"])
+    assert charges() == ["ann/1"]
