@@ -69,7 +69,8 @@ class History:
                             self.billing.ask(*shlex.split(self._advice(one)["command"])[1:])
                         else:
                             retried.add(one["transaction"])
-                            self.billing.ask("retry", one["transaction"])
+                            finding = ["--not-served"] if one["overdue_event"] else []
+                            self.billing.ask("retry", one["transaction"], *finding)
                         self._await_effect(one["transaction"])
         assert self.billing.run("audit").exit_code == 0
         return books
@@ -129,9 +130,9 @@ class History:
         def busy() -> list[str]:
             now_ms = time.time_ns() // 1_000_000
             with open_log(place_at(self.billing.data)) as log:
-                found = log.load(
-                    [], [one.transaction for one in log.find(TransactionQuery(state="open"))]
-                )
+                # A summary also counts an overdue wait that a loss holds as parked.
+                summaries = log.find(TransactionQuery(state="open"))
+                found = log.load([], [one.transaction for one in summaries if not one.parked])
             return [
                 one.begun.key
                 for one in found
