@@ -19,6 +19,8 @@ TESTS = Path(__file__).resolve().parent
 QUICK_PROCESSES = 2
 PROCESSES = 4
 CORES_PER_DEPLOYMENT = 2
+# These take minutes, and would leave a core idle at the end of a run.
+LONGEST = ("tests/system/docs/test_tutorial.py", "tests/system/cli/test_new.py")
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
@@ -80,12 +82,19 @@ def _is_mysql(parameter: object) -> bool:
 def distribute(items: list[pytest.Item]) -> None:
     """Put the slow tests last, because they may leave their process connected to a Ray head.
 
-    Among those, the tests on Ray start first, since they wait for each other. The order is
-    otherwise that of the folders, whose database servers restart whenever a process returns.
+    Among those, the tests on Ray start first, since they wait for each other, and then the longest.
+    The order is otherwise that of the folders, whose database servers restart whenever a process
+    returns.
     """
-    items.sort(key=lambda item: (has(item, "slow"), not has(item, "on_ray")))
+    items.sort(key=_rank)
     for item in items:
         item.add_marker(pytest.mark.xdist_group(group_of(item)))
+
+
+def _rank(item: pytest.Item) -> tuple[bool, bool, bool]:
+    is_slow = has(item, "slow")
+    is_longest = is_slow and item.nodeid.startswith(LONGEST)
+    return is_slow, not has(item, "on_ray"), not is_longest
 
 
 def group_of(item: pytest.Item) -> str:

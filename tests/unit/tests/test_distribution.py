@@ -27,9 +27,10 @@ def test_each_deployment_on_ray_has_two_cores(monkeypatch, cores, groups):
     on_ray.append(Item("databases/test_a.py", "slow", "on_ray"))
     slow = Item("cpu/test_a.py", "slow")
     quick = Item("integration/test_a.py")
-    items = [slow, *on_ray, quick]
+    longest = Item("system/docs/test_tutorial.py", "slow")
+    items = [slow, longest, *on_ray, quick]
     distribute(items)
-    assert items == [quick, *on_ray, slow]
+    assert items == [quick, *on_ray, longest, slow]
     assert len({item.markers["xdist_group"].args for item in on_ray}) == groups
 
 
