@@ -87,8 +87,8 @@ class Suspects:
     def forget(self, transaction: str) -> None:
         self.acquit([one.mark for key, one in self._suspects.items() if key[0] == transaction])
 
-    def refusal(self, mark: Mark, *, retried: bool = False) -> str:
-        """Return why a message must not run, or "". `retried` means an operator's retry."""
+    def refusal(self, mark: Mark, *, retried: bool = False, retried_attempt: int = 0) -> str:
+        """Return why a message must not run, or "". The options are the fields of its `Command`."""
         key = (mark.transaction, mark.step)
         suspect = self._suspects.get(key)
         if (
@@ -98,7 +98,9 @@ class Suspects:
         ):
             return ""
         # After a crash the shard resends the same message, which must not count as a second retry.
-        if retried and mark.sent > suspect.mark.sent:
+        epoch, attempt = mark.sent
+        asked = attempt if retried else retried_attempt
+        if asked and (epoch, asked) > suspect.mark.sent:
             self._suspects[key] = replace(suspect, run="")
             return ""
         return self._describe(suspect)

@@ -87,8 +87,8 @@ class DirectCalls:
     def handle(self, work: Work) -> None:
         command = work.command
         key = command.transaction, command.step
-        if command.retried:
-            # Only this attempt says that an operator has asked, and it may never reach the handler.
+        if command.retried or command.retried_attempt:
+            # A call of an earlier attempt may be under way, and would still be refused.
             self._core.quarantine(command)
         running = self._running.get(key)
         if running is not None and running.kind is command.kind and not command.resolved:

@@ -443,6 +443,13 @@ def test_a_retry_lifts_the_quarantine_although_its_first_attempt_fails():
     assert (rig.call(COMMIT, attempt=3).serve(barrier(APPLIED)).ran, rig.said) == ([COMMIT], ACK)
 
 
+@pytest.mark.parametrize(("last_crash", "ran"), [(1, [COMMIT]), (2, []), (3, [])])
+def test_a_retry_lifts_the_quarantine_once_although_its_first_attempt_is_lost(last_crash, ran):
+    rig = with_quarantined_commit()
+    rig.suspects.note_crash([Mark(OWN, "a", COMMIT, sent=(1, last_crash))])
+    assert rig.call(COMMIT, attempt=4, retried_attempt=2).serve(barrier(APPLIED)).ran == ran
+
+
 def test_commits_without_a_handler_share_one_statement_at_a_time(monkeypatch):
     monkeypatch.setattr(direct_calls, "MARKS_MAX", 2)
     rig = DirectRig()
