@@ -16,11 +16,13 @@ import msgspec
 from msgspec.structs import replace
 
 from raytx.actors.runtime.actor import ServiceActor
+from raytx.actors.runtime.databases.attributes import has_chosen_connections
 from raytx.actors.runtime.databases.lanes.job_runner import Database, JobRunner
 from raytx.actors.runtime.databases.lanes.pool import PoolOwner, WorkerPool
 from raytx.actors.runtime.databases.lanes.queries import QueryPool
 from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.actors.runtime.databases.protocol.jobs import FINISH_LANE, EraseDecisions, Failure
+from raytx.actors.runtime.databases.protocol.room import Allowance
 from raytx.actors.runtime.databases.protocol.sweeper import SWEEP_MS, TICK_MS, Sweeper
 from raytx.actors.runtime.handlers.suspects import SUSPECTS, Suspects
 from raytx.actors.runtime.queries.query import Query
@@ -52,6 +54,8 @@ from raytx.orchestrator.wire.statuses import DatabaseReport, SentStatus, status_
 INQUIRY_CALLS_MAX: Final = 64
 # How often to look whether an operator has closed the log's losses.
 LOSSES_READ_MS: Final = 5_000
+# A lasting shortage of connections is logged this often.
+SHORTAGE_LOG_MS: Final = 300_000
 # A tenth of a tick.
 _SURVEY_POLL_S = TICK_MS / 10_000
 
@@ -62,8 +66,11 @@ class DatabaseActor(ServiceActor):
     _lanes: Database
     _database: JobRunner
     _query_pool: QueryPool | None = None
+    _allowance: Allowance | None = None
     _saved_mark = 0
     _inquiry_calls = 0
+    _logged_refusal = False
+    _logged_shortage_ms: int | None = None
 
     async def close(self) -> None:
         await self.save_mark()
@@ -145,6 +152,8 @@ class DatabaseActor(ServiceActor):
         if names := worker_actors(service.name, self._spec.workers):
             owner = PoolOwner(store, tables.epoch, self._process.new_id(), service.connections_max)
             self._database = self._open_pool(names, owner)
+        self._core.room.is_chosen = has_chosen_connections(service)
+        self._core.room.look = self._database.use
         self._spawn(self._sweep_regularly()).add_done_callback(lambda _: self._disconnect())
         self._spawn(self._await_closing())
         await self._has_result.wait()
@@ -243,6 +252,8 @@ class DatabaseActor(ServiceActor):
             if (is_down := bool(self._core.outage)) != was_down:
                 was_down = is_down
                 self._log_outage()
+            if not is_down:
+                self._log_lack_of_connections()
             # The sweep must go on while the deployment's own storage is slow.
             if self._core.mark > self._saved_mark and (saving is None or saving.done()):
                 saving = self._spawn(self._save_mark())
@@ -255,6 +266,19 @@ class DatabaseActor(ServiceActor):
         else:
             message = f"{self._database.name} answers again"
             log_event("reached", level="WARNING", service=name, message=message)
+
+    def _log_lack_of_connections(self) -> None:
+        name = self._spec.name
+        refusal = self._database.use().refusal
+        if refusal and not self._logged_refusal:
+            log_event("login_refused", level="WARNING", service=name, message=refusal)
+        self._logged_refusal = bool(refusal)
+        now_ms = self._core.now_ms
+        last_ms = self._logged_shortage_ms
+        is_due = last_ms is None or now_ms - last_ms >= SHORTAGE_LOG_MS
+        if is_due and (shortage := self._sweeper.shortage()):
+            self._logged_shortage_ms = now_ms
+            log_event("connections_short", level="WARNING", service=name, message=shortage)
 
     async def _save_mark(self) -> None:
         if (mark := self._core.mark) > self._saved_mark:
@@ -274,6 +298,9 @@ class DatabaseActor(ServiceActor):
             function(*arguments)
         except Exception as error:  # noqa: BLE001 - the core's memory may be inconsistent
             self._exit(error)
+        if core.room.allowance is not self._allowance:
+            self._allowance = core.room.allowance
+            self._database.fit(self._allowance)
         jobs, replies, inquiries = core.take_effects()
         for lane, job, then in jobs:
             self._database.run(lane, job, partial(self._on_result, then))

@@ -154,6 +154,9 @@ class DatabaseReport(msgspec.Struct, frozen=True):
     warnings: list[str] = []
     # The votes whose `on_commit` callbacks have not finished.
     callbacks: int = 0
+    # How a lack of connections holds flows back, and why new logins fail for another reason.
+    shortage: str = ""
+    refusal: str = ""
 
 
 class CpuReading(msgspec.Struct, frozen=True):

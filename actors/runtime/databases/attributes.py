@@ -34,6 +34,12 @@ def settings_outlast_commits_of(service: object) -> bool | None:
     return given if isinstance(given, bool) else None
 
 
+def has_chosen_connections(service: object) -> bool:
+    """Whether the app has set `connections_max`, for which only one base class has a default."""
+    owners = (service, *type(service).__mro__)
+    return sum("connections_max" in vars(one) for one in owners) > 1
+
+
 def queries_max_of(service: object) -> int:
     given = getattr(service, "queries_max", None)
     return given if type(given) is int and given > 0 else QUERIES_MAX

@@ -34,6 +34,7 @@ from raytx.editions.hazards import HazardRules
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.storage.app_sql import Timeouts
 from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.storage.postgres.connection_limits import ConnectionLimit
 
 T = TypeVar("T")
 Handler = Callable[[Any], Any]
@@ -181,6 +182,9 @@ class ServerConnection(Protocol):
     def votes_max(self) -> int:
         return sys.maxsize
 
+    def room(self) -> jobs.ServerRoom:
+        return jobs.ServerRoom()
+
     def deferrables(self) -> tuple[bool, ...]:
         """Return the database's kinds of deferrable constraint, for `LaneSession.deferrables`."""
         return ()
@@ -280,6 +284,8 @@ class SpecialCase(Enum):
     NOWAIT = auto()
     # The service's role lacks a privilege.
     DENIED = auto()
+    # The server, or its pooler, has refused a login because it has too many connections.
+    NO_ROOM = auto()
     # Another session is finishing the same vote.
     VOTE_BUSY = auto()
     # A handler has destroyed its step's savepoint.
@@ -313,6 +319,7 @@ class DatabaseServer(NamedTuple):
     database: str
     # The settings with which a crash can lose votes, each with its remedy.
     risks: tuple[tuple[str, str], ...] = ()
+    limits: tuple[ConnectionLimit, ...] = ()
 
 
 class IdleLimit:

@@ -70,7 +70,7 @@ class Attempts:
             remind_ms = max(remind_ms, backlog * 1_000 // BACKLOG_REMINDERS_PER_S)
         # A slow call uses up no further attempts, but the last attempt does time out.
         is_spared = reply.calls and not policy.exhausted(progress.failures)
-        if is_spared or reply.code == ErrorCode.OVERLOADED:
+        if is_spared or reply.is_excused or reply.code == ErrorCode.OVERLOADED:
             progress.excuse_attempt()
         # A step that polls on `NotYet` keeps the reason and the time limit of that wait.
         if _is_limited_prepare(reply) and polls_since_ms(txn, progress) is None:

@@ -62,6 +62,12 @@ WHERE current_setting('synchronous_commit') <> 'remote_apply'
 # Errors that only a successor can get past: a bad value, which is dropped with its batch, and a
 # missing schema, table or function, which an opening recreates or reports as damage.
 _FOR_SUCCESSOR: Final = ("22", "3F000", "42P01", "42883")
+# libpq gives a refused login no SQLSTATE. These are the words of PostgreSQL and of common poolers.
+_NO_ROOM: Final = re.compile(
+    r"too many (clients|connections)|connection slots are reserved|no more connections allowed"
+    r"|client connections exceeded|query_wait_timeout|max ?client",
+    re.IGNORECASE,
+)
 _OIDS: Final = {"bigint": 20, "bytea": 17, "text": 25}
 _ESCAPED = re.compile("\1([\1\2])")
 _pack_header = struct.Struct(">5i").pack
@@ -200,6 +206,13 @@ def array(kind: str, values: Sequence[Any]) -> Array:
 def is_rejection(error: psycopg.Error) -> bool:
     """Whether the server will reject the statement until an administrator changes something."""
     return error.sqlstate is not None and not error.sqlstate.startswith(PASSING + _FOR_SUCCESSOR)
+
+
+def lacks_room(error: psycopg.Error) -> bool:
+    """Whether a login has failed because the server, or its pooler, has too many connections."""
+    if error.sqlstate == "53300":
+        return True
+    return isinstance(error, psycopg.OperationalError) and bool(_NO_ROOM.search(str(error)))
 
 
 def describe(error: psycopg.Error) -> str:

@@ -2,6 +2,7 @@
 
 from typing import Any, Final
 
+from raytx.orchestrator.storage.postgres.connection_limits import LIMITS, ConnectionLimit, limits_in
 from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 from raytx.orchestrator.storage.postgres.schema import SERVER_VERSION_MIN
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
@@ -36,14 +37,12 @@ _FACTS: Final = {
     ") held(age, holder) ORDER BY age DESC NULLS LAST LIMIT 1",
     "most_dead": "json_build_array(n_dead_tup, n_live_tup, relname) FROM pg_stat_user_tables "
     "WHERE schemaname = ? ORDER BY n_dead_tup - n_live_tup DESC LIMIT 1",
-    "free_connections": "least(current_setting('max_connections')::int "
-    "- current_setting('superuser_reserved_connections')::int - count(*), "
-    "(SELECT nullif(rolconnlimit, -1) FROM pg_roles WHERE rolname = session_user) "
-    "- count(*) FILTER (WHERE usename = session_user), "
-    "(SELECT nullif(datconnlimit, -1) FROM pg_database WHERE datname = current_database()) "
-    "- count(*) FILTER (WHERE datname = current_database())) "
-    "FROM pg_stat_activity WHERE datname IS NOT NULL",
 }
+
+
+def read_limits(url: DatabaseUrl) -> tuple[ConnectionLimit, ...]:
+    with borrowed(url) as connection:
+        return limits_in(connection.script_rows(LIMITS)[0])
 
 
 def read_facts(url: DatabaseUrl) -> dict[str, Any]:
@@ -52,4 +51,5 @@ def read_facts(url: DatabaseUrl) -> dict[str, Any]:
             name: connection.value(f"SELECT {query}", [url.schema] * query.count("?"))
             for name, query in _FACTS.items()
         }
+    facts["free_connections"] = min(limit.free for limit in read_limits(url))
     return facts | {"schema": url.schema, "version_min": SERVER_VERSION_MIN}

@@ -83,6 +83,18 @@ def own_databases(observed: Observed) -> Iterator[Advice]:
                 "see docs/how-to/operate-databases.md",
                 disrupts=[database_part(service), service_part(service)],
             )
+        if report.refusal:
+            yield warning(
+                f"service {service} cannot open new connections: {report.refusal}",
+                "it keeps the connections that it has; correct its password or its URL before the "
+                "database or raytx restarts",
+            )
+        if report.shortage:
+            yield warning(
+                f"service {service}: {report.shortage}",
+                "the flows continue automatically; if orders time out, raise the limit on "
+                "connections, for which `raytx doctor` gives the number",
+            )
         for text in report.warnings:
             yield warning(f"service {service}: {text}", "see docs/how-to/own-databases.md")
         if old := [vote for vote in votes_in({service: report}) if vote.age_ms >= VOTE_AGE_MS_MAX]:

@@ -16,6 +16,7 @@ from raytx.deploy.check.left_out import LEFT_OUT
 from raytx.deploy.check.release_check import DeployClock
 from raytx.deploy.code_copy import DeployedCode, entries_of, fetch_code
 from raytx.deploy.connection.app_outline import AppOutline
+from raytx.deploy.databases.connection_need import FEW_CONNECTIONS
 from raytx.deploy.databases.open_votes import await_callbacks
 from raytx.deploy.databases.setting_warnings import CHECK_SETTINGS
 from raytx.deploy.launch import app_path_of
@@ -136,7 +137,7 @@ class _HandoverOnRay(Handover[Checker]):
             warning
             for warning in old.warnings
             if (before is None or warning not in before.warnings)
-            and not warning.startswith((LEFT_OUT, CHECK_SETTINGS, NO_WAY_BACK))
+            and not warning.startswith((LEFT_OUT, CHECK_SETTINGS, NO_WAY_BACK, FEW_CONNECTIONS))
         ]
         return replace(
             old,

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from raytx.deploy.check.app_definitions import definitions_of
 from raytx.deploy.check.check_process import check_deploy
 from raytx.deploy.code_copy import CodeCopier, DeployedCode, entries_of, read_code
+from raytx.deploy.databases.connection_need import Instances, connection_warnings
 from raytx.deploy.decimal_context import decimal_context_of
 from raytx.deploy.in_process.actor_group import ActorGroup
 from raytx.deploy.in_process.host import Host
@@ -135,7 +136,14 @@ def _replicate(
 
     actors = partial(InProcessActors, place, command.leave)
     replica = Replica(
-        place, app_path, settings, listening, code, reporter=command, make_actors=actors
+        place,
+        app_path,
+        settings,
+        listening,
+        code,
+        reporter=command,
+        make_actors=actors,
+        on_ray=False,
     )
     replica.run(folder)
 
@@ -189,7 +197,8 @@ class _OwnHost(Host):
         return new
 
     def _with_owner(self, record: DeploymentRecord) -> DeploymentRecord:
-        return replace(record, keeper=True, in_one_process=True)
+        warnings = [*record.warnings, *connection_warnings(self.place, self.app, Instances())]
+        return replace(record, keeper=True, in_one_process=True, warnings=warnings)
 
     def _announce_conversion(self) -> None:
         announce_conversion(self.place)

@@ -19,6 +19,7 @@ from raytx.actors.runtime.databases.protocol.barriers import (
 )
 from raytx.actors.runtime.databases.protocol.entries import without_decision
 from raytx.actors.runtime.databases.protocol.jobs import Answer, Failure, FailureCause, Vote
+from raytx.actors.runtime.databases.protocol.room import Allowance, LaneUse
 from raytx.actors.runtime.databases.protocol.tombstones import (
     after_fence,
     is_tombstone,
@@ -49,6 +50,7 @@ _FAULTS = ("before", "after", "late", "slow job", "slow result")
 DELAYS_MS = (5, 80, 700, 2_500)
 LOST = Failure(FailureCause.LOST, ErrorCode.UNAVAILABLE, SIMULATED_FAILURE)
 _DOWN = LOST._replace(cause=FailureCause.UNREACHABLE)
+_NO_ROOM = LOST._replace(cause=FailureCause.NO_ROOM)
 _RAISED = Failure(
     FailureCause.RAISED, ErrorCode.SERVICE_ERROR, SIMULATED_FAILURE, reason=Reason.PASSING_ERROR
 )
@@ -99,7 +101,6 @@ class SimulatedDatabase:
     """The connections of one process. A job that was sent runs even if the process dies."""
 
     deferrables: tuple[bool, ...] = ()
-    shortages = 0
     # Until this time, this process alone cannot connect.
     cut_until_ms = 0
 
@@ -129,6 +130,13 @@ class SimulatedDatabase:
     def report(self) -> dict[str, Any]:
         return {"warnings": [], "callbacks": 0, "committed": []}
 
+    def use(self) -> LaneUse:
+        return LaneUse(len(self.connected))
+
+    def fit(self, allowance: Allowance) -> None:
+        if len(self.connected) > allowance.lanes:
+            self.spare(allowance.lanes)
+
     def spare(self, kept: int) -> None:
         busy = (lane for lane, queue in self._queues.items() if queue)
         self.connected &= {*range(kept), *self._open, *busy}
@@ -148,6 +156,9 @@ class SimulatedDatabase:
             fault = cluster.rng.pick(f"how {kind}", _FAULTS)
             delay_ms = cluster.rng.pick(f"how {kind}", DELAYS_MS)
             cluster.note(f"{kind} fails", f"{self._process} {fault}, {delay_ms} ms")
+        if isinstance(job, jobs.Begin) and lane not in self.connected and self._is_full():
+            self._reply(lane, 1, _NO_ROOM)
+            return
         if self._commits_last and (transaction := _transaction_in(job)):
             replace_shard_sometimes(cluster, transaction)
         if fault == "late" and isinstance(job, jobs.Seal) and lane in self._open:
@@ -162,6 +173,14 @@ class SimulatedDatabase:
             done = partial(self._lose_result, lane)
         attempt = partial(self._attempt, lane, job, done)
         cluster.after(delay_ms if fault == "slow job" else 1, None, attempt)
+
+    def _is_full(self) -> bool:
+        cluster = self._cluster
+        chance = cluster.options.database_errors
+        is_full = cluster.faulty and cluster.rng.hits("database is full", chance)
+        if is_full:
+            cluster.note("database is full", str(self._process))
+        return is_full
 
     def _lose_result(self, lane: int, _result: object) -> None:
         self._reply(lane, 0, LOST)

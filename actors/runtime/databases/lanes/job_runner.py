@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any, Protocol, TypedDict
 
 from raytx.actors.runtime.databases.protocol.jobs import Job, Vote
+from raytx.actors.runtime.databases.protocol.room import Allowance, LaneUse
 from raytx.actors.runtime.handlers.quarantine import CrashMarks
 
 
@@ -29,6 +30,11 @@ class JobRunner(Protocol):
     def report(self) -> LanesReport:
         """Return what only the lanes know."""
 
+    def use(self) -> LaneUse: ...
+
+    def fit(self, allowance: Allowance) -> None:
+        """From now on, close the connections beyond the allowance as soon as they are idle."""
+
     def close(self) -> None:
         """Drop the queued jobs, and close the connections, without waiting."""
 
@@ -38,14 +44,12 @@ class Database(JobRunner, Protocol):
 
     Attributes:
         deferrables: the `Deferrables` that the service's latest survey has found.
-        shortages: how often a connection could not be opened.
     """
 
     deferrables: tuple[bool, ...]
-    shortages: int
 
     def use_marks(self, marks: CrashMarks) -> None:
         """From now on, keep a mark set while a handler runs."""
 
     def spare(self, kept: int) -> None:
-        """Close the connections of the idle lanes, except those numbered below `kept`."""
+        """Close idle connections until `kept` lanes have one, unless none could be replaced."""

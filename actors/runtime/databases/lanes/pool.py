@@ -39,6 +39,7 @@ from raytx.actors.runtime.databases.lanes.worker_messages import (
     why_unreachable,
 )
 from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.room import Allowance, LaneUse
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.rpc.transport import ActorPort
 from raytx.orchestrator.telemetry.event_log import log_event
@@ -70,6 +71,14 @@ class _Link:
     report: WorkerReport = field(default_factory=WorkerReport)
     restarts: int = 0
     open: int = 0
+    # An estimate of the worker's connections, which each of its reports corrects.
+    connected: int = 0
+    # Whether a login has failed there since the latest report, or fails according to it.
+    is_refused: bool = False
+
+    @property
+    def needs_refused_login(self) -> bool:
+        return self.is_refused and self.open >= self.connected
 
 
 @dataclass(eq=False, slots=True)
@@ -102,7 +111,7 @@ class WorkerPool:
         self._numbers = count(1)
         self._links = {name: _Link(name, port, self._generation()) for name, port in ports.items()}
         self._placed: dict[int, _Placed] = {}
-        self._shortages = 0
+        self._allowance = Allowance(owner.connections_max)
         self._is_closed = False
         for name in ports:
             spawn(self._watch(name))
@@ -114,7 +123,7 @@ class WorkerPool:
     def run(self, lane: int, job: jobs.Job, done: Done) -> None:
         if isinstance(job, jobs.Begin) and (usable := self._usable()):
             # A tie goes to the first worker, so that none exceeds its share of the connections.
-            link = min(usable, key=lambda link: link.open)
+            link = min(usable, key=lambda link: (link.needs_refused_login, link.open))
             link.open += 1
             self._placed[lane] = _Placed(link, lane, job.ticket)
         elif isinstance(job, jobs.Begin) and job.is_suspect:
@@ -141,6 +150,23 @@ class WorkerPool:
                 found["committed"] += link.report.committed
         found["warnings"] = list(dict.fromkeys(found["warnings"]))
         return found
+
+    def use(self) -> LaneUse:
+        local = self._local.use()
+        links = [link for link in self._links.values() if link.is_up]
+        refusals = (local.refusal, *(link.report.use.refusal for link in self._usable()))
+        return LaneUse(
+            connected=local.connected + sum(link.connected for link in links),
+            shortages=local.shortages,
+            refusal=next(filter(None, refusals), ""),
+        )
+
+    def fit(self, allowance: Allowance) -> None:
+        before = self._allowance
+        self._allowance = allowance
+        self._local.fit(allowance)
+        if (allowance.lanes, allowance.is_pooled) != (before.lanes, before.is_pooled):
+            self._ping_all()
 
     async def refresh(self) -> bool:
         """Bring the report up to date. Return False if a worker has been too slow to answer."""
@@ -177,10 +203,17 @@ class WorkerPool:
         if answer != REFUSED:
             result = decode_result(job, answer)
             self._settle(placed, result)
-            if problem := why_unreachable(result):
-                # A worker that fails at once looks idle, so it would get every new transaction.
-                link.problem = problem
-                self._shortages += 1
+            self._learn_from(link, job, result)
+
+    def _learn_from(self, link: _Link, job: jobs.TransactionJob, result: object) -> None:
+        # A worker that fails at once looks idle, so it would get every new transaction.
+        if isinstance(result, jobs.Failure):
+            link.problem = why_unreachable(result) or link.problem
+            link.is_refused |= result.cause in jobs.NO_CONNECTION
+        elif isinstance(job, jobs.Begin):
+            link.connected = max(link.connected, link.open)
+        elif isinstance(job, jobs.Finish) and not link.report.use.refusal:
+            link.connected = min(link.connected, max(self._share(link), link.open - 1))
 
     def _settle(self, placed: _Placed, result: object) -> None:
         placed.is_awaited = False
@@ -236,8 +269,14 @@ class WorkerPool:
         return [self._spawn(self._ping(link)) for link in self._links.values() if link.is_up]
 
     async def _ping(self, link: _Link) -> None:
-        shortages = self._shortages + self._local.shortages
-        ping = Ping(link.generation, self._owner.store, self._share(link), shortages, link.restarts)
+        ping = Ping(
+            link.generation,
+            self._owner.store,
+            self._share(link),
+            self._local.use().shortages,
+            link.restarts,
+            self._allowance.is_pooled,
+        )
         # Do not cancel a slow ping, because the transport reconnects only when a call times out.
         silence = self._loop.call_later(self._stretched(SILENT_S), self._lose_if_up, link)
         try:
@@ -253,6 +292,8 @@ class WorkerPool:
         link.problem = report.problem
         link.is_up = True
         link.report = report
+        link.connected = report.use.connected
+        link.is_refused = bool(report.use.refusal)
         if usable := self._usable():
             self._local.spare(0)
         if len(usable) > len(before):
@@ -267,4 +308,6 @@ class WorkerPool:
     def _share(self, link: _Link) -> int:
         if link not in (usable := self._usable()):
             return 0
-        return len(range(usable.index(link), self._owner.connections_max, len(usable)))
+        # While logins fail, the workers keep whatever connections they have.
+        lanes = self._owner.connections_max if self.use().refusal else self._allowance.lanes
+        return len(range(usable.index(link), max(lanes, 1), len(usable)))

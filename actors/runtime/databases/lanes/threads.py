@@ -1,42 +1,66 @@
-"""The `Database` of a real service, which gives each lane a thread."""
+"""The `Database` of a real service, which gives each lane in use a thread with a connection.
+
+A lane for steps has its thread from its first job until its `Finish`. It gets the one that was used
+last, so the others stay idle, and their connections can be closed. An idle connection never has an
+open transaction.
+"""
 
 import asyncio
-import threading
-from collections.abc import Callable
+import time
 from contextlib import suppress
-from contextvars import copy_context
-from queue import SimpleQueue
-from typing import Any, Literal
+from functools import partial
+from typing import Any, Final, NamedTuple
 
+from raytx.actors.runtime.databases.lanes.connection_thread import ConnectionThread, Done
 from raytx.actors.runtime.databases.lanes.job_runner import LanesReport
 from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
+from raytx.actors.runtime.databases.lanes.query_lanes import QueryLanes
 from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.jobs import Failure, FailureCause
+from raytx.actors.runtime.databases.protocol.room import Allowance, LaneUse
 from raytx.actors.runtime.handlers.quarantine import CrashMarks
 from raytx.actors.runtime.handlers.suspects import mark_of
 from raytx.lending.savepoints.constraints import Deferrables
-from raytx.orchestrator.storage.app_sql import TransactionLostError
-from raytx.orchestrator.telemetry.watchdog import ProgressCounter, Watchdog
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.telemetry.watchdog import Watchdog
 
-# Instead of a job, "spare" closes an idle lane's connection, and None ends its thread.
-_Queue = SimpleQueue[tuple[jobs.Job, Callable[[Any], None]] | Literal["spare"] | None]
+# An unused connection is closed after this time, unless it is the one that was used last.
+IDLE_S = 10.0
+LOOK_S = 0.25
+_QUEUED: Final = Failure(
+    FailureCause.NO_ROOM, ErrorCode.UNAVAILABLE, "the connection pooler has no free connection"
+)
+
+
+class _Login(NamedTuple):
+    """The thread that is logging in for a lane, and the jobs that wait for that."""
+
+    thread: ConnectionThread
+    waiting: list[tuple[jobs.Job, Done]]
 
 
 class ThreadedDatabase:
-    """Starts a lane's thread at its first job. `read` serves queries, in the caller's thread."""
+    """Used from the event loop, except for `read`, which serves a query in its caller's thread."""
 
-    def __init__(
-        self, shared: Shared, watchdog: Watchdog, failed: Callable[[BaseException], None]
-    ) -> None:
+    def __init__(self, shared: Shared, watchdog: Watchdog, failed: Done) -> None:
         self._shared = shared
         self._watchdog = watchdog
         self._failed = failed
         self._loop = asyncio.get_running_loop()
-        self._queues: dict[int, _Queue] = {}
-        self._is_closed = False
-        self.shortages = 0
-        # The lanes for queries that are not in use.
-        self._readers: list[DatabaseLane] = []
+        self._allowance = Allowance(shared.service.connections_max)
+        self._threads: list[ConnectionThread] = []
+        self._placed: dict[int, ConnectionThread] = {}
+        self._logins: dict[int, _Login] = {}
+        # The threads that no lane has, with and without a connection. The latest come last.
+        self._idle: list[ConnectionThread] = []
+        self._closed: list[ConnectionThread] = []
+        # The lane whose login only tests the password, so that its failure is no shortage.
+        self._testing: DatabaseLane | None = None
+        self._queries = QueryLanes(shared, self._ask_for_room)
+        self._shortages = 0
         self._marks: tuple[CrashMarks, range] | None = None
+        self._is_closed = False
+        self._timer = self._loop.call_later(LOOK_S, self._look)
 
     @property
     def name(self) -> str:
@@ -50,89 +74,90 @@ class ThreadedDatabase:
     def deferrables(self, kinds: tuple[bool, ...]) -> None:
         self._shared.deferrables = Deferrables(*kinds)
 
-    def run(self, lane: int, job: jobs.Job, done: Callable[[Any], None]) -> None:
-        if not self._is_closed:
-            (self._queues.get(lane) or self._start(lane)).put((job, done))
+    def run(self, lane: int, job: jobs.Job, done: Done) -> None:
+        if self._is_closed:
+            return
+        if lane in self._placed or lane < 0:
+            self._send(lane, job, done)
+        elif lane in self._logins:
+            self._logins[lane].waiting.append((job, done))
+        elif isinstance(job, jobs.Finish):
+            self._finish_without_thread(job, done)
+        elif self._idle:
+            self._placed[lane] = self._idle.pop()
+            self._send(lane, job, done)
+        elif self._shared.logins.has_queued:
+            self._loop.call_soon(done, _QUEUED)
+        else:
+            thread = self._unconnected()
+            self._logins[lane] = _Login(thread, [(job, done)])
+            thread.run(thread.lane.connect, partial(self._on_login, lane, thread))
 
     def read(self, *arguments: Any) -> Any:
         """See `DatabaseLane.read`."""
-        try:
-            reader = self._readers.pop()
-        except IndexError:
-            reader = DatabaseLane(self._shared)
-        try:
-            return reader.read(*arguments)
-        except TransactionLostError:
-            self._make_room()
-            raise
-        finally:
-            self._readers.append(reader)
-            if self._is_closed:
-                self._close_readers()
+        return self._queries.read(*arguments)
 
     def report(self) -> LanesReport:
         return self._shared.report()
 
+    def use(self) -> LaneUse:
+        return LaneUse(self._connected(), self._shortages, self._shared.logins.refusal)
+
     def use_marks(self, marks: CrashMarks) -> None:
         self._marks = marks, marks.add_lanes(self._shared.service.connections_max)
 
+    def fit(self, allowance: Allowance) -> None:
+        before = self._allowance
+        self._allowance = allowance
+        self._queries.is_full = allowance.is_full
+        if self._is_closed:
+            return
+        if allowance.is_full:
+            self._queries.close_unused(0)
+        self._close_beyond(max(allowance.lanes, 1))
+        if allowance.is_tight and not before.is_tight:
+            self._warm_up()
+        if allowance.probes != before.probes:
+            self._probe()
+
     def spare(self, kept: int) -> None:
-        for number, queue in self._queues.copy().items():
-            if number >= kept:
-                queue.put("spare")
+        if not self._shared.logins.refusal:
+            self._close_beyond(kept)
 
     def close(self) -> None:
         self._is_closed = True
-        for queue in self._queues.values():
-            queue.put(None)
-        self._close_readers()
+        self._timer.cancel()
+        for thread in self._threads:
+            thread.stop()
+        self._queries.close()
 
-    def _close_readers(self) -> None:
-        with suppress(IndexError):
-            while True:
-                self._readers.pop().close()
+    def _connected(self) -> int:
+        in_use = (thread for lane, thread in self._placed.items() if lane >= 0)
+        return len(self._idle) + sum(thread.lane.is_connected for thread in in_use)
 
-    def _make_room(self) -> None:
-        """Close the idle lanes' connections, because the server may have none to spare."""
-        self._close_readers()
-        self.shortages += 1
-        self.spare(0)
+    def _thread_of(self, lane: int) -> ConnectionThread:
+        if lane not in self._placed:
+            self._placed[lane] = self._new_thread(is_common=lane == jobs.FINISH_LANE)
+        return self._placed[lane]
 
-    def _start(self, number: int) -> _Queue:
-        queue = self._queues[number] = _Queue()
-        lane = DatabaseLane(self._shared, is_common=number == jobs.FINISH_LANE)
-        busy = ProgressCounter()
-        name = f"database-{self._shared.service.name}-{number}"
-        arguments = self._work, number, lane, queue, busy
-        thread = threading.Thread(target=copy_context().run, args=arguments, name=name, daemon=True)
-        thread.start()
-        self._watchdog.watch(
-            "handler",
-            lambda: busy.progress() if lane.runs_app_code else None,
-            lambda: thread.ident or 0,
+    def _unconnected(self) -> ConnectionThread:
+        return self._closed.pop() if self._closed else self._new_thread(is_common=False)
+
+    def _new_thread(self, *, is_common: bool) -> ConnectionThread:
+        lane = DatabaseLane(self._shared, is_common=is_common)
+        name = f"database-{self._shared.service.name}-{len(self._threads)}"
+        thread = ConnectionThread(lane, name, self._watchdog, self._failed)
+        self._threads.append(thread)
+        return thread
+
+    def _send(self, lane: int, job: jobs.Job, done: Done) -> None:
+        thread = self._thread_of(lane)
+        thread.run(
+            partial(self._do, lane, thread.lane, job), partial(self._deliver, lane, job, done)
         )
-        return queue
-
-    def _work(self, number: int, lane: DatabaseLane, queue: _Queue, busy: ProgressCounter) -> None:
-        job = None
-        while (queued := queue.get()) is not None and not self._is_closed:
-            if queued == "spare":
-                if isinstance(job, jobs.Finish):
-                    lane.close()
-                continue
-            job, done = queued
-            try:
-                with busy:
-                    result = self._do(number, lane, job)
-            except BaseException as error:  # noqa: BLE001 - the actor must not go on without it
-                done = self._failed
-                result = error
-            # The loop may be closed when a job returns after the deployment was stopped.
-            with suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(self._deliver, done, result)
-        lane.close()
 
     def _do(self, number: int, lane: DatabaseLane, job: jobs.Job) -> Any:
+        """This method alone runs in the lane's thread."""
         if isinstance(job, jobs.Run) and self._marks is not None:
             marks, slots = self._marks
             marks.set(slots[number], mark_of(job.command))
@@ -140,11 +165,138 @@ class ThreadedDatabase:
             marks.clear(slots[number])
             return result
         result = lane.do(job)
+        if isinstance(result, jobs.Surveyed):
+            room = lane.do(jobs.FindRoom())
+            return room if isinstance(room, Failure) else result._replace(room=room)
         first = job.then(result) if isinstance(job, jobs.Begin) else None
         return result.with_result(self._do(number, lane, first)) if first else result
 
-    def _deliver(self, done: Callable[[Any], None], result: Any) -> None:
-        if isinstance(result, jobs.Failure) and result.cause is jobs.FailureCause.UNREACHABLE:
-            self._make_room()
-        if not self._is_closed:
-            done(result)
+    def _deliver(self, lane: int, job: jobs.Job, done: Done, result: Any) -> None:
+        thread = self._placed[lane]
+        if isinstance(result, Failure) and result.cause is FailureCause.UNREACHABLE:
+            if isinstance(job, jobs.Begin):
+                result = self._as_wait(thread, result)
+            elif thread.lane.lacks_room:
+                self._make_room()
+        if lane >= 0 and isinstance(job, jobs.Finish):
+            del self._placed[lane]
+            self._rest(thread)
+        done(result)
+
+    def _finish_without_thread(self, end: jobs.Finish, done: Done) -> None:
+        """End a transaction that has got no connection, and so has never begun."""
+        if end.rollbacks or end.commit:
+            self._send(jobs.FINISH_LANE, end, done)
+        else:
+            self._loop.call_soon(done, jobs.Finished(0))
+
+    def _on_login(self, lane: int, thread: ConnectionThread, failure: Failure | None) -> None:
+        login = self._logins.get(lane)
+        if login is None or login.thread is not thread:
+            # The lane has stopped waiting for this login.
+            self._rest(thread)
+        elif failure is None:
+            del self._logins[lane]
+            self._placed[lane] = thread
+            for job, done in login.waiting:
+                self._send(lane, job, done)
+        else:
+            self._rest(thread)
+            self._turn_away(lane, self._as_wait(thread, failure))
+
+    def _as_wait(self, thread: ConnectionThread, failure: Failure) -> Failure:
+        """Let a flow whose login has failed wait for a connection, if there is hope of one."""
+        if thread.lane.lacks_room:
+            return failure._replace(cause=FailureCause.NO_ROOM)
+        return failure._replace(cause=FailureCause.NO_LOGIN) if self._connected() else failure
+
+    def _turn_away(self, lane: int, failure: Failure) -> None:
+        (_, done), *later = self._logins.pop(lane).waiting
+        if failure.cause is FailureCause.NO_ROOM and not self._connected():
+            self._queries.close_idle()
+        done(failure)
+        for job, then in later:
+            self.run(lane, job, then)
+
+    def _rest(self, thread: ConnectionThread) -> None:
+        if not thread.lane.is_connected:
+            self._closed.append(thread)
+            return
+        thread.idle_since_s = time.monotonic()
+        self._idle.append(thread)
+        if self._allowance.lanes < self._shared.service.connections_max:
+            self._close_beyond(max(self._allowance.lanes, 1))
+
+    def _close_beyond(self, kept: int) -> None:
+        while self._idle and self._connected() > kept:
+            self._disconnect(self._idle.pop(0))
+
+    def _disconnect(self, thread: ConnectionThread) -> None:
+        thread.run(thread.lane.close)
+        self._closed.append(thread)
+
+    def _ask_for_room(self) -> None:
+        # The loop may be closed when a query returns after the deployment was stopped.
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self._make_room)
+
+    def _make_room(self) -> None:
+        """Close the idle connections, because one that no flow could replace has found no room."""
+        self._shortages += 1
+        self._queries.close_idle()
+        self.spare(0)
+
+    def _warm_up(self) -> None:
+        """Take the connections that a flow needs, before other services can take them all."""
+        if self._allowance.is_pooled:
+            finishing = self._thread_of(jobs.FINISH_LANE)
+            finishing.run(finishing.lane.connect)
+        if not (self._connected() or self._logins):
+            thread = self._unconnected()
+            thread.run(thread.lane.connect, lambda _: self._rest(thread))
+
+    def _look(self) -> None:
+        self._timer = self._loop.call_later(LOOK_S, self._look)
+        logins = self._shared.logins
+        if self._allowance.is_pooled:
+            self._give_up(logins.find_queued())
+        has_unused = self._has_unused() or self._queries.has_unused(IDLE_S)
+        if has_unused and logins.can_replace:
+            self._close_unused()
+        elif logins.is_retry_due or (has_unused and not logins.refusal):
+            self._test_password()
+
+    def _give_up(self, queued: list[object]) -> None:
+        """Stop waiting for logins that a pooler has queued. No driver could cancel them."""
+        awaited = {login.thread.lane: lane for lane, login in self._logins.items()}
+        for lane in queued:
+            if isinstance(lane, DatabaseLane) and lane in awaited:
+                self._turn_away(awaited[lane], _QUEUED)
+            elif lane is not self._testing:
+                self._shortages += 1
+                self._queries.close_idle()
+
+    def _has_unused(self) -> bool:
+        if not self._idle or self._connected() <= 1:
+            return False
+        return time.monotonic() - self._idle[0].idle_since_s >= IDLE_S
+
+    def _close_unused(self) -> None:
+        self._queries.close_unused(IDLE_S)
+        while self._has_unused():
+            self._disconnect(self._idle.pop(0))
+
+    def _test_password(self) -> None:
+        """Find out whether logins work, because only then can a closed connection be replaced."""
+        if self._testing is None:
+            self._testing = self._probe()
+
+    def _probe(self) -> DatabaseLane:
+        def done(_: object) -> None:
+            if self._testing is thread.lane:
+                self._testing = None
+            self._disconnect(thread)
+
+        thread = self._unconnected()
+        thread.run(thread.lane.connect, done)
+        return thread.lane

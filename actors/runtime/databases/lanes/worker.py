@@ -5,6 +5,7 @@ a connection may break.
 """
 
 import asyncio
+import sys
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -26,6 +27,7 @@ from raytx.actors.runtime.databases.lanes.worker_messages import (
 )
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import Failure, Vote
+from raytx.actors.runtime.databases.protocol.room import Allowance
 
 # A call is answered after this time at the latest, so a long job never meets the transport's limit.
 HOLD_S: Final = 2.0
@@ -75,12 +77,15 @@ class Worker:
             return REFUSED
         if ping.generation != self.generation:
             self._switch_to(ping.generation)
+        # The share is no allowance, which would also close connections that cannot be replaced.
+        self._database.fit(Allowance(sys.maxsize, is_pooled=ping.is_pooled))
         self._database.spare(ping.share if ping.shortages == self._shortages else 0)
         self._share = ping.share
         self._shortages = ping.shortages
         self._silent_ticks = 0
         self.restarts = max(self.restarts, ping.restarts)
-        report = WorkerReport(self._process, self.problem, **self._database.report())
+        database = self._database
+        report = WorkerReport(self._process, self.problem, **database.report(), use=database.use())
         return msgspec.msgpack.encode(report)
 
     async def work(self, assignment: Assignment) -> bytes:
@@ -158,8 +163,7 @@ class Worker:
 
     def _release(self, transaction: _Transaction, end: jobs.Finish) -> None:
         self.slots.remove(transaction.slot)
-        if transaction.slot >= self._share:
-            self._database.spare(self._share)
+        self._database.spare(self._share)
         if (vote := transaction.vote) and vote.execution not in (end.commit, *end.rollbacks):
             self._orphans.append(vote)
 

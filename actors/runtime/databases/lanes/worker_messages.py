@@ -6,6 +6,7 @@ import msgspec
 
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import Failure, FailureCause, Vote
+from raytx.actors.runtime.databases.protocol.room import LaneUse
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Wire
 
@@ -32,8 +33,9 @@ class Ping(Wire, frozen=True, tag=True):
     Attributes:
         store: the `service_identity`.
         share: how many connections the worker may keep while they are idle.
-        shortages: rises whenever one of the service's processes fails to connect.
+        shortages: rises whenever the service's own process has found no room for a connection.
         restarts: how often the service has seen the worker's process change.
+        is_pooled: see `Allowance`.
     """
 
     generation: Generation
@@ -41,6 +43,7 @@ class Ping(Wire, frozen=True, tag=True):
     share: int
     shortages: int
     restarts: int
+    is_pooled: bool = False
 
 
 class Assignment(Wire, frozen=True, tag=True):
@@ -65,6 +68,7 @@ class WorkerReport(Wire, frozen=True):
     warnings: list[str] = []  # noqa: RUF012 - msgspec copies it
     callbacks: int = 0
     committed: list[Vote] = []  # noqa: RUF012 - msgspec copies it
+    use: LaneUse = LaneUse()
 
 
 MESSAGES: Final = msgspec.msgpack.Decoder(Ping | Assignment)

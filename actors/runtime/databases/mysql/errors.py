@@ -21,7 +21,8 @@ READ_ONLY = 1792
 # The server is closing the session, or has become a replica, which only a new connection can leave.
 ENDS_SESSION: Final = (1053, 1152, 1290, 1836, 3032, 3169, 4031)
 _INTERVENTIONS: Final = (*range(1154, 1162), 1180, NOT_IN_XA, 1401, 1412, 1598, 1615, 3100)
-_SHORTAGES: Final = (1021, 1030, 1037, 1038, 1040, 1041, 1114, 1129, 1135, 1203, 1226, 1637)
+_USER_LIMIT = 1226
+_SHORTAGES: Final = (1021, 1030, 1037, 1038, 1041, 1114, 1129, 1135, _USER_LIMIT, 1637)
 _DENIALS: Final = (1044, 1045, 1095, 1130, 1142, 1143, 1227, 1251, 1370, 1820, 1862, 3118, 3159)
 _MISTAKES: Final = (1052, 1136, 1153, 1197, 1264, 1406, LATE_SET_TRANSACTION, TEMPORARY_TABLE)
 _ROLLBACKS: Final = (1206, 1213, 1402, 1440, 1613, 1614, 3058, 3101)
@@ -59,6 +60,7 @@ _kind("LockNotAvailable", 3572, cause=FailureCause.CONFLICT, may_pass=True, case
 _kind("QueryCanceled", INTERRUPTED, 3024, **_PASSING, case=SpecialCase.CANCELLED)
 _kind("ReadOnlySqlTransaction", READ_ONLY, **_PASSING)
 _kind("InsufficientResources", *_SHORTAGES, **_PASSING)
+_NoRoom = _kind("InsufficientResources", 1040, 1203, **_PASSING, case=SpecialCase.NO_ROOM)
 _kind("OperatorIntervention", *ENDS_SESSION, *_INTERVENTIONS, **_PASSING)
 _kind("IntegrityConstraintViolation", 1048, 1364, 1451, 1452, 3819, cause=FailureCause.CONSTRAINT)
 _kind("InvalidCatalogName", 1046, 1049)
@@ -108,6 +110,8 @@ def classified(error: pymysql.Error) -> MysqlError:
     elif kind is None:
         kind = _Mistake
         text = f"{_NAMES[number]}; {_LEFT_OUT}" if number in _NAMES else _LEFT_OUT
+    elif number == _USER_LIMIT and "max_user_connections" in text:
+        kind = _NoRoom
     elif number == READ_ONLY:
         text = "cannot write in a read-only transaction"
     elif number == NOT_IN_XA and "ROLLBACK ONLY" in text:

@@ -49,7 +49,7 @@ def isolation_of_django(options: Mapping[str, Any]) -> str:
 
 def server_of(connection: DatabaseConnection, database: str) -> DatabaseServer:
     ((started,),) = connection.rows("SELECT extract(epoch FROM pg_postmaster_start_time())")
-    return DatabaseServer(started, connection.votes_max(), database)
+    return DatabaseServer(started, connection.votes_max(), database, limits=connection.limits())
 
 
 def opener_for(connector: Connector) -> Callable[[str], DatabaseConnection]:

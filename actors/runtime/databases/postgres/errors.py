@@ -7,7 +7,7 @@ from psycopg import Error, IntegrityError, NotSupportedError
 from raytx.actors.runtime.databases.port import Diagnosis, SpecialCase
 from raytx.actors.runtime.databases.protocol.jobs import FailureCause
 from raytx.lending.drivers import driver_errors as errors
-from raytx.orchestrator.storage.postgres.connection import describe
+from raytx.orchestrator.storage.postgres.connection import describe, lacks_room
 
 NO_SLOT: Final = "53200"
 _CAUSES: Final = {"40001": FailureCause.STALE, "40P01": FailureCause.CONFLICT}
@@ -35,6 +35,8 @@ def _classify(error: Error, state: str) -> tuple[FailureCause, SpecialCase | Non
     if isinstance(error, IntegrityError):
         is_second = "raytx_receipts" in str(error)
         return FailureCause.CONSTRAINT, SpecialCase.SECOND_RECEIPT if is_second else None
+    if lacks_room(error):
+        return FailureCause.RAISED, SpecialCase.NO_ROOM
     if state == "55P03":
         # A lock timeout and NOWAIT differ only in the server's function that reports them.
         if errors.source_of(error) == "ProcessInterrupts":

@@ -105,6 +105,10 @@ class DirectCalls:
         else:
             self._begin(work)
 
+    def is_queued(self, command: Command) -> bool:
+        running = self._running.get((command.transaction, command.step))
+        return running is not None and running.is_queued
+
     def _answer_expired(self, work: Work) -> None:
         """The transaction has ended long ago, and its barriers may be gone."""
         if work.command.kind is Kind.PREPARE:
@@ -164,6 +168,10 @@ class DirectCall:
         contents = BarrierContents(self._terms.key, command.step, fingerprint, _NOTHING)
         self._blank = Barrier(_barrier_of(command), command.transaction, Stage.UNDONE, contents)
 
+    @property
+    def is_queued(self) -> bool:
+        return self._entry.is_queued
+
     def enqueue(self) -> None:
         self._core.enqueue(self._entry, self._command)
 
@@ -171,7 +179,7 @@ class DirectCall:
         """Let a later attempt get this call's answer."""
         if work.command.attempt >= self._work.command.attempt:
             self._work = work
-        self._core.reply(work, Status.WORKING)
+        self._core.reply(work, Status.WORKING, is_excused=self.is_queued)
 
     def begin(self) -> None:
         """Open the transaction. A first prepare runs and commits within the same job."""

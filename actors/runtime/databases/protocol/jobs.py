@@ -60,7 +60,7 @@ class Receipt(NamedTuple):
 
 
 class FailureCause(Enum):
-    """Why a job has failed. After the last six, an open transaction is unusable."""
+    """Why a job has failed. After the last eight, an open transaction is unusable."""
 
     # The handler raised, violated a constraint, or caused another error of the database that a
     # retry will not cure. Its step was undone.
@@ -82,9 +82,15 @@ class FailureCause(Enum):
     # The same, because the worker has stopped answering during the job, which may have killed it.
     WORKER_LOST = auto()
     UNREACHABLE = auto()
+    # A `Begin` has got no connection, because the server or its pooler has none to spare.
+    NO_ROOM = auto()
+    # Its login has failed for another reason, but other lanes are connected.
+    NO_LOGIN = auto()
 
 
 CONFLICTS: Final = (FailureCause.LOCKED, FailureCause.STALE, FailureCause.CONFLICT)
+# After these, nothing has run, and the flow can wait for another lane.
+NO_CONNECTION: Final = (FailureCause.NO_ROOM, FailureCause.NO_LOGIN)
 
 
 class Failure(NamedTuple):
@@ -259,6 +265,24 @@ class Survey(NamedTuple):
     """Create the table of receipts if it is missing, and return a `Surveyed`."""
 
 
+class FindRoom(NamedTuple):
+    """Return the `ServerRoom`."""
+
+
+class Vacancies(NamedTuple):
+    """The free connections under one of a server's limits, and the services that share them."""
+
+    free: int
+    services: int
+
+
+class ServerRoom(NamedTuple):
+    """`vacancies` is empty if the server does not report them, or is behind a pooler."""
+
+    is_pooled: bool = False
+    vacancies: tuple[Vacancies, ...] = ()
+
+
 class Surveyed(NamedTuple):
     """The service's votes with their ages in ms, and the tickets of its open transactions.
 
@@ -272,6 +296,8 @@ class Surveyed(NamedTuple):
     waits: "Waits | None" = None
     # Whether the service may cancel the statements that its steps cause.
     may_interrupt: bool = True
+    # The lanes of a real service add the result of `FindRoom`.
+    room: ServerRoom = ServerRoom()
 
 
 class FindWaits(NamedTuple):
@@ -310,7 +336,7 @@ class CallBack(NamedTuple):
 # These jobs can be sent to a worker.
 TransactionJob = Begin | Run | Undo | Suspend | Seal | Finish
 _ReceiptJob = FindReceipt | FenceOff | EraseDecisions | MarkCommitted | Purge
-Job = TransactionJob | _ReceiptJob | Survey | FindWaits | Interrupt | CallBack
+Job = TransactionJob | _ReceiptJob | Survey | FindRoom | FindWaits | Interrupt | CallBack
 
 
 def step_of(job: Job) -> Command | None:

@@ -53,8 +53,8 @@ class LaneQueue:
         # How many lanes have gone to the first queue since the last queue got one.
         self._passes = 0
 
-    def limit(self, votes_max: int) -> None:
-        self._lanes_max = min(max(votes_max, 1), self._lanes)
+    def limit(self, lanes: int) -> None:
+        self._lanes_max = min(lanes, self._lanes)
 
     def add(self, entry: SqlEntry) -> None:
         # A flow that has already cost a call is finishing an order, with or without a caller.

@@ -37,6 +37,7 @@ SWEEP_MS: Final = 1_000
 UNANSWERED_MS: Final = 3_000
 # The status lists at most this many votes, the oldest first.
 VOTES_SHOWN_MAX: Final = 100
+_OTHER_PROGRAMS: Final = "the server's other clients"
 
 
 class Sweeper:
@@ -102,6 +103,7 @@ class Sweeper:
             self.is_surveying = True
             self._survey_ms = core.now_ms
             core.ended.clear()
+            core.room.begin_survey()
             sealed = [entry for entry in core.by_lane.values() if entry.is_sealed]
             self._watch(jobs.Survey(), partial(self._on_survey, core.mark, set(core.votes), sealed))
 
@@ -127,6 +129,22 @@ class Sweeper:
             has_lost=core.has_lost,
             mark=core.mark,
             blocking=[] if self._frees_rows else self._blocking,
+            shortage=self.shortage(),
+            refusal="" if core.outage else core.room.look().refusal,
+        )
+
+    def shortage(self) -> str:
+        """Say how far a lack of connections lowers the concurrency, if flows are queued for it."""
+        room = self._core.room
+        lanes = room.allowance.lanes
+        if lanes >= room.lanes_max or room.look().refusal:
+            return ""
+        if not any(entry.is_queued for entry in self._core.entries.values()):
+            return ""
+        source = "its connection pooler" if room.allowance.is_pooled else "its database server"
+        return (
+            f"{source} has too few connections, so it runs {lanes} of {room.lanes_max} flows at a "
+            "time"
         )
 
     def _delay(self) -> str:
@@ -151,7 +169,7 @@ class Sweeper:
         waiting = entry.next_work if entry and entry.lock else None
         if entry and waiting and _place_of(waiting.command) == _place_of(command):
             return entry.reply_to(command)
-        return ledger.answer(command, Status.WORKING)
+        return ledger.answer(command, Status.WORKING, is_excused=self._core.is_queued(command))
 
     def _wait_for_lanes(self, queued: list[SqlEntry]) -> None:
         holders = list(self._core.by_lane.values())
@@ -159,7 +177,7 @@ class Sweeper:
         for holder in holders:
             if self._core.now_ms - holder.began_ms >= TICK_MS:
                 self._contest(holder, wound=holder in wounded)
-        lock = LockWait(A_CONNECTION, holders[0].transaction)
+        lock = LockWait(A_CONNECTION, holders[0].transaction if holders else _OTHER_PROGRAMS)
         for entry in queued:
             # The holders change often, and the shard hears of that only when it asks again.
             is_new = entry.lock is None
@@ -219,6 +237,8 @@ class Sweeper:
         core = self._core
         if isinstance(found, Failure):
             core.outage = found.message
+            core.room.note_outage()
+            core.limit_lanes()
             self._blocking = []
             return
         core.outage = ""
@@ -226,7 +246,9 @@ class Sweeper:
         core.may_interrupt = found.may_interrupt
         self._note_programs(found.waits or {})
         core.note_top(found.top, mark)
-        core.queue.limit(found.votes_max)
+        core.votes_max = found.votes_max
+        core.room.note_survey(found.room, core.now_ms)
+        core.limit_lanes()
         self._note_votes(found.votes, known)
         self._end_strays(found.tickets)
         for entry in filter(core.is_live, sealed):

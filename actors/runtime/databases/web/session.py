@@ -111,8 +111,7 @@ class WebSession(LaneSession):
         self._options = options_of(service, rules) | {"checks_keys": checks_keys}
         self.connection = connection
         self._service = service
-        # A pooler announces a made-up process id.
-        self._is_pooled = connection.rows("SELECT pg_backend_pid()") != [[str(connection.link.pid)]]
+        self._is_pooled = connection.is_pooled
         self._stays_open = service.stays_open is True
         self._sending = threading.Lock()
         self._vote = EarlyVote(service.name, OLD_MIDDLEWARE if self._stays_open else "")

@@ -11,6 +11,7 @@ from raytx.orchestrator.wire.messages import SEAL, Command, Kind
 OLD = oldest_id(1_000)
 YOUNG = oldest_id(2_000)
 TICKET = 100
+VOTES_MAX = 64
 
 
 class DatabaseCoreRig:
@@ -68,10 +69,15 @@ class DatabaseCoreRig:
         self.core.now_ms += after_ms
         self._call(self.core.free_lanes)
 
-    def sweep(self, votes=(), tickets=(), top=0) -> None:
+    def sweep(self, votes=(), tickets=(), top=0, **more) -> None:
         self.core.now_ms += 1_000
         self._call(self.sweeper.sweep)
-        self.answer(jobs.Survey, jobs.Surveyed(dict.fromkeys(votes, 0), [*tickets], top, 10))
+        found = jobs.Surveyed(dict.fromkeys(votes, 0), [*tickets], top, VOTES_MAX, **more)
+        self.answer(jobs.Survey, found)
+
+    def fail_survey(self) -> None:
+        self._call(self.sweeper.sweep)
+        self.answer(jobs.Survey, jobs.Failure(jobs.FailureCause.UNREACHABLE, "", "it is down"))
 
     def _call(self, function, *arguments) -> None:
         function(*arguments)

@@ -1,0 +1,69 @@
+"""A flow that gets no connection waits for one, and the shard hears of no failure."""
+
+import pytest
+
+from raytx.actors.runtime.databases.protocol import jobs
+from raytx.actors.runtime.databases.protocol.jobs import Failure, FailureCause
+from raytx.actors.runtime.steps.work import REPORT_AFTER_MS
+from raytx.orchestrator.wire.direct_steps import Direct, DirectTerms
+from raytx.orchestrator.wire.messages import A_CONNECTION, Kind, Status
+from raytx.orchestrator.wire.receipt_names import OrderName
+from unit.actors.runtime.databases.core_rig import OLD, YOUNG, DatabaseCoreRig
+
+DIRECT = {"direct": DirectTerms(OrderName("order").encode(), "key", int(Direct.PREPARE))}
+
+
+def turn_away(rig, cause):
+    rig.answer(jobs.Begin, Failure(cause, "E_UNAVAILABLE", "no connection"))
+    rig.answer(jobs.Finish, jobs.Finished(0))
+
+
+@pytest.mark.parametrize("cause", jobs.NO_CONNECTION)
+@pytest.mark.parametrize("style", [{}, DIRECT], ids=["transact", "direct"])
+def test_a_step_without_a_connection_takes_over_that_of_another(cause, style):
+    rig = DatabaseCoreRig(4)
+    rig.step(OLD)
+    rig.replies.clear()
+    rig.send(YOUNG, **style)
+    turn_away(rig, cause)
+    assert (rig.jobs, rig.replies) == ([], [])
+    rig.send(OLD, Kind.ROLLBACK)
+    rig.answer(jobs.Finish, jobs.Finished(0))
+    assert [job.first.transaction for job in rig.jobs] == [YOUNG]
+
+
+def test_without_any_connection_a_step_tries_again_after_each_survey():
+    rig = DatabaseCoreRig(4)
+    rig.send(OLD)
+    for _ in range(3):
+        turn_away(rig, FailureCause.NO_ROOM)
+        rig.free_lanes(500)
+        rig.tick(0)
+        assert rig.jobs == []
+        assert "runs 0 of 4 flows" in rig.sweeper.report().shortage
+        rig.sweep()
+        rig.free_lanes(0)
+    assert {reply.status for reply in rig.replies} == {Status.WORKING}
+    assert rig.replies[0].lock.key == A_CONNECTION
+
+
+def test_the_attempts_of_a_queued_direct_step_do_not_count():
+    rig = DatabaseCoreRig(1)
+    for txn in (OLD, YOUNG):
+        rig.send(txn, **DIRECT)
+    rig.tick(REPORT_AFTER_MS)
+    for txn in (OLD, YOUNG):
+        rig.send(txn, **DIRECT)
+    excused = [(reply.transaction, reply.is_excused) for reply in rig.replies]
+    assert excused == [(OLD, False), (YOUNG, True)] * 2
+
+
+def test_during_an_outage_no_step_waits_for_a_connection():
+    rig = DatabaseCoreRig(4)
+    rig.step(OLD)
+    rig.send(YOUNG)
+    turn_away(rig, FailureCause.NO_LOGIN)
+    rig.fail_survey()
+    rig.free_lanes(0)
+    turn_away(rig, FailureCause.NO_LOGIN)
+    assert (rig.replies[-1].transaction, rig.replies[-1].status) == (YOUNG, Status.NOT_SERVING)
