@@ -164,6 +164,9 @@ class Executions:
         if not txn.is_undecided or txn.run_state is RunState.QUEUED or txn.is_parked:
             return
         execution = execution_of(txn)
+        if inquiry.is_for_connection and not self.chains.leads_to_waiter(txn, {}):
+            # The service repeats the wound for as long as the older order has no connection.
+            inquiry = replace(inquiry, wound=False)
         execution.note_inquiry(inquiry)
         # The lock row may be left over from before a crash.
         if execution.expires_ms == NEVER_MS and not (execution.stalled or txn.aside):

@@ -6,7 +6,8 @@ An order gives way in three cases:
   a retry after an error or a pause. A call also does so after `NotYet`, under a rate limit, and
   after `TIMEOUTS_TO_STALL` timeouts.
 - It is *wounded*, which means that an older order needs one of its locks, and it waits for a lock
-  itself: `on_wound`. Every deadlock between locks contains such an order.
+  itself: `on_wound`. Every deadlock between locks contains such an order. If the older order only
+  needs a database connection, the wound counts only during that wait, since any connection will do.
 - Its vote rests on an order that is slow to decide: `on_chain_wait`.
 
 None of this applies while an order is *frozen*: from the moment when it sends a call after a

@@ -1,4 +1,4 @@
-"""When a service refuses a failed step for good, although another try might succeed.
+"""When a service refuses a failed step for good, and when it has the step or its flow run again.
 
 Only the service knows how the step has failed, so it applies these rules to the shard's command.
 There, `has_no_caller` also covers a submitted flow that a timer has woken after its deadline.
@@ -31,6 +31,11 @@ def fails_after_expiry(command: Command, *, is_repeated: bool) -> bool:
 def repeats_after_lock_timeout(command: Command) -> bool:
     """Whether only the step runs again, because a rerun of its flow might replace a call."""
     return command.has_called and command.operation != SEAL
+
+
+def may_give_up_connection(command: Command) -> bool:
+    """Whether a waiting step may make room for other flows, although its own must then rerun."""
+    return not command.has_called
 
 
 def stores_misfit(command: Command, code: str) -> bool:

@@ -122,7 +122,7 @@ class DirectCalls:
         if (earlier := self._running.get(key)) is not None:
             # Its COMMIT may be on its way, but the barrier lets only one of the two calls succeed.
             earlier.end()
-        call = DirectCall(self._core, work, on_end=lambda: self._running.pop(key))
+        call = DirectCall(self._core, work, lambda: self._running.pop(key), self._begin)
         self._running[key] = call
         call.enqueue()
 
@@ -151,11 +151,18 @@ class DirectCalls:
 class DirectCall:
     """One call of a step, from its wait for a lane until its answer."""
 
-    def __init__(self, core: SharedCore, work: Work, on_end: Callable[[], object]) -> None:
+    def __init__(
+        self,
+        core: SharedCore,
+        work: Work,
+        on_end: Callable[[], object],
+        begin_again: Callable[[Work], None],
+    ) -> None:
         self.kind = work.command.kind
         self._core = core
         self._work = work
         self._on_end = on_end
+        self._begin_again = begin_again
         self._terms = _terms_of(work.command)
         self._entry = core.new_entry(work, 0)
         self._entry.call = self
@@ -208,6 +215,11 @@ class DirectCall:
             self._reply(Status.NOT_SERVING, failure.code, failure.message)
         else:
             self._reply(Status.ERROR, failure.code, failure.message, reason_code=failure.reason)
+
+    def give_way(self) -> None:
+        """Queue for a lane again. A `NOT_YET` would use up the attempts of an undo."""
+        self._core.reply(self._work, Status.WORKING, is_excused=True)
+        self._begin_again(self._work)
 
     def end(self) -> None:
         """Give the lane up. A COMMIT that is on its way may still take effect."""

@@ -38,6 +38,8 @@ class OwnCall(Protocol):
 
     def fail(self, failure: Failure) -> None: ...
 
+    def give_way(self) -> None: ...
+
 
 @dataclass(eq=False, slots=True)
 class SqlEntry:
@@ -51,9 +53,11 @@ class SqlEntry:
     # Serializable services use the same order. Otherwise, a deadlock that involves both kinds of
     # service might have no waiter that is older than its holder.
     age: tuple[int, str, str]
-    # These fields decide when the entry gets a lane. The kind is the first step's operation, and
-    # the others are the `Command` fields of the step that needs the lane.
+    # These fields decide when the entry gets a lane. The kind and the request are those of its
+    # first step, and the others are the `Command` fields of the step that needs the lane.
     kind: str = ""
+    request: object = None
+    holds_nothing: bool = False
     has_no_caller: bool = False
     has_called: bool = False
     lost_calls: int = 0
@@ -73,8 +77,6 @@ class SqlEntry:
     # Since when the entry has been waiting for a lane or a job; None while it is idle.
     busy_ms: int | None = None
     lock: LockWait | None = None
-    # Whether the entry must give its lane to others as soon as its wait times out.
-    is_surplus: bool = False
     # Whether the shard knows why the unanswered steps are taking long.
     is_reported: bool = False
     # The receipt that the seal must replace. If `past` is set, the receipt proves that the order
@@ -108,9 +110,14 @@ class SqlEntry:
     def next_work(self) -> Work | None:
         return self.works.get(len(self.answers))
 
+    def has_waited(self, least_ms: int, now_ms: int) -> bool:
+        return self.busy_ms is not None and now_ms - self.busy_ms >= least_ms
+
     def note_queued(self, command: Command, crashes: int) -> None:
         self.crashes = crashes
         self.kind = self.kind or command.operation
+        self.request = self.request or request_of(command)
+        self.holds_nothing = command.holds_nothing_else
         self.has_no_caller = command.has_no_caller
         self.has_called = command.has_called
         self.lost_calls = command.lost_calls
@@ -119,7 +126,6 @@ class SqlEntry:
         """Record the answer to the next step, and return that step's message."""
         work = self.works[len(self.answers)]
         self.answers.append(answer)
-        self.is_surplus = False
         if not answer.code and work.command.operation not in BUILT_IN:
             self.kept[work.command.step] = work.command.position
         return work
@@ -179,6 +185,11 @@ class SqlEntry:
             has_locks=True,
             has_committed=self.past is not None,
         )
+
+
+def request_of(command: Command) -> object:
+    """Steps for which this is equal probably need the same rows."""
+    return command.operation, command.request
 
 
 def decision_in(receipt: Receipt | None) -> bytes:

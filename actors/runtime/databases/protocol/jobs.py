@@ -308,6 +308,8 @@ class FindWaits(NamedTuple):
 # `A_WORKER` blocks an envelope that no worker has begun, and waits for the flows that occupy one.
 Blocker = int | Vote | str
 Waits = dict[Blocker, list[Blocker]]
+# The description of a session that does not belong to raytx begins with these words.
+ANOTHER_PROGRAM: Final = "another program"
 
 
 class Interrupt(NamedTuple):

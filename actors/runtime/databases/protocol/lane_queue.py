@@ -7,20 +7,22 @@ The oldest flow goes first, with these exceptions:
 - A flow whose calls keep being replaced after serialization failures runs *alone*. Waiting for a
   row would not help it, because its snapshot is older than the wait.
 - A flow that one more crash would put in quarantine runs alone too, so that the crash is its own.
-- Flows that wait for a stuck row are limited by `Crowds`.
+- Flows that wait for a stuck or popular row are limited by `Crowds`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
-from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from operator import attrgetter
 from typing import Final
 
+from raytx.actors.runtime.databases.protocol.crowds import SHARE, Crowds
 from raytx.actors.runtime.databases.protocol.entries import SqlEntry
+from raytx.actors.runtime.databases.protocol.jobs import ANOTHER_PROGRAM
 from raytx.actors.runtime.handlers.suspects import CRASHES_MAX
-from raytx.orchestrator.wire.messages import A_ROW, SEAL
+from raytx.orchestrator.core.policy import services as rules
+from raytx.orchestrator.wire.messages import A_ROW
 
 # After this many lost calls, a flow runs alone among those with the same first operation, and then
 # among all. The first rerun keeps nobody out, or rare conflicts would slow a busy service down.
@@ -30,12 +32,6 @@ ALONE = 3
 ALONE_MS_MAX: Final = 5_000
 
 _Heap = list[tuple[tuple[int, str, str], int, SqlEntry]]
-# A popular row changes hands faster than this, and its waiters are left alone.
-STUCK_MS: Final = 250
-# A crowd outlasts the moment in which all of its flows run again after a lock timeout.
-FORGET_MS: Final = 1_000
-# A crowd keeps one in this many lanes, and all crowds together leave as many to the other flows.
-SHARE: Final = 4
 
 
 class LaneQueue:
@@ -55,6 +51,7 @@ class LaneQueue:
 
     def limit(self, lanes: int) -> None:
         self._lanes_max = min(lanes, self._lanes)
+        self.crowds.lanes = self._lanes_max
 
     def add(self, entry: SqlEntry) -> None:
         # A flow that has already cost a call is finishing an order, with or without a caller.
@@ -79,12 +76,15 @@ class LaneQueue:
         return first
 
     def to_wound(self, queued: Collection[SqlEntry], now_ms: int) -> set[SqlEntry]:
-        """Return the running entries for which an older, queued entry is waiting."""
+        """Return the running entries that may be in a deadlock with an older, queued entry."""
         found: set[SqlEntry] = set()
         recent = list(self._recent(now_ms))
-        for entry in sorted(queued, key=attrgetter("age")):
+        # Nobody can be waiting for a flow that holds nothing.
+        suspects = (entry for entry in queued if not entry.holds_nothing)
+        for entry in sorted(suspects, key=attrgetter("age")):
             ahead = self._ahead_of(entry) or [e for e in recent if _Rivals([e]).exclude(entry)]
-            found.update(other for other in ahead or self._running if entry.age < other.age)
+            blockers = (_blocker_behind(one, self._running) for one in ahead or self._running)
+            found.update(other for other in blockers if other and entry.age < other.age)
             if not ahead:
                 break
         return found
@@ -155,71 +155,19 @@ class _Rivals:
         )
 
 
-@dataclass(slots=True)
-class _Crowd:
-    """The flows that have waited for one holder, and when the first and the last was seen."""
+def _blocker_behind(holder: SqlEntry, running: Iterable[SqlEntry]) -> SqlEntry | None:
+    """Return the entry to wound for a holder's lane, if the holder can be part of a deadlock.
 
-    first_ms: int
-    last_ms: int = 0
-    transactions: set[str] = field(default_factory=set)
-
-
-class Crowds:
-    """Keeps the flows that wait for stuck rows from taking all of a service's lanes."""
-
-    def __init__(self, lanes: int) -> None:
-        self._lanes_max = max(lanes // SHARE, 1)
-        self._together_max = max(lanes - self._lanes_max, 1)
-        self._by_holder: dict[str, _Crowd] = {}
-        # The transactions of each crowd that is limited to its share of the lanes.
-        self._limited: dict[str, set[str]] = {}
-
-    def note(self, entry: SqlEntry, now_ms: int) -> None:
-        if holder := _holder_of(entry):
-            crowd = self._by_holder.setdefault(holder, _Crowd(now_ms))
-            crowd.last_ms = now_ms
-            crowd.transactions.add(entry.transaction)
-
-    def surplus(self, entries: Collection[SqlEntry], now_ms: int) -> list[SqlEntry]:
-        """Return the entries that must give their lanes to others."""
-        for holder, crowd in list(self._by_holder.items()):
-            if now_ms - crowd.last_ms >= FORGET_MS:
-                del self._by_holder[holder]
-        waiters = sorted(filter(_holder_of, entries), key=attrgetter("age"))
-        for entry in waiters:
-            self.note(entry, now_ms)
-        self._limited = {
-            holder: crowd.transactions
-            for holder, crowd in self._by_holder.items()
-            if crowd.last_ms - crowd.first_ms >= STUCK_MS
-        }
-        if not any(entry.is_queued for entry in entries):
-            return []
-        groups = ([e for e in waiters if _holder_of(e) == holder] for holder in self._limited)
-        surplus = [entry for group in groups for entry in group[self._lanes_max :]]
-        others = [e for e in waiters if _holder_of(e) in self._limited and e not in surplus]
-        return surplus + others[self._together_max :]
-
-    def ahead_of(self, entry: SqlEntry, running: Collection[SqlEntry]) -> list[SqlEntry]:
-        """Return the running entries that have used up the share of an entry's crowd, or of all."""
-        for transactions in self._limited.values():
-            if entry.transaction in transactions:
-                ahead = [other for other in running if other.transaction in transactions]
-                if len(ahead) >= self._lanes_max:
-                    return ahead
-        ahead = list(filter(self._is_limited, running)) if self._is_limited(entry) else []
-        return ahead if len(ahead) >= self._together_max else []
-
-    def _is_limited(self, entry: SqlEntry) -> bool:
-        return any(entry.transaction in transactions for transactions in self._limited.values())
-
-
-def _holder_of(entry: SqlEntry) -> str:
-    """Name the holder of the row for which a step is waiting. A seal is never interrupted."""
-    lock = entry.lock
-    work = entry.next_work
-    return (
-        lock.holder
-        if lock and lock.key == A_ROW and work and work.command.operation != SEAL
-        else ""
-    )
+    A holder that has called a provider is spared if it only waits for another entry here. That
+    entry's own wait would then be the one that closes the cycle.
+    """
+    work = holder.next_work
+    if holder.busy_ms is None or work is None or rules.may_give_up_connection(work.command):
+        return holder
+    lock = holder.lock
+    if lock is None or lock.holder.startswith(ANOTHER_PROGRAM):
+        return None
+    root = next((entry for entry in running if entry.transaction == lock.holder), None)
+    if root is None or lock.key != A_ROW:
+        return holder
+    return root if root.busy_ms is None else None

@@ -176,7 +176,7 @@ class Sweeper:
         wounded = self._core.queue.to_wound(queued, self._core.now_ms)
         for holder in holders:
             if self._core.now_ms - holder.began_ms >= TICK_MS:
-                self._contest(holder, wound=holder in wounded)
+                self._contest(holder, wound=holder in wounded, is_for_lane=True)
         lock = LockWait(A_CONNECTION, holders[0].transaction if holders else _OTHER_PROGRAMS)
         for entry in queued:
             # The holders change often, and the shard hears of that only when it asks again.
@@ -223,12 +223,12 @@ class Sweeper:
             owners.update((entry.vote, entry) for entry in live)
         return owners
 
-    def _contest(self, holder: SqlEntry, *, wound: bool) -> None:
+    def _contest(self, holder: SqlEntry, *, wound: bool, is_for_lane: bool = False) -> None:
         """Tell a holder's shard that others are waiting, unless the holder will soon be done."""
         core = self._core
         is_slow = core.now_ms - core.votes.get(holder.vote, holder.began_ms) >= REPORT_AFTER_MS
         if core.is_live(holder) and (is_slow or (wound and holder.vote not in core.votes)):
-            self._ask_about(holder, is_contested=True, wound=wound)
+            self._ask_about(holder, is_contested=True, wound=wound, is_for_lane=is_for_lane)
 
     def _on_survey(
         self, mark: int, known: set[Vote], sealed: list[SqlEntry], found: jobs.Surveyed | Failure
@@ -316,6 +316,7 @@ class Sweeper:
         *,
         is_contested: bool = False,
         wound: bool = False,
+        is_for_lane: bool = False,
         blocks_program: bool = False,
     ) -> None:
         if entry.call is not None:
@@ -334,11 +335,12 @@ class Sweeper:
                 is_carried=not is_sealed,
                 is_sealed=is_sealed,
                 blocks_program=blocks_program,
+                is_for_connection=is_for_lane,
             )
         )
 
     def _has_waited(self, entry: SqlEntry, least_ms: int) -> bool:
-        return entry.busy_ms is not None and self._core.now_ms - entry.busy_ms >= least_ms
+        return entry.has_waited(least_ms, self._core.now_ms)
 
     def _watch(self, job: jobs.Job, then: Any) -> None:
         self._core.effects.jobs.append((jobs.WATCH_LANE, job, then))

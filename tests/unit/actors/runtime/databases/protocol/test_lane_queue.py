@@ -6,7 +6,7 @@ from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.lane_queue import ALONE_MS_MAX
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.messages import Kind, Status
-from unit.actors.runtime.databases.core_rig import OLD, TICKET, DatabaseCoreRig
+from unit.actors.runtime.databases.core_rig import OLD, DatabaseCoreRig
 
 IDS = [oldest_id(1_000 * number) for number in range(1, 41)]
 
@@ -70,19 +70,3 @@ def test_after_a_call_a_lock_timeout_repeats_the_step_instead_of_the_flow(has_ca
     rig.tick(1)
     assert [type(job) for job in rig.jobs] == [jobs.Run if has_called else jobs.Finish]
     assert any(reply.status is Status.DOUBTED for reply in rig.replies) != has_called
-
-
-@pytest.mark.parametrize("may_interrupt", [False, True])
-def test_a_request_that_cannot_be_cancelled_keeps_its_lane_until_its_timeout(may_interrupt):
-    rig = DatabaseCoreRig(2)
-    rig.core.may_interrupt = may_interrupt
-    for txn in (IDS[1], IDS[0]):
-        rig.begin(txn, has_called=True)
-    rig.send(IDS[2])
-    for _ in range(2):
-        rig.tick(300)
-        rig.answer(jobs.FindWaits, {TICKET: ["another"], TICKET + 1: ["another"]})
-        rig.core.free_lanes()
-    assert (IDS[1] in rig.core.entries) != may_interrupt
-    rig.answer(jobs.Run, jobs.Failure(jobs.FailureCause.LOCKED, "", "lock timeout"))
-    assert IDS[1] not in rig.core.entries
