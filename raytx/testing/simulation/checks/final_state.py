@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from pydantic import BaseModel
 
@@ -13,8 +13,10 @@ from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.wire.records import Begun, Decision
 from raytx.testing.fakes import is_fake, was_left_out
 from raytx.testing.outside import Amount
-from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.stores.database_model import ReadableDatabase
+
+if TYPE_CHECKING:
+    from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 
 T = TypeVar("T")
 InputT = TypeVar("InputT", bound=BaseModel)
