@@ -217,7 +217,10 @@ def lacks_room(error: psycopg.Error) -> bool:
 
 def describe(error: psycopg.Error) -> str:
     """Describe an error in one line, without the statement's values."""
-    return error.diag.message_primary or str(error).strip().partition("\n")[0]
+    text = error.diag.message_primary or str(error).strip().partition("\n")[0]
+    if not error.sqlstate and "timeout expired" in text:
+        text += " (if logins are only slow, raise connect_timeout in the URL, or PGCONNECT_TIMEOUT)"
+    return text
 
 
 def user_error(url: DatabaseUrl, error: psycopg.Error) -> RaytxError:

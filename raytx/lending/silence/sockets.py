@@ -11,6 +11,8 @@ from typing import Final, NamedTuple
 
 # `tcpi_bytes_acked` and `tcpi_bytes_received` in Linux's `struct tcp_info`.
 _COUNTERS: Final = struct.Struct("120xQQ")
+# `tcpi_notsent_bytes`, and `tcpi_rwnd_limited`: the time for which the peer's window was full.
+_BACKLOG: Final = struct.Struct("144xI28xQ")
 # As on raytx's own connections, these options detect a vanished server within seconds.
 _TCP_OPTIONS: Final = {"KEEPIDLE": 2, "KEEPINTVL": 1, "KEEPCNT": 3, "USER_TIMEOUT": 5_000}
 
@@ -29,6 +31,10 @@ class DriverSocket:
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._identity = _identity_of(descriptor)
+        self.has_backlog = False
+        self._full_window_us = 0
+        # The socket's TCP_USER_TIMEOUT, while that is lifted.
+        self._lifted_ms = 0
 
     def is_open(self) -> bool:
         return self._identity is not None and _identity_of(self._descriptor) == self._identity
@@ -40,6 +46,27 @@ class DriverSocket:
                 info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _COUNTERS.size)
                 return Traffic(*_COUNTERS.unpack(info))
         return Traffic()
+
+    def excuse_full_window(self) -> None:
+        """Lift TCP_USER_TIMEOUT for as long as the server is too busy to read what has been sent.
+
+        The option is meant for a vanished host, but also counts the time of a full window.
+        """
+        if sys.platform != "linux":
+            return
+        with suppress(OSError, struct.error), _borrowed(self._descriptor) as sock:
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BACKLOG.size)
+            unsent_bytes, full_window_us = _BACKLOG.unpack(info)
+            is_blocked = unsent_bytes > 0 and full_window_us > self._full_window_us
+            self.has_backlog = unsent_bytes > 0
+            self._full_window_us = full_window_us
+            option = socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT
+            if is_blocked and not self._lifted_ms:
+                self._lifted_ms = sock.getsockopt(*option)
+                sock.setsockopt(*option, 0)
+            elif self._lifted_ms and not self.has_backlog:
+                sock.setsockopt(*option, self._lifted_ms)
+                self._lifted_ms = 0
 
     def has_input(self) -> bool:
         poll = select.poll()

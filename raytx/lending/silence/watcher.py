@@ -86,11 +86,13 @@ class Watch:
         if (activity := self._activity()) is None:
             return False
         is_waiting = activity.is_waiting()
-        if not is_waiting and activity.events == self._events:
+        is_idle = not is_waiting and activity.events == self._events
+        if is_idle and not self._socket.has_backlog:
             self.silence = None
             return True
         if not self._socket.is_open():
             return False
+        self._socket.excuse_full_window()
         self._note_progress(activity.events, self._socket.traffic())
         if not is_waiting or self._socket.has_input():
             self.silence = None

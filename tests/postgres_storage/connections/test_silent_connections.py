@@ -17,6 +17,7 @@ from postgres_storage.pgbouncer import PORT as POOLER_PORT
 from postgres_storage.pgbouncer import pgbouncer
 from raytx.lending.silence import watcher
 from raytx.lending.silence.sockets import DriverSocket
+from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection
 from raytx.orchestrator.storage.postgres.presence import Presence
@@ -268,3 +269,18 @@ def test_a_forked_child_watches_its_own_connections_only(proxy, connect):
             os._exit(1)
     assert os.waitpid(child, 0)[1] == 0
     assert inherited.value("SELECT 1") == 1
+
+
+def test_a_server_may_be_too_busy_to_read_a_large_batch(connect):
+    driver = connect(tcp_user_timeout="1500").driver
+    batch = [("x" * 100_000, 4 if number == 0 else 0) for number in range(200)]
+    driver.cursor().executemany("SELECT length(%s), pg_sleep(%s)", batch)
+    with socket.socket(fileno=os.dup(driver.fileno())) as own:
+        until(lambda: own.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT), 1_500)
+
+
+def test_a_slow_login_names_the_setting_that_allows_it():
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"postgresql://postgres@127.0.0.1:{silent.getsockname()[1]}/shop?connect_timeout=2"
+        with pytest.raises(IndefiniteError, match="raise connect_timeout"):
+            place_at(url).exists()
