@@ -286,7 +286,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "check the provider or fix the line that the message names",
         aborted_remedy=f"check the provider or fix the line that the message names, {_NEW_KEY}",
         parked_remedy="check the provider or web app that the message names, or fix the line that "
-        "it names and run `raytx reload`; the step is retried automatically",
+        "it names and deploy the fix; the step is retried automatically",
     ),
     ErrorCode.QUARANTINED: CatalogueEntry(
         "the app's code repeatedly crashed or hung its process while it ran this transaction or "
@@ -374,7 +374,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.BUILDER_FAILED: CatalogueEntry(
         "in the older `Saga` class, a step's `request` function raised or built more than 16 MiB",
         "fix that function",
-        parked_remedy="fix the saga's request builder and run `raytx reload`",
+        parked_remedy="fix the saga's request builder and deploy it",
     ),
     ErrorCode.SAGA_DEFINITION: CatalogueEntry(
         "a flow's definition is invalid", "fix the step that the message names"
@@ -461,16 +461,16 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ),
     ErrorCode.FLOW_FAILED: CatalogueEntry(
         "a flow's function raised an unexpected exception or broke a rule",
-        "fix the line that the message names, and run `raytx reload`",
-        parked_remedy="fix the flow's function and run `raytx reload`, or `raytx cancel ID`; its "
+        "fix the line that the message names, and deploy the fix",
+        parked_remedy="fix the flow's function and deploy it, or run `raytx cancel ID`; its "
         "holds stay until then",
     ),
     ErrorCode.REPLAY: CatalogueEntry(
         "on replay, a flow asked for steps that differ from those in the log",
         "make the function deterministic. If you have edited it, put the old code back, and "
         "deploy your edit as a new version",
-        parked_remedy="the flow's function no longer matches its logged steps: restore it and run "
-        "`raytx reload`, or `raytx cancel ID`; its holds stay until then",
+        parked_remedy="the flow's function no longer matches its logged steps: restore it and "
+        "deploy it, or run `raytx cancel ID`; its holds stay until then",
     ),
     ErrorCode.WAIT_TIMEOUT: CatalogueEntry(
         "an event did not arrive in time",

@@ -189,7 +189,7 @@ class ServiceActor(Actor):
             self._stamps.note(batch)
             if self._spans is not None:
                 self._spans.arrived(commands)
-            self._enqueue([Work(command, peer) for command in commands])
+            self._admit([Work(command, peer) for command in commands])
         replies = await self._server.collect(peer, empty=not batch.commands)
         return _encode_replies(replies, self._server.session_id(peer))
 
@@ -416,6 +416,8 @@ class ServiceActor(Actor):
         self._runner.quarantine = quarantine = await self._writer.result(opening)
         if quarantine is not None:
             await self._call_thread.run(quarantine.watch_tasks)
+        if (trials := self._process.trials) is not None:
+            trials.note_opened(self._spec.name, quarantine.on_trial() if quarantine else ())
 
     def _simulate_kill(self) -> None:
         """Exit to simulate a fault, without recording a crash against the running handler."""
@@ -457,6 +459,13 @@ class ServiceActor(Actor):
             ErrorCode.STORE_REFUSED if self._state == "refused" else ErrorCode.NOT_READY,
             self._detail or "the service is still recovering",
         )
+
+    def _admit(self, works: list[Work]) -> None:
+        trials = self._process.trials
+        if trials is None or trials.is_over:
+            self._enqueue(works)
+        else:
+            trials.admit(works, self._enqueue)
 
     def _enqueue(self, works: list[Work]) -> None:
         self._pending.extend(works)
@@ -521,6 +530,8 @@ class ServiceActor(Actor):
     def _report(self, outcomes: list[Handled]) -> None:
         if self._spans is not None:
             self._spans.delivered(outcomes)
+        if (trials := self._process.trials) is not None and not trials.is_over:
+            trials.note_replies(outcomes)
         self._deliver(outcomes)
 
     def _deliver(self, outcomes: list[Handled]) -> None:
@@ -673,7 +684,7 @@ class ServiceActor(Actor):
                 # A flow that has woken is exempt again, and its finished rows must not be purged.
                 self._note_retention(batch)
                 self._stamps.note(batch)
-                self._enqueue([Work(command, "") for command in decided])
+                self._admit([Work(command, "") for command in decided])
 
     def _progress(self) -> tuple[int, int] | None:
         """Return the writer's job and the number of handled messages, for the watchdog."""

@@ -8,6 +8,7 @@ from raytx.actors.runtime.databases.lanes.job_runner import Database
 from raytx.actors.runtime.handlers.lost_changes import reporting_lost_changes
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.handlers.quarantine import Quarantine
+from raytx.actors.runtime.handlers.trials import Trials
 from raytx.actors.runtime.providers.async_calls import CallThread
 from raytx.actors.runtime.providers.provider import has_bare_rate_limit, rate_limit_of
 from raytx.actors.runtime.providers.rate_limits import IGNORED_RATE_LIMIT, RateLimit
@@ -31,10 +32,12 @@ class ServiceProcess(Process):
     Attributes:
         rules: the hazards that the app refuses or allows for the service, once that is loaded.
         warnings: the hazards that were found, for the status. A database reports its own.
+        trials: set if the service shares its process, and with it every crash.
     """
 
     rules: HazardRules = NO_EDITION
     warnings: tuple[str, ...] = ()
+    trials: Trials | None = None
 
     def load_service(self, spec: ParticipantSpec) -> Participant:
         """Import the app, and return the service; raises E_CONFIG if it cannot be used."""

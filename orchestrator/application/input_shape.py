@@ -110,11 +110,11 @@ class FieldCheck:
         elif is_deployed:
             remedy = (
                 f"If this process has an older {module}, update it and {restart}. If it has the "
-                "newer one, run `raytx reload`"
+                "newer one, deploy that"
             )
         else:
             remedy = (
-                f"If {module} has not been deployed yet, run `raytx reload`. If the deployment has "
+                f"If {module} has not been deployed yet, deploy it. If the deployment has "
                 "been rolled back or is newer, restart this program with the deployed code"
             )
         where = f"{has} but not in {lacks}. {remedy}"

@@ -37,6 +37,9 @@ class Watchdog:
     `stuck_after_ms` must be far above the slowest disk commit. `end` receives the name of the stuck
     work, the duration and the thread's stack, and must terminate the process. `guards_gil` adds a
     kernel timer that kills the process if no Python thread can run.
+
+    Attributes:
+        stuck_thread: the ident of the thread for which `end` was last called.
     """
 
     def __init__(
@@ -47,6 +50,7 @@ class Watchdog:
         end: Callable[[str, int, str], None] | None = None,
         guards_gil: bool = True,
     ) -> None:
+        self.stuck_thread = 0
         self._stuck_after_ms = stuck_after_ms
         self._guards_gil = guards_gil
         self._pause_s = stuck_after_ms / 1_000 / CHECKS
@@ -82,7 +86,8 @@ class Watchdog:
         self._checked_s = now_s
         for watched in (*self._watched, self._watched_loop):
             if watched.check(counts=counts) >= CHECKS:
-                self._end(watched.what, self._stuck_after_ms, formatted_stack(watched.thread()))
+                self.stuck_thread = watched.thread()
+                self._end(watched.what, self._stuck_after_ms, formatted_stack(self.stuck_thread))
 
     def _loop_progress(self) -> object:
         """Return None if the loop is responsive, or else a value that changes with progress.

@@ -112,7 +112,9 @@ class UpOptions:
     def check(self, place: Place) -> None:
         """Raise E_CONFIG for options that do not go together, or do not suit the data."""
         if self.logs_json and not self.stays_in_foreground:
-            raise config_error("--log-format: the log goes to stderr only with --foreground")
+            raise config_error(
+                "--log-format: the log goes to stderr only with --foreground or --in-process"
+            )
         if self.in_process and self.address:
             raise config_error("--address: --in-process uses no Ray cluster; omit one of the two")
         if not (self.inherit or self.app):
@@ -129,7 +131,8 @@ class UpOptions:
     def _check_replica(self, place: Place, listen: str) -> None:
         if not self.stays_in_foreground:
             raise config_error(
-                "--listen: a service manager must restart a replica; give --foreground"
+                "--listen: a service manager must restart a replica; give --foreground or "
+                "--in-process"
             )
         if not place.is_shared:
             raise config_error(

@@ -39,6 +39,7 @@ from raytx.console.queries import BULK_ACTIONS, LIMIT_MAX, TEXT_LENGTH_MAX, Quer
 from raytx.console.search import matches
 from raytx.console.security import NAME_DEFAULT, Access
 from raytx.deploy.databases.open_votes import database_reports
+from raytx.deploy.remedies import RunMode
 from raytx.orchestrator.errors import aborted_remedy_of, parked_remedy_of
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.telemetry.event_log import failed_attempts, iso
@@ -455,7 +456,7 @@ class FirstSeen:
 
 
 def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> Iterator[Alert]:
-    yield from _connection_alerts(connection, data)
+    yield from _connection_alerts(connection, observed.mode, data)
     if connection.state is ConnectionState.ATTACHED and not observed.actors:
         is_new = observed.now_ms - connection.since_ms < SAMPLE_AGE_MS_MAX
         problem = "Waiting for the actors to report their state"
@@ -486,11 +487,11 @@ def _headline(alerts: list[Alert]) -> str:
     return "Connecting" if alerts else "No problems"
 
 
-def _connection_alerts(connection: ConnectionStatus, data: str) -> Iterator[Alert]:
+def _connection_alerts(connection: ConnectionStatus, mode: RunMode, data: str) -> Iterator[Alert]:
     state, since_ms, reason = connection
     if state is ConnectionState.DOWN:
         problem = "The deployment is down. These pages are read-only."
-        remedy = f"start it: `raytx up --data {data}`"
+        remedy = f"start it: `{mode.up} --data {data}`"
         yield Alert(state, "bad", problem, remedy, since_ms=since_ms, exact=False)
     elif state is ConnectionState.LOST:
         problem = f"The deployment cannot be reached: {reason}"

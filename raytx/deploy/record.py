@@ -8,6 +8,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from raytx.deploy.reloads.releases import following
+from raytx.deploy.remedies import RunMode
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error, unreachable_error
 from raytx.orchestrator.patience import Patience
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor, worker_actors
@@ -90,14 +91,16 @@ def wait_for_deployment(place: Place) -> DeploymentRecord:
     _wait_for_restart(place)
     record = poll(place.running, lambda now: now is None or now.state == "serving", START_S_MAX)
     if record is None:
-        command = "dev" if (place.path / DEV_LOCK).exists() else "up"
+        last = place.record()
+        up = RunMode.of(last).up
+        command = "raytx dev" if (place.path / DEV_LOCK).exists() else up
         advice = (
-            f": start one (`raytx {command}`), or run your program"
+            f": start one (`{command}`), or run your program"
             if place.exists()
-            else ", and none has ever run there: check the location (--data), or start one "
-            "(`raytx up`)"
+            else f", and none has ever run there: check the location (--data), or start one "
+            f"(`{up}`)"
         )
-        if (last := place.record()) and last.keeper and last.state == "serving":
+        if last and last.keeper and last.state == "serving":
             advice = f", because it crashed or its machine restarted{advice}"
         raise unreachable_error(f"no deployment runs on {place.data}{advice}")
     if record.crash and record.state != "serving":

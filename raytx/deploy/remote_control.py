@@ -30,7 +30,7 @@ def stop_remotely(place: Place, progress: Callable[[str], None]) -> None:
         _fence(place, state.record)
         is_private = state.record.own_head or state.record.is_without_ray
         if not (is_private or _remove_actors(state.record)):
-            progress("remaining actors cannot write; the next `raytx up` removes them")
+            progress("remaining actors cannot write; the next start removes them")
     # A supervisor on this machine exits the next time it reads the record.
     _wait(place, lambda _: not place.is_taken(), KILL_S_MAX)
 

@@ -63,6 +63,8 @@ class CrashMarks:
     def __init__(self, path: Path, run: str) -> None:
         header = run.encode()[:_SLOT_BYTES].ljust(_SLOT_BYTES, b"\0")
         self._path = path
+        # The thread that has last set a mark in each slot.
+        self._threads: dict[int, int] = {}
         self.found = _read(path, header)
         # Replace the file instead of overwriting it. If the previous process is merely suspended,
         # it then keeps writing to the old file.
@@ -91,9 +93,26 @@ class CrashMarks:
         if len(content) < _SLOT_BYTES:
             self._memory[slot + 1 : slot + 1 + len(content)] = content
             self._memory[slot] = len(content)
+            self._threads[slot] = threading.get_ident()
 
     def clear(self, slot: int) -> None:
         self._memory[slot] = 0
+
+    def close(self, culprit: int = 0) -> Mark | None:
+        """Set no more marks, because the process is about to end for a known reason.
+
+        Only the mark of the thread `culprit` stays, and is returned.
+        """
+        file = self._memory
+        self._memory = mmap.mmap(-1, len(file))
+        found = None
+        for slot in self.slots:
+            content = file[slot + 1 : slot + 1 + file[slot]]
+            if content and self._threads.get(slot) == culprit:
+                found = msgspec.msgpack.decode(content, type=Mark)
+            else:
+                file[slot] = 0
+        return found
 
 
 def _read(path: Path, header: bytes) -> list[Mark]:
@@ -144,17 +163,7 @@ class Quarantine(Suspects):
 
     async def watch_tasks(self) -> None:
         """From now on, set the mark whenever a task of an external call runs on this loop."""
-        loop = asyncio.get_running_loop()
-        inner: Any = loop.get_task_factory()
-
-        def make_task(loop: Any, coroutine: Any, **options: Any) -> Any:
-            if (command := CALLING.get()) is not None:
-                coroutine = _MarkedCoroutine(coroutine, self, suspects.mark_of(command))
-            if inner is None:
-                return asyncio.Task(coroutine, loop=loop, **options)
-            return inner(loop, coroutine, **options)
-
-        loop.set_task_factory(make_task)
+        mark_calls(asyncio.get_running_loop(), lambda: self)
 
     def clear_marks(self, slots: Iterable[int] = ()) -> None:
         """Clear these marks, or all, so that no step is blamed if the process exits now."""
@@ -176,6 +185,20 @@ class Quarantine(Suspects):
             raise
         self.marks.clear(slot)
         return result
+
+
+def mark_calls(loop: asyncio.AbstractEventLoop, owner: Callable[[], Quarantine | None]) -> None:
+    """Mark a loop's external calls. `owner` returns the quarantine of the code that starts one."""
+    inner: Any = loop.get_task_factory()
+
+    def make_task(loop: Any, coroutine: Any, **options: Any) -> Any:
+        if (command := CALLING.get()) is not None and (quarantine := owner()) is not None:
+            coroutine = _MarkedCoroutine(coroutine, quarantine, suspects.mark_of(command))
+        if inner is None:
+            return asyncio.Task(coroutine, loop=loop, **options)
+        return inner(loop, coroutine, **options)
+
+    loop.set_task_factory(make_task)
 
 
 def mark_of_query(query: QueryRequest) -> Mark:

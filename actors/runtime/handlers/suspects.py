@@ -36,12 +36,14 @@ class Mark(msgspec.Struct, frozen=True, array_like=True, gc=False):
         step: the step's name, or a query's name and a digest of its request.
         kind: a `Kind`; 0 for a query.
         sent: the sender's epoch and the attempt, which order the messages of one step and kind.
+        retried_ms: see `Command`.
     """
 
     transaction: str
     step: str
     kind: int = 0
     sent: tuple[int, int] = (0, 0)
+    retried_ms: int = 0
 
 
 class Suspect(msgspec.Struct, frozen=True, array_like=True):
@@ -87,8 +89,16 @@ class Suspects:
     def forget(self, transaction: str) -> None:
         self.acquit([one.mark for key, one in self._suspects.items() if key[0] == transaction])
 
-    def refusal(self, mark: Mark, *, retried: bool = False, retried_attempt: int = 0) -> str:
-        """Return why a message must not run, or "". The options are the fields of its `Command`."""
+    def on_trial(self) -> list[Key]:
+        """Return the steps that one more crash would put in quarantine."""
+        return [
+            key
+            for key, suspect in list(self._suspects.items())
+            if key[0] and suspect.crashes >= CRASHES_MAX - 1 and not self.refusal(suspect.mark)
+        ]
+
+    def refusal(self, mark: Mark) -> str:
+        """Return why a message must not run, or ""."""
         key = (mark.transaction, mark.step)
         suspect = self._suspects.get(key)
         if (
@@ -97,10 +107,8 @@ class Suspects:
             or (suspect.run, suspect.mark.kind) != (self._run, mark.kind)
         ):
             return ""
-        # After a crash the shard resends the same message, which must not count as a second retry.
-        epoch, attempt = mark.sent
-        asked = attempt if retried else retried_attempt
-        if asked and (epoch, asked) > suspect.mark.sent:
+        # After a crash the shard sends the step again, which must not count as a second retry.
+        if mark.retried_ms not in (0, suspect.mark.retried_ms):
             self._suspects[key] = replace(suspect, run="")
             return ""
         return self._describe(suspect)
@@ -144,6 +152,15 @@ class Suspects:
                 code=ErrorCode.QUARANTINED,
                 message=self._describe(suspect),
             )
+        else:
+            log_event(
+                "suspected",
+                level="WARNING",
+                service=self._service,
+                transaction=mark.transaction,
+                step=mark.step,
+                message=f"its code was running at crash {suspect.crashes} of {CRASHES_MAX}",
+            )
 
     def _describe(self, suspect: Suspect) -> str:
         mark = suspect.mark
@@ -152,10 +169,12 @@ class Suspects:
             if mark.transaction
             else f"query_{mark.step.partition('/')[0]} with this request"
         )
-        can_retry = mark.transaction and mark.kind != Kind.PREPARE
+        retry = ", or use `raytx retry`" if mark.transaction else ""
+        if retry and mark.kind == Kind.PREPARE:
+            retry += " if the transaction is parked"
         return (
             f"service {self._service!r} crashed or hung {suspect.crashes} times in {what}: fix "
-            f"its code and deploy it{', or use `raytx retry`' if can_retry else ''}"
+            f"its code and deploy it{retry}"
         )
 
     def _save(self) -> None:
@@ -163,7 +182,8 @@ class Suspects:
 
 
 def mark_of(command: Command) -> Mark:
-    return Mark(command.transaction, command.step, command.kind, (command.epoch, command.attempt))
+    sent = command.epoch, command.attempt
+    return Mark(command.transaction, command.step, command.kind, sent, command.retried_ms)
 
 
 def stored_suspects(store: Store, run: str) -> dict[Key, Suspect]:

@@ -311,7 +311,7 @@ def call_of(row: Row, command: Command, kind: Kind = Kind.PREPARE) -> Command:
         retried=command.retried,
         identity=command.identity,
         reason=command.reason,
-        retried_attempt=command.retried_attempt,
+        retried_ms=command.retried_ms,
     )
 
 

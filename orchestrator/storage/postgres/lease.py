@@ -188,6 +188,11 @@ class Lease:
         is_free = has_expired or not state.is_taken() or state.holder == this_process()
         return is_free and self.take(state)
 
+    def sees_renewal(self, state: LeaseState) -> bool:
+        """Note a freshly read state as `try_take` does, but do not try to take the lease."""
+        self._watch.has_expired((state.term, state.renewals))
+        return self._watch.saw_renewal
+
     def take(self, state: LeaseState) -> bool:
         """Take the lease, unless it has been taken or renewed since `state` was read."""
         now_s = time.monotonic()

@@ -57,7 +57,13 @@ class DatabaseUrl(NamedTuple):
 
     def directory(self) -> Path:
         """Return the deployment's directory on this machine, creating it if necessary."""
-        base = Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state").expanduser()
+        try:
+            base = Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state").expanduser()
+        except RuntimeError:
+            raise _invalid_url(
+                "this user has no home directory for the event logs: set XDG_STATE_HOME to a "
+                "writable directory"
+            ) from None
         path = base / "raytx" / f"{self.schema}-{self._digest()}"
         try:
             if not (path / URL_FILE).exists():

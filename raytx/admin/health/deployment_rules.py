@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from raytx.admin.health.advice import Advice, Severity, problem, warning
 from raytx.admin.health.observation import Observed
 from raytx.admin.health.parts import ACTORS, LOSS, STORAGE, log_role, part_of
+from raytx.deploy.remedies import RunMode
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.place import Loss, ReplicaRole
 from raytx.orchestrator.storage.tables import NO_ANSWER
@@ -86,28 +87,39 @@ def lost_commits(observed: Observed) -> Iterator[Advice]:
 def unreachable(observed: Observed) -> Iterator[Advice]:
     silent = _in_state(observed, "unreachable")
     if len(silent) > 1 and len(silent) == len(observed.actors):
-        yield problem(
-            "no actor answers",
-            "the supervisor or Ray is down, or cannot be reached from here: check the network and "
-            "the supervisor's output (logs/keeper.log); `raytx up` replaces one that has exited"
-            if observed.replicas is None
-            else "no replica is active, or it cannot be reached from here: check the network and "
-            "the replicas' output, and start one if none is running",
-            disrupts=[ACTORS],
-        )
+        yield problem("no actor answers", _remedy_for_silence(observed), disrupts=[ACTORS])
         return
+    mode = observed.mode
     for actor in silent:
         yield problem(
             f"{actor.name} does not answer",
             "a killed process is restarted within seconds; if this persists, read "
-            f"logs/{log_role(actor)}-*.jsonl, then `raytx down` and `raytx up`",
+            f"{mode.log_of(log_role(actor))}, then {mode.restart}",
             disrupts=[part_of(actor)],
             depends_on=[STORAGE],
         )
 
 
+def _remedy_for_silence(observed: Observed) -> str:
+    mode = observed.mode
+    if observed.replicas is not None:
+        return (
+            "no replica is active, or it cannot be reached from here: check the network and "
+            "the replicas' output, and start one if none is running"
+        )
+    if mode is not RunMode.ON_RAY:
+        return (
+            f"the process is blocked, or cannot be reached from here: read {mode.log_of()}, and "
+            f"{mode.restart} if this persists"
+        )
+    return (
+        "the supervisor or Ray is down, or cannot be reached from here: check the network and "
+        "the supervisor's output (logs/keeper.log); `raytx up` replaces one that has exited"
+    )
+
+
 def refused(observed: Observed) -> Iterator[Advice]:
-    deploy = "run `raytx reload`" if observed.replicas is None else "replace the replica"
+    deploy = observed.mode.deploy if observed.replicas is None else "replace the replica"
     for actor in _in_state(observed, "refused"):
         is_code = actor.refusal.code == ErrorCode.CONFIG
         yield problem(
@@ -115,7 +127,7 @@ def refused(observed: Observed) -> Iterator[Advice]:
             f"its data is intact: remove the cause, and {deploy}"
             if is_code
             else "restore the newest backup of the whole data directory, never a part of it, "
-            "then `raytx up`",
+            f"then `{observed.mode.up}`",
             disrupts=[part_of(actor)],
         )
 
@@ -153,7 +165,7 @@ def recovering(observed: Observed) -> Iterator[Advice]:
         yield warning(
             f"{actor.name} is recovering"
             f"{f': {detail}' if isinstance(detail, str) and detail else ''}",
-            f"wait; if this persists, read logs/{log_role(actor)}-*.jsonl",
+            f"wait; if this persists, read {observed.mode.log_of(log_role(actor))}",
             brief=f"{actor.name} is recovering",
             depends_on=[STORAGE],
         )
@@ -168,10 +180,11 @@ def restarting(observed: Observed) -> Iterator[Advice]:
         )
     for actor in observed.actors:
         if (actor.restarts or 0) >= RESTARTS_MAX:
+            log = observed.mode.log_of(log_role(actor))
+            more = " and in Ray's logs" if observed.mode is RunMode.ON_RAY else ""
             yield warning(
                 f"{actor.name} was restarted {actor.restarts} times",
-                f"find the cause in logs/{log_role(actor)}-*.jsonl (events stuck, crashed, fatal) "
-                "and in Ray's logs",
+                f"find the cause in {log} (events stuck, crashed, fatal){more}",
             )
 
 
@@ -204,7 +217,7 @@ def paused(observed: Observed) -> Iterator[Advice]:
     if observed.is_inspected:
         yield problem(
             "the deployment was started with --paused: no transaction begins or continues",
-            "when the inspection is over, run `raytx down` and then `raytx up`",
+            f"when the inspection is over, {observed.mode.restart}",
         )
     for what in observed.paused:
         yield warning(f"paused: {what}", "run `raytx resume` to lift the pause")

@@ -13,6 +13,7 @@ from raytx.admin.health.failing_sagas import FailingSaga, failing_sagas
 from raytx.deploy.code_copy import fetch_code
 from raytx.deploy.loopback import is_loopback
 from raytx.deploy.reloads.reload_requests import reload_in_progress
+from raytx.deploy.remedies import RunMode
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.storage.owner_lock import is_in_development
 from raytx.orchestrator.storage.place import (
@@ -47,6 +48,7 @@ class Observed:
     """
 
     actors: Sequence[ActorStatus]
+    mode: RunMode = RunMode.ON_RAY
     backlog: Backlog = NO_BACKLOG
     now_ms: int = 0
     without_reserve: Sequence[str] = ()
@@ -81,6 +83,7 @@ class Observed:
 
 def observe(place: Place, record: DeploymentRecord, actors: Sequence[ActorStatus]) -> Observed:
     now_ms = time.time_ns() // 1_000_000
+    mode = RunMode.of(record)
     guardian = record.guardian
     releases = record.definitions.releases if record.definitions else []
     try:
@@ -101,9 +104,10 @@ def observe(place: Place, record: DeploymentRecord, actors: Sequence[ActorStatus
         replicas = place.replicas() if record.has_replicas else None
         previous = fetch_code(place, record.previous_code) if sagas or jumps else None
     except IndefiniteError as error:
-        return Observed(actors=actors, now_ms=now_ms, unreadable=error.message)
+        return Observed(actors=actors, mode=mode, now_ms=now_ms, unreadable=error.message)
     return Observed(
         actors=actors,
+        mode=mode,
         backlog=backlog,
         now_ms=now_ms,
         without_reserve=()

@@ -64,7 +64,7 @@ _RETRIED_AFTER_OUTAGE = (
 _SCHEDULE_REMEDIES: dict[str, str] = {
     ErrorCode.SCHEDULE_HELD: "if the clock is right, run `raytx catch-up {name}`, with --skip to "
     "drop all missed ticks",
-    ErrorCode.INVALID_INPUT: "fix its `input` function and run `raytx reload`, or drop the tick "
+    ErrorCode.INVALID_INPUT: "fix its `input` function and deploy it, or drop the tick "
     "with `raytx catch-up {name} --skip-tick {tick}`",
     ErrorCode.KEY_CONFLICT: "another transaction has the tick's key: drop the tick with "
     "`raytx catch-up {name} --skip-tick {tick}`",
@@ -157,7 +157,7 @@ def overdue(observed: Observed) -> Iterator[Advice]:
     else:
         yield problem(
             what,
-            "a shard or the log is stalled: read logs/shard-*.jsonl and logs/log-*.jsonl",
+            f"a shard or the log is stalled: read {observed.mode.log_of('shard', 'log')}",
             brief=brief,
             depends_on=[STORAGE, ACTORS],
         )

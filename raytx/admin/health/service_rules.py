@@ -46,8 +46,8 @@ def breakers(observed: Observed) -> Iterator[Advice]:
             effect = f"new transactions of {sagas} are refused ({ErrorCode.UNAVAILABLE})"
         yield problem(
             f"{service} has been down for {since_s} s ({reports[0].last_error}): {effect}",
-            f"read logs/{service}-*.jsonl and fix the service; its circuit breaker then closes "
-            "automatically, and open transactions continue",
+            f"read {observed.mode.log_of(service)} and fix the service; its circuit breaker then "
+            "closes automatically, and open transactions continue",
             since_ms,
             effect if sagas else f"steps that need {service} wait",
             f"{service} has been down for {since_s} s",

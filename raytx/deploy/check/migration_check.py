@@ -74,7 +74,7 @@ def one_way_warnings(place: Place, app: App) -> Iterator[str]:
         if names := ", ".join(identity.name for identity in new if not identity.is_compatible):
             yield (
                 f"this deploy cannot be taken back: once service {service.name!r} has had the "
-                f"migration {names}, `raytx reload --previous` is refused. If the deployed code "
+                f"migration {names}, the earlier code cannot return. If the deployed code "
                 "can use the migrated state, mark the migration @backward_compatible"
             )
 

@@ -35,6 +35,7 @@ from raytx.deploy.record import (
     unreachable,
     wait_for_deployment,
 )
+from raytx.deploy.remedies import RunMode
 from raytx.deploy.start_stop import bring_up
 from raytx.deploy.successor import check_successor
 from raytx.orchestrator.application.app import App, load_app, not_importable, same_app
@@ -343,10 +344,11 @@ def out_of_reach(place: Place, record: DeploymentRecord) -> str:
     how = "with a private Ray head"
     if record.is_without_ray:
         how = "inside a program" if record.in_process else "without --listen"
+    option = "--in-process" if record.is_without_ray else "--foreground"
     stop = "run `raytx down`" if record.keeper else "stop the programs that use it"
     return (
         f"the deployment on {place.data} runs on {record.host} {how}, so only that machine or "
-        f"container can reach it. To share it, {stop}, start it with `raytx up --foreground "
+        f"container can reach it. To share it, {stop}, start it with `raytx up {option} "
         "--listen HOST:PORT`, and connect with start=False"
     )
 
@@ -373,7 +375,7 @@ def _attach(place: Place, *, used: bool) -> Deployment:
         raise config_error(
             f"another version of raytx runs on {place.data} (protocol {record.protocol}, this "
             f"program has {PROTOCOL_VERSION}): use that version, or restart the deployment with "
-            "this version (`raytx down`, `raytx up`)"
+            f"this version (`raytx down`, `{RunMode.of(record).up}`)"
         )
     if why := out_of_reach(place, record):
         raise config_error(why)

@@ -14,7 +14,7 @@ from raytx.actors.runtime.providers.async_calls import CLOSE_S_MAX, CallThread, 
 from raytx.orchestrator.app_code.threads import interrupt_thread
 from raytx.orchestrator.application.app_loop import leave_loop, lend_app_loop, return_app_loop
 from raytx.orchestrator.compatibility.client_loops import loop_of_clients
-from raytx.orchestrator.rpc.late_executor import LateExecutor
+from raytx.orchestrator.rpc.service_pools import ServiceExecutor
 from raytx.orchestrator.telemetry.watchdog import LoopProbe
 
 
@@ -51,9 +51,8 @@ class AppLoopThread(CallThread):
         with self._lock:
             if self._loop is None:
                 loop = self._adopted or lend_app_loop()
-                # Name lookups and `asyncio.to_thread` use this executor.
-                if getattr(loop, "_default_executor", None) is None:
-                    loop.set_default_executor(LateExecutor(thread_name_prefix=self._name))
+                if not _has_executor_of_app(loop):
+                    loop.set_default_executor(ServiceExecutor(self._name))
                 self._thread = threading.Thread(
                     target=_run, args=(loop,), name=self._name, daemon=True
                 )
@@ -70,6 +69,12 @@ def calls_of(service: object) -> AppLoopThread:
         return CALLS
     leave_loop(loop)
     return _ADOPTED.setdefault(loop, AppLoopThread(loop))
+
+
+def _has_executor_of_app(loop: asyncio.AbstractEventLoop) -> bool:
+    """A loop that has run at the app's import may already have asyncio's own default."""
+    executor = getattr(loop, "_default_executor", None)
+    return executor is not None and getattr(executor, "_thread_name_prefix", "") != "asyncio"
 
 
 def _run(loop: asyncio.AbstractEventLoop) -> None:

@@ -177,7 +177,7 @@ class Host:
         self._lock = place.lock()
         self._resources.callback(self._lock.release)
         refuse_surviving_actors(place)
-        place.acquire(self._lose_place)
+        self._acquire()
         self._resources.callback(place.release)
         last = place.record()
         if self._keeps_recorded_name:
@@ -210,6 +210,9 @@ class Host:
         if not self.app_path:
             return None
         return copy_code(self.place.path, self.app, only=imported_files(self.app_path))
+
+    def _acquire(self) -> None:
+        self.place.acquire(self._lose_place)
 
     def _lose_place(self) -> None:
         self.fail("it was stopped or taken over from another machine")

@@ -9,10 +9,12 @@ from collections import Counter
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context
-from typing import Any, NoReturn, Protocol
+from typing import Any, Final, NoReturn, Protocol
+from weakref import WeakSet
 
-from raytx.actors.runtime.handlers.quarantine import CALLING, MarkSlot, Quarantine
-from raytx.actors.runtime.handlers.suspects import mark_of
+from raytx.actors.runtime.handlers.quarantine import CALLING, MarkSlot, Quarantine, mark_calls
+from raytx.actors.runtime.handlers.suspects import Mark, mark_of
+from raytx.actors.runtime.handlers.trials import Trials
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.providers.async_calls import CallThread
 from raytx.actors.runtime.stored_state.store import Store
@@ -25,6 +27,7 @@ from raytx.orchestrator.app_code.user_code import is_app_error, use_decimal_cont
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import Participant, ParticipantSpec
 from raytx.orchestrator.definitions.settings import LogLevel, Transport
+from raytx.orchestrator.rpc.service_pools import POOLS, ServicePools
 from raytx.orchestrator.rpc.transport import MakePort
 from raytx.orchestrator.runtime.actor import Actor
 from raytx.orchestrator.storage.engines import place_at
@@ -35,6 +38,9 @@ from raytx.orchestrator.telemetry.event_log import ActorEvents, send_events_to
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.transaction_log.actor import LogProcess, LogSpec
 from raytx.orchestrator.transaction_log.store import LogStore
+
+# The loops on which external calls set their services' crash marks.
+_MARKING: Final[WeakSet[asyncio.AbstractEventLoop]] = WeakSet()
 
 
 class Surroundings(Protocol):
@@ -51,11 +57,12 @@ class Surroundings(Protocol):
     calls: dict[str, AppLoopThread]
     events: ActorEvents
     ports: MakePort
+    trials: Trials | None
 
     def ended(self, incarnation: Incarnation, error: BaseException) -> None:
         """Replace an incarnation; called on the loop."""
 
-    def stuck(self, what: str, stuck_ms: int, stack: str) -> None:
+    def stuck(self, what: str, stuck_ms: int, stack: str, thread: int) -> None:
         """Handle work that makes no progress; called in a watchdog's thread."""
 
 
@@ -68,14 +75,16 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
         self._around = around
         self.monotonic_s = around.clock.now_s
         self.actor: Actor | None = None
+        self.trials = around.trials
         self.has_served = False
         self.writers: list[ActorWriter] = []
         self._watchdogs: list[Watchdog] = []
         self._tables: list[Tables] = []
-        self._quarantine: Quarantine | None = None
+        self.quarantine: Quarantine | None = None
         # Start from an empty context, so that handlers do not see the caller's context variables.
         self.context = Context()
         self.context.run(LIFETIME.set, self)
+        self.context.run(POOLS.set, ServicePools())
         self.context.run(use_decimal_context_here, around.decimals)
         self.context.run(send_events_to, around.events, name.removeprefix("service-"))
 
@@ -117,10 +126,15 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
         marks = place_at(spec.data_dir).path / "marks" / spec.name
         # A handler that ends the whole process also ends the run, so count its crashes by release.
         release = self._around.release
-        self._quarantine = _ExceptionQuarantine.open(
+        kind = _ProcessQuarantine if release else _ExceptionQuarantine
+        self.quarantine = kind.open(
             spec.name, store, release or spec.run, marks, may_have_crashed=bool(release)
         )
-        return self._quarantine
+        return self.quarantine
+
+    def close_marks(self, culprit: int = 0) -> Mark | None:
+        """See `CrashMarks.close`."""
+        return self.quarantine.marks.close(culprit) if self.quarantine else None
 
     def start_standby(self) -> None:
         """Do nothing, since the actor has not served yet."""
@@ -168,20 +182,24 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
 
     def _blame(self, error: BaseException) -> None:
         """Leave a crash mark for the external call that has raised an exception."""
-        if self._quarantine is not None and (command := CALLING.get()) is not None:
-            self._quarantine.run(MarkSlot.CALLS, mark_of(command), _raise, error)
+        if self.quarantine is not None and (command := CALLING.get()) is not None:
+            self.quarantine.run(MarkSlot.CALLS, mark_of(command), _raise, error)
 
 
 class _PatientWatchdog(Watchdog):
     """A watchdog that waits for debuggers, and has no timer that could kill the process."""
 
     def __init__(self, stuck_after_ms: int, around: Surroundings) -> None:
-        super().__init__(stuck_after_ms, end=around.stuck, guards_gil=False)
+        super().__init__(stuck_after_ms, end=self._report, guards_gil=False)
+        self._around = around
         self._debugger_clock = around.clock
 
     def check(self) -> None:
         if not self._debugger_clock.is_stopped:
             super().check()
+
+    def _report(self, what: str, stuck_ms: int, stack: str) -> None:
+        self._around.stuck(what, stuck_ms, stack, self.stuck_thread)
 
 
 class _SharedCalls(CallThread):
@@ -214,6 +232,20 @@ class _SharedCalls(CallThread):
 class _ExceptionQuarantine(Quarantine):
     async def watch_tasks(self) -> None:
         """Do nothing. Only an exception can end an actor here, and `_SharedCalls` sees those."""
+
+
+class _ProcessQuarantine(Quarantine):
+    async def watch_tasks(self) -> None:
+        """The loop runs the calls of all services, and each must set its own service's mark."""
+        loop = asyncio.get_running_loop()
+        if loop not in _MARKING:
+            _MARKING.add(loop)
+            mark_calls(loop, _current_quarantine)
+
+
+def _current_quarantine() -> Quarantine | None:
+    owner = LIFETIME.get()
+    return owner.quarantine if isinstance(owner, Incarnation) else None
 
 
 def _raise(error: BaseException) -> NoReturn:

@@ -1,18 +1,25 @@
 """The output and the exit of `raytx up --in-process`, which is its own supervisor."""
 
+import atexit
 import faulthandler
 import fcntl
 import os
 import sys
+import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final, NoReturn
 
 from raytx.deploy.processes.app_children import AppChildren
 from raytx.deploy.processes.child_process import Reporter
 from raytx.deploy.processes.output_relay import OutputRelay
+from raytx.deploy.processes.stop_limit import StopLimit, call_later
 from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.telemetry.event_log import log_event
 
+# The app's exit handlers may take this long in all.
+EXIT_HANDLERS_S_MAX = 4.0
 _STDOUT: Final = 1
 _STDERR: Final = 2
 _PIPE_BYTES: Final = 1024 * 1024
@@ -38,6 +45,8 @@ class OwnCommand(Reporter):
         self.stderr = os.dup(_STDERR)
         self.output = OutputRelay(as_json=logs_json, output=self.stderr, listens=False)
         self._children = AppChildren()
+        self._leaving = threading.Lock()
+        self.stop_limit = StopLimit(self._leave_overdue, partial(self._exit_at_once, 0))
         # The relay cannot empty the pipe while C code prints without releasing the GIL.
         with suppress(AttributeError, OSError):
             fcntl.fcntl(self.output.pipe, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
@@ -68,12 +77,39 @@ class OwnCommand(Reporter):
         self.output.close()
 
     def leave(self, code: int) -> NoReturn:
-        """Exit from any thread, without waiting for the threads that run the app's code."""
+        """Exit from any thread, without waiting for the threads that run the app's code.
+
+        After a clean stop, the app's exit handlers get to send what they have buffered.
+        """
+        # The first thread to get here chooses the exit code.
+        self._leaving.acquire()
+        try:
+            if code == 0:
+                limit = call_later(EXIT_HANDLERS_S_MAX, partial(self._exit, code))
+                atexit._run_exitfuncs()  # noqa: SLF001 - a normal exit would wait for all threads
+                limit.cancel()
+        finally:
+            self._exit(code)
+
+    def _leave_overdue(self) -> None:
+        if self._leaving.locked():
+            return
+        message = "the stop takes too long, so open transactions continue at the next start"
+        log_event("stop_overdue", level="WARNING", message=message)
+        self.leave(0)
+
+    def _exit(self, code: int) -> NoReturn:
         try:
             self._children.kill()
             self.close()
             if self._error is not None:
                 self._print_error(self._error)
+        finally:
+            os._exit(code)
+
+    def _exit_at_once(self, code: int) -> NoReturn:
+        try:
+            self._children.kill()
         finally:
             os._exit(code)
 

@@ -243,7 +243,7 @@ def start_deployment(
         check_deploy, place, app_path, code, import_path(), progress, definitions=definitions
     )
     with contextlib.ExitStack() as undo:
-        lock = _take(place, lock, supervision, undo)
+        lock = _take(place, lock, supervision, undo, progress)
         check()
         last, until_removed = _clean_up_last_run(place, undo)
         manifest = place.create_stores(app.by_service, progress)
@@ -269,12 +269,16 @@ def start_deployment(
 
 
 def _take(
-    place: Place, lock: DirectoryLock | None, supervision: Supervision, undo: contextlib.ExitStack
+    place: Place,
+    lock: DirectoryLock | None,
+    supervision: Supervision,
+    undo: contextlib.ExitStack,
+    progress: Callable[[str], None],
 ) -> DirectoryLock:
     if lock is None:
         lock = place.lock()
         undo.callback(lock.release)
-    place.acquire(supervision.must_stop)
+    place.acquire(supervision.must_stop, waiting=progress if supervision.stays else None)
     undo.callback(place.release)
     return lock
 

@@ -2,6 +2,7 @@
 
 import signal
 from collections.abc import Callable
+from functools import partial
 from types import FrameType
 from typing import Final
 
@@ -20,9 +21,12 @@ class Stopped(BaseException):
     was_raised = False
 
 
-def stop_on_signals() -> None:
-    """Have the first stop signal raise `Stopped` in the main thread."""
-    on_stop_signals(_stop)
+def stop_on_signals(*, hears_more: bool = False) -> None:
+    """Have the first stop signal raise `Stopped` in the main thread.
+
+    With `hears_more`, the later ones still reach the descriptor of `signal.set_wakeup_fd`.
+    """
+    on_stop_signals(partial(_stop, _do_nothing if hears_more else signal.SIG_IGN))
 
 
 def on_stop_signals(handler: Callable[..., None] | signal.Handlers) -> None:
@@ -38,7 +42,13 @@ def report_failure(reporter: Reporter, error: RaytxError) -> int:
     return EXIT_REFUSED if isinstance(error, DefiniteError) else EXIT_FAILED
 
 
-def _stop(_number: int, _frame: FrameType | None) -> None:
-    on_stop_signals(signal.SIG_IGN)
+def _stop(
+    afterwards: Callable[..., None] | signal.Handlers, _number: int, _frame: FrameType | None
+) -> None:
+    on_stop_signals(afterwards)
     Stopped.was_raised = True
     raise Stopped
+
+
+def _do_nothing(*_: object) -> None:
+    pass

@@ -40,6 +40,7 @@ from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import RaytxError, unreachable_error
 from raytx.orchestrator.runtime.actor import collect_garbage_rarely
 from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, Place
+from raytx.orchestrator.telemetry.error_reports import ErrorReports
 from raytx.orchestrator.telemetry.event_log import (
     SUPERVISOR,
     ProcessSink,
@@ -54,7 +55,7 @@ _LOOK_S: Final = 1.0
 @contextmanager
 def leaving_when_stopped(command: OwnCommand) -> Iterator[None]:
     """End this process with the exit code 0 if a stop signal interrupts the start."""
-    stop_on_signals()
+    _hear_signals(command)
     try:
         yield
     except BaseException:
@@ -98,6 +99,11 @@ def run_in_one_process(
     command.leave(0)
 
 
+def _hear_signals(command: OwnCommand) -> None:
+    stop_on_signals(hears_more=True)
+    command.stop_limit.listen()
+
+
 def _load_code(
     place: Place, app_path: str, settings: Settings, command: OwnCommand, digest: str
 ) -> DeployedCode:
@@ -112,7 +118,7 @@ def _load_code(
     if Stopped.was_raised:
         raise Stopped
     # The import may have replaced the handlers of the stop signals, and those of loguru.
-    stop_on_signals()
+    _hear_signals(command)
     configure_logging(SUPERVISOR, place.path, settings.log_level, link=command.output)
     # `raytx reload` of an earlier release takes this process for a supervisor that can reload.
     signal.signal(RELOAD_SIGNAL, signal.SIG_IGN)
@@ -134,7 +140,7 @@ def _replicate(
     from raytx.deploy.supervisor.replica import Replica  # noqa: PLC0415 - psycopg is an extra
     from raytx.deploy.supervisor.replica_in_process import InProcessActors  # noqa: PLC0415 - as above
 
-    actors = partial(InProcessActors, place, command.leave)
+    actors = partial(InProcessActors, place, command)
     replica = Replica(
         place,
         app_path,
@@ -187,6 +193,9 @@ class _OwnHost(Host):
     def _lose_place(self) -> None:
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 
+    def _acquire(self) -> None:
+        self.place.acquire(self._lose_place, waiting=self._command.progress)
+
     def _copy_code(self) -> DeployedCode:
         return self._code
 
@@ -206,6 +215,9 @@ class _OwnHost(Host):
     def _create_group(self, settings: Settings) -> ActorGroup:  # noqa: ARG002 - logging is already configured
         launches = launches_of(self.place, self.record, self.app)
         decimals = decimal_context_of(self.app, self.app_path)
-        return ActorGroup(
-            self.app, decimals, launches, ProcessSink(), self.fail, release=self._code.digest
-        )
+        events = ProcessSink()
+        release = self._code.digest
+        group = ActorGroup(self.app, decimals, launches, events, self.fail, release=release)
+        events.errors = ErrorReports(group.key_of)
+        self._command.stop_limit.on_first_signal = group.blame_nobody
+        return group

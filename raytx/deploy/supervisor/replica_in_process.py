@@ -8,14 +8,16 @@ from typing import Final, NoReturn
 from msgspec.structs import replace
 
 from raytx.deploy.decimal_context import decimal_context_of
-from raytx.deploy.in_process.actor_group import ActorGroup, last_frame_of
+from raytx.deploy.in_process.actor_group import ActorGroup, describe_culprit, last_frame_of
 from raytx.deploy.launch import Opening, launches_of
+from raytx.deploy.processes.own_command import OwnCommand
 from raytx.deploy.replicas.folder import ReplicaFolder
 from raytx.deploy.supervisor.endings import Stopped
 from raytx.orchestrator.errors import RaytxError, unreachable_error
 from raytx.orchestrator.rpc.transport import MakePort
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.postgres.lease import LEASE_S
+from raytx.orchestrator.telemetry.error_reports import ErrorReports
 from raytx.orchestrator.telemetry.event_log import ProcessSink
 from raytx.orchestrator.telemetry.watchdog import LoopProbe, formatted_stack
 from raytx.orchestrator.wire.statuses import SentStatus
@@ -24,17 +26,13 @@ _LOOK_S: Final = 0.25
 
 
 class InProcessActors:
-    """Implements `ReplicaActors`. `leave` ends this process."""
+    """Implements `ReplicaActors`. `command` ends this process."""
 
     def __init__(
-        self,
-        place: Place,
-        leave: Callable[[int], NoReturn],
-        record: DeploymentRecord,
-        opening: Opening,
+        self, place: Place, command: OwnCommand, record: DeploymentRecord, opening: Opening
     ) -> None:
         self._place = place
-        self._leave = leave
+        self._command = command
         self._record = replace(record, in_one_process=True, workers={}, warnings=opening.warnings)
         self._failure = ""
         self._has_failed = threading.Event()
@@ -43,9 +41,10 @@ class InProcessActors:
         app = opening.app
         launches = launches_of(place, self._record, app)
         decimals = decimal_context_of(app, record.app)
-        self._group = ActorGroup(
-            app, decimals, launches, ProcessSink(), self._fail, release=record.code
-        )
+        events = ProcessSink()
+        self._group = ActorGroup(app, decimals, launches, events, self._fail, release=record.code)
+        events.errors = ErrorReports(self._group.key_of)
+        command.stop_limit.on_first_signal = self._group.blame_nobody
 
     def ports(self) -> MakePort:
         return self._group.ports_of_other_loop()
@@ -81,8 +80,10 @@ class InProcessActors:
             is_blocked = probe.progress() is not None and self._is_serving
             blocked_looks = blocked_looks + 1 if is_blocked else 0
             if blocked_looks * _LOOK_S >= LEASE_S and self._has_standby():
-                where = last_frame_of(formatted_stack(self._group.loop.thread.ident or 0))
-                return f"all actors have been blocked for {LEASE_S:g} s, at {where}"
+                thread = self._group.loop.thread.ident or 0
+                where = last_frame_of(formatted_stack(thread))
+                culprit = describe_culprit(self._group.blame(thread))
+                return f"all actors have been blocked for {LEASE_S:g} s{culprit}, at {where}"
         return self._failure
 
     def halt(self) -> None:
@@ -92,7 +93,12 @@ class InProcessActors:
         return ""
 
     def leave(self, code: int) -> NoReturn:
-        self._leave(code)
+        if code == 0:
+            self._group.blame_nobody()
+            # The exit handlers take a while, and a successor may already be running.
+            with suppress(RuntimeError):
+                self._group.halt()
+        self._command.leave(code)
 
     def _has_standby(self) -> bool:
         with suppress(RaytxError):

@@ -104,6 +104,34 @@ def test_a_start_is_refused_while_another_machine_runs_the_deployment(place, far
         connect(place.data)
 
 
+def test_up_waits_for_the_lease_of_a_dead_machine_and_says_so(place, far_lease, monkeypatch):
+    def note(text):
+        told.append(text)
+        change(place, "renewed = now() - interval '1 minute'")
+
+    told = []
+    far_lease()
+    change(place, "renewed = now() - interval '3 s'")
+    monkeypatch.setattr(leases, "LEASE_S", 0)
+    place.acquire(lambda: None, waiting=note)
+    assert read_lease(place.url).holder == this_process()
+    assert ["on far has fallen silent: waiting" in text for text in told] == [True]
+    place.release()
+
+
+def test_up_stops_waiting_once_the_lease_is_renewed(place, far_lease) -> None:
+    lease = far_lease()
+    change(place, "renewed = now() - interval '3 s'")
+    with pytest.raises(DefiniteError, match="already running"):
+        place.acquire(lambda: None, waiting=lambda _: lease.write(WAIT_S))
+
+
+def test_a_user_without_a_home_is_told_what_to_set(postgres_url, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", "~nobody-of-that-name")
+    with pytest.raises(DefiniteError, match=r"no home directory .*: set XDG_STATE_HOME"):
+        place_at(postgres_url)
+
+
 def test_a_deployment_on_a_cluster_runs_without_a_supervisor_until_it_is_stopped(place) -> None:
     place.write_record(replace(RECORD, on_cluster=True))
     log = place.open_log(RECORD.run)

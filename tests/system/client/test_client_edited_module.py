@@ -51,7 +51,7 @@ step = Step(name="note", service="desk", request=lambda _: {}, compensation="str
 app = App(services=[Desk()], sagas=[Saga(name="stay", input=Stay, steps=[step])])
 """
 ONLY_DEPLOYED = "is a field of the input in the deployment but not in this process.*importlib"
-ONLY_HERE = "is a field of the input in this process but not in the deployment.*raytx reload"
+ONLY_HERE = "is a field of the input in this process but not in the deployment.*deploy it"
 
 
 def added(field: str, to: str) -> str:
@@ -186,7 +186,7 @@ def test_a_program_whose_module_has_changed_is_told_that_it_is_stale(
     sys.modules["stays"].__file__ = str(file)
     with pytest.raises(DefiniteError, match=r"This process is stale.*restart") as caught:
         client.submit("stay", {"guest": {"name": "Ida"}, "pets": 1})
-    assert "raytx reload" not in caught.value.message
+    assert "deploy it" not in caught.value.message
 
 
 def test_a_program_that_lacks_a_deployed_saga_is_told_that_it_is_stale(edited) -> None:

@@ -7,7 +7,6 @@ import asyncio
 import os
 import threading
 from collections.abc import Awaitable, Generator
-from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from types import coroutine
 from typing import Any, Final, TypeVar
@@ -15,6 +14,7 @@ from typing import Any, Final, TypeVar
 from raytx.lending.concurrency.app_tasks import new_task
 from raytx.orchestrator.app_code import cpu_limit
 from raytx.orchestrator.app_code.time_limit import TookTooLongError
+from raytx.orchestrator.rpc.service_pools import ServiceExecutor
 
 T = TypeVar("T")
 
@@ -63,6 +63,6 @@ def _loop_of(_process: int) -> asyncio.AbstractEventLoop:
     loop = asyncio.SelectorEventLoop()
     loop.set_task_factory(new_task)
     # The in-process mode looks for a debugger in threads with this name.
-    loop.set_default_executor(ThreadPoolExecutor(thread_name_prefix=_NAME))
+    loop.set_default_executor(ServiceExecutor(_NAME))
     threading.Thread(target=loop.run_forever, name=_NAME, daemon=True).start()
     return loop

@@ -87,7 +87,7 @@ class DirectCalls:
     def handle(self, work: Work) -> None:
         command = work.command
         key = command.transaction, command.step
-        if command.retried or command.retried_attempt:
+        if command.retried_ms:
             # A call of an earlier attempt may be under way, and would still be refused.
             self._core.quarantine(command)
         running = self._running.get(key)

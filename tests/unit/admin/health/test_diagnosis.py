@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from raytx.admin.health.deployment_rules import RESTARTS_MAX
 from raytx.admin.health.diagnosis import RULES, advise, is_healthy
 from raytx.admin.health.failing_sagas import FailingSaga
 from raytx.admin.health.observation import Observed, describe_pause, unauthenticated_address
+from raytx.deploy.remedies import RunMode
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import DeployedRelease, DeploymentRecord, Loss
@@ -449,3 +451,13 @@ def test_a_new_shard_has_time_to_abort_what_expired_while_it_was_down(serving_ms
     (advice,) = advise(observed)
     assert "443 transactions still undecided" in advice.what
     assert is_healthy(observed, [advice]) is expected
+
+
+def test_no_remedy_for_one_process_needs_ray() -> None:
+    (cases,) = (one.args[1] for one in test_every_rule_reports_its_problem.pytestmark)
+    # One process has no reloads, and no guardian that restarts it.
+    of_ray = {"deploying", "previous_release", "crash", "has_lost_guardian"}
+    for changed, *_ in cases:
+        if of_ray.isdisjoint(changed):
+            for _, _, remedy in told(**changed, mode=RunMode.ONE_PROCESS):
+                assert not re.search(r"raytx reload|raytx up`|logs/|Ray", remedy)

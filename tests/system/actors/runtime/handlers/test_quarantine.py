@@ -163,10 +163,10 @@ def test_a_query_that_crashes_in_a_snapshot_is_not_blamed_on_a_step(lives):
 
 def test_after_a_retry_the_step_finishes_or_crashes_once_more(lives):
     quarantine_a_commit(lives)
-    retry = replace(message(C, 1), attempt=7, retried=True)
+    retry = replace(message(C, 1), attempt=7, retried_ms=1)
     assert lives.until_answered(retry) == (1, [REFUSED])
-    assert lives.one(replace(retry, attempt=8, retried=False), is_fixed=True) == [REFUSED]
-    assert lives.one(replace(retry, attempt=9), is_fixed=True) == ["ACK"]
+    assert lives.one(replace(retry, attempt=8), is_fixed=True) == [REFUSED]
+    assert lives.one(replace(retry, attempt=9, retried_ms=2), is_fixed=True) == ["ACK"]
 
 
 def test_after_a_deploy_the_step_finishes_or_crashes_once_more(lives):

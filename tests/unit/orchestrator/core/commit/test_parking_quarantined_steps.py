@@ -27,8 +27,8 @@ def test_a_quarantined_step_is_parked_and_only_an_operators_retry_is_flagged(dec
     (repeat,) = commands(bench.tick(60_000))
     assert [one.retried for one in (first, retry, repeat)] == [False, True, False]
     assert first.attempt < retry.attempt
-    # The flagged attempt may be postponed, replaced or lost, so the later ones point to it.
-    assert [one.retried_attempt for one in (first, repeat)] == [0, retry.attempt]
+    # The flagged attempt may be postponed, replaced or lost, so the later ones identify the retry.
+    assert first.retried_ms == 0 < retry.retried_ms == repeat.retried_ms
 
 
 def test_a_quarantined_prepare_aborts_its_transaction():

@@ -84,3 +84,10 @@ def test_a_retry_after_a_restore_does_not_lift_the_quarantine_at_every_attempt()
     rig.suspects.note_crash([Mark(OLD, "s0", Kind.PREPARE)] * 3)
     rig.begin(OLD, retried=True)
     assert "E_QUARANTINED" in (reply.code for reply in rig.replies)
+
+
+def test_an_operators_retry_frees_a_quarantined_prepare():
+    rig = DatabaseCoreRig()
+    rig.suspects.note_crash([Mark(OLD, "s0", Kind.PREPARE)] * 3)
+    rig.begin(OLD, retried_ms=1)
+    assert [type(job) for job in rig.jobs] == [jobs.Run]

@@ -429,7 +429,7 @@ def with_quarantined_commit():
 
 def test_a_retry_lifts_the_quarantine_although_an_earlier_attempt_is_under_way():
     rig = with_quarantined_commit()
-    rig.call(COMMIT).call(COMMIT, attempt=2, retried=True)
+    rig.call(COMMIT).call(COMMIT, attempt=2, retried_ms=9)
     rig.replies.clear()
     assert (rig.serve(barrier(APPLIED)).ran, rig.said) == ([COMMIT], ACK)
 
@@ -437,17 +437,17 @@ def test_a_retry_lifts_the_quarantine_although_an_earlier_attempt_is_under_way()
 def test_a_retry_lifts_the_quarantine_although_its_first_attempt_fails():
     rig = with_quarantined_commit()
     rig.core.outage = "it is down"
-    rig.call(COMMIT, attempt=2, retried=True)
+    rig.call(COMMIT, attempt=2, retried_ms=9)
     rig.core.outage = ""
     rig.replies.clear()
     assert (rig.call(COMMIT, attempt=3).serve(barrier(APPLIED)).ran, rig.said) == ([COMMIT], ACK)
 
 
-@pytest.mark.parametrize(("last_crash", "ran"), [(1, [COMMIT]), (2, []), (3, [])])
-def test_a_retry_lifts_the_quarantine_once_although_its_first_attempt_is_lost(last_crash, ran):
+@pytest.mark.parametrize(("last_retry_ms", "ran"), [(0, [COMMIT]), (7, [COMMIT]), (9, [])])
+def test_each_retry_lifts_the_quarantine_once_whichever_attempt_arrives(last_retry_ms, ran):
     rig = with_quarantined_commit()
-    rig.suspects.note_crash([Mark(OWN, "a", COMMIT, sent=(1, last_crash))])
-    assert rig.call(COMMIT, attempt=4, retried_attempt=2).serve(barrier(APPLIED)).ran == ran
+    rig.suspects.note_crash([Mark(OWN, "a", COMMIT, (1, 3), last_retry_ms)])
+    assert rig.call(COMMIT, attempt=4, retried_ms=9).serve(barrier(APPLIED)).ran == ran
 
 
 def test_commits_without_a_handler_share_one_statement_at_a_time(monkeypatch):

@@ -1,0 +1,3 @@
+from system.deploy.supervisor.one_process_rig import up
+
+__all__ = ["up"]
