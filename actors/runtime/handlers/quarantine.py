@@ -62,7 +62,7 @@ class CrashMarks:
 
     def __init__(self, path: Path, run: str) -> None:
         header = run.encode()[:_SLOT_BYTES].ljust(_SLOT_BYTES, b"\0")
-        self._path = path
+        self.path = path
         # The thread that has last set a mark in each slot.
         self._threads: dict[int, int] = {}
         self.found = _read(path, header)
@@ -82,7 +82,7 @@ class CrashMarks:
 
     def add_lanes(self, count: int) -> range:
         """Make room for further threads, before any mark is set, and return their slots."""
-        with self._path.open("a+b", buffering=0) as file:
+        with self.path.open("a+b", buffering=0) as file:
             file.write(bytes(count * _SLOT_BYTES))
             self._memory = mmap.mmap(file.fileno(), 0)
         return self.slots[-count:]

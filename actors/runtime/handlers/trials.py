@@ -17,7 +17,9 @@ from raytx.orchestrator.wire.messages import BUILT_IN, FENCE, RECEIPT, Command, 
 # The others go on if no suspect has had a message under way for this long.
 QUIET_S: Final = 2.0
 # They also go on if one suspect takes this long, which may be waiting for them.
-TURN_S_MAX: Final = 30.0
+ALONE_S_MAX: Final = 30.0
+# The next suspect waits longer, because its crash would put a slow but healthy one in quarantine.
+TURN_S_MAX: Final = 300.0
 # After these replies, the step's handler has yet to run.
 _NOT_RUN: Final = (Status.WORKING, Status.DOUBTED, Status.NOT_SERVING)
 
@@ -43,6 +45,7 @@ class Trials:
         # The suspected steps of each transaction that has yet to finish its turn.
         self._suspects: dict[str, set[str]] = {}
         self._turn = ""
+        self._is_shared = False
         self._under_way: set[str] = set()
         self._held: list[_Held] = []
         self._is_serving = False
@@ -98,7 +101,12 @@ class Trials:
         arrived = (held.work.command.transaction for held in self._held)
         self._turn = next(filter(self._suspects.__contains__, arrived), "")
         if self._turn:
-            self._limit = self._later(TURN_S_MAX, self._end_turn)
+            self._limit = self._later(ALONE_S_MAX, self._share_turn)
+
+    def _share_turn(self) -> None:
+        self._is_shared = True
+        self._limit = self._later(TURN_S_MAX - ALONE_S_MAX, self._end_turn)
+        self._advance()
 
     def _end_turn(self) -> None:
         if self._turn:
@@ -107,6 +115,7 @@ class Trials:
             # The remaining suspects have ended, or will be retried only later.
             self._suspects.clear()
         self._turn = ""
+        self._is_shared = False
         self._under_way.clear()
         self._stop_waiting()
         if self._limit is not None:
@@ -119,7 +128,8 @@ class Trials:
         for held in waiting:
             command = held.work.command
             is_on_trial = command.transaction == self._turn
-            if not (self.is_over or is_on_trial or _runs_no_handler(command)):
+            may_share = self._is_shared and command.transaction not in self._suspects
+            if not (self.is_over or is_on_trial or may_share or _runs_no_handler(command)):
                 self._held.append(held)
                 continue
             if is_on_trial:

@@ -12,11 +12,20 @@ from contextvars import Context
 from typing import Any, Final, NoReturn, Protocol
 from weakref import WeakSet
 
-from raytx.actors.runtime.handlers.quarantine import CALLING, MarkSlot, Quarantine, mark_calls
-from raytx.actors.runtime.handlers.suspects import Mark, mark_of
+import msgspec
+
+from raytx.actors.runtime.handlers.quarantine import (
+    CALLING,
+    CrashMarks,
+    MarkSlot,
+    Quarantine,
+    mark_calls,
+)
+from raytx.actors.runtime.handlers.suspects import CRASHES_MAX, Mark, mark_of, stored_suspects
 from raytx.actors.runtime.handlers.trials import Trials
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.providers.async_calls import CallThread
+from raytx.actors.runtime.steps.ledger import Key
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.deploy.in_process.actor_writer import ActorWriter
 from raytx.deploy.in_process.clock import DebuggerClock
@@ -235,6 +244,23 @@ class _ExceptionQuarantine(Quarantine):
 
 
 class _ProcessQuarantine(Quarantine):
+    """Counts the decisive crash only against a step that was on trial in the crashed process.
+
+    Replicas with folders of their own count a crash only at their next takeover. By then, later
+    crashes may have put a step on trial that has never run alone.
+    """
+
+    def __init__(self, service: str, store: Store, run: str, marks: CrashMarks) -> None:
+        file = marks.path.with_name(f"{marks.path.name}.on-trial")
+        stored = stored_suspects(store, run)
+        untried = {key for key, one in stored.items() if key[0] and one.crashes == CRASHES_MAX - 1}
+        with suppress(OSError, msgspec.DecodeError):
+            untried -= msgspec.msgpack.decode(file.read_bytes(), type=set[Key])
+        marks.found = [mark for mark in marks.found if (mark.transaction, mark.step) not in untried]
+        super().__init__(service, store, run, marks)
+        with suppress(OSError):
+            file.write_bytes(msgspec.msgpack.encode(self.on_trial()))
+
     async def watch_tasks(self) -> None:
         """The loop runs the calls of all services, and each must set its own service's mark."""
         loop = asyncio.get_running_loop()

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from raytx.actors.runtime.handlers.trials import QUIET_S, TURN_S_MAX, Trials
+from raytx.actors.runtime.handlers.trials import ALONE_S_MAX, QUIET_S, TURN_S_MAX, Trials
 from raytx.actors.runtime.steps import ledger
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.orchestrator.wire.messages import Command, Kind, Status
@@ -47,7 +47,7 @@ async def test_the_suspects_of_all_services_take_turns_before_anybody_else():
     rig = TrialsRig(east="a", west="b")
     rig.send("x", "b", "a", "y")
     rig.reply("b", Status.WORKING)
-    assert await rig.ran(TURN_S_MAX - 1) == "b"
+    assert await rig.ran(ALONE_S_MAX - 1) == "b"
     rig.reply("b", Status.ERROR)
     assert await rig.ran() == "ba"
     rig.reply("a", Status.YES)
@@ -75,7 +75,21 @@ async def test_locks_are_freed_during_a_trial():
 
 @in_virtual_time
 async def test_a_suspect_that_never_comes_or_never_ends_holds_nobody_up_for_good():
-    rig = TrialsRig(east="ab")
-    rig.send("x", "a")
-    assert await rig.ran(TURN_S_MAX + QUIET_S - 0.1) == "a"
-    assert await rig.ran(0.2) == "ax"
+    rig = TrialsRig(east="abc")
+    rig.send("a", "b")
+    assert await rig.ran(TURN_S_MAX - 0.1) == "a"
+    assert await rig.ran(0.2) == "ab"
+    rig.reply("b", Status.YES)
+    rig.send("x")
+    assert await rig.ran(QUIET_S - 0.1) == "ab"
+    assert await rig.ran(0.2) == "abx"
+
+
+@in_virtual_time
+async def test_a_slow_suspect_lets_the_others_pass_but_not_the_next_suspect():
+    rig = TrialsRig(east="a", west="b")
+    rig.send("a", "b", "x")
+    assert await rig.ran(2 * ALONE_S_MAX) == "ax"
+    rig.reply("a", Status.YES)
+    rig.send("y")
+    assert await rig.ran() == "axb"
