@@ -22,10 +22,16 @@ REPORTS_MAX: Final = 10
 PERIOD_S: Final = 60.0
 # A slower handler of the logger continues in the background.
 REPORT_S_MAX: Final = 0.5
+# The process exits after the event "stuck", without the exit handlers that would send the report.
+LAST_REPORT_S_MAX: Final = 2.0
 _REMEMBERED_MAX: Final = 10_000
 _LEVELS: Final = {"ERROR": logging.ERROR, "CRITICAL": logging.CRITICAL}
 _FIELDS: Final = ("event", "transaction", "service", "step", "code", "traceback")
 _FRAME: Final = re.compile(r'File "[^"]*", line \d+')
+# Database drivers quote rows and parameters from such a line on, up to the next exception's frames.
+_QUOTED_VALUES: Final = re.compile(
+    r'\n(?:DETAIL:|CONTEXT:|LINE \d+:|\[SQL:|\[parameters:).*?(?=\n  File "|\Z)', re.DOTALL
+)
 
 
 @dataclass(slots=True)
@@ -43,6 +49,24 @@ class _ToSentry(logging.Handler):
         if sentry is not None and sentry.get_client().get_integration("logging") is None:
             import_module("sentry_sdk.integrations.logging").EventHandler().handle(record)
 
+    def flush(self) -> None:
+        # `logging` also calls this in the exit handlers, where Sentry has its own.
+        if threading.current_thread().name == LOGGER and (sentry := sys.modules.get("sentry_sdk")):
+            sentry.flush()
+
+
+_TO_SENTRY: Final = _ToSentry()
+
+
+def hide_from_sentry(module: str) -> None:
+    """Sentry 2 listens to loguru, and would report each retry that a module logs there."""
+    integration = sys.modules.get("sentry_sdk.integrations.logging")
+    # Version 3 has given the function a new name, and the old name a new meaning.
+    for name in ("ignore_logger_for_events", "ignore_logger"):
+        if ignore := getattr(integration, name, None):
+            ignore(module)
+            return
+
 
 class ErrorReports:
     """Any thread may use it. `key_of` returns the key of an open transaction, or ""."""
@@ -59,8 +83,7 @@ class ErrorReports:
         self._tracebacks: OrderedDict[object, str] = OrderedDict()
         self._logger = logging.getLogger(LOGGER)
         self._logger.propagate = False
-        if not self._logger.handlers:
-            self._logger.addHandler(_ToSentry())
+        self._logger.addHandler(_TO_SENTRY)
 
     def note(self, level: str, fields: dict[str, Any]) -> None:
         """Report an event if it is an error, or an unexpected exception of a provider's call."""
@@ -68,6 +91,7 @@ class ErrorReports:
         if level not in _LEVELS and not is_unexpected:
             return
         known = {name: fields.get(name) or "" for name in _FIELDS}
+        known["traceback"] = _QUOTED_VALUES.sub("", known["traceback"])
         transaction = known["transaction"]
         with self._lock:
             if known["traceback"] and transaction:
@@ -77,13 +101,14 @@ class ErrorReports:
             left_out = self._admit(_kind_of(known), transaction)
         if left_out is not None:
             known |= {"key": self._key_of(transaction), "left_out": left_out}
-            report = (_LEVELS.get(level, logging.ERROR), known, fields.get("message", ""))
+            message = _QUOTED_VALUES.sub("", fields.get("message") or "")
+            report = (_LEVELS.get(level, logging.ERROR), known, message)
             # A tracker may send the variables of the stack that logs, and this one has inputs.
             reporter = threading.Thread(target=self._log, args=report, name=LOGGER, daemon=True)
             # The system may have no thread left.
             with suppress(RuntimeError):
                 reporter.start()
-                reporter.join(REPORT_S_MAX)
+                reporter.join(LAST_REPORT_S_MAX if _is_last(known) else REPORT_S_MAX)
 
     def _admit(self, kind: object, transaction: str) -> int | None:
         """Return how many reports of this kind were left out, or None if this one must be too."""
@@ -116,6 +141,13 @@ class ErrorReports:
         # The app's handlers and filters may raise anything.
         with suppress(Exception, SystemExit):
             self._logger.log(level, template, text, extra={"raytx": known})
+            if _is_last(known):
+                for handler in self._logger.handlers:
+                    handler.flush()
+
+
+def _is_last(known: dict[str, Any]) -> bool:
+    return bool(known["event"] == "stuck")
 
 
 def _kind_of(known: dict[str, Any]) -> object:

@@ -73,7 +73,7 @@ class Reports(DatabaseService):
 
     def prepare_total(self, db: Connection, order: Order) -> None:
         if order.how == "raises":
-            raise KeyError("total")
+            raise ValueError(f"a bad row\nDETAIL:  Failing row contains ({order.card}).")
         note(f"reporting in {os.getpid()}")
         while is_set("slow"):
             db.execute("SELECT pg_sleep(0.05)")

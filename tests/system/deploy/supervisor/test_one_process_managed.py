@@ -98,15 +98,17 @@ def test_a_clean_stop_counts_against_no_step(up, data, tmp_path):
     assert second.events("suspected") == []
 
 
-def test_a_call_that_blocks_is_named_and_blamed_alone(up, data, tmp_path):
+def test_a_call_that_blocks_is_named_and_blamed_alone(up, data, tmp_path, tracker):
+    address, events = tracker
     (tmp_path / "slow").touch()
-    first = up(data, "--set", "stuck_after_ms=3000")
+    first = up(data, "--set", "stuck_after_ms=3000", TRACKER=address)
     with connect(data, start=False) as client:
         client.start("report", {}, key="healthy")
         until(lambda: is_reporting(tmp_path, first))
         guilty = client.start("ship", {"how": "blocks"}, key="guilty").answer(WAIT_S)
     assert first.exit_code() == 3
-    assert first.events("stuck")[0]["transaction"] == guilty
+    assert [event["transaction"] for event in first.events("stuck")] == [guilty]
+    until(lambda: any("key: guilty" in event["logentry"]["formatted"] for event in events))
     second = up(data)
     assert [event["transaction"] for event in second.events("suspected")] == [guilty]
 
