@@ -217,7 +217,7 @@ def paused(observed: Observed) -> Iterator[Advice]:
     if observed.is_inspected:
         yield problem(
             "the deployment was started with --paused: no transaction begins or continues",
-            f"when the inspection is over, {observed.mode.restart}",
+            f"when the inspection is over, run `raytx down` and then `{observed.mode.up}`",
         )
     for what in observed.paused:
         yield warning(f"paused: {what}", "run `raytx resume` to lift the pause")

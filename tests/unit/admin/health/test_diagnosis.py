@@ -461,3 +461,9 @@ def test_no_remedy_for_one_process_needs_ray() -> None:
         if of_ray.isdisjoint(changed):
             for _, _, remedy in told(**changed, mode=RunMode.ONE_PROCESS):
                 assert not re.search(r"raytx reload|raytx up`|logs/|Ray", remedy)
+
+
+@pytest.mark.parametrize("mode", [RunMode.ON_RAY, RunMode.ONE_PROCESS])
+def test_an_inspection_is_ended_with_down_since_a_restarted_replica_stays_paused(mode) -> None:
+    ((_, _, remedy),) = told(is_inspected=True, mode=mode)
+    assert f"`raytx down` and then `{mode.up}`" in remedy
