@@ -104,15 +104,16 @@ def test_a_start_is_refused_while_another_machine_runs_the_deployment(place, far
         connect(place.data)
 
 
-def test_up_waits_for_the_lease_of_a_dead_machine_and_says_so(place, far_lease, monkeypatch):
+@pytest.mark.parametrize("age", ["3 s", "1 hour"])
+def test_up_waits_for_the_lease_of_a_dead_machine_and_says_so(place, far_lease, monkeypatch, age):
     def note(text):
         told.append(text)
         change(place, "renewed = now() - interval '1 minute'")
+        monkeypatch.setattr(leases, "LEASE_S", 0)
 
     told = []
     far_lease()
-    change(place, "renewed = now() - interval '3 s'")
-    monkeypatch.setattr(leases, "LEASE_S", 0)
+    change(place, f"renewed = now() - interval '{age}'")
     place.acquire(lambda: None, waiting=note)
     assert read_lease(place.url).holder == this_process()
     assert ["on far has fallen silent: waiting" in text for text in told] == [True]
