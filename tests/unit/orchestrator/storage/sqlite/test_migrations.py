@@ -155,7 +155,8 @@ def test_a_migration_that_fails_changes_nothing(old: Path) -> None:
 
 def test_a_reader_does_not_migrate_but_suggests_the_command_that_migrates(old: Path) -> None:
     with pytest.raises(
-        DefiniteError, match=r"its schema 1 is older than this program's 3: `raytx up` brings it"
+        DefiniteError,
+        match=r"its schema 1 is older than this program's 3: the next start brings it",
     ):
         check_readable(old, schema_of(old), THIRD, oldest=3)
     assert schema_of(old) == 1
