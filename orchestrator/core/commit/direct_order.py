@@ -3,6 +3,8 @@
 Each database undoes a flow's steps newest first, even behind a parked undo. It then commits the
 flow's `transact_` steps, and runs the `commit_x` handlers oldest first. A step without the handler
 in question waits for nothing, and delays nothing.
+
+What follows a commit must see it, so the after-commit steps, starts and signals come last of all.
 """
 
 from __future__ import annotations
@@ -63,6 +65,12 @@ def awaits_commit_handlers(txn: Transaction) -> bool:
         kind is Kind.COMMIT and _has(progress, Direct.COMMIT) and _delays_others(progress)
         for progress, kind in _fates(txn)
     )
+
+
+def awaits_databases(txn: Transaction) -> bool:
+    """Whether those steps must wait for a database or a web service to commit its vote."""
+    assert txn.decided is not None
+    return bool(txn.decided.sealed and _sealed_services(txn))
 
 
 def _fates(txn: Transaction) -> Iterator[tuple[StepProgress, Kind]]:

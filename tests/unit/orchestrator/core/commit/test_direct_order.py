@@ -233,3 +233,25 @@ def test_an_after_commit_step_does_not_wait_for_an_undo():
     bench = FinishBench(function)
     bench.tick(2_000)
     assert bench.waiting() == {"a", "mail"}
+
+
+async def pay_and_follow(tx):
+    await tx.step("north.pay", Number())
+    await take(tx)
+    tx.after_commit(stock.perform_mail, Number())
+
+
+def test_an_after_commit_step_waits_for_a_database_but_not_for_a_provider():
+    bench = FinishBench(pay_and_follow)
+    assert bench.waiting() == {SEAL, "take"}
+    bench.acknowledge(SEAL)
+    assert bench.waiting() == {"take", "mail"}
+
+
+def test_an_after_commit_step_does_not_wait_for_a_resolved_vote():
+    bench = FinishBench(pay_and_follow)
+    bench.acknowledge("take")
+    bench._answer(SEAL, Status.VIOLATION, code="E_VIOLATION", message="it has no such vote")
+    assert bench.waiting() == set()
+    bench.act(ActKind.RESOLVE, SEAL)
+    assert bench.waiting() == {"mail"}
