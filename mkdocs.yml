@@ -46,6 +46,7 @@ nav:
           - how-to/write-a-flow.md
           - how-to/wait-for-approval.md
           - how-to/long-lived-order.md
+          - how-to/capture-later.md
           - how-to/subflows.md
           - how-to/start-and-schedule.md
           - how-to/recipes.md

@@ -207,7 +207,7 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
         None,
         HazardScope.SERVICE,
         "A commit leaves its hold open. Unless that is allowed, it also fails a simulated run.",
-        "Capture in the commit. Allow this if a later flow captures.",
+        "Capture in the commit. If a later flow captures, write `commit_x = None`.",
     ),
     Hazard.UNRELEASED_HOLD: HazardEntry(
         None,

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import cache, lru_cache
 from itertools import chain
 
-from raytx import App, DatabaseService, Refused, RollbackOrder, Tx
+from raytx import App, DatabaseService, Refused, RollbackOrder, Service, Tx
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation import generated
@@ -127,10 +127,14 @@ def app_with(
     async def run(tx: Tx, data: Input) -> list[int]:
         return await _run(plans, tx, data)
 
+    return app_running(run, tables, rollback_order)
+
+
+def app_running(run: Callable, added: list[Service], rollback_order: RollbackOrder) -> App:
     flow = replace(
         generated.flow,
         run=run,
-        services=[*generated.flow.services, *tables],
+        services=[*generated.flow.services, *added],
         rollback_order=rollback_order,
     )
     return replace(

@@ -27,6 +27,8 @@ from simulation import (
     generated_last_serializable,
     generated_last_web,
     generated_open,
+    generated_plain,
+    generated_plain_last,
     generated_sql,
     generated_web,
     invoices,
@@ -59,7 +61,13 @@ AIMED = {
     14: generated_direct,
 }
 # Each of these takes every other seed of one of those, by the remainder of 32.
-WITH_DECIDERS = {13: generated_last_web, 26: generated_last_serializable, 30: generated_last}
+RARELY_AIMED = {
+    5: generated_plain,
+    7: generated_plain_last,
+    13: generated_last_web,
+    26: generated_last_serializable,
+    30: generated_last,
+}
 
 
 def report(run: Run, workload: ModuleType = generated, *, on_disk: bool = False) -> str:
@@ -87,7 +95,7 @@ def _is_on_disk(seed: int) -> bool:
 def _workload_of(seed: int, only: str = "") -> ModuleType:
     if only:
         return import_module(f"simulation.{only}")
-    if workload := WITH_DECIDERS.get(seed % (2 * AIMED_EVERY)):
+    if workload := RARELY_AIMED.get(seed % (2 * AIMED_EVERY)):
         return workload
     return AIMED.get(seed % AIMED_EVERY, generated_sql if seed % SQL_EVERY == 2 else generated)
 

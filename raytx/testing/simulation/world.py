@@ -168,6 +168,8 @@ class World(ABC):
         self.on_stored: list[Callable[[list[tuple[Record, AppendResult]]], None]] = []
         # These callbacks run when the cluster is at rest, and may report a violation.
         self.final_checks: list[Callable[[], None]] = []
+        # These get the decision of each transaction whose after-commit step reaches a service.
+        self.perform_checks: list[Callable[[Decided], None]] = []
         self.deadlocks = Deadlocks()
         self.outside = Outside()
         self.outside.books.update(deepcopy(self.initial.books))

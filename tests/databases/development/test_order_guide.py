@@ -4,6 +4,7 @@ import json
 import shlex
 import subprocess
 import sys
+from datetime import timedelta
 from importlib import import_module
 
 import pytest
@@ -14,6 +15,7 @@ from integration.user_programs import run
 from manual import EXAMPLES, block_with, write_examples
 from polling import until
 from raytx import connect
+from raytx.testing import given
 from raytx.testing.postgres_server import PostgresServer
 
 pytestmark = pytest.mark.slow
@@ -79,6 +81,30 @@ def test_the_app_passes_the_doctor_and_a_strict_test(default_server, url, tmp_pa
     words[words.index("--postgres") + 1] = default_server.url
     words[words.index("--seconds") + 1] = "10"
     assert "runs of the flow" in raytx(tmp_path, words)
+
+
+def test_the_box_office_passes_a_strict_test(default_server, url, tmp_path):
+    words = command("raytx test tickets:app")
+    words[words.index("--postgres") + 1] = default_server.url
+    words[words.index("--seconds") + 1] = "10"
+    assert "runs of the flow" in raytx(tmp_path, words)
+
+
+def test_a_cancel_waits_for_a_capture_and_then_refunds_it(url, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "schema.sql").write_text(block_with("-- box.sql"))
+    ticket = {"id": "t1"}
+    scenario = given(import_module("tickets").app, schema=tmp_path / "schema.sql")
+    for name in ("tickets", "box", "acquirer"):
+        del sys.modules[name]
+    scenario = scenario.submitted("book", ticket, key="book")
+    scenario = scenario.submitted("pay", ticket, key="pay", after=timedelta(seconds=10))
+    scenario = scenario.submitted("cancel", ticket, key="cancel", after=timedelta(seconds=11))
+    ended = scenario.provider("acquirer", "lost", nth=3).expect("COMMITTED")
+    assert [ended.outcome(key) for key in ("pay", "cancel")] == ["COMMITTED"] * 2
+    assert "cancel.2" in ended.steps("cancel")
+    assert ended.database("box").execute("SELECT status FROM tickets").fetchone() == ("CANCELLED",)
+    assert ended.captured("acquirer") == 0
 
 
 def test_the_scenarios_of_the_guides_pass(url, tmp_path):

@@ -13,6 +13,7 @@ from raytx.testing.simulation.clusters.cluster import SimulatedCluster
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.operations.orders import begun_of, key_of
+from simulation.databases.direct_checks import stored_of
 from simulation.databases.server import Prepared, Server
 
 Findings = Iterator[tuple[Guarantee, str]]
@@ -29,6 +30,7 @@ class DatabaseChecks:
         self._cluster = cluster
         self._tombstones: Counter[str] = Counter()
         cluster.final_checks.append(self._check_rows)
+        cluster.perform_checks.append(self._check_followed)
         for server in cluster.databases.values():
             server.observers.append(self._changed)
 
@@ -45,6 +47,15 @@ class DatabaseChecks:
             "forbid": self._forbidden,
         }
         self._report(server, checks[event](server, prepared))
+
+    def _check_followed(self, decided: Decided) -> None:
+        """An after-commit step must see the commit, unless an operator has resolved a step."""
+        vote = Vote(decided.transaction, decided.execution)
+        for server in map(self._cluster.databases.get, decided.sealed):
+            if vote in server.ever_committed or stored_of(self._cluster, vote.transaction).resolved:
+                continue
+            text = f"has yet to commit {vote}, whose after-commit step has been sent"
+            self._report(server, [(Guarantee.ATOMIC, text)])
 
     def _forbidden(self, server: Server, tombstone: Prepared) -> Findings:
         """Once the faults have ended, a new execution must be able to commit."""

@@ -348,6 +348,11 @@ class SimulatedDatabase:
         contents = self._server.contents
         now_ms = self._cluster.wall_ms
         match job:
+            case jobs.Begin(only_connects=True):
+                self.connected.add(lane)
+                # No ticket names the session of a query.
+                self._open[lane] = server.begin("a query step")
+                return jobs.Began(None, 0)
             case jobs.Begin():
                 self.connected.add(lane)
                 self._open[lane] = server.begin(job.ticket, is_serializable=self._is_serializable)

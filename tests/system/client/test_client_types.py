@@ -38,6 +38,12 @@ class Orders(Service):
     async def prepare_pay(self, call: Call, cents: list[int]) -> int | Refused:
         return 1
 
+    async def query_score(self, call: Call, card: str) -> float | Refused:
+        return 1.0
+
+    def query_total(self, db: object) -> int:
+        return 1
+
 agreed, note, ping = Event("agreed", bool), Event("note", str | None), Event("ping", None)
 
 async def plain(tx: Tx, client: Client, orders: Orders) -> None:
@@ -48,6 +54,14 @@ async def plain(tx: Tx, client: Client, orders: Orders) -> None:
     client.signal(note, "late", key="k")
     client.signal(ping, key="k")
 
+    (await tx.step(orders.query_count, "12A")).bit_length()
+    (await tx.step(orders.query_score, "visa")).hex()
+    (await tx.step(orders.query_total)).bit_length()
+
+    await tx.step(orders.query_count, 12)  # wrong
+    await tx.step(orders.query_count)  # wrong
+    await tx.step(orders.query_total, 12)  # wrong
+    (await tx.step(orders.query_score, "visa")).upper()  # wrong
     await tx.step(orders.transact_book, 12)  # wrong
     await tx.step(orders.prepare_pay, ["1"])  # wrong
     (await tx.step(orders.prepare_pay, [1])).upper()  # wrong

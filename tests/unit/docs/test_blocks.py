@@ -72,6 +72,8 @@ RUN_BY = {
         "raytx test purchase:app",
         "raytx test books:app",
         "createdb store",
+        "-- box.sql",
+        "raytx test tickets:app",
     ],
     "databases/mysql/test_mysql_backups.py": [
         "CLONE LOCAL",

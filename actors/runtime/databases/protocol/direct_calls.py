@@ -42,7 +42,7 @@ _ROLLED_BACK: Final = "the step has already been rolled back"
 
 
 class SharedCore(Protocol):
-    """The parts of `DatabaseCore` that direct steps share with `transact_` steps."""
+    """The parts of `DatabaseCore` that direct and query steps share with `transact_` steps."""
 
     service: str
     mark: int

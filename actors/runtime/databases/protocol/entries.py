@@ -32,7 +32,7 @@ _RECORDED = msgspec.msgpack.Decoder(dict[str, RecordedStep])
 
 
 class OwnCall(Protocol):
-    """A call of a direct step, which runs the jobs of its entry itself."""
+    """A call of a direct step or of a query step, which runs the jobs of its entry itself."""
 
     def begin(self) -> None: ...
 
@@ -83,7 +83,7 @@ class SqlEntry:
     # has already committed here, so its steps are answered from `past` and no handler runs.
     receipt: Receipt | None = None
     past: dict[str, RecordedStep] | None = None
-    # Set if the transaction is one call of a direct step. It then has no works, and never a vote.
+    # Set for one call of a direct step or a query step, which has no works and never a vote.
     call: OwnCall | None = None
     # Whether a seal that decides the flow has been sent to the database.
     is_committing: bool = False

@@ -155,6 +155,7 @@ class Begin(Wire, frozen=True, tag=True):
         number: the `Run.number` of `first`.
         suspended: the result of `Suspend`, if the earlier steps ran on another lane.
         seal: the `Run.seal` of `first`.
+        only_connects: whether the step is a query, which opens a transaction of its own.
     """
 
     ticket: int
@@ -165,6 +166,7 @@ class Begin(Wire, frozen=True, tag=True):
     number: int = 0
     suspended: bytes = b""
     seal: Seal | None = None
+    only_connects: bool = False
 
     def then(self, result: object) -> "Run | None":
         """Return the job of the first step, unless the core must see this result first."""

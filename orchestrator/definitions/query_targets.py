@@ -1,0 +1,26 @@
+"""Asks a service for the queries that a flow may await."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from raytx.orchestrator.errors import DefiniteError
+
+
+def query_steps_of(service: object) -> Mapping[str, Any]:
+    """Return the operations of a service's query steps, by their stored names."""
+    bind = getattr(type(service), "_raytx_query_steps", None)
+    return bind(service) if bind else {}
+
+
+def why_no_query_step(handler: object) -> str:
+    """Return why a service's method `query_x` cannot be a step, or "" for any other handler."""
+    service = getattr(handler, "__self__", None)
+    method: str = getattr(handler, "__name__", "")
+    bind = getattr(type(service), "_raytx_query_step", None)
+    if bind is None or not method.startswith("query_") or not hasattr(service, method):
+        return ""
+    try:
+        bind(service, method.removeprefix("query_"))
+    except DefiniteError as error:
+        return error.message
+    return ""

@@ -1,0 +1,39 @@
+"""Simulated flows with queries and waits after refusals, and what follows their commits."""
+
+from unittest.mock import patch
+
+import pytest
+
+from raytx.orchestrator.core.commit import direct_order
+from raytx.orchestrator.core.flows.run import FlowRun
+from raytx.testing import Options
+from simulation.generated import BLOCK
+from simulation.generated_plain import simulator
+
+SMALL = {"transactions": 3, "delay_ms": 10, "phase_ms": 500, "ticks": False}
+FAULTS = {"signal": 1.0, "database_errors": 0.2}
+SEEDS_MAX = 200
+# Each bug has the words of its finding.
+BUGS = {
+    "follows a commit too early": (
+        patch.object(direct_order, "awaits_databases", lambda _: False),
+        "whose after-commit step has been sent",
+    ),
+    "keeps refused steps if the event is early": (
+        patch.object(FlowRun, "_end_refused_part", lambda *_: None),
+        "cannot follow or accompany",
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", BUGS)
+def test_a_planted_bug_is_found(name):
+    bug, words = BUGS[name]
+    with bug:
+        seeds = range(SEEDS_MAX)
+        runs = (
+            simulator().run(n, Options(first_example=BLOCK * n, **SMALL, **FAULTS)) for n in seeds
+        )
+        found = next(one for one in runs if one.violation and words in one.violation.text)
+    assert simulator().run(found.seed, found.options).violation is None
