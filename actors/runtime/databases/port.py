@@ -290,11 +290,12 @@ class SpecialCase(Enum):
     VOTE_BUSY = auto()
     # A handler has destroyed its step's savepoint.
     NO_SAVEPOINT = auto()
-    # These explain a failed seal: the order has a receipt, all of `votes_max` are in use, the
-    # steps have used a feature that cannot be prepared, or a trigger was not allowed to write.
+    # These explain a failed seal: the order has a receipt, all of `votes_max` are in use, or the
+    # steps have used a feature that cannot be prepared.
     SECOND_RECEIPT = auto()
     NO_SLOT = auto()
     UNPREPARABLE = auto()
+    # A query, or a trigger during a seal, was not allowed to write.
     READ_ONLY = auto()
 
 

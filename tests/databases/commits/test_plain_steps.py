@@ -1,5 +1,6 @@
 """Queries as steps, holds without a commit, and waits after refusals."""
 
+import asyncio
 import threading
 from contextlib import suppress
 from datetime import timedelta
@@ -8,7 +9,7 @@ import pytest
 
 from databases.banks import ONCE, Bank, Cards, sql, transfer
 from polling import WAIT_S, until
-from raytx import Abort, App, Call, DefiniteError, Event, Refused, StepError
+from raytx import Abort, App, Call, DefiniteError, Event, Refused, Service, StepError
 
 BALANCE = "SELECT balance FROM accounts WHERE id = 0"
 GO = Event("go", None)
@@ -123,6 +124,26 @@ def test_a_providers_query_is_retried(rig):
     rig.cards.during = fail_once
     assert rig.run(order).value == 4
     assert rig.cards.calls == ["score visa"] * 2
+
+
+@pytest.mark.slow
+def test_a_hanging_query_is_sent_again_although_its_provider_has_nothing_else(rig):
+    class Scores(Service):
+        name = "cards"
+
+        async def query_score(self, call: Call, card: str) -> int:
+            keys.append(call.request_key)
+            if len(keys) == 1:
+                await asyncio.Event().wait()
+            return len(card)
+
+    async def order(tx):
+        return await tx.step("cards.query_score", "visa", timeout=timedelta(seconds=20))
+
+    keys = []
+    rig.cards = Scores()
+    assert rig.run(order).value == 4
+    assert len(set(keys)) == 1
 
 
 def test_methods_that_are_no_queries_fail_only_when_awaited(rig, ops):

@@ -19,6 +19,7 @@ from raytx.testing import given
 from raytx.testing.postgres_server import PostgresServer
 
 pytestmark = pytest.mark.slow
+TICKET = {"id": "t1"}
 MODULES = ("cards", "store", "purchase", "store_api")
 
 
@@ -90,21 +91,36 @@ def test_the_box_office_passes_a_strict_test(default_server, url, tmp_path):
     assert "runs of the flow" in raytx(tmp_path, words)
 
 
-def test_a_cancel_waits_for_a_capture_and_then_refunds_it(url, tmp_path, monkeypatch):
+@pytest.fixture
+def paying(tmp_path, monkeypatch):
+    """A booked ticket, whose capture takes effect but gets no answer."""
+    write_examples(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "schema.sql").write_text(block_with("-- box.sql"))
-    ticket = {"id": "t1"}
     scenario = given(import_module("tickets").app, schema=tmp_path / "schema.sql")
+    scenario = scenario.submitted("book", TICKET, key="book")
+    scenario = scenario.submitted("pay", TICKET, key="pay", after=timedelta(seconds=10))
+    yield scenario.provider("acquirer", "lost", nth=3)
     for name in ("tickets", "box", "acquirer"):
         del sys.modules[name]
-    scenario = scenario.submitted("book", ticket, key="book")
-    scenario = scenario.submitted("pay", ticket, key="pay", after=timedelta(seconds=10))
-    scenario = scenario.submitted("cancel", ticket, key="cancel", after=timedelta(seconds=11))
-    ended = scenario.provider("acquirer", "lost", nth=3).expect("COMMITTED")
+
+
+def status_of_ticket(ended):
+    return ended.database("box").execute("SELECT status FROM tickets").fetchone()[0]
+
+
+def test_a_cancel_waits_for_a_capture_and_then_refunds_it(paying):
+    scenario = paying.submitted("cancel", TICKET, key="cancel", after=timedelta(seconds=11))
+    ended = scenario.expect("COMMITTED")
     assert [ended.outcome(key) for key in ("pay", "cancel")] == ["COMMITTED"] * 2
     assert "cancel.2" in ended.steps("cancel")
-    assert ended.database("box").execute("SELECT status FROM tickets").fetchone() == ("CANCELLED",)
-    assert ended.captured("acquirer") == 0
+    assert (status_of_ticket(ended), ended.captured("acquirer")) == ("CANCELLED", 0)
+
+
+def test_a_later_flow_may_refund_its_own_capture(paying):
+    ended = paying.cancelled("pay", after=timedelta(seconds=11)).expect("COMMITTED")
+    assert ended.outcome("pay") == "ABORTED"
+    assert (status_of_ticket(ended), ended.captured("acquirer")) == ("UNPAID", 0)
 
 
 def test_the_scenarios_of_the_guides_pass(url, tmp_path):

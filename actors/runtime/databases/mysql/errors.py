@@ -58,7 +58,7 @@ RolledBack = _kind("DeadlockDetected", *_ROLLBACKS, cause=FailureCause.CONFLICT,
 _kind("LockNotAvailable", 1205, cause=FailureCause.LOCKED, may_pass=True)
 _kind("LockNotAvailable", 3572, cause=FailureCause.CONFLICT, may_pass=True, case=SpecialCase.NOWAIT)
 _kind("QueryCanceled", INTERRUPTED, 3024, **_PASSING, case=SpecialCase.CANCELLED)
-_kind("ReadOnlySqlTransaction", READ_ONLY, **_PASSING)
+_kind("ReadOnlySqlTransaction", READ_ONLY, **_PASSING, case=SpecialCase.READ_ONLY)
 _kind("InsufficientResources", *_SHORTAGES, **_PASSING)
 _NoRoom = _kind("InsufficientResources", 1040, 1203, **_PASSING, case=SpecialCase.NO_ROOM)
 _kind("OperatorIntervention", *ENDS_SESSION, *_INTERVENTIONS, **_PASSING)
