@@ -9,7 +9,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import cache, lru_cache
 
-from raytx import App, Call, NotYet, Refused, RollbackOrder, Service, StepError, Tx, WaitTimeout
+from raytx import App, Call, Refused, RollbackOrder, Service, StepError, Tx, WaitTimeout
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation import generated, generated_sql
@@ -38,10 +38,13 @@ class Desk(Service):
     call_ms_max = 3_000
     commit_hold = None
 
-    async def query_peek(self, call: Call, program: Program) -> Result | Refused | NotYet:
-        return Refused("NO") if program.mood == "no" else Result(digest=program.salt)
+    async def query_peek(self, call: Call, program: Program) -> Result | Refused:
+        """A query that is sent again gets another answer."""
+        digest = program.salt + call.attempt
+        return Refused("NO") if program.mood == "no" else Result(digest=digest)
 
-    prepare_hold = query_peek
+    async def prepare_hold(self, call: Call, program: Program) -> Result | Refused:
+        return Refused("NO") if program.mood == "no" else Result(digest=program.salt)
 
     async def rollback_hold(self, call: Call, program: Program, result: Result | None) -> None: ...
 

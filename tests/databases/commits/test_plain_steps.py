@@ -6,10 +6,23 @@ from contextlib import suppress
 from datetime import timedelta
 
 import pytest
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
 
 from databases.banks import ONCE, Bank, Cards, sql, transfer
 from polling import WAIT_S, until
-from raytx import Abort, App, Call, DefiniteError, Event, Refused, Service, StepError
+from raytx import (
+    Abort,
+    App,
+    Call,
+    DatabaseService,
+    DefiniteError,
+    Event,
+    Refused,
+    Service,
+    StepError,
+)
 
 BALANCE = "SELECT balance FROM accounts WHERE id = 0"
 GO = Event("go", None)
@@ -328,3 +341,58 @@ def test_a_flow_cannot_wait_if_only_some_of_its_steps_were_refused(rig):
 
     assert "cannot wait after" in rig.run(order).message
     assert rig.balances() == [100, 100]
+
+
+class WithSession(DatabaseService):
+    name = "east"
+
+    def query_run(self, db: Session, statement: str) -> str:
+        return str(db.execute(text(statement)).scalar())
+
+
+class WithAsyncSession(DatabaseService):
+    name = "east"
+
+    async def query_run(self, db: AsyncSession, statement: str) -> str:
+        return str((await db.execute(text(statement))).scalar())
+
+
+@pytest.mark.parametrize("kind", [WithSession, WithAsyncSession])
+def test_each_query_step_of_a_session_reads_afresh_and_cannot_write(rig, kind):
+    async def order(tx):
+        first = await tx.step("east.query_run", BALANCE)
+        await tx.step("cards.charge", first)
+        second = await tx.step("east.query_run", BALANCE)
+        try:
+            await tx.step("east.query_run", "UPDATE accounts SET balance = 0 RETURNING id")
+        except StepError as error:
+            return [first, second, "may only read" in error.message]
+
+    rig.east = kind(rig.urls[0])
+    rig.cards.during = lambda: sql(rig.urls[0], "UPDATE accounts SET balance = 900")
+    assert rig.run(order).value == ["100", "900", True]
+
+
+class WithoutQuery(Bank):
+    query_run = None
+
+
+class WithOtherResult(Bank):
+    def query_run(self, db, statement: str) -> list[int]: ...
+
+
+@pytest.mark.parametrize("kind", [WithoutQuery, WithOtherResult])
+def test_a_deploy_cannot_take_a_sleeping_flows_query_away(rig, kind):
+    rig.events = [GO]
+    rig.submit(quoted).waiting().answer(WAIT_S)
+    rig.stop()
+    rig.east = kind("east", rig.urls[0])
+    with pytest.raises(DefiniteError, match="run"):
+        assert rig.client
+
+
+def test_a_result_that_is_too_large_fails_the_step(rig):
+    async def order(tx):
+        await tx.step("east.query_run", "SELECT repeat('x', 20000000)")
+
+    assert rig.run(order).code == "E_TOO_LARGE"
