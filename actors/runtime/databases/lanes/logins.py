@@ -7,7 +7,8 @@ from typing import Final
 
 # A login at a pooler counts as queued after three times as long as the last one, within these.
 PATIENCE_S_MIN: Final = 1.0
-PATIENCE_S_MAX: Final = 10.0
+# The step must queue again before `REMIND_MS` is over, when its attempt would time out.
+PATIENCE_S_MAX: Final = 8.0
 _MARGIN: Final = 3
 # No login joins a queued one for this long. After that, the queued one may be on a dead connection.
 QUEUED_S_MAX: Final = 30.0

@@ -218,8 +218,12 @@ class DirectCall:
 
     def give_way(self) -> None:
         """Queue for a lane again. A `NOT_YET` would use up the attempts of an undo."""
-        self._core.reply(self._work, Status.WORKING, is_excused=True)
+        self.excuse()
         self._begin_again(self._work)
+
+    def excuse(self) -> None:
+        """Tell the shard that this attempt does not count, because the call needs a lane."""
+        self._core.reply(self._work, Status.WORKING, is_excused=True)
 
     def end(self) -> None:
         """Give the lane up. A COMMIT that is on its way may still take effect."""

@@ -40,6 +40,8 @@ class OwnCall(Protocol):
 
     def give_way(self) -> None: ...
 
+    def excuse(self) -> None: ...
+
 
 @dataclass(eq=False, slots=True)
 class SqlEntry:

@@ -3,6 +3,7 @@
 import pytest
 
 from raytx.actors.runtime.databases.lanes.logins import PROOF_S, QUEUED_S_MAX, Logins
+from raytx.orchestrator.retry import REMIND_MS
 
 
 class LoginsRig:
@@ -23,7 +24,7 @@ class LoginsRig:
         return self.logins.find_queued()
 
 
-@pytest.mark.parametrize(("usual_s", "patience_s"), [(0, 1), (2, 6), (30, 10)])
+@pytest.mark.parametrize(("usual_s", "patience_s"), [(0, 1), (2, 6), (30, 8)])
 def test_the_patience_follows_the_last_login(usual_s, patience_s):
     rig = LoginsRig()
     rig.log_in(usual_s)
@@ -31,6 +32,13 @@ def test_the_patience_follows_the_last_login(usual_s, patience_s):
     assert rig.queued_after(patience_s - 0.25) == []
     assert rig.queued_after(0.25) == ["lane"]
     assert rig.queued_after(1) == []
+
+
+def test_the_patience_ends_before_the_attempt_of_the_waiting_step():
+    rig = LoginsRig()
+    rig.log_in(60)
+    rig.logins.note_begin("lane")
+    assert rig.queued_after(REMIND_MS / 1_000 - 1) == ["lane"]
 
 
 def test_a_pooler_is_only_busy_while_other_logins_succeed():

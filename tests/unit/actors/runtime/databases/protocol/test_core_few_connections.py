@@ -26,7 +26,8 @@ def test_a_step_without_a_connection_takes_over_that_of_another(cause, style):
     rig.replies.clear()
     rig.send(YOUNG, **style)
     turn_away(rig, cause)
-    assert (rig.jobs, rig.replies) == ([], [])
+    assert rig.jobs == []
+    assert all(reply.is_excused for reply in rig.replies)
     rig.send(OLD, Kind.ROLLBACK)
     rig.answer(jobs.Finish, jobs.Finished(0))
     assert [job.first.transaction for job in rig.jobs] == [YOUNG]
@@ -56,6 +57,16 @@ def test_the_attempts_of_a_queued_direct_step_do_not_count():
         rig.send(txn, **DIRECT)
     excused = [(reply.transaction, reply.is_excused) for reply in rig.replies]
     assert excused == [(OLD, False), (YOUNG, True)] * 2
+
+
+@pytest.mark.parametrize("cause", jobs.NO_CONNECTION)
+def test_the_attempt_of_a_direct_step_does_not_count_if_its_slow_login_fails(cause):
+    rig = DatabaseCoreRig(4)
+    rig.send(OLD, **DIRECT)
+    rig.tick(REPORT_AFTER_MS)
+    turn_away(rig, cause)
+    answers = [(reply.status, reply.is_excused) for reply in rig.replies]
+    assert answers == [(Status.WORKING, False), (Status.WORKING, True)]
 
 
 def test_during_an_outage_no_step_waits_for_a_connection():
