@@ -10,6 +10,7 @@ from sqlalchemy import create_engine, event
 
 from databases.banks import ONCE, Bank, sql
 from databases.dialects import OnMysql
+from databases.local_workers import add_workers
 from polling import WAIT_S, until
 from postgres_storage.pgbouncer import pgbouncer
 from raytx.actors.runtime.databases.lanes import threads
@@ -95,6 +96,12 @@ def quick_closing(monkeypatch):
     monkeypatch.setattr("raytx.actors.runtime.databases.lanes.logins.PROOF_S", 0.2)
 
 
+@pytest.fixture(params=[0, 3], ids=["alone", "workers"])
+def workers(request, monkeypatch):
+    add_workers(monkeypatch, request.param)
+    return request.param
+
+
 @pytest.mark.each_dialect
 def test_idle_connections_close_except_for_one_lane_and_one_query(rig, quick_closing):
     server = SmallServer(rig, 50)
@@ -109,7 +116,7 @@ def test_idle_connections_close_except_for_one_lane_and_one_query(rig, quick_clo
 
 @pytest.mark.each_dialect
 @pytest.mark.parametrize("is_chosen", [False, True])
-def test_a_full_server_costs_no_attempt_and_gets_its_reserve_back(rig, is_chosen):
+def test_a_full_server_costs_no_attempt_and_gets_its_reserve_back(rig, is_chosen, workers):
     server = SmallServer(rig, 11)
     if is_chosen:
         rig.east.connections_max = 16
@@ -158,7 +165,7 @@ def test_queries_share_a_connection_if_there_is_no_room_for_more(rig):
 
 
 @pytest.mark.each_dialect
-def test_refused_logins_close_no_connection_and_the_status_says_why(rig, ops, monkeypatch):
+def test_refused_logins_close_no_connection_and_the_status_says_why(rig, ops, monkeypatch, workers):
     server = SmallServer(rig, 50)
     burst(rig, orders=4, sleep_s=0.5)
     server.allow_logins(are_allowed=False)
@@ -170,12 +177,12 @@ def test_refused_logins_close_no_connection_and_the_status_says_why(rig, ops, mo
     assert server.sessions() >= before > 1 + OWN_CONNECTIONS
     monkeypatch.setattr("raytx.actors.runtime.databases.lanes.logins.PROOF_S", 1)
     server.allow_logins(are_allowed=True)
-    until(lambda: server.sessions() <= 1 + OWN_CONNECTIONS)
-    assert "cannot open" not in warnings_of(ops)
+    until(lambda: server.sessions() <= max(workers, 1) + OWN_CONNECTIONS)
+    until(lambda: "cannot open" not in warnings_of(ops))
 
 
 @pytest.mark.parametrize("size", [6, 18], ids=["too small", "filled exactly"])
-def test_a_session_pool_stalls_no_order_and_keeps_room_for_a_command(rig, size):
+def test_a_session_pool_stalls_no_order_and_keeps_room_for_a_command(rig, size, workers):
     stop = threading.Event()
 
     def keep_busy():
@@ -192,6 +199,26 @@ def test_a_session_pool_stalls_no_order_and_keeps_room_for_a_command(rig, size):
         finally:
             stop.set()
             load.join()
+        rig.stop()
+
+
+def test_a_paused_pooler_leaves_no_shortage_behind(rig, ops, monkeypatch):
+    async def order(tx):
+        await tx.step("east.meet", None, prepare_retry=ONCE)
+
+    monkeypatch.setattr(room, "SHORTAGE_MS", 2 * WAIT_S * 1_000)
+    Gate.together = threading.Barrier(8)
+    with (
+        pgbouncer(rig.server, rig.urls[0], pool_mode="transaction", admin_users="postgres") as url,
+        psycopg.connect(url, dbname="pgbouncer") as console,
+    ):
+        rig.east = Gate("east", url)
+        burst(rig, orders=1)
+        console.pgconn.exec_(b"PAUSE")
+        handles = [rig.submit(order).applied() for _ in range(8)]
+        until(lambda: "has not answered for" in warnings_of(ops))
+        console.pgconn.exec_(b"RESUME")
+        assert {handle.answer(WAIT_S).message for handle in handles} == {""}
         rig.stop()
 
 

@@ -19,6 +19,9 @@ LANES_MIN: Final = 2
 SHORTAGE_MS: Final = 10_000
 # Other programs can fill a pool too, so a busy service tests it this often.
 PROBE_MS: Final = 10_000
+# A survey has stalled if it takes this long, and this many times as long as the one before it.
+STALL_MS: Final = 1_000
+_STALL_FACTOR: Final = 3
 
 
 class LaneUse(NamedTuple):
@@ -73,13 +76,21 @@ class Room:
         self._short_until_ms = 0
         self._shortages = 0
         self._connected_before_survey = 0
+        self._survey_began_ms = 0
+        self._survey_took_ms = 0
         self._probed_lanes = 0
         self._probed_ms = 0
 
-    def begin_survey(self) -> None:
+    def begin_survey(self, now_ms: int) -> None:
+        self._survey_began_ms = now_ms
         self._connected_before_survey = self.look().connected
 
     def note_survey(self, server: ServerRoom, now_ms: int) -> None:
+        stall_ms = max(_STALL_FACTOR * self._survey_took_ms, STALL_MS)
+        self._survey_took_ms = now_ms - self._survey_began_ms
+        if server.is_pooled and self._survey_took_ms >= stall_ms:
+            # A pooler that is paused, or has lost its server, queues logins although it has room.
+            self.note_outage()
         self.notice_shortages(now_ms)
         use = self.look()
         # A lane that has connected during the survey may be missing from the server's count.
@@ -93,10 +104,11 @@ class Room:
         # A server's message may be in a language in which raytx cannot recognise its limit.
         is_locked_out = bool(use.refusal) and all(one.free > 0 for one in server.vacancies)
         share = _share_of(server.vacancies) if server.vacancies else self.lanes_max
+        is_full = self._is_short(now_ms) or (share <= 0 and not self.is_chosen)
         self.allowance = Allowance(
             lanes=use.connected if is_locked_out and use.connected else self._limit,
             is_tight=server.is_pooled or share < self.lanes_max,
-            is_full=self._is_short(now_ms) or (share <= 0 and not self.is_chosen),
+            is_full=is_full and not is_locked_out,
             is_pooled=server.is_pooled,
             probes=self.allowance.probes,
         )

@@ -103,7 +103,7 @@ class Sweeper:
             self.is_surveying = True
             self._survey_ms = core.now_ms
             core.ended.clear()
-            core.room.begin_survey()
+            core.room.begin_survey(core.now_ms)
             sealed = [entry for entry in core.by_lane.values() if entry.is_sealed]
             self._watch(jobs.Survey(), partial(self._on_survey, core.mark, set(core.votes), sealed))
 

@@ -27,10 +27,11 @@ class RoomRig:
     def lanes(self):
         return self.room.allowance.lanes
 
-    def survey(self, server, connected, after_ms=1_000, **use):
+    def survey(self, server, connected, after_ms=1_000, took_ms=0, **use):
         self.now_ms += after_ms
         self.use = self.use._replace(connected=connected, **use)
-        self.room.begin_survey()
+        self.room.begin_survey(self.now_ms)
+        self.now_ms += took_ms
         self.room.note_survey(server, self.now_ms)
         return self.lanes
 
@@ -64,7 +65,7 @@ def test_the_services_share_what_is_free_beyond_the_reserve(connected, free, ser
 
 def test_a_lane_that_connects_during_a_survey_does_not_take_the_reserve():
     rig = RoomRig()
-    rig.room.begin_survey()
+    rig.room.begin_survey(0)
     rig.use = LaneUse(connected=8)
     rig.room.note_survey(server(12), 0)
     assert rig.lanes == 8
@@ -120,8 +121,25 @@ def test_a_restart_of_the_server_is_no_shortage():
     assert rig.survey(MYSQL, connected=0) == 16
 
 
+@pytest.mark.parametrize(
+    ("kind", "usual_ms", "took_ms", "lanes"),
+    [(POOLER, 5, 1_000, 16), (POOLER, 5, 900, 1), (POOLER, 800, 1_500, 1), (MYSQL, 5, 1_000, 1)],
+)
+def test_a_pooler_that_has_stalled_every_connection_was_not_full(kind, usual_ms, took_ms, lanes):
+    rig = RoomRig()
+    rig.survey(kind, connected=1, took_ms=usual_ms)
+    rig.fail_logins(running=16, failures=15)
+    assert rig.survey(kind, connected=1, took_ms=took_ms, shortages=1) == lanes
+
+
 @pytest.mark.parametrize(("free", "lanes"), [(1, 9), (50, 9), (0, 5)])
 def test_refused_logins_close_nothing_unless_the_server_is_full(free, lanes):
     rig = RoomRig()
     assert rig.survey(server(free), connected=9, refusal="the password has expired") == lanes
     assert rig.survey(server(50), connected=lanes, refusal="") == 16
+
+
+def test_refused_logins_close_no_connection_of_a_query_either():
+    rig = RoomRig()
+    rig.survey(server(RESERVE), connected=9, refusal="the password has expired")
+    assert not rig.room.allowance.is_full
