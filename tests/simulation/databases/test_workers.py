@@ -80,6 +80,13 @@ def test_transactions_are_spread_and_carry_the_survey(bench):
     assert {worker.database.deferrables for worker in bench.workers} == {(True, False, True)}
 
 
+def test_a_transaction_that_is_still_logging_in_counts_as_no_connection(bench):
+    with patch.object(bench.workers[0].database, "run"):
+        bench.begin(0)
+    bench.begin(1, 2)
+    assert bench.pool.use().connected == sum(bench.sizes("connected")) == 2
+
+
 def test_a_job_outlasts_the_transports_limit_and_finish_follows_it(bench):
     other = bench.server.begin("another program")
     other.savepoints.append(Savepoint())
@@ -124,14 +131,14 @@ def test_the_service_works_itself_only_while_no_worker_answers_and_never_for_a_s
     assert bench.sizes("connected") == [0, 1, 0]
 
 
-def test_a_worker_that_cannot_connect_is_avoided_and_the_others_make_room(bench):
+def test_a_worker_that_cannot_connect_is_avoided_and_the_others_keep_their_connections(bench):
     bench.begin(0, 1)
     bench.finish(0, 1)
     bench.workers[0].database.cut_until_ms = bench.cluster.now_ms + 3_000
     bench.begin(0)
     bench.finish(0)
     bench.wait(1_100)
-    assert bench.sizes("connected") == [0, 0, 0]
+    assert bench.sizes("connected") == [0, 0, 1]
     bench.begin(0, 1)
     assert bench.sizes() == [0, 0, 2]
     assert "worker-0 gets no work" in bench.pool.report()["warnings"][0]

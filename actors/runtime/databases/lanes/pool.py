@@ -90,6 +90,7 @@ class _Placed:
     ticket: int
     queue: deque[tuple[jobs.TransactionJob, Done]] = field(default_factory=deque)
     is_awaited: bool = False
+    has_begun: bool = False
 
 
 class WorkerPool:
@@ -203,15 +204,19 @@ class WorkerPool:
         if answer != REFUSED:
             result = decode_result(job, answer)
             self._settle(placed, result)
-            self._learn_from(link, job, result)
+            self._learn_from(placed, job, result)
 
-    def _learn_from(self, link: _Link, job: jobs.TransactionJob, result: object) -> None:
+    def _learn_from(self, placed: _Placed, job: jobs.TransactionJob, result: object) -> None:
+        link = placed.link
         # A worker that fails at once looks idle, so it would get every new transaction.
         if isinstance(result, jobs.Failure):
             link.problem = why_unreachable(result) or link.problem
             link.is_refused |= result.cause in jobs.NO_CONNECTION
         elif isinstance(job, jobs.Begin):
-            link.connected = max(link.connected, link.open)
+            placed.has_begun = True
+            # The other transactions may still be logging in, and may find no room.
+            begun = sum(one.has_begun for one in self._placed.values() if one.link is link)
+            link.connected = max(link.connected, begun)
         elif isinstance(job, jobs.Finish) and not link.report.use.refusal:
             link.connected = min(link.connected, max(self._share(link), link.open - 1))
 
