@@ -374,7 +374,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.BUILDER_FAILED: CatalogueEntry(
         "in the older `Saga` class, a step's `request` function raised or built more than 16 MiB",
         "fix that function",
-        parked_remedy="fix the saga's request builder and deploy it",
+        parked_remedy="fix the step's `request` function and deploy it",
     ),
     ErrorCode.SAGA_DEFINITION: CatalogueEntry(
         "a flow's definition is invalid", "fix the step that the message names"

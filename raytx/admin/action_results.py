@@ -4,6 +4,8 @@ from enum import StrEnum
 
 import msgspec
 
+from raytx.orchestrator.wire.flow_keyword import SagaAlias
+
 
 class ActionStatus(StrEnum):
     """The outcome of an operator action on one transaction."""
@@ -30,6 +32,8 @@ class ActionResult(msgspec.Struct, frozen=True):
     code: str = ""
     message: str = ""
 
+    flow = SagaAlias[str]()
+
 
 class Selected(msgspec.Struct, frozen=True):
     transaction: str
@@ -37,6 +41,8 @@ class Selected(msgspec.Struct, frozen=True):
     state: str
     # Whether the transaction is a flow that waits for an event or a timer.
     sleeping: bool = False
+
+    flow = SagaAlias[str]()
 
     def result(self, done: ActionStatus, code: str = "", message: str = "") -> ActionResult:
         return ActionResult(self.transaction, self.saga, self.state, done, str(code), message)

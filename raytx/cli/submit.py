@@ -55,6 +55,7 @@ from raytx.orchestrator.values.json_documents import (
 )
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.values.text_files import compression_of
+from raytx.orchestrator.wire.flow_keyword import BOTH_NAMES
 
 # The limit is a quarter of one shard's capacity. It also bounds how many transactions of a long
 # file are held in memory.
@@ -351,7 +352,6 @@ class _Envelope(BaseModel):
 MEMBERS = tuple(_Envelope.model_fields)
 # Inputs that were accepted before envelopes had "at" may have such a member, or a similar one.
 _TELLING_MEMBERS = tuple(name for name in MEMBERS if name != "at")
-_EXPECTED_FORM = 'write {"saga": ..., "key": ..., "input": {...}}'
 
 
 def read_submissions(
@@ -363,7 +363,7 @@ def read_submissions(
 ) -> Iterator[Submission]:
     """Yield the checked transactions of a file; errors name the line.
 
-    Each object is either `{saga, input, key?, deadline_ms?}` or the input alone. A bare input is
+    Each object is either `{flow, input, key?, deadline_ms?}` or the input alone. A bare input is
     meant for `saga`, or for the app's first saga if `saga` is not given. A key that could be
     mistaken for another key is refused, unless `is_known` returns true for it.
     """
@@ -381,6 +381,10 @@ def read_submissions(
 def _submission(line: int, value: Any, app: App, default: str) -> Submission:
     if not isinstance(value, dict):
         raise invalid_input(f"expected an object, not {_kind(value)}")
+    if "flow" in value and _is_envelope_with_flow(value, app.saga(default).input):
+        if "saga" in value:
+            raise invalid_input(f"flow: {BOTH_NAMES}")
+        value = {"saga" if name == "flow" else name: member for name, member in value.items()}
     if "input" not in value or not value.keys() <= set(MEMBERS):
         saga = app.saga(default)
         _check_bare_input(value, saga.input)
@@ -406,6 +410,20 @@ def _submission(line: int, value: Any, app: App, default: str) -> Submission:
     return found
 
 
+def _is_envelope_with_flow(value: dict[str, Any], model: type[BaseModel]) -> bool:
+    """An object that can be a bare input stays one, as it was before envelopes had "flow"."""
+    if "input" not in value or not value.keys() <= {"flow", *MEMBERS}:
+        return False
+    return bool(_envelope_members(value, model))
+
+
+def _envelope_members(value: dict[str, Any], model: type[BaseModel]) -> dict[str, str]:
+    """Map the members that the model might ignore to the envelope's members that they resemble."""
+    if model.model_config.get("extra") == "allow":
+        return {}
+    return dict(spelling.near_misses(model, value, _TELLING_MEMBERS))
+
+
 def _check_input(saga: Saga, data: dict[str, Any]) -> None:
     """Validate an input as a shard would, but raise pydantic's own error where possible."""
     try:
@@ -418,20 +436,19 @@ def _check_input(saga: Saga, data: dict[str, Any]) -> None:
 
 def _check_bare_input(value: dict[str, Any], model: type[BaseModel]) -> None:
     """Reject a bare input that has a saga, key or deadline, which its model might ignore."""
-    if model.model_config.get("extra") == "allow":
-        return
-    meant = dict(spelling.near_misses(model, value, _TELLING_MEMBERS))
+    meant = _envelope_members(value, model)
     for name, near in meant.items():
         if name != near:
             raise invalid_input(spelling.correction([], name, near).text)
     if meant:
-        other = next((name for name in value if name not in MEMBERS), "")
+        other = next((name for name in value if name not in ("flow", *MEMBERS)), "")
         problem = (
             f'"{field_name([other])}" cannot be used together with "{next(iter(meant))}"'
             if other
             else 'the member "input" is missing'
         )
-        raise invalid_input(f"{problem}: {_EXPECTED_FORM}")
+        word = "saga" if "saga" in value else "flow"
+        raise invalid_input(f'{problem}: write {{"{word}": ..., "key": ..., "input": {{...}}}}')
 
 
 def _check_key(key: str | None, is_known: Callable[[str], bool]) -> None:

@@ -149,7 +149,7 @@ class Outcome(Generic[ValueT]):
 
     @property
     def value(self) -> ValueT:
-        """What the flow returned; None for a `Saga`.
+        """What the flow returned.
 
         If you submitted the `Flow` object, the value has the flow's return type. Otherwise it is
         plain data. Reading `value` after an abort raises `MissingResultsError`.

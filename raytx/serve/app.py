@@ -241,6 +241,8 @@ class HttpApi:
         pages = ApiPages(client.deployment.app)
         self.app = Starlette(
             routes=[
+                self._route("POST", "/v1/flows/{saga}/transactions", self._submit),
+                self._route("POST", "/v1/flows/{saga}/starts", self._start),
                 self._route("POST", "/v1/sagas/{saga}/transactions", self._submit),
                 self._route("POST", "/v1/sagas/{saga}/starts", self._start),
                 self._route("GET", "/v1/transactions", self._look_up),
@@ -370,7 +372,7 @@ class HttpApi:
     async def _search(self, request: Request, caller: Caller) -> Response:
         caller.require_any("search")
         query = requests.search_of(request)
-        caller.require("search", query.saga or "", "" if query.saga else "all flows: give ?saga=")
+        caller.require("search", query.saga or "", "" if query.saga else "all flows: give ?flow=")
         found = await self._client.transactions(replace(query, limit=query.limit + 1))
         visible = [one for one in found[: query.limit] if caller.has("look_up", one.saga)]
         values = await self._read_log(partial(self._values_of, visible)) if visible else {}

@@ -211,3 +211,17 @@ def test_a_new_key_that_could_be_mistaken_for_another_key_is_refused(key: str) -
 )
 def test_unambiguous_keys_are_used_unchanged(key: str) -> None:
     assert read({"key": key, "input": {"guest": "Ann"}})[0][3] == key
+
+
+def test_the_long_form_names_its_flow_by_either_word() -> None:
+    long = {"key": "k", "input": {"guest": "Ann"}}
+    assert read({"flow": "visit", **long}) == [Submission(1, "visit", {"guest": "Ann"}, "k")]
+    assert (
+        "give the flow once" in refused(json.dumps({"flow": "visit", "saga": "visit", **long}))[1]
+    )
+    assert '"input" is missing: write {"flow"' in refused('{"flow": "visit", "key": "k"}')[1]
+
+
+def test_an_input_with_a_member_flow_stays_an_input() -> None:
+    letter = {"flow": "visit", "key": "its own", "input": {}}
+    assert read(letter, "letter") == [Submission(1, "letter", letter)]

@@ -18,12 +18,13 @@ def test_the_manual_lists_every_route() -> None:
         for method, path in re.findall(r"`(GET|POST) (/v1/[^`]+)`", PAGE)
     }
     paths = openapi_document(newest(shop.sagas), shop)["paths"]
-    # The OpenAPI document has a separate path for each saga, event, service and query.
+    # The OpenAPI document has a separate path for each flow, event, service and query.
     variable = re.compile(
-        r"(?:(?<=/sagas/)|(?<=/events/)|(?<=/services/)|(?<=/queries/))\w+|\{\w+\}"
+        r"(?:(?<=/flows/)|(?<=/events/)|(?<=/services/)|(?<=/queries/))\w+|\{\w+\}"
     )
     assert named == {
         (method.upper(), variable.sub("{}", path))
         for path, methods in paths.items()
+        if not path.startswith("/v1/sagas/")
         for method in methods
     }
