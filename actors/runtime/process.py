@@ -8,7 +8,7 @@ from raytx.actors.runtime.databases.lanes.job_runner import Database
 from raytx.actors.runtime.handlers.lost_changes import reporting_lost_changes
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.handlers.quarantine import Quarantine
-from raytx.actors.runtime.handlers.trials import Trials
+from raytx.actors.runtime.handlers.trials import CrashTrials
 from raytx.actors.runtime.providers.async_calls import CallThread
 from raytx.actors.runtime.providers.provider import has_bare_rate_limit, rate_limit_of
 from raytx.actors.runtime.providers.rate_limits import IGNORED_RATE_LIMIT, RateLimit
@@ -37,7 +37,7 @@ class ServiceProcess(Process):
 
     rules: HazardRules = NO_EDITION
     warnings: tuple[str, ...] = ()
-    trials: Trials | None = None
+    trials: CrashTrials | None = None
 
     def load_service(self, spec: ParticipantSpec) -> Participant:
         """Import the app, and return the service; raises E_CONFIG if it cannot be used."""

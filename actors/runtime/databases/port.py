@@ -33,8 +33,8 @@ from raytx.actors.runtime.steps.ledger import Retention
 from raytx.editions.hazards import HazardRules
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.storage.app_sql import Timeouts
+from raytx.orchestrator.storage.connection_limit import ConnectionLimit
 from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.storage.postgres.connection_limits import ConnectionLimit
 
 T = TypeVar("T")
 Handler = Callable[[Any], Any]

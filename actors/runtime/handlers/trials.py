@@ -32,7 +32,7 @@ class _Held(NamedTuple):
     context: Context
 
 
-class Trials:
+class CrashTrials:
     """Used from the actors' event loop. It holds all work back until every service has opened.
 
     Attributes:

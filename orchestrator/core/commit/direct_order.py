@@ -59,18 +59,15 @@ def awaits_operator(txn: Transaction, rollback: StepProgress) -> bool:
     )
 
 
-def awaits_commit_handlers(txn: Transaction) -> bool:
+def awaits_commits(txn: Transaction) -> bool:
     """Whether the after-commit steps, starts and signals of a committed flow must wait."""
-    return any(
+    assert txn.decided is not None
+    if txn.decided.sealed and _sealed_services(txn):
+        return True
+    return txn.has_direct_steps and any(
         kind is Kind.COMMIT and _has(progress, Direct.COMMIT) and _delays_others(progress)
         for progress, kind in _fates(txn)
     )
-
-
-def awaits_databases(txn: Transaction) -> bool:
-    """Whether those steps must wait for a database or a web service to commit its vote."""
-    assert txn.decided is not None
-    return bool(txn.decided.sealed and _sealed_services(txn))
 
 
 def _fates(txn: Transaction) -> Iterator[tuple[StepProgress, Kind]]:

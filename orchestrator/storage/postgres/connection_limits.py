@@ -1,7 +1,9 @@
 """The limits on the connections of a session's role. Reading them needs no privileges."""
 
 from collections.abc import Iterable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
+
+from raytx.orchestrator.storage.connection_limit import ConnectionLimit
 
 # Only max_connections applies to a superuser. `reserved_connections` exists since PostgreSQL 16.
 # Without pg_monitor, the `backend_type` of another role's session is NULL.
@@ -20,28 +22,6 @@ LEFT JOIN pg_stat_activity a ON datid IS NOT NULL AND usesysid IS NOT NULL
     AND coalesce(backend_type, 'client backend') = 'client backend'
     AND CASE kind WHEN 'role' THEN usesysid = r.oid WHEN 'database' THEN datid = d.oid ELSE true END
 WHERE most >= 0 GROUP BY 2, 3, 4 ORDER BY 2"""
-
-
-class ConnectionLimit(NamedTuple):
-    """One limit, and its present use.
-
-    Attributes:
-        server: the same for all databases of one server.
-        kind: "server", "database" or "role".
-        name: that of the database or role.
-        services: how many database services are running under this limit.
-    """
-
-    server: str
-    kind: str
-    name: str
-    most: int
-    used: int
-    services: int
-
-    @property
-    def free(self) -> int:
-        return self.most - self.used
 
 
 def limits_in(rows: Iterable[Sequence[Any]]) -> tuple[ConnectionLimit, ...]:

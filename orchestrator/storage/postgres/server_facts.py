@@ -2,7 +2,8 @@
 
 from typing import Any, Final
 
-from raytx.orchestrator.storage.postgres.connection_limits import LIMITS, ConnectionLimit, limits_in
+from raytx.orchestrator.storage.connection_limit import ConnectionLimit
+from raytx.orchestrator.storage.postgres.connection_limits import LIMITS, limits_in
 from raytx.orchestrator.storage.postgres.reader_pool import borrowed
 from raytx.orchestrator.storage.postgres.schema import SERVER_VERSION_MIN
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl

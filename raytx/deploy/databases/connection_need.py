@@ -12,8 +12,8 @@ from raytx.actors.runtime.databases.attributes import queries_max_of
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.extras import from_extra
+from raytx.orchestrator.storage.connection_limit import ConnectionLimit
 from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.postgres.connection_limits import ConnectionLimit
 
 FEW_CONNECTIONS: Final = "too few connections"
 # A service watches its database on one connection, and finishes transactions on another.

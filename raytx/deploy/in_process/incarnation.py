@@ -22,7 +22,7 @@ from raytx.actors.runtime.handlers.quarantine import (
     mark_calls,
 )
 from raytx.actors.runtime.handlers.suspects import CRASHES_MAX, Mark, mark_of, stored_suspects
-from raytx.actors.runtime.handlers.trials import Trials
+from raytx.actors.runtime.handlers.trials import CrashTrials
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.providers.async_calls import CallThread
 from raytx.actors.runtime.steps.ledger import Key
@@ -66,7 +66,7 @@ class Surroundings(Protocol):
     calls: dict[str, AppLoopThread]
     events: ActorEvents
     ports: MakePort
-    trials: Trials | None
+    trials: CrashTrials | None
 
     def ended(self, incarnation: Incarnation, error: BaseException) -> None:
         """Replace an incarnation; called on the loop."""

@@ -255,7 +255,9 @@ def _source(called: Any, frame: FrameType) -> str:
 
 
 def _own(frame: FrameType) -> bool:
-    """Return whether the call comes from user code rather than from copying or printing objects."""
+    """Return whether the call comes from user code rather than from raytx or a library."""
+    if frame.f_globals.get("__name__", "").startswith(_RUNTIME):
+        return False
     code = frame.f_code
     return code.co_name != "__hash__" and not code.co_filename.startswith(_LIBRARIES)
 

@@ -16,7 +16,7 @@ SEEDS_MAX = 200
 # Each bug has the words of its finding.
 BUGS = {
     "follows a commit too early": (
-        patch.object(direct_order, "awaits_databases", lambda _: False),
+        patch.object(direct_order, "awaits_commits", lambda _: False),
         "whose after-commit step has been sent",
     ),
     "keeps refused steps if the event is early": (

@@ -56,7 +56,7 @@ class Allowance(NamedTuple):
     probes: int = 0
 
 
-class Room:
+class LaneRoom:
     """Keeps the `allowance` up to date.
 
     Attributes:

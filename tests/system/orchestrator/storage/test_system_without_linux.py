@@ -102,7 +102,8 @@ def test_the_travel_agency_the_commands_and_the_console_work(python) -> None:
 
 @pytest.mark.slow
 def test_the_airline_app_passes_raytx_test(python) -> None:
-    command = block_with("single crashes").splitlines()[0].replace("200", "5 --pairs 1")
+    command = block_with("single crashes").splitlines()[0]
+    command = command.replace("--seconds 30", "--seeds 5 --pairs 1")
     assert "simulator" in python("-m", "raytx.cli.main", *command.removeprefix("$ raytx").split())
 
 

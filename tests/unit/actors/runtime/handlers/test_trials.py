@@ -2,7 +2,7 @@
 
 import asyncio
 
-from raytx.actors.runtime.handlers.trials import ALONE_S_MAX, QUIET_S, TURN_S_MAX, Trials
+from raytx.actors.runtime.handlers.trials import ALONE_S_MAX, QUIET_S, TURN_S_MAX, CrashTrials
 from raytx.actors.runtime.steps import ledger
 from raytx.actors.runtime.steps.work import Handled, Work
 from raytx.orchestrator.wire.messages import Command, Kind, Status
@@ -11,7 +11,7 @@ from unit.waiting import in_virtual_time
 
 class TrialsRig:
     def __init__(self, **suspects):
-        self.trials = Trials(suspects)
+        self.trials = CrashTrials(suspects)
         self.works = {}
         self._ran = []
         for service, transactions in suspects.items():
@@ -35,7 +35,7 @@ class TrialsRig:
 
 @in_virtual_time
 async def test_without_suspects_work_waits_only_until_every_service_has_opened():
-    trials = Trials(["east", "west"])
+    trials = CrashTrials(["east", "west"])
     trials.note_opened("east", [])
     assert not trials.is_over
     trials.note_opened("west", [])

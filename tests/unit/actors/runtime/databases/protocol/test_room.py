@@ -7,8 +7,8 @@ from raytx.actors.runtime.databases.protocol.room import (
     PROBE_MS,
     RESERVE,
     SHORTAGE_MS,
+    LaneRoom,
     LaneUse,
-    Room,
 )
 
 POOLER = ServerRoom(is_pooled=True)
@@ -17,7 +17,7 @@ MYSQL = ServerRoom()
 
 class RoomRig:
     def __init__(self, *, is_chosen=False):
-        self.room = Room(16)
+        self.room = LaneRoom(16)
         self.room.is_chosen = is_chosen
         self.use = LaneUse()
         self.room.look = lambda: self.use
