@@ -259,7 +259,7 @@ def _own(frame: FrameType) -> bool:
     if frame.f_globals.get("__name__", "").startswith(_RUNTIME):
         return False
     code = frame.f_code
-    return code.co_name != "__hash__" and not code.co_filename.startswith(_LIBRARIES)
+    return code.co_name != "__hash__" and not code.co_filename.startswith((*_LIBRARIES, "<frozen "))
 
 
 def _is_exempt(frame: FrameType | None) -> bool:
