@@ -111,7 +111,8 @@ class SmallShop(ExitStack):
             times_s = []
             while not stop.is_set():
                 began_s = time.monotonic()
-                printed = self.shell.run("raytx status --json || true")
+                printed = self.shell.run("raytx status --json 2>errors.txt || true")
+                assert printed, (self.shell.folder / "errors.txt").read_text()
                 assert json.loads(printed)["actors"], printed
                 assert "the database is unavailable" not in printed, printed
                 times_s.append(time.monotonic() - began_s)
