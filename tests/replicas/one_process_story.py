@@ -221,7 +221,8 @@ def try_an_unfit_release(shop):
     unfit = shop.site.start_replica(3, app="unfit_app")
     answer = (503, "unfit: this code cannot take over; see the log")
     until(lambda: shop.site.probe(unfit), answer, timeout_s=PATIENCE_S)
-    assert "replica_unfit" in unfit.output
+    # The probe can see the verdict before its event has been written.
+    until(lambda: "replica_unfit" in unfit.output)
     assert unfit.stop() == 0
 
 
