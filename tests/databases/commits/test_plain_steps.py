@@ -277,6 +277,15 @@ def test_a_provider_cannot_do_without_its_rollback():
         App([Careless()], [])
 
 
+def test_a_provider_without_a_commit_is_told_how_to_say_so():
+    with pytest.raises(DefiniteError, match="write `commit_charge = None`"):
+
+        class Forgetful(Service):
+            name = "cards"
+            prepare_charge = Cards.prepare_charge
+            rollback_charge = Cards.rollback_charge
+
+
 def test_a_deploy_cannot_drop_the_commit_of_an_open_hold(rig):
     async def order(tx):
         await tx.step("cards.charge", "visa")
