@@ -48,6 +48,7 @@ from raytx.orchestrator.values.codec import encode_data
 from raytx.orchestrator.values.plain import to_plain
 from raytx.orchestrator.wire.erasure import ERASED_TEXT
 from raytx.orchestrator.wire.messages import BUILT_IN, NO_FIELDS, UNDO
+from raytx.orchestrator.wire.query_steps import is_query
 from raytx.orchestrator.wire.records import (
     Begun,
     Decided,
@@ -579,13 +580,12 @@ class _Attempt:
         answers = {}
         replayed: defaultdict[str, list[FlowStep]] = defaultdict(list)
         for step in steps:
-            is_abandoned = self._commits and step.name not in (self._decided.commits or ())
             recorded = self._recorded.get(step.name)
             if step.operation in BUILT_IN:
                 answers[step.name] = self._run_built_in(step)
             elif recorded and (got_no_vote(recorded) or self._is_external(step, recorded)):
                 answers[step.name] = recorded
-            elif step.service in self._states and (step.locking or not is_abandoned):
+            elif self._is_replayed(step):
                 replayed[step.service].append(step)
             else:
                 self.lacks_rows |= step.name not in self._recorded
@@ -599,6 +599,13 @@ class _Attempt:
                 call = _Call(step.name, step.service, step.operation, step.request)
                 answers[step.name] = self._call(call)
         return [answers[step.name] for step in steps]
+
+    def _is_replayed(self, step: FlowStep) -> bool:
+        """A query step takes no locks, so a serial run need not give its answer."""
+        if step.service not in self._states or is_query(step.operation):
+            return False
+        is_abandoned = self._commits and step.name not in (self._decided.commits or ())
+        return step.locking or not is_abandoned
 
     def _run_built_in(self, step: FlowStep) -> StepAnswer:
         if step.operation == UNDO:

@@ -150,6 +150,15 @@ def test_a_fake_answers_with_its_own_query_and_a_hold_may_stay_open():
     assert scenario.expect("COMMITTED").value() == 700
 
 
+def test_a_fake_may_refuse_a_step_that_follows_a_query():
+    class SoldOut(FakeBox):
+        def transact_take(self, state: State, seen: int) -> Refused | None:
+            return Refused("SOLD_OUT")
+
+    scenario = given(with_fakes(app_of(checking_again), SoldOut())).submitted("book", Ticket(id=1))
+    scenario.expect("ABORTED", "SOLD_OUT")
+
+
 def test_a_fake_keeps_the_order_of_queries_and_writes():
     async def late(tx: Tx, ticket: Ticket) -> None:
         await tx.step(box.transact_take, 0)
