@@ -10,7 +10,7 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from databases.banks import ONCE, Bank, Cards, sql, transfer
+from databases.banks import ONCE, Bank, Cards, Points, sql, transfer
 from polling import WAIT_S, until
 from raytx import (
     Abort,
@@ -21,6 +21,7 @@ from raytx import (
     Event,
     Refused,
     Service,
+    State,
     StepError,
 )
 
@@ -340,6 +341,57 @@ def test_an_event_that_has_arrived_early_also_ends_the_refused_steps(rig):
     rig.client.signal(early, key="order").answer(WAIT_S)
     wake(rig)
     assert handle.outcome(WAIT_S).value == "100"
+
+
+@pytest.mark.parametrize("is_early", [False, True])
+@pytest.mark.parametrize(("points", "following"), [(1, "east.query_run"), (-1, "east.note")])
+def test_what_may_follow_a_receive_does_not_depend_on_when_its_event_arrives(
+    rig, ops, is_early, points, following
+):
+    class Noting(Bank):
+        rollback_note = None
+
+        def prepare_note(self, db, statement: str) -> str:
+            return self.query_run(db, statement)
+
+    class Picky(Points):
+        def transact_earn(self, state: State, count: int) -> int | Refused:
+            return super().transact_earn(state, count) if count > 0 else Refused("NO_POINTS")
+
+    async def order(tx):
+        await tx.wait(GO, item="first")
+        with suppress(StepError):
+            await tx.step("points.earn", points)
+        await tx.receive(paid)
+        seen = await tx.step(following, BALANCE)
+        await tx.wait(GO, item="last")
+        return [seen, await tx.step("points.earn", 1)]
+
+    def send(event, **options):
+        rig.client.signal(event, key="order", **options).answer(WAIT_S)
+
+    def sleeps_in(item):
+        records = ops.stored().sleeper
+        return ops.stored().parked or (records and records.stages[-1].wait.item == item)
+
+    paid = Event("paid", None)
+    rig.events = [GO, paid]
+    rig.east = Noting("east", rig.urls[0])
+    rig.points = Picky()
+    rig.submit(order, key="order").waiting().answer(WAIT_S)
+    if is_early:
+        send(paid)
+    send(GO, item="first")
+    if not is_early:
+        until(lambda: sleeps_in(""))
+        send(paid)
+    until(lambda: sleeps_in("last"))
+    assert not ops.stored().parked
+    rig.stop()
+    send(GO, item="last")
+    outcome = rig.client.lookup(key="order").applied().answer(WAIT_S)
+    assert outcome.value == ["100", max(points, 0) + 1]
+    assert ops.violations() == []
 
 
 def test_a_flow_cannot_wait_if_only_some_of_its_steps_were_refused(rig):

@@ -20,7 +20,9 @@ BUGS = {
         "whose after-commit step has been sent",
     ),
     "keeps refused steps if the event is early": (
-        patch.object(FlowRun, "_end_refused_part", lambda *_: None),
+        patch.multiple(
+            FlowRun, _end_refused_part=lambda *_: None, _precedes_locks=lambda *_: False
+        ),
         "cannot follow or accompany",
     ),
 }
