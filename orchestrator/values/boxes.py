@@ -37,7 +37,8 @@ def model_for(annotation: Any) -> type[BaseModel]:
         # Its advice for an unknown class is about a model's configuration.
         why = "" if error.code == "schema-for-unknown-type" else f": {error.message}"
         raise TypeError(f"got {name_of(annotation)}{why}") from None
-    if not model.__pydantic_complete__:
+    # The box may have been cached before that name was defined.
+    if not (model.__pydantic_complete__ or model.model_rebuild(raise_errors=False)):
         raise TypeError(f"got {name_of(annotation)}, which refers to a name that is not defined")
     return model
 

@@ -6,11 +6,12 @@ from contextlib import suppress
 from datetime import timedelta
 
 import pytest
+from pydantic import BaseModel
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from databases.banks import ONCE, Bank, Cards, Points, sql, transfer
+from databases.banks import ONCE, Bank, Cards, Points, Script, sql, transfer
 from polling import WAIT_S, until
 from raytx import (
     Abort,
@@ -19,11 +20,13 @@ from raytx import (
     DatabaseService,
     DefiniteError,
     Event,
+    Flow,
     Refused,
     Service,
     State,
     StepError,
 )
+from raytx.orchestrator.values.codec import codec_of
 
 BALANCE = "SELECT balance FROM accounts WHERE id = 0"
 GO = Event("go", None)
@@ -181,6 +184,42 @@ def test_methods_that_are_no_queries_fail_only_when_awaited(rig, ops):
     for number, words in enumerate(("call: Call", "a prepare_ handler", "a transact_ h")):
         assert words in rig.run(order, number).message
     assert ops.violations() == []
+
+
+def test_a_databases_helper_whose_types_cannot_be_stored_fails_only_when_awaited(rig):
+    class Helped(Bank):
+        def query_row(self, db, number: int) -> BaseModel: ...
+
+    async def order(tx):
+        await tx.step(rig.east.query_row, 1)
+
+    rig.east = Helped("east", rig.urls[0])
+    assert rig.run(transfer, 1).committed
+    assert "an annotation that pydantic cannot use" in rig.run(order).message
+
+
+@pytest.mark.parametrize("is_provider", [False, True])
+def test_a_flow_does_not_spoil_the_model_of_a_query_that_is_completed_later(
+    monkeypatch, is_provider
+):
+    class Page(BaseModel):
+        rows: "list[LaterRow]"  # noqa: F821
+
+    class Paged(Bank):
+        def query_page(self, db, number: int) -> Page: ...
+
+        def query_pages(self, db, number: int) -> list[Page]: ...
+
+    class PagedCards(Cards):
+        async def query_page(self, call: Call, number: int) -> Page: ...
+
+    async def order(tx, script): ...
+
+    service = PagedCards() if is_provider else Paged("east", pytest.fail)
+    Flow(name="order", input=Script, run=order, services=[service])
+    monkeypatch.setitem(globals(), "LaterRow", Script)
+    assert codec_of(Page).classes == [Page, Script]
+    assert is_provider or "pages" in service.bound_queries
 
 
 def test_an_operation_that_is_named_like_a_query_keeps_its_name(rig):
