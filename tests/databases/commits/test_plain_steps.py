@@ -26,6 +26,7 @@ from raytx import (
     State,
     StepError,
 )
+from raytx.actors.runtime.queries.query_steps import FAKES_DATABASE
 from raytx.orchestrator.values.codec import codec_of
 
 BALANCE = "SELECT balance FROM accounts WHERE id = 0"
@@ -127,6 +128,19 @@ def test_a_providers_query_may_follow_them_and_is_never_undone(rig, ops):
     assert rig.run(order, 1).code == "FRAUD"
     assert rig.cards.calls == ["score visa", "score bad"]
     assert ops.violations() == []
+
+
+def test_a_provider_that_forwards_unknown_attributes_has_queries_too(rig):
+    class Forwarding(Rating):
+        def __getattr__(self, name):
+            if name != FAKES_DATABASE:
+                raise AttributeError(name)
+
+    async def order(tx):
+        return await tx.step("cards.query_score", "visa")
+
+    rig.cards = Forwarding()
+    assert rig.run(order).value == 4
 
 
 def test_a_providers_query_is_retried(rig):
