@@ -4,6 +4,7 @@ import asyncio
 import atexit
 import logging
 import os
+import threading
 import time
 from pathlib import Path
 
@@ -56,7 +57,10 @@ class Labels(Service):
         if order.how == "exits":
             end_the_process()
         elif order.how == "exits in a thread":
-            await asyncio.to_thread(end_the_process)
+            # Until this handler is suspended, a crash would still be counted against it.
+            is_suspended = threading.Event()
+            asyncio.get_running_loop().call_soon(is_suspended.set)
+            await asyncio.to_thread(lambda: is_suspended.wait() and end_the_process())
         elif order.how == "blocks":
             time.sleep(3_600)  # noqa: ASYNC251
         elif order.how == "raises":
