@@ -256,7 +256,13 @@ class Sweeper:
                 # An operator has settled the vote, so the shard may never send a decision.
                 core.drop(entry)
         if core.retention.watermark_ms and self.losses is not None:
-            self._watch(jobs.Purge(core.retention, self.losses), lambda _: None)
+            self._watch(jobs.Purge(self._retention_now(), self.losses), lambda _: None)
+
+    def _retention_now(self) -> ledger.Retention:
+        """Also keep the barriers that a slow job has yet to meet, even if it was given up."""
+        core = self._core
+        running = {entry.transaction for entry in core.by_lane.values()}
+        return ledger.Retention(core.retention.watermark_ms, core.retention.exempt | running)
 
     def _note_programs(self, waits: Waits) -> None:
         """Report the holders that other programs wait for, so that the stalled ones give way."""

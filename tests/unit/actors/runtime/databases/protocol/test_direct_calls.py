@@ -474,3 +474,15 @@ def test_a_commit_that_the_statement_has_missed_gets_a_call_of_its_own(marked):
     assert rig.core.mark == 0
     rig.serve(barrier(APPLIED))
     assert (rig.ran, rig.written, rig.said) == ([], (COMMITTED, OWN), ACK)
+
+
+def test_a_barrier_outlasts_the_retention_while_a_late_prepare_may_still_meet_it():
+    rig = DirectRig()
+    rig.call(PREPARE)
+    rig.call(ROLLBACK)
+    rig.core.retention = Retention(began_ms_of(LATER_RUN))
+    rig.sweeper.losses = []
+    rig.core.now_ms += 60_000
+    rig.sweep()
+    (purge,) = (job for job in rig.jobs if isinstance(job, jobs.Purge))
+    assert not purge.retention.has_expired(OWN)
