@@ -36,6 +36,7 @@ def _look(cluster: SimulatedCluster) -> None:
         for server in cluster.databases.values()
         for vote in server.lost | server.contents.expired
     }
+    is_restored = any(server.era for server in cluster.databases.values())
     for txn, stored in log.held().items():
         for one in stored.parked:
             # A flow that has waited is parked if it violates a constraint.
@@ -44,7 +45,9 @@ def _look(cluster: SimulatedCluster) -> None:
             is_planned |= bool(cluster.worker_roles) and ErrorCode.QUARANTINED in one.message
             is_error = one.code in (ErrorCode.SERVICE_ERROR, ErrorCode.SERVICE_DEFINITION)
             has_failed = is_error and not one.step and is_planned
-            if one.code == ErrorCode.VIOLATION and txn in lost:
+            # After a restore, a query may give a direct step another request than the lost run had.
+            has_lost_request = is_restored and "run it with a different request" in one.message
+            if one.code == ErrorCode.VIOLATION and (txn in lost or has_lost_request):
                 _act(cluster, ActKind.RESOLVE, txn, one.step)
             elif one.code == ErrorCode.QUARANTINED and one.step and cluster.worker_roles:
                 # The same losses quarantine a commit or rollback, which a retry releases.
