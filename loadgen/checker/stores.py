@@ -197,8 +197,8 @@ class Transactions:
     """The transactions of a log. `whole` is true if nothing was purged from the log.
 
     `by_id` lists the transactions in the order in which they began, and `by_key` has the first
-    transaction of each key. `open` includes the transactions that ended while the stores were being
-    opened.
+    transaction of each key, or its latest redrive. `open` includes the transactions that ended
+    while the stores were being opened.
     """
 
     def __init__(self) -> None:
@@ -290,7 +290,9 @@ class _Reading:
         logged.flow = FlowFacts() if record.is_flow else None
         logged.stages = OwnStages(is_delayed=True) if record.start_ms else _NO_STAGES
         other = self.found.by_key.setdefault(record.key, logged)
-        if other is not logged:
+        if other.transaction == record.redrive_of and other.aborted:
+            self.found.by_key[record.key] = logged
+        elif other is not logged:
             text = f"key {record.key!r} is bound to {other.transaction} and to {transaction}"
             self._report.add(Invariant.EXACTLY_ONCE, record.key, text)
         self.found.by_id[transaction] = logged

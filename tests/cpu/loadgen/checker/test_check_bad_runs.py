@@ -14,6 +14,7 @@ import pytest
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.transaction_log.reader import StoredRecord
+from raytx.orchestrator.wire.messages import Redrive
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended, Parked, Resolved
 from unit.loadgen.checker.good_run import good_run
 
@@ -555,6 +556,20 @@ def test_a_resolved_step_may_be_acknowledged_after_its_transaction_has_ended(run
     resolved(run, "k-0", "reserve", Decision.COMMIT)
     run.log.append(Parked(run.id_of["k-0"], "reserve", code="", message="", at_ms=0))
     assert run.check().ok
+
+
+@pytest.mark.parametrize(
+    ("key", "redriven", "is_legal"),
+    [("k-3", "k-3", True), ("k-0", "k-0", False), ("k-0", "k-3", False)],
+)
+def test_only_an_aborted_attempt_hands_its_key_to_a_redrive(run, found, key, redriven, is_legal):
+    run.begin_again(key, 1, rename=False)
+    origin = Redrive(
+        run.id_of[redriven], identity="", who="ann", reason="", include=(), was_submitted=True
+    )
+    run.log.replace(Begun, run.log.stored[-1].record.transaction, origin=origin)
+    run.check()
+    assert any("is bound to" in text for _, text in found) is not is_legal
 
 
 def test_every_invariant_is_tested_with_a_run_that_breaks_it():
