@@ -17,7 +17,7 @@ from raytx.admin.transactions.waits import awaited
 from raytx.cli.output import ID_CHARS
 from raytx.orchestrator.limits import escape_control_characters
 from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.telemetry.event_log import SUPERVISOR
+from raytx.orchestrator.telemetry.event_log import SUPERVISOR, iso
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionSummary
 from raytx.orchestrator.values.redaction import redact
 
@@ -142,7 +142,14 @@ def _state_of(log: LogReader, order: TransactionSummary) -> tuple[str, str]:
     if order.decided_ms:
         values = returned_values(log, [order]).values()
         return "committed", "".join(one_line(value, _VALUE_CHARS_MAX) for value in values)
-    return ("waiting", f"for {awaited(order.wait)}") if order.wait else ("", "")
+    if order.wait is None:
+        return "", ""
+    stored = log.stored(order.transaction)
+    if stored is None or order.wait != stored.begun.delay().wait:
+        return "waiting", f"for {awaited(order.wait)}"
+    # The log stores the time before a start like a timer, even if that start is due at once.
+    is_later = order.wait.until_ms > order.wait.since_ms
+    return ("waiting", f"to start at {iso(order.wait.until_ms)}") if is_later else ("", "")
 
 
 def _reason(code: str, message: str) -> str:
