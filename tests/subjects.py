@@ -94,6 +94,8 @@ TESTS = {
         "databases/development/test_raytx_test.py",
         "databases/development/test_real_runs.py",
         "databases/development/test_rival_examples.py",
+        "databases/development/test_scratch_databases.py",
+        "databases/development/test_verdicts.py",
         "integration/deploys/test_editions.py",
         "postgres_storage/tools/",
         "release/test_installation.py",

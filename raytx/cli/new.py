@@ -83,7 +83,7 @@ def _files(package: str, source: str, *, postgres: bool) -> dict[Path, str]:
     values = {
         "package": package,
         "raytx": json.dumps(f"{requirement} @ {source}") + "," if source else unknown,
-        "schema": 'schema = "schema"\n' if postgres else "",
+        "schema": 'schema = "schema"\ntest_ordinary_role = true\n' if postgres else "",
         "data": "PostgreSQL databases, which `schema/` fills" if postgres else "raytx",
     }
     files = {}

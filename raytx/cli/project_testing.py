@@ -49,6 +49,7 @@ def prove_project(
                 setup=_completed(target, setup, project, stack),
                 as_json=as_json,
                 implied=implied,
+                project=project,
                 before_report=env.check_failures,
             )
     except NeedsOtherVariables as need:
@@ -85,7 +86,7 @@ def _completed(target: str | None, setup: Setup, project: Project, stack: ExitSt
     from raytx.testing.run_all import CheckPlan, app_with_tables
 
     databases = _databases(project, stack) if project.database_variables else None
-    schema = project.schema
+    schema = project.schema or setup.schema
     if not (schema or project.migrate):
         return setup
     if target is not None or project.migrate:

@@ -39,6 +39,8 @@ class Hazard(StrEnum):
     PARTIAL_UNDO = auto()
     OVERWRITING_UNDO = auto()
     UNLOCKED_READ = auto()
+    UNREVERSED_STEP = auto()
+    FAILING_HANDLER = auto()
 
 
 class HazardScope(StrEnum):
@@ -232,6 +234,20 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
         HazardScope.SERVICE,
         "A flow reads rows without a lock and then writes, so two at once can lose an update.",
         "Use `FOR UPDATE`, a single statement, or `SERIALIZABLE`.",
+    ),
+    Hazard.UNREVERSED_STEP: HazardEntry(
+        None,
+        HazardScope.SERVICE,
+        "A direct step's rollback changes nothing, or moves a number the same way as its step. "
+        "Unless that is allowed, it fails the test even without `--strict`.",
+        "Reverse the step's change. Allow this if the number only counts writes.",
+    ),
+    Hazard.FAILING_HANDLER: HazardEntry(
+        None,
+        HazardScope.SERVICE,
+        "A handler accepts no example, and raises an error, as for a `NOT NULL` column. A "
+        "violated foreign key or unique constraint does not count.",
+        "Correct the handler, or add the rows that it needs to the schema.",
     ),
 }
 # These give a step a wrong result in every edition, so only `allow` lets them pass.

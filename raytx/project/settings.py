@@ -3,15 +3,18 @@
 import re
 import tomllib
 from dataclasses import dataclass, replace
+from datetime import date, datetime
 from pathlib import Path
 from typing import Any, Final
 
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
+from raytx.project.dates import EXPECTED_DATE, parse_now
 from raytx.project.env_file import ENV_FILE
 
 PYPROJECT: Final = Path("pyproject.toml")
 _KEYS: Final = ("app", "schema", "migrate", "database_variable", "database_driver", "env_file")
+_TEST_KEYS: Final = ("test_now", "test_ordinary_role")
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")
 
 
@@ -27,6 +30,9 @@ class Project:
         database_variables: the variables from which the app reads the URLs of its databases.
         database_driver: the SQLAlchemy driver that those URLs name, such as "asyncpg".
         env_file: the file of variables, if the project names one.
+        test_now: when the simulated clock begins, in `raytx test` and in scenarios with a schema.
+        test_ordinary_role: whether the handlers of each `DatabaseService` run there under a role
+            that owns the tables, but is no superuser.
     """
 
     folder: Path = Path()
@@ -36,6 +42,8 @@ class Project:
     database_variables: tuple[str, ...] = ()
     database_driver: str = ""
     env_file: Path | None = None
+    test_now: datetime | None = None
+    test_ordinary_role: bool = False
 
     @property
     def env_path(self) -> Path:
@@ -56,6 +64,8 @@ def read_project(
         database_variables=tuple(dict.fromkeys(_listed(table.get("database_variable", [])))),
         database_driver=table.get("database_driver", ""),
         env_file=folder / table["env_file"] if "env_file" in table else None,
+        test_now=parse_now(str(table.get("test_now", ""))),
+        test_ordinary_role=table.get("test_ordinary_role", False),
     )
     if not schema:
         return project
@@ -64,12 +74,16 @@ def read_project(
     return replace(project, schema=schema, migrate="", env_file=env_file)
 
 
-def env_path_here() -> Path:
-    """Return this folder's file of variables, even while its pyproject.toml has a mistake."""
+def project_here() -> Project:
+    """Return this folder's project, which is empty while its pyproject.toml has a mistake."""
     try:
-        return read_project().env_path
+        return read_project()
     except DefiniteError:
-        return ENV_FILE
+        return Project()
+
+
+def env_path_here() -> Path:
+    return project_here().env_path
 
 
 def require_app(project: Project) -> Project:
@@ -91,7 +105,8 @@ def _table(file: Path) -> dict[str, Any]:
     except (ValueError, TypeError, AttributeError) as error:
         raise config_error(f"{file}: the table [tool.raytx] cannot be read: {error}") from None
     for key, value in table.items():
-        if problem := _problem_of(key, value):
+        check = _problem_of_test_key if key in _TEST_KEYS else _problem_of
+        if problem := check(key, value):
             raise _mistake(file, key, problem)
     if "schema" in table and "migrate" in table:
         raise _mistake(file, "migrate", "takes the place of `schema`: remove one of the two")
@@ -100,7 +115,7 @@ def _table(file: Path) -> dict[str, Any]:
 
 def _problem_of(key: str, value: object) -> str:
     if key not in _KEYS:
-        return f"is unknown: use {', '.join(f'`{known}`' for known in _KEYS)}"
+        return f"is unknown: use {', '.join(f'`{known}`' for known in _KEYS + _TEST_KEYS)}"
     if key == "database_variable":
         are_names = all(isinstance(one, str) and _NAME.fullmatch(one) for one in _listed(value))
         return "" if are_names else 'must be a name such as "DATABASE_URL", or a list of names'
@@ -111,6 +126,12 @@ def _problem_of(key: str, value: object) -> str:
     if key == "database_driver" and not _NAME.fullmatch(value):
         return 'must be a name such as "asyncpg"'
     return ""
+
+
+def _problem_of_test_key(key: str, value: object) -> str:
+    if key == "test_now":
+        return "" if isinstance(value, str | date) and parse_now(str(value)) else EXPECTED_DATE
+    return "" if isinstance(value, bool) else "must be true or false"
 
 
 def _listed(value: object) -> list[Any]:

@@ -52,7 +52,7 @@ def with_races(
     with tracebacks_collected():
         try:
             found += _suspicions(app, racing, harnesses, servers, real)
-        except (Exception, OutsideCall) as error:  # noqa: BLE001 - for example, a second CREATE ROLE
+        except (Exception, OutsideCall) as error:  # noqa: BLE001 - see `unchecked`
             found += [
                 unchecked(name, "concurrent examples", describe_failure(error)) for name in readers
             ]

@@ -83,7 +83,7 @@ def _of_project(project: Project) -> Iterator[dict[str, str]]:
 
 @contextmanager
 def _of_scripts(schemas: Mapping[str, str]) -> Iterator[dict[str, str]]:
-    from raytx.testing.databases.scratch_database import plain_script, run_script
+    from raytx.testing.databases.schema_scripts import plain_script, run_script
     from raytx.testing.private_databases.tables import connected, create_database
 
     for name, script in schemas.items():

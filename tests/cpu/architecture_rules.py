@@ -112,13 +112,13 @@ RUNTIME_LAYERS = (
     *("process", "actor", "database_actor", "worker_actor"),
 )
 SCRATCH_LAYERS = (
-    *("scratch_servers", "scratch_database", "table_contents", "escaped_writes"),
-    *("postgres_scratch", "mysql_scratch"),
+    *("scratch_servers", "schema_scripts", "scratch_database", "app_database", "table_contents"),
+    *("escaped_writes", "postgres_scratch", "mysql_scratch"),
 )
 CONTRACT_LAYERS = (
     *("report", "suspicions", "side_effects", "events", "harness", "rules"),
     *("forked", "provider_calls", "databases", "repeated_calls", "lost_follow_ups"),
-    *("flows", "subflows"),
+    *("flows", "subflows", "locked_rows"),
     *("slow_patterns", "clean_run", "reruns", "undos", "direct_undos", "rival_orders", "check"),
 )
 SIMULATION_LAYERS = (
@@ -127,7 +127,7 @@ SIMULATION_LAYERS = (
     *("schedule", "simulator", "search", "sweeps", "databases", "scenario"),
 )
 TESTING_LAYERS = (
-    *("budget", "fake_limits", "fakes", "outside", "benches"),
+    *("budget", "clock", "fake_limits", "fakes", "outside", "benches"),
     *("disk", "postgres_server", "mysql_server"),
     *("databases", *(f"databases.{name}" for name in SCRATCH_LAYERS)),
     *("private_databases", "temporary_servers"),

@@ -20,7 +20,7 @@ from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.rpc.http_connections import SECRET_PREFIX
 from raytx.project.settings import Project
-from raytx.testing.databases.scratch_database import read_script, run_script
+from raytx.testing.databases.schema_scripts import read_script, run_script
 from raytx.testing.private_databases import tables
 from raytx.testing.private_databases.guarded_server import (
     LOOPBACK,

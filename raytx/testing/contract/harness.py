@@ -32,6 +32,7 @@ from raytx.orchestrator.wire.messages import (
     Status,
 )
 from raytx.orchestrator.wire.records import encode
+from raytx.testing.clock import first_ms
 from raytx.testing.contract.report import Rule, Verdicts, differences, short
 from raytx.testing.contract.side_effects import HiddenStateCheck, NondeterminismCheck
 from raytx.testing.outside import ProviderBooks
@@ -40,7 +41,6 @@ if TYPE_CHECKING:
     from raytx.actors.runtime.handlers.operation import BoundService
     from raytx.testing.databases.scratch_database import ScratchDatabase
 
-BEGAN_MS = 1_700_000_000_000
 _REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
 _NOTHING_DONE = frozenset({Status.NO, Status.NOT_YET, Status.ERROR, Status.VIOLATION})
 
@@ -338,7 +338,7 @@ class ContractHarness:
         return len(held) if own is None else own.position
 
     def _turn(self) -> list[Reply]:
-        mails = self._participant.turn(BEGAN_MS, 0)
+        mails = self._participant.turn(first_ms(), 0)
         if self._database is not None and self._is_stale:
             self._cells = self._database.cells(self._ignored)
             self._is_stale = False
@@ -346,7 +346,7 @@ class ContractHarness:
 
 
 def transaction_id(number: int) -> str:
-    return make_id(BEGAN_MS, partition=number % 256, epoch=1, counter=number)
+    return make_id(first_ms(), partition=number % 256, epoch=1, counter=number)
 
 
 def number_of(transaction: str) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
 from typing import Any
 
 from raytx.orchestrator.app_code.user_code import describe_failure, tracebacks_collected
@@ -17,8 +18,8 @@ from raytx.testing.contract.harness import ContractHarness, Setup
 from raytx.testing.contract.reruns import Rerun, calls
 from raytx.testing.contract.subflows import Undone
 from raytx.testing.contract.suspicions import Suspicion, unchecked
-from raytx.testing.contract.undos import Cells, check_undos, untouched
-from raytx.testing.databases.table_contents import cells_of
+from raytx.testing.contract.undos import Changes, Watch, changes_between, check_undos, untouched
+from raytx.testing.databases.table_contents import TableReader, cells_of, differing_tables
 
 # The transactions of these checks are numbered from here, well after the opening's.
 _FIRST = 0x100_000
@@ -53,8 +54,10 @@ def check_direct_undos(app: App, name: str, run: CleanRun, database: Any) -> lis
 
 
 def _check_direct(app: App, name: str, run: CleanRun, database: Any) -> Iterator[Suspicion]:
-    with _opened_again(app, name, run, database) as (harness, _, read):
-        undos = DirectUndos(app.by_service[name], harness, read, database.verdicts)
+    with _opened_again(app, name, run, database) as (harness, _, watch):
+        undos = DirectUndos(
+            app.by_service[name], harness, watch, database.verdicts, rules_of(app, name)
+        )
         yield from undos.check(run.direct_orders)
 
 
@@ -64,7 +67,7 @@ def _collected(name: str, check: Iterator[Suspicion]) -> list[Suspicion]:
     with tracebacks_collected():
         try:
             found += check
-        except (Exception, OutsideCall) as error:  # noqa: BLE001 - for example, a second CREATE ROLE
+        except (Exception, OutsideCall) as error:  # noqa: BLE001 - see `unchecked`
             found.append(unchecked(name, "undos", describe_failure(error)))
     return found
 
@@ -83,8 +86,12 @@ def _check_state(
     def read() -> dict[str, Any]:
         return {repr(key): decode_plain(value) for key, value in harness.fresh_state().items()}
 
+    def watch() -> Callable[[], Changes]:
+        before = read()
+        return lambda: changes_between(before, read())
+
     rerun = Rerun(app, name, CleanRun(app, setup, {}, {name: harness}, _FIRST))
-    yield from check_undos(app, name, orders, rerun, read)
+    yield from check_undos(app, name, orders, rerun, watch)
 
 
 def _unreversed(
@@ -101,15 +108,15 @@ def _check_database(
     app: App, name: str, run: CleanRun, orders: list[list[Undone]], database: Any
 ) -> Iterator[Suspicion]:
     if any(orders):
-        with _opened_again(app, name, run, database) as (_, rerun, read):
-            yield from check_undos(app, name, orders, rerun, read)
+        with _opened_again(app, name, run, database) as (_, rerun, watch):
+            yield from check_undos(app, name, orders, rerun, watch)
 
 
 @contextmanager
 def _opened_again(
     app: App, name: str, run: CleanRun, database: Any
-) -> Iterator[tuple[Any, Rerun, Callable[[], Cells]]]:
-    """Run the opening on a new scratch database, and yield the means to change and to read it."""
+) -> Iterator[tuple[Any, Rerun, Watch]]:
+    """Run the opening on a new scratch database, and yield the means to change and to watch it."""
     with database.new_scratch() as scratch:
         service = app.by_service[name]
         rules = rules_of(app, name)
@@ -120,5 +127,9 @@ def _opened_again(
             for path in run.opening_paths:
                 if calls(path, name):
                     rerun.repeat(path)
-            reader = scratch.reader()
-            yield harness, rerun, lambda: cells_of(reader.read())
+            yield harness, rerun, partial(_watch_tables, scratch.reader())
+
+
+def _watch_tables(reader: TableReader) -> Callable[[], Changes]:
+    before = reader.read()
+    return lambda: changes_between(*map(cells_of, differing_tables(before, reader.read())))

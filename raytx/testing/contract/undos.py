@@ -20,6 +20,8 @@ from raytx.testing.contract.suspicions import Suspicion
 Cells = Mapping[str, Any]
 # The old and new value of each cell that has changed.
 Changes = dict[str, tuple[Any, Any]]
+# Reads a service's contents, and returns the function that finds the changes since then.
+Watch = Callable[[], Callable[[], Changes]]
 # A subflow, the input of its undo, and its changes.
 _Done = tuple[Undone, bytes, Changes]
 # A missing key is usually read, and so written back, as one of these.
@@ -27,21 +29,17 @@ _EMPTY: tuple[Any, ...] = (None, 0, "0", "", [], {})
 
 
 def check_undos(
-    app: App,
-    service: str,
-    orders: Sequence[Sequence[Undone]],
-    rerun: Rerun,
-    read: Callable[[], Cells],
+    app: App, service: str, orders: Sequence[Sequence[Undone]], rerun: Rerun, watch: Watch
 ) -> Iterator[Suspicion]:
     """Compare a service's contents before and after each `do` and `undo`."""
     # Another order with the same id may already have been undone, so one change is enough.
     idle = list[Undone]()
     effective = set[str]()
-    for pair, payload, changes in _commit_all(app, orders, rerun, read):
-        before = read()
+    for pair, payload, changes in _commit_all(app, orders, rerun, watch):
+        since = watch()
         if not (rerun.repeat(pair.undo, payload) and changes):
             continue
-        if undone := changes_between(before, read()):
+        if undone := since():
             effective.add(pair.undo.begun.saga)
         else:
             idle.append(pair)
@@ -64,18 +62,18 @@ def overwritten_cells(service: str, changes: Changes, undone: Changes) -> Iterat
 
 
 def _commit_all(
-    app: App, orders: Sequence[Sequence[Undone]], rerun: Rerun, read: Callable[[], Cells]
+    app: App, orders: Sequence[Sequence[Undone]], rerun: Rerun, watch: Watch
 ) -> list[_Done]:
     """Run every `do`, and return them in the order in which they are to be undone."""
     done: list[_Done] = []
     for order in orders:
         first = len(done)
         for pair in order:
-            before = read()
+            since = watch()
             if commit := rerun.repeat(pair.do):
                 value = flow_of(app, pair.do).read_value(commit.end.value)
                 payload = flow_of(app, pair.undo).encode_input(value)
-                done.insert(first, (pair, payload, changes_between(before, read())))
+                done.insert(first, (pair, payload, since()))
     return done
 
 

@@ -21,9 +21,9 @@ _DIGESTS: Final = """SET lock_timeout = 100;
 SELECT oid::regclass, query_to_xml(format(
     'SELECT count(*), sum(xmin::text::bigint) FROM ONLY %s', oid::regclass), false, true, '')
 FROM pg_class WHERE relkind = 'r' AND oid >= 16384 AND relpersistence <> 't'
-    AND relname <> 'raytx_receipts'"""
-# The scratch database of each active `with` block.
-_pooled_databases: list[str] = []
+    AND relname NOT IN ('raytx_receipts', 'raytx_marks')"""
+# The scratch database of each active `with` block, and its generation.
+_pooled_databases: list[tuple[str, int]] = []
 
 
 def table_digests(link: Link) -> dict[str, str] | None:
@@ -34,8 +34,11 @@ def table_digests(link: Link) -> dict[str, str] | None:
 
 
 @contextmanager
-def redirected(options: Mapping[str, Any]) -> Iterator[None]:
-    """Give new PostgreSQL connections this address and login, in every thread."""
+def redirected(options: Mapping[str, Any], generation: int) -> Iterator[None]:
+    """Give new PostgreSQL connections this address and login, in every thread.
+
+    `generation` changes when the server has ended the earlier connections to this database.
+    """
 
     def is_scratch(target: Any) -> bool:
         if isinstance(target, psycopg.BaseConnection):
@@ -50,7 +53,7 @@ def redirected(options: Mapping[str, Any]) -> Iterator[None]:
             with suppress(ImportError):
                 stack.enter_context(redirect(options))
         if "sqlalchemy" in sys.modules:
-            stack.enter_context(_without_pooled_connections(options["dbname"]))
+            stack.enter_context(_without_pooled_connections(options["dbname"], generation))
         yield
 
 
@@ -88,10 +91,10 @@ def _moved(conninfo: str, options: Mapping[str, Any]) -> str:
 
 
 @contextmanager
-def _without_pooled_connections(database: str) -> Iterator[None]:
+def _without_pooled_connections(database: str, generation: int) -> Iterator[None]:
     """Make SQLAlchemy replace the connections that its pools have to other databases."""
     _watch_pools()
-    _pooled_databases.append(database)
+    _pooled_databases.append((database, generation))
     try:
         yield
     finally:

@@ -28,7 +28,8 @@ from raytx.lending import patches
 from raytx.lending.loan import Loan
 from raytx.lending.watched_threads import WATCHED
 from raytx.orchestrator.errors import DefiniteError, config_error
-from raytx.testing.databases.scratch_database import PREFIX, read_script, schema_error
+from raytx.testing.databases.schema_scripts import read_script, schema_error
+from raytx.testing.databases.scratch_database import PREFIX
 from raytx.testing.databases.table_contents import TableReader
 
 # The owner of a dumped view or routine need not exist on this server.
@@ -49,6 +50,11 @@ SELECT table_name, concat(table_schema, '.`', replace(table_name, '`', '``'), '`
 FROM information_schema.columns JOIN information_schema.tables USING (table_schema, table_name)
 WHERE table_schema = '{}' AND table_type = 'BASE TABLE' AND table_name NOT REGEXP '^raytx_'
 ORDER BY ordinal_position"""
+_LOCKED_ROWS: Final = """
+SELECT DISTINCT concat(object_name, ' ', lock_data) FROM performance_schema.data_locks
+WHERE object_schema = '{}' AND object_name NOT REGEXP '^raytx_'
+    AND index_name IN ('PRIMARY', 'GEN_CLUST_INDEX') AND lock_mode IN ('X', 'X,REC_NOT_GAP')
+    AND lock_data <> 'supremum pseudo-record' ORDER BY 1"""
 
 
 class MysqlScratch:
@@ -81,7 +87,19 @@ class MysqlScratch:
         """No other connection can have committed anything."""
 
     def reader(self) -> TableReader:
-        return TableReader(self._link, _COLUMNS.format(self.name))
+        return TableReader(self._link, _COLUMNS.format(self.name), self._checksums)
+
+    def locked_rows(self) -> list[str]:
+        # The note is not worth an error, if the user may not see the locks.
+        with suppress(MysqlError):
+            return [row for (row,) in self._link.rows(_LOCKED_ROWS.format(self.name))]
+        return []
+
+    def remember_roles(self) -> None:
+        """A handler cannot create a user, because that would commit its transaction."""
+
+    def notes(self) -> list[str]:
+        return []
 
     def observing(self, loan: Loan, before: Callable[[str], None]) -> AbstractContextManager[Any]:
         driver = cast("MysqlLink", loan.link).real
@@ -92,6 +110,11 @@ class MysqlScratch:
             return own(sql, *values, **options)
 
         return patch.object(driver, "query", query)
+
+    def _checksums(self) -> dict[str, str]:
+        tables = {row[0]: row[1] for row in self._link.rows(_COLUMNS.format(self.name))}
+        rows = self._link.rows(f"CHECKSUM TABLE {', '.join(tables.values())}") if tables else []
+        return {table: checksum for table, (_, checksum) in zip(tables, rows, strict=True)}
 
 
 @contextmanager

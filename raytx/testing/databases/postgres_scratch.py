@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from copy import copy
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -14,11 +15,13 @@ from raytx.actors.runtime.databases.connector import Connector, has_url
 from raytx.actors.runtime.databases.postgres.connection import link_to
 from raytx.actors.runtime.databases.postgres.engines import link_opener, usable_engine
 from raytx.actors.runtime.databases.postgres.requirements import check_database
+from raytx.lending.link import Link
 from raytx.lending.loan import Loan, SentStatement
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+from raytx.testing.databases.app_database import AppDatabase, app_database
 from raytx.testing.databases.escaped_writes import redirected, table_digests
-from raytx.testing.databases.scratch_database import filled_database
+from raytx.testing.databases.scratch_database import PREFIX
 from raytx.testing.databases.table_contents import TableReader
 
 _COLUMNS = """
@@ -27,16 +30,62 @@ FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
     LEFT JOIN pg_index ON indrelid = c.oid AND indisprimary
 WHERE relkind = 'r' AND c.oid >= 16384 AND relpersistence <> 't' AND relname !~ '^raytx_'
     AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
+# The tables in which an open transaction may have locked rows, with the columns that name a row:
+# those of a unique key, or else the texts.
+_WRITTEN = """
+SELECT c.oid::regclass, (
+    SELECT coalesce(string_agg(quote_ident(attname), ', ' ORDER BY attnum), 'NULL')
+    FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
+    WHERE attrelid = c.oid AND attnum > 0 AND coalesce(attnum = ANY(key), typcategory = 'S'))
+FROM pg_class c LEFT JOIN LATERAL (
+    SELECT indkey::int2[] AS key FROM pg_index WHERE indrelid = c.oid AND indisunique
+    ORDER BY NOT indisprimary, indexrelid LIMIT 1) i ON true
+WHERE relkind = 'r' AND relname !~ '^raytx_' AND c.oid IN (
+    SELECT relation FROM pg_locks JOIN pg_database d ON d.oid = database
+    WHERE datname = current_database() AND mode IN ('RowShareLock', 'RowExclusiveLock'))
+ORDER BY c.oid"""
+# The check of a foreign key does not conflict with FOR SHARE, and makes no other order wait.
+_LOCKED_ROWS = """SET lock_timeout = 100;
+WITH free AS MATERIALIZED (SELECT ctid FROM ONLY {table} WHERE xmax <> '0' FOR SHARE SKIP LOCKED)
+SELECT concat_ws(', ', {key}) FROM ONLY {table}
+WHERE xmax <> '0' AND ctid NOT IN (SELECT ctid FROM free) ORDER BY 1"""
+_BYPASSED = """
+SELECT string_agg(c.oid::regclass::text, ', ' ORDER BY c.oid), rolsuper OR rolbypassrls
+FROM pg_class c, pg_roles r
+WHERE relrowsecurity AND rolname = {role} AND (rolsuper OR rolbypassrls
+    OR NOT relforcerowsecurity AND pg_has_role(r.oid, relowner, 'USAGE'))
+GROUP BY 2"""
+_FOREIGN_TABLES = "SELECT ftrelid::regclass FROM pg_foreign_table ORDER BY ftrelid"
+_ROLES = f"""
+SELECT rolname, (rolsuper, rolinherit, rolcanlogin, rolbypassrls, rolconfig, ARRAY(
+    SELECT roleid FROM pg_auth_members WHERE member = r.oid ORDER BY 1))
+FROM pg_roles r WHERE rolname !~ '^{PREFIX}'"""  # noqa: S608 - a constant
+_FOR_ORDINARY_ROLE = "set test_ordinary_role = true under [tool.raytx]"
+_WITHOUT_ORDINARY_ROLE = "name a server that allows passwords, or a role without these rights"
 
 
 class PostgresScratch:
-    """See `Scratch`."""
+    """See `Scratch`.
 
-    def __init__(self, service: Any, options: Mapping[str, Any]) -> None:
-        self._options = _with_own_settings(service, options)
-        self.name = options["dbname"]
+    Attributes:
+        admin_options: the address and login with the rights of the server's URL.
+    """
+
+    def __init__(
+        self,
+        service: Any,
+        options: Mapping[str, Any],
+        database: AppDatabase,
+        *,
+        ordinary_role: bool,
+    ) -> None:
+        self.admin_options = _with_own_settings(service, options)
+        self._options = {**self.admin_options, **database.login}
+        self.database = database
+        self.name = database.name
         self.settings = _with_scratch_database(service, self._options)
-        self._observer = link_to(self._options)
+        self._wants_ordinary_role = ordinary_role
+        self._roles: set[tuple[str, ...]] = set()
 
     def check(self) -> None:
         with self.confining():
@@ -49,13 +98,32 @@ class PostgresScratch:
                     raise config_error(f"service {self.settings.name!r}: {problem}", "engine")
 
     def confining(self) -> AbstractContextManager[None]:
-        return redirected(self._options)
+        return redirected(self._options, self.database.generation)
 
     def digests(self) -> dict[str, str] | None:
         return table_digests(self._observer)
 
     def reader(self) -> TableReader:
-        return TableReader(self._observer, _COLUMNS)
+        return TableReader(self._observer, _COLUMNS, self.digests)
+
+    def locked_rows(self) -> list[str]:
+        found = []
+        for table, key in self._observer.rows(_WRITTEN):
+            # The note is not worth an error, as on a table that is locked as a whole.
+            with suppress(psycopg.errors.LockNotAvailable, psycopg.errors.InsufficientPrivilege):
+                rows = self._observer.rows(_LOCKED_ROWS.format(table=table, key=key))
+                found += [f"{table} {row}".strip() for (row,) in rows]
+        return found
+
+    def remember_roles(self) -> None:
+        self._roles = self._read_roles()
+
+    def notes(self) -> list[str]:
+        changed = sorted({name for name, _ in self._roles ^ self._read_roles()})
+        lasting = [f"the role {name}, which was changed during the test" for name in changed]
+        lasting += [f"the foreign table {name}" for (name,) in self._observer.rows(_FOREIGN_TABLES)]
+        notes = [f"the test cannot reset {one}, so a run may affect later ones" for one in lasting]
+        return [*self._notes_on_policies(), *notes]
 
     def observing(self, loan: Loan, before: Callable[[str], None]) -> AbstractContextManager[Any]:
         def observe(_loan: Loan, statement: SentStatement, send: Callable[[], Any]) -> Any:
@@ -66,14 +134,42 @@ class PostgresScratch:
         return nullcontext()
 
     def close(self) -> None:
-        self._observer.close()
+        """Close the connection. It is opened again if it is needed."""
+        if "_observer" in vars(self):
+            vars(self).pop("_observer").close()
+
+    @cached_property
+    def _observer(self) -> Link:
+        return link_to(self.admin_options)
+
+    def _read_roles(self) -> set[tuple[str, ...]]:
+        return set(map(tuple, self._observer.rows(_ROLES)))
+
+    def _notes_on_policies(self) -> Iterator[str]:
+        role = f"'{self.name}'" if self.database.login else "current_user"
+        for tables, is_exempt in self._observer.rows(_BYPASSED.format(role=role)):
+            remedy = _WITHOUT_ORDINARY_ROLE if self._wants_ordinary_role else _FOR_ORDINARY_ROLE
+            why = f"is a superuser or has BYPASSRLS: {remedy}"
+            if is_exempt != "t":
+                why = (
+                    "owns these tables: if it does not in production, add FORCE ROW LEVEL SECURITY"
+                )
+            yield (
+                "unless they use SET ROLE, the handlers bypass the row-level security of "
+                f"{tables}, because their role {why}"
+            )
 
 
 @contextmanager
-def postgres_scratch(service: Any, server: DatabaseUrl, schema: Path) -> Iterator[PostgresScratch]:
-    with filled_database(server, schema) as name:
-        options = conninfo_to_dict(server.conninfo) | server.secrets() | {"dbname": name}
-        with closing(PostgresScratch(service, options)) as scratch:
+def postgres_scratch(
+    service: Any, server: DatabaseUrl, schema: Path, *, ordinary_role: bool
+) -> Iterator[PostgresScratch]:
+    with app_database(server, schema, ordinary_role=ordinary_role) as database:
+        options = conninfo_to_dict(server.conninfo) | server.secrets() | {"dbname": database.name}
+        scratch = PostgresScratch(service, options, database, ordinary_role=ordinary_role)
+        with closing(scratch):
+            # Connect now, before new connections are blocked or get the handlers' login.
+            scratch.remember_roles()
             yield scratch
 
 

@@ -8,8 +8,8 @@ connection, so lock waits, deadlocks and lost connections are not simulated.
 Settings from `ALTER DATABASE` do not apply to a scratch database, so they belong in the `options`
 parameter of the `--postgres` URL. Dropping the database forces a checkpoint on the server.
 
-The schema file must be plain SQL, without psql commands, `COPY` or `CREATE ROLE`. The contract
-check compares the tables' contents between runs. It skips the values that a column's default
+The schema file must be plain SQL, without psql commands or `COPY`. The contract check
+compares the tables' contents between runs. It skips the values that a column's default
 generates, such as serials and times, and the foreign keys that refer to them.
 """
 
@@ -36,14 +36,10 @@ from raytx.orchestrator.storage.app_sql import Timeouts
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
 from raytx.orchestrator.storage.postgres.app_transaction import READ_ONLY, ROLLBACK, AppTransaction
-from raytx.orchestrator.storage.postgres.connection import (
-    PostgresConnection,
-    describe,
-    may_pass,
-    user_error,
-)
+from raytx.orchestrator.storage.postgres.connection import PostgresConnection, describe, user_error
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.values.codec import encode_plain
+from raytx.testing.databases.schema_scripts import read_script, run_script, schema_error
 
 T = TypeVar("T")
 
@@ -56,22 +52,12 @@ IDLE_TIMEOUT: Final = "SET idle_in_transaction_session_timeout = '5min'"
 # This matches the statements with which `AppTransaction` begins.
 _BEGIN: Final = re.compile(r"BEGIN;[^;]*; COMMIT; BEGIN ([^;]*)")
 _SAVEPOINT: Final = "SAVEPOINT raytx_batch"
-# pg_dump encloses its output in these psql commands.
-_RESTRICT: Final = re.compile(r"^\\(un)?restrict[ \t]+\w+[ \t\r]*$", re.MULTILINE)
-# The lines in which pg_dump names roles: those for owners and privileges, and a policy's list.
-_PRIVILEGE: Final = re.compile(
-    r"^(?:GRANT .* TO|REVOKE .* FROM|ALTER DEFAULT PRIVILEGES|ALTER .* OWNER TO) (.*);$",
-    re.MULTILINE,
-)
-_POLICY: Final = re.compile(
-    r"^(CREATE POLICY .*? TO )(.*?)(?= USING | WITH CHECK |;$)", re.MULTILINE
-)
 # Finds abandoned scratch databases. A live run holds a connection named after its database from
-# before CREATE until after DROP.
+# before CREATE until after DROP. The name of a copy is that of its database, and a number.
 _ABANDONED: Final = f"""
-SELECT datname::text FROM pg_database
-WHERE datname ~ '^{PREFIX}[0-9a-f]{{16}}$' AND pg_get_userbyid(datdba) = current_user
-    AND datname NOT IN (SELECT application_name FROM pg_stat_activity WHERE application_name <> '')
+SELECT DISTINCT name FROM pg_database, substring(datname::text, '^{PREFIX}[0-9a-f]{{16}}') name
+WHERE datname ~ ('^' || name || '(_[0-9]+)?$') AND pg_get_userbyid(datdba) = current_user
+    AND name NOT IN (SELECT application_name FROM pg_stat_activity WHERE application_name <> '')
 """
 _OF_THE_APP: Final = """
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
@@ -142,7 +128,7 @@ def filled_database(server: DatabaseUrl, schema: Path) -> Iterator[str]:
     script = read_script(schema)
     name = PREFIX + secrets.token_hex(8)
     try:
-        with _created(server, name):
+        with created_database(server, name):
             with closing(PostgresConnection(server, "test", dbname=name)) as connection:
                 run_script(connection, script, schema)
             yield name
@@ -336,7 +322,8 @@ def drop_scratch(server: DatabaseUrl, statement: str) -> None:
 
 
 @contextmanager
-def _created(server: DatabaseUrl, name: str) -> Iterator[None]:
+def created_database(server: DatabaseUrl, name: str) -> Iterator[PostgresConnection]:
+    """Create an empty database for a block, which gets a connection to the URL's own database."""
     with closing(PostgresConnection(server, "test", application_name=name)) as connection:
         if not connection.value(
             "SELECT rolcreatedb OR rolsuper FROM pg_roles WHERE rolname = current_user"
@@ -350,12 +337,28 @@ def _created(server: DatabaseUrl, name: str) -> Iterator[None]:
             with suppress(psycopg.errors.ObjectInUse):
                 _roll_back_votes(server, abandoned)
                 connection.script(f"DROP DATABASE IF EXISTS {abandoned}")
+                for statement in _drops_of_remains(connection, abandoned):
+                    connection.script(statement)
         try:
             connection.script(f"CREATE DATABASE {name} TEMPLATE template0")
-            yield
+            yield connection
         finally:
             _roll_back_votes(server, name)
             drop_scratch(server, f"DROP DATABASE IF EXISTS {name} WITH (FORCE)")
+            # If an interrupt has broken this connection, the next run drops the copies.
+            with suppress(psycopg.Error):
+                for statement in _drops_of_remains(connection, name):
+                    connection.script(statement)
+
+
+def _drops_of_remains(connection: PostgresConnection, name: str) -> list[str]:
+    """Return the statements that drop a scratch database's copies, and then its role."""
+    copies = connection.rows(f"SELECT datname::text FROM pg_database WHERE datname ~ '^{name}_'")
+    roles = connection.rows(f"SELECT rolname::text FROM pg_roles WHERE rolname = '{name}'")
+    return [
+        *(f"DROP DATABASE IF EXISTS {copy}" for (copy,) in copies),
+        *(f"DROP ROLE IF EXISTS {role}" for (role,) in roles),
+    ]
 
 
 def _roll_back_votes(server: DatabaseUrl, name: str) -> None:
@@ -364,64 +367,6 @@ def _roll_back_votes(server: DatabaseUrl, name: str) -> None:
     with suppress(psycopg.Error), closing(PostgresConnection(server, "test", dbname=name)) as db:
         for (gid,) in db.rows(own):
             db.script(f"ROLLBACK PREPARED {gid}")
-
-
-def read_script(schema: Path, *, is_binary: bool = False) -> str:
-    try:
-        if is_binary:
-            return schema.read_bytes().decode("utf-8-sig", "surrogateescape")
-        return plain_script(schema.read_text("utf-8-sig"), schema)
-    except OSError as error:
-        raise schema_error(schema, f"the file cannot be read: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise schema_error(
-            schema, "the file is not UTF-8 text: name a file of SQL statements"
-        ) from None
-
-
-def plain_script(text: str, schema: Path) -> str:
-    """Remove what is not SQL from a dump."""
-    if "\0" in text:
-        line = text.count("\n", 0, text.index("\0")) + 1
-        raise schema_error(schema, f"line {line} has a NUL character: save the file as plain UTF-8")
-    return _RESTRICT.sub("", text.removeprefix("\ufeff"))
-
-
-def run_script(connection: PostgresConnection, script: str, schema: Path) -> None:
-    # Run the file with the role's default settings, which handlers also get.
-    connection.script("RESET ALL")
-    try:
-        connection.script(script)
-        connection.driver.commit()
-    except psycopg.Error as error:
-        if may_pass(error):
-            raise
-        if (reduced := _without_missing_role(script, error)) != script:
-            connection.driver.rollback()
-            run_script(connection, reduced, schema)
-            return
-        problem = describe(error)
-        if position := error.diag.statement_position:
-            line = script.count("\n", 0, int(position) - 1) + 1
-            problem = f"line {line}: {problem}"
-        if re.search(r"^\\", script, re.MULTILINE):
-            problem += "; psql commands and COPY data are not supported: use pg_dump --inserts"
-        raise schema_error(schema, problem) from None
-
-
-def _without_missing_role(script: str, error: psycopg.Error) -> str:
-    """Leave out what a dump gives to a role of production. Creating it would change the server."""
-    named = re.search(r'"(.+)"', error.diag.message_primary or "")
-    if not (named and isinstance(error, psycopg.errors.UndefinedObject)):
-        return script
-    role = re.compile(rf'(?<![^ ])"?{re.escape(named[1])}"?(?![^ ,])')
-    script = _PRIVILEGE.sub(lambda line: "" if role.search(line[1]) else line[0], script)
-    # A policy needs some role, and this built-in one has no access to tables.
-    return _POLICY.sub(lambda line: line[1] + role.sub("pg_signal_backend", line[2]), script)
-
-
-def schema_error(schema: Path, problem: str) -> DefiniteError:
-    return config_error(f"--schema {schema}: {problem}")
 
 
 def _label(table: str, values: dict[str, Any]) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
@@ -21,23 +21,54 @@ Contents = dict[str, Table]
 
 
 class TableReader:
-    """`catalogue` selects each column's table and name, plain and quoted, and 1 if it is a key."""
+    """Reads a table again only if it has changed.
 
-    def __init__(self, link: Link, catalogue: str) -> None:
+    Args:
+        catalogue: selects each column's table and name, plain and quoted, and 1 if it is a key.
+        digests: summarizes the rows of each table, or returns None if that is impossible.
+    """
+
+    def __init__(
+        self, link: Link, catalogue: str, digests: Callable[[], Mapping[str, str] | None]
+    ) -> None:
         self._link = link
+        self._catalogue = catalogue
+        self._digests = digests
         self._columns: dict[tuple[str, str], list[tuple[str, str, bool]]] = {}
-        for table, quoted_table, column, quoted, is_key in link.rows(catalogue):
+        self._known: Mapping[str, str] = {}
+        self._contents: Contents = {}
+
+    def read(self) -> Contents:
+        digests = self._digests() or {}
+        if not digests or digests.keys() != self._known.keys():
+            self._read_columns()
+        unchanged = {table for table, _ in digests.items() & self._known.items()}
+        self._contents = {
+            table: self._contents[table] if table in unchanged else self._read(quoted, columns)
+            for (table, quoted), columns in self._columns.items()
+        }
+        self._known = digests
+        return self._contents
+
+    def _read_columns(self) -> None:
+        self._columns = {}
+        for table, quoted_table, column, quoted, is_key in self._link.rows(self._catalogue):
             entry = f"{table}.{column}", quoted, is_key == "1"
             self._columns.setdefault((table, quoted_table), []).append(entry)
 
-    def read(self) -> Contents:
-        contents = {}
-        for (table, quoted_table), columns in self._columns.items():
-            names, quoted, _ = zip(*columns, strict=True)
-            rows = self._link.rows(f"SELECT {', '.join(quoted)} FROM {quoted_table}")  # noqa: S608 - quoted names
-            key = [name for name, _, is_key in columns if is_key]
-            contents[table] = Table(key, [dict(zip(names, row, strict=True)) for row in rows])
-        return contents
+    def _read(self, table: str, columns: list[tuple[str, str, bool]]) -> Table:
+        names, quoted, _ = zip(*columns, strict=True)
+        rows = self._link.rows(f"SELECT {', '.join(quoted)} FROM {table}")  # noqa: S608 - quoted names
+        key = [name for name, _, is_key in columns if is_key]
+        return Table(key, [dict(zip(names, row, strict=True)) for row in rows])
+
+
+def differing_tables(one: Contents, other: Contents) -> tuple[Contents, Contents]:
+    """Leave out the tables that are the same on both sides."""
+    return (
+        {name: table for name, table in one.items() if other.get(name) != table},
+        {name: table for name, table in other.items() if one.get(name) != table},
+    )
 
 
 def cells_of(contents: Contents) -> dict[str, Any]:
@@ -57,6 +88,6 @@ def differing_columns(one: Contents, other: Contents, ignored: Collection[str] =
     """Return the columns whose values differ, in whichever rows they are."""
     first, second = (
         Counter(cell for _, rows in contents.values() for row in rows for cell in row.items())
-        for contents in (one, other)
+        for contents in differing_tables(one, other)
     )
     return {column for (column, _), _ in first.items() ^ second.items() if column not in ignored}

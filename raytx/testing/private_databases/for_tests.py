@@ -15,7 +15,8 @@ from raytx.actors.runtime.databases.postgres.engines import engine_of
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.project.settings import Project
-from raytx.testing.databases.scratch_database import read_script, run_script
+from raytx.testing.databases.schema_scripts import read_script, run_script
+from raytx.testing.private_databases.dumps import dump_of
 from raytx.testing.private_databases.guarded_server import TemporaryServer, database_of
 from raytx.testing.private_databases.reserved_login import named_urls, reserved_login
 from raytx.testing.private_databases.tables import (
@@ -72,7 +73,7 @@ class ProjectDatabases:
         # The tables of a `SqlService` are in the project's first database.
         for variable in self._project.database_variables[:1]:
             files[_SHARED_FILE] = database_of(variable)
-        dumps = {name: self.server.dump(name) for name in set(files.values())}
+        dumps = {name: dump_of(self.server, name) for name in set(files.values())}
         for file, name in files.items():
             (folder / file).write_text(dumps[name], "utf-8")
         return folder if app.databases else folder / _SHARED_FILE

@@ -86,8 +86,8 @@ class GuardedServer(PostgresServer):
             return super().sql(statement)
 
     def dump(self, database: str) -> str:
-        """Return the SQL that recreates a database."""
-        options = "--inserts", "--no-owner", "--no-privileges", "--encoding=UTF8"
+        """Return the SQL that recreates a database, if its roles exist."""
+        options = "--inserts", "--encoding=UTF8"
         return self._run_program("pg_dump", *options, self.url_of(database))
 
     def _share_directory(self, user: int, group: int) -> int:  # noqa: ARG002 - both are `nobody`'s

@@ -29,7 +29,7 @@ WHERE relkind IN ('r', 'p') AND oid >= 16384 AND relname !~ '^raytx_')"""
 _BLOCKER: Final = """SELECT min(blocker) FROM pg_stat_activity,
 unnest(pg_blocking_pids(pid)) blocker WHERE wait_event_type = 'Lock'"""
 # libpq asks every server for this role, so any other server than the private one refuses the login.
-_MIGRATOR: Final = "raytx_private_databases_only"
+MIGRATOR: Final = "raytx_private_databases_only"
 _OUTPUT_LINES_MAX: Final = 20
 _LOOK_EVERY_S: Final = 2.0
 
@@ -99,11 +99,11 @@ def migrate(
 ) -> None:
     """Run the project's command, which sees no other databases than those in `urls`."""
     with connected(server, "postgres") as connection:
-        if not connection.rows("SELECT 1 FROM pg_roles WHERE rolname::text = ?", [_MIGRATOR]):
-            connection.script(f"CREATE ROLE {_MIGRATOR} SUPERUSER")
+        if not connection.rows("SELECT 1 FROM pg_roles WHERE rolname::text = ?", [MIGRATOR]):
+            connection.script(f"CREATE ROLE {MIGRATOR} SUPERUSER")
     with without_libpq_variables(server):
         variables = leading_nowhere(os.environ)
-    variables["PGOPTIONS"] = f"-c role={_MIGRATOR}"
+    variables["PGOPTIONS"] = f"-c role={MIGRATOR}"
     # The command needs this Python's packages, even if its environment is not activated.
     path = [str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)]
     with subprocess.Popen(  # noqa: S602 - the project's own command

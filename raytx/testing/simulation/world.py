@@ -34,7 +34,6 @@ from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.stores.storage import InitialState
 from raytx.testing.simulation.workload import Answer, Signal, Submit, TimedSnapshot
 
-WALL_MS = 1_700_000_000_000
 # Limit the number of recorded errors, because an exception's message may differ on every attempt.
 MISTAKES_MAX = 8
 _TRANSPORT_FAULTS = ("late", "twice", "never", "lost")
@@ -213,7 +212,7 @@ class World(ABC):
     @property
     def wall_ms(self) -> int:
         """The time of the wall clock, in Unix ms."""
-        return WALL_MS + self.initial.ended_ms + self.now_ms + self.jumped_ms
+        return self.initial.first_ms + self.initial.ended_ms + self.now_ms + self.jumped_ms
 
     def is_serving(self, role: str) -> bool:
         return role in self.roles and self.roles[role].serving

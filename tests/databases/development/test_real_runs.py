@@ -201,7 +201,8 @@ def test_faults_need_a_time_limit(raytx_test):
     told = raytx_test(app_of())
     assert {"undisturbed", "several orders", "redrives"} == told["sweeps"]["hire"]["trials"].keys()
     assert "add --seconds 60" in told["notes"][0]
-    assert (told["last_line"], told["tried_every_fault"]) == ("passed", False)
+    assert told["last_line"] == "passed, but no fault was injected: see the notes"
+    assert not told["tried_every_fault"]
 
 
 class Unaudited(Harbour):

@@ -35,6 +35,7 @@ WRITE = "UPDATE courses SET free = :seen - 1 WHERE id = :course"
 TAKE = "UPDATE courses SET free = free - 1 WHERE id = :course"
 SEAT = "INSERT INTO seats (course, pupil, token, at) VALUES (:course, :pupil, :token, now())"
 IS_EMPTY = "SELECT 1 - count(*) FROM seats WHERE course = :course"
+ONLY_ONCE = "DO $$ BEGIN EXECUTE 'CREATE ' || 'ROLE teacher'; END $$"
 
 
 class Enrolment(BaseModel):
@@ -284,7 +285,7 @@ def test_examples_race_through_django(check):
 
 @pytest.mark.parametrize("check", ["server"], indirect=True)
 def test_a_schema_that_can_run_only_once_costs_a_check_but_fails_none(check, tmp_path):
-    (tmp_path / "school.sql").write_text(f"CREATE ROLE teacher; {SCHEMA}")
+    (tmp_path / "school.sql").write_text(f"{ONLY_ONCE}; {SCHEMA}")
     reports = check(flow_of("enrol", School(), [[READ, WRITE]], example=example))
     assert reports[0].ok is True
     assert reports[0].warnings == ()

@@ -280,8 +280,7 @@ def test_missing_and_unnecessary_options_are_named(warehouse, admin) -> None:
 
     target = f"{warehouse.name}:sale"
     schema = ["--schema", str(warehouse.schema)]
-    assert "add --postgres URL and --schema FILE:" in error(target)
-    assert "add --postgres URL:" in error(target, *schema)
+    assert "add --schema FILE:" in error(target)
     assert "add --schema FILE:" in error(target, "--postgres", warehouse.url)
     assert "the app has no SqlService" in error("raytx.actors.shop:app", *schema)
     admin.execute("CREATE ROLE no_createdb LOGIN")

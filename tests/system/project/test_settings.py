@@ -1,10 +1,12 @@
 """The table `[tool.raytx]`."""
 
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
 from raytx import DefiniteError
+from raytx.project.dates import format_now, parse_now
 from raytx.project.settings import read_project, require_app
 
 
@@ -24,6 +26,10 @@ def read(folder, text, **arguments):
         ("database_variable = 'postgresql:///shop'", "must be a name"),
         ("database_variable = [1]", "must be a name"),
         ("database_driver = 'postgresql+asyncpg'", "must be a name"),
+        ("test_now = 'tomorrow'", "a date such as"),
+        ("test_now = 1970-01-01", "a date such as"),
+        ("test_now = 20270301", "a date such as"),
+        ("test_ordinary_role = 'shop'", "true or false"),
     ],
 )
 def test_a_mistake_in_the_table_is_named(tmp_path, text, problem):
@@ -36,3 +42,23 @@ def test_the_schema_is_relative_to_the_project_and_an_option_replaces_the_migrat
     project = read(tmp_path, "migrate = 'up'", app="a:b", schema=Path("other"))
     assert project.schema == Path("other")
     assert project.migrate == ""
+
+
+@pytest.mark.parametrize(
+    ("value", "text"),
+    [
+        ("2027-03-01", "2027-03-01"),
+        ("'2027-03-01T09:30'", "2027-03-01T09:30:00"),
+        ("2027-03-01T00:30:00.5+01:00", "2027-02-28T23:30:00"),
+    ],
+)
+def test_the_date_of_tests_is_replayed_in_utc(tmp_path, value, text):
+    now = read(tmp_path, f"app = 'a:b'\ntest_now = {value}").test_now
+    assert format_now(now) == text
+    assert parse_now(text) == now
+
+
+def test_today_begins_at_midnight():
+    today = parse_now("today")
+    assert timedelta() <= datetime.now(UTC) - today < timedelta(days=1, minutes=1)
+    assert "T" not in format_now(today)

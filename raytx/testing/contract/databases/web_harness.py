@@ -27,7 +27,7 @@ from raytx.actors.runtime.databases.web.envelope import (
 )
 from raytx.actors.runtime.databases.web.probe import Probe
 from raytx.actors.runtime.databases.web.setup_check import mistakes_of
-from raytx.editions.hazards import NO_EDITION, HazardRules
+from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.limits import clipped
@@ -135,7 +135,8 @@ class WebHarness(LaneHarness):
                 del self._writes[operation]
         for case, problem in protocol_checks(self._probe, next(iter(self._writes.values()), [])):
             self.verdicts.expect(Rule.CONFORMS, not problem, case, problem)
-        for operation, sent, escapes in self._escapes():
+        watched = () if self.allows(Hazard.OUTSIDE_WRITE) else self._escapes()
+        for operation, sent, escapes in watched:
             problem = _ESCAPED.format(sent)
             self.verdicts.expect(Rule.CONFINED, not escapes, operation, problem)
             if escapes is None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import atexit
+import logging
 import os
 from contextlib import ExitStack
+from datetime import datetime
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -14,7 +16,9 @@ from unittest.mock import patch
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.orchestrator.telemetry.event_log import tell_program
 from raytx.project.settings import Project
+from raytx.testing.clock import beginning_at
 from raytx.testing.databases.scratch_servers import server_for
 from raytx.testing.private_databases.guarded_server import TemporaryServer
 from raytx.testing.simulation.databases.real_runs import Servers, on_scratch_databases
@@ -29,6 +33,9 @@ class DatabaseArguments(NamedTuple):
     schema: Path | Project
     postgres: str
     mysql: str
+    ordinary_role: bool = False
+    # When the app's opening begins.
+    now: datetime | None = None
 
 
 class _Kept:
@@ -39,16 +46,28 @@ class _Kept:
         self._private_url = ""
         self._stack = ExitStack()
         self._latest: tuple[App, DatabaseArguments, RealDatabases] | None = None
+        self._told: set[str] = set()
 
     def databases_of(self, app: App, arguments: DatabaseArguments) -> RealDatabases:
         if self._latest is None or self._latest[:2] != (app, arguments):
             self._latest = None
             self._stack.close()
             servers = self._servers(app, arguments)
-            real = self._stack.enter_context(on_scratch_databases(app, servers))
+            with beginning_at(arguments.now):
+                real = self._stack.enter_context(on_scratch_databases(app, servers))
+            self._told = set()
             self._latest = app, arguments, real
         _, _, real = self._latest
         return real
+
+    def log_notes(self) -> None:
+        """Say once how the latest databases differ from real ones. A warning could fail a test."""
+        assert self._latest is not None
+        _, _, real = self._latest
+        for note in real.notes_on_databases():
+            if note not in self._told:
+                self._told.add(note)
+                tell_program(logging.WARNING, "%s", note)
 
     def close(self) -> None:
         self._latest = None
@@ -71,7 +90,8 @@ class _Kept:
         postgres = find_url(url) if url else None
         if url and postgres is None:
             raise config_error("postgres: write a URL, as in postgresql://USER@HOST/DATABASE")
-        return Servers(postgres, arguments.mysql, self._schema(app, arguments.schema))
+        schema = self._schema(app, arguments.schema)
+        return Servers(postgres, arguments.mysql, schema, arguments.ordinary_role)
 
     def _schema(self, app: App, source: Path | Project) -> Path:
         if not isinstance(source, Project):

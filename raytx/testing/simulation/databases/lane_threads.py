@@ -16,7 +16,7 @@ from threading import Thread
 from typing import Any, Final
 
 from raytx.actors.runtime.databases.adapters.errors import diagnosis_in
-from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
+from raytx.actors.runtime.databases.lanes.lane import Shared
 from raytx.actors.runtime.databases.port import LaneSession, SpecialCase
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.lending.silence.watcher import stop_watching
@@ -24,6 +24,7 @@ from raytx.orchestrator.app_code.user_code import fresh_context, tracebacks_coll
 from raytx.orchestrator.wire.messages import Command
 from raytx.testing.budget import checkpoint
 from raytx.testing.contract.databases.database_harness import Scratch
+from raytx.testing.contract.databases.handler_errors import HandlerErrors, WatchedLane
 from raytx.testing.simulation.databases.scratch_control import ScratchControl
 
 # How long to wait before asking the server whether a job is blocked, at first and at most.
@@ -35,11 +36,11 @@ _STALL_S: Final = 5.0
 _KNOWN_STALL_S: Final = 0.2
 
 
-class LaneThread(DatabaseLane):
+class LaneThread(WatchedLane):
     """A lane with its thread. Connecting is slow, so one process after another uses it."""
 
-    def __init__(self, shared: Shared) -> None:
-        super().__init__(shared)
+    def __init__(self, shared: Shared, errors: HandlerErrors) -> None:
+        super().__init__(shared, errors)
         self._work = SimpleQueue[Callable[[], None] | None]()
         # A session that has prepared a vote keeps its name until it finishes that vote.
         self._has_vote = False
@@ -116,7 +117,8 @@ class LaneThread(DatabaseLane):
 class LaneThreads:
     """All lanes of one scratch database."""
 
-    def __init__(self, scratch: Scratch, control: ScratchControl) -> None:
+    def __init__(self, scratch: Scratch, control: ScratchControl, errors: HandlerErrors) -> None:
+        self._errors = errors
         self._scratch = scratch
         self._control = control
         self._all: list[LaneThread] = []
@@ -131,7 +133,7 @@ class LaneThreads:
 
     def take(self, shared: Shared, number: int) -> LaneThread:
         if not self._idle:
-            self._idle.append(LaneThread(shared))
+            self._idle.append(LaneThread(shared, self._errors))
             self._all.append(self._idle[0])
         lane = self._idle.pop(0)
         lane.assign(shared, number)
@@ -165,6 +167,10 @@ class LaneThreads:
 
     def give_back_all(self) -> None:
         self.give_back([lane for lane in self._all if lane not in self._idle])
+
+    def disconnect_all(self) -> None:
+        """Close the connections of the lanes, which must all have been given back."""
+        wait([lane.submit(lane.close) for lane in self._all])
 
     def close(self) -> None:
         """After a Ctrl-C, a handler may still be running. Dropping the database then ends it."""

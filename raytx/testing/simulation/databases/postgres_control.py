@@ -1,51 +1,81 @@
 """The `ScratchControl` for PostgreSQL.
 
-Only a superuser may switch off foreign keys. They are checked at the end of a statement, though, so
-one statement empties all tables, and another fills them.
+Each row has the id of the transaction that has written it. One scan therefore shows whether a run
+has changed a table, be it directly or through a trigger, a rule or a cascade. Only such tables are
+put back. The same scan of the system catalogues shows whether a run has changed anything but rows.
 """
 
 # ruff: noqa: S608 - the server has quoted all names and values
 
-from collections.abc import Collection, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
 
 import psycopg
 
 from raytx.orchestrator.storage.postgres.connection import with_defaults
+from raytx.testing.databases.app_database import DatabaseCopy
+from raytx.testing.databases.postgres_scratch import PostgresScratch
+from raytx.testing.simulation.databases.postgres_catalogue import DEFINITIONS, PostgresCatalogue
 
-_TABLES: Final = """
-SELECT c.oid, format('%I.%I', nspname, relname) AS name, relkind, relforcerowsecurity
-FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-WHERE nspname !~ '^(pg_|information_schema$)' AND relkind IN ('r', 'S') AND NOT EXISTS (
-    SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
-"""
-_COLUMNS: Final = f"""
-SELECT name, string_agg(quote_ident(attname), ', ' ORDER BY attnum)
-FROM ({_TABLES}) t JOIN pg_attribute ON attrelid = t.oid
-WHERE relkind = 'r' AND attnum > 0 AND NOT attisdropped AND attgenerated = '' GROUP BY 1 ORDER BY 1
-"""
-_SEQUENCES: Final = f"SELECT name, quote_literal(name) FROM ({_TABLES}) t WHERE relkind = 'S'"
-# Lists all that would change or hide the copied rows, with the clauses to turn it off and on again.
-_INTERFERENCES: Final = f"""
-WITH t AS ({_TABLES}), hooks (relation, hook, mode) AS (
-    SELECT tgrelid, 'TRIGGER ' || quote_ident(tgname), tgenabled FROM pg_trigger
-    WHERE NOT tgisinternal
-    UNION ALL SELECT ev_class, 'RULE ' || quote_ident(rulename), ev_enabled FROM pg_rewrite)
-SELECT name, 'DISABLE ' || hook, CASE mode WHEN 'A' THEN 'ENABLE ALWAYS ' ELSE 'ENABLE ' END || hook
-FROM t JOIN hooks ON relation = t.oid WHERE mode IN ('O', 'A')
-UNION ALL
-SELECT name, 'NO FORCE ROW LEVEL SECURITY', 'FORCE ROW LEVEL SECURITY' FROM t
-WHERE relforcerowsecurity"""
-_SETTINGS: Final = "SET synchronous_commit = off; SET lock_timeout = '30s'; SET jit = off"
+_SETTINGS: Final = """SET synchronous_commit = off; SET lock_timeout = '30s'; SET jit = off;
+SET statement_timeout = 0; SET extra_float_digits = 3; SET max_parallel_workers_per_gather = 0;
+SET plan_cache_mode = force_generic_plan;
+SELECT set_config('session_replication_role', 'replica', false)
+WHERE current_setting('is_superuser') = 'on'"""
+# The condition for a row that is newer than the transaction whose id takes the place of `{}`.
+_IS_NEW: Final = "age(xmin) < (SELECT age({}::text::xid))"
+_NEW_MARK: Final = "SELECT (txid_current() % 4294967296)::text"
+
+
+class _RowCount(NamedTuple):
+    """How many rows are older than the latest `save` or `restore`, and how many are newer."""
+
+    old: int
+    new: int
+
+
+@dataclass(frozen=True, eq=False)
+class _SavedTable:
+    count: int
+    insertion: str
+
+
+@dataclass(eq=False)
+class _Layout:
+    """All of a database but its tables' rows. Without a `copy`, the schema file produces it."""
+
+    copy: DatabaseCopy | None = None
+    # The rows that the copy has.
+    tables: Mapping[str, _SavedTable] = field(default_factory=dict)
+
+
+class _SavedDatabase(NamedTuple):
+    layout: _Layout
+    tables: Mapping[str, _SavedTable]
+    positions: list[str]
 
 
 class PostgresControl:
+    """`disconnect` closes the simulator's other connections, and `set_up` adds raytx's table."""
+
     sqlalchemy_url = "postgresql+psycopg://"
 
-    def __init__(self, options: Mapping[str, Any]) -> None:
-        self._options = options
+    def __init__(
+        self, scratch: PostgresScratch, disconnect: Callable[[], None], set_up: Callable[[], None]
+    ) -> None:
+        self._scratch = scratch
+        self._options = scratch.admin_options
+        self._disconnect = disconnect
+        self._set_up = set_up
         self._db = self._connect(_SETTINGS)
         self._reader: psycopg.Connection[Any] | None = None
+        self._layout = _Layout()
+        # The rows that the tables had when the transaction `_mark` began.
+        self._tables: Mapping[str, _SavedTable] = {}
+        self._set_mark()
+        self._read_layout()
 
     def blocked(self, sessions: Collection[int]) -> set[int]:
         query = "SELECT pid FROM unnest(%s::int[]) pid WHERE pg_blocking_pids(pid) <> '{}'"
@@ -58,22 +88,42 @@ class PostgresControl:
         for statement in statements:
             self._db.execute(statement.encode(), prepare=False)
 
-    def save(self) -> list[str]:
-        interferences = self._rows(_INTERFERENCES)
-        off = [f"ALTER TABLE {table} {clause}" for table, clause, _ in interferences]
-        on = [f"ALTER TABLE {table} {clause}" for table, _, clause in interferences]
-        tables = self._rows(_COLUMNS)
-        with self._db.transaction(force_rollback=True):
-            self.run(off)
-            inserts = [insert for table in tables if (insert := self._insertion(*table))]
-        deletes = [f"DELETE FROM ONLY {table}" for table, _ in tables]
-        positions = [self._position(*sequence) for sequence in self._rows(_SEQUENCES)]
-        # A table with deferred checks cannot be altered.
-        copying = [_as_one(deletes), _as_one(inserts), "SET CONSTRAINTS ALL IMMEDIATE"]
-        return ["; ".join([*off, *copying, *on, *positions])]
+    def save(self) -> _SavedDatabase:
+        is_new = self._has_other_layout()
+        if is_new:
+            self._layout = _Layout()
+            self._tables = {}
+        # raytx's own table does not count as a change, and appears before the first save.
+        if not self._tables:
+            self._read_layout()
+        with self._all_rows_visible():
+            counts = self._counts(self._catalogue.columns)
+            self._tables = {name: self._saved(name, count) for name, count in counts.items()}
+        saved = _SavedDatabase(self._layout, self._tables, self._positions())
+        if is_new:
+            self._copy_layout()
+        self._set_mark()
+        return saved
+
+    def restore(self, saved: _SavedDatabase) -> None:
+        is_replaced = saved.layout is not self._layout or self._has_other_layout()
+        if is_replaced:
+            self._return_to(saved.layout)
+        with self._all_rows_visible():
+            counts = self._counts(self._catalogue.columns)
+        writes = {
+            name: statement
+            for name, table in saved.tables.items()
+            if (statement := self._refilling(name, table, counts[name]))
+        }
+        self.run(["; ".join([*self._catalogue.around(writes, writes.values()), *saved.positions])])
+        self._tables = saved.tables
+        if is_replaced and self._layout.copy is None:
+            self._copy_layout()
+        self._set_mark()
 
     def skip_numbers(self) -> None:
-        self.run([f"SELECT nextval({quoted})" for _, quoted in self._rows(_SEQUENCES)])
+        self.run([f"SELECT nextval({one.literal})" for one in self._catalogue.sequences])
 
     def reader(self) -> psycopg.Connection[Any]:
         if self._reader is None or self._reader.closed:
@@ -99,17 +149,88 @@ class PostgresControl:
     def _rows(self, query: str) -> list[Any]:
         return self._db.execute(query.encode(), prepare=False).fetchall()
 
-    def _insertion(self, table: str, columns: str) -> str:
-        query = f"SELECT quote_literal(array_agg((t.*)::{table})::text) FROM ONLY {table} t"
+    def _set_mark(self) -> None:
+        ((self._mark,),) = self._rows(_NEW_MARK)
+
+    def _counts(self, sources: Collection[str]) -> dict[str, _RowCount]:
+        if not sources:
+            return {}
+        select = f"count(*), count(*) FILTER (WHERE {_IS_NEW.format('$1')})"
+        query = " UNION ALL ".join(
+            f"SELECT {number}, {select} FROM {'' if source == DEFINITIONS else 'ONLY '}{source}"
+            for number, source in enumerate(sources)
+        )
+        rows = sorted(psycopg.RawCursor(self._db).execute(query, [self._mark], prepare=True))
+        counts = (_RowCount(total - new, new) for _, total, new in rows)
+        return dict(zip(sources, counts, strict=True))
+
+    def _read_layout(self) -> None:
+        self._catalogue = PostgresCatalogue(self._rows)
+        counts = self._counts([DEFINITIONS]) | self._counts(self._catalogue.views)
+        self._sizes = {source: sum(count) for source, count in counts.items()}
+
+    def _has_other_layout(self) -> bool:
+        # Only unchanged definitions ensure that the views can still be read.
+        return any(
+            count != (self._sizes[source], 0)
+            for sources in ([DEFINITIONS], self._catalogue.views)
+            for source, count in self._counts(sources).items()
+        )
+
+    def _copy_layout(self) -> None:
+        with self._disconnected():
+            self._layout.copy = self._scratch.database.copy()
+        self._layout.tables = self._tables
+
+    def _return_to(self, layout: _Layout) -> None:
+        with self._disconnected():
+            self._scratch.database.replace(layout.copy)
+        self._set_up()
+        self._layout = layout
+        self._tables = layout.tables
+        self._set_mark()
+        self._read_layout()
+
+    @contextmanager
+    def _disconnected(self) -> Iterator[None]:
+        self._disconnect()
+        self._scratch.close()
+        self.close()
+        yield
+        self._db = self._connect(_SETTINGS)
+
+    @contextmanager
+    def _all_rows_visible(self) -> Iterator[None]:
+        if not (hidden := self._catalogue.hidden):
+            yield
+            return
+        with self._db.transaction(force_rollback=True):
+            self.run([f"ALTER TABLE {table} NO FORCE ROW LEVEL SECURITY" for table in hidden])
+            yield
+
+    def _saved(self, name: str, count: _RowCount) -> _SavedTable:
+        known = self._tables.get(name)
+        if known is not None and count == (known.count, 0):
+            return known
+        query = f"SELECT quote_literal(array_agg((t.*)::{name})::text) FROM ONLY {name} t"
         ((rows,),) = self._rows(query)
-        values = f"SELECT {columns} FROM unnest({rows}::{table}[])"
-        return f"INSERT INTO {table} ({columns}) OVERRIDING SYSTEM VALUE {values}" if rows else ""
+        columns = self._catalogue.columns[name]
+        values = f"SELECT {columns} FROM unnest({rows}::{name}[])"
+        insertion = f"INSERT INTO {name} ({columns}) OVERRIDING SYSTEM VALUE {values}"
+        return _SavedTable(sum(count), insertion if rows else "")
 
-    def _position(self, sequence: str, quoted: str) -> str:
-        ((value, is_called),) = self._rows(f"SELECT last_value, is_called FROM {sequence}")
-        return f"SELECT setval({quoted}, {value}, {is_called})"
+    def _refilling(self, name: str, saved: _SavedTable, count: _RowCount) -> str:
+        """Return the statements that give a table its saved rows, or "" if it has them."""
+        if self._tables.get(name) is not saved or count.old != saved.count:
+            return f"DELETE FROM ONLY {name}; {saved.insertion}"
+        return f"DELETE FROM ONLY {name} WHERE {_IS_NEW.format(self._mark)}" if count.new else ""
 
-
-def _as_one(statements: Sequence[str]) -> str:
-    parts = ", ".join(f"part_{number} AS ({one})" for number, one in enumerate(statements))
-    return f"WITH {parts} SELECT" if statements else "SELECT"
+    def _positions(self) -> list[str]:
+        statements = []
+        for name, literal, is_cached in self._catalogue.sequences:
+            ((value, is_called),) = self._rows(f"SELECT last_value, is_called FROM {name}")
+            if is_cached:
+                # Unlike `setval`, this makes the sessions forget the numbers that they have taken.
+                statements.append(f"ALTER SEQUENCE {name} RESTART")
+            statements.append(f"SELECT setval({literal}, {value}, {is_called})")
+        return statements

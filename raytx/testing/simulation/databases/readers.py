@@ -77,6 +77,7 @@ class Readers:
         self._lent.close()
         if self._django is not None:
             self._django.close()
+            self._django = None
 
     def _usual_kind(self) -> type:
         methods = methods_with_connection(self._service)

@@ -12,11 +12,13 @@ import psycopg
 
 from raytx.actors.runtime.under_test.blocked_connections import exempting
 from raytx.testing.contract.databases.database_harness import Scratch
+from raytx.testing.databases.table_contents import Contents
 from raytx.testing.simulation.databases.real_database import DatabaseRun, RealDatabase
 from raytx.testing.simulation.databases.simulated_service import RealDatabaseProcess
 from raytx.testing.simulation.simulator import run_opening_on
 from raytx.testing.simulation.stores.database_model import Moment
 from raytx.testing.simulation.stores.storage import InitialState
+from raytx.testing.simulation.sweeps.crowds import Crowd
 
 
 @contextmanager
@@ -30,6 +32,8 @@ def real_databases(
             scratch = stack.enter_context(scratch_for(service))
             scratch.check()
             databases[name] = stack.enter_context(closing(RealDatabase(service, scratch)))
+        for database in databases.values():
+            database.scratch.remember_roles()
         names = {database.scratch.name for database in databases.values()}
         stack.enter_context(exempting(lambda target: _database_of(target) in names))
         yield RealDatabases(empty, databases)
@@ -41,11 +45,13 @@ class RealDatabases:
     Attributes:
         initial: the state after the app's opening.
         skips_numbers: whether the following runs generate other ids than the earlier ones.
+        rival_crowds: the results of the function of that name, by flow and earlier flows.
     """
 
     def __init__(self, empty: InitialState, databases: Mapping[str, RealDatabase]) -> None:
         self.databases = databases
         self.skips_numbers = False
+        self.rival_crowds: dict[tuple[str, tuple[str, ...]], list[Crowd]] = {}
         self._seals = Counter[str]()
         self.initial: InitialState = run_opening_on(replace(empty, database_model=self))
         for database in databases.values():
@@ -59,6 +65,14 @@ class RealDatabases:
             for database in self.databases.values()
             if database.audit_problem
         ]
+
+    def notes_on_databases(self) -> list[str]:
+        """Say how the scratch databases differ from real ones, in the runs so far."""
+        databases = self.databases.items()
+        return [f"{name}: {note}" for name, one in databases for note in one.scratch.notes()]
+
+    def contents(self) -> dict[str, Contents]:
+        return {name: database.contents() for name, database in self.databases.items()}
 
     def server(self, _cluster: Any, name: str) -> DatabaseRun:
         self._seals.clear()

@@ -28,6 +28,8 @@ class Servers(NamedTuple):
     postgres: DatabaseUrl | None
     mysql: str
     schema: Path
+    # Whether the handlers on PostgreSQL get a role of their own.
+    ordinary_role: bool = False
 
 
 @contextmanager
@@ -46,7 +48,11 @@ def on_scratch_databases(app: App, servers: Servers) -> Iterator[RealDatabases]:
             sql = {one.name: one for one in app.services if one.raytx_kind is ServiceKind.SQL}
             empty = empty_journals(without(app, _reasons(sql)))
         new = partial(
-            scratch_for, server=servers.postgres, schema=servers.schema, mysql=servers.mysql
+            scratch_for,
+            server=servers.postgres,
+            schema=servers.schema,
+            mysql=servers.mysql,
+            ordinary_role=servers.ordinary_role,
         )
         yield stack.enter_context(real_databases(empty, new))
 

@@ -1,13 +1,14 @@
 """What the simulator needs from a scratch database, besides the service's own connections."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Protocol
 
-from raytx.actors.runtime.databases.dialect import MYSQL, name_in_options
+from raytx.testing.contract.databases.database_harness import Scratch
+from raytx.testing.databases.postgres_scratch import PostgresScratch
 from raytx.testing.simulation.databases.postgres_control import PostgresControl
 
-# The statements that bring a database's rows and sequences back to an earlier state.
-SavedRows = Sequence[Any]
+# What only its own control can read: a database's contents at some earlier time.
+SavedRows = Any
 
 
 class ScratchControl(Protocol):
@@ -21,9 +22,13 @@ class ScratchControl(Protocol):
     def cancel(self, session: int) -> None:
         """Cancel a session's running statement."""
 
-    def run(self, statements: SavedRows) -> None: ...
+    def run(self, statements: Sequence[str]) -> None: ...
 
-    def save(self) -> SavedRows: ...
+    def save(self) -> SavedRows:
+        """No transaction may be open or prepared, here and in `restore`."""
+
+    def restore(self, saved: SavedRows, /) -> None:
+        """Undo all changes since `save`. The cost depends on the tables that have changed."""
 
     def skip_numbers(self) -> None:
         """Advance every sequence, so that new rows get other ids than in an earlier run."""
@@ -37,10 +42,12 @@ class ScratchControl(Protocol):
     def close(self) -> None: ...
 
 
-def control_of(settings: Any) -> ScratchControl:
-    options = settings.connection_options()
-    if name_in_options(options) != MYSQL:
-        return PostgresControl(options)
+def control_of(
+    scratch: Scratch, disconnect: Callable[[], None], set_up: Callable[[], None]
+) -> ScratchControl:
+    """A control calls the functions before and after it replaces the whole database."""
+    if isinstance(scratch, PostgresScratch):
+        return PostgresControl(scratch, disconnect, set_up)
     from raytx.testing.simulation.databases.mysql_control import MysqlControl  # noqa: PLC0415 - PyMySQL is an extra
 
-    return MysqlControl(options)
+    return MysqlControl(scratch.settings.connection_options())

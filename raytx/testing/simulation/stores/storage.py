@@ -39,6 +39,7 @@ from raytx.orchestrator.storage.tables import (
 )
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.wire.records import Decided
+from raytx.testing.clock import first_ms
 from raytx.testing.outside import ProviderBooks
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.observers.failure_coverage import FailureCoverage
@@ -74,6 +75,7 @@ class InitialState:
         decisions: the decisions of the transactions that led to this state.
         ended_ms: the simulated time that those transactions took.
         books: what the fake providers have recorded for those transactions, by service.
+        first_ms: when the first of those transactions began, in Unix ms.
     """
 
     app: App
@@ -82,6 +84,7 @@ class InitialState:
     ended_ms: int = 0
     database_model: DatabaseModel | None = None
     books: Mapping[str, ProviderBooks] = field(default_factory=dict)
+    first_ms: int = field(default_factory=first_ms)
 
 
 class Stores(ABC):

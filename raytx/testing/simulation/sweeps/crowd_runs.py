@@ -28,6 +28,8 @@ VARIED_CROWDS: Final = "paths among other orders"
 # The number of examples in the more expensive runs.
 _FEW: Final = 4
 _SHRINK_RUNS_MAX: Final = 40
+# Gets the flows that must come first, and returns further crowds; see `rival_crowds`.
+FindRivals = Callable[[tuple[str, ...]], Sequence[Crowd]]
 
 
 def flows_needed_first(workload: Workload, initial: InitialState) -> tuple[str, ...]:
@@ -46,11 +48,12 @@ def flows_needed_first(workload: Workload, initial: InitialState) -> tuple[str, 
     return next(filter(commits_after, dict.fromkeys([*others, earlier])), ())
 
 
-def first_crowds(workload: Workload, before: tuple[str, ...]) -> Iterator[Case]:
-    """Yield the runs that find most mistakes, and therefore always happen."""
+def first_crowds(workload: Workload, before: tuple[str, ...], rivals: FindRivals) -> Iterator[Case]:
+    """Yield the runs that find most mistakes, and therefore always happen, each after the last."""
     every = examples(workload.saga.name, EXAMPLES)
     yield Case(crowd=prelude(before, EXAMPLES) + in_a_row(every))
     yield Case(crowd=prelude(before, EXAMPLES) + at_once(every))
+    yield from (Case(crowd=crowd) for crowd in rivals(before))
     yield Case(crowd=prelude(before, _FEW) + in_a_row(_twice(every[:_FEW])))
 
 
@@ -88,8 +91,27 @@ def flows_with_examples(workload: Workload) -> list[str]:
     return [name for name, saga in newest(workload.app.sagas).items() if saga.example is not None]
 
 
-def shortest(failed: TrialResult, run: Callable[[Trial], TrialResult]) -> TrialResult:
+def shortest(flow: str, failed: TrialResult, run: Callable[[Trial], TrialResult]) -> TrialResult:
     """Leave out as many orders as possible, and let them overlap only if the violation needs it."""
+    if failed.trial.case.crowd is not None:
+        return _without_overlap(_with_fewest_orders(failed, run), run)
+    if not failed.trial.case.rival:
+        return failed
+    case = replace(failed.trial.case, rival=False)
+    alone = run(replace(failed.trial, case=case))
+    checkpoint()
+    if _guarantee_of(alone) == _guarantee_of(failed):
+        return alone
+    is_varied = bool(case.refused or case.deliveries or case.cancelled)
+    first = Order(flow, case.example, is_varied=is_varied)
+    # Refusals apply to the rival too, unlike the cancel and the events.
+    rival = Order(flow, case.example + 1, is_varied=bool(case.refused))
+    earlier = in_a_row(Order(name, one.example) for name in case.before for one in (first, rival))
+    crowd = earlier + at_once([first, rival])
+    return _without_overlap(failed, run, replace(case, example=0, before=(), crowd=crowd))
+
+
+def _with_fewest_orders(failed: TrialResult, run: Callable[[Trial], TrialResult]) -> TrialResult:
     case = failed.trial.case
     runs = 0
 
@@ -117,9 +139,28 @@ def shortest(failed: TrialResult, run: Callable[[Trial], TrialResult]) -> TrialR
             if rest and fails_with(rest):
                 crowd = rest
         size = min(size, len(orders_of(crowd))) // 2
-    if any(len(wave) > 1 for wave in crowd):
-        runs = 0
-        fails_with(in_a_row(orders_of(crowd)))
+    return failed
+
+
+def _without_overlap(
+    failed: TrialResult, run: Callable[[Trial], TrialResult], case: Case | None = None
+) -> TrialResult:
+    """Try the orders in a row: as they were submitted, as they were decided, and backwards."""
+    case = case or failed.trial.case
+    crowd = case.crowd or ()
+    if all(len(wave) == 1 for wave in crowd):
+        return failed
+    positions = {key: position for position, key in enumerate(failed.decisions)}
+
+    def position_of(order: Order) -> int:
+        return positions.get(order.key, len(positions))
+
+    decided = tuple(tuple(sorted(wave, key=position_of)) for wave in crowd)
+    for waves in dict.fromkeys([crowd, decided, tuple(wave[::-1] for wave in crowd)]):
+        result = run(Trial(case=replace(case, crowd=in_a_row(orders_of(waves)))))
+        checkpoint()
+        if result.violation:
+            return result
     return failed
 
 

@@ -17,6 +17,7 @@ from raytx.orchestrator.app_code.user_code import Tracebacks
 from raytx.orchestrator.application.app import App, invariants_of
 from raytx.orchestrator.definitions.flow import flows_run_by
 from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.wire.records import Decision
 from raytx.testing.budget import checkpoint, left_s
 from raytx.testing.simulation.checks.amounts import has_audit
 from raytx.testing.simulation.stores.storage import InitialState
@@ -36,12 +37,14 @@ from raytx.testing.simulation.sweeps.crash_sweep import (
 from raytx.testing.simulation.sweeps.crowd_runs import (
     CROWDS,
     VARIED_CROWDS,
+    FindRivals,
     first_crowds,
     flows_needed_first,
     further_crowds,
     shortest,
     varied_crowds,
 )
+from raytx.testing.simulation.sweeps.crowds import orders_of
 from raytx.testing.simulation.sweeps.fault_order import NamedTrial, in_rounds
 from raytx.testing.simulation.workload import Workload
 
@@ -80,7 +83,7 @@ def run_trials(workload: Workload, books: InitialState, trials: Iterable[NamedTr
         checkpoint()
         if result.violation:
             batch.failed = trial
-            result = shortest(result, partial(run_trial, workload, books))
+            result = shortest(workload.saga.name, result, partial(run_trial, workload, books))
         batch.results.append((kind, result if result.violation else replace(result, trace=[])))
         if result.violation:
             break
@@ -101,6 +104,7 @@ class SampledSweep:
         first_round: the runs that remain until every kind of fault has struck every service.
         failed_run: the number of the run that has failed, counted from 1.
         notes: likely trouble that breaks no guarantee.
+        has_committed: whether an order of the flow has committed in any run.
     """
 
     is_ready = True
@@ -118,6 +122,8 @@ class SampledSweep:
         self.failed_run = 0
         self.first_round: set[Trial] = set()
         self.notes: list[str] = []
+        self.has_committed = False
+        self._flow = ""
         self._waiting: Iterator[tuple[int, NamedTrial]] = iter(())
         self._numbers: dict[Trial, int] = {}
         self._planned: list[NamedTrial] = []
@@ -126,23 +132,28 @@ class SampledSweep:
         self._is_listed = False
         self._has_paths = False
 
-    def find_paths(self, workload: Workload, books: InitialState, pairs_max: int | None) -> None:
+    def find_paths(
+        self,
+        workload: Workload,
+        books: InitialState,
+        pairs_max: int | None,
+        rivals: FindRivals = lambda _before: (),
+    ) -> None:
         """Do all runs without faults, however long they take, and plan the other runs."""
+        self._flow = workload.saga.name
         has_checks = checks_amounts_of_crowds(workload.app)
         before = flows_needed_first(workload, books) if has_checks or self.is_local else ()
-        run = partial(run_trial, workload, books)
         paths = list[Sweep]()
         began_s = time.monotonic()
         for path in paths_of(workload, books, before=before):
             paths.append(path)
-            if not self._add_faultless(workload, UNDISTURBED, path.base):
+            if not self._add_faultless(workload, books, UNDISTURBED, path.base):
                 return
         self.run_s = (time.monotonic() - began_s) / len(paths)
-        crowds = first_crowds(workload, before) if has_checks else ()
+        crowds = first_crowds(workload, before, rivals) if has_checks else ()
         for case in crowds:
-            result = run(Trial(case=case))
-            result = shortest(result, run) if result.violation else result
-            if not self._add_faultless(workload, CROWDS, result):
+            result = run_trial(workload, books, Trial(case=case))
+            if not self._add_faultless(workload, books, CROWDS, result):
                 return
         self._plan(workload, paths, pairs_max)
 
@@ -181,6 +192,10 @@ class SampledSweep:
         return self._has_paths and not self.first_round
 
     @property
+    def has_injected_fault(self) -> bool:
+        return any(kind not in (UNDISTURBED, *_FAULTLESS) for kind in self.report.trials)
+
+    @property
     def has_more(self) -> bool:
         return not (self._is_listed or self.report.violation)
 
@@ -199,6 +214,7 @@ class SampledSweep:
             number = self._numbers.pop(trial, 0)
             self.first_round.discard(trial)
             self._done.add(trial)
+            self._note_commits(result)
             if kind == REDRIVES and result.stuck:
                 self.notes.append(f"{_PARKED_REDRIVE}: {result.stuck}")
             if not add_result(self.report, kind, result):
@@ -219,12 +235,24 @@ class SampledSweep:
         if self.pairs and (self.has_more or self._numbers):
             yield f"some {PAIRS}" if PAIRS in counts else PAIRS
 
-    def _add_faultless(self, workload: Workload, kind: str, result: TrialResult) -> bool:
+    def _add_faultless(
+        self, workload: Workload, books: InitialState, kind: str, result: TrialResult
+    ) -> bool:
         self._faultless += 1
         checkpoint(f"{workload.saga.name}: crash sweep, {self._faultless} runs without faults")
         if result.violation:
             self.failed_run = self._faultless
+            result = shortest(workload.saga.name, result, partial(run_trial, workload, books))
+        self._note_commits(result)
         return add_result(self.report, kind, result)
+
+    def _note_commits(self, result: TrialResult) -> None:
+        if result.outcome == "COMMITTED":
+            self.has_committed = True
+        for order in orders_of(result.trial.case.crowd or ()):
+            decided = result.decisions.get(order.key)
+            if order.flow == self._flow and decided and decided.decision is Decision.COMMIT:
+                self.has_committed = True
 
     def _plan(self, workload: Workload, paths: list[Sweep], pairs_max: int | None) -> None:
         first, later = in_rounds(workload.app, paths)

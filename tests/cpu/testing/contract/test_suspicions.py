@@ -184,7 +184,8 @@ def test_a_warning_fails_only_a_strict_test_that_does_not_allow_it(monkeypatch, 
     options = ["--only=contract", "--seconds=1e-9", *["--strict"] * strict]
     result = CliRunner().invoke(cli, ["test", f"{__name__}:{name}", *options])
     assert result.exit_code == (not passes)
-    assert result.stderr.endswith("passed\n" if passes else "FAILED: see above\n")
+    verdict = "passed, but no fault was injected" if passes else "FAILED: see above"
+    assert result.stderr.endswith(f"{verdict}\n")
     assert ('add "deposits.unstable_key"' in result.stdout.partition("\n")[0]) == (not allow)
 
 

@@ -1,0 +1,178 @@
+"""The verdict of `raytx test` on SQL: it fails what cannot work, and blames nothing else."""
+
+from datetime import UTC, datetime
+
+import pytest
+from psycopg import Connection
+
+from databases.errands import Depot, errands_app, report_of
+from raytx.testing.simulation.databases import rival_examples
+from raytx.testing.simulation.sweeps import crash_sweep, crowd_runs
+
+SCHEMA = """
+CREATE TABLE stock (sku int PRIMARY KEY, count int NOT NULL CHECK (count > -99), version int);
+INSERT INTO stock SELECT sku, CASE sku WHEN 0 THEN 5 ELSE 99 END, 0 FROM generate_series(0, 5) sku;
+CREATE TABLE orders (id int PRIMARY KEY, sku int REFERENCES stock, state text, day date
+    CHECK (day > '2030-01-01'));"""
+TAKE = "UPDATE stock SET count = count - 1 WHERE sku = 1"
+NO_COUNT = "INSERT INTO stock (sku) VALUES (9)"
+REFUSE_IF_NONE = "SELECT 'NO' WHERE NOT EXISTS (TABLE c)"
+BOOK = ("book", "")
+SWEEP = {"parts": ("sweep",)}
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def tested(server, tmp_path, monkeypatch):
+    def run(app, more="", *, examples=4, **options):
+        for module in (crash_sweep, crowd_runs, rival_examples):
+            monkeypatch.setattr(module, "EXAMPLES", examples)
+        (tmp_path / "schema.sql").write_text(SCHEMA + more)
+        return report_of(app, tmp_path / "schema.sql", server.url, monkeypatch, **options)
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("step", "options"),
+    [
+        (("run", NO_COUNT), {}),
+        (("apply", "UPDATE stock SET count = -100"), {}),
+        (("run", NO_COUNT), SWEEP),
+        (("look", TAKE), {"parts": ("contract", "sweep"), "seconds": 1e-9}),
+    ],
+)
+def test_a_handler_that_always_raises_fails_a_strict_test(tested, step, options):
+    told = tested(errands_app(buy=[step]), examples=1, **options)
+    (warning,) = told["warnings"]
+    assert not told["ok"]
+    assert 'add "depot.failing_handler"' in warning
+
+
+def test_a_query_without_a_request_is_tried_too(tested):
+    class Counting(Depot):
+        def query_total(self, db: Connection) -> int:
+            return db.execute("SELECT sum(cuont) FROM stock").fetchone()[0]
+
+    (warning,) = tested(errands_app(depot=Counting, buy=[("run", TAKE)]))["warnings"]
+    assert "query_total" in warning
+
+
+@pytest.mark.parametrize(
+    ("statement", "allow", "error"),
+    [
+        (NO_COUNT, ["depot.failing_handler"], "NotNullViolation"),
+        ("INSERT INTO orders VALUES (1, 404)", [], "ForeignKeyViolation"),
+        ("INSERT INTO stock VALUES (1, 1)", [], "UniqueViolation"),
+    ],
+)
+def test_a_key_or_an_allowed_error_gives_only_a_note(tested, statement, allow, error):
+    told = tested(errands_app(buy=[("run", statement)], allow=allow))
+    assert told["ok"]
+    assert error in told["all_notes"]
+    assert (
+        told["last_line"] == "passed, but no order of buy has committed, and no fault was injected"
+    )
+
+
+def test_a_handler_may_raise_for_some_examples(tested):
+    assert tested(errands_app(buy=lambda n: [("run", TAKE if n else NO_COUNT)]))["ok"]
+
+
+def test_a_test_without_time_for_faults_says_so(tested):
+    told = tested(errands_app(buy=[("run", TAKE)]), examples=1, seconds=1e-9, **SWEEP)
+    assert told["last_line"].startswith("passed, but no fault was injected: ")
+    assert "--seconds" in told["last_line"]
+
+
+def test_the_date_can_be_set_and_is_replayed(tested):
+    def is_empty(ended):
+        assert not ended.database("depot").execute("TABLE orders").fetchall()
+
+    steps = [("run", "INSERT INTO orders VALUES (1, 1, '', '$now') ON CONFLICT DO NOTHING")]
+    app = errands_app(buy=steps, invariants=[is_empty])
+    assert "--now today" in tested(app)["all_notes"]
+    told = tested(app, now=datetime(2031, 5, 6, tzinfo=UTC), parts=("contract", "sweep"))
+    assert told["warnings"] == []
+    assert " --now 2031-05-06 " in told["violations"][0].splitlines()[-1]
+
+
+def test_a_deferred_trigger_is_no_escaped_write(tested):
+    trigger = """CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql
+        AS 'BEGIN RETURN NULL; END';
+    CREATE CONSTRAINT TRIGGER audit AFTER UPDATE ON stock INITIALLY DEFERRED
+        FOR EACH ROW EXECUTE FUNCTION audit()"""
+    assert tested(errands_app(buy=[("run", TAKE)]), trigger)["ok"]
+
+
+@pytest.mark.parametrize(
+    ("step", "undo", "allow", "passes"),
+    [
+        ("count - 7, version = version + 3", "count + 7, version = version + 3", [], True),
+        ("count - 7, version = version + 3", "count - 7, version = version + 3", [], False),
+        ("count - 7, version = version + 7", "count + 7, version = version + 7", [], False),
+        ("count - 7", "count - 7", ["depot.unreversed_step"], True),
+        ("count - 7", "count", ["depot.unreversed_step"], True),
+    ],
+)
+def test_a_version_is_not_taken_for_an_amount(tested, step, undo, allow, passes):
+    both = "|".join(f"UPDATE stock SET count = {change} WHERE sku = 1" for change in (step, undo))
+    told = tested(errands_app(buy=[("apply", both)], allow=allow))
+    assert told["ok"] is passes
+    assert all("depot.unreversed_step" in text for text in told["violations"])
+
+
+@pytest.mark.parametrize(
+    ("steps", "is_noted"),
+    [
+        ([("run", TAKE), BOOK], True),
+        ([("run", "SELECT count FROM stock WHERE sku = 1 FOR UPDATE"), BOOK], True),
+        ([BOOK, ("run", TAKE)], False),
+        ([("apply", f"{TAKE}|{TAKE.replace('-', '+')}"), ("run", "SELECT"), BOOK], False),
+        (lambda n: [("run", f"{TAKE} + {n}"), BOOK], False),
+        (lambda n: [("run", f"INSERT INTO orders VALUES ({n}, 1)"), BOOK], False),
+    ],
+)
+def test_a_shared_row_that_stays_locked_during_a_call_is_noted(tested, steps, is_noted):
+    told = tested(errands_app(buy=steps))
+    assert told["warnings"] == told["violations"] == []
+    assert ("(stock 1), and it stays locked" in told["all_notes"]) is is_noted
+    assert is_noted or "locked" not in told["all_notes"]
+
+
+def test_a_commit_of_the_sweep_is_not_denied(tested):
+    def leaving(state):
+        change = f"UPDATE orders SET state = '{state}' WHERE state IS NULL AND id = "
+        return lambda n: [("run", f"WITH c AS ({change}{n} RETURNING 1) {REFUSE_IF_NONE}")]
+
+    def place(number):
+        return [("run", f"INSERT INTO orders VALUES ({number}) ON CONFLICT DO NOTHING")]
+
+    app = errands_app(place=place, ship=leaving("shipped"), cancel=leaving("cancelled"))
+    assert "no run has reached its commit" in tested(app)["all_notes"]
+    told = tested(app, examples=1, seconds=1e-9, parts=("contract", "sweep"))
+    assert "its commit" not in told["all_notes"]
+    assert "--now" not in told["all_notes"]
+
+
+def test_an_overlap_is_not_blamed_for_what_happens_in_a_row(tested):
+    def one_at_most(ended):
+        assert len(ended.committed("buy")) <= 1
+
+    app = errands_app(buy=[("run", TAKE)], invariants=[one_at_most])
+    (found,) = tested(app, examples=1, **SWEEP)["violations"]
+    assert "buy examples 0, 1 in a row" in found
+
+
+def test_the_rivals_for_a_scarce_row_come_from_later_examples(tested, monkeypatch):
+    def is_not_oversold(ended):
+        assert ended.database("depot").execute("SELECT min(count) FROM stock").fetchone()[0] >= 0
+
+    def buy(number):
+        row = f"sku = {min(number % 4, 1)}"
+        check = f"SELECT 'NO' FROM stock WHERE {row} AND count < 2"
+        return [("look", check), ("run", f"UPDATE stock SET count = count - 2 WHERE {row}")]
+
+    monkeypatch.setattr(rival_examples, "_EXAMPLES_MAX", 9)
+    (found,) = tested(errands_app(buy=buy, invariants=[is_not_oversold]), **SWEEP)["violations"]
+    assert "buy examples 0, 4, 8 at once" in found
