@@ -4,7 +4,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-from manual import write_examples
 from polling import WAIT_S
 from system.deploy.in_process import inn
 
@@ -30,10 +29,9 @@ def test_a_restart(raytx_connect):
 
 def test_the_fixtures_give_each_test_a_fresh_deployment(tmp_path: Path) -> None:
     (tmp_path / "test_inn.py").write_text(USERS_TESTS)
-    write_examples(tmp_path)
     options = ["-p", "raytx.pytest_plugin", "-W", "error", "--basetemp", "temporary"]
     ended = subprocess.run(
-        [sys.executable, "-m", "pytest", *options, "test_inn.py", "test_last_seat.py"],
+        [sys.executable, "-m", "pytest", *options, "test_inn.py"],
         cwd=tmp_path,
         env=inn.environment(PYTEST_ADDOPTS="", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1"),
         capture_output=True,
@@ -41,7 +39,7 @@ def test_the_fixtures_give_each_test_a_fresh_deployment(tmp_path: Path) -> None:
         timeout=WAIT_S,
         check=False,
     )
-    assert "4 passed" in ended.stdout, ended.stdout
+    assert "3 passed" in ended.stdout, ended.stdout
     assert list(tmp_path.rglob("*.ballast")) == []
 
 

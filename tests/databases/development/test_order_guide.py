@@ -12,7 +12,7 @@ from starlette.testclient import TestClient
 
 from databases.banks import new_database, sql
 from integration.user_programs import run
-from manual import EXAMPLES, block_with, write_examples
+from manual import EXAMPLES, ROOT, block_with, patched, write_examples
 from polling import until
 from raytx import connect
 from raytx.testing import given
@@ -124,7 +124,24 @@ def test_a_later_flow_may_refund_its_own_capture(paying):
 
 
 def test_the_scenarios_of_the_guides_pass(url, tmp_path):
-    assert "4 passed" in run(tmp_path, "-m", "pytest", "test_purchase.py", "test_ordering.py")[-1]
+    files = "test_purchase.py", "test_ordering.py", "test_faults.py", "test_double_click.py"
+    assert "7 passed" in run(tmp_path, "-m", "pytest", *files)[-1]
+
+
+def test_the_guide_s_command_starts_its_own_server(url, tmp_path):
+    words = command("raytx test purchase:purchase --seconds")
+    words[words.index("--seconds") + 1] = "1e-9"
+    assert "undisturbed" in raytx(tmp_path, [*words, "--only", "sweep"])
+
+
+def test_the_bug_of_the_guide_is_reported_as_shown(default_server, url, tmp_path):
+    page = (ROOT / "docs/how-to/test.md").read_text()
+    (tmp_path / "purchase.py").write_text(patched(EXAMPLES["purchase"], page))
+    words = [*command("raytx test purchase:purchase --only"), "--postgres", default_server.url]
+    program = [sys.executable, "-m", "raytx.cli.main", *words[1:]]
+    ended = subprocess.run(program, cwd=tmp_path, capture_output=True, text=True, check=False)
+    _, shown, _ = block_with("purchase:purchase --only").split("[...]\n")
+    assert shown in ended.stdout
 
 
 def test_the_food_order_passes_with_a_fake_kitchen(server, url, tmp_path):
@@ -133,8 +150,7 @@ def test_the_food_order_passes_with_a_fake_kitchen(server, url, tmp_path):
 
 
 def test_the_invariant_passes_and_reports_a_missing_undo_as_shown(default_server, url, tmp_path):
-    words = command("raytx test books:app")
-    words[words.index("--postgres") + 1] = default_server.url
+    words = [*command("raytx test books:app"), "--postgres", default_server.url]
     words[words.index("--seconds") + 1] = "1e-9"
     assert "several orders" in raytx(tmp_path, words)
     broken = EXAMPLES["store"].replace("rollback_review =", "rollback_take = rollback_review =")

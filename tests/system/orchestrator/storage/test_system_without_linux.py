@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from manual import OUTPUTS, block_with, write_examples
+from manual import OUTPUTS, write_examples
 from polling import WAIT_S
 from raytx.orchestrator.storage import system
 
@@ -102,9 +102,8 @@ def test_the_travel_agency_the_commands_and_the_console_work(python) -> None:
 
 @pytest.mark.slow
 def test_the_airline_app_passes_raytx_test(python) -> None:
-    command = block_with("single crashes").splitlines()[0]
-    command = command.replace("--seconds 30", "--seeds 5 --pairs 1")
-    assert "simulator" in python("-m", "raytx.cli.main", *command.removeprefix("$ raytx").split())
+    command = "test trips:trip --seeds 5 --pairs 1"
+    assert "simulator" in python("-m", "raytx.cli.main", *command.split())
 
 
 def test_a_deployment_on_ray_is_refused_at_once(python, tmp_path: Path) -> None:
