@@ -14,8 +14,9 @@ class Manual:
     def __init__(self, root: Path) -> None:
         self.root = root
         pages = [root / "README.md", *sorted((root / "docs").rglob("*.md"))]
-        # The tutorial's blocks build on each other, so one test follows all of them in order.
-        self.text = "\n".join(page.read_text() for page in pages if page.name != "first-app.md")
+        # The blocks of these two pages build on each other, so each page has tests of its own.
+        others = [page for page in pages if page.name not in {"first-app.md", "shop.md"}]
+        self.text = "\n".join(page.read_text() for page in others)
         # These examples are linked instead of shown.
         files = [*root.glob("docs/examples/trip/*.py"), *root.glob("docs/examples/two_banks.py")]
         self.linked = {file.stem: file.read_text() for file in files}

@@ -1,0 +1,69 @@
+import os
+
+import httpx2
+
+from raytx import Call, Refused, Service
+
+from .fake_provider import answer
+from .messages import Payment, Purchase
+
+
+class Provider(Service):
+    call_ms_max = 10_000
+
+    def __init__(self) -> None:
+        url = os.environ["PROVIDER_URL"]
+        self.http = httpx2.AsyncClient(
+            base_url=url,
+            timeout=8,
+            limits=httpx2.Limits(max_connections=256),
+            transport=httpx2.MockTransport(answer) if url == "http://fake" else None,
+        )
+        super().__init__()
+
+    async def post(self, call: Call, path: str, *, allow: int = 0, **body: object) -> bool:
+        """Return False if the response has the status `allow`, and raise for any other error."""
+        headers = {"Idempotency-Key": call.request_key}
+        response = await self.http.post(path, json=body, headers=headers)
+        if response.status_code == allow:
+            return False
+        response.raise_for_status()
+        return True
+
+
+class Cards(Provider):
+    name = "cards"
+
+    async def prepare_hold(self, call: Call, charge: tuple[str, int]) -> Payment | Refused:
+        card, cents = charge
+        ok = await self.post(call, "/holds", allow=402, reference=call.key, card=card, cents=cents)
+        return Payment(reference=call.key, cents=cents) if ok else Refused("DECLINED")
+
+    commit_hold = None  # a later flow captures the money
+
+    async def rollback_hold(
+        self, call: Call, charge: tuple[str, int], result: Payment | None
+    ) -> None:
+        await self.post(call, "/voids", allow=404, reference=call.key)
+
+    async def prepare_capture(self, call: Call, reference: str) -> Refused | None:
+        ok = await self.post(call, "/captures", allow=402, reference=reference)
+        return None if ok else Refused("CAPTURE_DECLINED")
+
+    commit_capture = None  # the money has already moved
+
+    async def rollback_capture(self, call: Call, reference: str, result: None) -> None:
+        await self.post(call, "/refunds", allow=404, reference=reference)
+
+    async def perform_void(self, call: Call, reference: str) -> None:
+        await self.post(call, "/voids", allow=404, reference=reference)
+
+    async def perform_refund(self, call: Call, refund: Payment) -> None:
+        await self.post(call, "/refunds", reference=refund.reference, cents=refund.cents)
+
+
+class Mail(Provider):
+    name = "mail"
+
+    async def perform_confirm(self, call: Call, purchase: Purchase) -> None:
+        await self.post(call, "/mails", to=purchase.email, text=f"Thanks for order {purchase.id}")

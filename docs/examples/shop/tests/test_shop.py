@@ -1,0 +1,30 @@
+from datetime import timedelta
+
+from raytx.testing import given, load_project
+
+project = load_project()  # sets DATABASE_URL and PROVIDER_URL, so call it before the app's import
+
+from shop.app import a_purchase, app  # noqa: E402
+from shop.tables import Order  # noqa: E402
+
+PLACED = given(app, schema=project).submitted("place", a_purchase(1))
+CAPTURED = PLACED.submitted("capture", {"id": "o1"}, after=timedelta(days=2))
+
+
+def test_a_paid_order_is_refunded_in_part() -> None:
+    refund = {"id": "o1", "cents": 1_500}
+    ended = CAPTURED.submitted("refund", refund, after=timedelta(days=3)).run()
+    assert ended.captured("cards") == 2_500
+
+
+def test_an_unpaid_order_expires() -> None:
+    ended = PLACED.lasting(timedelta(days=7)).run()
+    assert ended.database("store").get(Order, "o1").status == "CANCELLED"
+
+
+def test_a_cancel_is_refused_during_a_capture() -> None:
+    unanswered = CAPTURED.provider("cards", "lost", nth=2)  # the second call is the capture
+    meanwhile = timedelta(days=2, seconds=1)
+    ended = unanswered.submitted("cancel", {"id": "o1"}, key="late", after=meanwhile).run()
+    ended.expect("late", "ABORTED", "CAPTURING")
+    assert ended.captured("cards") == 4_000
