@@ -1,14 +1,10 @@
 # Read by Zensical: `zensical serve`, or `make docs`
 site_name: raytx
-site_description: Transactions across services for Ray
+site_description: ACID transactions across your databases, web apps and payment provider
 site_dir: build/site
-# The three Markdown files only forward the readers of messages in earlier releases.
 exclude_docs: |
   /*.py
   __pycache__/
-  /how-to/failover.md
-  /how-to/tracing.md
-  /reference/example-shop.md
 extra_css: [site.css]
 
 theme:
@@ -41,45 +37,56 @@ nav:
       - tutorial/how-raytx-works.md
       - tutorial/choose.md
       - tutorial/first-app.md
+      - tutorial/shop.md
   - Build:
+      - Services:
+          - how-to/own-databases.md
+          - how-to/long-lived-order.md
+          - how-to/call-a-provider.md
+          - how-to/capture-later.md
+          - how-to/mysql.md
+          - how-to/http-service.md
       - Flows:
           - how-to/write-a-flow.md
           - how-to/wait-for-approval.md
-          - how-to/long-lived-order.md
-          - how-to/capture-later.md
-          - how-to/subflows.md
           - how-to/start-and-schedule.md
-          - how-to/recipes.md
-      - Services:
-          - how-to/own-databases.md
-          - how-to/mysql.md
-          - how-to/call-a-provider.md
-          - how-to/http-service.md
-          - how-to/web-services.md
-          - how-to/write-a-service.md
       - Clients:
           - how-to/submit.md
           - how-to/serve-http.md
           - how-to/queues.md
+          - how-to/change-feed.md
       - Development:
           - how-to/develop.md
           - how-to/test.md
+      - Several databases:
+          - how-to/several-databases.md
+          - how-to/web-services.md
+          - how-to/subflows.md
+      - State in raytx:
+          - how-to/write-a-service.md
+          - how-to/recipes.md
+          - how-to/migrate-state.md
   - Operate:
       - Deploy:
           - how-to/production.md
+          - how-to/standby.md
           - how-to/postgres.md
           - how-to/upgrade.md
+          - how-to/upgrade-raytx.md
       - Observe:
           - how-to/monitor.md
+          - how-to/tracing.md
           - how-to/troubleshoot.md
       - Data:
           - how-to/back-up.md
+          - how-to/failover.md
           - how-to/recover.md
           - how-to/operate-databases.md
+          - how-to/copy.md
           - how-to/find-and-erase.md
       - Scale:
-          - how-to/use-with-ray.md
           - how-to/load-test.md
+          - how-to/use-with-ray.md
           - how-to/scale-up.md
   - Concepts:
       - explanation/guarantees.md
@@ -102,6 +109,7 @@ nav:
       - reference/telemetry.md
       - reference/web-protocol.md
       - reference/storage.md
+      - reference/example-shop.md
       - reference/older-styles.md
       - reference/glossary.md
   - Contributing:

@@ -68,8 +68,8 @@ CODES_BY_READER: Final = {
 }
 # The page that gives the background of an error code.
 GUIDES: Final = {
-    "POSITION_EXPIRED": "how-to/queues.md#start-from-an-export",
-    "POSITION_LOST": "how-to/queues.md#start-from-an-export",
+    "POSITION_EXPIRED": "how-to/change-feed.md#start-from-an-export",
+    "POSITION_LOST": "how-to/change-feed.md#start-from-an-export",
     "UNAUTHORIZED": "how-to/serve-http.md#control-access",
     "FINGERPRINT": "explanation/isolation.md#reruns",
     "BUILDER_FAILED": "reference/older-styles.md#declare-a-saga",

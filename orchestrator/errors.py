@@ -485,8 +485,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "add `--skip` to drop them",
     ),
     ErrorCode.ABANDONED: CatalogueEntry(
-        "a flow stopped waiting for this step, because another step of the same `gather` had "
-        "failed. The step is rolled back, and this code appears only in `raytx show`",
+        "a step was undone while its flow went on, as after a failed `gather` or `attempt` block. "
+        "The code appears in `raytx show`, and as the `reason` that a rollback handler gets",
         "look at the step that failed",
     ),
     ErrorCode.UNKNOWN_EVENT: CatalogueEntry(

@@ -41,7 +41,7 @@ class Reader:
             return
         title, _, text = block.partition("\n")
         file = self.shell.folder / title.split()[1]
-        if file.name == "store.sql":  # The page says to stop the app here.
+        if file.name == "store.sql":  # The tutorial of 0.9.0 says to stop the app here.
             self.stop()
         file.write_text(with_diff(file.read_text(), text) if language == "diff" else text)
         self.has_edited = True

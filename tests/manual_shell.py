@@ -11,8 +11,9 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
+from child_processes import ChildProcess
 from manual import block_with, write_examples
-from polling import WAIT_S
+from polling import WAIT_S, until
 
 
 def shows(printed: str, shown: str) -> bool:
@@ -61,6 +62,9 @@ class Shell(ExitStack):
             values = self.run(f"({command}; printenv {' '.join(names)})").splitlines()
             self.environment.update(zip(names, values, strict=True))
             return ""
+        if command.startswith("raytx up --in-process"):
+            self._deploy(command.partition(" &")[0])
+            return ""
         if command.endswith("&"):
             self._serve(command.removesuffix("&"))
             return ""
@@ -80,6 +84,22 @@ class Shell(ExitStack):
         """Stop a deployment at the end of the session, even if the test fails."""
         command = ["raytx", "down", "--data", data]
         self.callback(subprocess.run, command, cwd=self.folder, env=self.environment, check=False)
+
+    def _deploy(self, command: str) -> None:
+        """Run a deployment until `raytx down` or the end of the session, as a terminal would."""
+        output = self.folder / f"deployment-{time.monotonic_ns()}.txt"
+        with output.open("w") as file:
+            process = ChildProcess(
+                ["sh", "-c", f"exec {command}"],
+                cwd=self.folder,
+                env=self.environment,
+                stdout=file,
+                stderr=file,
+            )
+        self.enter_context(process)
+        self.callback(process.terminate)
+        until(lambda: "deployment  " in output.read_text() or process.poll() is not None)
+        assert process.poll() is None, output.read_text()
 
     def _serve(self, command: str) -> None:
         server = self.enter_context(

@@ -108,9 +108,11 @@ TESTS = {
         "system/docs/test_apps_pass_raytx_test.py",
         "system/docs/test_example_types.py",
         "system/docs/test_examples.py",
+        "system/docs/test_flow_guide.py",
         "system/docs/test_marketplace_example.py",
         "system/docs/test_provider_example.py::test_a_",
         "system/docs/test_python_reference.py",
+        "system/docs/test_shop_guide.py::test_the_projects_",
         "system/orchestrator/app_code/",
         "system/serve/",
         "system/test_old_names.py",
@@ -170,6 +172,7 @@ USERS = {
     "tests/unit/": (),
     "web/": ("web",),
     "CHANGELOG.md": (),
+    "CONTRIBUTING.md": (),
     "README.md": ("ray", "tools"),
 }
 

@@ -1,7 +1,7 @@
 """The shop with external providers, `raytx.actors.shop.with_providers:app`.
 
 This app takes the same orders and returns as `raytx.actors.shop:app`. Cards are charged at a
-payment provider, and confirmations go out by e-mail. docs/how-to/load-test.md lists the
+payment provider, and confirmations go out by e-mail. docs/reference/example-shop.md lists the
 environment variables.
 
 Limits of the two integrations:

@@ -1,4 +1,4 @@
-# Two instances of raytx: see docs/how-to/production.md
+# Two instances of raytx: see docs/how-to/standby.md
 x-replica: &replica
   image: example.com/orders:1
   environment:
@@ -6,7 +6,7 @@ x-replica: &replica
     RAYTX_METRICS_TOKEN: ${RAYTX_METRICS_TOKEN:-}
   restart: unless-stopped
   stop_grace_period: 60s
-  command: [sh, -c, "exec raytx up --foreground --no-inherit --app shop:app --listen $$(hostname):7400"]
+  command: [sh, -c, "exec raytx up --in-process --no-inherit --app shop:app --listen $$(hostname):7400"]
   healthcheck:
     test: curl --fail --silent --noproxy '*' http://$$(hostname):7400/ready
     interval: 2s

@@ -1,4 +1,4 @@
-# Two instances of raytx: see docs/how-to/production.md
+# Two instances of raytx: see docs/how-to/standby.md
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -33,7 +33,7 @@ spec:
       containers:
         - name: raytx
           image: example.com/orders:1
-          command: [raytx, up, --foreground, --no-inherit, --app, "shop:app", --listen, "$(POD_IP):7400"]
+          command: [raytx, up, --in-process, --no-inherit, --app, "shop:app", --listen, "$(POD_IP):7400"]
           # The secret has RAYTX_DATA and RAYTX_METRICS_TOKEN.
           envFrom: [{secretRef: {name: orders}}]
           env:
@@ -56,7 +56,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 12
           resources:
-            requests: {cpu: "2", memory: 2Gi}
+            requests: {cpu: "1", memory: 1Gi}
       volumes:
         - {name: state, emptyDir: {}}
         - {name: tmp, emptyDir: {}}

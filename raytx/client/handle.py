@@ -540,8 +540,8 @@ class Handle(Pending[Outcome[ValueT]]):
         """Wait until the transaction is durable. It then finishes even if this program exits.
 
         Returns:
-            A handle for the transaction's id: await it, or call its `answer()`. If the submit is
-            refused, the handle raises the same error as `outcome`.
+            A handle whose answer is the transaction's id: await it, or call its `answer()`. If the
+            submit is refused, the handle raises the same error as `outcome`.
         """
         self._mark_read()
         if self.transaction is not None:

@@ -32,7 +32,7 @@ def check_successor(place: Place) -> list[str]:
         raise DefiniteError(
             ErrorCode.DATA_DIR,
             f"the deployment on {place.data} was moved {where}, and must not run in both places: "
-            "use the new location (docs/how-to/postgres.md says how to take a move back)",
+            "use the new location (docs/how-to/copy.md says how to take a move back)",
         )
     if note["last_record"] != _last_record(place):
         return []

@@ -43,7 +43,7 @@ from raytx import connect
 from shop.app import approval, buy, example
 
 with connect(os.environ["RAYTX_DATA"], start=False) as client:
-    orders = [example(n).model_copy(update={{"customer": str(n)}}) for n in range({ORDERS})]
+    orders = [example(n) for n in range({ORDERS})]
     handles = [client.submit(buy, one, key=one.id, deadline_ms={WAIT_S}_000) for one in orders]
     for handle in handles:
         handle.waiting().answer()

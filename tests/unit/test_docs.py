@@ -25,6 +25,7 @@ SOURCES = [
 PAGES = [
     ROOT / "README.md",
     ROOT / "CHANGELOG.md",
+    ROOT / "CONTRIBUTING.md",
     ROOT / "benchmarks/README.md",
     *sorted((ROOT / "docs").rglob("*.md")),
     *sorted((ROOT / "tests").rglob("*.md")),
@@ -38,10 +39,14 @@ RELEASED_LINKS = {
     "how-to/develop.md#find-bugs",
     "how-to/failover.md#survive-the-loss-of-a-zone",
     "how-to/http-service.md",
+    "how-to/load-test.md",
     "how-to/long-lived-order.md",
+    "how-to/monitor.md#trace-transactions",
+    "how-to/mysql.md#stored-routines",
     "how-to/operate-databases.md",
     "how-to/own-databases.md",
     "how-to/postgres.md",
+    "how-to/postgres.md#survive-the-loss-of-a-zone",
     "how-to/recover.md",
     "how-to/scale-up.md",
     "how-to/tracing.md",
@@ -52,6 +57,7 @@ RELEASED_LINKS = {
     "reference/example-shop.md",
     "reference/storage.md",
     "reference/web-protocol.md",
+    "tutorial/first-app.md",
 }
 
 

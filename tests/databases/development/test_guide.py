@@ -10,8 +10,10 @@ import pytest
 from databases.banks import BanksRig, new_database, sql
 from integration.user_programs import run
 from manual import ROOT, blocks, write_examples
+from raytx.testing.postgres_server import PostgresServer
 
 PAGE = (ROOT / "docs/how-to/own-databases.md").read_text()
+SEVERAL = (ROOT / "docs/how-to/several-databases.md").read_text()
 
 
 PROMOTE_TWICE = """
@@ -32,11 +34,17 @@ with connect("data", app=App(flow.services, [flow]), in_process=True) as client:
 """
 
 
+@pytest.fixture(scope="module")
+def default_server(postgres_installed):
+    with PostgresServer(fsync="off") as started:
+        yield started
+
+
 @pytest.mark.slow
-def test_django_staff_with_the_site_settings(server, tmp_path, monkeypatch):
+def test_django_staff_with_the_site_settings(default_server, tmp_path, monkeypatch):
     write_examples(tmp_path)
-    server.sql("CREATE DATABASE site")
-    monkeypatch.setenv("PGHOST", str(server.directory))
+    default_server.sql("CREATE DATABASE site")
+    monkeypatch.setenv("PGHOST", str(default_server.directory))
     monkeypatch.setenv("PGUSER", "postgres")
     assert run(tmp_path, "-c", PROMOTE_TWICE) == ["1", "ALREADY_STAFF"]
 
@@ -62,16 +70,23 @@ def test_members_service_with_the_engine_of_members(rig, with_members):
 
 
 @pytest.mark.slow
-def test_the_example(server, tmp_path, monkeypatch):
+def test_one_database_needs_no_setting(default_server, tmp_path, monkeypatch):
+    follow(PAGE, "sales.py", default_server, tmp_path, monkeypatch)
+
+
+@pytest.mark.slow
+def test_two_databases_commit_together(server, tmp_path, monkeypatch):
+    follow(SEVERAL, "two_databases.py", server, tmp_path, monkeypatch)
+
+
+def follow(page, script, server, tmp_path, monkeypatch):
+    """Create a page's databases, run its script, and run its `raytx test`."""
     write_examples(tmp_path)
-    for schema in blocks("sql", PAGE):
-        file = tmp_path / schema.split()[1]
-        file.write_text(schema)
-        monkeypatch.setenv(f"RAYTX_{file.stem.upper()}_URL", new_database(server, schema))
-    shown, _, test = blocks("console", PAGE)
-    assert (
-        run(tmp_path, "two_databases.py") == shown.partition("two_databases.py\n")[2].splitlines()
-    )
+    for schema in blocks("sql", page):
+        name = schema.split()[1].removesuffix(".sql")
+        monkeypatch.setenv(f"RAYTX_{name.upper()}_URL", new_database(server, schema))
+    shown, *_, test = blocks("console", page)
+    assert run(tmp_path, script) == shown.partition(f"{script}\n")[2].splitlines()
     words = test.replace("postgresql:///postgres", server.url).split()[2:]
     words[words.index("--seconds") + 1] = "10"
     assert "runs of the flow" in "".join(run(tmp_path, "-m", "raytx.cli.main", *words, "--strict"))

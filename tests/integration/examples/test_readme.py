@@ -16,25 +16,32 @@ from polling import WAIT_S
 from raytx import Operator, RefusedForNowError, connect
 
 RAYTX = ("-m", "raytx.cli.main")
-# The server and the other examples share the deployment that this program starts
+# The other examples share the deployment that this program starts.
 TRIPS = """
-import asyncio, runpy
+import runpy
+from raytx import connect
+from report import free_seats
+
+with connect("trip-data", app="trips:app", in_process=True) as client:
+    runpy.run_path("travel.py")
+    print(free_seats(client))
+"""
+CHARGES = """
+import asyncio
 import httpx2
 from place import place
 from raytx import connect
-from report import free_seats
 from web import api
 
 async def main():
     async with api.router.lifespan_context(api):
-        await asyncio.to_thread(runpy.run_path, "travel.py")
-        trip = {"traveller": "alan", "there": "N7", "back": "S4"}
+        charge = {"card": "tok_1", "amount_minor": 5}
         async with httpx2.AsyncClient(transport=httpx2.ASGITransport(api)) as http:
-            print((await http.put("http://localhost/trips/alan", json=trip)).json())
-        print((await asyncio.to_thread(place, api.state.client, "trip", trip, "again")).code)
-        print(await asyncio.to_thread(free_seats, api.state.client))
+            print((await http.put("http://localhost/charges/alan", json=charge)).json())
+        piano = charge | {"amount_minor": 900_000}
+        print((await asyncio.to_thread(place, api.state.client, "charge", piano, "piano")).code)
 
-with connect("trip-data", app="trips:app"):
+with connect("pay-data", in_process=True):
     asyncio.run(main())
 """
 SHOP = """
@@ -56,24 +63,28 @@ def steady(line: str) -> str:
 
 
 def test_the_manual_shows_the_output_of_its_scripts() -> None:
-    assert OUTPUTS.keys() == {"trip", "travel", "order", "freeze", "two_banks"}
+    assert OUTPUTS.keys() == {"trip", "travel", "pay", "order", "freeze", "two_banks"}
     assert all(OUTPUTS.values())
 
 
-@pytest.mark.slow
-def test_the_airline_app_runs_and_serves_its_clients(tmp_path: Path) -> None:
+def test_the_airline_app_runs_and_gives_a_report(tmp_path: Path) -> None:
     write_examples(tmp_path)
-    # The deployment is running already, so the script connects to it as its page describes.
-    (tmp_path / "travel.py").write_text(EXAMPLES["travel"].replace(", in_process=True", ""))
-    booked = "{'booked': True, 'code': ''}"
-    assert run(tmp_path, "-c", TRIPS) == [*OUTPUTS["travel"], booked, "FULL", "7"]
+    assert run(tmp_path, "-c", TRIPS) == [*OUTPUTS["travel"], "8"]
+
+
+def test_the_charges_print_the_same_output_twice_and_serve_their_clients(tmp_path: Path) -> None:
+    write_examples(tmp_path)
+    assert run(tmp_path, "pay.py") == OUTPUTS["pay"]
+    assert run(tmp_path, "pay.py") == OUTPUTS["pay"]
+    assert run(tmp_path, "-c", CHARGES) == ["{'paid': True, 'code': ''}", "DECLINED"]
 
 
 @pytest.mark.slow
 def test_the_commands_on_ray_print_the_output_shown(tmp_path: Path) -> None:
     write_examples(tmp_path)
     page = (ROOT / "docs/how-to/use-with-ray.md").read_text()
-    _, *commands = "".join(blocks("console", page)).split("$ raytx ")
+    section = page.partition("## Start and stop")[2].partition("\n## ")[0]
+    _, *commands = "".join(blocks("console", section)).split("$ raytx ")
     assert [one.split()[0] for one in commands] == ["up", "list", "show", "query", "down"]
     run(tmp_path, "travel.py")
     try:
@@ -91,9 +102,9 @@ def test_the_recipes_for_a_new_flow_version_and_an_operator_script_run(tmp_path:
     write_examples(tmp_path)
     first = EXAMPLES["approvals"]
     second = patched(first, (ROOT / "docs/how-to/upgrade.md").read_text())
-    debit = "    await tx.step(wallets.transact_debit, payment)\n"
-    only_second = second.replace("[withdraw, withdraw_with_fee,", "[withdraw_with_fee,")
-    ann = {"owner": "ann", "amount_minor": 100}
+    step = "    await tx.step(cards.prepare_charge, charge)\n"
+    only_second = second.replace("[rent, rent_with_fee]", "[rent_with_fee]")
+    ann = {"card": "tok_ann", "amount_minor": 100}
 
     def reload(source: str, *, fails: bool = False) -> str:
         (tmp_path / "approvals.py").write_text(source)
@@ -103,8 +114,8 @@ def test_the_recipes_for_a_new_flow_version_and_an_operator_script_run(tmp_path:
     try:
         with connect(tmp_path / "orders") as client:
 
-            def withdraw(key: str) -> None:
-                assert client.submit("withdraw", ann, key=key).waiting().answer() is not None
+            def rent(key: str) -> None:
+                assert client.submit("rent", ann, key=key).waiting().answer() is not None
 
             def approve(key: str) -> set[str]:
                 client.signal("approval", {"approved": True}, key=key).answer()
@@ -112,36 +123,34 @@ def test_the_recipes_for_a_new_flow_version_and_an_operator_script_run(tmp_path:
                 assert outcome.committed
                 return set(outcome.results)
 
-            assert client.submit("top_up", ann | {"amount_minor": 1_000}).outcome().committed
-            withdraw("old")
-            rejection = reload(first.replace(debit, debit * 2), fails=True)
+            rent("old")
+            rejection = reload(first.replace(step, step * 2), fails=True)
             assert re.search(r"(?s)E_CONFIG.*approvals\.py, line \d+", rejection), rejection
             assert "E_CONFIG" in reload(only_second, fails=True)
             reload(second)
-            withdraw("new")
-            assert approve("old") == {"debit"}
-            assert approve("new") == {"fee", "debit"}
+            rent("new")
+            assert approve("old") == {"charge"}
+            assert approve("new") == {"fee", "charge"}
 
-            withdraw("frozen")
+            rent("frozen")
             reload(only_second)
             assert run(tmp_path, "freeze.py") == OUTPUTS["freeze"]
             assert client.lookup(key="frozen").outcome(WAIT_S).code == "E_CANCELLED"
             with pytest.raises(RefusedForNowError, match="fraud alert"):
-                client.submit("withdraw", ann).outcome(WAIT_S)
-            assert Operator(client).resume(saga="withdraw", who="ann")
-            withdraw("resumed")
+                client.submit("rent", ann).outcome(WAIT_S)
+            assert Operator(client).resume(saga="rent", who="ann")
+            rent("resumed")
     finally:
         run(tmp_path, *RAYTX, "down", "--data", "orders")
 
 
-@pytest.mark.slow
-def test_one_trip_commits_under_load(tmp_path: Path) -> None:
+def test_the_charges_commit_under_load(tmp_path: Path) -> None:
     write_examples(tmp_path)
-    (command,) = re.findall(r"^\$ raytx (load --data trip-load .*)", TEXT, re.MULTILINE)
-    printed = run(tmp_path, *RAYTX, *command.split(), "--json")
-    result = json.loads("".join(printed))
-    assert result["committed"] == 1
-    assert result["aborted_by_code"] == {"FULL": 99}
+    (command,) = re.findall(r"^\$ raytx (load --data pay-load .*)", TEXT, re.MULTILINE)
+    with Shell(tmp_path) as shell:
+        shell.run("raytx up --in-process --data pay-load --app cards:app &")
+        result = json.loads(shell.run(f"raytx {command} --json"))
+    assert result["committed"] == 100
 
 
 def test_the_shop_example_prints_the_same_output_twice_and_serves_the_outcome(

@@ -375,16 +375,16 @@ def test_the_consumer_in_the_manual_resumes_after_a_kill(tmp_path, monkeypatch) 
         with closing(sqlite3.connect("index.sqlite")) as index:
             if not index.execute("SELECT * FROM sqlite_master").fetchall():
                 return []
-            return [name for (name,) in index.execute("SELECT traveller FROM trips")]
+            return [name for (name,) in index.execute("SELECT card FROM charges")]
 
-    assert "index_trips" in EXAMPLES
-    with connect("trip-data", app="trips:app", in_process=True) as client:
-        for number, expected in enumerate((["ada"], ["ada", "grace"])):
-            trip = {"traveller": expected[-1], "there": "N7", "back": f"S{3 + number}"}
-            assert client.submit("trip", trip).outcome(WAIT_S).committed
-            with ChildProcess([sys.executable, "index_trips.py"]) as consumer:
+    assert "index_charges" in EXAMPLES
+    with connect("pay-data", app="cards:app", in_process=True) as client:
+        for expected in (["tok_1"], ["tok_1", "tok_2"]):
+            charge = {"card": expected[-1], "amount_minor": 5}
+            assert client.submit("charge", charge).outcome(WAIT_S).committed
+            with ChildProcess([sys.executable, "index_charges.py"]) as consumer:
                 try:
                     until(indexed, expected)
                 finally:
                     consumer.kill()
-    del sys.modules["trips"]
+    del sys.modules["cards"]

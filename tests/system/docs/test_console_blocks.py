@@ -12,7 +12,7 @@ from raytx.testing.postgres_server import PostgresServer
 
 pytestmark = [pytest.mark.slow, pytest.mark.on_ray]
 
-# The operators' guides mention withdrawals and a parked shipment, so this app has both.
+# The operators' guides mention rentals and a parked shipment, so this app has both.
 ORDERS_APP = """
 import approvals
 from pydantic import BaseModel
@@ -44,8 +44,7 @@ def shell(tmp_path):
 def test_an_operator_runs_repairs_deploys_and_restores(shell, tmp_path):
     (tmp_path / "trips.py").write_text(ORDERS_APP)
     shell.stop_later("orders")
-    assert "2 shards" in shell.follow("--shards 2")
-    shell.follow("tracing=spans:provider")
+    shell.follow("tracing=spans:provider", {"--set": "--app trips:app --set"})
     assert list(tmp_path.glob("orders/spans-*.json"))
 
     # On a slow host, a deployment's first order can miss the manual's deadline.
@@ -60,6 +59,8 @@ def test_an_operator_runs_repairs_deploys_and_restores(shell, tmp_path):
 
     upgrade = (ROOT / "docs/how-to/upgrade.md").read_text()
     (tmp_path / "approvals.py").write_text(patched(EXAMPLES["approvals"], upgrade))
+    # Only a deployment on Ray can reload.
+    shell.run("raytx down --data orders && raytx up --data orders")
     shell.follow("raytx reload --data")
     shell.follow("raytx pin")
     shell.follow("raytx unpin")
@@ -68,19 +69,24 @@ def test_an_operator_runs_repairs_deploys_and_restores(shell, tmp_path):
     shell.run("raytx down --data orders")
     shell.stop_later("orders-restored")
     shell.follow("cp -a", {"/backups/": "", "/srv/shop/": ""})
-    shell.run("raytx up")
+    shell.run("raytx up --in-process")
     assert "lost window" in shell.follow("raytx reconcile\n")
     assert "is closed" in shell.follow("reconcile --close")
     assert "4711" in shell.run("raytx acts --json --data orders-restored")
 
 
-def test_the_shop_is_served_watched_and_loaded(tmp_path):
+def test_the_charges_are_served(shell):
+    shell.run("raytx up --in-process --data pay-data --app cards:app")
+    port = shell.new_port()
+    assert '"status":"COMMITTED"' in shell.follow(
+        "$ curl http://127.0.0.1:8400", {"8400": port, "&": f"--port {port} &"}
+    )
+
+
+def test_the_shop_is_watched_and_loaded(tmp_path):
     shop = connect(tmp_path / "shop-data", app="raytx.actors.shop:app", in_process=True)
     with shop, Shell(tmp_path) as shell:
         port = shell.new_port()
-        assert '"status":"COMMITTED"' in shell.follow(
-            "$ curl http://127.0.0.1:8400", {"8400": port, "&": f"--port {port} &"}
-        )
         shell.follow("raytx console", {"orders --open": f"shop-data --port {shell.new_port()} &"})
         shell.follow(
             "--report report.html", {"D --duration 10 --warm-up 2": "shop-data --orders 20"}
@@ -105,8 +111,10 @@ def test_a_rehearsal_moves_to_postgresql(postgres_installed, shell):
     shell.follow("--data rehearsal", {"rehearsal": "orders"})
     shell.follow("raytx copy --move", {"postgresql://shop@db/orders": url})
     shell.run(f"raytx down --data {url}")
-    local = {"postgresql://shop@db.example.org/orders": url, "doctor": "doctor --no-ray"}
-    assert "payment" in shell.follow("raytx doctor &&", local)
+    shell.follow(
+        "--no-ray && raytx up", {"postgresql://shop@db.example.org/orders": url, " && ": "\n$ "}
+    )
+    assert "payment" in shell.run("raytx status")
 
 
 @pytest.mark.skipif(shutil.which("node") is None, reason="needs Node")

@@ -17,20 +17,23 @@ from raytx import App, DatabaseService, Flow, Refused, Tx
 from raytx.testing import given
 
 class Order(BaseModel):
+    charge: Charge
     sku: str
-    card: str
+    voucher: str
 """
 AFTER_THE_FLOW = """
 shop = given(App(flows=[buy], edition=2027), schema="shop.sql")
-for sku in ("lamp", "piano"):
-    ended = shop.submitted(buy, Order(sku=sku, card="visa")).run()
-    [(left,)] = ended.database("stock").execute("SELECT sum(count) FROM stock")
-    print(ended.outcome(), left, ended.captured("cards"))
+for voucher in ("new", "used"):
+    order = Order(charge=Charge(card="visa", amount_minor=4000), sku="lamp", voucher=voucher)
+    ended = shop.submitted(buy, order).run()
+    [(left,)] = ended.database("store").execute("SELECT count FROM stock")
+    print(ended.outcome(), left, ended.captured("cards"), ended.steps()["charge"])
 """
-# The fake provider declines the price of the piano.
-STOCK = """
-CREATE TABLE stock (sku text, count int, cents int);
-INSERT INTO stock VALUES ('lamp', 1, 4000), ('piano', 1, 900000);
+TABLES = """
+CREATE TABLE stock (sku text, count int);
+INSERT INTO stock VALUES ('lamp', 2);
+CREATE TABLE vouchers (code text, used bool);
+INSERT INTO vouchers VALUES ('new', false), ('used', true);
 """
 
 
@@ -41,12 +44,12 @@ def test_the_front_page_has_the_code_of_the_readme():
 
 
 @pytest.mark.slow
-def test_a_declined_card_rolls_the_update_back(tmp_path):
+def test_a_used_voucher_rolls_the_update_back_and_releases_the_money(tmp_path):
     (flow,) = blocks("py", README)
     write_examples(tmp_path)
-    (tmp_path / "shop.sql").write_text(STOCK)
+    (tmp_path / "shop.sql").write_text(TABLES)
     (tmp_path / "sale.py").write_text(BEFORE_THE_FLOW + flow + AFTER_THE_FLOW)
-    assert run(tmp_path, "sale.py") == ["COMMITTED 1 4000", "ABORTED 2 0"]
+    assert run(tmp_path, "sale.py") == ["COMMITTED 1 4000 COMMITTED", "ABORTED 2 0 ROLLED_BACK"]
 
 
 def test_the_banks_commit_and_abort_in_two_databases(tmp_path):

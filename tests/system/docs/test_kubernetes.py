@@ -1,4 +1,4 @@
-"""The files of docs/how-to/production.md fit their schemas, and raytx accepts their commands."""
+"""The files of docs/how-to/standby.md fit their schemas, and raytx accepts their commands."""
 
 import os
 import shutil
@@ -55,6 +55,7 @@ def test_both_files_run_a_replica_and_probe_its_port() -> None:
         for words in (container["command"], service["command"][-1].split())
     ]
     assert not any(given["inherit"] for given in options)
+    assert all(given["in_process"] for given in options)
     in_pod, in_service = (given["listen"] for given in options)
     assert f"http://{in_service}/ready" in service["healthcheck"]["test"]
     for probe in ("startupProbe", "readinessProbe", "livenessProbe"):

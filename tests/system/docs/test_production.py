@@ -1,5 +1,6 @@
 """systemd accepts the manual's unit."""
 
+import re
 import shutil
 import subprocess
 import sys
@@ -25,5 +26,10 @@ def test_the_unit_is_valid(tmp_path):
     assert complaints(UNIT, tmp_path) == (0, [])
 
 
+def test_the_unit_is_valid_with_the_lines_for_ray(tmp_path):
+    lines = block_with("ExecReload=").replace("/opt/shop/venv", sys.prefix)
+    assert complaints(re.sub("ExecStart=.*\n", lines, UNIT), tmp_path) == (0, [])
+
+
 def test_a_misspelt_option_is_noticed(tmp_path):
-    assert complaints(UNIT.replace("KillMode", "KilMode"), tmp_path)[1]
+    assert complaints(UNIT.replace("RestartSec", "RestarSec"), tmp_path)[1]

@@ -1,7 +1,8 @@
 """Every block of the manual has a test that runs it, or a reason why none does.
 
 Python examples have their own list, in tests/system/docs/test_examples.py. Here, a block is
-identified by a fragment of its text. The tutorial's blocks all run in test_tutorial.py.
+identified by a fragment of its text. The blocks of the tutorial and of the shop's guide run in
+test_tutorial.py and test_shop_guide.py.
 """
 
 import re
@@ -10,7 +11,6 @@ from manual import ROOT, TEXT, block_with, other_blocks
 
 RUN_BY = {
     "system/docs/test_console_blocks.py": [
-        "--shards 2",
         "tracing=spans:provider",
         '"deadline_ms": 5000',
         "what is stuck?",
@@ -30,7 +30,7 @@ RUN_BY = {
         "CREATE ROLE shop",
         "--data rehearsal",
         "raytx copy --move",
-        "raytx doctor &&",
+        "--no-ray && raytx up",
         "loyalty.mjs",
         "-- stock.sql",
         "warehouse:sale",
@@ -40,11 +40,12 @@ RUN_BY = {
         "up --data trip-data",
         "show trip-grace",
         "query north seats",
-        "--data trip-load",
+        "--data pay-load",
         "--orders 1000",
         "python order.py",
         "python freeze.py",
-        "withdraw_with_fee",
+        "rent_with_fee",
+        "python pay.py",
     ],
     "system/docs/test_front_page.py": ["python two_banks.py"],
     "system/cli/test_dev_migrations.py": ["database_variable ="],
@@ -52,13 +53,16 @@ RUN_BY = {
     "integration/load_generator/test_demo.py": ["raytx demo  "],
     "system/docs/test_kubernetes.py": ["--listen $POD_IP"],
     "replicas/operations_story.py": ["CREATE ROLE web"],
-    "system/docs/test_production.py": ["[Service]"],
+    "system/docs/test_production.py": ["[Service]", "ExecReload="],
     "system/docs/test_http_page.py": ["POST / HTTP"],
     "system/docs/test_recipes.py": ["case-4711", "sales_report.py"],
     "stored_data/test_manual.py": ["export monday --data orders", "raytx forget", "[desk]"],
     "stored_data/test_redrive.py": ["raytx redrive"],
     "databases/development/test_guide.py": [
         "def include_name",
+        "-- sales.sql",
+        "python sales.py",
+        "raytx test sales:app",
         "-- shelves.sql",
         "XA_RECOVER_ADMIN",
         "-- purses.sql",
@@ -103,7 +107,7 @@ NOT_RUN = {
     "runs twenty failovers, which takes minutes": ["--failovers 10"],
     "installs packages, as .ci/run does": ["[dev,postgres]'\n"],
     "installs packages, as release/slim_installation.py does": ["#subdirectory=slim"],
-    "installs packages, and then does what the tutorial's first blocks do": ["raytx new ../shop"],
+    "installs packages, and then does what the tutorial's first blocks do": ["raytx new ../demo"],
     "installs and runs this test suite": ["pre-commit install", ".ci/run $("],
     "shows output, not commands": ["lost 412 decisions", "7.pdf", '"transaction.committed"'],
 }
@@ -138,7 +142,7 @@ def test_every_listed_test_reads_its_blocks_from_the_manual() -> None:
 def test_a_test_that_does_not_read_a_block_is_noticed() -> None:
     fragment = "--listen $POD_IP"
     assert reads(f"from manual import block_with\nblock_with('{fragment}')", fragment)
-    assert reads('(ROOT / "docs/how-to/production.md").read_text()', fragment)
+    assert reads('(ROOT / "docs/how-to/standby.md").read_text()', fragment)
     assert not reads(f"run('raytx up {fragment}')", fragment)
     assert not reads("from manual import block_with\nblock_with('raytx pin')", fragment)
     assert not reads('(ROOT / "docs/how-to/upgrade.md").read_text()', fragment)

@@ -153,7 +153,7 @@ def refused_files(configuration: dict) -> list[str]:
 
 
 def test_the_documented_configuration_is_valid_for_prometheus() -> None:
-    page = (Path(__file__).parents[4] / "docs/how-to/monitor.md").read_text()
+    page = (Path(__file__).parents[4] / "docs/how-to/use-with-ray.md").read_text()
     (block,) = [
         block
         for block in re.findall(r"```yaml\n(.*?)```", page, re.DOTALL)
