@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
-from raytx.orchestrator.core.policy import deadlines
+from raytx.orchestrator.core.policy import after_decision, bugs, deadlines
 from raytx.orchestrator.core.state.not_yet import note_turn, note_wait, polls_since_ms, review_waits
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
-from raytx.orchestrator.core.state.snapshots import order_facts
+from raytx.orchestrator.core.state.snapshots import order_facts, step_facts
 from raytx.orchestrator.core.state.states import Phase
-from raytx.orchestrator.core.state.step_progress import StepProgress
+from raytx.orchestrator.core.state.step_progress import StepProgress, handlers_of
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.saga import BuilderError
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.retry import REMIND_MS
-from raytx.orchestrator.wire.messages import Kind, Reply, Status
+from raytx.orchestrator.wire.messages import SEAL, Kind, Reply, Status
+from raytx.orchestrator.wire.sends import OWN_SERVICE
 
 # The longer a backlog is, the less often each of its steps is repeated while it awaits its turn.
 BACKLOG_REMINDERS_PER_S = 50
@@ -78,6 +79,28 @@ class Attempts:
             self._extend_deadline(txn, progress, remind_ms)
         self._delivery.retry_at(txn, progress, remind_ms)
 
+    def on_unfinished(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        """Handle a reply that does not acknowledge a commit, rollback or perform."""
+        if reply.status is Status.VIOLATION and txn.decided is not None:
+            # A ledger would give the same answer to a retry.
+            progress.stop_timer()
+            self._service_limits.on_transient(progress, self._call.now_ms)
+            self.meet_obstacle(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
+            if progress.step.operation == SEAL:
+                # A database may get its data back, and its service must confirm a resolution.
+                self._retry_finish(txn, progress, reply)
+        elif reply.status is Status.WORKING:
+            self.on_working(txn, progress, reply)
+        elif reply.attempt == progress.attempt or _is_direct_refusal(progress, reply):
+            self.note_transient(txn, progress, reply)
+            self._retry_finish(txn, progress, reply)
+
+    def meet_obstacle(
+        self, txn: Transaction, progress: StepProgress, code: str, message: str
+    ) -> None:
+        """Park a commit, rollback or perform that no retry can help."""
+        self._call.enforce(txn, after_decision.on_obstacle(code, message), progress)
+
     def review_waits(self, txn: Transaction) -> None:
         """Bring the log up to date with the steps that wait on `NotYet`."""
         self._call.effects.records += review_waits(txn, self._call.now_ms, self._call.wall_ms)
@@ -93,6 +116,31 @@ class Attempts:
         self._delivery.log(txn, "builder_failed", "ERROR", **where, **why)
         return message
 
+    def _retry_finish(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        # Retries cannot help the rollback of a subflow whose child an operator has resolved.
+        needs_operator = progress.kind is Kind.ROLLBACK and reply.code == ErrorCode.FAILOVER
+        is_refused = reply.status is Status.NO or needs_operator
+        is_new_code = progress.parked and reply.code != progress.error_code
+        is_own = progress.step.service == OWN_SERVICE
+        is_final = is_own and (is_refused or reply.code == ErrorCode.UNKNOWN)
+        if is_new_code and (is_final or needs_operator):
+            # Park the step afresh, so that the operator sees why its target refuses it now.
+            progress.set_parked(parked=False)
+            is_refused = True
+        progress.note_error(reply.code, reply.message)
+        self._delivery.log_step(txn, "retry", progress, reply)
+        step = step_facts(txn, progress)
+        bug = bugs.on_late_error(order_facts(txn, self._call), step, reply)
+        if parking := bug or after_decision.on_error(
+            step, self._call.wall_ms, is_refused=is_refused
+        ):
+            self._call.enforce(txn, parking, progress)
+            step = step_facts(txn, progress)
+        if retry := after_decision.next_try(txn.id, step, reply.retry_after_ms):
+            self._call.enforce(txn, retry, progress)
+        else:
+            progress.stop_timer()
+
     def _set_aside(self, txn: Transaction, progress: StepProgress) -> None:
         """Free the room of a step whose wait is no reason to refuse new transactions."""
         progress.stop_awaiting()
@@ -106,3 +154,9 @@ class Attempts:
 
 def _is_limited_prepare(reply: Reply) -> bool:
     return reply.code == ErrorCode.OVERLOADED and reply.kind is Kind.PREPARE
+
+
+def _is_direct_refusal(progress: StepProgress, reply: Reply) -> bool:
+    """Whether a direct step cannot be finished. An operator must see why, even if it comes late."""
+    is_direct = bool(handlers_of(progress.step))
+    return is_direct and reply.status is Status.NO and not progress.resolved

@@ -35,6 +35,7 @@ class Delegation:
 
     def on_reply(self, txn: Transaction, seal: StepProgress, reply: Reply) -> None:
         if seal.phase is not Phase.SENT:
+            # This repeats a YES, whose decision is already on its way to the log.
             return
         if reply.status is Status.YES:
             self._on_committed(txn, seal, reply)
@@ -43,23 +44,30 @@ class Delegation:
         elif reply.status is Status.WORKING:
             self._attempts.on_working(txn, seal, reply)
         elif reply.attempt == seal.attempt:
+            # An error does not say whether the COMMIT took effect, so the verdict is to ask again.
             self._attempts.note_transient(txn, seal, reply)
             seal.note_error(reply.code, reply.message)
             retry = after_decision.next_try(txn.id, step_facts(txn, seal), reply.retry_after_ms)
             self._call.enforce(txn, retry, seal)
 
     def _on_committed(self, txn: Transaction, seal: StepProgress, reply: Reply) -> None:
+        """The order has committed. The log's reply to the copy goes to `Decisions.on_decided`."""
         assert txn.deciding is not None
         self._delivery.service_limits.on_answer(seal, reply.attempt, self._call.now_ms)
         txn.move_step(seal, StepEvent.VOTE_YES)
         txn.set_result(seal, reply.result)
+        # Here `has_locks` means that the decider awaits a commit message, to run its callbacks.
         seal.note_locking_vote(None, has_locks=reply.has_locks)
         seal.stop_timer()
         self._call.append(txn.deciding)
 
     def _on_refused(self, txn: Transaction, seal: StepProgress, reply: Reply) -> None:
-        """The execution has not committed and never can, so the seal counts like any other."""
+        """The execution has not committed and never can, so the flow is undecided again.
+
+        After DOUBTED, the flow's `transact_` steps run again in a new execution. NO aborts it.
+        """
         txn.withdraw_proposal()
+        # A cancel or the deadline may have come while the flow was deciding.
         if txn.cancelled:
             self._decisions.decide_cancelled(txn)
             return

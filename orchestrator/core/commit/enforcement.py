@@ -63,12 +63,9 @@ class Enforcement:
     _finishing: Finishing
     _held_keys: HeldKeys
 
-    def enforce(
-        self, txn: Transaction, verdict: AnyVerdict | None, progress: StepProgress | None = None
+    def carry_out(
+        self, txn: Transaction, verdict: AnyVerdict, progress: StepProgress | None
     ) -> None:
-        """Carry out a verdict, if there is one. `progress` is the step that it may concern."""
-        if verdict is None:
-            return
         self._note_rule(txn, verdict)
         match verdict:
             case Retry() | FailStep() | FreeLocks() | ParkStep():
@@ -157,22 +154,22 @@ class Enforcement:
             case StopReplacing():
                 txn.driver.stop_replacing(txn, verdict)
             case WaitAgain():
-                txn.driver.forget_failure(txn, verdict.step)
+                txn.driver.holds.forget_failure(txn, verdict.step)
                 self._held_keys.wait_again(txn, _wait_of(txn, verdict.step))
             case Rewind():
                 self._rewind(txn, verdict.message)
             case PauseFlow():
-                txn.driver.pause_flow(txn, verdict.after_ms)
+                txn.driver.holds.pause_flow(txn, verdict.after_ms)
             case ResumeFlow():
-                txn.driver.resume_flow(txn)
+                txn.driver.holds.resume_flow(txn)
 
     def _rewind(self, txn: Transaction, message: str) -> None:
-        txn.driver.begin_rewind(txn)
+        txn.driver.holds.begin_rewind(txn)
         self._delivery.log(txn, "restarted", "DEBUG", code=str(ErrorCode.HELD), message=message)
         self._executions.rerun(txn, Caution.ALONE)
 
 
 def _wait_of(txn: Transaction, step: str) -> HoldWait:
-    wait = txn.hold_wait_of(step)
+    wait = txn.holds.wait_of(step)
     assert wait is not None
     return wait

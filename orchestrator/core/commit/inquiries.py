@@ -51,7 +51,7 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
         resolved = progress.resolved if progress else inquiry.step in txn.resolved_steps
         return _identified(settle(inquiry, txn.decided, txn.epoch, resolved=resolved), txn.begun)
     if _is_orphan(txn, inquiry):
-        return _release(inquiry, txn.epoch, txn.held)
+        return _release(inquiry, txn.epoch, txn.holds.part)
     progress = txn.steps.get(inquiry.step)
     if progress is not None and progress.phase >= Phase.FINISHING and not inquiry.execution:
         # The flow has abandoned this step.
@@ -140,10 +140,11 @@ def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
     """
     if not inquiry.execution or inquiry.execution >= execution_of(txn).number:
         return False
+    # A run that the log has lost may have decided to commit this prepared transaction.
     if inquiry.is_sealed and txn.lost_run.is_in_doubt:
         return False
-    if inquiry.execution <= txn.held.execution:
-        return txn.heir_wait is None
+    if txn.holds.were_taken_by(inquiry.execution):
+        return not txn.holds.keeps_locks_for_heir
     if txn.run_state is RunState.QUEUED:
         # A suspect may have a stored decision that has not been applied yet.
         return txn.trust is Trust.SUSPECT and txn.plan is None

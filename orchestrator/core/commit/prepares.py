@@ -49,6 +49,7 @@ class Prepares:
         step = progress.step
         if txn.execution is not None and self._awaits_execution(txn, txn.execution, progress):
             return
+        # A flow that has already sealed one database goes on, or it would delay the stop.
         if step.operation == SEAL and self._call.now_ms < self.seals_from_ms and not is_sealed(txn):
             self._delivery.retry_at(txn, progress, SEAL_CHECK_MS)
             return
@@ -57,7 +58,9 @@ class Prepares:
         if has_breaker and self._delivery.postpone_for_breaker(txn, progress):
             # The step stays unsent: if the transaction aborts meanwhile, there is nothing to undo.
             return
-        if txn.fault and (before := txn.fault.attempts.get(step.name, 0)) > progress.attempt:
+        # A step's attempts keep counting when its parked transaction is retried.
+        before = txn.fault.attempts.get(step.name, 0) if txn.fault else 0
+        if before > progress.attempt:
             progress.skip_attempts(before, self._call.now_ms)
         request = logged_request(step)
         try:

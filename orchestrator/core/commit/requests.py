@@ -82,7 +82,8 @@ def _build(txn: Transaction, step: Step, new_context: ContextMaker) -> bytes:
             decoded[name] = decode_plain(txn.steps[name].result or b"")
         results = dict(zip(names, map(decoded.__getitem__, names)))  # noqa: B905 - one length
     abort = None
-    if step.after_abort and (decided := txn.decided) is not None:
+    decided = txn.decided
+    if step.after_abort and decided is not None:
         abort = AbortReason(
             decided.code, decided.message, decided.service, plain_name(decided.step)
         )

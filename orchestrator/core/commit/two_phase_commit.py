@@ -1,12 +1,8 @@
-"""The protocol of one transaction: prepare its steps in order, decide once, then finish every step.
+"""Builds the parts of the commit protocol, and passes each reply and timer to the right one.
 
-This module builds the parts of the protocol, and dispatches each reply and timer to them. A vote
-travels in one direction: from `votes`, or `locking_votes`, to the transaction's `driver`, and from
-there to `prepares` for the next step, or to `decisions`. A stored decision goes to `finishing`. A
-database with `commits_last` gets the decision before the log does; see `delegation`.
-
-If anything goes wrong on that way, the part asks a rule in `policy`, and `enforcement` carries out
-the rule's verdict.
+A vote travels in one direction: from `votes`, or `locking_votes`, to the transaction's driver, and
+from there to `prepares` for the next step, or to `decisions`. A stored decision goes to
+`finishing`. A database with `commits_last` gets the decision before the log does; see `delegation`.
 """
 
 from __future__ import annotations
@@ -67,47 +63,58 @@ class TwoPhaseCommit:
         self.call = call
         self.delivery = delivery
         self.service_limits = delivery.service_limits
-        self.executions = executions = Executions(call, delivery, open_transactions, serializable)
-        self.attempts = attempts = Attempts(call, delivery, open_transactions)
-        self.parking = parking = Parking(call, delivery, open_transactions, attempts, executions)
-        self.trials = Trials(call, delivery, open_transactions, parking, quarantine_after)
+        self.receipts = receipts
+        shared = call, delivery, open_transactions
+        self.executions = Executions(*shared, serializable)
+        self.attempts = Attempts(*shared)
+        self.parking = Parking(*shared, self.attempts, self.executions)
+        self.trials = Trials(*shared, self.parking, quarantine_after)
+        self.held_keys = HeldKeys(*shared, self.executions, self.on_reply)
+        self.prepares = Prepares(call, delivery, self.attempts, self.executions)
+        self.votes = Votes(call, delivery, self.attempts, self.executions, self.held_keys)
         self.finishing = Finishing(
-            call,
-            delivery,
-            open_transactions,
-            attempts,
-            parking=parking,
+            *shared,
+            self.attempts,
+            parking=self.parking,
             trials=self.trials,
-            serializable=executions.serializable,
+            serializable=self.executions.serializable,
             apply_wait_ms=apply_wait_ms,
         )
-        self.receipts = receipts
-        self.decisions = decisions = Decisions(
-            call,
-            delivery,
-            attempts,
-            executions,
-            parking,
-            self.finishing,
-            open_transactions,
-            receipts,
-        )
-        self.prepares = prepares = Prepares(call, delivery, attempts, executions)
-        self.votes = votes = Votes(call, delivery, attempts, executions)
-        self.held_keys = held_keys = HeldKeys(
-            call, delivery, open_transactions, executions, self.on_reply
+        self.decisions = Decisions(
+            *shared,
+            self.attempts,
+            executions=self.executions,
+            parking=self.parking,
+            finishing=self.finishing,
+            receipts=receipts,
         )
         self.locking_votes = LockingVotes(
-            call, delivery, executions, decisions, prepares, votes, held_keys
+            call,
+            delivery,
+            self.executions,
+            self.decisions,
+            self.prepares,
+            self.votes,
+            self.held_keys,
         )
-        self._delegation = Delegation(call, delivery, attempts, decisions, self.locking_votes)
-        call.enforce = Enforcement(
-            call, delivery, executions, parking, decisions, prepares, self.finishing, held_keys
-        ).enforce
+        self._delegation = Delegation(
+            call, delivery, self.attempts, self.decisions, self.locking_votes
+        )
+        call.enforcement = Enforcement(
+            call,
+            delivery,
+            self.executions,
+            self.parking,
+            self.decisions,
+            self.prepares,
+            self.finishing,
+            self.held_keys,
+        )
 
     def start(self, txn: Transaction) -> None:
         """Send the first prepares once Begun is durable, or abort if a caller has cancelled."""
-        if is_early := txn.is_early:
+        is_early = txn.is_early
+        if is_early:
             txn.set_early(is_early=False)
         if txn.run_state is _NEW:
             txn.move_run(RunEvent.BEGIN)
@@ -119,23 +126,31 @@ class TwoPhaseCommit:
             txn.driver.proceed(txn)
 
     def start_early(self, txn: Transaction) -> None:
-        """Send the first prepares at once, and let Begun wait for the transaction's next record."""
+        """Send the first prepares at once, and let Begun wait for the transaction's next record.
+
+        An order with `transact_` steps in a database never starts early.
+        """
         txn.set_early(is_early=True)
         self.call.effects.early.append(txn.id)
         txn.driver.start(txn)
 
     def on_reply(self, txn: Transaction, reply: Reply) -> None:
+        """Pass a service's reply to the part that awaits it."""
         progress = txn.steps.get(reply.step)
         if progress is None:
             self._on_unknown_step(txn, reply)
         elif reply.status is _FENCED:
+            # The service has heard from a newer owner of the partition.
             self.call.effects.fenced.add(txn.partition)
         elif reply.kind is not progress.kind or reply.execution != progress.execution:
             # The reply belongs to an earlier message of the step.
             return
         elif progress is txn.delegated:
+            # The database that commits last answers the seal that carries the decision.
             self._delegation.on_reply(txn, progress, reply)
         elif progress.execution and progress.kind is _PREPARE:
+            # Only a locking step has an execution. Its vote, yes or no, also ends up in the
+            # driver's `on_vote`, unless the service has lost the locks and the flow must run again.
             self.locking_votes.on_reply(txn, progress, reply)
         elif progress.phase is _SENT:
             self.votes.on_reply(txn, progress, reply)
@@ -152,6 +167,7 @@ class TwoPhaseCommit:
         now_ms = self.call.now_ms
         if txn.driver.due_ms(txn) <= now_ms:
             txn.driver.on_due(txn)
+        # Once a decision is proposed, the deadline no longer applies.
         if (
             txn.state is TransactionState.PREPARING
             and txn.deciding is None
@@ -187,13 +203,16 @@ class TwoPhaseCommit:
         if unanswered:
             self.service_limits.on_timeout(txn.id, progress, self.call.now_ms)
         if progress is txn.delegated and progress.phase is _SENT:
+            # The decider may have committed, so its seal is repeated without any limit.
             delivery.resend(txn, progress, unanswered=unanswered)
         elif progress.phase in (Phase.SENT, Phase.YES):
             self.votes.resend(txn, progress, unanswered=unanswered)
         elif progress.phase is Phase.WAITING:
             # The step is a delayed prepare, or a perform whose request could not be built.
             progress.stop_timer()
-            send = self.finishing.perform if progress.step.is_performed else self.prepares.send
+            send = (
+                self.finishing.performs.send if progress.step.is_performed else self.prepares.send
+            )
             send(txn, progress)
         else:
             if progress.failures and progress.phase is _FINISHING and not by_operator:
@@ -227,6 +246,7 @@ def _has_awaited_begun(txn: Transaction) -> bool:
 
     A flow without such a step may have proposed a stage, which it must not propose again.
     """
+    # An execution with any `Caution` has its votes stored, which must wait for Begun.
     is_cautious = txn.execution is not None and txn.execution.caution
     return bool(is_cautious) and any(
         progress.phase is Phase.WAITING for progress in txn.steps.values()

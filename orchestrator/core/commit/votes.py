@@ -1,4 +1,9 @@
-"""Handles the replies to prepares, and their absence: passes votes on, or asks `policy`."""
+"""The first phase: handles the replies to prepares, and their absence.
+
+A yes goes to the transaction's driver, which chooses the next step. For anything else, a rule in
+`policy` is asked whether to retry, to fail the step, or to abort. `prepares` sends the prepares,
+and `locks/locking_votes` takes the votes of locking steps.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +14,10 @@ from msgspec.structs import replace
 from raytx.orchestrator.core.commit.attempts import Attempts
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.flows import subflow_steps
+from raytx.orchestrator.core.locks.held_keys import HeldKeys
 from raytx.orchestrator.core.locks.locking_steps import Executions, describe_locks, execution_of
-from raytx.orchestrator.core.policy import bugs, deadlines, failures, holds, locks, subflows
+from raytx.orchestrator.core.policy import bugs, deadlines, failures, locks
 from raytx.orchestrator.core.state.not_yet import awaits_turn
 from raytx.orchestrator.core.state.snapshots import (
     first_failing,
@@ -22,8 +29,8 @@ from raytx.orchestrator.core.state.states import StepEvent
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import RESUME, Reply, Status
-from raytx.orchestrator.wire.records import StepAnswer, TransactionState
+from raytx.orchestrator.wire.messages import Reply, Status
+from raytx.orchestrator.wire.records import TransactionState
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _PREPARING = TransactionState.PREPARING
@@ -40,50 +47,59 @@ class Votes:
     _delivery: Delivery
     _attempts: Attempts
     _executions: Executions
+    _held_keys: HeldKeys
 
     def on_reply(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
-        """Handle a reply to the prepare of a compensating step."""
+        """Handle a reply to the prepare of a compensating step, such as a card's authorization."""
+        # A late vote changes nothing, because an abort rolls back every step that was sent.
         if txn.state is not _PREPARING or txn.deciding is not None:
             return
         status = reply.status
         if status is _YES:
             self._delivery.service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
+            # This is true only after the log has lost a run of the same order.
             if reply.has_committed:
                 txn.note_receipt(progress.step.service)
             txn.move_step(progress, _VOTE_YES)
             txn.set_result(progress, reply.result)
             progress.stop_timer()
             txn.driver.on_vote(txn, progress)
-        elif status is Status.NO and self._outwaits_breaker(txn, progress, reply):
+        elif status is Status.NO and subflow_steps.outwaits_breaker(txn, progress, reply):
             self.on_transient(txn, progress, replace(reply, status=Status.NOT_YET))
         elif status in REFUSALS:
             self._delivery.service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
             progress.note_refusal()
+            # The verdict is `FailStep`, which reaches the driver's `on_failure`.
             verdict = failures.on_refusal(reply.code or ErrorCode.VIOLATION, reply.message)
             self._call.enforce(txn, verdict, progress)
         else:
             self.on_transient(txn, progress, reply)
 
     def on_transient(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        """Handle a reply that is no vote: the service is still working, or an attempt failed."""
         if reply.status is Status.WORKING:
             self._attempts.on_working(txn, progress, reply)
             if awaits_turn(txn, progress):
                 self._executions.give_way_if_stalled(txn)
         elif reply.attempt == progress.attempt:
+            # Only the latest attempt's error counts, because replies can arrive out of order.
             self._attempts.note_transient(txn, progress, reply)
             self._retry(txn, progress, reply)
             self._executions.give_way_if_stalled(txn)
 
     def resend(self, txn: Transaction, progress: StepProgress, *, unanswered: bool) -> None:
         """Handle the timer of a prepare that has been sent."""
+        # A locking step may wait at its service, for a lock or for an earlier step. That is no
+        # failure, so its service is only reminded.
         is_waiting = not unanswered and (progress.vote.is_out_of_turn or txn.lock_wait_of(progress))
-        if is_waiting and self._ends_wait_for_hold(txn, progress):
+        if is_waiting and self._held_keys.ends_overdue_wait(txn, progress):
             return
         if progress.execution and (progress.has_voted or is_waiting):
             self._executions.remind(txn, progress)
             return
         is_silent = unanswered or progress.working
-        if is_silent and (verdict := failures.on_silence(step_facts(txn, progress))):
+        verdict = failures.on_silence(step_facts(txn, progress)) if is_silent else None
+        if verdict:
             self._call.enforce(txn, verdict, progress)
         elif not (unanswered and progress.execution and self._gives_way(txn, progress)):
             self._delivery.resend(txn, progress, unanswered=unanswered)
@@ -98,21 +114,13 @@ class Votes:
             order=order_facts(txn, self._call),
             locks=lock_facts(txn),
             steps=[step_facts(txn, progress, paused) for progress in txn.steps.values()],
-            waits_for_hold=txn.waits_for_hold,
-            has_only_resumed=_has_only_resumed(txn),
+            waits_for_hold=txn.holds.is_waiting(txn.execution),
+            has_only_resumed=txn.execution is not None and txn.execution.has_only_resumed,
             locks_text=describe_locks(txn) if txn.execution else "",
             rerun_cause=txn.rerun_cause,
             failing=first_failing(txn),
         )
         self._call.enforce(txn, deadlines.on_time_limit(late))
-
-    def _ends_wait_for_hold(self, txn: Transaction, progress: StepProgress) -> bool:
-        """Fail a step that has met a hold, and now waits for a lock, once its time is up."""
-        wait = None if progress.has_voted else txn.hold_wait_of(progress.step.name)
-        if wait is None or not wait.rule_if_out_of_time(txn.execution, self._call.now_ms):
-            return False
-        self._call.enforce(txn, holds.on_time_limit(wait.refusal.message), progress)
-        return True
 
     def _gives_way(self, txn: Transaction, progress: StepProgress) -> bool:
         """Give way if others need the locks while a locking step keeps timing out."""
@@ -135,41 +143,11 @@ class Votes:
             execution = execution_of(txn)
             execution.end_waits(progress.step.name)
             has_locks = any(other.has_voted for other in execution.sent)
-        if is_poll and txn.is_subflow(progress.step.service):
-            self._note_report(txn, progress)
+        if is_poll:
+            subflow_steps.note_report(self._call, txn, progress)
         order = order_facts(txn, self._call)
         step = step_facts(txn, progress)
         verdict = bugs.on_error(order, step, reply) or failures.on_error(
             order, step, is_poll=is_poll, has_locks=has_locks, asked_ms=reply.retry_after_ms
         )
         self._call.enforce(txn, verdict, progress)
-
-    def _note_report(self, txn: Transaction, progress: StepProgress) -> None:
-        """Give a parent more time, and find out once whether it would rather not wait."""
-        step = step_facts(txn, progress)
-        wait = txn.waits[progress.step.name]
-        self._call.enforce(txn, subflows.after_report(order_facts(txn, self._call), step))
-        code = subflows.FALLBACK_CODES.get(step.child)
-        if code is not None and code not in wait.catches:
-            failure = StepAnswer(step.name, code=code, message=step.wait_reason)
-            wait.catches[code] = not progress.is_unattended and txn.driver.catches(txn, failure)
-
-    def _outwaits_breaker(self, txn: Transaction, progress: StepProgress, refusal: Reply) -> bool:
-        """Whether a step ignores a refusal by a circuit breaker, which leaves no ledger row.
-
-        If it does, the step is marked as turned away.
-        """
-        if not subflows.may_outwait_breaker(txn.standing, refusal.code):
-            return False
-        if not progress.is_turned_away:
-            failure = StepAnswer(progress.step.name, code=refusal.code, message=refusal.message)
-            if txn.driver.catches(txn, failure):
-                return False
-            progress.note_turned_away()
-        return True
-
-
-def _has_only_resumed(txn: Transaction) -> bool:
-    """Whether a flow has locked nothing but the changes that it was holding."""
-    sent = txn.execution.sent if txn.execution else ()
-    return {progress.step.operation for progress in sent if progress.has_voted} == {RESUME}

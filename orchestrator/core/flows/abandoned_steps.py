@@ -9,15 +9,100 @@ service's inquiry. With `RollbackOrder.REVERSED`, earlier stages wait for that w
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.commit.direct_order import newest_undos
+from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.flows.moves import Commit, Fail, Next
 from raytx.orchestrator.core.flows.progress import FlowProgress, StagedStep, logged_answers
+from raytx.orchestrator.core.flows.step_answers import flow_of
+from raytx.orchestrator.core.policy import failures
+from raytx.orchestrator.core.policy.facts import NEVER_MS
+from raytx.orchestrator.core.state.snapshots import step_facts
 from raytx.orchestrator.core.state.states import Phase
 from raytx.orchestrator.core.state.step_progress import StepProgress, handlers_of
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.wire.records import UNANSWERED, Staged
+
+# How long a flow stays awake to wait for the rollbacks of its abandoned steps.
+ROLLBACK_WAIT_MS = 1_000
+# It spends at most one in this many parts of its remaining time on that, or it would time out.
+ROLLBACK_WAIT_PARTS = 2
+
+
+class AbandonedSteps:
+    """Sends the rollbacks, and continues whatever waits for them. `log_stage` is the driver's."""
+
+    def __init__(
+        self, protocol: TwoPhaseCommit, log_stage: Callable[[Transaction, Staged], None]
+    ) -> None:
+        self._call = protocol.call
+        self._protocol = protocol
+        self._log_stage = log_stage
+
+    def roll_back(self, txn: Transaction) -> None:
+        for progress in rollbacks_due(txn, flow_of(txn)):
+            self._protocol.finishing.roll_back_abandoned(txn, progress)
+
+    def on_reply(self, txn: Transaction, progress: StepProgress, code: str) -> None:
+        """Continue the rollbacks, steps or sleep that were waiting for an abandoned step."""
+        flow = flow_of(txn)
+        service = progress.step.service
+        note_reply(flow, progress, code)
+        if txn.deciding is not None:
+            return
+        # A flow that stands aside counts as waiting only once its rollbacks are done.
+        if txn.holds.aside is not None:
+            self._protocol.attempts.review_waits(txn)
+        if flow.awaits_rollbacks:
+            txn.driver.proceed(txn)
+            return
+        self.roll_back(txn)
+        if flow.sleep is not None and not flow.unreleased:
+            self._sleep(txn, flow.sleep)
+        delayed = [
+            progress
+            for progress in map(txn.steps.get, flow.answers)
+            if progress and progress.phase is Phase.WAITING and progress.due_ms == NEVER_MS
+            if progress.step.service == service
+        ]
+        if not must_wait(txn, flow, service):
+            for other in delayed:
+                self._protocol.prepares.send(txn, other)
+        elif any(progress.timeout_ms == NEVER_MS for progress in delayed):
+            verdict = failures.on_raising_handler(txn.standing, step_facts(txn, progress))
+            self._call.enforce(txn, verdict)
+
+    def sleep_after_rollbacks(self, txn: Transaction, record: Staged) -> None:
+        """Log a flow's wait, but first give its pending rollbacks a short time to finish."""
+        flow = flow_of(txn)
+        if not flow.unreleased:
+            self._sleep(txn, record)
+            return
+        flow.sleep = record
+        now_ms = self._call.now_ms
+        wait_ms = min(ROLLBACK_WAIT_MS, (txn.expires_ms - now_ms) // ROLLBACK_WAIT_PARTS)
+        flow.due_ms = now_ms + wait_ms
+        self._protocol.delivery.arm(txn, flow.due_ms)
+
+    def on_sleep_due(self, txn: Transaction, record: Staged) -> None:
+        flow = flow_of(txn)
+        if has_pending_undo(txn, flow):
+            # No ledger would ask for this rollback while the flow sleeps.
+            flow.due_ms = self._call.now_ms + ROLLBACK_WAIT_MS
+            self._protocol.delivery.arm(txn, flow.due_ms)
+        else:
+            self._sleep(txn, record)
+
+    def _sleep(self, txn: Transaction, record: Staged) -> None:
+        flow = flow_of(txn)
+        flow.sleep = None
+        flow.due_ms = 0
+        self._protocol.trials.end_trial(txn)
+        self._protocol.parking.clear_fault(txn)
+        self._log_stage(txn, record)
 
 
 def rollbacks_due(txn: Transaction, flow: FlowProgress) -> list[StepProgress]:

@@ -105,11 +105,11 @@ class Children:
         """Abort a child if `subflows.on_question` says so, and return whether it does."""
         if _is_settling(txn) or txn.run_state is RunState.QUEUED:
             return False
-        hold = txn.queued_for
+        hold = txn.holds.queued_for(txn.execution)
         facts = subflows.ChildFacts(
             order=order_facts(txn, self._call),
             has_fault=txn.fault is not None,
-            has_called=txn.driver.has_called(txn),
+            has_called=txn.driver.subflows.has_called(txn),
             other_version=self._other_version(txn.begun) if txn.fault else 0,
             hold=hold.facts if hold else None,
             hold_message=hold.refusal.message if hold else "",
@@ -179,7 +179,7 @@ def _state_of(txn: Transaction) -> tuple[ChildState, str]:
         code, message = txn.parked_by
         why = f"{txn.id} is parked with {code}: {message}"
         return subflows.state_of_parked(txn.standing, code), why
-    if hold := txn.queued_for:
+    if hold := txn.holds.queued_for(txn.execution):
         return ChildState.HELD, hold.refusal.message
     if step := _turned_away(txn):
         return ChildState.TURNED_AWAY, subflows.describe_outage(step)

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable
+from operator import attrgetter
 
 from raytx.orchestrator.core.flows.moves import Fail
-from raytx.orchestrator.core.flows.progress import FlowProgress, StagedStep
+from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.core.state.transaction import Transaction
-from raytx.orchestrator.definitions.asked import FlowStep
-from raytx.orchestrator.definitions.saga import Step
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.reasons import Reason
 from raytx.orchestrator.wire.records import UNANSWERED, StepAnswer
 
 NOT_NEEDED = "another step in the same gather failed first"
+# Return the state of a transaction that is known to be a flow.
+flow_of: Callable[[Transaction], FlowProgress] = attrgetter("flow")
 
 
 def given_up_answers(flow: FlowProgress) -> dict[str, StepAnswer]:
@@ -32,14 +33,6 @@ def answer_of(progress: StepProgress) -> StepAnswer | None:
     return StepAnswer(progress.step.name, code=str(code), message=message)
 
 
-def are_same_requests(steps: Sequence[FlowStep], sent: Sequence[StepProgress]) -> bool:
-    return [*map(_request_of, steps)] == [_request_of(progress.step) for progress in sent]
-
-
-def _request_of(step: FlowStep | StagedStep | Step) -> tuple[object, ...]:
-    return step.name, step.service, step.operation, step.request
-
-
 def abort_reason(txn: Transaction, fail: Fail) -> Reason:
     """Return the reason with which a flow aborts. It may have raised a step's error as `Abort`."""
     if fail.code != ErrorCode.TIMEOUT:
@@ -52,6 +45,6 @@ def abort_reason(txn: Transaction, fail: Fail) -> Reason:
         return Reason.OTHER
     progress = txn.steps.get(name)
     # A subflow refuses its step with this code only if a step of its child has timed out.
-    if progress is None or txn.is_subflow(progress.step.service):
+    if progress is None or progress.step.service in txn.subflows.services:
         return Reason.STEP_TIMEOUT
     return Reason.OTHER if progress.is_refused or progress.vote.refusal else Reason.STEP_TIMEOUT

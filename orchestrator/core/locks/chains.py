@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.commit.delivery import Delivery
+from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.state.execution import Execution
 from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.core.state.step_progress import StepProgress
@@ -37,8 +38,11 @@ class Chains:
         chained: how many decisions were proposed while a decision ahead was not durable yet.
     """
 
-    def __init__(self, delivery: Delivery, open_transactions: OpenTransactions) -> None:
+    def __init__(
+        self, call: CoreCall, delivery: Delivery, open_transactions: OpenTransactions
+    ) -> None:
         self.chained = 0
+        self._call = call
         self._delivery = delivery
         self._by_id = open_transactions.by_id
         self._due: deque[Transaction] = deque()
@@ -75,26 +79,9 @@ class Chains:
         if unmet:
             self._delivery.retry_at(txn, progress, wait_ms)
 
-    def guarded(self, execution: Execution, decided: Decided) -> Decided:
-        """Return a decision that the log stores only if the votes that it rests on still hold."""
-        commits = decided.decision is _COMMIT
-        if execution.carried_bytes or not commits:
-            votes = tuple(_carried_votes(execution, with_rows=commits))
-            decided = replace(decided, execution=execution.number, votes=votes)
-        if not execution.relies_on:
-            return decided
-        ahead = [
-            (other.transaction, other.number)
-            for other in execution.relies_on
-            if not other.is_durable
-        ]
-        if not ahead:
-            return decided
-        self.chained += 1
-        return replace(decided, relies_on=ahead)
-
-    def pass_tickets(self, execution: Execution, decided: Decided) -> None:
-        """Pass the tickets of a decision that was just proposed, and advance those behind it."""
+    def append_decision(self, execution: Execution, decided: Decided) -> None:
+        """Send a decision to the log, pass its tickets, and advance the transactions behind it."""
+        self._call.append(self._guarded(execution, decided))
         for theirs, progress in execution.pass_tickets(commits=decided.decision is _COMMIT):
             if txn := self._running(theirs):
                 theirs.set_conditions(progress, {})
@@ -106,7 +93,8 @@ class Chains:
         """Freeze an execution. The steps behind it leave the chain unless it concludes soon."""
         execution.freeze()
         for theirs, progress in execution.watchers:
-            if progress.vote.after and (txn := self._running(theirs)):
+            txn = self._running(theirs) if progress.vote.after else None
+            if txn:
                 self._delivery.retry_at(txn, progress, RECHECK_MS)
 
     def ahead_of(self, progress: StepProgress) -> list[Transaction]:
@@ -139,6 +127,24 @@ class Chains:
             found = known[current.id]
         known.update(dict.fromkeys(path, found))
         return found
+
+    def _guarded(self, execution: Execution, decided: Decided) -> Decided:
+        """Return a decision that the log stores only if the votes that it rests on still hold."""
+        commits = decided.decision is _COMMIT
+        if execution.carried_bytes or not commits:
+            votes = tuple(_carried_votes(execution, with_rows=commits))
+            decided = replace(decided, execution=execution.number, votes=votes)
+        if not execution.relies_on:
+            return decided
+        ahead = [
+            (other.transaction, other.number)
+            for other in execution.relies_on
+            if not other.is_durable
+        ]
+        if not ahead:
+            return decided
+        self.chained += 1
+        return replace(decided, relies_on=ahead)
 
     def _running(self, execution: Execution) -> Transaction | None:
         txn = self._by_id.get(execution.transaction)

@@ -38,12 +38,12 @@ class Heirs:
         return bool(self._victims)
 
     def begin(self, txn: Transaction, heir_wait: HeirWait) -> None:
-        txn.set_heir_wait(heir_wait)
+        txn.holds.heir_wait = heir_wait
         self._victims[txn] = None
 
     def review(self) -> None:
         for txn in list(self._victims):
-            heir_wait = txn.heir_wait if self._open.has(txn) else None
+            heir_wait = txn.holds.heir_wait if self._open.has(txn) else None
             if heir_wait is not None and self._awaits_heir(txn, heir_wait):
                 continue
             del self._victims[txn]
@@ -56,7 +56,7 @@ class Heirs:
         return yielding.awaits_heir(txn.id, heir_wait.heir, latest, waited_ms)
 
     def _finish(self, txn: Transaction, heir_wait: HeirWait) -> None:
-        txn.set_heir_wait(None)
+        txn.holds.end_heir_wait()
         if (record := heir_wait.record) is not None:
             self._executions.release(txn, heir_wait.execution, heir=heir_wait.heir.transaction)
             budget = txn.call_budget

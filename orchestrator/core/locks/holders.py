@@ -30,14 +30,16 @@ class Holders:
             self._needed[transaction] = None
             return self._foreign.get(transaction) or Holder(transaction)
         txn = self._open.by_id.get(transaction)
-        if txn is None or txn.decided is not None or txn.heir_wait is not None:
+        if txn is None or txn.decided is not None or txn.holds.heir_wait is not None:
             return Holder(transaction)
         is_parked = txn.fault is not None or txn.is_parked
         wait = self._wait_of(txn)
         waiters = txn.execution.waiters if txn.execution else {}
         is_blocked = not all(waiter.is_hold for waiter in waiters.values())
         may_take_long = (txn.wakes > 0 and not _is_leaving(txn)) or any(failing_prepares(txn))
-        return Holder(transaction, txn.held.execution, is_parked, wait, is_blocked, may_take_long)
+        return Holder(
+            transaction, txn.holds.part.execution, is_parked, wait, is_blocked, may_take_long
+        )
 
     def latest(self, transaction: str) -> Holder | None:
         """Like `find`, but return None until another shard has answered for its flow."""
@@ -87,4 +89,4 @@ class Holders:
 
 def _is_leaving(txn: Transaction) -> bool:
     """Whether a flow is about to step aside. It has no open wait while it gets its offer."""
-    return any(wait.wanted_ms < NEVER_MS for wait in txn.awaited_holds)
+    return any(wait.wanted_ms < NEVER_MS for wait in txn.driver.holds.awaited_waits(txn))

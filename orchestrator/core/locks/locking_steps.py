@@ -76,7 +76,7 @@ class Executions:
         serializable: Collection[str],
     ) -> None:
         self.serializable = frozenset(serializable)
-        self.chains = Chains(delivery, open_transactions)
+        self.chains = Chains(call, delivery, open_transactions)
         self.waits: Counter[str] = Counter()
         self.restarts: Counter[str] = Counter()
         self._call = call
@@ -169,7 +169,7 @@ class Executions:
             inquiry = replace(inquiry, wound=False)
         execution.note_inquiry(inquiry)
         # The lock row may be left over from before a crash.
-        if execution.expires_ms == NEVER_MS and not (execution.stalled or txn.aside):
+        if execution.expires_ms == NEVER_MS and not (execution.stalled or txn.holds.aside):
             self._delivery.arm(txn, execution.limit_locks(self._call.now_ms))
         if inquiry.execution != execution.number:
             return
@@ -224,11 +224,11 @@ class Executions:
 
     def resume(self, txn: Transaction) -> None:
         """Begin a suspended execution."""
-        if txn.waits_for_hold:
+        if txn.holds.is_waiting(txn.execution):
             order = order_facts(txn, self._call)
             self._call.enforce(txn, deadlines.after_hold(order, has_waiting_step=bool(txn.waits)))
         stalled = execution_of(txn).resume()
-        if txn.hold_waits:
+        if txn.holds.waits:
             self._open.update_slot(txn)
         if is_locking(stalled.step, self.serializable):
             self._reset_step(txn, stalled)
@@ -245,7 +245,7 @@ class Executions:
     def hold(self, txn: Transaction, part: Part) -> Execution:
         """End and return the execution of a stored part. `release` turns its entries into holds."""
         ended = execution_of(txn)
-        txn.note_held(part)
+        txn.holds.note_part(part)
         assert ended.number == part.execution, "a part keeps its locks until it is logged"
         txn.begin_execution(part.execution + 1)
         for progress in ended.sent:
@@ -257,7 +257,7 @@ class Executions:
         effects = self._call.effects
         for progress in ended.sent:
             step = progress.step
-            command = release_command(txn.id, step.name, txn.epoch, ended.number, txn.held)
+            command = release_command(txn.id, step.name, txn.epoch, ended.number, txn.holds.part)
             effects.urgent.add(step.service)
             effects.commands[step.service].append(replace(command, heir=heir) if heir else command)
 
@@ -273,7 +273,7 @@ class Executions:
         self.release(txn, ended)
         for service in sorted(txn.databases):
             self._call.effects.commands[service].append(
-                release_command(txn.id, seal_name(service), txn.epoch, ended.number, txn.held)
+                release_command(txn.id, seal_name(service), txn.epoch, ended.number, txn.holds.part)
             )
 
     def _yield_to_older(self, txn: Transaction) -> None:
@@ -302,7 +302,7 @@ class Executions:
         self._delivery.log(txn, "restarted", "DEBUG", step=next(iter(ended.waiters), ""))
         self.release(txn, ended)
         txn.restart_execution(ended.successor(caution, stalled))
-        if txn.hold_waits:
+        if txn.holds.waits:
             self._open.update_slot(txn)
         for progress in list(txn.steps.values()):
             if not is_locking(progress.step, self.serializable):
@@ -381,8 +381,8 @@ def lock_waits(transactions: Iterable[Transaction], clock_step_ms: int) -> list[
     for txn in transactions:
         if txn.execution is None or not txn.is_undecided:
             continue
-        if txn.aside is not None:
-            found.append(_report_aside(txn, txn.aside.wait, clock_step_ms))
+        if txn.holds.aside is not None:
+            found.append(_report_aside(txn, txn.holds.aside.wait, clock_step_ms))
         for progress in txn.steps.values():
             if (lock := txn.lock_wait_of(progress)) is None:
                 continue

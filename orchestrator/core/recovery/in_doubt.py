@@ -1,9 +1,16 @@
-"""Keeps undecided flows out of a new shard's memory until their deciders have answered.
+"""After a crash, asks the database that commits last whether each undecided flow has committed.
 
-An earlier shard may have committed such a flow in a database with `commits_last`, or may be about
-to. The decider's answer is final: it has either the decision, which the log then copies without
-running the flow's code, or a tombstone for all earlier shards. Meanwhile the flow is awake and only
-in the log, so nothing can abort it or release its votes, and its callers are asked to retry.
+The crashed shard may have sent the seal to that database, the *decider*, without living to log the
+decision. So the new shard *fences* the flow: it sends a FENCE message, which
+`LastCommits.answer_new_shard` answers in one of two ways. Both are final.
+
+- The COMMIT has happened, and its receipt has the decision. The log gets a copy of it, and
+  recovery then sends the remaining commits without running the flow's code.
+- It has not happened. The decider has now stored a tombstone, so no seal of an earlier shard can
+  commit any more. Recovery runs the flow again, or aborts it if its deadline has passed.
+
+Until the answer comes, the flow is not loaded into memory. So nothing can abort it or release its
+votes, and its callers are asked to retry.
 """
 
 from __future__ import annotations
@@ -34,9 +41,11 @@ _DECISION: Final = msgspec.msgpack.Decoder(Decided)
 
 
 class InDoubt:
-    """The shell sets `deciders` and `loss_epoch` from the `TakeReply`.
+    """`restore` is `Recovery.take_over`, which loads transactions and resumes them.
 
     Attributes:
+        deciders: the log's list of flows and their deciders, which the shard's actor sets.
+        loss_epoch: the `TakeReply.loss_epoch`, which matters only after a restore or failover.
         held: the flows that wait for a decider, or for the log to store its decision.
     """
 
@@ -66,6 +75,7 @@ class InDoubt:
         self._restore(certain)
 
     def on_decided(self, transaction: str, decided: Decided) -> None:
+        """Load a flow as decided, now that the log has stored the copy of its decision."""
         if (stored := self.held.get(transaction)) is not None:
             parked = [one for one in stored.parked if one.step != WHOLE_TRANSACTION]
             self._release(replace(stored, decided=decided, parked=parked))
@@ -81,27 +91,34 @@ class InDoubt:
                 yield check.transaction, service
         for txn in self._open.by_id.values():
             # A commit that is under way is no news.
-            if (seal := txn.delegated) and (seal.error_code or seal.working or seal.attempt > 1):
+            seal = txn.delegated
+            if seal and (seal.error_code or seal.working or seal.attempt > 1):
                 yield txn.id, seal.step.service
 
     def _ask(self, stored: StoredTransaction, services: Collection[str]) -> None:
         transaction = stored.begun.transaction
         self.held[transaction] = stored
+        # The numbers of executions rise with the epoch, so this covers those of all earlier shards.
         earlier = first_execution(self._open.epochs[partition_of(transaction)]) - 1
         self._receipts.fence(transaction, earlier, services, self._on_answered)
 
     def _on_answered(self, check: ReceiptCheck) -> None:
         stored = self.held.get(check.transaction)
         if stored is None:
+            # The partition has moved on to yet another shard.
             return
         decided = _DECISION.decode(check.decision) if check.decision else None
         if decided is None and check.has_vote and not stored.predates_loss:
+            # A prepared transaction from before `commits_last` was set blocks the tombstone.
             self._receipts.fence_after_rollback(check)
         elif decided is None:
+            # The crash came before the COMMIT.
             self._release(stored)
         elif loss_rules.may_adopt(stored, decided, self.loss_epoch):
+            # The crash came after the COMMIT. The log's reply goes to `on_decided`.
             self._call.effects.records += records_to_adopt(stored, decided)
         else:
+            # The decision is from a run that the log has lost, and its other votes may be gone.
             self._release(replace(stored, predates_loss=True, retried_after_loss=True))
 
     def _release(self, stored: StoredTransaction) -> None:
@@ -110,7 +127,8 @@ class InDoubt:
 
 
 def records_to_adopt(stored: StoredTransaction, decided: Decided) -> list[Record]:
-    """A parked flow may have run again and committed before the log had heard of its retry."""
+    """Return the records that copy a decider's decision into the log."""
+    # A parked flow may have run again and committed before the log had heard of its retry.
     if not parked_code(stored):
         return [decided]
     return [Parked.unpark(decided.transaction, WHOLE_TRANSACTION, decided.at_ms), decided]

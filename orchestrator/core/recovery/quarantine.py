@@ -114,11 +114,11 @@ class Trials:
             or now_ms >= self._ends_ms
         )
         if is_over or not self._open.has(txn):
-            self.acquit(txn)
+            self.end_trial(txn)
         elif self._ends_ms:
             self._delivery.arm_tick(now_ms + CHECK_MS)
 
-    def acquit(self, txn: Transaction) -> None:
+    def end_trial(self, txn: Transaction) -> None:
         """End the transaction's trial, if it is on trial."""
         if not self.is_on_trial(txn):
             return

@@ -18,9 +18,12 @@ from raytx.orchestrator.core.state.states import (
 from raytx.orchestrator.core.state.step_progress import StepProgress
 from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.limits import CARRIED_BYTES_MAX, LOCK_MS_MAX
-from raytx.orchestrator.wire.messages import Caution, Inquiry, LockWait, Reply
+from raytx.orchestrator.wire.messages import RESUME, Caution, Inquiry, LockWait, Reply
 
+# After this many restarts a STRICT step is trusted, so that a slow or failing handler can end.
+DOUBTED_RESTARTS_MAX = 32
 _FROZEN = ExecutionState.FROZEN
+_STRICT = Caution.STRICT
 
 
 class AwaitedLock(NamedTuple):
@@ -93,7 +96,23 @@ class Execution(msgspec.Struct, eq=False):
             self.is_contested or self.watchers or (self.blocks_program and not self.has_sent_ids)
         )
 
+    @property
+    def is_speculative(self) -> bool:
+        """Whether a request may rest on votes that turn out to be void."""
+        # A service may have lost the locks of the carried votes behind this request.
+        if self.carried_bytes or self.unsettled or self.has_changed:
+            return True
+        # While a STRICT step waits, another service may void the votes behind its request.
+        is_doubted = self.caution is _STRICT and self.restarts < DOUBTED_RESTARTS_MAX
+        return is_doubted and len(self.entries) > 1
+
+    @property
+    def has_only_resumed(self) -> bool:
+        """Whether a flow has locked nothing but the changes that it was holding."""
+        return {progress.step.operation for progress in self.sent if progress.has_voted} == {RESUME}
+
     def freeze(self) -> None:
+        """Keep the votes as they are, because a call or a logged stage is about to rest on them."""
         self._move(ExecutionEvent.FREEZE)
 
     def thaw(self) -> None:
@@ -123,7 +142,8 @@ class Execution(msgspec.Struct, eq=False):
         entry.append(progress)
         self.sent.append(progress)
         self.unvoted += 1
-        if self.failed and (before := self.failed.pop(progress.step.name, None)):
+        before = self.failed.pop(progress.step.name, None) if self.failed else None
+        if before:
             progress.inherit_attempts(before)
 
     def note_failure(self, progress: StepProgress) -> None:
@@ -234,7 +254,8 @@ class Execution(msgspec.Struct, eq=False):
 
     def conclude(self, conclusion: Callable[[], None]) -> None:
         # An earlier conclusion has priority, because later steps may rest on a refused one.
-        self.conclusion = conclusion = self.conclusion or conclusion
+        conclusion = self.conclusion or conclusion
+        self.conclusion = conclusion
         if self._is_conclusive():
             self.conclusion = None
             self.is_concluding = True

@@ -1,10 +1,11 @@
-"""The state of a step's wait for another flow's hold; see `held_keys`."""
+"""A flow's own holds, and the waits of its steps for the holds of others; see `held_keys`."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.policy.holds import WaitFacts, WaitLimits
@@ -12,9 +13,9 @@ from raytx.orchestrator.core.policy.verdicts import Ruling
 from raytx.orchestrator.core.policy.yielding import AsideFacts
 from raytx.orchestrator.core.state.execution import Execution
 from raytx.orchestrator.core.state.step_progress import StepProgress
-from raytx.orchestrator.wire.messages import Holder, HolderWait, LockWait, Reply
+from raytx.orchestrator.wire.messages import Command, Holder, HolderWait, Kind, LockWait, Reply
 from raytx.orchestrator.wire.reasons import DEADLOCK
-from raytx.orchestrator.wire.records import Staged
+from raytx.orchestrator.wire.records import NO_PART, Part, Staged
 
 
 class HoldWait(msgspec.Struct, eq=False):
@@ -83,7 +84,7 @@ class HoldWait(msgspec.Struct, eq=False):
         self.has_reported_deadlock = self.is_victim
         if not self.is_victim:
             return self.refusal
-        return msgspec.structs.replace(self.refusal, message=self.refusal.message + DEADLOCK)
+        return replace(self.refusal, message=self.refusal.message + DEADLOCK)
 
 
 class Aside(NamedTuple):
@@ -91,7 +92,7 @@ class Aside(NamedTuple):
 
     wait: HoldWait
     facts: AsideFacts
-    # The execution that took those holds. It stays `txn.held.execution` until the rewind is logged.
+    # The execution that took those holds. It stays that of `Holds.part` until the rewind is logged.
     held: int
 
 
@@ -103,3 +104,77 @@ class HeirWait(NamedTuple):
     since_ms: int
     # The stage that has freed the keys, or None if the victim's decision is going to free them.
     record: Staged | None
+
+
+class Holds(msgspec.Struct, eq=False):
+    """All that a transaction knows about holds. Only state in raytx can be held."""
+
+    # The latest part that the log has stored, or `NO_PART` if the flow holds nothing.
+    part: Part = NO_PART
+    # Whether there is such a part. Every command reads this, and a property would be slower.
+    is_holding: bool = False
+    # The steps of the running part that have met holds, by name. This outlasts their executions.
+    waits: dict[str, HoldWait] | None = None
+    # Set while a flow that gives up its holds waits for its turn, or for its heir.
+    aside: Aside | None = None
+    heir_wait: HeirWait | None = None
+    # See `HolderWait.must_follow`.
+    must_follow: tuple[str, ...] = ()
+
+    def note_part(self, part: Part) -> None:
+        self.part = part
+        self.is_holding = bool(part.execution)
+        self.waits = None
+
+    def note_wait(self, wait: HoldWait) -> None:
+        self.waits = (self.waits or {}) | {wait.refusal.step: wait}
+
+    def forget_waits(self) -> None:
+        self.waits = None
+
+    def end_heir_wait(self) -> None:
+        self.heir_wait = None
+
+    def stop_yielding(self) -> None:
+        self.aside = None
+        self.heir_wait = None
+
+    def wait_of(self, step: str) -> HoldWait | None:
+        return self.waits.get(step) if self.waits else None
+
+    def were_taken_by(self, execution: int) -> bool:
+        """Whether an execution has ended in a logged part, so that its locks have become holds."""
+        return execution <= self.part.execution
+
+    def is_waiting(self, execution: Execution | None) -> bool:
+        """Whether the transaction is suspended, or stands aside, until another hold ends."""
+        if self.aside is not None:
+            return self.aside.held != self.part.execution
+        return execution is not None and bool(execution.stalled and execution.waiters)
+
+    def queued_for(self, execution: Execution | None) -> HoldWait | None:
+        """Return the wait for which the transaction is suspended, or stands aside."""
+        if self.aside is not None:
+            return self.aside.wait
+        waits = (self.waits or {}).values() if self.is_waiting(execution) else ()
+        return next((wait for wait in waits if wait.execution is execution), None)
+
+    def added_to(self, command: Command, execution: Execution | None, service: str) -> Command:
+        """Add the fields of a transaction that has holds, or has met those of another flow."""
+        if self.is_holding:
+            command = replace(command, held=self.part.execution, unsettled=self.part.unsettled)
+        if not self.waits:
+            return command
+        if execution is not None and command.kind is Kind.PREPARE:
+            return replace(command, ticket=execution.tickets.get(service, 0))
+        lost = self.lost_deadlock if command.execution else None
+        return replace(command, heir=lost.heir.transaction) if lost and lost.heir else command
+
+    @property
+    def keeps_locks_for_heir(self) -> bool:
+        return self.heir_wait is not None
+
+    @property
+    def lost_deadlock(self) -> HoldWait | None:
+        """The wait for which the running part is the victim of a deadlock."""
+        return next((wait for wait in (self.waits or {}).values() if wait.is_victim), None)

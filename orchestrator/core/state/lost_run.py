@@ -1,11 +1,18 @@
 """What is known about a run of a transaction that a failover or restore may have lost."""
 
-from typing import Final
+from collections.abc import Iterable
 
 import msgspec
 
+from raytx.orchestrator.core.policy.loss_rules import Evidence, served_step
+from raytx.orchestrator.core.policy.lost_requests import has_other_keys
+from raytx.orchestrator.core.state.states import RunState
+from raytx.orchestrator.wire.records import StoredTransaction
 
-class LostRun(msgspec.Struct, frozen=True, gc=False):
+
+class LostRun(msgspec.Struct, eq=False, gc=False):
+    """The defaults are those of a transaction that no loss concerns."""
+
     # If true, external systems may have acted on a decision that the log has lost, so only an
     # operator may abort the transaction. An abort from any other source stays in `deciding` without
     # being sent to the log, and the transaction is parked.
@@ -23,6 +30,41 @@ class LostRun(msgspec.Struct, frozen=True, gc=False):
     may_call_again: bool = False
     # See `lost_requests.has_other_keys`.
     has_other_keys: bool = False
+    # Whether the proposed abort has yet to be checked, because it waits for a stage.
+    is_abort_postponed: bool = False
 
+    def restore(self, stored: StoredTransaction, *, is_in_doubt: bool) -> None:
+        self.note_served(stored.served or ())
+        self.is_in_doubt = is_in_doubt
+        self.loss_ms = stored.loss_ms
+        self.has_other_keys = has_other_keys(stored)
 
-NOTHING_LOST: Final = LostRun()
+    def note_served(self, finding: tuple[str, ...]) -> None:
+        """Take an operator's word on what providers served in the lost run."""
+        self.is_in_doubt = bool(finding)
+        self.finding = finding
+        self.served = tuple(map(served_step, finding))
+        self.has_other_keys = False
+
+    def allow_abort(self) -> None:
+        self.note_served(())
+
+    def note_earlier_steps(self, steps: Iterable[str]) -> None:
+        if self.is_in_doubt:
+            self.earlier_steps = frozenset(steps)
+
+    def evidence(self, run_state: RunState) -> Evidence:
+        if not self.is_in_doubt:
+            return Evidence.CLEAR
+        if self.served:
+            return Evidence.SERVED
+        return Evidence.UNCHECKED if run_state is RunState.PARKED else Evidence.RETRIED
+
+    def has_parked(self, run_state: RunState) -> bool:
+        """Whether the transaction waits for an operator to check its lost run."""
+        return self.is_in_doubt and run_state is RunState.PARKED
+
+    @property
+    def may_replay(self) -> bool:
+        """Whether a direct step may take its answer from the barrier of the lost run."""
+        return self.is_in_doubt or self.may_call_again

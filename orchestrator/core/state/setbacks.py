@@ -44,10 +44,6 @@ class Wait(msgspec.Struct, eq=False):
     is_outage: bool = False
     # Whether the reason is a provider's rate limit.
     awaits_turn: bool = False
-    # For a subflow's step: see `StepFacts.child`.
-    child: str = ""
-    # For each code on which the flow has been tried, whether it has a fallback for that step.
-    catches: dict[str, bool] = {}
 
     def set_reason(self, reason: str, *, awaits_turn: bool = False) -> None:
         self.reason = reason

@@ -19,7 +19,7 @@ def stopping_rules(
             yield txn.id, RuleName.PAUSED_SERVICE.value
         elif txn.stopped_by and (txn.is_parked or _is_pausing(txn)):
             yield txn.id, txn.stopped_by
-        elif txn.waits and any(wait.child == ChildState.HELD for wait in txn.waits.values()):
+        elif ChildState.HELD in txn.subflows.reports.values():
             yield txn.id, RuleName.HELD_KEY.value
 
 
@@ -30,5 +30,5 @@ def _is_postponed(progress: StepProgress, paused: Collection[str]) -> bool:
 
 def _is_pausing(txn: Transaction) -> bool:
     is_suspended = txn.execution is not None and txn.execution.stalled is not None
-    has_yielded = txn.aside is not None or txn.driver.is_pausing(txn)
+    has_yielded = txn.holds.aside is not None or txn.driver.holds.is_pausing(txn)
     return txn.is_undecided and (is_suspended or has_yielded)

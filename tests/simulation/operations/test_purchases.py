@@ -4,9 +4,9 @@ from unittest.mock import patch
 
 import pytest
 
-from raytx.orchestrator.core.commit import decisions
 from raytx.orchestrator.core.policy import loss_rules, lost_requests
 from raytx.orchestrator.core.policy.loss_rules import PERMITTED, Evidence
+from raytx.orchestrator.core.recovery.lost_commits import LostCommits
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.testing import Options
@@ -61,7 +61,7 @@ def test_a_second_charge_for_a_lost_order_that_is_submitted_again_is_found() -> 
     options = Options(
         transactions=2, first_example=books, spread_ms=3_000, phase_ms=500, restore_after_ms=60_000
     )
-    with patch.object(decisions.Decisions, "_may_repeat_call", lambda *_: False):
+    with patch.object(LostCommits, "_may_repeat_call", lambda *_: False):
         runs = (simulator().run(seed, options) for seed in range(SEEDS_MAX))
         run = next(run for run in runs if run.violation)
     assert "is charged twice" in run.violation.text

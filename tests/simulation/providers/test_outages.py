@@ -7,7 +7,7 @@ import pytest
 
 from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
 from raytx.actors.runtime.databases.web import outcomes
-from raytx.orchestrator.core.flows import driver
+from raytx.orchestrator.core.flows import unanswered_steps
 from raytx.orchestrator.core.policy import calls, failures, locks
 from raytx.orchestrator.core.state.execution import Execution
 from raytx.testing import Options
@@ -38,7 +38,7 @@ def test_an_order_outlasts_an_outage(plan):
         ((locks, "LAST_TRY_PARTS", 10**9), ("yielding_site", "charge"), 30, "ended"),
         ((locks, "STALL_MS_MAX", 10**9), ("site", "charge"), 70, "waited"),
         ((failures, "OUTAGE_MS_MAX", 10**9), ("site", "no caller"), 70, "waited"),
-        ((driver, "ANY_REQUEST", b"?"), ("site", "fallback"), 10, "E_FINGERPRINT"),
+        ((unanswered_steps, "ANY_REQUEST", b"?"), ("site", "fallback"), 10, "E_FINGERPRINT"),
     ],
 )
 def test_each_rule_is_needed(rule, plan, outage_s, sign):

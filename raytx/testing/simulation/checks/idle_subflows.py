@@ -31,7 +31,7 @@ def behind_sleepers(
 
 
 def _awaited_sleeper(child: Transaction) -> str:
-    wait = child.queued_for
+    wait = child.holds.queued_for(child.execution)
     return wait.terms.holder if wait and wait.is_behind_sleeper and child.is_waiting else ""
 
 

@@ -16,7 +16,15 @@ from raytx.actors.runtime.steps import locks
 from raytx.actors.runtime.stored_state import store
 from raytx.orchestrator.core import coordinator
 from raytx.orchestrator.core.commit import finishing
-from raytx.orchestrator.core.flows import driver, resident_flows, signals, sleepers, wake_quota
+from raytx.orchestrator.core.flows import (
+    abandoned_steps,
+    driver,
+    resident_flows,
+    signals,
+    sleepers,
+    unanswered_steps,
+    wake_quota,
+)
 from raytx.orchestrator.core.load import deferrals, outlets
 from raytx.orchestrator.core.policy import failures, isolation
 from raytx.orchestrator.core.policy import locks as lock_rules
@@ -73,8 +81,8 @@ _OTHER_LIMITS = (
     ("not_yet.RECORD_AFTER_MS", not_yet, "RECORD_AFTER_MS", 20),
     ("parking.FAULT_ATTEMPTS", failures, "FAULT_ATTEMPTS", 2),
     ("recovery.ACTIVE_MAX", recovery, "ACTIVE_MAX", 1),
-    ("driver.SIBLINGS_WAIT_MS", driver, "SIBLINGS_WAIT_MS", 20),
-    ("driver.ROLLBACK_WAIT_MS", driver, "ROLLBACK_WAIT_MS", 20),
+    ("driver.SIBLINGS_WAIT_MS", unanswered_steps, "SIBLINGS_WAIT_MS", 20),
+    ("driver.ROLLBACK_WAIT_MS", abandoned_steps, "ROLLBACK_WAIT_MS", 20),
     ("driver.FIRST_TIMER_MS", driver, "FIRST_TIMER_MS", 20),
     ("sleepers.TIMER_MS_MAX", sleepers, "TIMER_MS_MAX", 200),
     ("signals.PENDING_MS_MAX", signals, "PENDING_MS_MAX", 200),

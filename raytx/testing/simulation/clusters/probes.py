@@ -149,7 +149,11 @@ class Probes:
 
     def _execution(self, shard: SimulatedProcess, transaction: str) -> _Tests:
         txn = shard.actor._core._open.by_id.get(transaction)
-        if txn and txn.aside and (aside := (transaction, txn.aside.held)) not in self._counted:
+        if (
+            txn
+            and txn.holds.aside
+            and (aside := (transaction, txn.holds.aside.held)) not in self._counted
+        ):
             self._counted.add(aside)
             yield Situation.ASIDE, True
             yield Situation.ASIDE_WITH_SQL, transaction in self._with_sql

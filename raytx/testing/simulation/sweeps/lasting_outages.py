@@ -44,7 +44,7 @@ def _waiting(cluster: SimulatedCluster) -> Iterator[str]:
             errors += [
                 (one.error_code, one.error_message) for one in txn.steps.values() if one.error_code
             ]
-        is_waiting = errors or stored.waits or (txn and txn.waits_for_hold)
+        is_waiting = errors or stored.waits or (txn and txn.holds.is_waiting(txn.execution))
         if is_waiting and not stored.sleeper and all(_is_outage(*error) for error in errors):
             yield name
 

@@ -1,0 +1,81 @@
+"""Checks a flow's next move against what providers may have served in a run that was lost."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from functools import partial
+
+from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
+from raytx.orchestrator.core.flows import abandoned_steps
+from raytx.orchestrator.core.flows.moves import Commit, Next, Send
+from raytx.orchestrator.core.flows.step_answers import flow_of
+from raytx.orchestrator.core.flows.what_if import is_certain
+from raytx.orchestrator.core.policy import loss_rules
+from raytx.orchestrator.core.policy.loss_rules import Evidence, Permission, permits
+from raytx.orchestrator.core.policy.verdicts import ParkOrder
+from raytx.orchestrator.core.recovery.served_requests import may_send
+from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.orchestrator.definitions.saga import Saga
+
+
+class LostFlows:
+    """See `FlowDriver` for the arguments."""
+
+    def __init__(
+        self,
+        protocol: TwoPhaseCommit,
+        newest: Mapping[str, Saga],
+        external: Collection[tuple[str, str]],
+    ) -> None:
+        self._call = protocol.call
+        self._decisions = protocol.decisions
+        self._newest = newest
+        self._external = external
+
+    def parks_instead(self, txn: Transaction, following: Next) -> bool:
+        """Park a flow whose next move might contradict its lost run; return True if so."""
+        parking = self._harm_of(txn, following) if txn.lost_run.is_in_doubt else None
+        if parking:
+            self._call.enforce(txn, parking)
+            return True
+        return bool(txn.lost_run.served) and not self._may_repeat(txn, following)
+
+    def resume_postponed_abort(self, txn: Transaction) -> None:
+        """Propose an abort again, which `LostCommits` has kept back until a stage was durable."""
+        if txn.lost_run.is_abort_postponed and txn.deciding is not None:
+            self._decisions.decide(txn, txn.deciding)
+
+    def _harm_of(self, txn: Transaction, following: Next) -> ParkOrder | None:
+        """Look for a step that would be rolled back at a provider, where it may have committed."""
+        flow = flow_of(txn)
+        unseen = set(txn.lost_run.served) - abandoned_steps.reached_by(following, flow)
+        for step, is_refused in abandoned_steps.given_up_by(following, flow):
+            stays = _must_keep(txn, step.name, is_refused=is_refused, may_be_misnamed=bool(unseen))
+            if stays and (step.service, step.operation) in self._external:
+                return loss_rules.on_dropped_call(step.name, unseen)
+        return None
+
+    def _may_repeat(self, txn: Transaction, following: Next) -> bool:
+        """Park the flow, and return False, if a served step might get another request."""
+        run = flow_of(txn).run
+        steps = []
+        if isinstance(following, Commit) and run is not None:
+            steps = run.performs
+        elif isinstance(following, Send) and following.record is not None:
+            steps = following.steps
+        for step in steps:
+            check = partial(is_certain, txn, step, self._call, self._newest)
+            if not may_send(self._call, txn, step.name, step.request, check):
+                return False
+        return True
+
+
+def _must_keep(txn: Transaction, step: str, *, is_refused: bool, may_be_misnamed: bool) -> bool:
+    """Whether a provider's call must be neither rolled back nor replaced.
+
+    Until the flow has reached every served step, the operator may have misspelt this one.
+    """
+    evidence = Evidence.RETRIED if may_be_misnamed else txn.lost_run.evidence(txn.run_state)
+    is_new_refusal = is_refused and step not in txn.lost_run.earlier_steps
+    action = Permission.DROP_NEW_REFUSAL if is_new_refusal else Permission.DROP_CALL
+    return step in txn.lost_run.served or not permits(evidence, action)
