@@ -87,7 +87,7 @@ class DatabaseActor(ServiceActor):
         if self._state != "serving" or not self._core.prepares_early:
             return b""
         self._call(self._core.stop)
-        if not all(map(self._core.is_live, self._core.by_lane.values())):
+        if not all(map(self._core.is_live, self._core.lanes.by_lane.values())):
             return b"1"
         # The report must not list the votes that are gone. A running survey may still see them.
         for _survey in range(2):
@@ -138,7 +138,9 @@ class DatabaseActor(ServiceActor):
             prepares_early=service.raytx_prepares_early,
         )
         # Apps from before editions may use a single connection to serve one flow at a time.
-        self._core.suspends_readers = service.connections_max > 1 or self._process.rules.has_edition
+        self._core.lanes.suspends_readers = (
+            service.connections_max > 1 or self._process.rules.has_edition
+        )
         self._sweeper = Sweeper(self._core, frees_rows=frees_rows_in_outages(service))
         self._has_result = asyncio.Event()
         await self._learn_losses()
@@ -152,8 +154,8 @@ class DatabaseActor(ServiceActor):
         if names := worker_actors(service.name, self._spec.workers):
             owner = PoolOwner(store, tables.epoch, self._process.new_id(), service.connections_max)
             self._database = self._open_pool(names, owner)
-        self._core.room.is_chosen = has_chosen_connections(service)
-        self._core.room.look = self._database.use
+        self._core.lanes.room.is_chosen = has_chosen_connections(service)
+        self._core.lanes.room.look = self._database.use
         self._spawn(self._sweep_regularly()).add_done_callback(lambda _: self._disconnect())
         self._spawn(self._await_closing())
         await self._has_result.wait()
@@ -240,7 +242,7 @@ class DatabaseActor(ServiceActor):
                 self._active.clear()
                 await self._active.wait()
             await asyncio.sleep(TICK_MS / 1_000)
-            self._call(self._core.free_lanes)
+            self._call(self._core.lanes.make_room)
             self._call(self._sweeper.tick)
 
     async def _sweep_regularly(self) -> None:
@@ -298,8 +300,8 @@ class DatabaseActor(ServiceActor):
             function(*arguments)
         except Exception as error:  # noqa: BLE001 - the core's memory may be inconsistent
             self._exit(error)
-        if core.room.allowance is not self._allowance:
-            self._allowance = core.room.allowance
+        if core.lanes.room.allowance is not self._allowance:
+            self._allowance = core.lanes.room.allowance
             self._database.fit(self._allowance)
         jobs, replies, inquiries = core.take_effects()
         for lane, job, then in jobs:

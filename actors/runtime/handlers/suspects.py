@@ -87,7 +87,9 @@ class Suspects:
         self._save()
 
     def forget(self, transaction: str) -> None:
-        self.acquit([one.mark for key, one in self._suspects.items() if key[0] == transaction])
+        self.clear_suspicion(
+            [one.mark for key, one in self._suspects.items() if key[0] == transaction]
+        )
 
     def on_trial(self) -> list[Key]:
         """Return the steps that one more crash would put in quarantine."""
@@ -124,9 +126,9 @@ class Suspects:
             suspect = self._suspects.get((reply.transaction, reply.step))
             if suspect and (reply.status is Status.ACK or reply.kind == suspect.mark.kind):
                 marks.append(suspect.mark)
-        self.acquit(marks)
+        self.clear_suspicion(marks)
 
-    def acquit(self, marks: Iterable[Mark]) -> None:
+    def clear_suspicion(self, marks: Iterable[Mark]) -> None:
         """Forget the crashes of the suspects whose latest crash has one of these marks."""
         known = len(self._suspects)
         for mark in marks:

@@ -174,7 +174,7 @@ class QueryServer:
         if self._quarantine is not None:
             # The time limit may have interrupted a handler.
             self._quarantine.clear_marks([MarkSlot.BATCHES])
-            self._quarantine.acquit(view.finished)
+            self._quarantine.clear_suspicion(view.finished)
         if finished is None:
             raise DefiniteError(
                 ErrorCode.OVERLOADED,
@@ -220,7 +220,7 @@ class QueryServer:
         if why := self._quarantine.refusal(mark):
             return QueryReply(query.number, code=ErrorCode.QUARANTINED, message=why)
         reply = self._quarantine.run(MarkSlot.BATCHES, mark, self._ask_in_time, query, state)
-        self._quarantine.acquit([mark])
+        self._quarantine.clear_suspicion([mark])
         return reply
 
     def _ask_in_time(self, query: QueryRequest, state: State) -> QueryReply:

@@ -63,7 +63,7 @@ class DeadlockWatch:
 
 
 def _waits_at(service: SimulatedDatabaseService) -> Iterator[_Wait]:
-    connected = service.core.by_lane.values()
+    connected = service.core.lanes.by_lane.values()
     owners: dict[Blocker, Vote] = {one.ticket: one.vote for one in connected}
     owners |= {vote: vote for vote in owners.values()}
     for waiter, (holder,) in service.cluster.databases[service.role].waits().items():
@@ -73,7 +73,7 @@ def _waits_at(service: SimulatedDatabaseService) -> Iterator[_Wait]:
     for waiter in for_workers.keys() & owners.keys():
         yield owners[waiter], set(map(owners.get, for_workers[A_WORKER]))
     for entry in service.core.entries.values():
-        if entry.lane is None and entry.next_work:
+        if entry.lane is None and entry.next_message:
             yield entry.vote, set(owners.values())
 
 

@@ -41,7 +41,7 @@ def _impatiently(real, txn, verdict):
 def _as_a_rollback(real, entry, failure):
     core = real.__self__._core
     core.drop(entry)
-    core.rerun(entry.works[len(entry.answers)], failure)
+    core.rerun(entry.messages[len(entry.answers)], failure)
 
 
 def _unless_tombstone(real, row):

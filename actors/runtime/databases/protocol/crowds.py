@@ -62,7 +62,8 @@ class Crowds:
             crowd = self._by_holder.setdefault(holder, _Crowd(now_ms))
             crowd.last_ms = now_ms
             crowd.members[entry.transaction] = now_ms
-            if (work := entry.next_work) and not _may_give_way(entry):
+            work = entry.next_message
+            if work and not _may_give_way(entry):
                 # Others with this request could not give way either, so they must not get a lane.
                 crowd.members[request_of(work.command)] = now_ms
 
@@ -183,7 +184,7 @@ def _claim(entry: SqlEntry) -> tuple[bool, tuple[int, str, str]]:
 
 
 def _may_give_way(entry: SqlEntry) -> bool:
-    work = entry.next_work
+    work = entry.next_message
     return work is None or rules.may_give_up_connection(work.command)
 
 
@@ -193,7 +194,7 @@ def _waiting_request(entry: SqlEntry) -> object:
     The first request of a flow may be the same for every order, so the waiting one says more. But
     flows that cannot give way later must be held back while they queue with their first.
     """
-    work = entry.next_work
+    work = entry.next_message
     return request_of(work.command) if work and _may_give_way(entry) else entry.request
 
 
@@ -202,6 +203,6 @@ def _holder_of(entry: SqlEntry) -> str:
     lock = entry.lock
     if lock is None or lock.key != A_ROW:
         return ""
-    work = entry.next_work
+    work = entry.next_message
     is_step = entry.call is not None or (work is not None and work.command.operation != SEAL)
     return lock.holder if is_step else ""

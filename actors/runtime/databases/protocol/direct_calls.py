@@ -51,7 +51,7 @@ class SharedCore(Protocol):
 
     def problem(self) -> tuple[str, str] | None: ...
 
-    def note_top(self, top: int, mark_before: int) -> None: ...
+    def note_highest_receipt(self, highest: int, mark_before: int) -> None: ...
 
     def next_number(self) -> int: ...
 
@@ -69,9 +69,11 @@ class SharedCore(Protocol):
 
     def quarantine(self, command: Command) -> str: ...
 
-    def acquit(self, entry: SqlEntry, command: Command) -> None: ...
+    def clear_suspicion(self, entry: SqlEntry, command: Command) -> None: ...
 
-    def reply(self, work: Work, status: Status, *why: str, **more: object) -> None: ...
+    def reply(
+        self, work: Work, status: Status, code: str = "", message: str = "", **fields: object
+    ) -> None: ...
 
 
 @dataclass(eq=False)
@@ -234,7 +236,7 @@ class DirectCall:
     def _on_began(
         self, mark_before: int, seal: jobs.Seal, _entry: SqlEntry, began: jobs.Began
     ) -> None:
-        self._core.note_top(began.top, mark_before)
+        self._core.note_highest_receipt(began.top, mark_before)
         if began.answer:
             self._on_ran(seal, self._entry, began.answer)
         elif problem := self._core.problem():
@@ -342,7 +344,7 @@ class DirectCall:
         self._core.start(self._entry, job, partial(self._on_ran, seal))
 
     def _on_ran(self, seal: jobs.Seal, _entry: SqlEntry, answer: Answer) -> None:
-        self._core.acquit(self._entry, self._command)
+        self._core.clear_suspicion(self._entry, self._command)
         if answer.code and self.kind is not Kind.PREPARE:
             # The handler has returned a value, so nothing was committed.
             self._reply(Status.NO, answer.code, answer.message)
@@ -385,8 +387,8 @@ class DirectCall:
         )
         self._reply(Status.NO, ErrorCode.VIOLATION, message)
 
-    def _reply(self, status: Status, *why: str, **more: object) -> None:
-        self._core.reply(self._work, status, *why, **more)
+    def _reply(self, status: Status, code: str = "", message: str = "", **fields: object) -> None:
+        self._core.reply(self._work, status, code, message, **fields)
         self.end()
 
 

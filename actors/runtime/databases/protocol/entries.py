@@ -49,6 +49,7 @@ class SqlEntry:
 
     transaction: str
     execution: int
+    # A number that no other entry of this service has, not even in an earlier process.
     ticket: int
     epoch: int
     began_ms: int
@@ -66,7 +67,7 @@ class SqlEntry:
     # How many processes have died during one of the flow's steps that has yet to answer.
     crashes: int = 0
     # The latest message at each position, and the answers to the first positions.
-    works: dict[int, Work] = field(default_factory=dict)
+    messages: dict[int, Work] = field(default_factory=dict)
     answers: list[Answer] = field(default_factory=list)
     # The positions of the steps whose changes are in the transaction, by name.
     kept: dict[str, int] = field(default_factory=dict)
@@ -81,11 +82,11 @@ class SqlEntry:
     lock: LockWait | None = None
     # Whether the shard knows why the unanswered steps are taking long.
     is_reported: bool = False
-    # The receipt that the seal must replace. If `past` is set, the receipt proves that the order
-    # has already committed here, so its steps are answered from `past` and no handler runs.
+    # The receipt that the seal must replace. If `recorded_steps` is set, the order has already
+    # committed here, so its steps are answered from that receipt and no handler runs.
     receipt: Receipt | None = None
-    past: dict[str, RecordedStep] | None = None
-    # Set for one call of a direct step or a query step, which has no works and never a vote.
+    recorded_steps: dict[str, RecordedStep] | None = None
+    # Set for one call of a direct step or a query step, which has no messages and never a vote.
     call: OwnCall | None = None
     # Whether a seal that decides the flow has been sent to the database.
     is_committing: bool = False
@@ -101,7 +102,7 @@ class SqlEntry:
 
     @property
     def is_sealed(self) -> bool:
-        last = self.works.get(len(self.answers) - 1)
+        last = self.messages.get(len(self.answers) - 1)
         return last is not None and last.command.operation == SEAL and not self.answers[-1].code
 
     @property
@@ -109,8 +110,8 @@ class SqlEntry:
         return self.lane is None and self.busy_ms is not None
 
     @property
-    def next_work(self) -> Work | None:
-        return self.works.get(len(self.answers))
+    def next_message(self) -> Work | None:
+        return self.messages.get(len(self.answers))
 
     def has_waited(self, least_ms: int, now_ms: int) -> bool:
         return self.busy_ms is not None and now_ms - self.busy_ms >= least_ms
@@ -126,7 +127,7 @@ class SqlEntry:
 
     def note_answer(self, answer: Answer) -> Work:
         """Record the answer to the next step, and return that step's message."""
-        work = self.works[len(self.answers)]
+        work = self.messages[len(self.answers)]
         self.answers.append(answer)
         if not answer.code and work.command.operation not in BUILT_IN:
             self.kept[work.command.step] = work.command.position
@@ -138,33 +139,35 @@ class SqlEntry:
         return next((n for n, at in self.kept.items() if at > first and n not in undone), None)
 
     def replay(self, receipt: Receipt) -> None:
-        self.past = _RECORDED.decode(without_decision(receipt.steps)) if receipt.steps else {}
+        self.recorded_steps = (
+            _RECORDED.decode(without_decision(receipt.steps)) if receipt.steps else {}
+        )
 
     def repeats_input(self, order: OrderName) -> bool:
         """Whether the receipt is for this input. Release 0.3.0 had the input in the identity."""
         assert self.receipt is not None
-        if recorded := (self.past or {}).get(_INPUT):
+        if recorded := (self.recorded_steps or {}).get(_INPUT):
             return recorded.fingerprint.hex() == order.fingerprint
         return self.receipt.identity in (order.name, order.former)
 
-    def past_answer(self, command: Command) -> Answer | None:
+    def recorded_answer(self, command: Command) -> Answer | None:
         """Return the answer in the receipt, if the step had the same request then."""
-        found = (self.past or {}).get(command.step)
+        found = (self.recorded_steps or {}).get(command.step)
         return found.answer if found and found.fingerprint == _fingerprint(command) else None
 
-    def repeats_past(self) -> bool:
+    def repeats_recorded_steps(self) -> bool:
         return self.kept.keys() == {
-            name for name, step in (self.past or {}).items() if step.is_kept
+            name for name, step in (self.recorded_steps or {}).items() if step.is_kept
         }
 
     def encoded_steps(self, order: OrderName, decision: bytes = b"") -> bytes:
-        commands = (self.works[at].command for at in range(len(self.answers)))
+        commands = (self.messages[at].command for at in range(len(self.answers)))
         steps = {
             command.step: RecordedStep(_fingerprint(command), answer, command.step in self.kept)
             for command, answer in zip(commands, self.answers, strict=True)
         }
         given = RecordedStep(bytes.fromhex(order.fingerprint), Answer(b""), is_kept=False)
-        recorded = {_INPUT: given} | (self.past or steps)
+        recorded = {_INPUT: given} | (self.recorded_steps or steps)
         if decision:
             recorded[_DECISION] = RecordedStep(b"", Answer(decision), is_kept=False)
         return msgspec.msgpack.encode(recorded)
@@ -185,7 +188,7 @@ class SqlEntry:
             result=result,
             ticket=self.ticket,
             has_locks=True,
-            has_committed=self.past is not None,
+            has_committed=self.recorded_steps is not None,
         )
 
 

@@ -43,7 +43,8 @@ class LaneQueue:
         self.crowds = Crowds(lanes)
         self._running = running
         self._is_live = is_live
-        self._lanes = self._lanes_max = lanes
+        self._lanes = lanes
+        self._lanes_max = lanes
         self._first: _Heap = []
         self._last: _Heap = []
         # How many lanes have gone to the first queue since the last queue got one.
@@ -66,7 +67,8 @@ class LaneQueue:
         rivals = _Rivals(self._recent(now_ms))
         first = self._next(self._first, rivals)
         is_due = self._last and (first is None or self._passes >= SHARE - 1)
-        if is_due and not self._full_share() and (last := self._next(self._last, rivals)):
+        last = self._next(self._last, rivals) if is_due and not self._full_share() else None
+        if last:
             if first:
                 self.add(first)
             self._passes = 0
@@ -161,7 +163,7 @@ def _blocker_behind(holder: SqlEntry, running: Iterable[SqlEntry]) -> SqlEntry |
     A holder that has called a provider is spared if it only waits for another entry here. That
     entry's own wait would then be the one that closes the cycle.
     """
-    work = holder.next_work
+    work = holder.next_message
     if holder.busy_ms is None or work is None or rules.may_give_up_connection(work.command):
         return holder
     lock = holder.lock

@@ -1,9 +1,19 @@
-"""The seals of a service with `commits_last`, whose ordinary commit decides a flow; no I/O.
+"""The seals of a service with `commits_last`, whose ordinary COMMIT decides a flow; no I/O.
 
-Such a seal stores the flow's decision in its receipt. A failed COMMIT is no answer, because it may
-still take effect. Every answer but a plain success therefore follows a `jobs.FenceOff`, after which
-the execution has either committed or never can. A new shard gets its answers in the same way, even
-from a service that has since lost the attribute.
+Such a seal inserts a *receipt*, a row that contains the flow's decision, and commits it together
+with the flow's own writes. The flow has committed if and only if that receipt exists.
+
+A failed COMMIT is no answer, because it may still take effect, and merely reading the receipt could
+lose that race. Every answer but a plain success therefore follows a `jobs.FenceOff`. That job tries
+to insert a *tombstone* under the receipt's unique key, and so waits for any COMMIT that is under
+way. Afterwards the execution has either committed or never can; see `tombstones`.
+
+| Who has crashed | What arrives | Method |
+|---|---|---|
+| nobody | the seal | `commit` |
+| the connection, during the COMMIT | the job's failure | `on_failure` |
+| this service | the seal again, for which there is no entry | `ask` |
+| the shard | a FENCE from its successor | `answer_new_shard` |
 """
 
 from __future__ import annotations
@@ -55,30 +65,40 @@ class LastCommits:
         return entry is not None and entry.ticket == seal.ticket
 
     def commit(self, entry: SqlEntry, receipt: Receipt) -> None:
+        """Insert the receipt and run COMMIT, which is the moment at which the order commits."""
         core = self._core
         if problem := core.problem():
             # No COMMIT has been sent, so the flow need not wait until the database is back.
             core.fail(entry, Failure(FailureCause.UNREACHABLE, *problem))
             return
-        # The log does not stop a replaced shard here, so its receipt must lose against a later one.
+        # `entry.receipt` is None unless the order has committed before. The log does not stop a
+        # replaced shard here, so that shard's receipt must conflict with a later one.
         replaces = None if _is_later(entry.receipt, receipt) else entry.receipt
         entry.is_committing = True
         seal = jobs.Seal(receipt, replaces, commits=True)
         core.start(entry, seal, partial(self._on_committed, receipt.number))
 
+    def _on_committed(self, number: int, entry: SqlEntry, has_callbacks: bool | None) -> None:  # noqa: FBT001 - the job's result
+        """Tell the shard. The entry awaits a commit message only if it has callbacks to run."""
+        core = self._core
+        core.mark = max(core.mark, number)
+        seal = entry.note_answer(jobs.Answer(NO_FIELDS))
+        core.reply(seal, Status.YES, result=NO_FIELDS, has_locks=bool(has_callbacks))
+        if not has_callbacks:
+            core.drop(entry)
+
     def on_failure(self, entry: SqlEntry, failure: Failure) -> None:
         """Find out whether a COMMIT has taken effect after all."""
-        seal = entry.works[len(entry.answers)]
+        seal = entry.messages[len(entry.answers)]
         self._core.drop(entry)
-        self.ask(seal, failure, is_replay=entry.past is not None)
+        self.ask(seal, failure, is_replay=entry.recorded_steps is not None)
 
     def answer_new_shard(self, work: Work) -> None:
-        """A vote from before the attribute was set would block the tombstone.
-
-        The shard then hears of the vote. If it asks again with a request, the vote is rolled back.
-        """
+        """Answer a FENCE, whose `execution` is the last that an earlier shard may have begun."""
         core = self._core
         command = work.command
+        # A prepared transaction from before `commits_last` was set would block the tombstone. The
+        # shard then hears of it. If the shard asks again with a request, it is rolled back.
         if command.request:
             core.end_before(command.transaction, command.execution + 1)
         elif any(vote.transaction == command.transaction for vote in core.votes):
@@ -87,7 +107,7 @@ class LastCommits:
         self.ask(work)
 
     def ask(self, work: Work, failure: Failure | None = None, *, is_replay: bool = False) -> None:
-        """Answer from the receipt, and make that answer final."""
+        """Ask the database whether an execution has committed, and make its answer final."""
         core = self._core
         up_to = Vote(work.command.transaction, work.command.execution)
         if problem := core.problem():
@@ -100,23 +120,15 @@ class LastCommits:
             core.start_common(jobs.FenceOff(up_to), partial(self._on_fenced, up_to, core.mark))
         self._questions[up_to].works[work.peer] = work
 
-    def _on_committed(self, number: int, entry: SqlEntry, has_callbacks: bool | None) -> None:  # noqa: FBT001 - the job's result
-        """The entry stays for the shard's commit message only if that has callbacks to run."""
-        core = self._core
-        core.mark = max(core.mark, number)
-        seal = entry.note_answer(jobs.Answer(NO_FIELDS))
-        core.reply(seal, Status.YES, result=NO_FIELDS, has_locks=bool(has_callbacks))
-        if not has_callbacks:
-            core.drop(entry)
-
     def _on_fenced(self, up_to: Vote, mark_before: int, found: jobs.Began | Failure) -> None:
+        """`found.receipt` is the flow's receipt, or None if the tombstone has taken its place."""
         core = self._core
         question = self._questions.pop(up_to)
         if isinstance(found, Failure):
             for work in question.works.values():
                 core.reply(work, Status.NOT_SERVING, ErrorCode.UNAVAILABLE, found.message)
             return
-        core.note_top(found.top, mark_before)
+        core.note_highest_receipt(found.top, mark_before)
         if found.receipt is not None:
             core.mark = max(core.mark, found.receipt.number)
         for work in question.works.values():
@@ -130,12 +142,16 @@ class LastCommits:
             # The database may have lost this very receipt.
             core.reply(work, Status.NOT_SERVING, *problem)
         elif command.operation == FENCE:
+            # Without a receipt the result is empty, which means that the flow has not committed.
             core.reply(work, Status.YES, result=decision_in(receipt))
         elif receipt is not None and receipt.execution == command.execution:
+            # The seal's COMMIT has taken effect after all.
             core.reply(work, Status.YES, result=NO_FIELDS)
         elif failure is None:
+            # The open transaction was lost before its COMMIT, so the flow must run again.
             core.reply(work, Status.DOUBTED)
         elif failure.cause is FailureCause.MISFIT:
+            # The database would never accept this transaction, so the flow aborts.
             core.reply(
                 work, Status.NO, failure.code, failure.message, has_committed=question.is_replay
             )

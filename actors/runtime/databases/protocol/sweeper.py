@@ -62,7 +62,9 @@ class Sweeper:
 
     @property
     def needs_ticks(self) -> bool:
-        return bool(self._core.entries or self._core.by_lane or self._core.reruns or self._silent)
+        return bool(
+            self._core.entries or self._core.lanes.by_lane or self._core.reruns or self._silent
+        )
 
     def handle(self, works: list[Work]) -> None:
         for work in works:
@@ -87,7 +89,7 @@ class Sweeper:
         self._report_silent()
         running = {
             entry: entry.busy_ms
-            for entry in core.by_lane.values()
+            for entry in core.lanes.by_lane.values()
             if self._has_waited(entry, TICK_MS)
         }
         if running and not self._is_finding_waits:
@@ -103,8 +105,8 @@ class Sweeper:
             self.is_surveying = True
             self._survey_ms = core.now_ms
             core.ended.clear()
-            core.room.begin_survey(core.now_ms)
-            sealed = [entry for entry in core.by_lane.values() if entry.is_sealed]
+            core.lanes.room.begin_survey(core.now_ms)
+            sealed = [entry for entry in core.lanes.by_lane.values() if entry.is_sealed]
             self._watch(jobs.Survey(), partial(self._on_survey, core.mark, set(core.votes), sealed))
 
     def report(self) -> DatabaseReport:
@@ -130,12 +132,12 @@ class Sweeper:
             mark=core.mark,
             blocking=[] if self._frees_rows else self._blocking,
             shortage=self.shortage(),
-            refusal="" if core.outage else core.room.look().refusal,
+            refusal="" if core.outage else core.lanes.room.look().refusal,
         )
 
     def shortage(self) -> str:
         """Say how far a lack of connections lowers the concurrency, if flows are queued for it."""
-        room = self._core.room
+        room = self._core.lanes.room
         lanes = room.allowance.lanes
         if lanes >= room.lanes_max or room.look().refusal:
             return ""
@@ -166,14 +168,14 @@ class Sweeper:
     def _working(self, command: Command) -> Reply:
         """A report on a waiting step must name the lock, or the shard takes the wait for over."""
         entry = self._core.entries.get(command.transaction)
-        waiting = entry.next_work if entry and entry.lock else None
+        waiting = entry.next_message if entry and entry.lock else None
         if entry and waiting and _place_of(waiting.command) == _place_of(command):
             return entry.reply_to(command)
         return ledger.answer(command, Status.WORKING, is_excused=self._core.is_queued(command))
 
     def _wait_for_lanes(self, queued: list[SqlEntry]) -> None:
-        holders = list(self._core.by_lane.values())
-        wounded = self._core.queue.to_wound(queued, self._core.now_ms)
+        holders = list(self._core.lanes.by_lane.values())
+        wounded = self._core.lanes.queue.to_wound(queued, self._core.now_ms)
         for holder in holders:
             if self._core.now_ms - holder.began_ms >= TICK_MS:
                 self._contest(holder, wound=holder in wounded, is_for_lane=True)
@@ -217,7 +219,7 @@ class Sweeper:
 
     def _owners(self) -> dict[Blocker, SqlEntry]:
         """Map blockers to their entries. A web service holds an entry's rows as a vote."""
-        live = list(filter(self._core.is_live, self._core.by_lane.values()))
+        live = list(filter(self._core.is_live, self._core.lanes.by_lane.values()))
         owners: dict[Blocker, SqlEntry] = {entry.ticket: entry for entry in live}
         if self._core.prepares_early:
             owners.update((entry.vote, entry) for entry in live)
@@ -237,18 +239,18 @@ class Sweeper:
         core = self._core
         if isinstance(found, Failure):
             core.outage = found.message
-            core.room.note_outage()
-            core.limit_lanes()
+            core.lanes.room.note_outage()
+            core.lanes.limit()
             self._blocking = []
             return
         core.outage = ""
         core.knows_votes = True
-        core.may_interrupt = found.may_interrupt
+        core.lanes.may_interrupt = found.may_interrupt
         self._note_programs(found.waits or {})
-        core.note_top(found.top, mark)
-        core.votes_max = found.votes_max
-        core.room.note_survey(found.room, core.now_ms)
-        core.limit_lanes()
+        core.note_highest_receipt(found.top, mark)
+        core.lanes.votes_max = found.votes_max
+        core.lanes.room.note_survey(found.room, core.now_ms)
+        core.lanes.limit()
         self._note_votes(found.votes, known)
         self._end_strays(found.tickets)
         for entry in filter(core.is_live, sealed):
@@ -261,7 +263,7 @@ class Sweeper:
     def _retention_now(self) -> ledger.Retention:
         """Also keep the barriers that a slow job has yet to meet, even if it was given up."""
         core = self._core
-        running = {entry.transaction for entry in core.by_lane.values()}
+        running = {entry.transaction for entry in core.lanes.by_lane.values()}
         return ledger.Retention(core.retention.watermark_ms, core.retention.exempt | running)
 
     def _note_programs(self, waits: Waits) -> None:
@@ -282,8 +284,10 @@ class Sweeper:
     def _note_votes(self, found: dict[Vote, int], known: set[Vote]) -> None:
         """Adopt the database's list of votes, and ask about those that have no entry."""
         core = self._core
-        owned = {entry.vote for entry in core.by_lane.values()}
-        active = {entry.vote for entry in core.by_lane.values() if not self._has_rested(entry)}
+        owned = {entry.vote for entry in core.lanes.by_lane.values()}
+        active = {
+            entry.vote for entry in core.lanes.by_lane.values() if not self._has_rested(entry)
+        }
         for vote in known - found.keys() - active:
             core.votes.pop(vote, None)
         for vote, age_ms in found.items():
@@ -306,7 +310,7 @@ class Sweeper:
         """End the sessions of predecessors, of broken connections, and of handlers that hang."""
         core = self._core
         before = self._strays
-        live = {entry.ticket for entry in core.by_lane.values() if core.is_live(entry)}
+        live = {entry.ticket for entry in core.lanes.by_lane.values() if core.is_live(entry)}
         # A higher ticket belongs to a successor.
         self._strays = {ticket for ticket in tickets if ticket < core.next_ticket} - live
         stale = (

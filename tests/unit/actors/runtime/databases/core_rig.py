@@ -67,7 +67,7 @@ class DatabaseCoreRig:
 
     def free_lanes(self, after_ms: int) -> None:
         self.core.now_ms += after_ms
-        self._call(self.core.free_lanes)
+        self._call(self.core.lanes.make_room)
 
     def sweep(self, votes=(), tickets=(), top=0, **more) -> None:
         self.core.now_ms += 1_000

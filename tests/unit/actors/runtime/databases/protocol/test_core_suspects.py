@@ -28,7 +28,7 @@ def test_after_two_crashes_each_suspect_runs_alone_and_only_the_guilty_one_is_re
     for txn in (OLD, YOUNG):
         rig.send(txn)
     rig.core.now_ms += 60_000
-    rig.core.free_lanes()
+    rig.core.lanes.make_room()
     rig.tick(0)
     (begin,) = (job for job in rig.jobs if isinstance(job, jobs.Begin))
     assert begin.is_suspect is True

@@ -27,14 +27,14 @@ class SaleRig(DatabaseCoreRig):
 
     @property
     def running(self):
-        live = filter(self.core.is_live, self.core.by_lane.values())
+        live = filter(self.core.is_live, self.core.lanes.by_lane.values())
         return sorted(IDS.index(entry.transaction) for entry in live)
 
     def wait(self, for_ms, holder=None):
         """Without a `holder`, the row changes hands at every tick."""
         for _ in range(for_ms // TICK_MS):
             self.tick(TICK_MS)
-            tickets = [entry.ticket for entry in self.core.by_lane.values()]
+            tickets = [entry.ticket for entry in self.core.lanes.by_lane.values()]
             blocker = holder or f"holder at {self.core.now_ms}"
             if any(isinstance(job, jobs.FindWaits) for job in self.jobs):
                 waits = {ticket: [blocker] for ticket in tickets if ticket != blocker}
@@ -124,7 +124,7 @@ def test_the_next_free_lane_goes_to_a_stranger_even_if_nobody_can_give_way(lanes
 @pytest.mark.parametrize("may_interrupt", [False, True])
 def test_a_request_that_cannot_be_cancelled_keeps_its_lane_until_its_timeout(may_interrupt):
     rig = SaleRig(2)
-    rig.core.may_interrupt = may_interrupt
+    rig.core.lanes.may_interrupt = may_interrupt
     for number in (1, 0):
         rig.begin(IDS[number])
     rig.order([2])

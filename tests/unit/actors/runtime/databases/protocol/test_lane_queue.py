@@ -12,7 +12,7 @@ IDS = [oldest_id(1_000 * number) for number in range(1, 41)]
 
 
 def running(rig):
-    return sorted(IDS.index(entry.transaction) for entry in rig.core.by_lane.values())
+    return sorted(IDS.index(entry.transaction) for entry in rig.core.lanes.by_lane.values())
 
 
 def end(rig, number):
@@ -49,7 +49,7 @@ def test_a_flow_that_has_lost_calls_keeps_its_kind_out_and_then_everybody(lost_c
     rig.send(IDS[2], operation="other")
     assert running(rig) == admitted
     rig.core.now_ms += ALONE_MS_MAX
-    rig.core.free_lanes()
+    rig.core.lanes.make_room()
     assert running(rig) == [0, 1, 2]
 
 

@@ -100,7 +100,7 @@ def test_a_vote_that_was_settled_by_hand_gives_its_connection_back():
     assert rig.jobs == [jobs.Finish(OLD)]
     rig.answer(jobs.Finish, jobs.Finished(0))
     rig.sweep()
-    assert rig.core.by_lane == {}
+    assert rig.core.lanes.by_lane == {}
     assert rig.core.votes == {}
 
 
