@@ -13,7 +13,6 @@ from raytx import InvariantViolation
 from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.state.driver import FinishPlan
 from raytx.orchestrator.core.state.execution import Execution
-from raytx.orchestrator.core.state.setbacks import Wait
 from raytx.orchestrator.core.state.states import (
     RUN_TRANSITIONS,
     STEP_TRANSITIONS,
@@ -24,7 +23,7 @@ from raytx.orchestrator.core.state.states import (
     StepEvent,
 )
 from raytx.orchestrator.core.state.step_progress import StepProgress
-from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.orchestrator.core.state.transaction import Transaction, Wait
 from raytx.orchestrator.wire.records import Decided, Decision, TransactionState
 from unit.orchestrator.core.coordinator_bench import opened, saga, step, stored_transaction
 from unit.orchestrator.core.flows.flow_bench import FlowBench, add, take
