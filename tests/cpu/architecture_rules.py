@@ -454,6 +454,20 @@ def packed_assignments(source: Source) -> list[str]:
     ]
 
 
+def packed_statements(source: Source) -> list[str]:
+    """Return the chained assignments, and each `:=` in an `and` or `or`, of the protocol's code."""
+    path, tree, _ = source
+    if not (path.is_relative_to(CORE) or path.is_relative_to(PROTOCOL)):
+        return []
+    found = []
+    for node in nodes_of(tree):
+        if isinstance(node, ast.Assign) and len(node.targets) > 1:
+            found.append(f"{path}:{node.lineno} chains assignments")
+        elif isinstance(node, ast.BoolOp) and ast.NamedExpr in map(type, ast.walk(node)):
+            found.append(f"{path}:{node.lineno} assigns inside a compound condition")
+    return found
+
+
 def is_packed(assignment: ast.Assign) -> bool:
     match assignment:
         case ast.Assign(targets=[_, _, *_], value=ast.Constant()):

@@ -158,9 +158,11 @@ class ReplayCursor:
 
     def _mismatch(self, did: str, site: CallSite | None, logged: str = "") -> Fail:
         stage = self.stages[min(self._position, len(self.stages) - 1)]
-        if not logged and self._inbox and (event := self._inbox.logged_before(self._position)):
+        event = self._inbox.logged_before(self._position) if self._inbox and not logged else None
+        if event:
             logged = f"has first received {event.event}"
-        if not logged and (held := next(iter(self._parts.logged.values()), None)):
+        held = next(iter(self._parts.logged.values()), None)
+        if held and not logged:
             is_due = not self._parts.is_replayed(stage)
             logged = f"has {steps_text([held.step])}" if is_due else ""
         logged = logged or f"has {wait_text(stage.wait) if stage.wait else steps_text(stage.steps)}"

@@ -61,7 +61,8 @@ class Capacity:
                 self._overloads[saga] = self._overload_of(saga)
             overload = self._overloads[saga]
         if overload is None and slots >= self._open_max:
-            overload = self._overloads[saga] = self._full_shard()
+            overload = self._full_shard()
+            self._overloads[saga] = overload
         return overload
 
     def overloaded(self) -> dict[str, str]:
@@ -74,11 +75,12 @@ class Capacity:
             and not self._limits.may_find_overload(self._waiting_max, self._outside_max)
         ):
             return {}
-        return {
-            saga: overload.why
-            for saga, needs in self.needs.items()
-            if (overload := self._overload_of(saga)) and not self._limits.is_down(needs.required)
-        }
+        found = {}
+        for saga, needs in self.needs.items():
+            overload = self._overload_of(saga)
+            if overload and not self._limits.is_down(needs.required):
+                found[saga] = overload.why
+        return found
 
     def full_ms(self) -> dict[str, int]:
         """Return the sagas that are refused as overloaded, each with its retry delay in ms.
@@ -103,7 +105,8 @@ class Capacity:
         return self._overload_of_steps(saga, has_caller=has_caller)
 
     def _overload_of_steps(self, saga: str, *, has_caller: bool) -> Overload | None:
-        if self._open.waiting and (count := self._open.crowding(self._waiting_max).get(saga)):
+        count = self._open.crowding(self._waiting_max).get(saga) if self._open.waiting else 0
+        if count:
             return Overload("", f"{count} transactions of {saga} are parked or waiting on NotYet")
         if not has_caller and len(self._open.started.get(saga, ())) < self._share:
             return None

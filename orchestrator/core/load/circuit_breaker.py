@@ -205,7 +205,8 @@ class Breaker:
         self.cause = cause
         self.since_ms = now_ms
         # The first probe is sent after `probe_ms`.
-        self._probes_since_ms = self._blocked_ms = now_ms
+        self._probes_since_ms = now_ms
+        self._blocked_ms = now_ms
         self._probes_left = 0
         self._good_in_row = 0
         self._finish_blocked_ms = LONG_AGO_MS

@@ -102,7 +102,8 @@ class ServiceLimits:
         answers = load.prepared if progress.phase is _SENT else load.finished
         histogram = answers.get(progress.step.label)
         if histogram is None:
-            histogram = answers[progress.step.label] = Histogram()
+            histogram = Histogram()
+            answers[progress.step.label] = histogram
         took_ms = now_ms - progress.first_sent_ms
         if not progress.is_applied:
             histogram.observe(took_ms)
@@ -274,11 +275,12 @@ class ServiceLimits:
         found = self._services.get(name)
         if found is None:
             policy = self._policy
-            found = self._services[name] = ServiceLoad(
+            found = ServiceLoad(
                 RetryBudget(policy.repeats_per_s, policy.repeats_percent),
                 RetryBudget(policy.repeats_per_s),
                 Breaker(policy.breaker, lambda breaker, why: self._on_change(name, breaker, why)),
             )
+            self._services[name] = found
         return found
 
     def _report_to_breaker(self, load: ServiceLoad, progress: StepProgress, now_ms: int) -> None:

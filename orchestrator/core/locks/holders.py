@@ -62,8 +62,10 @@ class Holders:
         found: dict[str, Holder] = {}
         pending = list(transactions)
         while pending:
-            if (transaction := pending.pop()) not in found and self._open.owns(transaction):
-                holder = found[transaction] = self.find(transaction)
+            transaction = pending.pop()
+            if transaction not in found and self._open.owns(transaction):
+                holder = self.find(transaction)
+                found[transaction] = holder
                 pending += [holder.wait.holder] if holder.wait else []
         return list(found.values())
 

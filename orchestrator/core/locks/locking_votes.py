@@ -53,6 +53,7 @@ class LockingVotes:
         status = reply.status
         if execution is None or execution.number != reply.execution:
             return
+        # A call, a stage or a proposed decision already rests on the votes as they are.
         if execution.is_frozen or not txn.is_undecided:
             return
         if progress.step.service in txn.databases and self._reruns(txn, execution, progress, reply):
@@ -106,6 +107,7 @@ class LockingVotes:
         if reply.status is Status.WORKING and not reply.ticket:
             execution.end_waits(reply.step)
         known = execution.tickets.get(progress.step.service, reply.ticket)
+        # Another ticket means that the service has opened a new transaction for this execution.
         if reply.status is not Status.DOUBTED and reply.ticket in (0, known):
             return False
         if reply.code:

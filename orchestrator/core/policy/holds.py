@@ -121,17 +121,18 @@ def limits_of(order: OrderFacts, locks: LockFacts, timeout_ms: int) -> WaitLimit
     has_caller = order.standing.has_caller
     gives_up = order.standing.gives_up_on_holders
     left_ms = order.deadline_ms - now_ms if has_caller else order.duration_ms
-    fallback_ms = _percent(FALLBACK_PERCENT, min(left_ms, order.first_duration_ms))
-    final_ms = _percent(FINAL_PERCENT, left_ms)
+    fallback_after_ms = _percent(FALLBACK_PERCENT, min(left_ms, order.first_duration_ms))
+    final_after_ms = _percent(FINAL_PERCENT, left_ms)
     if timeout_ms < NEVER_MS:
         step_ms = _percent(STEP_TIMEOUT_PERCENT, timeout_ms - now_ms)
-        fallback_ms = final_ms = min(_percent(FALLBACK_PERCENT, left_ms), step_ms)
+        fallback_after_ms = min(_percent(FALLBACK_PERCENT, left_ms), step_ms)
+        final_after_ms = fallback_after_ms
     elif has_caller or locks.has_called:
-        fallback_ms = min(fallback_ms, FALLBACK_MS_MAX)
+        fallback_after_ms = min(fallback_after_ms, FALLBACK_MS_MAX)
     return WaitLimits(
         since_ms=now_ms,
-        fallback_ms=now_ms + fallback_ms if order.may_fall_back else NEVER_MS,
-        final_ms=now_ms + final_ms if gives_up else NEVER_MS,
+        fallback_ms=now_ms + fallback_after_ms if order.may_fall_back else NEVER_MS,
+        final_ms=now_ms + final_after_ms if gives_up else NEVER_MS,
         timeout_ms=timeout_ms,
     )
 
@@ -278,6 +279,7 @@ def must_follow(wait: HolderWait, holder: Holder) -> tuple[str, ...]:
 
 def is_futile(order: str, wait: HolderWait, holder: Holder) -> bool:
     """Whether a rewind would only bring the same deadlock back, between holds that none frees."""
+    # The first is the holder itself, and the others are those that the holder must follow.
     return order in must_follow(wait, holder)[1:]
 
 
@@ -301,7 +303,8 @@ def on_aborted_fallback(order: OrderFacts, caught: Sequence[CaughtRefusal]) -> W
         return None
     for wait, has_failed_call in caught:
         may_wait = order.now_ms < wait.limits.timeout_ms and not has_failed_call
-        if may_wait and (verdict := _wait_again(order.standing, wait)):
+        verdict = _wait_again(order.standing, wait) if may_wait else None
+        if verdict:
             return verdict
     return None
 

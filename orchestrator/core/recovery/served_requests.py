@@ -1,4 +1,4 @@
-"""Keeps a retry from sending a served step's key with another request than the provider has got.
+"""After a loss, keeps a step that a provider has served from being sent with another request.
 
 A provider that recognises the key would repeat its old answer, so the books would differ from the
 payment. The lost request is unknown. It is *certain* to equal the new one only if it rests on
@@ -45,6 +45,7 @@ class Withheld:
         self._note_use()
         return False
 
+    # These three report the use through `__bool__`. What they return does not matter.
     def __eq__(self, _other: object) -> bool:
         return bool(self)
 
@@ -59,10 +60,32 @@ class Withheld:
         self._note_use()
         raise TypeError("the value is withheld")
 
-    __getitem__ = __iter__ = __len__ = __contains__ = __index__ = __float__ = __round__ = _refuse
-    __lt__ = __le__ = __gt__ = __ge__ = __neg__ = __abs__ = __format__ = _refuse
-    __add__ = __sub__ = __mul__ = __truediv__ = __floordiv__ = __mod__ = _refuse
-    __radd__ = __rsub__ = __rmul__ = __rtruediv__ = __rfloordiv__ = __rmod__ = _refuse
+    __getitem__ = _refuse
+    __iter__ = _refuse
+    __len__ = _refuse
+    __contains__ = _refuse
+    __index__ = _refuse
+    __float__ = _refuse
+    __round__ = _refuse
+    __lt__ = _refuse
+    __le__ = _refuse
+    __gt__ = _refuse
+    __ge__ = _refuse
+    __neg__ = _refuse
+    __abs__ = _refuse
+    __format__ = _refuse
+    __add__ = _refuse
+    __sub__ = _refuse
+    __mul__ = _refuse
+    __truediv__ = _refuse
+    __floordiv__ = _refuse
+    __mod__ = _refuse
+    __radd__ = _refuse
+    __rsub__ = _refuse
+    __rmul__ = _refuse
+    __rtruediv__ = _refuse
+    __rfloordiv__ = _refuse
+    __rmod__ = _refuse
 
 
 def is_compared_by_identity(value: Any) -> bool:
@@ -77,7 +100,8 @@ def may_send(
     if step not in txn.lost_run.served:
         return True
     confirmed = confirmation(step, request)
-    # A child that has begun again has its input from a parent that may have run again too.
+    # A child that has begun again, which `due_ms` shows, has its input from a parent that may
+    # have run again too.
     has_new_input = txn.begun.due_ms and isinstance(txn.begun.origin, Parent)
     if confirmed in txn.lost_run.finding or (not has_new_input and is_certain()):
         return True

@@ -103,7 +103,8 @@ class SagaDriver(Driver[Transaction]):
 
     def start(self, txn: Transaction) -> None:
         served = txn.lost_run.served
-        if served and (parking := loss_rules.on_changed_saga(served, _saga_of(txn).by_name)):
+        parking = loss_rules.on_changed_saga(served, _saga_of(txn).by_name) if served else None
+        if parking:
             self._call.enforce(txn, parking)
             return
         self._prepare_ready(txn, _saga_of(txn).roots)

@@ -61,7 +61,8 @@ class OpenTransactions:
 
     def add(self, txn: Transaction) -> None:
         assert txn.id not in self.in_doubt
-        self.by_id[txn.id] = self.by_key[txn.begun.key] = txn
+        self.by_id[txn.id] = txn
+        self.by_key[txn.begun.key] = txn
         if txn.begun.origin is not None or txn.begun.start_ms:
             self.unattended.add(txn.id)
             is_started = txn.begun.origin is not None and not txn.begun.redrive_of

@@ -24,7 +24,8 @@ class Timers:
         number = -(-due_ms // BUCKET_MS)
         bucket = self._buckets.get(number)
         if bucket is None:
-            bucket = self._buckets[number] = []
+            bucket = []
+            self._buckets[number] = bucket
             heapq.heappush(self._order, number)
         bucket.append(transaction)
 
