@@ -193,7 +193,7 @@ def _caught_refusals(txn: Transaction, run: FlowRun) -> list[holds.CaughtRefusal
     has_failed_call = False
     for step, answer in reversed(run.answers.items()):
         has_failed_call |= step in called and answer.code not in ("", UNANSWERED)
-        # A ruling outlives its execution, so a step that has one may have succeeded since.
+        # A refusal's cause outlives its execution, so the step may have succeeded since.
         wait = txn.holds.wait_of(step) if answer.code == ErrorCode.HELD else None
         if wait:
             caught.append(holds.CaughtRefusal(wait.facts, has_failed_call))

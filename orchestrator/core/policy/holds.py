@@ -1,8 +1,12 @@
 """What happens to a step whose key another flow holds.
 
-The step either waits, or gets E_HELD with a `Ruling`. That depends on the *path*: the holder, the
-holder that this one waits for, and so on. `on_held_key` decides when the step meets the hold, and
-`in_queue` whenever the path changes. `on_uncaught_refusal` follows if the flow has no fallback.
+The step either waits, or gets E_HELD for a `RefusalCause`. That depends on the *path*: the holder,
+the holder that this one waits for, and so on. `on_held_key` decides when the step meets the hold,
+and `in_queue` when the path changes. `on_uncaught_refusal` follows if the flow has no fallback.
+
+The columns below are the waiter's `OrderKind`. A *final* refusal aborts the order unless its flow
+catches it. After an *offer*, a flow that does not catch the refusal goes on waiting. The *victim*
+is the member of a deadlock that must give way.
 
 | The path has | SUBMITTED or WOKEN | STARTED |
 |---|---|---|
@@ -33,11 +37,11 @@ from raytx.orchestrator.core.policy.verdicts import (
     Dequeue,
     Enqueue,
     FailStep,
+    RefusalCause,
     Refuse,
     Rerun,
     Rewind,
     RuleName,
-    Ruling,
     WaitAgain,
 )
 from raytx.orchestrator.errors import ErrorCode
@@ -73,7 +77,7 @@ TAKE_FREE_KEY: Final = Dequeue(RuleName.FREED_KEY, None)
 
 
 class WaitLimits(NamedTuple):
-    """When a step first met a hold, and when it gets each ruling."""
+    """When a step first met a hold, and when it gets each kind of refusal."""
 
     since_ms: int
     # This is NEVER_MS once the order is known to have no fallback.
@@ -83,16 +87,16 @@ class WaitLimits(NamedTuple):
     timeout_ms: int
 
     @property
-    def offer(self) -> Ruling | None:
-        return Ruling.FALLBACK if self.fallback_ms < NEVER_MS else None
+    def offer(self) -> RefusalCause | None:
+        return RefusalCause.FALLBACK if self.fallback_ms < NEVER_MS else None
 
     def left_ms(self, now_ms: int) -> int:
         return max(min(self.fallback_ms, self.final_ms) - now_ms, 0)
 
-    def ruling(self, now_ms: int) -> Ruling | None:
+    def cause_at(self, now_ms: int) -> RefusalCause | None:
         if now_ms >= self.final_ms:
-            return Ruling.FINAL
-        return Ruling.FALLBACK if now_ms >= self.fallback_ms else None
+            return RefusalCause.FINAL
+        return RefusalCause.FALLBACK if now_ms >= self.fallback_ms else None
 
 
 class WaitFacts(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -102,8 +106,8 @@ class WaitFacts(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     terms: HolderWait
     limits: WaitLimits
     received_ms: int
-    # The ruling that the step has already got, if any.
-    ruling: Ruling | None
+    # Why the step has already been refused, if it has.
+    cause: RefusalCause | None
     # How often in a row the hold had already ended, although its service did not know that yet.
     misses: int
 
@@ -144,15 +148,15 @@ def limits_in_gather(limits: WaitLimits, sibling: WaitLimits) -> WaitLimits:
     return limits._replace(fallback_ms=min(limits.fallback_ms, sibling.fallback_ms))
 
 
-def ruling_from_log(
+def cause_from_log(
     standing: Standing, limits: WaitLimits, *, is_asleep: bool, is_awake: bool
-) -> Ruling | None:
+) -> RefusalCause | None:
     """The log was asked about a holder that is not in memory. A sleeper may keep its key for days.
 
     Only an operator can end a hold that the log has lost, so no caller waits for that either.
     """
     if is_asleep or (standing.has_caller and not is_awake):
-        return limits.offer if standing.outwaits_holders else Ruling.FINAL
+        return limits.offer if standing.outwaits_holders else RefusalCause.FINAL
     return None
 
 
@@ -160,16 +164,16 @@ def on_held_key(
     order: OrderFacts, locks: LockFacts, wait: WaitFacts, path: Sequence[Holder]
 ) -> Refuse | None:
     """Refuse a step that has met a hold, or return None to let it wait as `how_to_wait` says."""
-    if wait.ruling:
-        return Refuse(RuleName.SLEEPING_HOLDER, wait.ruling)
+    if wait.cause:
+        return Refuse(RuleName.SLEEPING_HOLDER, wait.cause)
     if refusal := _refusal_as_victim(order, wait, path) or _behind_trouble(
         order.standing, wait.limits, blockers(wait.terms.service, path)
     ):
         return refusal
     if path and _must_choose_now(order, locks, wait, path):
         return _offer(RuleName.COSTLY_WAIT, wait.limits)
-    if ruling := wait.limits.ruling(order.now_ms):
-        return Refuse(RuleName.HOLD_TIME_LIMIT, ruling)
+    if cause := wait.limits.cause_at(order.now_ms):
+        return Refuse(RuleName.HOLD_TIME_LIMIT, cause)
     return None
 
 
@@ -214,14 +218,14 @@ def blockers(service: str, path: Sequence[Holder]) -> Sequence[Holder]:
 def in_queue(standing: Standing, limits: WaitLimits, path: Sequence[Holder]) -> Dequeue | None:
     """One of the `blockers` has been parked or has begun to take long."""
     refusal = _behind_trouble(standing, limits, path)
-    return Dequeue(refusal.rule, refusal.ruling) if refusal else None
+    return Dequeue(refusal.rule, refusal.cause) if refusal else None
 
 
 def dequeue_pause_ms(
     order: OrderFacts, wait: WaitFacts, budget: CallBudget, retry_at_ms: int
 ) -> int:
     """Return how long a dequeued order pauses, because its reruns may have replaced calls."""
-    if wait.ruling:
+    if wait.cause:
         return 0
     due_ms = min(wait.received_ms + _rerun_pause_ms(order, budget), retry_at_ms)
     return max(due_ms - order.now_ms, 0)
@@ -236,7 +240,7 @@ def on_deadlock(cycle: Sequence[Holder]) -> tuple[str, Dequeue]:
     """Return the victim of a deadlock between queued orders, and its verdict."""
     victim, refusal = victim_of(cycle)
     # One of a quantity's several holders may find itself at the head of its own queue.
-    return victim, Dequeue(refusal.rule, refusal.ruling if len(cycle) > 1 else None, refusal.heir)
+    return victim, Dequeue(refusal.rule, refusal.cause if len(cycle) > 1 else None, refusal.heir)
 
 
 def victim_of(cycle: Sequence[Holder]) -> tuple[str, Refuse]:
@@ -266,8 +270,8 @@ def victim_of(cycle: Sequence[Holder]) -> tuple[str, Refuse]:
         )
 
     place = max(range(len(cycle)), key=rank)
-    ruling = Ruling.REWIND if can_rewind[place] else Ruling.DEADLOCK
-    return cycle[place].transaction, Refuse(RuleName.DEADLOCK, ruling, heir=cycle[place - 1])
+    cause = RefusalCause.REWIND if can_rewind[place] else RefusalCause.DEADLOCK
+    return cycle[place].transaction, Refuse(RuleName.DEADLOCK, cause, heir=cycle[place - 1])
 
 
 def must_follow(wait: HolderWait, holder: Holder) -> tuple[str, ...]:
@@ -287,7 +291,7 @@ def on_uncaught_refusal(
     standing: Standing, wait: WaitFacts, message: str, *, is_deadlock: bool, can_rewind: bool
 ) -> Rewind | WaitAgain | None:
     """A flow has not caught E_HELD. With None, it aborts with that code."""
-    if is_deadlock and wait.ruling is Ruling.REWIND and can_rewind:
+    if is_deadlock and wait.cause is RefusalCause.REWIND and can_rewind:
         return Rewind(RuleName.DEADLOCK, message)
     return _wait_again(standing, wait)
 
@@ -328,7 +332,7 @@ def _behind_trouble(
 ) -> Refuse | None:
     if any(holder.is_parked for holder in path):
         if standing.gives_up_on_holders:
-            return Refuse(RuleName.PARKED_HOLDER, Ruling.FINAL)
+            return Refuse(RuleName.PARKED_HOLDER, RefusalCause.FINAL)
         return _offer(RuleName.PARKED_HOLDER, limits)
     if any(holder.may_take_long for holder in path) and not standing.is_started:
         return _offer(RuleName.SLOW_HOLDER, limits)
@@ -371,10 +375,10 @@ def _ask_again(
 
 
 def _wait_again(standing: Standing, wait: WaitFacts) -> WaitAgain | None:
-    if wait.ruling is Ruling.FALLBACK:
+    if wait.cause is RefusalCause.FALLBACK:
         return WaitAgain(RuleName.NO_FALLBACK, wait.step)
     # Another member of a deadlock may have a fallback, so each is its victim before any aborts.
-    is_victim = wait.ruling in (Ruling.REWIND, Ruling.DEADLOCK)
+    is_victim = wait.cause in (RefusalCause.REWIND, RefusalCause.DEADLOCK)
     if is_victim and standing.is_started and not wait.terms.is_stuck:
         return WaitAgain(RuleName.DEADLOCK, wait.step)
     return None

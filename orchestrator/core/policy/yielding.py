@@ -28,9 +28,9 @@ from raytx.orchestrator.core.policy.verdicts import (
     FreeHolds,
     ParkOrder,
     PauseFlow,
+    RefusalCause,
     ResumeFlow,
     RuleName,
-    Ruling,
 )
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Holder
@@ -88,7 +88,7 @@ def after_stepping_aside(aside: AsideFacts | None, now_ms: int) -> PauseFlow | N
 
 def on_turn_aside(aside: AsideFacts, turn: Dequeue) -> AbortOrder | ResumeFlow:
     """The flow has no fallback, so a final refusal needs no replay, which would charge again."""
-    if turn.ruling is Ruling.FINAL:
+    if turn.cause is RefusalCause.FINAL:
         return _refuse(turn.rule, aside)
     return ResumeFlow(turn.rule)
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.core.policy.facts import NEVER_MS
 from raytx.orchestrator.core.policy.holds import WaitFacts, WaitLimits
-from raytx.orchestrator.core.policy.verdicts import Ruling
+from raytx.orchestrator.core.policy.verdicts import RefusalCause
 from raytx.orchestrator.core.policy.yielding import AsideFacts
 from raytx.orchestrator.core.state.execution import Execution
 from raytx.orchestrator.core.state.step_progress import StepProgress
@@ -30,7 +30,7 @@ class HoldWait(msgspec.Struct, eq=False):
     received_ms: int
     # The execution in which the step waits; None once the wait is over.
     execution: Execution | None
-    ruling: Ruling | None = None
+    cause: RefusalCause | None = None
     is_looked_up: bool = False
     # Whether the step waits although the log has its holder asleep. Such steps queue separately.
     is_behind_sleeper: bool = False
@@ -52,7 +52,7 @@ class HoldWait(msgspec.Struct, eq=False):
             terms=self.terms,
             limits=self.limits,
             received_ms=self.received_ms,
-            ruling=self.ruling,
+            cause=self.cause,
             misses=self.misses,
         )
 
@@ -65,21 +65,21 @@ class HoldWait(msgspec.Struct, eq=False):
 
     @property
     def is_victim(self) -> bool:
-        return self.ruling in (Ruling.REWIND, Ruling.DEADLOCK)
+        return self.cause in (RefusalCause.REWIND, RefusalCause.DEADLOCK)
 
-    def take_back_ruling(self) -> None:
+    def take_back_refusal(self) -> None:
         """Let the step wait on, without another offer of a fallback."""
         self.limits = self.limits._replace(fallback_ms=NEVER_MS)
-        self.ruling = None
+        self.cause = None
 
-    def rule_if_out_of_time(self, execution: Execution | None, now_ms: int) -> bool:
-        """Rule on a step that has run again and waits for a lock; return False if it has time."""
+    def refuse_if_out_of_time(self, execution: Execution | None, now_ms: int) -> bool:
+        """Refuse a step that has run again and waits for a lock; return False if it has time."""
         if self.execution is execution or self.limits.left_ms(now_ms):
             return False
-        self.ruling = self.limits.ruling(now_ms)
+        self.cause = self.limits.cause_at(now_ms)
         return True
 
-    def deliver_ruling(self) -> Reply:
+    def deliver_refusal(self) -> Reply:
         """Return the refusal as the flow gets it."""
         self.has_reported_deadlock = self.is_victim
         if not self.is_victim:
