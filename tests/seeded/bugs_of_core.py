@@ -64,7 +64,7 @@ CORE: Final = (
                 "flow.records.stages.append(following.record)\n"
                 "        self._send(txn, following.steps) if following.steps else None",
             ),
-            Edit(f"{_FLOW_DRIVER}.on_staged", "flow = _flow_of(txn)", "return"),
+            Edit(f"{_FLOW_DRIVER}.on_staged", "flow = flow_of(txn)", "return"),
         ),
         "generated",
     ),
