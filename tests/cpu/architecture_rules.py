@@ -243,6 +243,7 @@ ENFORCING_STEPS = {
     "suspend": {"locking_steps"},
     "await_hold": {"held_keys"},
     "restart_execution": {"locking_steps"},
+    "end_at_limit": {"driver"},
 }
 VERDICTS = frozenset(verdict.__name__ for verdict in AnyVerdict.__subclasses__())
 MESSAGE_DECODER = PurePosixPath("orchestrator/compatibility/old_messages.py")

@@ -103,7 +103,7 @@ class Reruns:
         else:
             self.replay(txn)
 
-    def stop_replacing(self, txn: Transaction, limit: StopReplacing) -> None:
+    def end_at_limit(self, txn: Transaction, limit: StopReplacing) -> None:
         service, step = (limit.blamed.service, limit.blamed.name) if limit.blamed else ("", "")
         fail = Fail(
             limit.code,

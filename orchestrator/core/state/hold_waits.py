@@ -92,7 +92,7 @@ class Aside(NamedTuple):
 
     wait: HoldWait
     facts: AsideFacts
-    # The execution that took those holds. It stays that of `Holds.part` until the rewind is logged.
+    # The execution that took those holds. It stays that of `HoldState.part` until the rewind is logged.
     held: int
 
 
@@ -106,7 +106,7 @@ class HeirWait(NamedTuple):
     record: Staged | None
 
 
-class Holds(msgspec.Struct, eq=False):
+class HoldState(msgspec.Struct, eq=False):
     """All that a transaction knows about holds. Only state in raytx can be held."""
 
     # The latest part that the log has stored, or `NO_PART` if the flow holds nothing.

@@ -4,8 +4,8 @@ import pytest
 
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import Failure, FailureCause, Receipt
+from raytx.actors.runtime.databases.protocol.lane_allocator import IDLE_MS
 from raytx.actors.runtime.databases.protocol.lane_queue import ALONE, ALONE_MS_MAX
-from raytx.actors.runtime.databases.protocol.lane_use import IDLE_MS
 from raytx.orchestrator.wire.messages import SEAL, Kind, Status
 from raytx.orchestrator.wire.receipt_names import LostPeriod
 from unit.actors.runtime.databases.core_rig import OLD, TICKET, YOUNG, DatabaseCoreRig

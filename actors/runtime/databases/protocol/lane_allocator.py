@@ -22,7 +22,7 @@ IDLE_MS: Final = 50
 
 
 class LaneUser(SharedCore, Protocol):
-    """The parts of `DatabaseCore` that `LaneUse` needs."""
+    """The parts of `DatabaseCore` that `LaneAllocator` needs."""
 
     now_ms: int
     prepares_early: bool
@@ -39,7 +39,7 @@ class LaneUser(SharedCore, Protocol):
     def start_on(self, lane: int, job: jobs.Job, then: Callable[[Any], None]) -> None: ...
 
 
-class LaneUse:
+class LaneAllocator:
     """The lanes of one service.
 
     Attributes:
