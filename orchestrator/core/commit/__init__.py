@@ -1,4 +1,4 @@
 """The commit protocol: prepare the steps, decide once, then finish every step.
 
-Start with `two_phase_commit`, which names the parts in the order in which a vote passes them.
+The docstring of the package `core` follows one order through these modules.
 """

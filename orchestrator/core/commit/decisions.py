@@ -1,7 +1,7 @@
 """Proposes a transaction's decision, and applies that decision once the log has stored it.
 
 `decide` only proposes. From then on `Transaction.deciding` is set, which keeps deadlines, cancels
-and wounds from proposing anything else. No commit, rollback or outcome is sent until the log's
+and deadlocks from proposing anything else. No commit, rollback or outcome is sent until the log's
 reply reaches `on_decided`. Who decides depends on the order:
 
 - The log decides every ABORT, and a COMMIT that has used no database with `commits_last`.
@@ -59,12 +59,13 @@ class Decisions:
         )
 
     def decide(self, txn: Transaction, decided: Decided) -> None:
-        """Propose a decision. From now on no step is prepared, and none runs again."""
+        """Propose a decision. From now on nothing is prepared but a decider's seal."""
         txn.propose(decided)
         # This calls `_store` at once, unless a restore or failover has lost commits of the log.
         self._lost_commits.store_if_safe(txn, decided)
 
     def decide_cancelled(self, txn: Transaction) -> None:
+        """Abort for a caller's cancel. The verdict reaches `propose_abort`."""
         self._call.enforce(txn, failures.CANCELLED)
 
     def decide_resolved(self, txn: Transaction) -> None:

@@ -4,7 +4,7 @@ In a chain, a vote may rest on an undecided transaction, and may yet be replaced
 flow may send further locking steps on such a vote. Before it ends, it must *conclude*: wait until
 no vote can change. Before a call or a wait, it must *freeze* its execution.
 
-The votes of a database are final at once, so a flow with only those never waits here.
+A flow with databases is in no chain, so it normally passes through here without waiting.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 The services' databases and the providers are not restored with the log. So after a loss, an abort
 is stored only if no database has committed the order and no provider may have served it. A commit
 is stored only if it leaves out no such database, and makes no provider serve the order twice.
-Otherwise the order is parked. `receipt_checks` asks the databases, and `policy/loss_rules` rules.
+Otherwise the order is parked. `receipt_checks` asks the databases; see also `policy/loss_rules`.
 """
 
 from __future__ import annotations

@@ -92,7 +92,7 @@ class Aside(NamedTuple):
 
     wait: HoldWait
     facts: AsideFacts
-    # The execution that took those holds. It stays that of `HoldState.part` until the rewind is logged.
+    # The execution that took those holds. `HoldState.part` names it until the rewind is logged.
     held: int
 
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import ast
 import re
+
+import pytest
 
 from manual import ROOT
 
@@ -20,6 +23,22 @@ def test_the_code_tour_names_existing_files_and_their_definitions() -> None:
         texts = [path.read_text() for path in files if path.as_posix().endswith(f"/{file}")]
         assert texts, file
         assert not name or any(f"def {name}(" in text for text in texts), (file, name)
+
+
+@pytest.mark.parametrize("package", ["orchestrator/core", "actors/runtime/databases/protocol"])
+def test_a_theory_of_operation_names_existing_methods(package: str) -> None:
+    folder = ROOT / package
+    methods = {
+        (node.name, method.name)
+        for path in folder.rglob("*.py")
+        for node in ast.parse(path.read_text()).body
+        if isinstance(node, ast.ClassDef)
+        for method in node.body
+        if isinstance(method, ast.FunctionDef)
+    }
+    named = re.findall(r"`([A-Z]\w+)\.(\w+)`", (folder / "__init__.py").read_text())
+    assert named
+    assert set(named) <= methods
 
 
 def test_the_layout_lists_exactly_the_existing_packages() -> None:

@@ -175,7 +175,7 @@ class Begin(Wire, frozen=True, tag=True):
 
 
 class Began(NamedTuple):
-    """The committed receipt with the order's identity, and the highest number of any receipt."""
+    """The committed receipt with the order's identity. `top` is the highest receipt's number."""
 
     receipt: Receipt | None
     top: int
