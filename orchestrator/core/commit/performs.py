@@ -101,6 +101,7 @@ class Performs:
 
 
 def _performs_to_try(txn: Transaction, acknowledged: AnyStep | None) -> Iterable[AnyStep]:
+    # Only a committed `Saga` has an order among its performs that could spare a full search.
     if txn.driver.logs_steps or txn.saga is None or txn.state is not _COMMITTING:
         return [progress.step for progress in txn.steps.values() if progress.step.is_performed]
     if acknowledged is not None and not txn.recovered and not txn.may_be_parked:

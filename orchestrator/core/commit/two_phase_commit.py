@@ -215,6 +215,7 @@ class TwoPhaseCommit:
             )
             send(txn, progress)
         else:
+            # A commit or rollback that has failed too often is parked, but is still resent.
             if progress.failures and progress.phase is _FINISHING and not by_operator:
                 verdict = after_decision.on_retry_due(step_facts(txn, progress))
                 self.call.enforce(txn, verdict, progress)

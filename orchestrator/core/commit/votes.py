@@ -102,6 +102,8 @@ class Votes:
         if verdict:
             self._call.enforce(txn, verdict, progress)
         elif not (unanswered and progress.execution and self._gives_way(txn, progress)):
+            # A locking step that keeps timing out may free its locks for others, instead of being
+            # resent.
             self._delivery.resend(txn, progress, unanswered=unanswered)
 
     def time_out(self, txn: Transaction, progress: StepProgress) -> None:

@@ -128,12 +128,14 @@ class FlowHolds(HoldDriver[Transaction]):
         """Try the function on the timeout. A replay just to find that out would charge again."""
         flow = flow_of(txn)
         progress = txn.steps.get(step)
+        # A timeout matters only for a step that the function awaits, and that has no answer yet.
         if flow.run is None or progress is None or flow.answers.get(step, True) is not None:
             return None
         failure = failures.on_step_timeout(step_facts(txn, progress))
         failed = {step: StepAnswer(step, code=str(failure.code), message=failure.message)}
         flow.run.has_log = False
         end = resume_with(self._call, txn, flow.run, given_up_answers(flow) | failed)
+        # The timeout ends the flow only if the function aborts without needing other answers.
         if not isinstance(end, Fail) or end.is_fault or flow.run.is_premature:
             return None
         order = order_facts(txn, self._call)

@@ -105,6 +105,7 @@ class UnansweredSteps:
         if failed.keys() <= awaited.keys():
             given_up = given_up_answers(flow) | failed
             end = resume_with(self._call, txn, run, given_up)
+            # The function does not catch the failure, so there is no point in running it again.
             if isinstance(end, Fail) and end.step in failed and not end.is_fault:
                 self._fail(txn, end)
                 return

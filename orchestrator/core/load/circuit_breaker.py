@@ -166,6 +166,8 @@ class Breaker:
 
         `finishing` is true for a commit or a rollback.
         """
+        # A service that fails its prepares still answers, and finishing its steps frees what they
+        # hold.
         if self.state is BreakerState.CLOSED or (finishing and self.cause is Cause.FAILING):
             return True
         if now_ms - self._probes_since_ms >= self._policy.probe_ms:

@@ -80,6 +80,7 @@ class Deferrals:
         elif reply.status in (Status.ERROR, Status.NOT_SERVING) or (
             reply.status is Status.NOT_YET and reply.code
         ):
+            # A `NotYet` with a code comes from a circuit breaker, and so means an outage too.
             self._outlets.note_failure(txn.id, progress.step)
 
     def review(self, txn: Transaction) -> bool:
@@ -123,6 +124,7 @@ class Deferrals:
 
     def _defer(self, txn: Transaction, left: list[StepProgress]) -> bool:
         steps = txn.steps.values()
+        # Callers, trials and operators all need the transaction to stay in memory.
         if txn.callers or txn.trust is not Trust.TRUSTED or any(other.parked for other in steps):
             return False
         done = _done_steps(txn)

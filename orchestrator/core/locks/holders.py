@@ -30,6 +30,8 @@ class Holders:
             self._needed[transaction] = None
             return self._foreign.get(transaction) or Holder(transaction)
         txn = self._open.by_id.get(transaction)
+        # A decided flow's holds are about to end, and a victim reports its own as gone; see
+        # `heirs`.
         if txn is None or txn.decided is not None or txn.holds.heir_wait is not None:
             return Holder(transaction)
         is_parked = txn.fault is not None or txn.is_parked

@@ -105,6 +105,7 @@ class Executions:
         if not progress.vote.after:
             return
         for other in self.chains.ahead_of(progress):
+            # This vote now rests on that transaction, which may have to give way if it is stalled.
             if other.waits or (other.execution and other.execution.has_stalled):
                 self.give_way_if_stalled(other)
 

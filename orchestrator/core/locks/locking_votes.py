@@ -74,6 +74,8 @@ class LockingVotes:
             self._decisions.decide_cancelled(txn)
             return
         for progress in txn.steps.values():
+            # The proposal has stopped the timers of the steps that were sent, or were awaiting a
+            # retry.
             if progress.phase is Phase.SENT or (progress.error_code and not progress.phase):
                 self._delivery.retry_at(txn, progress, 0)
         self._delivery.arm(txn, txn.deadline_ms)
@@ -90,6 +92,7 @@ class LockingVotes:
             if (vote := self._held_keys.screen(txn, progress, reply)) is not None:
                 self._on_vote(txn, execution, progress, vote)
         elif status is Status.DOUBTED or (reply.ticket and status is _ERROR and progress.has_voted):
+            # The handler may have failed only because it saw writes that will not commit.
             self._call.enforce(txn, isolation.MISLED_CODE)
         elif status is Status.WORKING and reply.ticket:
             if reply.ticket > progress.vote.ticket:

@@ -125,6 +125,7 @@ class LostCommits:
                 f"{check.proof} as transaction {check.lost_as}, and a provider could serve it "
                 "twice: resolve it if that transaction was served, or else retry with --not-served"
             )
+        # A database has not answered, but nothing suggests that the order has run before.
         if problem and not (check.committed or txn.lost_run.is_in_doubt):
             self._await_databases(txn, commit, problem, partial(self._receipts.check, txn.begun))
         elif problem:

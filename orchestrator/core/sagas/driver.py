@@ -152,6 +152,8 @@ class SagaDriver(Driver[Transaction]):
         elif txn.counts.votes_missing and execution.stalled is progress:
             self._executions.resume(txn)
         elif txn.counts.votes_missing and not (execution.stalled or self._plan_of(saga).gated):
+            # No step waits for the locking steps as a whole, so only this one's successors can be
+            # ready.
             self._prepare_ready(txn, saga.dependents[progress.step.name])
         else:
             self.proceed(txn)
@@ -319,6 +321,7 @@ class _DependentsFirst(NamedTuple):
         successors = saga.prepares if may_be_skipped else saga.dependents[step.name]
         for later in successors:
             other = txn.steps[later.name]
+            # An unsent successor delays nothing, unless an earlier process may have sent it.
             if (
                 step.name in saga.ancestors[later.name]
                 and other.phase is not _DONE

@@ -159,6 +159,7 @@ class Execution(msgspec.Struct, eq=False):
         self.has_stalled = True
 
     def note_inquiry(self, inquiry: Inquiry) -> None:
+        # For error messages, prefer a key that somebody else needs.
         if inquiry.key and (inquiry.is_contested or self.locked is None):
             self.locked = inquiry.step, inquiry.key
         if inquiry.execution == self.number:

@@ -305,6 +305,7 @@ class DirectCall:
     def _finish(self, found: Barrier | None) -> None:
         command = self._command
         goal = self._goal()
+        # The log has the step's result, so its barrier must have been lost.
         if found is None and self._terms.is_applied and not command.resolved:
             self._contradict("has no record of it, so it was restored or replaced")
         elif found is None:

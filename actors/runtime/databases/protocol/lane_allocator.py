@@ -116,6 +116,8 @@ class LaneAllocator:
         self._core.start_on(lane, end, lambda _: self.release(lane))
 
     def _may_suspend(self, entry: SqlEntry) -> bool:
+        # Only an entry that has a lane, runs no job and has not been asked yet can give the lane
+        # up.
         if entry.lane is None or entry.busy_ms is not None or entry.idle_ms is None:
             return False
         return (
