@@ -23,17 +23,17 @@ class Order(BaseModel):
 """
 AFTER_THE_FLOW = """
 shop = given(App(flows=[buy], edition=2027), schema="shop.sql")
-for voucher in ("new", "used"):
-    order = Order(charge=Charge(card="visa", amount_minor=4000), sku="lamp", voucher=voucher)
+for sku in ("lamp", "piano"):
+    order = Order(charge=Charge(card="visa", amount_minor=4000), sku=sku, voucher="gift")
     ended = shop.submitted(buy, order).run()
-    [(left,)] = ended.database("store").execute("SELECT count FROM stock")
-    print(ended.outcome(), left, ended.captured("cards"), ended.steps()["charge"])
+    [(left, used)] = ended.database("store").execute("SELECT count, used FROM stock, vouchers")
+    print(ended.outcome(), left, used, ended.captured("cards"), ended.steps()["charge"])
 """
 TABLES = """
 CREATE TABLE stock (sku text, count int);
 INSERT INTO stock VALUES ('lamp', 2);
 CREATE TABLE vouchers (code text, used bool);
-INSERT INTO vouchers VALUES ('new', false), ('used', true);
+INSERT INTO vouchers VALUES ('gift', false);
 """
 
 
@@ -44,12 +44,15 @@ def test_the_front_page_has_the_code_of_the_readme():
 
 
 @pytest.mark.slow
-def test_a_used_voucher_rolls_the_update_back_and_releases_the_money(tmp_path):
+def test_an_empty_shelf_rolls_the_voucher_back_and_releases_the_money(tmp_path):
     (flow,) = blocks("py", README)
     write_examples(tmp_path)
     (tmp_path / "shop.sql").write_text(TABLES)
     (tmp_path / "sale.py").write_text(BEFORE_THE_FLOW + flow + AFTER_THE_FLOW)
-    assert run(tmp_path, "sale.py") == ["COMMITTED 1 4000 COMMITTED", "ABORTED 2 0 ROLLED_BACK"]
+    assert run(tmp_path, "sale.py") == [
+        "COMMITTED 1 True 4000 COMMITTED",
+        "ABORTED 2 False 0 ROLLED_BACK",
+    ]
 
 
 def test_the_banks_commit_and_abort_in_two_databases(tmp_path):

@@ -17,6 +17,12 @@ def test_a_paid_order_is_refunded_in_part() -> None:
     assert ended.captured("cards") == 2_500
 
 
+def test_a_cancel_releases_the_money_despite_a_lost_answer() -> None:
+    cancelled = PLACED.submitted("cancel", {"id": "o1"}, key="cancel", after=timedelta(days=1))
+    ended = cancelled.provider("cards", "lost", nth=2).run()
+    ended.expect("cancel", "COMMITTED", void="DONE")
+
+
 def test_an_unpaid_order_expires() -> None:
     ended = PLACED.lasting(timedelta(days=7)).run()
     assert ended.database("store").get(Order, "o1").status == "CANCELLED"
