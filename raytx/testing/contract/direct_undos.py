@@ -1,4 +1,4 @@
-"""Finds the rollback of a direct step that is empty, goes the wrong way, or erases other orders.
+"""Finds the rollback of a direct step that raises, is empty or reversed, or erases other orders.
 
 As in `undos.py`, the steps of all examples commit first, and then the examples are undone.
 """
@@ -55,6 +55,8 @@ class DirectUndos:
         self._rules = rules
         self._verdicts = verdicts
         self._ids = map(transaction_id, count(_FIRST))
+        # The rollback handlers that have worked at least once.
+        self._succeeded: set[str] = set()
 
     def check(self, orders: Sequence[DirectOrder]) -> Iterator[Suspicion]:
         done = [one for order in orders for one in reversed(self._apply(order))]
@@ -81,6 +83,23 @@ class DirectUndos:
                 f"them, or write `{handler} = None`"
             )
             self._expect_reversed(handler, "" if has_changed else problem)
+        yield from self._always_raising([one.applied for one in done])
+
+    def _always_raising(self, steps: Sequence[Applied]) -> Iterator[Suspicion]:
+        """Other examples cannot have caused the failure of the last one's undo."""
+        messages: dict[str, list[str]] = {}
+        for applied in steps:
+            message = self._harness.mistake_in_rollback(applied, _CANCELLED)
+            messages.setdefault(f"rollback_{applied.step.operation}", []).append(message)
+        for handler, raised in messages.items():
+            if handler in self._succeeded or (Rule.FINISHES, handler) in self._verdicts.found:
+                continue
+            if all(raised):
+                text = (
+                    f"{handler} has failed for every example, which would park an aborted order. "
+                    f"It raised {raised[-1]}"
+                )
+                yield Suspicion(self._service.name, Hazard.FAILING_HANDLER, "", text)
 
     def _expect_reversed(self, handler: str, problem: str) -> None:
         """These findings are guesses, so an app can allow them."""
@@ -107,6 +126,8 @@ class DirectUndos:
         since = self._watch()
         is_done = self._harness.run_finisher(transaction, applied, Kind.ROLLBACK, _CANCELLED)
         self._harness.finish(transaction, commits=is_done)
+        if is_done:
+            self._succeeded.add(f"rollback_{applied.step.operation}")
         return since() if is_done else None
 
 

@@ -44,7 +44,9 @@ def with_warnings(
         if hazard is None:
             texts[None, text] = text
         elif rules.warns_of(hazard):
-            texts.setdefault((hazard, place), tagged(hazard, placed(place, text)))
+            # Each failing handler has one suspicion, whose text includes its line.
+            subject = text if hazard is Hazard.FAILING_HANDLER else place
+            texts.setdefault((hazard, subject), tagged(hazard, placed(place, text)))
     report = replace(report, notes=(*texts.values(), *report.notes))
     findings = (
         Finding(

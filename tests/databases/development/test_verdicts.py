@@ -38,6 +38,7 @@ def tested(server, tmp_path, monkeypatch):
     [
         (("run", NO_COUNT), {}),
         (("apply", "UPDATE stock SET count = -100"), {}),
+        (("apply", f"{TAKE}|{NO_COUNT}"), {}),
         (("run", NO_COUNT), SWEEP),
         (("look", TAKE), {"parts": ("contract", "sweep"), "seconds": 1e-9}),
     ],
@@ -47,6 +48,12 @@ def test_a_handler_that_always_raises_fails_a_strict_test(tested, step, options)
     (warning,) = told["warnings"]
     assert not told["ok"]
     assert 'add "depot.failing_handler"' in warning
+
+
+def test_a_step_that_always_raises_is_found_although_its_handler_works_elsewhere(tested):
+    told = tested(errands_app(buy=[("run", TAKE), ("run", NO_COUNT)]))
+    (warning,) = told["warnings"]
+    assert "no order of buy has committed, and its step run.2 raised NotNullViolation" in warning
 
 
 def test_a_query_without_a_request_is_tried_too(tested):

@@ -36,6 +36,8 @@ class HandlerErrors:
     def __init__(self) -> None:
         self._accepted: set[str] = set()
         self._errors: dict[str, _Error] = {}
+        # The messages of the errors that are not those of keys, by operation and request.
+        self._mistakes: dict[tuple[str, bytes], str] = {}
 
     def note(self, command: Command, result: _Result, error: BaseException | None) -> None:
         name = joined_name(command.operation)
@@ -46,8 +48,15 @@ class HandlerErrors:
             return
         if result.cause in jobs.CONFLICTS or (found and found.case is SpecialCase.CANCELLED):
             return
+        is_of_key = found is not None and _is_of_key(found.error)
+        if not is_of_key:
+            self._mistakes[name, command.request] = result.message
         if name not in self._errors or self._errors[name].is_of_key:
-            self._errors[name] = _Error(result, found is not None and _is_of_key(found.error))
+            self._errors[name] = _Error(result, is_of_key)
+
+    def mistake_in(self, operation: str, request: bytes) -> str:
+        """Return what this request has raised, unless that is nothing or the error of a key."""
+        return self._mistakes.get((joined_name(operation), request), "")
 
     def has_accepted(self, operation: str) -> bool:
         return joined_name(operation) in self._accepted
