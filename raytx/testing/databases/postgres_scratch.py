@@ -56,6 +56,9 @@ WHERE relrowsecurity AND rolname = {role} AND (rolsuper OR rolbypassrls
     OR NOT relforcerowsecurity AND pg_has_role(r.oid, relowner, 'USAGE'))
 GROUP BY 2"""
 _FOREIGN_TABLES = "SELECT ftrelid::regclass FROM pg_foreign_table ORDER BY ftrelid"
+# Only a superuser can see cheaply whether a large object has been written.
+_HIDDEN_OBJECTS = """SELECT 1 FROM pg_largeobject_metadata
+WHERE NOT has_table_privilege('pg_largeobject', 'SELECT') LIMIT 1"""
 _ROLES = f"""
 SELECT rolname, (rolsuper, rolinherit, rolcanlogin, rolbypassrls, rolconfig, ARRAY(
     SELECT roleid FROM pg_auth_members WHERE member = r.oid ORDER BY 1))
@@ -122,6 +125,8 @@ class PostgresScratch:
         changed = sorted({name for name, _ in self._roles ^ self._read_roles()})
         lasting = [f"the role {name}, which was changed during the test" for name in changed]
         lasting += [f"the foreign table {name}" for (name,) in self._observer.rows(_FOREIGN_TABLES)]
+        if self._observer.rows(_HIDDEN_OBJECTS):
+            lasting.append("the contents of large objects without a superuser")
         notes = [f"the test cannot reset {one}, so a run may affect later ones" for one in lasting]
         return [*self._notes_on_policies(), *notes]
 

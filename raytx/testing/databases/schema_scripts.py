@@ -25,6 +25,17 @@ _TABLE_OWNER: Final = re.compile(r"^ALTER TABLE .* OWNER TO (.*);$", re.MULTILIN
 _FOR_MEMBERS: Final = re.compile(
     r"^ALTER (?:DEFAULT PRIVILEGES FOR ROLE|.* OWNER TO) (?!CURRENT_USER\b).*;$", re.MULTILINE
 )
+# The statements that change the server, and not only the database in which they run.
+_ON_SERVER: Final = re.compile(
+    r"""\s*(?:ALTER\s+(?:ROLE|USER(?!\s+MAPPING)|GROUP|DATABASE|TABLESPACE)\s
+    | (?:GRANT|REVOKE)\s.*\sON\s+(?:DATABASE|TABLESPACE|PARAMETER)\s
+    | (?:GRANT|REVOKE)\s(?!.*\s(?:ON\s|TO\s+CURRENT_USER\s*;)))""",
+    re.IGNORECASE | re.DOTALL | re.VERBOSE,
+)
+_STATEMENT_ON_RIGHTS: Final = re.compile(
+    r"(?:^|(?<=;))[ \t]*(?:ALTER|GRANT|REVOKE)\s(?:'[^']*'|[^;'])*(?:;|\Z)",
+    re.IGNORECASE | re.MULTILINE,
+)
 
 
 def read_script(schema: Path, *, is_binary: bool = False) -> str:
@@ -90,19 +101,37 @@ def _fitted(script: str, error: psycopg.Error, *, replaces_owners: bool) -> str:
         return script
     name = f'"?{re.escape(named[1])}"?'
     if isinstance(error, psycopg.errors.DuplicateObject):
-        # The same file has created this role for an earlier scratch database.
+        # The same file has created this role for an earlier scratch database, or it is a real one.
         creation = rf"\bCREATE\s+(?:ROLE|USER|GROUP)\s+{name}(?:\s(?:'[^']*'|[^;'])*)?(?:;|\Z)"
-        return re.sub(creation, "", script, flags=re.IGNORECASE)
+        rest = re.sub(creation, "", script, flags=re.IGNORECASE)
+        return script if rest == script else _within_database(rest, name)
     if not isinstance(error, psycopg.errors.UndefinedObject):
         return script
     role = re.compile(rf"(?<![^ ]){name}(?![^ ,])")
     if replaces_owners and any(map(role.search, _TABLE_OWNER.findall(script))):
-        script = _PRIVILEGE.sub(lambda line: f"{_renamed(line, role, 'CURRENT_USER')};", script)
+        script = _PRIVILEGE.sub(lambda line: _for_current_user(line, role), script)
         return _POLICY.sub(lambda line: _renamed(line, role, "CURRENT_USER"), script)
     # Leave out what a dump gives to a role of production. Creating it would change the server.
     script = _PRIVILEGE.sub(lambda line: "" if role.search(line[2]) else line[0], script)
     # A policy needs some role, and this built-in one has no access to tables.
     return _POLICY.sub(lambda line: _renamed(line, role, "pg_signal_backend"), script)
+
+
+def _within_database(script: str, name: str) -> str:
+    """Leave out the statements that name a role, and would outlast the database."""
+    role = re.compile(rf"[\s,]{name}(?![^\s,;])", re.IGNORECASE)
+
+    def kept(statement: re.Match[str]) -> str:
+        text = statement[0]
+        return "" if _ON_SERVER.match(text) and role.search(text) else text
+
+    return _STATEMENT_ON_RIGHTS.sub(kept, script)
+
+
+def _for_current_user(line: re.Match[str], role: re.Pattern[str]) -> str:
+    """Give the connection's role a missing role's rights, but none to a real database."""
+    renamed = f"{_renamed(line, role, 'CURRENT_USER')};"
+    return "" if renamed != line[0] and _ON_SERVER.match(renamed) else renamed
 
 
 def _renamed(line: re.Match[str], role: re.Pattern[str], other: str) -> str:

@@ -45,6 +45,8 @@ T = TypeVar("T")
 
 # The name prefix of scratch databases and scratch schemas.
 PREFIX: Final = "raytx_test_"
+# The comment on a role that a test has created in place of a migration's role.
+STAND_IN: Final = "Created by raytx test, which drops it again"
 # This placeholder replaces new database-generated values, which differ between equivalent runs.
 GENERATED: Final = "(generated)"
 # Allow a long idle time, because handlers run while the transaction is open.
@@ -58,6 +60,12 @@ _ABANDONED: Final = f"""
 SELECT DISTINCT name FROM pg_database, substring(datname::text, '^{PREFIX}[0-9a-f]{{16}}') name
 WHERE datname ~ ('^' || name || '(_[0-9]+)?$') AND pg_get_userbyid(datdba) = current_user
     AND name NOT IN (SELECT application_name FROM pg_stat_activity WHERE application_name <> '')
+"""
+# Roles belong to the whole server, so only the last of its scratch databases takes them along.
+_UNUSED_STAND_INS: Final = f"""
+SELECT quote_ident(rolname) FROM pg_roles
+WHERE shobj_description(oid, 'pg_authid') = '{STAND_IN}' AND NOT rolcanlogin AND NOT EXISTS (
+    SELECT FROM pg_stat_activity WHERE application_name ~ '^{PREFIX}' AND pid <> pg_backend_pid())
 """
 _OF_THE_APP: Final = """
 FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
@@ -349,6 +357,14 @@ def created_database(server: DatabaseUrl, name: str) -> Iterator[PostgresConnect
             with suppress(psycopg.Error):
                 for statement in _drops_of_remains(connection, name):
                     connection.script(statement)
+                _drop_stand_ins(connection)
+
+
+def _drop_stand_ins(connection: PostgresConnection) -> None:
+    for (role,) in connection.rows(_UNUSED_STAND_INS):
+        # The server keeps a role that has since received objects or privileges in a real database.
+        with suppress(psycopg.errors.DependentObjectsStillExist):
+            connection.script(f"DROP ROLE IF EXISTS {role}")
 
 
 def _drops_of_remains(connection: PostgresConnection, name: str) -> list[str]:

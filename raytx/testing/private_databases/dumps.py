@@ -5,7 +5,7 @@
 import re
 from typing import Final
 
-from raytx.testing.databases.scratch_database import PREFIX
+from raytx.testing.databases.scratch_database import PREFIX, STAND_IN
 from raytx.testing.postgres_server import USER
 from raytx.testing.private_databases.guarded_server import GuardedServer
 from raytx.testing.private_databases.tables import MIGRATOR, connected
@@ -16,14 +16,16 @@ _NAMES_ROLES: Final = re.compile(
     r"^(?:GRANT|REVOKE|CREATE POLICY|ALTER DEFAULT PRIVILEGES|ALTER .* OWNER TO) .*", re.MULTILINE
 )
 # The file may run on the user's own server. There it changes no role that exists, and creates none
-# that can log in. It grants a membership only if one side is new, or is a scratch database's role.
+# that can log in. It grants a membership only if one side is new, or is a scratch database's role,
+# so the membership ends when the test drops that role.
 _ROLES: Final = f"""
 WITH own AS (
     SELECT * FROM pg_roles
     WHERE oid >= 16384 AND rolname <> '{MIGRATOR}' AND rolname !~ '^{PREFIX}')
-SELECT 1, format('CREATE ROLE %I %s %s; made := made || %L::name;', rolname,
-    CASE WHEN NOT rolinherit THEN 'NOINHERIT' END,
-    CASE WHEN rolbypassrls OR rolsuper THEN 'BYPASSRLS' END, rolname)
+SELECT 1, format(
+    'CREATE ROLE %1$I %2$s %3$s; COMMENT ON ROLE %1$I IS %4$L; made := made || %1$L::name;',
+    rolname, CASE WHEN NOT rolinherit THEN 'NOINHERIT' END,
+    CASE WHEN rolbypassrls OR rolsuper THEN 'BYPASSRLS' END, '{STAND_IN}')
 FROM own
 UNION ALL
 SELECT 2, format('IF %2$L = ANY(made) THEN GRANT %1$I TO %2$I; END IF;',

@@ -35,6 +35,8 @@ INSERT INTO old_labels VALUES (NULL, -1);
 INSERT INTO sales VALUES (1, 8);
 INSERT INTO marks VALUES (9, 404), (1, 1);
 INSERT INTO untouched VALUES (2, 1);
+SELECT lo_from_bytea(77, 'seed');
+REVOKE INSERT, DELETE ON sales_1 FROM CURRENT_USER;
 ALTER TABLE untouched ADD FOREIGN KEY (box) REFERENCES boxes;
 ALTER TABLE shelves ADD FOREIGN KEY (top) REFERENCES boxes;
 UPDATE shelves SET top = 2 WHERE id = 8;
@@ -51,7 +53,7 @@ DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET timezone = ''Asia/Tokyo''', cu
 END $$;
 """
 EVERYTHING = """SELECT concat_ws(' ', nextval('tickets'), nextval('shelves_id_seq'),
-    current_setting('timezone'),
+    current_setting('timezone'), lo_get(77),
     ARRAY(SELECT concat(relname, relacl, relnatts, query_to_xml(
         format('SELECT t::text FROM %s t ORDER BY 1', oid::regclass), false, true, ''))
         FROM pg_class WHERE oid >= 16384 AND relkind IN ('r', 'm') AND relname !~ '^raytx'
@@ -79,6 +81,7 @@ OF_LAYOUT = [
     "CREATE POLICY own ON boxes USING (true)",
     "CREATE OR REPLACE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN END'",
     "SELECT lo_create(0)",
+    "SELECT lo_put(77, 0, 'w')",
 ]
 TENANTS = """
 CREATE TABLE stock (tenant text, count int);
@@ -193,6 +196,28 @@ with psycopg.connect(os.environ["RAYTX_DEPOT_URL"]) as db:
         WHERE has_table_privilege(name, 'SELECT')"""
     assert run(readable).value() == ["ledger later"]
     assert not server.sql("SELECT rolcanlogin FROM pg_roles WHERE rolname = 'Night Clerk'")
+    kept().close()
+    assert server.sql("SELECT count(*) FROM pg_roles WHERE rolname ~ 'Clerk|readers'") == 0
+
+
+def test_a_schema_that_is_fitted_to_a_server_leaves_its_roles_and_databases(server, tmp_path):
+    server.sql("CREATE ROLE resident")
+    server.sql("CREATE ROLE neighbour")
+    script = """CREATE ROLE resident;
+ALTER ROLE resident WITH LOGIN PASSWORD 'a;b';
+grant neighbour to resident; GRANT CREATE ON DATABASE postgres TO resident;
+CREATE TABLE a (); GRANT SELECT ON a TO resident; GRANT resident TO CURRENT_USER;
+ALTER TABLE a OWNER TO absent;
+ALTER DATABASE postgres OWNER TO absent;
+GRANT ALL ON DATABASE postgres TO absent;"""
+    shared = """SELECT concat(datdba, datacl, rolcanlogin,
+        pg_has_role(r.oid, 'neighbour', 'MEMBER'))
+        FROM pg_database, pg_roles r WHERE datname = 'postgres' AND rolname = 'resident'"""
+    before = server.sql(shared)
+    runner(tmp_path, server.url, script, test_ordinary_role=True)(
+        "SET LOCAL ROLE resident; TABLE a"
+    )
+    assert server.sql(shared) == before
 
 
 def test_a_schema_may_create_a_role_that_it_has_created_before(server, tmp_path):

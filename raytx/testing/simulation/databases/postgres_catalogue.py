@@ -18,7 +18,8 @@ SELECT name, string_agg(quote_ident(attname), ', ' ORDER BY attnum)
 FROM ({_RELATIONS}) t JOIN pg_attribute ON attrelid = t.oid
 WHERE relkind = 'r' AND attnum > 0 AND NOT attisdropped AND attgenerated = '' GROUP BY 1 ORDER BY 1
 """
-_VIEWS: Final = f"SELECT name FROM ({_RELATIONS}) t WHERE relkind = 'm' AND relispopulated"
+_CONTENTS: Final = f"""SELECT name FROM ({_RELATIONS}) t WHERE relkind = 'm' AND relispopulated
+UNION ALL SELECT 'pg_largeobject' WHERE has_table_privilege('pg_largeobject', 'SELECT')"""
 _SEQUENCES: Final = f"""SELECT name, quote_literal(name), seqcache > 1
 FROM ({_RELATIONS}) t JOIN pg_sequence ON seqrelid = t.oid"""
 _HIDDEN: Final = f"""SELECT name FROM ({_RELATIONS}) t
@@ -52,6 +53,11 @@ UNION ALL
 SELECT ARRAY[name], format('ALTER TABLE %s NO FORCE ROW LEVEL SECURITY', name),
     format('ALTER TABLE %s FORCE ROW LEVEL SECURITY', name)
 FROM ({_HIDDEN}) hidden
+UNION ALL
+SELECT ARRAY[name], format('GRANT %s ON %s TO CURRENT_USER', privilege, name),
+    format('REVOKE %s ON %s FROM CURRENT_USER', privilege, name)
+FROM t, unnest(ARRAY['INSERT', 'DELETE']) privilege
+WHERE relkind = 'r' AND NOT has_table_privilege(t.oid, privilege)
 UNION ALL (
     SELECT ARRAY(SELECT name FROM family WHERE ancestor IN (unchecked, confrelid) OR contypid > 0),
         format('ALTER %s DROP CONSTRAINT %I', subject, conname),
@@ -109,13 +115,13 @@ class PostgresCatalogue:
 
     Attributes:
         columns: the columns that can be written, by table.
-        views: the materialized views that have contents.
+        contents: the relations that cannot be refilled: materialized views and large objects.
         hidden: the tables in which a policy hides rows from this connection.
     """
 
     def __init__(self, rows: Callable[[str], list[Any]]) -> None:
         self.columns: dict[str, str] = dict(rows(_COLUMNS))
-        self.views: list[str] = [name for (name,) in rows(_VIEWS)]
+        self.contents: list[str] = [name for (name,) in rows(_CONTENTS)]
         self.hidden: list[str] = [name for (name,) in rows(_HIDDEN)]
         self.sequences = [CounterSequence(*row) for row in rows(_SEQUENCES)]
         self._obstacles = [Obstacle(*row) for row in rows(_OBSTACLES)]

@@ -166,14 +166,14 @@ class PostgresControl:
 
     def _read_layout(self) -> None:
         self._catalogue = PostgresCatalogue(self._rows)
-        counts = self._counts([DEFINITIONS]) | self._counts(self._catalogue.views)
+        counts = self._counts([DEFINITIONS]) | self._counts(self._catalogue.contents)
         self._sizes = {source: sum(count) for source, count in counts.items()}
 
     def _has_other_layout(self) -> bool:
         # Only unchanged definitions ensure that the views can still be read.
         return any(
             count != (self._sizes[source], 0)
-            for sources in ([DEFINITIONS], self._catalogue.views)
+            for sources in ([DEFINITIONS], self._catalogue.contents)
             for source, count in self._counts(sources).items()
         )
 
