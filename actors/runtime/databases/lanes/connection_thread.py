@@ -29,6 +29,8 @@ class ConnectionThread:
         self._tasks = SimpleQueue[tuple[Callable[[], object], Done] | None]()
         self._busy = ProgressCounter()
         self._is_stopped = False
+        # The number of tasks whose results the loop has yet to receive.
+        self._unanswered = 0
         thread = threading.Thread(
             target=copy_context().run, args=(self._work,), name=name, daemon=True
         )
@@ -39,7 +41,13 @@ class ConnectionThread:
             lambda: thread.ident or 0,
         )
 
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether the thread has no task, and its connection has no open transaction."""
+        return not (self._unanswered or self.lane.is_open)
+
     def run(self, task: Callable[[], object], done: Done = lambda _: None) -> None:
+        self._unanswered += 1
         self._tasks.put((task, done))
 
     def stop(self) -> None:
@@ -62,5 +70,6 @@ class ConnectionThread:
         self.lane.close()
 
     def _deliver(self, done: Done, result: object) -> None:
+        self._unanswered -= 1
         if not self._is_stopped:
             done(result)

@@ -77,7 +77,10 @@ class ThreadedDatabase:
     def run(self, lane: int, job: jobs.Job, done: Done) -> None:
         if self._is_closed:
             return
-        if lane in self._placed or lane < 0:
+        if isinstance(job, jobs.Finish) and self._has_nothing_to_end(lane, job):
+            self._rest(self._placed.pop(lane))
+            self._loop.call_soon(done, jobs.Finished(0))
+        elif lane in self._placed or lane < 0:
             self._send(lane, job, done)
         elif lane in self._logins:
             self._logins[lane].waiting.append((job, done))
@@ -182,6 +185,12 @@ class ThreadedDatabase:
             del self._placed[lane]
             self._rest(thread)
         done(result)
+
+    def _has_nothing_to_end(self, lane: int, end: jobs.Finish) -> bool:
+        """Whether the lane's last job has committed, so that its thread need not be woken."""
+        if lane < 0 or end.rollbacks or end.commit:
+            return False
+        return lane in self._placed and self._placed[lane].is_at_rest
 
     def _finish_without_thread(self, end: jobs.Finish, done: Done) -> None:
         """End a transaction that has got no connection, and so has never begun."""
