@@ -190,7 +190,9 @@ class Sweeper:
     def _on_waits(self, running: dict[SqlEntry, int | None], waits: Waits | Failure) -> None:
         self._is_finding_waits = False
         core = self._core
-        core.interrupt(tuple(entry.ticket for entry in running if not core.is_live(entry)))
+        given_up = (entry for entry in running if not core.is_live(entry))
+        # Under load, most of these have simply ended, and have no statement to cancel.
+        core.interrupt(tuple(entry.ticket for entry in given_up if entry.busy_ms is not None))
         if isinstance(waits, Failure):
             return
         owners = self._owners()
