@@ -90,11 +90,9 @@ class Link(ABC):
         """Whether the running code is on the event loop of an asynchronous driver."""
         return False
 
-    @contextmanager
-    def turn(self) -> Iterator[None]:
+    def turn(self) -> AbstractContextManager[object]:
         """Keep a handler's other threads and tasks from sending statements."""
-        with self._lock:
-            yield
+        return self._lock
 
 
 class PsycopgLink(Link):

@@ -15,7 +15,14 @@ from .link import Link
 from .loan import Loan
 from .savepoints.app_savepoints import SharedSavepoints
 from .savepoints.constraints import Deferrables, declared_timing
-from .savepoints.own_sql import FORBID_COMMIT, RESET, ROLLBACK, SYNCED_COMMIT, literal
+from .savepoints.own_sql import (
+    FORBID_COMMIT,
+    LIST_PREPARED,
+    RESET,
+    ROLLBACK,
+    SYNCED_COMMIT,
+    literal,
+)
 from .settings.session_state import (
     LOCKS_INTO_TRANSACTION,
     Mentions,
@@ -28,9 +35,6 @@ from .settings.trigger_settings import TriggerSettings, marks_table
 # Statements after a handler's own ROLLBACK would commit at once, so they must be read-only. The
 # chained transaction keeps the mode that the server has given to the first one.
 _READ_ONLY_OUTSIDE: Final = "SET default_transaction_read_only = on; COMMIT AND CHAIN"
-_PREPARED: Final = (
-    "SELECT format('DEALLOCATE %I', name) FROM pg_prepared_statement() WHERE from_sql"
-)
 _UNLOCK: Final = "SELECT pg_advisory_unlock_all()"
 _CHECK_ALL: Final = "SET CONSTRAINTS ALL IMMEDIATE"
 _UNKNOWN_STATEMENT: Final = "26000"
@@ -138,12 +142,13 @@ class LentSession:
         self._end(receipt, SYNCED_COMMIT)
 
     def _end(self, receipt: str, statement: str) -> None:
+        self._run_and_clean_session(f"{self._closing()}; {_UNLOCK}; {receipt}; {statement}")
+
+    def _closing(self) -> str:
+        """Return the statements that check all constraints, and take the session from the app."""
         locks = LOCKS_INTO_TRANSACTION if self._mentions.has_locks else ""
-        # In a failed or replaced transaction, `statement` would seem to succeed, but RELEASE fails.
-        self._run_and_clean_session(
-            f"RELEASE raytx_0; {self._final_checks()}; {self._reset()}; {locks}; {_UNLOCK}; "
-            f"{receipt}; {statement}"
-        )
+        # In a failed or replaced transaction, a COMMIT would seem to succeed, but RELEASE fails.
+        return f"RELEASE raytx_0; {self._final_checks()}; {self._reset()}; {locks}"
 
     def rollback(self) -> None:
         """Undo everything; close the connection if its session cannot be reset."""
@@ -168,7 +173,7 @@ class LentSession:
             # The service finds its sessions by their names.
             added.pop("application_name", None)
             self._app_settings = statement_for(added, is_local=True)
-            self._usual_prepared = link.rows(f"{self._restore}; {_PREPARED}")
+            self._usual_prepared = link.rows(f"{self._restore}; {LIST_PREPARED}")
         self._usual_settings = without_own(settings)
 
     def _mark(self, settings: Settings, *, ends_step: bool = False) -> None:
@@ -207,7 +212,7 @@ class LentSession:
 
     def _run_and_clean_session(self, statements: str) -> None:
         """Run statements, and then drop the session state that would survive a rollback."""
-        self._deallocate(self.link.rows(f"{statements}; DISCARD SEQUENCES; {_PREPARED}"))
+        self._deallocate(self.link.rows(f"{statements}; DISCARD SEQUENCES; {LIST_PREPARED}"))
 
     def _deallocate(self, statements: list[list[str]]) -> None:
         for (statement,) in (row for row in statements if row not in self._usual_prepared):

@@ -10,12 +10,16 @@ ROLLBACK: Final = "ROLLBACK; RESET default_transaction_read_only"
 FORBID_COMMIT: Final = (
     "DECLARE raytx_guard CURSOR WITH HOLD FOR SELECT current_setting('raytx forbids COMMIT here')"
 )
-# PREPARE TRANSACTION always syncs, but COMMIT does so only if this setting asks for it. A
-# cancelled wait for a synchronous standby causes only a warning, which must reach the client.
-SYNCED_COMMIT: Final = (
-    "SET LOCAL client_min_messages = warning; "
-    "SELECT set_config('synchronous_commit', 'local', true) "
-    "WHERE current_setting('synchronous_commit') = 'off'; COMMIT"
+# PREPARE TRANSACTION always syncs, but COMMIT does so only if a setting asks for it. A cancelled
+# wait for a synchronous standby causes only a warning, which must reach the client.
+ASK_FOR_SYNC: Final = (
+    "set_config('client_min_messages', 'warning', true), "
+    "CASE current_setting('synchronous_commit') "
+    "WHEN 'off' THEN set_config('synchronous_commit', 'local', true) END"
+)
+SYNCED_COMMIT: Final = f"SELECT {ASK_FOR_SYNC}; COMMIT"
+LIST_PREPARED: Final = (
+    "SELECT format('DEALLOCATE %I', name) FROM pg_prepared_statement() WHERE from_sql"
 )
 # This script replaces most of DISCARD ALL, which cannot run in a transaction, and would drop
 # psycopg's prepared statements.

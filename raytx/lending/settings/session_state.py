@@ -31,7 +31,7 @@ _READS_SETTING: Final = "::text ~ ':funcid (2077|3294) '"
 _STORED_CODE: Final = f"""SELECT lower(proname), source FROM pg_proc,
     LATERAL (SELECT CASE prosrc WHEN '' THEN pg_get_functiondef(oid) ELSE prosrc END) body(source)
 WHERE oid >= 16384 AND proname <> 'raytx_marks'
-    AND (source ~* 'set_config|current_setting|advisory|constraints'
+    AND (source ~* 'set_config|current_setting|advisory|constraints|deallocate'
     OR source ~* '(^|;|begin|then|else|loop)\\s*(set|reset|lock)\\s|for\\s+(no|key|update|share)')
 UNION SELECT '', pg_get_expr(rule, polrelid)
 FROM pg_policy, LATERAL (VALUES (polqual), (polwithcheck)) rules(rule) WHERE rule{_READS_SETTING}
@@ -77,6 +77,7 @@ class Mentions:
     def __init__(self) -> None:
         self.names: frozenset[str] = frozenset()
         self.has_locks = False
+        self.deallocates = False
         self.sets_constraints = False
         # The effects of the stored functions that have any.
         self._functions: dict[str, Effect] = {}
@@ -95,6 +96,7 @@ class Mentions:
 
     def note(self, statement: object, parameters: object = None) -> Effect:
         text = (statement if isinstance(statement, str) else repr(statement)).lower()
+        self.deallocates |= "deallocate" in text
         if "set" in text:
             self.sets_constraints |= bool(_SET_CONSTRAINTS.search(text))
             if _SETTING.search(text) or not isinstance(statement, str):

@@ -256,7 +256,7 @@ def test_a_deployment_starts_and_recovers_while_a_server_is_down(rig):
 
 @pytest.mark.parametrize("statement", ["SELECT 1", "DEALLOCATE ALL"])
 @pytest.mark.postgres_only
-def test_the_planned_look_up_is_renewed_and_survives_a_handler(rig, monkeypatch, statement):
+def test_the_plans_are_renewed_and_survive_a_handler(rig, monkeypatch, statement):
     async def order(tx):
         return await tx.step("east.run", [statement, "SELECT pg_backend_pid()"])
 

@@ -134,7 +134,7 @@ class WebSession(LaneSession):
 
     def begin(self, ticket: int, identity: str, timeouts: Timeouts, _isolation: str) -> Began:
         if not self._is_pooled:
-            self.connection.plan_look_up()
+            self.connection.renew_plans()
         self._ticket = ticket
         self._timeouts = timeouts
         self._cookies = {}
