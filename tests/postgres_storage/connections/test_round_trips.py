@@ -55,7 +55,8 @@ def proxy(postgres, postgres_url):
 
 
 @pytest.mark.parametrize(("flows", "for_sizes"), [(1, 0), (50, 1)])
-def test_each_stage_of_a_waiting_flow(proxy, flows, for_sizes):
+def test_each_stage_of_a_waiting_flow(proxy, flows, for_sizes, monkeypatch):
+    monkeypatch.setattr("raytx.orchestrator.transaction_log.store.RELOADED_MAX", 1_000)
     log = FlowLog(proxy.place.open_log)
     spec = LogSpec(proxy.place.data, deployment="", run="", settings=b"")
 
@@ -69,7 +70,7 @@ def test_each_stage_of_a_waiting_flow(proxy, flows, for_sizes):
         assert log.due(limit=100) == ids
 
     stages = {
-        "begin": (partial(append, flow_begun), 2),
+        "begin": (partial(append, flow_begun), 1),
         "wait": (partial(append, wait), 2),
         "find by key": (find, 4 + for_sizes),
         "event": (partial(append, event), 2),
