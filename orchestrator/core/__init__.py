@@ -10,12 +10,12 @@ core never waits. It asks for something, and another function continues when the
 
 Take a flow that authorizes a card, and then makes two writes in a database with `commits_last`.
 
-1. **Begin.** `Coordinator.submit` appends a Begun record. Once that is durable,
-   `TwoPhaseCommit.start` has `FlowDriver.proceed` run the flow's function up to its first step.
+1. **Begin.** `Coordinator.submit` queues a Begun record for the log. `TwoPhaseCommit.start_early`
+   has `FlowDriver.proceed` run the flow's function up to its first step.
 2. **Authorize.** A call to a provider must be undone if the order aborts, so
-   `FlowDriver._log_stage` first records the step in the log. `FlowDriver.on_staged` then sends its
-   prepare. `TwoPhaseCommit.on_reply` passes the vote to `Votes.on_reply`, and
-   `FlowDriver._on_answer` resumes the function with the result.
+   `FlowDriver._log_stage` first records the step in the log, in one write with Begun.
+   `FlowDriver.on_staged` then sends its prepare. `TwoPhaseCommit.on_reply` passes the vote to
+   `Votes.on_reply`, and `FlowDriver._on_answer` resumes the function with the result.
 3. **Write.** The writes run in a database transaction that stays open. They have no effect yet, so
    `FlowDriver._send` sends each without a record. Their votes come back through
    `LockingVotes.on_reply` to `FlowDriver._on_answer`.

@@ -124,6 +124,8 @@ class TwoPhaseCommit:
             txn.driver.start(txn)
         elif txn.is_undecided and _has_awaited_begun(txn):
             txn.driver.proceed(txn)
+        else:
+            txn.driver.on_begun(txn)
 
     def start_early(self, txn: Transaction) -> None:
         """Send the first prepares at once, and let Begun wait for the transaction's next record.

@@ -31,6 +31,12 @@ class LostFlows:
         self._decisions = protocol.decisions
         self._newest = newest
         self._external = external
+        self._receipts = protocol.receipts
+
+    @property
+    def has_had_loss(self) -> bool:
+        """Whether a loss was open when this shard started."""
+        return self._receipts.loss_ms > 0
 
     def parks_instead(self, txn: Transaction, following: Next) -> bool:
         """Park a flow whose next move might contradict its lost run; return True if so."""

@@ -50,6 +50,13 @@ def _without_undo(real, entry, job, then):
     real(entry, jobs.Undo(1_000) if isinstance(job, jobs.Undo) else job, then)
 
 
+def _before_begun(real, txn, following):
+    is_early = txn.is_early
+    txn.is_early = False
+    real(txn, following)
+    txn.is_early = is_early
+
+
 def _as_if_open(real, inquiries):
     return real([replace(one, is_sealed=False, is_carried=True) for one in inquiries])
 
@@ -71,7 +78,7 @@ BUGS = {
     "got another result": (instead(FlowProgress, "committed", _without_results), {}),
     "rolls back the committed": (_always(commits=False), {}),
     "has not decided to commit": (_always(commits=True), {"database_errors": 0.1}),
-    "Begun is not durable": (instead(FlowDriver, "will_freeze"), {"slow_disk_ms": 400}),
+    "Begun is not durable": (instead(FlowDriver, "_obey", _before_begun), {"slow_disk_ms": 400}),
     "has never committed": (_acknowledging(is_missing=False), DATABASE_RESTORED),
     "neither the prepared": (_acknowledging(is_missing=True), {}),
     "commits twice": (instead(SqlEntry, "replay"), LOG_RESTORED),
