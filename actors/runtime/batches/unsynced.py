@@ -47,7 +47,9 @@ class Ending(Enum):
     COMMIT_SYNCED = auto()
 
 
-def ending_of(*, may_skip: bool, writes: bool, promises: bool, only_carries: bool) -> Ending:
+def ending_of(
+    *, may_skip: bool, writes: bool, promises: bool, only_carries: bool, only_calls: bool = False
+) -> Ending:
     """Decide whether a batch is synced.
 
     Args:
@@ -55,11 +57,15 @@ def ending_of(*, may_skip: bool, writes: bool, promises: bool, only_carries: boo
         writes: whether the batch changes ledger rows or the retention.
         promises: whether it stores a vote, a hold or an epoch, none of which a redo restores.
         only_carries: whether all replies are carried votes, which the log itself fences.
+        only_calls: whether it has no replies, and only starts commits at a provider. Those rest on
+            the decision alone, and any process may repeat them.
     """
     if promises or (writes and not may_skip):
         return Ending.COMMIT_SYNCED
     if writes:
         return Ending.COMMIT_UNSYNCED
+    if only_calls:
+        return Ending.NOTHING
     if not may_skip:
         return Ending.SYNC
     return Ending.NOTHING if only_carries else Ending.CONFIRM

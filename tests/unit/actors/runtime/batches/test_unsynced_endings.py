@@ -1,5 +1,6 @@
 """The whole table of the decision whether a batch is synced."""
 
+from functools import partial
 from itertools import product
 
 from raytx.actors.runtime.batches.unsynced import ending_of
@@ -23,3 +24,10 @@ def test_every_batch_has_the_ending_of_exactly_one_row():
         may_skip, writes, promises, carries = (bit == "1" for bit in bits)
         found = ending_of(may_skip=may_skip, writes=writes, promises=promises, only_carries=carries)
         assert found.name == TABLE[row], bits
+
+
+def test_commits_at_a_provider_start_without_the_store_unless_the_batch_writes():
+    ending = partial(ending_of, may_skip=False, only_carries=False, only_calls=True)
+    assert ending(writes=False, promises=False).name == "NOTHING"
+    assert ending(writes=True, promises=False).name == "COMMIT_SYNCED"
+    assert ending(writes=False, promises=True).name == "COMMIT_SYNCED"
