@@ -20,6 +20,11 @@ def module_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__"))
 
 
+def has_debugger() -> bool:
+    """Return whether a debugger has been imported."""
+    return any(map(sys.modules.__contains__, DEBUGGERS))
+
+
 def is_in_debugger(threads: Iterable[int]) -> bool:
     """Return whether a debugger is running in any of the threads with these idents."""
     others = set(threads) - {threading.get_ident()}

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Collection
 from functools import partial
 
-from raytx.orchestrator.app_code.threads import is_in_debugger
+from raytx.orchestrator.app_code.threads import has_debugger, is_in_debugger
 
 # The interval between checks for a debugger. Nothing reports that a debugger has paused a thread.
 LOOK_S = 0.1
@@ -49,7 +49,8 @@ class DebuggerClock:
 
     def _run(self) -> None:
         while not self._closed.wait(LOOK_S):
-            self._advance(is_paused=is_in_debugger(self._threads()))
+            # Reading all stacks this often costs a busy process 3% of its time.
+            self._advance(is_paused=has_debugger() and is_in_debugger(self._threads()))
         self._advance(is_paused=False, is_last=True)
 
     def _advance(self, *, is_paused: bool, is_last: bool = False) -> None:
