@@ -131,6 +131,8 @@ class Codec:
         # The notes that a search has found for a plain model, by the model's unset fields and their
         # values. A model that leaves the same defaults in place needs the same notes.
         self._notes_by_defaults: dict[bytes, bytes] = {}
+        # The payload of a handler's most common result, once a search has found it.
+        self._none_result = b""
 
     def encode(
         self, value: Any, *, is_result: bool = False, sorts_numbers: bool = False
@@ -153,6 +155,8 @@ class Codec:
                 return payload, self._read_stored(decode_plain(payload))
             except ValidationError as error:
                 raise ValueError(f"it could not be read back: {describe(error)}") from None
+        if is_result and type(value) is self.model and _holds_none(value):
+            return self._encode_none(value)
         plain, defaults = self._split_defaults(value)
         if (notes := self._notes_by_defaults.get(defaults)) is not None:
             with suppress(ValidationError):
@@ -164,6 +168,11 @@ class Codec:
             if stored == plain and unset_names(found[0]) is not None:
                 self._notes_by_defaults[defaults] = notes
         return found
+
+    def _encode_none(self, value: Any) -> tuple[bytes, Any]:
+        if not self._none_result:
+            self._none_result, _ = self._search(value, is_result=True, sorts_numbers=False)
+        return self._none_result, self.decode(self._none_result)
 
     def _split_defaults(self, value: Any) -> tuple[bytes, bytes]:
         """Encode a plain model, and separately its unset fields; return b"" twice if that fails."""
@@ -708,3 +717,7 @@ def _converted_sets(data: Any, value: Any) -> set[int]:
         part for _, part in parts_of(value if sets else None) if isinstance(part, set | frozenset)
     ]
     return {id(members) for members in sets if members not in kept}
+
+
+def _holds_none(value: object) -> bool:
+    return isinstance(value, RootModel) and value.root is None
