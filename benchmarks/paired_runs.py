@@ -67,19 +67,27 @@ def parser_for(description: str | None) -> argparse.ArgumentParser:
     return parser
 
 
-def compare(sides: Mapping[str, Callable[[], Figures]], pairs: int) -> None:
-    """Print the median of each figure, and the ratio of the first side to each other side."""
+def run_in_turns(
+    sides: Mapping[str, Callable[[], Figures]], rounds: int
+) -> dict[str, list[Figures]]:
+    """Run every side once per round, and print and return the figures of each run."""
     runs: dict[str, list[Figures]] = {name: [] for name in sides}
-    for _, name in _turns(list(sides), pairs):
+    for _, name in _turns(list(sides), rounds):
         figures = sides[name]()
         runs[name].append(figures)
         say(f"{name}: " + "; ".join(f"{label} {value:,.2f}" for label, value in figures.items()))
+    return runs
+
+
+def compare(sides: Mapping[str, Callable[[], Figures]], pairs: int) -> None:
+    """Print the median of each figure, and the ratio of the first side to each other side."""
+    runs = run_in_turns(sides, pairs)
     first = next(iter(sides))
     for label in dict.fromkeys(label for side in runs.values() for run in side for label in run):
         say(label)
         values = {name: [run.get(label, 0.0) for run in side] for name, side in runs.items()}
         for name, side in values.items():
-            found = None if name == first else _ratio_of(values[first], side)
+            found = None if name == first else ratio_of(values[first], side)
             versus = f"  {first} / {name}: {found}" if found else ""
             say(f"  {name:16}{median(side):14,.2f}{versus}")
 
@@ -120,7 +128,7 @@ def ratio(rounds: Rounds, side: str, base: str, name: str) -> Ratio | None:
     Returns None if the value is missing, or if the base side's value is 0.
     """
     try:
-        return _ratio_of(*([run.value(name) for run in rounds[label]] for label in (side, base)))
+        return ratio_of(*([run.value(name) for run in rounds[label]] for label in (side, base)))
     except KeyError:
         return None
 
@@ -130,7 +138,7 @@ def _turns(names: list[str], rounds: int) -> Iterator[tuple[int, str]]:
         yield from ((number, name) for name in names[:: -1 if number % 2 else 1])
 
 
-def _ratio_of(values: list[float], bases: list[float]) -> Ratio | None:
+def ratio_of(values: list[float], bases: list[float]) -> Ratio | None:
     if not (bases and all(bases)):
         return None
     quotients = [value / base for value, base in zip(values, bases, strict=True)]

@@ -1,14 +1,21 @@
-"""Orders whose stock commits last: that of `app.py`, and one that pays at a provider instead."""
+"""Orders whose stock commits last: that of `app.py`, and two that pay at a provider instead."""
 
 import asyncio
+from collections.abc import Awaitable, Callable
+
+from sqlalchemy.orm import Session
 
 from benchmarks.network.app import Order, Stock, Wallets, place
-from benchmarks.network.workload import PROVIDER_S
-from raytx import App, Call, Flow, Service
+from benchmarks.network.orm import sell_one
+from benchmarks.network.workload import PROVIDER_S, SLOW_PROVIDER_S
+from raytx import App, Call, Flow, Service, Tx
 
 
 class LastStock(Stock):
     commits_last = True
+
+    def transact_sell_one(self, session: Session, order: Order) -> None:
+        sell_one(session, order.number, order.item)
 
 
 class Provider(Service):
@@ -25,12 +32,27 @@ class Provider(Service):
     async def rollback_pay(self, _call: Call, _order: Order, _result: None) -> None:
         await asyncio.sleep(PROVIDER_S)
 
+    async def prepare_charge(self, _call: Call, _order: Order) -> None:
+        await asyncio.sleep(SLOW_PROVIDER_S)
 
-def _app_with(*services: Service) -> App:
-    return App(
-        services, [Flow(name="order", input=Order, run=place, services=services)], edition=2027
-    )
+    async def commit_charge(self, _call: Call, _order: Order, _result: None) -> None:
+        await asyncio.sleep(SLOW_PROVIDER_S)
+
+    async def rollback_charge(self, _call: Call, _order: Order, _result: None) -> None:
+        await asyncio.sleep(SLOW_PROVIDER_S)
 
 
-databases = _app_with(LastStock(), Wallets())
-provider = _app_with(LastStock(), Provider())
+async def buy(tx: Tx, order: Order) -> None:
+    await tx.step("wallets.charge", order)
+    await tx.step("stock.sell_one", order)
+
+
+def _app_with(*services: Service, **flows: Callable[[Tx, Order], Awaitable[None]]) -> App:
+    defined = [
+        Flow(name=name, input=Order, run=run, services=services) for name, run in flows.items()
+    ]
+    return App(services, defined, edition=2027)
+
+
+databases = _app_with(LastStock(), Wallets(), order=place)
+provider = _app_with(LastStock(), Provider(), order=place, sale=buy)

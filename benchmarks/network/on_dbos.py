@@ -3,6 +3,7 @@
 Datasources are DBOS's idiom for exactly-once SQL. Plain steps are quicker, but their SQL must be
 made idempotent by hand. Both run at READ COMMITTED, and refund the debit of a refused order. With
 the further argument `provider`, an order authorizes a payment, and then captures or voids it.
+Such a program can also hold a sale.
 """
 
 import sys
@@ -14,8 +15,22 @@ from typing import Any
 
 import psycopg
 from dbos import DBOS, SetWorkflowID, SQLAlchemyDatasource
+from sqlalchemy import create_engine, make_url
+from sqlalchemy.orm import Session
 
-from benchmarks.network.workload import CALLERS, INSERT, PAY, PROVIDER_S, ROWS, SELL, Callers, serve
+from benchmarks.network.orm import OrderRow, sell_one
+from benchmarks.network.workload import (
+    CALLERS,
+    INSERT,
+    PAY,
+    PROVIDER_S,
+    ROWS,
+    SELL,
+    SLOW_PROVIDER_S,
+    Callers,
+    Place,
+    serve,
+)
 
 Step = Callable[[int, int], None]
 
@@ -24,7 +39,7 @@ class NoItemError(Exception):
     pass
 
 
-def with_datasources(*urls: str) -> tuple[Step, Step]:
+def with_datasources(*urls: str) -> tuple[Step, Step, Step]:
     create = partial(SQLAlchemyDatasource.create, engine_kwargs={"pool_size": CALLERS})
     stock, wallets = map(create, urls)
 
@@ -39,10 +54,17 @@ def with_datasources(*urls: str) -> tuple[Step, Step]:
         if not db.exec_driver_sql(SELL, (item,)).rowcount:
             raise NoItemError
 
-    return pay, sell
+    @stock.transaction(isolation_level="READ COMMITTED")
+    def sell_by_orm(number: int, item: int) -> None:
+        sell_one(stock.sql_session(), number, item)
+
+    return pay, sell, sell_by_orm
 
 
-def with_steps(stock: str, wallets: str) -> tuple[Step, Step]:
+def with_steps(stock: str, wallets: str) -> tuple[Step, Step, Step]:
+    url = make_url(stock).set(drivername="postgresql+psycopg")
+    engine = create_engine(url, pool_size=CALLERS // 2, max_overflow=0)
+
     @DBOS.step()
     def pay(number: int, amount: int) -> None:
         db = _connection(wallets, threading.get_ident())
@@ -59,12 +81,23 @@ def with_steps(stock: str, wallets: str) -> tuple[Step, Step]:
             if is_new and not db.execute(SELL, (item,)).rowcount:
                 raise NoItemError
 
-    return pay, sell
+    @DBOS.step()
+    def sell_by_orm(number: int, item: int) -> None:
+        with Session(engine) as session, session.begin():
+            if session.get(OrderRow, number) is None:
+                sell_one(session, number, item)
+
+    return pay, sell, sell_by_orm
 
 
 @cache
 def _connection(url: str, _thread: int) -> psycopg.Connection[Any]:
     return psycopg.connect(url, autocommit=True)
+
+
+def _place(workflow: Place, number: int, item: int) -> bool:
+    with SetWorkflowID(str(number)):
+        return workflow(number, item)
 
 
 def main(program: str, own: str, stock: str, wallets: str, *variant: str) -> None:
@@ -81,7 +114,7 @@ def main(program: str, own: str, stock: str, wallets: str, *variant: str) -> Non
         }
     )
     chosen = with_steps if "steps" in variant else with_datasources
-    pay, sell = chosen(stock, wallets)
+    pay, sell, sell_by_orm = chosen(stock, wallets)
 
     @DBOS.workflow()
     def order(number: int, item: int) -> bool:
@@ -94,8 +127,8 @@ def main(program: str, own: str, stock: str, wallets: str, *variant: str) -> Non
         return True
 
     @DBOS.step()
-    def call_provider(_action: str) -> None:
-        time.sleep(PROVIDER_S)
+    def call_provider(_action: str, takes_s: float = PROVIDER_S) -> None:
+        time.sleep(takes_s)
 
     @DBOS.workflow()
     def order_at_provider(number: int, item: int) -> bool:
@@ -108,14 +141,23 @@ def main(program: str, own: str, stock: str, wallets: str, *variant: str) -> Non
         call_provider("capture")
         return True
 
-    def place(number: int, item: int) -> bool:
-        with SetWorkflowID(str(number)):
-            chosen = order_at_provider if "provider" in variant else order
-            return chosen(number, item)
+    @DBOS.workflow()
+    def sale(number: int, item: int) -> bool:
+        call_provider("authorize", SLOW_PROVIDER_S)
+        sell_by_orm(number, item)
+        call_provider("capture", SLOW_PROVIDER_S)
+        return True
 
+    callers = Callers(int(program))
+    usual = order_at_provider if "provider" in variant else order
     DBOS.launch()
     try:
-        serve(place=partial(Callers(int(program)).run, place), finish=lambda: None, pids=list)
+        serve(
+            place=partial(callers.run, partial(_place, usual)),
+            sell_out=partial(callers.sell_out, partial(_place, sale)),
+            finish=lambda: None,
+            pids=list,
+        )
     finally:
         DBOS.destroy()
 

@@ -31,9 +31,9 @@ class Shop:
         self._log = log
         self._callers = callers
 
-    def place(self, number: int, item: int) -> bool:
+    def place(self, flow: str, number: int, item: int) -> bool:
         order = {"number": number, "item": item}
-        return self._client.submit("order", order, key=str(number)).outcome(PATIENCE_S).committed
+        return self._client.submit(flow, order, key=str(number)).outcome(PATIENCE_S).committed
 
     def wake(self, flows: int) -> float:
         """Put flows to sleep, and return the seconds from the first event until all have ended."""
@@ -85,7 +85,8 @@ def main(program: str, own: str, stock: str, wallets: str, *variant: str) -> Non
     with join() as client, psycopg.connect(own, autocommit=True) as log:
         shop = Shop(client, join, log, callers)
         serve(
-            place=partial(callers.run, shop.place),
+            place=partial(callers.run, partial(shop.place, "order")),
+            sell_out=partial(callers.sell_out, partial(shop.place, "sale")),
             wake=shop.wake,
             finish=shop.finish,
             pids=shop.pids,

@@ -45,7 +45,7 @@ class Network(NamedTuple):
 @contextmanager
 def network(delay_ms: float, scratch: str) -> Iterator[Network]:
     server = PostgresServer(
-        scratch, max_prepared_transactions="128", max_connections="500", shared_buffers="256MB"
+        scratch, max_prepared_transactions="128", max_connections="900", shared_buffers="256MB"
     )
     with server, TemporaryDirectory() as folder, ExitStack() as stack:
         proxy = delaying(server.directory / f".s.PGSQL.{PORT}", delay_ms)
@@ -77,7 +77,7 @@ class Side:
         self.tree = source_of(release, net.folder)
         self._urls = [self._create_database(schema) for schema in ("", SCHEMA, SCHEMA)]
         self._pipes: list[tuple[IO[str], IO[str]]] = []
-        self._has_wallets = not any(word.endswith("provider") for word in command)
+        self.has_provider = any(word.endswith("provider") for word in command)
         self._sold: dict[int, int] = {}
         self._roots: list[psutil.Process] = []
         net.stack.callback(psutil.wait_procs, self._roots, PATIENCE_S)
@@ -96,9 +96,16 @@ class Side:
 
     def burst(self, seconds: float, callers: int = CALLERS, rows: int = ROWS) -> Burst:
         programs = min(callers, len(self._pipes))
+        return self._measure(programs, "place", seconds, callers // programs, rows)
+
+    def sale(self, buyers: int) -> Burst:
+        programs = len(self._pipes)
+        return self._measure(programs, "sell_out", buyers // programs)
+
+    def _measure(self, programs: int, *command: object) -> Burst:
         before = self._cpu_s()
         began_s = time.monotonic()
-        answers = self.ask("place", seconds, callers // programs, rows, programs=programs)
+        answers = self.ask(*command, programs=programs)
         took_s = time.monotonic() - began_s
         placed = [one for some in answers for one in some]
         self.ask("finish")
@@ -113,7 +120,7 @@ class Side:
 
     def verify(self) -> None:
         _, stock, wallets = self._urls
-        if wrong := wrong_tables(stock, wallets, self._sold, has_wallets=self._has_wallets):
+        if wrong := wrong_tables(stock, wallets, self._sold, has_wallets=not self.has_provider):
             raise SystemExit(f"the run is invalid: the outcomes do not match {', '.join(wrong)}")
 
     def _create_database(self, schema: str) -> str:

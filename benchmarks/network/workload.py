@@ -1,7 +1,8 @@
 """The orders that every system places, and the commands by which a `Side` drives its programs.
 
 An order debits a wallet in one database, and sells an item in another. One in 20 is refused there.
-A second kind of order pays at a fake provider instead of the wallet.
+A second kind of order pays at a fake provider instead of the wallet. In a sale, many buyers order
+one item at once, through SQLAlchemy and a slow provider.
 """
 
 import gc
@@ -12,7 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from itertools import count
+from itertools import count, islice
 from typing import Any, Final
 
 import psycopg
@@ -23,6 +24,8 @@ REFUSED_EVERY: Final = 20
 MISSING_ITEM: Final = -1
 # How long each call to the provider takes.
 PROVIDER_S: Final = 0.002
+SLOW_PROVIDER_S: Final = 0.3
+ITEM_ON_SALE: Final = 0
 SCHEMA: Final = f"""CREATE TABLE stock (id int PRIMARY KEY, sold bigint DEFAULT 0);
 CREATE TABLE orders (id int PRIMARY KEY, item int);
 CREATE TABLE wallets (id int PRIMARY KEY, spent bigint DEFAULT 0);
@@ -62,6 +65,18 @@ class Callers:
 
         end_s = time.monotonic() + seconds
         return [order for placed in self._threads.map(call, range(callers)) for order in placed]
+
+    def sell_out(self, buy: Place, buyers: int) -> list[Placed]:
+        """Let each buyer order the item on sale once, all at the same time."""
+
+        def call(number: int) -> Placed:
+            began_s = time.monotonic()
+            if not buy(number, ITEM_ON_SALE):
+                raise SystemExit(f"the run is invalid: order {number} has aborted")
+            return number, ITEM_ON_SALE, time.monotonic() - began_s
+
+        with ThreadPoolExecutor(buyers) as threads:
+            return list(threads.map(call, list(islice(self.numbers, buyers))))
 
 
 def serve(**commands: Callable[..., Any]) -> None:

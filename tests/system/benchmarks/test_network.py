@@ -47,7 +47,7 @@ def test_a_commit_of_an_order_for_a_missing_item_is_noticed():
 @pytest.mark.parametrize(
     ("module", "words", "expected"),
     [
-        (versus_dbos, ["--delay-ms=2", "--systems=raytx in process"], "one popular row"),
+        (versus_dbos, ["--buyers=4", "--systems=raytx in process"], "sale to 4 buyers"),
         (versus_release, ["wakes", "--flows=20", "--against=current", "--in-process"], "/ other"),
         (versus_release, ["plain", "--against=current", "--in-process"], "/ other"),
     ],
