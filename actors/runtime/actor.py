@@ -46,6 +46,7 @@ from raytx.orchestrator.definitions.flow import flows_run_by
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import BatchingServer
+from raytx.orchestrator.rpc.shortcuts import Receive
 from raytx.orchestrator.rpc.transport import (
     MakePort,
     RemoteOwners,
@@ -178,20 +179,21 @@ class ServiceActor(Actor):
             return _encode_replies(
                 [answer(command, Status.NOT_SERVING, *why) for command in batch.commands]
             )
-        if batch.epochs:
-            self._announced = self._announced | batch.epochs
-        peer = f"{batch.sender}/{batch.incarnation}"
-        self._note_retention(batch)
-        commands = (
-            batch.commands if self._faults is None else self._faults.filter_commands(batch.commands)
-        )
-        if commands:
-            self._stamps.note(batch)
-            if self._spans is not None:
-                self._spans.arrived(commands)
-            self._admit([Work(command, peer) for command in commands])
+        peer = self._take(batch)
         replies = await self._server.collect(peer, empty=not batch.commands)
         return _encode_replies(replies, self._server.session_id(peer))
+
+    def has_session(self, session_id: str) -> bool:
+        """Implements `Shortcut.is_open`."""
+        return self._state == "serving" and self._server.has_session(session_id)
+
+    def accept(self, payload: bytes, receive: Receive) -> None:
+        """Like `exchange`, for a shard with a `Shortcut`. `receive` gets each `ReplyBatch`."""
+        if self._state != "serving":
+            return
+        peer = self._take(decode_batch(_COMMANDS, payload))
+        session_id = self._server.session_id(peer)
+        self._server.push_to(peer, lambda replies: receive(_encode_replies(replies, session_id)))
 
     async def query(self, payload: bytes) -> bytes:
         """Answer a `QueryBatch` from the committed state, or at the position of a snapshot."""
@@ -459,6 +461,22 @@ class ServiceActor(Actor):
             ErrorCode.STORE_REFUSED if self._state == "refused" else ErrorCode.NOT_READY,
             self._detail or "the service is still recovering",
         )
+
+    def _take(self, batch: CommandBatch) -> str:
+        """Queue a shard's messages, and return the shard's name as a peer."""
+        if batch.epochs:
+            self._announced = self._announced | batch.epochs
+        peer = f"{batch.sender}/{batch.incarnation}"
+        self._note_retention(batch)
+        commands = (
+            batch.commands if self._faults is None else self._faults.filter_commands(batch.commands)
+        )
+        if commands:
+            self._stamps.note(batch)
+            if self._spans is not None:
+                self._spans.arrived(commands)
+            self._admit([Work(command, peer) for command in commands])
+        return peer
 
     def _admit(self, works: list[Work]) -> None:
         trials = self._process.trials

@@ -21,6 +21,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Generic, TypeVar
 
 from raytx.orchestrator.errors import IndefiniteError
@@ -48,6 +49,7 @@ RECONNECT_S_MAX = 0.1
 Op = TypeVar("Op")
 Result = TypeVar("Result")
 Item = TypeVar("Item")
+_session_of = attrgetter("session_id")
 
 
 class Channel(ABC, Generic[Op, Result]):
@@ -355,13 +357,15 @@ class BatchingClient(Generic[Op, Result]):
 
 
 class _Peer(Generic[Result]):
-    __slots__ = ("fresh", "ready", "seen_s", "sent", "session_id", "waiting")
+    __slots__ = ("fresh", "push", "ready", "seen_s", "sent", "session_id", "waiting")
 
     def __init__(self, session_id: str) -> None:
         self.session_id = session_id
         # Whether the client has yet to make its first call.
         self.fresh = True
         self.ready: list[Result] = []
+        # Takes the results instead of the waiting calls, if the client has a shortcut.
+        self.push: Callable[[list[Result]], None] | None = None
         self.waiting: deque[asyncio.Future[list[Result]]] = deque()
         self.seen_s = 0.0
         self.sent = 0
@@ -399,6 +403,18 @@ class BatchingServer(Generic[Result]):
         peer = self._peers.get(peer_name)
         return "" if peer is None else peer.session_id
 
+    def has_session(self, session_id: str) -> bool:
+        return session_id in map(_session_of, self._peers.values())
+
+    def push_to(self, peer_name: str, push: Callable[[list[Result]], None]) -> None:
+        """Give a client's results to a function from now on; see `shortcuts`."""
+        peer = self._peers.get(peer_name)
+        if peer is None:
+            return
+        peer.push = push
+        if peer.ready:
+            self._push(peer)
+
     def sent(self, peer_name: str) -> int:
         """Return how many results have been sent so far in a client's session."""
         peer = self._peers.get(peer_name)
@@ -435,6 +451,10 @@ class BatchingServer(Generic[Result]):
         if peer is None:
             return
         peer.ready.extend(results)
+        if peer.push is not None:
+            # Results that become ready in the same turn of the loop share a message.
+            asyncio.get_running_loop().call_soon(self._push, peer)
+            return
         while peer.ready and peer.waiting:
             waiter = peer.waiting.popleft()
             if not waiter.done():
@@ -452,6 +472,10 @@ class BatchingServer(Generic[Result]):
         if peer:
             for waiter in peer.waiting:
                 _release(waiter)
+
+    def _push(self, peer: _Peer[Result]) -> None:
+        while peer.ready and peer.push is not None:
+            peer.push(self._portion(peer))
 
     def _portion(self, peer: _Peer[Result]) -> list[Result]:
         count = count_that_fits(peer.ready, self._size, BATCH_BYTES_MAX) if peer.ready else 0

@@ -9,11 +9,13 @@ from collections import Counter
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context
-from typing import Any, Final, NoReturn, Protocol
+from functools import partial
+from typing import Any, Final, NamedTuple, NoReturn, Protocol, cast
 from weakref import WeakSet
 
 import msgspec
 
+from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.handlers.quarantine import (
     CALLING,
     CrashMarks,
@@ -37,6 +39,7 @@ from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import Participant, ParticipantSpec
 from raytx.orchestrator.definitions.settings import LogLevel, Transport
 from raytx.orchestrator.rpc.service_pools import POOLS, ServicePools
+from raytx.orchestrator.rpc.shortcuts import Receive, Shortcut
 from raytx.orchestrator.rpc.transport import MakePort
 from raytx.orchestrator.runtime.actor import Actor
 from raytx.orchestrator.storage.engines import place_at
@@ -67,6 +70,9 @@ class Surroundings(Protocol):
     events: ActorEvents
     ports: MakePort
     trials: CrashTrials | None
+
+    def current(self, name: str) -> Incarnation:
+        """Return an actor's latest incarnation."""
 
     def ended(self, incarnation: Incarnation, error: BaseException) -> None:
         """Replace an incarnation; called on the loop."""
@@ -106,6 +112,18 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
 
     def port_maker(self, _deployment: str, _transport: Transport, _: Counter[str]) -> MakePort:
         return self._around.ports
+
+    def shortcut_to(self, actor: str) -> Shortcut:
+        return _Shortcut(self, partial(self._around.current, actor))
+
+    def post(self, sender: Lifetime, receive: Callable[..., None], *message: object) -> None:
+        """Let this actor receive a message soon, unless it or the sender has ended by then."""
+
+        def deliver() -> None:
+            if not (self.is_over or sender.is_over):
+                receive(*message)
+
+        self._around.loop.call_soon(deliver, context=self.context.copy())
 
     def configure_logging(self, role: str, data: str, level: LogLevel) -> None:
         """Leave the program's logging as it is. The actor's context names the event sink."""
@@ -193,6 +211,23 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
         """Leave a crash mark for the external call that has raised an exception."""
         if self.quarantine is not None and (command := CALLING.get()) is not None:
             self.quarantine.run(MarkSlot.CALLS, mark_of(command), _raise, error)
+
+
+class _Shortcut(NamedTuple):
+    shard: Incarnation
+    service: Callable[[], Incarnation]
+
+    def is_open(self, session_id: str) -> bool:
+        service = self.service()
+        actor = service.actor
+        if service.is_over or not isinstance(actor, ServiceActor):
+            return False
+        return actor.has_session(session_id)
+
+    def send(self, payload: bytes, receive: Receive) -> None:
+        service = self.service()
+        answer = partial(self.shard.post, service, receive)
+        service.post(self.shard, cast("ServiceActor", service.actor).accept, payload, answer)
 
 
 class _PatientWatchdog(Watchdog):

@@ -38,7 +38,7 @@ class Network:
     def transmit(self, message: NetworkMessage) -> None:
         """Deliver a message, unless random faults lose, duplicate or delay it."""
         world = self._world
-        if not world.faulty:
+        if not world.faulty or message.receive is not None:
             self.deliver_after(1, message)
             return
         options = world.options

@@ -54,6 +54,7 @@ class NetworkMessage(msgspec.Struct):
         method: the message's name in traces and scenarios. An empty batch is called "poll" or
             "nothing".
         body: the payload, or the error that the method raised.
+        receive: takes the body if the message uses a shortcut, which loses nothing.
     """
 
     source: SimulatedProcess
@@ -61,6 +62,7 @@ class NetworkMessage(msgspec.Struct):
     method: str
     call: SimulatedCall
     body: Any
+    receive: Callable[[NetworkMessage], None] | None = None
 
     @property
     def target_role(self) -> str:
@@ -171,8 +173,10 @@ class SimulatedProcess(Process):
             self.loop.run(call.answer.set_exception, error)
 
     def handle(self, message: NetworkMessage) -> None:
+        if message.receive is not None:
+            self.loop.run(message.receive, message)
         # A request goes to a role, which may be the caller's own.
-        if message.call.caller is self and message.target != message.call.role:
+        elif message.call.caller is self and message.target != message.call.role:
             self.loop.run(self._answered, message)
         else:
             self.arrived(message)

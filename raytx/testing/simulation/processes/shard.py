@@ -17,6 +17,7 @@ from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.rpc.shortcuts import Shortcut
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.wire.ids import PARTITIONS, began_ms_of, partition_of, partition_of_key
@@ -34,6 +35,7 @@ from raytx.testing.simulation.observers.calm_phase import (
 )
 from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.processes.process import NetworkMessage, SimulatedProcess
+from raytx.testing.simulation.processes.shortcut import SimulatedShortcut
 
 T = TypeVar("T")
 
@@ -118,9 +120,7 @@ class SimulatedShard(SimulatedProcess):
         answer = await super().call(role, method, payload)
         held = self.core._open.by_id
         if method == "exchange" and not role.startswith("shard-"):
-            for reply in REPLIES.decode(answer).replies:
-                if reply.transaction in held:
-                    coverage.answered(held[reply.transaction], reply)
+            self._note_replies(answer)
         elif method == "append":
             if is_retry:
                 results = zip(self.appending, APPENDED.decode(answer).results, strict=False)
@@ -139,6 +139,17 @@ class SimulatedShard(SimulatedProcess):
                 and not (stored.woken_ms or (stored.flow and stored.flow.wakes))
             }
         return answer
+
+    def shortcut_to(self, actor: str) -> Shortcut | None:
+        if not self.cluster.options.shortcuts:
+            return None
+        return SimulatedShortcut(self, actor.removeprefix("service-"), self._note_replies)
+
+    def _note_replies(self, answer: bytes) -> None:
+        held = self.core._open.by_id
+        for reply in REPLIES.decode(answer).replies:
+            if reply.transaction in held:
+                self.cluster.coverage.answered(held[reply.transaction], reply)
 
     def time_limit(self) -> TimeLimit:
         return _RandomInterruptions(self, super().time_limit())
