@@ -37,7 +37,7 @@ from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.reasons import Reason
-from raytx.orchestrator.wire.receipt_names import OrderName
+from raytx.orchestrator.wire.receipt_names import CLOCK_SKEW_MS, OrderName
 from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.processes.process import SimulatedProcess
 from simulation.databases.replaced_shards import replace_shard_sometimes
@@ -89,8 +89,9 @@ def _transaction_in(job: jobs.Job) -> str:
 
 
 def _is_of_loss(row: jobs.Receipt, loss: Loss) -> bool:
+    """Like `outside_of`, but without its margin at the end, which would spare every later row."""
     times_ms = row.sealed_ms, began_ms_of(owner_of(row))
-    return any(loss.kept_ms <= ms <= loss.at_ms for ms in times_ms)
+    return any(loss.kept_ms - CLOCK_SKEW_MS <= ms <= loss.at_ms for ms in times_ms)
 
 
 def gives_way(row: jobs.Receipt, new: jobs.Receipt) -> bool:
