@@ -131,9 +131,12 @@ class DirectChecks:
             kinds = {one.kind for one in effects if one.transaction == lost}
             if self._is_lost(server, lost) and Kind.ROLLBACK not in kinds:
                 owners.add(lost)
-        # An heir that has aborted has ended the lost run's step, and its key may since be reused.
+        # An heir has ended the lost run's step, and its key may since be reused.
+        barrier = OrderName.of_step(stored.begun, step).barrier
         others = {one.transaction for one in effects}
-        others |= _keepers(server, OrderName.of_step(stored.begun, step).barrier)
+        others |= _finishers(server, barrier, Stage.KEPT)
+        committers = _finishers(server, barrier, Stage.COMMITTED)
+        others |= {other for other in committers if not self._is_lost(server, other)}
         heirs = {other for other in others if min(owners) < other < txn}
         return [one for one in effects if one.transaction in ({txn} if heirs else owners)]
 
@@ -160,8 +163,8 @@ class DirectChecks:
             self._cluster.violation(guarantee, f"the database of {server.name} {text}")
 
 
-def _keepers(server: Server, identity: str) -> set[str]:
-    """Return the transactions that have aborted with a step that has no undo, and so no effect.
+def _finishers(server: Server, identity: str, stage: Stage) -> set[str]:
+    """Return the transactions that have brought a step to a stage, perhaps without any handler.
 
     The key does not identify the step, because every redrive of an order has a barrier of its own.
     """
@@ -169,7 +172,7 @@ def _keepers(server: Server, identity: str) -> set[str]:
     return {
         barrier.owner
         for barrier in barriers
-        if barrier.stage is Stage.KEPT and barrier.identity == identity
+        if barrier.stage is stage and barrier.identity == identity
     }
 
 
