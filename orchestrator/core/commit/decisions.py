@@ -122,7 +122,8 @@ class Decisions:
         if execution is None or not execution.is_concluding:
             self._call.append(decided)
         else:
-            # The decision rests on the votes of locking steps, which the log may have to check.
+            # The function has returned or raised after locking steps. The log may have to check
+            # their votes, but never those of a database.
             self._chains.append_decision(execution, decided)
 
     def _count(self, txn: Transaction, decided: Decided) -> None:

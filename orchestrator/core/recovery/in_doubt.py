@@ -2,7 +2,7 @@
 
 The crashed shard may have sent the seal to that database, the *decider*, without living to log the
 decision. So the new shard *fences* the flow: it sends a FENCE message, which
-`LastCommits.answer_new_shard` answers in one of two ways. Both are final.
+`LastCommits.answer_new_shard` normally answers in one of two ways. Both are final.
 
 - The COMMIT has happened, and its receipt has the decision. The log gets a copy of it, and
   recovery then sends the remaining commits without running the flow's code.
@@ -68,6 +68,7 @@ class InDoubt:
         """Restore the open transactions of new partitions, or ask their deciders first."""
         certain = []
         for stored in transactions:
+            # A flow has such deciders if it is undecided and awake.
             if services := deciders_of(stored, self.deciders):
                 self._ask(stored, services)
             else:
@@ -100,6 +101,7 @@ class InDoubt:
         self.held[transaction] = stored
         # The numbers of executions rise with the epoch, so this covers those of all earlier shards.
         earlier = first_execution(self._open.epochs[partition_of(transaction)]) - 1
+        # `ReceiptChecks` repeats the question until it is answered, and gets the reply itself.
         self._receipts.fence(transaction, earlier, services, self._on_answered)
 
     def _on_answered(self, check: ReceiptCheck) -> None:
@@ -109,7 +111,7 @@ class InDoubt:
             return
         decided = _DECISION.decode(check.decision) if check.decision else None
         if decided is None and check.has_vote and not stored.predates_loss:
-            # A prepared transaction from before `commits_last` was set blocks the tombstone.
+            # Rarely, a prepared transaction from before `commits_last` blocks the tombstone.
             self._receipts.fence_after_rollback(check)
         elif decided is None:
             # The crash came before the COMMIT.
@@ -118,10 +120,11 @@ class InDoubt:
             # The crash came after the COMMIT. The log's reply goes to `on_decided`.
             self._call.effects.records += records_to_adopt(stored, decided)
         else:
-            # The decision is from a run that the log has lost, and its other votes may be gone.
+            # Only after a restore: the decision is from a lost run, whose other votes may be gone.
             self._release(replace(stored, predates_loss=True, retried_after_loss=True))
 
     def _release(self, stored: StoredTransaction) -> None:
+        """Hand the flow to `Recovery`, whose `_resume` finishes it, aborts it or runs it again."""
         del self.held[stored.begun.transaction]
         self._restore([stored])
 

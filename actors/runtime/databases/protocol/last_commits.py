@@ -13,7 +13,7 @@ way. Afterwards the execution has either committed or never can; see `tombstones
 | nobody | the seal | `commit` |
 | the connection, during the COMMIT | the job's failure | `on_failure` |
 | this service | the seal again, for which there is no entry | `ask` |
-| the shard | a FENCE from its successor | `answer_new_shard` |
+| the shard, or everything | a FENCE from the new shard | `answer_new_shard` |
 """
 
 from __future__ import annotations
@@ -85,6 +85,7 @@ class LastCommits:
         seal = entry.note_answer(jobs.Answer(NO_FIELDS))
         core.reply(seal, Status.YES, result=NO_FIELDS, has_locks=bool(has_callbacks))
         if not has_callbacks:
+            # The transaction has committed, so this only frees the lane.
             core.drop(entry)
 
     def on_failure(self, entry: SqlEntry, failure: Failure) -> None:
@@ -98,7 +99,7 @@ class LastCommits:
         core = self._core
         command = work.command
         # A prepared transaction from before `commits_last` was set would block the tombstone. The
-        # shard then hears of it. If the shard asks again with a request, it is rolled back.
+        # shard hears of it as `has_locks`. If it asks again with a request, it is rolled back.
         if command.request:
             core.end_before(command.transaction, command.execution + 1)
         elif any(vote.transaction == command.transaction for vote in core.votes):
@@ -109,6 +110,7 @@ class LastCommits:
     def ask(self, work: Work, failure: Failure | None = None, *, is_replay: bool = False) -> None:
         """Ask the database whether an execution has committed, and make its answer final."""
         core = self._core
+        # Here a `Vote` only names an execution, which need not have prepared anything.
         up_to = Vote(work.command.transaction, work.command.execution)
         if problem := core.problem():
             core.reply(work, Status.NOT_SERVING, *problem)
@@ -121,7 +123,11 @@ class LastCommits:
         self._questions[up_to].works[work.peer] = work
 
     def _on_fenced(self, up_to: Vote, mark_before: int, found: jobs.Began | Failure) -> None:
-        """`found.receipt` is the flow's receipt, or None if the tombstone has taken its place."""
+        """Answer the question. The job has the same kind of result as the begin of a transaction.
+
+        `found.receipt` is the flow's receipt, or None if the tombstone has taken its place.
+        `found.top` is the highest number of any receipt.
+        """
         core = self._core
         question = self._questions.pop(up_to)
         if isinstance(found, Failure):
