@@ -33,6 +33,8 @@ from .silence.routes import PostgresRoute
 
 T = TypeVar("T")
 
+_WITH_ROWS: Final = ("SELECT ", "SELECT\n", "SHOW", "FETCH", "WITH", "EXECUTE")
+
 # An engine learns about its server on its first connection, for which the others must wait.
 _INITIALIZING: Final = threading.Lock()
 _INITIALIZED: Final[WeakSet[Engine]] = WeakSet()
@@ -276,6 +278,12 @@ class _AsyncpgLink(EngineLink):
         self.may_have_failed = False
         return as_text(rows)
 
+    def commit_with_rows(self, mode: str, statement: str) -> list[list[str]]:
+        # `_fetch` sends the last statement separately.
+        rows = self.rows(f"BEGIN {mode}; {statement}")
+        self.rows("COMMIT")
+        return rows
+
     @contextmanager
     def noting_cancelled_waits(self, note: Callable[[str], None], /) -> Iterator[None]:
         def listen(_connection: object, warning: Any) -> None:
@@ -310,7 +318,7 @@ class _AsyncpgLink(EngineLink):
     async def _fetch(self, statements: str) -> Any:
         # asyncpg returns rows only for a single statement.
         *first, last = split_statements(statements)
-        if not last.startswith(("SELECT ", "SELECT\n", "SHOW", "FETCH", "WITH", "EXECUTE")):
+        if not (last.startswith(_WITH_ROWS) or " RETURNING " in last):
             await self._native.execute(statements)
             return ()
         if first:

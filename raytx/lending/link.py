@@ -50,6 +50,11 @@ class Link(ABC):
     def rows(self, statements: str) -> list[list[str]]:
         """Run statements, and return the last one's rows as text."""
 
+    def commit_with_rows(self, mode: str, statement: str) -> list[list[str]]:
+        """Run a statement in a transaction of its own, and return its rows."""
+        # Both statements form one transaction, which commits before the last one is answered.
+        return self.rows(f"SET TRANSACTION {mode}; {statement}")
+
     def status(self) -> TransactionStatus:
         """Return the state of the transaction, which is UNKNOWN if the connection is closed."""
         # Only PostgreSQL reports it.

@@ -128,10 +128,7 @@ class TwoPhaseCommit:
             txn.driver.on_begun(txn)
 
     def start_early(self, txn: Transaction) -> None:
-        """Send the first prepares at once, and let Begun wait for the transaction's next record.
-
-        An order with `transact_` steps in a database never starts early.
-        """
+        """Start a transaction at once, and let Begun wait for its next record."""
         txn.set_early(is_early=True)
         self.call.effects.early.append(txn.id)
         txn.driver.start(txn)

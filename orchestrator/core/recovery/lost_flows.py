@@ -34,8 +34,8 @@ class LostFlows:
         self._receipts = protocol.receipts
 
     @property
-    def has_had_loss(self) -> bool:
-        """Whether a loss was open when this shard started."""
+    def is_loss_open(self) -> bool:
+        """Whether the log has lost commits, and no operator has closed that loss yet."""
         return self._receipts.loss_ms > 0
 
     def parks_instead(self, txn: Transaction, following: Next) -> bool:

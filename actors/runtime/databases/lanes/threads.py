@@ -187,7 +187,7 @@ class ThreadedDatabase:
         done(result)
 
     def _has_nothing_to_end(self, lane: int, end: jobs.Finish) -> bool:
-        """Whether the lane's last job has committed, so that its thread need not be woken."""
+        """Whether the lane has no open transaction, as after a commit, and needs no thread."""
         if lane < 0 or end.rollbacks or end.commit:
             return False
         return lane in self._placed and self._placed[lane].is_at_rest
