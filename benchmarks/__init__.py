@@ -1,1 +1,1 @@
-"""The measurements behind the performance page."""
+"""The measurements behind the performance page, and behind `README.md` in this folder."""

@@ -1,4 +1,4 @@
-"""Measure the "Other costs" of the performance page: `python -m benchmarks.costs [NAME...]`."""
+"""Measure the "Other costs" of `README.md`: `python -m benchmarks.costs [NAME...]`."""
 
 import argparse
 import json

@@ -16,7 +16,7 @@ from benchmarks.paired_runs import Figures, parser_for, ratio_of, run_in_turns, 
 
 BASE: Final = "DBOS plain steps"
 # The command of each system, by its order. Neighbours here also run one after the other.
-SYSTEMS: Final = {
+SYSTEMS: Final[Mapping[str, Mapping[str, tuple[str, ...]]]] = {
     "provider": {
         "raytx on Ray": ("on_raytx", "last_app:provider", "ray"),
         "raytx in process": ("on_raytx", "last_app:provider", "process"),

@@ -245,8 +245,8 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
     Hazard.FAILING_HANDLER: HazardEntry(
         None,
         HazardScope.SERVICE,
-        "A handler accepts no example, and raises an error, as for a `NOT NULL` column. A "
-        "violated foreign key or unique constraint does not count.",
+        "A handler, a step or an undo raises an error for every example, as for a `NOT NULL` "
+        "column. A violated foreign key or unique constraint does not count.",
         "Correct the handler, or add the rows that it needs to the schema.",
     ),
 }

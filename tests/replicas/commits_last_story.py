@@ -112,7 +112,7 @@ class StockServers(ExitStack):
         self.primary.hold_replication()
         ends = f"SELECT count(pg_terminate_backend(pid, 60000)) {WAITING}"
         # The server shows only the first kilobyte of a statement.
-        until(lambda: self.primary.sql(f"{ends} AND query LIKE '%INSERT INTO raytx_receipts V%'"))
+        until(lambda: self.primary.sql(f"{ends} AND query ~ 'raytx_seal|INTO raytx_receipts V'"))
         until(lambda: self.primary.sql(f"SELECT count(*) {WAITING} AND query LIKE '%(tombstone)%'"))
         visible = set(rows_of(self.primary.url, RECEIPTS))
         self.fail_over()
