@@ -96,6 +96,8 @@ class DatabaseChecks:
             yield Guarantee.DECIDED, f"prepares {txn}, whose Begun is not durable"
         else:
             server.contents.keys[txn] = key_of(self._cluster, txn)
+            if begun_of(self._cluster, txn).due_ms:
+                server.contents.doubted.add(txn)
 
     def _committed(self, server: Server, prepared: Prepared) -> Findings:
         vote = prepared.vote
@@ -120,7 +122,7 @@ class DatabaseChecks:
             return False
         if earlier.vote not in contents.unlogged:
             return began_ms_of(first) < cluster.stores.read_log().watermark_ms
-        if earlier.vote in contents.expired and not begun_of(cluster, transaction).due_ms:
+        if earlier.vote in contents.expired and transaction not in contents.doubted:
             return True
         between = (txn for txn in cluster.ended if first <= txn < transaction)
         return any(key_of(cluster, txn) == contents.keys[first] for txn in between)

@@ -96,6 +96,8 @@ class Contents:
     sequence: int = 0
     # The key of each transaction that has voted; all copies share this.
     keys: dict[str, str] = field(default_factory=dict)
+    # Those of them that began in doubt. A later restore may take their records from the log.
+    doubted: set[str] = field(default_factory=set)
     # The commits that a restore of the log has lost, and those whose receipts had expired by then.
     unlogged: frozenset[Vote] = frozenset()
     expired: frozenset[Vote] = frozenset()
