@@ -108,9 +108,4 @@ SHARDS: Final = (
         "results that missed their call wait for the next operation",
         (Edit(f"{_BATCHING_CLIENT}._pump", "self._start([])", "pass"),),
     ),
-    Bug(
-        "a shortcut carries no replies",
-        "in one process, every step waits for its shard to send it again",
-        (Edit("raytx.orchestrator.rpc.batching:BatchingServer._push", "while", "if False and"),),
-    ),
 )

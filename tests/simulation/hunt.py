@@ -3,6 +3,7 @@
 # ruff: noqa: T201 - a command prints
 
 import sys
+from dataclasses import replace
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -19,6 +20,7 @@ from raytx.testing import Simulator, tell
 from raytx.testing.simulation.observers.situations import Situation
 from raytx.testing.simulation.schedule import Run
 from raytx.testing.simulation.search import Case, Search, by_count, by_time, run_cases, run_searches
+from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation import (
     generated,
     generated_direct,
@@ -39,6 +41,7 @@ from simulation import (
     transfers,
     waiters,
 )
+from simulation.shortcuts import SHORTCUTS_EVERY, with_shortcuts
 
 # Only SQLite can erase data, but it is about half as fast as the stores in memory.
 ON_DISK_EVERY = 32
@@ -105,7 +108,10 @@ def _simulator(workload: ModuleType, *, on_disk: bool) -> Simulator:
 
 
 def run_case(seed: int, variation: str = "", only: str = "") -> Run:
-    return _simulator(_workload_of(seed, only), on_disk=_is_on_disk(seed)).vary(seed, variation)
+    simulator = _simulator(_workload_of(seed, only), on_disk=_is_on_disk(seed))
+    options = replace(simulator.workload.draw(SeededRandom(seed)), variation=variation)
+    has_shortcuts = seed % SHORTCUTS_EVERY == SHORTCUTS_EVERY - 1
+    return simulator.run(seed, with_shortcuts(options) if has_shortcuts else options)
 
 
 def new_search(first: Case, only: str = "") -> Search:

@@ -121,7 +121,6 @@ class Options:
         tenant_limit_ms: for how long from the start providers answer every call of a third of the
             transactions with a 429.
         redrive: the probability that an operator redrives an aborted transaction.
-        shortcuts: whether shards pass their commands directly to services, as in one process.
     """
 
     shards: int = 1
@@ -201,7 +200,6 @@ class Options:
     rate_limited: float = 0.0
     tenant_limit_ms: int = 0
     redrive: float = 0.0
-    shortcuts: bool = False
 
     def __str__(self) -> str:
         base = asdict(type(self)())
@@ -318,7 +316,6 @@ def _draw_each(rng: SeededRandom) -> Options:
         calm=int(maybe("calm", 0.08, 1, 2, 4)),
         apply_wait_ms=number("apply_wait", 1_000, 1_000, 1_000, 0, 20),
         inline=maybe("inline", 0.5, 0.5, 1.0),
-        shortcuts=bool(maybe("shortcuts", 0.35, 1)),
     )
 
 

@@ -141,7 +141,8 @@ class SimulatedShard(SimulatedProcess):
         return answer
 
     def shortcut_to(self, actor: str) -> Shortcut | None:
-        if not self.cluster.options.shortcuts:
+        # `Options` gets no further fields, so only a subclass has this one.
+        if not getattr(self.cluster.options, "shortcuts", False):
             return None
         return SimulatedShortcut(self, actor.removeprefix("service-"), self._note_replies)
 
