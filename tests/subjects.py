@@ -91,6 +91,10 @@ TESTS = {
     "tools": (
         "cpu/serve/",
         "cpu/testing/",
+        "databases/development/test_order_guide.py::test_the_box_office_",
+        "databases/development/test_order_guide.py::test_the_bug_",
+        "databases/development/test_order_guide.py::test_the_guide_s_command_",
+        "databases/development/test_order_guide.py::test_the_invariant_",
         "databases/development/test_raytx_test.py",
         "databases/development/test_real_runs.py",
         "databases/development/test_rival_examples.py",
