@@ -10,6 +10,9 @@ from benchmarks.network.orm import sell_one
 from benchmarks.network.workload import PROVIDER_S, SLOW_PROVIDER_S
 from raytx import App, Call, Flow, Service, Tx
 
+# DBOS has no deadline, so a slow sale must not abort here either.
+DEADLINE_MS = 300_000
+
 
 class LastStock(Stock):
     commits_last = True
@@ -49,7 +52,8 @@ async def buy(tx: Tx, order: Order) -> None:
 
 def _app_with(*services: Service, **flows: Callable[[Tx, Order], Awaitable[None]]) -> App:
     defined = [
-        Flow(name=name, input=Order, run=run, services=services) for name, run in flows.items()
+        Flow(name=name, input=Order, run=run, services=services, deadline_ms=DEADLINE_MS)
+        for name, run in flows.items()
     ]
     return App(services, defined, edition=2027)
 
