@@ -48,11 +48,12 @@ def shell(postgres_installed, tmp_path):
 
 @pytest.mark.slow
 def test_the_projects_own_tests_pass(shell):
-    (scenarios, _), (simulation, shown) = commands("$ pytest")
+    (scenarios, _), (simulation, _) = commands("$ pytest")
     assert "4 passed" in shell.run(scenarios)
     report = shell.run(re.sub(r"--seconds \d+", "--seconds 1e-9", simulation) + " 2>&1")
     assert "several orders" in report
-    assert report.splitlines()[-1].startswith(shown.splitlines()[-1])
+    # The line would first name any flow whose orders have never committed.
+    assert report.splitlines()[-1].startswith("passed, but no fault was injected")
 
 
 class Container:

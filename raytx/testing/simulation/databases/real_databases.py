@@ -18,7 +18,7 @@ from raytx.testing.simulation.databases.simulated_service import RealDatabasePro
 from raytx.testing.simulation.simulator import run_opening_on
 from raytx.testing.simulation.stores.database_model import Moment
 from raytx.testing.simulation.stores.storage import InitialState
-from raytx.testing.simulation.sweeps.crowds import Crowd
+from raytx.testing.simulation.sweeps.crowds import Before, Crowd
 
 
 @contextmanager
@@ -51,7 +51,7 @@ class RealDatabases:
     def __init__(self, empty: InitialState, databases: Mapping[str, RealDatabase]) -> None:
         self.databases = databases
         self.skips_numbers = False
-        self.rival_crowds: dict[tuple[str, tuple[str, ...]], list[Crowd]] = {}
+        self.rival_crowds: dict[tuple[str, Before], list[Crowd]] = {}
         self._seals = Counter[str]()
         self.initial: InitialState = run_opening_on(replace(empty, database_model=self))
         for database in databases.values():

@@ -16,7 +16,7 @@ from raytx.testing.budget import checkpoint
 from raytx.testing.databases.table_contents import Contents, Table
 from raytx.testing.simulation.databases.real_databases import RealDatabases
 from raytx.testing.simulation.sweeps.crash_sweep import EXAMPLES, Case, Trial, run_trial
-from raytx.testing.simulation.sweeps.crowds import Crowd, Order, in_a_row
+from raytx.testing.simulation.sweeps.crowds import Before, Crowd, Order, in_a_row
 from raytx.testing.simulation.workload import Workload
 
 _EXAMPLES_MAX: Final = 64
@@ -38,7 +38,7 @@ _Touch = tuple[_Place, tuple[str, ...]]
 _ByService = Mapping[str, Contents]
 
 
-def rival_crowds(workload: Workload, real: RealDatabases, before: tuple[str, ...]) -> list[Crowd]:
+def rival_crowds(workload: Workload, real: RealDatabases, before: Before) -> list[Crowd]:
     """Return crowds whose waves each want one row. `before` names the flows that must come first.
 
     The databases must be as a run of the first examples has left them.
@@ -65,7 +65,7 @@ def _may_differ(initial: _ByService, left: _ByService) -> bool:
 
 
 def _survey(
-    workload: Workload, real: RealDatabases, before: tuple[str, ...], initial: _ByService
+    workload: Workload, real: RealDatabases, before: Before, initial: _ByService
 ) -> dict[_Touch, list[int]]:
     """Run each example alone, and return the numbers of those that commit, by what they touch."""
     wanted = defaultdict[_Touch, list[int]](list)
@@ -73,7 +73,7 @@ def _survey(
         rivals = [len(numbers) for (place, _), numbers in wanted.items() if not place.column]
         if number >= EXAMPLES and min(rivals, default=0) >= _RIVALS:
             break
-        orders = [Order(flow, number) for flow in (*before, workload.saga.name)]
+        orders = [*(one.order(number) for one in before), Order(workload.saga.name, number)]
         if _commits(workload, real, orders):
             for touch in dict.fromkeys(_touches(initial, real.contents())):
                 wanted[touch].append(number)
@@ -140,7 +140,7 @@ def _waves(wanted: Mapping[_Touch, list[int]]) -> Iterator[tuple[tuple[int, ...]
         yield tuple(waves)
 
 
-def _crowd(flow: str, before: tuple[str, ...], waves: tuple[tuple[int, ...], ...]) -> Crowd:
+def _crowd(flow: str, before: Before, waves: tuple[tuple[int, ...], ...]) -> Crowd:
     numbers = sorted(number for wave in waves for number in wave)
-    first = in_a_row(Order(earlier, number) for earlier in before for number in numbers)
+    first = in_a_row(earlier.order(number) for earlier in before for number in numbers)
     return first + tuple(tuple(Order(flow, number) for number in wave) for wave in waves)

@@ -41,8 +41,8 @@ from raytx.testing.simulation.observers.guarantees import Guarantee
 from raytx.testing.simulation.schedule import rest
 from raytx.testing.simulation.stores.storage import InitialState
 from raytx.testing.simulation.sweeps.crowds import (
+    Before,
     Crowd,
-    Order,
     QuickCalls,
     described,
     in_a_row,
@@ -107,7 +107,7 @@ class Case:
     # If set, the caller cancels during this step's prepare.
     cancelled: str = ""
     # The flows whose examples run first, without faults.
-    before: tuple[str, ...] = ()
+    before: Before = ()
     # If this is not None, these orders replace the example.
     crowd: Crowd | None = None
     # Whether an operator redrives the order once it has aborted.
@@ -118,7 +118,16 @@ class Case:
         """Whether a correct app may need an operator here, so that only wrong amounts count."""
         return self.is_redriven or any(order.is_repeat for order in orders_of(self.crowd or ()))
 
+    @property
+    def is_before_timers(self) -> bool:
+        """Whether the transactions that the orders start stay asleep until the last order ends."""
+        return any(one.is_recent for one in (*self.before, *orders_of(self.crowd or ())))
+
     def described(self) -> list[str]:
+        timers = ["before any started flow wakes"] if self.is_before_timers else []
+        return self._orders() + timers
+
+    def _orders(self) -> list[str]:
         if self.crowd is None:
             return self._changes()
         is_varied = any(order.is_varied for order in orders_of(self.crowd))
@@ -127,7 +136,7 @@ class Case:
 
     def _changes(self) -> list[str]:
         return [
-            *(f"after the same example of {flow}" for flow in self.before),
+            *(f"after the same example of {one.flow}" for one in self.before),
             *([f"example {self.example}"] if self.example else ()),
             *(f"step {step} is refused" for step in self.refused),
             *map(str, self.deliveries),
@@ -343,7 +352,8 @@ def run_trial(
         cluster.boot()
         # A handler may rightly raise if an order comes twice, for example on a unique key.
         with tracebacks_collected() if trial.case.may_park else nullcontext():
-            _submit_case(cluster, workload, trial.case)
+            submit = _submit_before_timers if trial.case.is_before_timers else _submit_case
+            submit(cluster, workload, trial.case)
         if checks:
             cluster.finish()
             follower.check_decision()
@@ -377,6 +387,15 @@ def run_trial(
     return result
 
 
+def _submit_before_timers(cluster: ScriptedCluster, workload: Workload, case: Case) -> None:
+    cluster.horizon.spares_started = True
+    _submit_case(cluster, workload, case)
+    rest(cluster)
+    cluster.horizon.spares_started = False
+    # The refusals are not meant for the transactions that the earlier orders have started.
+    cluster.refusals = {}
+
+
 def _submit_case(cluster: ScriptedCluster, workload: Workload, case: Case) -> None:
     if case.may_park:
         cluster.on_stored.append(partial(_end_if_parked, cluster))
@@ -386,7 +405,7 @@ def _submit_case(cluster: ScriptedCluster, workload: Workload, case: Case) -> No
         return
     keys = dict(enumerate((KEY, "rival") if case.rival else (KEY,), case.example))
     cluster.watched = False
-    _run_crowd(cluster, workload, in_a_row(Order(flow, n) for flow in case.before for n in keys))
+    _run_crowd(cluster, workload, in_a_row(one.order(n) for one in case.before for n in keys))
     cluster.watched = True
     for number, key in keys.items():
         submit = partial(cluster.client.submit, workload.saga.name, key)
@@ -632,7 +651,7 @@ def paths_of(
     workload: Workload,
     books: InitialState,
     refusing: Iterable[str] | None = None,
-    before: tuple[str, ...] = (),
+    before: Before = (),
 ) -> Iterator[Sweep]:
     """Yield the sweep of each path, once its run without faults has finished."""
     services = None if refusing is None else list(refusing)
@@ -667,10 +686,7 @@ def _saga_sweeps(
 
 
 def _flow_sweeps(
-    workload: Workload,
-    books: InitialState,
-    refusing: list[str] | None,
-    before: tuple[str, ...] = (),
+    workload: Workload, books: InitialState, refusing: list[str] | None, before: Before = ()
 ) -> Iterator[Sweep]:
     """Yield sweeps for the examples that reach a new step or wait, then for their variations."""
     examples = (Case(number, before=before) for number in range(EXAMPLES))

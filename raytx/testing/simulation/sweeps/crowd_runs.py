@@ -20,7 +20,16 @@ from raytx.testing.simulation.sweeps.crash_sweep import (
     TrialResult,
     run_trial,
 )
-from raytx.testing.simulation.sweeps.crowds import Crowd, Order, at_once, in_a_row, only, orders_of
+from raytx.testing.simulation.sweeps.crowds import (
+    Before,
+    Crowd,
+    Earlier,
+    Order,
+    at_once,
+    in_a_row,
+    only,
+    orders_of,
+)
 from raytx.testing.simulation.workload import Workload
 
 CROWDS: Final = "several orders"
@@ -29,13 +38,13 @@ VARIED_CROWDS: Final = "paths among other orders"
 _FEW: Final = 4
 _SHRINK_RUNS_MAX: Final = 40
 # Gets the flows that must come first, and returns further crowds; see `rival_crowds`.
-FindRivals = Callable[[tuple[str, ...]], Sequence[Crowd]]
+FindRivals = Callable[[Before], Sequence[Crowd]]
 
 
-def flows_needed_first(workload: Workload, initial: InitialState) -> tuple[str, ...]:
+def flows_needed_first(workload: Workload, initial: InitialState) -> Before:
     """Find the flows whose examples must come first, as a purchase must before its refund."""
 
-    def commits_after(flows: tuple[str, ...]) -> bool:
+    def commits_after(flows: Before) -> bool:
         result = run_trial(workload, initial, Trial(case=Case(before=flows)))
         checkpoint()
         return result.outcome == "COMMITTED"
@@ -45,10 +54,17 @@ def flows_needed_first(workload: Workload, initial: InitialState) -> tuple[str, 
     others = [(name,) for name in flows if name != workload.saga.name]
     if not others or commits_after(()):
         return ()
-    return next(filter(commits_after, dict.fromkeys([*others, earlier])), ())
+    candidates = [
+        tuple(Earlier(name, is_recent) for name in names)
+        # A timer that has run out may prevent the later order, as an expiry prevents a capture.
+        for is_recent in (False, True)
+        for names in dict.fromkeys([*others, earlier])
+        if names
+    ]
+    return next(filter(commits_after, candidates), ())
 
 
-def first_crowds(workload: Workload, before: tuple[str, ...], rivals: FindRivals) -> Iterator[Case]:
+def first_crowds(workload: Workload, before: Before, rivals: FindRivals) -> Iterator[Case]:
     """Yield the runs that find most mistakes, and therefore always happen, each after the last."""
     every = examples(workload.saga.name, EXAMPLES)
     yield Case(crowd=prelude(before, EXAMPLES) + in_a_row(every))
@@ -57,11 +73,12 @@ def first_crowds(workload: Workload, before: tuple[str, ...], rivals: FindRivals
     yield Case(crowd=prelude(before, _FEW) + in_a_row(_twice(every[:_FEW])))
 
 
-def further_crowds(workload: Workload, before: tuple[str, ...]) -> Iterator[Case]:
+def further_crowds(workload: Workload, before: Before) -> Iterator[Case]:
     """Yield a run with each example twice at once, and two runs with each other flow."""
     flow = workload.saga.name
     yield Case(crowd=prelude(before, EXAMPLES) + at_once(_twice(examples(flow, EXAMPLES))))
-    others = [name for name in flows_with_examples(workload) if name not in (flow, *before)]
+    taken = {flow, *(one.flow for one in before)}
+    others = [name for name in flows_with_examples(workload) if name not in taken]
     for other in others:
         mixed = [Order(name, number) for number in range(_FEW) for name in (other, flow)]
         yield Case(crowd=prelude(before, _FEW) + in_a_row(mixed))
@@ -83,8 +100,8 @@ def examples(flow: str, count: int) -> list[Order]:
     return [Order(flow, number) for number in range(count)]
 
 
-def prelude(flows: Sequence[str], count: int) -> Crowd:
-    return in_a_row(order for flow in flows for order in examples(flow, count))
+def prelude(before: Before, count: int) -> Crowd:
+    return in_a_row(one.order(number) for one in before for number in range(count))
 
 
 def flows_with_examples(workload: Workload) -> list[str]:
@@ -106,7 +123,7 @@ def shortest(flow: str, failed: TrialResult, run: Callable[[Trial], TrialResult]
     first = Order(flow, case.example, is_varied=is_varied)
     # Refusals apply to the rival too, unlike the cancel and the events.
     rival = Order(flow, case.example + 1, is_varied=bool(case.refused))
-    earlier = in_a_row(Order(name, one.example) for name in case.before for one in (first, rival))
+    earlier = in_a_row(one.order(later.example) for one in case.before for later in (first, rival))
     crowd = earlier + at_once([first, rival])
     return _without_overlap(failed, run, replace(case, example=0, before=(), crowd=crowd))
 

@@ -20,6 +20,7 @@ class Order(NamedTuple):
         is_repeat: whether this is a second submit of the example, under another key.
         is_varied: whether the run's refusals, cancel and events apply to this order.
         refusal: a further step to refuse, and the code. The order must be alone in its wave.
+        is_recent: see `Earlier`.
     """
 
     flow: str
@@ -27,12 +28,29 @@ class Order(NamedTuple):
     is_repeat: bool = False
     is_varied: bool = False
     refusal: tuple[str, str] | None = None
+    is_recent: bool = False
 
     @property
     def key(self) -> str:
         return f"{self.flow}-{self.example}{'-again' if self.is_repeat else ''}"
 
 
+class Earlier(NamedTuple):
+    """A flow whose example must come before that of another flow, as a purchase before its refund.
+
+    Attributes:
+        is_recent: whether the later orders come while the transactions that this flow has started
+            are still asleep, such as a purchase's expiry. Otherwise those end first.
+    """
+
+    flow: str
+    is_recent: bool = False
+
+    def order(self, example: int) -> Order:
+        return Order(self.flow, example, is_recent=self.is_recent)
+
+
+Before = tuple[Earlier, ...]
 Wave = tuple[Order, ...]
 Crowd = tuple[Wave, ...]
 
