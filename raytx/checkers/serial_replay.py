@@ -560,12 +560,29 @@ class _Attempt:
                     following = run.answer(self._call_all(following.steps), 0)
             finally:
                 run.close()
-            wait = following.record if isinstance(following, Sleep) else None
-            if not (wait and wait.number >= len(stages) and self._may_pass(wait)):
+            record = following.record if isinstance(following, Send | Sleep) else None
+            if record is None or record.number < len(stages):
+                return following
+            if isinstance(following, Sleep) and self._may_pass(record):
+                stages = run.stages
+            elif unaware := self._stage_before_event(record):
+                stages = [*run.stages[: record.number], unaware]
+            else:
                 return following
             # Have the input decoded again, because the flow's function may have modified it.
-            stages = run.stages
             data = None
+
+    def _stage_before_event(self, proposed: Staged) -> Staged | None:
+        """Return the stage that a shard has logged instead, because it had not seen an event yet.
+
+        Such a shard prepares to sleep by abandoning its failed calls, and then takes the event.
+        """
+        stages = self._flow_records.stages
+        if proposed.number >= len(stages):
+            return None
+        logged = stages[proposed.number]
+        has_missed_event = len(logged.taken) < len(proposed.taken)
+        return logged if has_missed_event and logged.only_abandons and not logged.part else None
 
     def _may_pass(self, stage: Staged | None) -> bool:
         return not (stage and stage.part) and self._is_logged(stage)

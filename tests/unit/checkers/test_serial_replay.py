@@ -25,6 +25,7 @@ from raytx import (
 from raytx.checkers.serial_replay import QueryAnswer, TakenSnapshot, replay_serially
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.application.participant import LedgerRow
+from raytx.orchestrator.core.flows.moves import Commit
 from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.transaction_log.reader import StoredRecord
@@ -320,4 +321,43 @@ def test_a_part_may_end_although_the_log_has_an_event_that_its_shard_has_not_see
     assert run.stages[-1].only_abandons
     for stage in run.stages:
         log.append(stage)
+    assert kinds(replay_serially(app, lambda: log.records, lambda _: ())) == found
+
+
+@pytest.mark.parametrize(("total", "found"), [(1, []), (2, [("result", "t")])])
+def test_a_call_may_be_abandoned_although_the_log_has_an_event_that_its_shard_has_not_seen(
+    total, found
+):
+    news = Event("news", Number)
+
+    async def order(tx: Tx, _: Number) -> None:
+        with suppress(Abort):
+            async with tx.attempt():
+                await tx.step("dice.roll", Number(), name="a")
+                raise Abort("AGAIN")
+        await tx.receive(news, timeout=timedelta(days=1))
+        await tx.step("dice.roll", Number(), name="b")
+        await tx.step("counter.add", Number(n=1), name="c")
+
+    flow = Flow(name="double", input=Number, run=order, services=APP.services, events=[news])
+    app = App(flow.services, [flow])
+    log = Log().begin("t", "double")
+    begun = log.records[0].record
+    signal = Signalled("t", "news", item="", body=encode_plain({}), sender="", at_ms=0)
+
+    def run_with(records, is_last):
+        run = FlowRun(flow, begun, Number(), records, app.by_saga, limit=thread_limit())
+        move = run.start(0)
+        while not is_last(move):
+            result = encode_plain({"n": total})
+            move = run.answer([StepAnswer(one.name, result) for one in move.steps], 0)
+        run.close()
+        return run.stages, move
+
+    stages, _ = run_with(FlowRecords(), lambda move: not move.steps)
+    stages, commit = run_with(FlowRecords(stages, events=[signal]), lambda m: isinstance(m, Commit))
+    assert [stage.only_abandons for stage in stages] == [False, True, False]
+    for record in signal, *stages:
+        log.append(record)
+    log.append(Decided("t", Decision.COMMIT, 0, commits=commit.commits, flow=commit.end))
     assert kinds(replay_serially(app, lambda: log.records, lambda _: ())) == found
