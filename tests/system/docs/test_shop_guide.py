@@ -49,7 +49,7 @@ def shell(postgres_installed, tmp_path):
 @pytest.mark.slow
 def test_the_projects_own_tests_pass(shell):
     (scenarios, _), (simulation, _) = commands("$ pytest")
-    assert "4 passed" in shell.run(scenarios)
+    assert "5 passed" in shell.run(scenarios)
     report = shell.run(re.sub(r"--seconds \d+", "--seconds 1e-9", simulation) + " 2>&1")
     assert "several orders" in report
     # The line would first name any flow whose orders have never committed.

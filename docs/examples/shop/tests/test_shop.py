@@ -28,6 +28,12 @@ def test_an_unpaid_order_expires() -> None:
     assert ended.database("store").get(Order, "o1").status == "CANCELLED"
 
 
+def test_a_declined_capture_leaves_the_order_unpaid() -> None:
+    declined = CAPTURED.refused_at("capture", "CAPTURE_DECLINED")
+    ended = declined.lasting(timedelta(days=3)).run()  # before the order expires
+    assert ended.database("store").get(Order, "o1").status == "UNPAID"
+
+
 def test_a_cancel_is_refused_during_a_capture() -> None:
     unanswered = CAPTURED.provider("cards", "lost", nth=2)  # the second call is the capture
     meanwhile = timedelta(days=2, seconds=1)
