@@ -121,7 +121,9 @@ class Case:
     @property
     def is_before_timers(self) -> bool:
         """Whether the transactions that the orders start stay asleep until the last order ends."""
-        return any(one.is_recent for one in (*self.before, *orders_of(self.crowd or ())))
+        if any(earlier.is_recent for earlier in self.before):
+            return True
+        return any(order.is_recent for order in orders_of(self.crowd or ()))
 
     def described(self) -> list[str]:
         timers = ["before any started flow wakes"] if self.is_before_timers else []
