@@ -1,5 +1,6 @@
 """Bugs that are planted in the rules for restores, and that the schedules must find."""
 
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
@@ -9,8 +10,10 @@ from raytx.orchestrator.core.policy.loss_rules import PERMITTED, Evidence
 from raytx.orchestrator.core.recovery.lost_commits import LostCommits
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.receipt_names import OrderName
+from raytx.orchestrator.wire.records import Begun
 from raytx.testing import Options
 from raytx.testing.simulation.operations import restore
+from raytx.testing.simulation.operations.orders import lineage_of
 from raytx.testing.simulation.operations.payments import Payments
 from simulation.purchases import simulator
 
@@ -82,3 +85,23 @@ def test_a_receipt_that_is_named_after_its_input_is_found() -> None:
         run = next(run for run in runs if run.violation)
     assert "commits twice" in run.violation.text
     assert simulator().run(run.seed, options).violation is None
+
+
+@pytest.mark.parametrize(("is_forgotten", "order"), [(True, "3-again"), (False, "1-lost")])
+def test_a_repeated_key_names_the_lost_order_until_the_log_forgets_the_repeat(is_forgotten, order):
+    """A caller that gets no answer for longer than the retention period begins a new order."""
+
+    def stored(transaction):
+        begun = Begun(transaction, "key", 0, b"", "payout", 1, b"", 0, 0, 0)
+        return SimpleNamespace(begun=begun)
+
+    ended = {transaction: stored(transaction) for transaction in ("2-repeat", "3-again")}
+    log = SimpleNamespace(transactions={} if is_forgotten else ended)
+    cluster = SimpleNamespace(
+        ended=ended,
+        repeated={"key": "1-lost"},
+        served_log=lambda: log,
+        stores=SimpleNamespace(read_log=lambda: log),
+    )
+    assert lineage_of(cluster, "2-repeat") == "1-lost"
+    assert lineage_of(cluster, "3-again") == order

@@ -40,7 +40,7 @@ def lineage_of(cluster: SimulatedCluster, transaction: str) -> str:
     if isinstance(parent, Parent):
         key = begun.key.replace(parent.transaction, "")
         return f"{lineage_of(cluster, parent.transaction)}/{key}"
-    return begun.key if begun.origin else cluster.repeated.get(begun.key, transaction)
+    return begun.key if begun.origin else _submitted_order(cluster, begun)
 
 
 def order_of(lineage: str) -> str:
@@ -61,6 +61,19 @@ def first_ancestor(cluster: SimulatedCluster, transaction: str) -> str:
     if isinstance(cause, SubflowCall | Parent | Redrive):
         return first_ancestor(cluster, cause.transaction)
     return transaction
+
+
+def _submitted_order(cluster: SimulatedCluster, begun: Begun) -> str:
+    """Return the lost transaction that a caller repeats with this one, or else this one."""
+    lost = cluster.repeated.get(begun.key)
+    if lost is None:
+        return begun.transaction
+    for other, stored in cluster.ended.items():
+        is_earlier_repeat = stored.begun.key == begun.key and lost < other < begun.transaction
+        # After the retention period, a key begins a new order, just as it does without a restore.
+        if is_earlier_repeat and other not in cluster.stores.read_log().transactions:
+            return begun.transaction
+    return lost
 
 
 def _place_of(cluster: SimulatedCluster, call: SubflowCall) -> str:
