@@ -354,7 +354,7 @@ class GatewayTransport:
 
 def _describe_absence(place: Place, record: DeploymentRecord | None) -> str:
     if record is None:
-        return f"no deployment runs on {place.data}: it must be started again"
+        return f"no deployment runs on {place.data}: start one, unless it is already starting"
     if not record.run:
         return f"{place.data} has not answered yet"
     if record.state == UNCONFIRMED:
