@@ -121,6 +121,19 @@ def test_a_receipt_of_release_0_3_is_found_by_key(rig, ops, monkeypatch, note):
     assert ops.violations() == []
 
 
+def back_up_before_next_commit(ops, patch):
+    """Take a backup that has the next flow's Begun, but not its decision."""
+
+    def back_up_and_commit(*given):
+        patch.undo()
+        ops.back_up()
+        FlowDriver._commit(*given)
+
+    # A flow without steps would otherwise store both records in one write.
+    patch.setattr(FlowDriver, "may_start_early", lambda *_: False)
+    patch.setattr(FlowDriver, "_commit", back_up_and_commit)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize("has_id", [False, True])
@@ -130,14 +143,9 @@ def test_a_child_that_begins_again_finds_its_receipt(rig, ops, monkeypatch, is_o
         child = Script(name="transfer", arguments=[10])
         tx.start("run", child, key=f"child/{tx.transaction if has_id else ''}")
 
-    def back_up_and_commit(*given):
-        patch.undo()
-        ops.back_up()
-        FlowDriver._commit(*given)
-
     rig.functions["transfer"] = transfer
     with release_0_3(monkeypatch) if is_old else nullcontext(), monkeypatch.context() as patch:
-        patch.setattr(FlowDriver, "_commit", back_up_and_commit)
+        back_up_before_next_commit(ops, patch)
         parent_id = rig.run(parent, key="order").transaction
         key = f"child/{parent_id if has_id else ''}"
         until(rig.balances, [90, 110])
@@ -164,14 +172,9 @@ def test_a_child_that_begins_again_finds_the_receipt_of_its_lost_redrive(
             raise Abort("WRONG_RULE")
         await transfer(tx, 10)
 
-    def back_up_and_commit(*given):
-        patch.undo()
-        ops.back_up()
-        FlowDriver._commit(*given)
-
     rig.functions["child"] = child
     with monkeypatch.context() as patch:
-        patch.setattr(FlowDriver, "_commit", back_up_and_commit)
+        back_up_before_next_commit(ops, patch)
         is_faulty = True
         parent_id = rig.run(parent, key="order").transaction
         key = f"child/{parent_id if has_id else ''}"
