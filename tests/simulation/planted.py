@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from unittest.mock import patch
 
+from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.testing import Options
 from raytx.testing.simulation.schedule import Run
 from simulation.generated import BLOCK, simulator
@@ -31,3 +32,15 @@ def instead(owner: type, name: str, wrong=lambda *_, **__: None):
     """Replace a method with a function that gets the real, bound method as its first argument."""
     real = getattr(owner, name)
     return patch.object(owner, name, lambda self, *a, **k: wrong(real.__get__(self), *a, **k))
+
+
+def sql_before_begun():
+    """Plant the bug that a flow sends its SQL steps before its Begun is durable."""
+
+    def obey(real, txn, following):
+        is_early = txn.is_early
+        txn.is_early = False
+        real(txn, following)
+        txn.is_early = is_early
+
+    return instead(FlowDriver, "_obey", obey)

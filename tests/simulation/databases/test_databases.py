@@ -11,7 +11,6 @@ from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.actors.runtime.databases.protocol.entries import SqlEntry
 from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
-from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.core.recovery.receipt_checks import ReceiptChecks
 from raytx.orchestrator.wire.receipt_names import LostPeriod
@@ -24,7 +23,7 @@ from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.server import Server
 from simulation.generated import BLOCK, FOCUSED
 from simulation.generated_sql import simulator
-from simulation.planted import instead
+from simulation.planted import instead, sql_before_begun
 
 SEEDS_MAX = 300
 SMALL = {"transactions": 3, "delay_ms": 10, "phase_ms": 500, "ticks": False}
@@ -50,13 +49,6 @@ def _without_undo(real, entry, job, then):
     real(entry, jobs.Undo(1_000) if isinstance(job, jobs.Undo) else job, then)
 
 
-def _before_begun(real, txn, following):
-    is_early = txn.is_early
-    txn.is_early = False
-    real(txn, following)
-    txn.is_early = is_early
-
-
 def _as_if_open(real, inquiries):
     return real([replace(one, is_sealed=False, is_carried=True) for one in inquiries])
 
@@ -78,7 +70,7 @@ BUGS = {
     "got another result": (instead(FlowProgress, "committed", _without_results), {}),
     "rolls back the committed": (_always(commits=False), {}),
     "has not decided to commit": (_always(commits=True), {"database_errors": 0.1}),
-    "Begun is not durable": (instead(FlowDriver, "_obey", _before_begun), {"slow_disk_ms": 400}),
+    "Begun is not durable": (sql_before_begun(), {"slow_disk_ms": 400}),
     "has never committed": (_acknowledging(is_missing=False), DATABASE_RESTORED),
     "neither the prepared": (_acknowledging(is_missing=True), {}),
     "commits twice": (instead(SqlEntry, "replay"), LOG_RESTORED),

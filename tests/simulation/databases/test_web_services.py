@@ -7,7 +7,6 @@ import pytest
 from raytx.actors.runtime.databases.protocol.core import DatabaseCore
 from raytx.actors.runtime.databases.protocol.sweeper import Sweeper
 from raytx.actors.runtime.databases.web.early_vote import EarlyVote
-from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.testing import Options
 from raytx.testing.simulation.observers.situations import Situation
 from simulation import generated_open
@@ -17,7 +16,7 @@ from simulation.databases.server import Server
 from simulation.databases.web import SimulatedWebDatabase
 from simulation.generated import BLOCK, FOCUSED
 from simulation.generated_web import simulator
-from simulation.planted import instead
+from simulation.planted import instead, sql_before_begun
 
 SEEDS_MAX = 300
 SMALL = {"transactions": 3, "delay_ms": 10, "phase_ms": 500, "ticks": False}
@@ -41,7 +40,7 @@ BUGS = {
     ),
     "resume": (instead(SimulatedDatabase, "_resumed_reads", lambda *_: []), CROWDED, "differs"),
     "sweep": (instead(Sweeper, "_note_votes"), FAULTY, "in its database"),
-    "begun": (instead(FlowDriver, "will_freeze"), {"slow_disk_ms": 400}, "Begun is not durable"),
+    "begun": (sql_before_begun(), {"slow_disk_ms": 400}, "Begun is not durable"),
     "proof": (
         instead(DatabaseCore, "_acknowledge", lambda real, work, **_: real(work, is_missing=False)),
         {"database_restores": 1},
