@@ -44,3 +44,8 @@ def sql_before_begun():
         txn.is_early = is_early
 
     return instead(FlowDriver, "_obey", obey)
+
+
+def begun_apart():
+    """Store Begun by itself, as 0.9.0 did, so that a backup can fall before a flow's first wait."""
+    return patch.object(FlowDriver, "may_start_early", lambda *_: False)

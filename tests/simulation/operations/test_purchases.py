@@ -15,6 +15,7 @@ from raytx.testing import Options
 from raytx.testing.simulation.operations import restore
 from raytx.testing.simulation.operations.orders import lineage_of
 from raytx.testing.simulation.operations.payments import Payments
+from simulation.planted import begun_apart
 from simulation.purchases import simulator
 
 SEEDS_MAX = 1_000
@@ -29,6 +30,7 @@ BUGS = {
 
 
 @pytest.mark.parametrize("sign", BUGS)
+@begun_apart()
 def test_a_wrong_assumption_about_the_lost_run_is_found(sign) -> None:
     bug, first_seed = BUGS[sign]
     with bug:
@@ -49,7 +51,7 @@ def test_an_operator_settles_the_vote_of_a_restored_sleeper_that_blocks_other_fl
     options = Options(
         transactions=1, first_example=waits_and_books, phase_ms=500, restore_after_ms=60_000
     )
-    with patch.object(restore, "_resend_events", submit_rival):
+    with begun_apart(), patch.object(restore, "_resend_events", submit_rival):
         for seed in range(100):
             run = simulator().run(seed, options)
             assert run.violation is None, seed

@@ -19,6 +19,7 @@ from raytx.testing.simulation.checks.invariants import wrong_attempts
 from seeded.patching import Edit
 from simulation import generated, purchases
 from simulation.generated import DAY_MS
+from simulation.planted import begun_apart
 from stored_data import pharmacy
 
 ANN = {"patient": "ann"}
@@ -162,7 +163,7 @@ def test_a_redriven_tick_runs_although_a_later_one_is_open_and_no_tick_is_lost()
 def test_generated_schedules_find_a_lost_redrive_that_is_not_doubted() -> None:
     where = "raytx.orchestrator.transaction_log.append:AppendBatch._redrive"
     options = Options(transactions=4, decline=0.4, redrive=1.0, restore_after_ms=2 * DAY_MS)
-    with Edit(where, "self._loss.is_in_doubt(old.begun)", "False").applied():
+    with begun_apart(), Edit(where, "self._loss.is_in_doubt(old.begun)", "False").applied():
         runs = (purchases.simulator().run(seed, options) for seed in range(300))
         found = next(run.violation for run in runs if run.violation)
     assert "after a restore" in found[1]

@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.commit import delivery
-from raytx.orchestrator.core.flows import after_loss
 from raytx.orchestrator.core.policy import calls, locks, parking
 from raytx.orchestrator.core.policy.verdicts import Rerun, RuleName, StopReplacing
+from raytx.orchestrator.core.recovery import lost_flows
 from simulation import invoices, popular_rows, purchases
 
 SEEDS_MAX = 400
@@ -44,7 +44,7 @@ BUGS = {
     "not at rest": (invoices, patch.object(calls, "on_stale_saga_step", never_replace), 0),
     "booked with another request": (
         purchases,
-        patch.object(after_loss, "is_certain", lambda *_: True),
+        patch.object(lost_flows, "is_certain", lambda *_: True),
         507,
     ),
 }
