@@ -1,5 +1,6 @@
 """Without each rule that protects a provider's customers, the aimed workloads must fail."""
 
+from contextlib import nullcontext
 from unittest.mock import patch
 
 import pytest
@@ -10,6 +11,7 @@ from raytx.orchestrator.core.policy import calls, locks, parking
 from raytx.orchestrator.core.policy.verdicts import Rerun, RuleName, StopReplacing
 from raytx.orchestrator.core.recovery import lost_flows
 from simulation import invoices, popular_rows, purchases
+from simulation.planted import begun_apart
 
 SEEDS_MAX = 400
 _complete = delivery._completed
@@ -39,7 +41,7 @@ BUGS = {
     "a sixth time": (
         popular_rows,
         patch.object(locks, "on_wound", lambda *_, **__: Rerun(RuleName.WOUND)),
-        3_101_941,
+        3_103_129,
     ),
     "not at rest": (invoices, patch.object(calls, "on_stale_saga_step", never_replace), 0),
     "booked with another request": (
@@ -53,10 +55,9 @@ BUGS = {
 @pytest.mark.parametrize("sign", BUGS)
 def test_a_missing_rule_is_found(sign) -> None:
     workload, bug, first_seed = BUGS[sign]
-    with bug:
-        runs = (
-            workload.simulator().vary(seed, "")
-            for seed in range(first_seed, first_seed + SEEDS_MAX)
-        )
-        run = next(run for run in runs if run.violation and sign in run.violation.text)
-    assert workload.simulator().vary(run.seed, "").violation is None
+    simulator = workload.simulator()
+    with begun_apart() if workload is purchases else nullcontext():
+        with bug:
+            runs = (simulator.vary(seed, "") for seed in range(first_seed, first_seed + SEEDS_MAX))
+            run = next(run for run in runs if run.violation and sign in run.violation.text)
+        assert simulator.vary(run.seed, "").violation is None
