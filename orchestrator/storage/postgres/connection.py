@@ -258,7 +258,9 @@ def _execute(
 ) -> psycopg.RawCursor[Columns]:
     escaped = [_escape(value) if isinstance(value, str) else value for value in values]
     prepare = None if values and not query.startswith("DECLARE") else False
-    return cursor.execute(_numbered(query), escaped, binary=True, prepare=prepare)
+    # In a query without values, a "?" is no placeholder. It may be part of a name or a pattern.
+    text = _numbered(query) if values else query.encode()
+    return cursor.execute(text, escaped, binary=True, prepare=prepare)
 
 
 def _rows_of(cursor: psycopg.RawCursor[Columns]) -> Rows:

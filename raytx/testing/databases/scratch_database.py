@@ -197,13 +197,13 @@ class ScratchDatabase(PostgresConnection):
 
     def read_catalog(self, schema: Path) -> None:
         """Find the app's tables and sequences. Call this before raytx creates its own tables."""
-        self._tables = {oid: _Table(*rest) for oid, *rest in self._query(_TABLES)}
+        self._tables = {oid: _Table(*rest) for oid, *rest in self.rows(_TABLES)}
         if not self._tables:
             raise schema_error(schema, "it creates no table: add the app's CREATE TABLE statements")
-        self._sequences = [name for (name,) in self._query(_SEQUENCES)]
+        self._sequences = [name for (name,) in self.rows(_SEQUENCES)]
         self._sources: dict[_Column, _Column] = {
             (table, column): (source, name)
-            for table, column, source, name in self._query(_GENERATED_COLUMNS)
+            for table, column, source, name in self.rows(_GENERATED_COLUMNS)
         }
         self.save()
 
@@ -211,7 +211,7 @@ class ScratchDatabase(PostgresConnection):
         """Commit, and make the current contents the starting point of every test case."""
         self.driver.commit()
         self._positions = [
-            [name, *self._query(f"SELECT last_value, is_called FROM {name}")[0]]
+            [name, *self.rows(f"SELECT last_value, is_called FROM {name}")[0]]
             for name in self._sequences
         ]
         self._saved_values = {
@@ -279,12 +279,8 @@ class ScratchDatabase(PostgresConnection):
             f"SELECT {oid}, row_to_json(t.*)::text FROM {table.sql} t"
             for oid, table in self._tables.items()
         )
-        for oid, text in self._query(query):
+        for oid, text in self.rows(query):
             yield oid, json.loads(text, parse_int=_number, parse_float=_number)
-
-    def _query(self, query: str) -> list[Any]:
-        """Run a query verbatim, because `rows` would mistake a "?" in a name for a parameter."""
-        return self.driver.execute(query.encode(), prepare=False).fetchall()
 
 
 class _LedgerInMemory(MemoryServiceTables):

@@ -1,13 +1,16 @@
 """A scratch database has the roles of a real one, and nothing leaks from one run into the next."""
 
+import subprocess
 import sys
 from datetime import UTC, datetime
 
 import pytest
 
 from databases.errands import Errand, errands_app
+from polling import until
+from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.testing import Project, given, load_project
-from raytx.testing.databases.app_database import AppDatabase
+from raytx.testing.databases.app_database import AppDatabase, app_database
 from raytx.testing.databases.schema_scripts import read_script
 from raytx.testing.simulation.databases.kept_databases import kept
 
@@ -89,6 +92,17 @@ ALTER TABLE stock ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 INSERT INTO stock VALUES ('north', 1), ('south', 2);
 """
 POLICY = "CREATE POLICY own ON public.stock {}USING (tenant = 'north');\n"
+KILLED_RUN = """
+import os, sys
+from pathlib import Path
+from raytx.orchestrator.storage.postgres.url import find_url
+from raytx.testing.databases.app_database import app_database
+
+with app_database(find_url(sys.argv[1]), Path(sys.argv[2]), ordinary_role=True) as database:
+    database.copy()
+    print(database.name, flush=True)
+    os._exit(0)
+"""
 pytestmark = pytest.mark.slow
 
 
@@ -138,6 +152,27 @@ def test_no_other_change_reaches_the_next_run(server, tmp_path):
         assert run(EVERYTHING).value() == first, statement
     assert partitioned.database("depot").execute("TABLE sales_2").fetchall() == [(2, 7)]
     assert run(EVERYTHING).value() == first
+
+
+def test_the_next_run_removes_what_a_killed_run_has_left(server, tmp_path):
+    def remains_of(name):
+        databases = server.sql(f"SELECT count(*) FROM pg_database WHERE datname ~ '^{name}'")
+        roles = server.sql(f"SELECT count(*) FROM pg_roles WHERE rolname = '{name}'")
+        return databases, roles
+
+    schema = tmp_path / "schema.sql"
+    schema.write_text(TENANTS)
+    url = find_url(server.url)
+    with app_database(url, schema, ordinary_role=True) as live:
+        live.copy()
+        command = [sys.executable, "-c", KILLED_RUN, server.url, schema]
+        killed = subprocess.check_output(command, text=True).strip()
+        sessions = f"SELECT count(*) FROM pg_stat_activity WHERE application_name = '{killed}'"
+        until(lambda: server.sql(sessions), 0)
+        assert remains_of(killed) == (2, 1)
+        with app_database(url, schema, ordinary_role=False):
+            assert remains_of(killed) == (0, 0)
+            assert remains_of(live.name) == (2, 1)
 
 
 def test_a_role_that_a_run_creates_is_named(server, tmp_path, caplog):

@@ -151,6 +151,14 @@ def test_the_contract_check_detects_a_faulty_service(warehouse, edit, rule, text
     assert any(text in str(found) for found in report.findings if found.rule is rule), report
 
 
+def test_the_name_of_a_table_may_contain_a_question_mark(warehouse) -> None:
+    warehouse.schema.write_text(
+        'CREATE TABLE "sold?" (id serial, count int); INSERT INTO "sold?" (count) VALUES (3)'
+    )
+    with scratch_database(find_url(warehouse.url), warehouse.schema) as database:
+        assert list(database.cells(ignored=())) == ["sold?[id=1, count=3]"]
+
+
 @pytest.mark.slow
 def test_generated_values_and_the_scale_of_numbers_may_differ(warehouse) -> None:
     warehouse.edit(
