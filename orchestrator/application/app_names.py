@@ -2,20 +2,12 @@
 
 import inspect
 import sys
-from collections import Counter
-from collections.abc import Iterator, Sequence
+import traceback
+from collections.abc import Iterator
 from contextlib import suppress
-from itertools import dropwhile
 from types import ModuleType
 from typing import Any
 
-from raytx.orchestrator.application.app_setup import (
-    TopLevelLine,
-    changes_elsewhere,
-    import_chain,
-    origin_of,
-    runs_on_import,
-)
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.values.class_names import MAIN, SCRIPT_NAMES, name_of_script
 
@@ -35,72 +27,16 @@ def portable_path(app: Any) -> str:
     return "" if is_script and not has_main_guard(sys.modules[MAIN]) else path
 
 
+def importing_module() -> str:
+    """Return the module whose top-level code has led to this call, perhaps through functions."""
+    frames = (frame for frame, _ in traceback.walk_stack(None))
+    return next(
+        (f.f_globals.get("__name__", "") for f in frames if f.f_code.co_name == "<module>"), ""
+    )
+
+
 def path_of(app: Any) -> str:
-    """Return the app's import path.
-
-    It names the module that creates the app, unless another module has set the app up.
-    """
-    return _path_in(setup_module_of(app) or origin_of(app).module, app)
-
-
-def creating_path_of(app: Any) -> str:
-    """Return the app's import path in the module that creates it, without any later set-up."""
-    return _path_in(origin_of(app).module, app)
-
-
-def setup_module_of(app: Any) -> str:
-    """Return the module whose import repeats most changes to the app, or "" if there is none."""
-    holders = _holders_of(app)
-    changes = changes_elsewhere(app, origin_of(app), holders.values())
-    # The nearest module to a change has the fewest other effects.
-    repeated = Counter(
-        line.module
-        for chain in changes
-        for line in chain
-        if line.module in holders and _can_be_repeated(line)
-    )
-    modules = [name for name in repeated if name not in SCRIPT_NAMES] or list(repeated)
-    return max(modules, key=repeated.__getitem__, default="")
-
-
-def doubt_about(app: Any, path: str, lost: Sequence[str] = ()) -> str:
-    """Warn of a module that may have set the app up, if actors that import a path would skip it.
-
-    `lost` names the changed attributes that such an import does not change in the same way.
-    """
-    module = path.partition(":")[0]
-    used = MAIN if module == name_of_script() else module
-    holders = _holders_of(app)
-    for chain in changes_elsewhere(app, origin_of(app), holders.values()):
-        if not any(line.module == used and _can_be_repeated(line) for line in chain):
-            changer = "this script" if chain[0].module in SCRIPT_NAMES else chain[0].module
-            return _lost_change(changer, lost, module)
-    if lost:
-        return _lost_change("this program", lost, module)
-    # Python lists a module once its import has finished, so `used` has imported none of these.
-    # Only the script is listed before its imports.
-    later = [] if used == MAIN else list(dropwhile(lambda name: name != used, holders))[1:]
-    for name in later:
-        is_imported_anyway = module.startswith(f"{name}.") or name.startswith("raytx.")
-        if not (is_imported_anyway or name in SCRIPT_NAMES):
-            return (
-                f"app: the actors import {module}, but not {name}, which also has the app. If "
-                f"{name} sets anything up, such as a real provider, the actors run without that. "
-                f'To choose, pass app="MODULE:APP", with either {name} or {module} as the MODULE'
-            )
-    return ""
-
-
-def _lost_change(changer: str, attributes: Sequence[str], module: str) -> str:
-    return (
-        f"app: {changer} has changed {', '.join(attributes) or 'the app or a service'}, but the "
-        f"actors import only {module}, and run without that change. Make all changes at the top "
-        "level of a module that has the app and does not call connect(), and pass "
-        'app="MODULE:APP" with the name of that module'
-    )
-
-
-def _path_in(home: str, app: Any) -> str:
+    """Return the app's import path in the module that creates it. That is enough to read data."""
     candidates = _variables_with(app)
     if not candidates:
         raise config_error(
@@ -116,27 +52,26 @@ def _path_in(home: str, app: Any) -> str:
     def likelihood(index: int) -> tuple[bool, bool, bool, int]:
         name = candidates[index][0].__name__
         # The other criteria matter if a function has created the app for another module.
-        return name == home, name not in SCRIPT_NAMES, name.partition(".")[0] in packages, index
+        return (
+            name == app._raytx_module,
+            name not in SCRIPT_NAMES,
+            name.partition(".")[0] in packages,
+            index,
+        )
 
     module, attribute = candidates[max(range(len(candidates)), key=likelihood)]
     return f"{importable(module)}:{attribute}"
 
 
-def _can_be_repeated(line: TopLevelLine) -> bool:
-    """Return whether actors could import a module, and would then run this line."""
-    if line.module in SCRIPT_NAMES:
-        is_importable = name_of_script() is not None and has_main_guard(sys.modules[MAIN])
-        return is_importable and runs_on_import(line)
-    # A module that is still running is the one that calls `connect`, which actors must not do.
-    return all(line.module != running.module for running in import_chain())
+def holders_of(app: Any) -> list[str]:
+    """Name the modules, apart from the script, that have the app or a service in a variable."""
+    parts = set(map(id, [app, *app.services]))
+    names = {module.__name__ for module, _, value in module_variables() if id(value) in parts}
+    return sorted(names - set(SCRIPT_NAMES))
 
 
 def _variables_with(app: Any) -> list[tuple[ModuleType, str]]:
     return [(module, name) for module, name, value in module_variables() if value is app]
-
-
-def _holders_of(app: Any) -> dict[str, ModuleType]:
-    return {module.__name__: module for module, _ in _variables_with(app)}
 
 
 def module_variables() -> Iterator[tuple[ModuleType, str, Any]]:

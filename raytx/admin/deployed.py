@@ -7,7 +7,6 @@ from pathlib import Path
 
 from raytx.deploy.code_copy import add_deployed_code, prefer_deployed_code
 from raytx.deploy.connection.app_outline import AppOutline
-from raytx.deploy.connection.attachment import path_for_command
 from raytx.orchestrator.application.app import App, load_app
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.engines import place_at
@@ -94,6 +93,6 @@ def deployed_app(place: Place) -> App | None:
     if record is None:
         return None
     try:
-        return import_app(place, path_for_command(place, record))
+        return import_app(place, record.app)
     except Exception:  # noqa: BLE001 - a broken app must not hide its transactions
         return None

@@ -22,15 +22,7 @@ from raytx.admin.data.backup import (
 from raytx.admin.deployed import existing, import_app
 from raytx.admin.number_text import plural, size
 from raytx.cli import output
-from raytx.cli.options import (
-    DATA_DEFAULT,
-    AppPath,
-    Data,
-    Json,
-    app_path_to_read,
-    parse_data,
-    parse_directory,
-)
+from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Json, parse_data, parse_directory
 from raytx.cli.output import Typed, print_note, print_result
 from raytx.deploy.connection.attachment import app_path_at
 from raytx.orchestrator.errors import DefiniteError, config_error
@@ -71,7 +63,7 @@ def backup(
 def _left_out(place: Place) -> list[str]:
     try:
         return (
-            own_tables_of(import_app(place, app_path_to_read(place, None, "")))
+            own_tables_of(import_app(place, app_path_at(place, None, "")))
             if place.is_shared
             else []
         )

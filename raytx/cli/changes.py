@@ -8,10 +8,11 @@ import msgspec
 import typer
 
 from raytx.admin.deployed import app_or_outline, existing
-from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Json, app_path_to_read, option
+from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Json, option
 from raytx.cli.output import print_plain
 from raytx.client.changes import Changes, commit_of
 from raytx.client.json_forms import json_commit
+from raytx.deploy.connection.attachment import app_path_at
 from raytx.orchestrator.values.json_styles import NO_STYLES
 from raytx.orchestrator.values.redaction import REDACTED
 from raytx.orchestrator.values.value_types import Secret
@@ -44,7 +45,7 @@ def changes(
     """
     place = existing(data)
     feed = Changes(place, after, follow=follow)
-    deployed = app_or_outline(place, app_path_to_read(place, app, ""))
+    deployed = app_or_outline(place, app_path_at(place, app, ""))
     styles = record.json_styles if (record := place.record()) else NO_STYLES
     with contextlib.suppress(KeyboardInterrupt):
         for change in feed:

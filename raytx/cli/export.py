@@ -13,16 +13,9 @@ from raytx.admin.data.export import export as run_export
 from raytx.admin.deployed import existing, import_app
 from raytx.admin.number_text import plural
 from raytx.cli.backup import interrupted_by_sigterm
-from raytx.cli.options import (
-    DATA_DEFAULT,
-    AppPath,
-    Data,
-    Json,
-    app_path_to_read,
-    option,
-    parse_directory,
-)
+from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Json, option, parse_directory
 from raytx.cli.output import print_note, print_result, progress_bar
+from raytx.deploy.connection.attachment import app_path_at
 
 
 def export(
@@ -47,7 +40,7 @@ def export(
     """
     place = existing(data)
     out = parse_directory(text, "OUT").expanduser().resolve()
-    deployed = import_app(place, app_path_to_read(place, app, str(context.obj)))
+    deployed = import_app(place, app_path_at(place, app, str(context.obj)))
     for path in unfinished_backups(out.parent):
         print_note(f"{path} was left behind by an interrupted export or backup: delete it")
     with interrupted_by_sigterm(), progress_bar() as progress:

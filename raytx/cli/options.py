@@ -17,7 +17,7 @@ from raytx.admin.typed_times import parse_age, parse_time, utc_remark
 from raytx.cli.dev.folder import DevFolder
 from raytx.cli.output import Typed, print_note, report_errors, reserve_stdout
 from raytx.client.client import Client
-from raytx.deploy.connection.attachment import attach, path_for_command
+from raytx.deploy.connection.attachment import attach
 from raytx.orchestrator.app_code.import_path import named_path
 from raytx.orchestrator.errors import RaytxError, invalid_input
 from raytx.orchestrator.patience import stretched
@@ -228,12 +228,6 @@ def cluster_folder(working_dir: Path | None, *, on_cluster: bool) -> str:
             "option; omit the option, and start the deployment in that folder"
         )
     return named_path(str(working_dir)) if working_dir else ""
-
-
-def app_path_to_read(place: Place, chosen: str | None, default: str) -> str:
-    """Like `app_path_at`, for a command that changes no database and needs no set-up."""
-    record = None if chosen or not place.path.is_dir() else place.record()
-    return path_for_command(place, record) if record else chosen or default
 
 
 def open_client(data: Path) -> Client:

@@ -30,11 +30,11 @@ from raytx.cli.options import (
     Data,
     Filters,
     Json,
-    app_path_to_read,
     option,
     statuses_if_running,
 )
 from raytx.cli.output import EXIT_BAD, EXIT_UNREACHABLE, print_note, print_result, styled_state
+from raytx.deploy.connection.attachment import app_path_at
 from raytx.orchestrator.limits import escape_control_characters
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
@@ -313,7 +313,7 @@ def audit(
     place = existing(data)
     with output.progress_bar() as progress:
         report = run_audit(
-            place.path, import_app(place, app_path_to_read(place, app, str(context.obj))), progress
+            place.path, import_app(place, app_path_at(place, app, str(context.obj))), progress
         )
     print_result(report.to_json(), output.audit_text(report), as_json=as_json)
     raise typer.Exit(0 if report.ok else EXIT_BAD)

@@ -24,10 +24,9 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 
 from raytx.admin.deployed import existing
-from raytx.cli.options import DATA_DEFAULT, AppPath, Data, app_path_to_read, option
+from raytx.cli.options import DATA_DEFAULT, AppPath, Data, option
 from raytx.deploy.code_copy import prefer_deployed_code
 from raytx.deploy.connection.attachment import app_path_at
-from raytx.deploy.connection.recorded_app import creating_path_in
 from raytx.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import config_error, unreachable_error
 from raytx.orchestrator.extras import install_extra
@@ -172,7 +171,7 @@ def console(
             _print_token(access, place)
             if open_browser:
                 webbrowser.open(server.url)
-        path = app_path_to_read(place, app, str(context.obj))
+        path = app_path_at(place, app, str(context.obj))
         points = before.points if before else []
         points = _run_console(place, path, access, server, points, until=watch.changed.is_set)
         if watch.changed.is_set():
@@ -527,8 +526,8 @@ def _bounded_protocol(sockets_max: int) -> Any:
 
 
 def _app_to_serve(place: Place, chosen: str | None, default: str) -> str | None:
-    """None lets `connect` do without a set-up module, unless it has to start the deployment."""
+    """None lets `connect` join a program's deployment, but not start one from a guessed name."""
     record = None if chosen or not place.path.is_dir() else place.record()
-    if record is not None and creating_path_in(place, record):
+    if record is not None and record.app_is_object:
         return None
     return app_path_at(place, chosen, default)

@@ -27,8 +27,6 @@ from raytx.deploy.connection.attachment import (
 )
 from raytx.deploy.connection.awaited import AwaitedDeployment
 from raytx.deploy.connection.gateway_client import REJOIN_S
-from raytx.deploy.connection.recorded_app import doubt_about_drop, forget_drop, note_choice
-from raytx.deploy.databases.own_databases import UPGRADED
 from raytx.deploy.databases.setting_warnings import CHECK_SETTINGS
 from raytx.deploy.decimal_context import decimal_context_of
 from raytx.deploy.in_process.hosts import is_hosted, share_or_start
@@ -116,8 +114,6 @@ def connect(
         else:
             client = _join(directory, app, is_lazy=lazy)
     try:
-        if client.deployment.owned:
-            _check_choice(client.deployment, app)
         _check_deployment(client.deployment, may_deploy=start and app is not None)
     except BaseException:
         client.close()
@@ -136,21 +132,12 @@ def _is_drivers_app(directory: Path, app: str | App | None) -> bool:
     return record is not None and not record.app and app.saga_names == set(record.input_shapes)
 
 
-def _check_choice(started: Deployment, app: str | App | None) -> None:
-    if isinstance(app, str):
-        forget_drop(started.place)
-    if app is not None:
-        note_choice(started.place, started.record.app, app)
-    elif doubt := doubt_about_drop(started.place, started.record.app):
-        tell_program(logging.WARNING, "%s", doubt)
-
-
 def _check_deployment(deployment: Deployment, *, may_deploy: bool) -> None:
     # An in-process deployment logs its warnings in this program anyway.
     is_unheard = deployment.owned and not deployment.record.in_process
     if is_unheard:
         for warning in deployment.warnings:
-            if warning.startswith((COPIED, UPGRADED, LEFT_OUT, CHECK_SETTINGS, NO_WAY_BACK)):
+            if warning.startswith((COPIED, LEFT_OUT, CHECK_SETTINGS, NO_WAY_BACK)):
                 tell_program(logging.WARNING, "%s: %s", deployment.place.data, warning)
     # Every task would repeat its driver's warning.
     if not is_ray_worker():

@@ -6,16 +6,10 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from raytx.deploy.connection.attachment import Deployment
-from raytx.deploy.connection.recorded_app import (
-    creating_path_in,
-    forget_drop,
-    is_imported,
-    note_drop,
-)
 from raytx.deploy.in_process.hosts import share_or_start
 from raytx.deploy.in_process.takeover_check import why_unfit
 from raytx.deploy.record import poll
-from raytx.orchestrator.application.app import App, load_app, same_app
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.telemetry.event_log import tell_program
@@ -30,9 +24,6 @@ class Standby:
     The workers of a web server are such clients. The directory's lock lets one of them take over,
     and the others reconnect to that one. It runs the version of the app that it has imported
     itself, which may differ from the version that ran before.
-
-    `given` is the program's `app=`. If that is the app itself, the program takes over without a
-    module that another program has merely named, such as a sandbox.
     """
 
     def __init__(
@@ -90,38 +81,14 @@ class Standby:
                 fail(f"the deployment has stopped, and this program cannot run it: {error}")
         else:
             self._share.on_failure(fail)
-            if self._share.owned and isinstance(self._given, str):
-                forget_drop(self._joined.place)
 
     def _share_or_start(self) -> Deployment:
         joined = self._joined
-        recorded = joined.record.app
-        if joined.app_path == recorded or (
-            is_imported(recorded) and same_app(recorded, joined.app_path)
-        ):
-            return share_or_start(joined.place, recorded, joined.app, self._settings)
-        is_without_setup = not is_imported(recorded)
-        # A client does without a set-up module, but the open orders must keep their providers.
-        if is_without_setup and (not isinstance(self._given, App) or self._loads_chosen_module()):
-            return share_or_start(joined.place, recorded, None, self._settings)
-        share = share_or_start(joined.place, joined.app_path, joined.app, self._settings)
-        if is_without_setup and share.owned:
-            warning = (
-                f"app: this program has taken over from {recorded!r}, which it has not imported, "
-                f'so it runs without any set-up of that module. To choose, pass app="{recorded}" '
-                f'or app="{joined.app_path}"'
-            )
-            tell_program(logging.WARNING, "%s", warning)
-            note_drop(joined.place, joined.app_path, recorded)
-        return share
-
-    def _loads_chosen_module(self) -> bool:
-        """Import the recorded module if raytx has chosen it for its set-up, and if that works."""
-        joined = self._joined
-        if creating_path_in(joined.place, joined.record):
-            with suppress(DefiniteError, SystemExit):
-                return load_app(joined.record.app) is joined.app
-        return False
+        path = None if self._given is None else joined.app_path
+        is_object = isinstance(self._given, App)
+        return share_or_start(
+            joined.place, path, joined.app if path else None, self._settings, is_object=is_object
+        )
 
     def _has_other_host(self) -> bool:
         with suppress(RaytxError):

@@ -6,14 +6,13 @@ rounding, or may have loaded the settings from which a model takes a default.
 
 import hashlib
 import json
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 
-from raytx.deploy.decimal_context import decimal_context_of, import_afresh
-from raytx.deploy.processes.child_process import Reporter, ask_importer
-from raytx.orchestrator.application.app import App, decimals_of, load_app
+from raytx.deploy.decimal_context import decimal_context_of
+from raytx.orchestrator.application.app import App, decimals_of
 from raytx.orchestrator.application.app_decimals import context_with, settings_of
+from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.place import DeploymentRecord, InputRules
 
 
@@ -24,27 +23,17 @@ def input_rules_of(app: App, app_path: str) -> InputRules:
 
 def adopt_decimals(record: DeploymentRecord, app: App, app_path: str) -> None:
     """Give an app the deployment's decimal context, unless it comes from the same module."""
-    if app_path == record.app:
-        return
-    if rules := record.input_rules:
-        decimals_of(app).known = context_with(rules.decimals)
-    # Release 0.10.0 does not record the rules.
-    elif record.app and (imported := import_afresh(record.app)):
-        decimals_of(app).known = imported
+    if app_path != record.app and record.input_rules:
+        decimals_of(app).known = context_with(record.input_rules.decimals)
 
 
-def has_other_defaults(record: DeploymentRecord, app: App) -> bool:
-    rules = record.input_rules
-    return rules is not None and rules.defaults != _digest_of_defaults(app)
-
-
-def would_have_other_defaults(record: DeploymentRecord, app_path: str) -> bool:
-    """Import a module in a child process, because this one could not import it a second time."""
-    rules = record.input_rules
-    if rules is None or not rules.defaults:
-        return False
-    digest = ask_importer(__spec__.name, [app_path])
-    return bool(digest) and digest != rules.defaults
+def check_defaults(record: DeploymentRecord, app: App) -> None:
+    if record.input_rules and record.input_rules.defaults != _digest_of_defaults(app):
+        raise config_error(
+            "app: this program's inputs have other defaults than the deployment's: load the same "
+            'settings, or start the deployment and its clients with the same app="MODULE:APP"',
+            "app",
+        )
 
 
 def _digest_of_defaults(app: App) -> str:
@@ -63,8 +52,3 @@ def _defaults_in(schema: object, path: str) -> Iterator[str]:
             yield json.dumps([path, schema["default"]], sort_keys=True)
         for name, part in schema.items():
             yield from _defaults_in(part, f"{path}.{name}")
-
-
-if __name__ == "__main__":
-    _digest = _digest_of_defaults(load_app(sys.argv[1]))
-    Reporter(int(sys.argv[2])).result(_digest)

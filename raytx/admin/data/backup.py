@@ -20,7 +20,6 @@ import msgspec
 
 from raytx.admin.audit.auditor import AuditReport, audit
 from raytx.deploy.code_copy import FOLDER, fetch_code, pack_code
-from raytx.deploy.connection.recorded_app import copy_choice
 from raytx.deploy.databases.own_databases import deployed_databases
 from raytx.deploy.successor import note_copy
 from raytx.orchestrator.application.app import App
@@ -94,7 +93,6 @@ def back_up(place: Place, target: Path, progress: Progress, left_out: Sequence[s
         copy = DataDirectory(draft)
         if isinstance(place, DataDirectory):
             taken_ms, copied = _copy_files(place, copy, progress)
-            copy_choice(place, copy)
         else:
             taken_ms = time.time_ns() // 1_000_000
             with loaded(place, copy, lambda kind: progress(kind, 0, 0)):
@@ -350,7 +348,6 @@ def loaded(source: Place, target: Place, progress: Callable[[str], None]) -> Ite
             target.write_note(
                 WEBHOOKS, webhooks | {"log": manifest.log, "history": 0, "sequence": sent.sequence}
             )
-        copy_choice(source, target)
         if backup is not None:
             # The copy of a backup is a backup too.
             target.write_note(BACKUP_NOTE, backup)

@@ -14,8 +14,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -23,16 +21,9 @@ import msgspec
 
 from raytx.deploy.code_copy import add_deployed_code, fetch_code, prefer_deployed_code
 from raytx.deploy.connection.app_outline import AppOutline
-from raytx.deploy.connection.app_probe import lost_attributes
 from raytx.deploy.connection.gateway_client import RECORD_S_MAX, ask, describe_silence
-from raytx.deploy.connection.recorded_app import (
-    creating_path_in,
-    has_other_app,
-    is_imported,
-    path_to_record,
-)
 from raytx.deploy.connection.wait_reason import WaitReason
-from raytx.deploy.input_rules import adopt_decimals, has_other_defaults, would_have_other_defaults
+from raytx.deploy.input_rules import adopt_decimals, check_defaults
 from raytx.deploy.record import (
     START_S_MAX,
     STATUS_S,
@@ -47,8 +38,8 @@ from raytx.deploy.record import (
 from raytx.deploy.remedies import RunMode
 from raytx.deploy.start_stop import bring_up
 from raytx.deploy.successor import check_successor
-from raytx.orchestrator.application.app import App, load_app, not_importable
-from raytx.orchestrator.application.app_names import doubt_about
+from raytx.orchestrator.application.app import App, imported_app, load_app, not_importable, same_app
+from raytx.orchestrator.application.app_names import holders_of
 from raytx.orchestrator.application.input_shape import Shape
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings, make_settings
 from raytx.orchestrator.errors import (
@@ -80,7 +71,6 @@ ATTEMPTS_MAX = 5
 QUIET_S = 8.0
 # The extra time allowed for the gateway's answer, beyond the timeout for the slowest actor.
 _ANSWER_S = 1.0
-_IMPORT_PROBLEMS: dict[tuple[Path, str, str], str] = {}
 
 
 class Deployment:
@@ -270,8 +260,7 @@ def attach(data_dir: Path | str) -> Deployment:
     wait_for_deployment(place)
     prefer_deployed_code(place)
     record = _reachable(place)
-    path = path_for_command(place, record)
-    return Deployment(place, record, _import(place, record, path), app_path=path)
+    return Deployment(place, record, _import(place, record, record.app))
 
 
 def attach_or_start(
@@ -328,6 +317,8 @@ def app_to_start(place: Place, app_path: str | None, app: App | None) -> tuple[s
     By default, the app that ran last is started again.
     """
     last = place.record()
+    if app_path is None:
+        refuse_unnamed(last)
     app_path = app_path or (last.app if last else None)
     if app_path is None:
         raise config_error(
@@ -342,7 +333,12 @@ def app_to_start(place: Place, app_path: str | None, app: App | None) -> tuple[s
 
 def other_app(place: Place, record: DeploymentRecord, app_path: str, app: App | None) -> str:
     """Say that a deployment runs another app than this one, or return ""."""
-    if not has_other_app(place, record, app_path, app):
+    if app is None or imported_app(record.app):
+        is_same = same_app(app_path, record.app)
+    else:
+        # A program with an app of its own imports nothing, because it may lack the secrets.
+        is_same = app_path == record.app or not app.saga_names.isdisjoint(record.input_shapes)
+    if is_same:
         return ""
     return f"app: the deployment on {place.data} runs {record.app!r}, not {app_path!r}"
 
@@ -366,71 +362,41 @@ def out_of_reach(place: Place, record: DeploymentRecord) -> str:
     )
 
 
-def app_for_client(
-    place: Place, record: DeploymentRecord, named: str | None = None
-) -> tuple[str, App]:
-    """Import a deployment's app, without any set-up module that no user has named."""
-    is_wanted = named == record.app or is_imported(record.app)
-    creating_path = "" if is_wanted else creating_path_in(place, record)
-    if creating_path and named is None and _needs_setup_for_defaults(place, record, creating_path):
-        return _import_for_defaults(place, record, creating_path)
-    if creating_path:
-        # This fails if the set-up module must run first, for example to load the settings.
-        with suppress(DefiniteError, SystemExit):
-            return creating_path, _import(place, record, creating_path)
-    return record.app, _import(place, record, record.app)
+def app_for_client(place: Place, record: DeploymentRecord) -> App:
+    app = _import(place, record, record.app)
+    if record.app and record.app_is_object:
+        check_defaults(record, app)
+    return app
 
 
-def _needs_setup_for_defaults(place: Place, record: DeploymentRecord, creating_path: str) -> bool:
-    if is_imported(creating_path):
-        return False
-    _make_importable(place, record, creating_path)
-    return would_have_other_defaults(record, creating_path)
-
-
-def _import_for_defaults(
-    place: Place, record: DeploymentRecord, creating_path: str
-) -> tuple[str, App]:
-    problem = _import_problem(place, record)
-    path = creating_path if problem else record.app
-    app = _import(place, record, path)
-    if problem and has_other_defaults(record, app):
-        _warn_once(
-            f"{problem}. This client uses {creating_path!r}, whose inputs have other defaults here "
-            "than in the deployment: give it the same settings, or pass every field"
+def refuse_unnamed(last: DeploymentRecord | None) -> None:
+    """Raise E_CONFIG unless the user has named the app that ran last."""
+    if last and last.app and last.app_is_object:
+        raise config_error(
+            f"app: a program last ran this data with its own App, which it may have set up. Name "
+            f"the module to run, with app= or --app: {last.app}, or one that sets that app up",
+            "app",
         )
-    return path, app
+
+
+def path_to_record(app: App, path: str, last: DeploymentRecord | None) -> str:
+    """Return the name of an app object. Raises E_CONFIG if it lacks the module that ran last."""
+    if not (path and last and last.app):
+        return path
+    lacking = [name for name in last.app_holders if name not in sys.modules]
+    if not lacking and (last.app == path or imported_app(last.app) is app):
+        return last.app
+    raise config_error(
+        f"app: this data has run with {', '.join(lacking) or last.app}, which this program has not "
+        'imported, and which may set the app up. To choose, pass app="MODULE:APP"',
+        "app",
+    )
 
 
 def app_path_at(place: Place, chosen: str | None, default: str) -> str:
     """Return the import path of the chosen app, or else of the last deployed or default app."""
     record = None if chosen or not place.path.is_dir() else place.record()
     return chosen or (record.app if record else default)
-
-
-def path_for_command(place: Place, record: DeploymentRecord) -> str:
-    """Return the recorded app, unless raytx has chosen its module and the import fails here."""
-    creating_path = "" if is_imported(record.app) else creating_path_in(place, record)
-    if not creating_path:
-        return record.app
-    prefer_deployed_code(place)
-    if not (problem := _import_problem(place, record)):
-        return record.app
-    _warn_once(f"{problem}. This command uses {creating_path!r}, without that module's set-up")
-    return creating_path
-
-
-def _import_problem(place: Place, record: DeploymentRecord) -> str:
-    # A failed import runs again each time, with any side effects that it has before it fails.
-    key = place.path, record.app, record.code
-    if key not in _IMPORT_PROBLEMS:
-        try:
-            _import(place, record, record.app)
-        except DefiniteError as error:
-            _IMPORT_PROBLEMS[key] = error.message
-        except SystemExit as error:
-            _IMPORT_PROBLEMS[key] = f"app: {record.app!r} exits when it is imported: {error}"
-    return _IMPORT_PROBLEMS.get(key, "")
 
 
 def _import(place: Place, record: DeploymentRecord, path: str) -> App:
@@ -493,9 +459,12 @@ def _find(place: Place, app_path: str | None, app: App | None) -> Deployment | N
         raise config_error(why)
     try:
         record = _reachable(place)
-        path = app_path
-        if not path or app is None or is_imported(record.app):
-            path, app = app_for_client(place, record, app_path)
+        path = app_path or ""
+        if app is None:
+            path = record.app
+            app = app_for_client(place, record)
+        elif path != record.app:
+            check_defaults(record, app)
         return Deployment(place, record, app, used=not is_actor_of(record.namespace), app_path=path)
     except IndefiniteError:
         if place.running() is not None:
@@ -516,9 +485,12 @@ def _start(
     app_path, app, code = app_to_start(place, app_path, app)
     require_ray_support()
     if is_object:
-        app_path = path_to_record(place, app, app_path, place.record(), on_ray=True)
-        if doubt := doubt_about(app, app_path, lost_attributes(app, app_path)):
-            _warn_once(doubt)
+        raise config_error(
+            'app: actors on Ray import the app by name: pass app="MODULE:APP", with a module whose '
+            f"import sets everything up (the app or a service is in {', '.join(holders_of(app))}), "
+            "or pass in_process=True to run this very object",
+            "app",
+        )
     settings = settings or make_settings(**place.settings())
     if notice := conversion_notice(place):
         tell_program(logging.WARNING, "%s", notice)
@@ -543,11 +515,6 @@ def _start(
     # Reap the guardian when it exits, so that it does not remain a zombie.
     threading.Thread(target=guardian.wait, name="raytx-supervisor", daemon=True).start()
     return Deployment(place, record, app, owned=True)
-
-
-@cache
-def _warn_once(text: str) -> None:
-    tell_program(logging.WARNING, "%s", text)
 
 
 def _announce(text: str) -> None:

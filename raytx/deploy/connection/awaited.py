@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from raytx.deploy.connection.attachment import Deployment, app_for_client, other_app, out_of_reach
 from raytx.deploy.decimal_context import decimal_context_of
-from raytx.deploy.input_rules import adopt_decimals
 from raytx.orchestrator.app_code.user_code import use_decimal_context
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
@@ -39,8 +38,8 @@ class AwaitedDeployment(Deployment):
                     f"nothing was sent, because {self.wait_reason.text}. To have requests wait "
                     "instead, pass app= to connect"
                 )
-            self.app_path, app = app_for_client(self.place, self.record)
-            adopt_decimals(self.record, app, self.app_path)
+            self.app_path = self.record.app
+            app = app_for_client(self.place, self.record)
             use_decimal_context(decimal_context_of(app, self.app_path))
             self._given = app
         return self._given

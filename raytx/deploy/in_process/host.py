@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from raytx.deploy.check.check_process import obstacles_of_loaded
 from raytx.deploy.check.obstacles import refuse
 from raytx.deploy.code_copy import DeployedCode, copy_code, remove_other_code
-from raytx.deploy.connection.recorded_app import path_to_record
+from raytx.deploy.connection.attachment import path_to_record
 from raytx.deploy.databases.open_votes import finish_votes
 from raytx.deploy.databases.own_databases import refuse_connected_original
 from raytx.deploy.decimal_context import decimal_context_of
@@ -37,6 +37,7 @@ from raytx.deploy.processes.leftovers import (
 from raytx.deploy.record import with_definitions
 from raytx.orchestrator.app_code.user_code import with_decimal_context
 from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.app_names import holders_of
 from raytx.orchestrator.definitions.settings import Settings, make_settings
 from raytx.orchestrator.errors import RaytxError, unreachable_error
 from raytx.orchestrator.rpc.gateway import Gateway
@@ -185,7 +186,7 @@ class Host:
         self._resources.callback(place.release)
         last = place.record()
         if self._is_object:
-            self.app_path = path_to_record(place, app, self.app_path, last, on_ray=False)
+            self.app_path = path_to_record(app, self.app_path, last)
         code = self._copy_code() if copies_code else None
         warnings += code.warnings if code else []
         definitions = self._checked_definitions(code)
@@ -193,10 +194,19 @@ class Host:
         manifest = place.create_stores(app.by_service)
         refuse_connected_original(place, app, is_takeover=is_takeover)
         settings = settings or make_settings(**inherited_settings(last))
+        holders = holders_of(app) if self._is_object else []
         record = new_record(
             place, manifest.log, app, self.app_path, settings, supervision=Supervision(code=code)
         )
-        self.record = self._with_owner(replace(record, workers={}, warnings=warnings))
+        self.record = self._with_owner(
+            replace(
+                record,
+                workers={},
+                warnings=warnings,
+                app_is_object=self._is_object,
+                app_holders=holders,
+            )
+        )
         self._announce_conversion()
         place.begin_run(record.run)
         place.write_record(self.record)
