@@ -55,10 +55,6 @@ def unfinished(coroutines: Iterable[Any]) -> list[Coroutine[Any, Any, Any]]:
     return [coroutine for coroutine in coroutines if coroutine.cr_frame is not None]
 
 
-def is_being_handled(error: BaseException) -> bool:
-    return sys.exception() is error
-
-
 def frames_of(awaitables: Iterable[Any]) -> Iterator[FrameType]:
     for outer in awaitables:
         one = outer

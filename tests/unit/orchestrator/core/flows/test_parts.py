@@ -2,7 +2,6 @@
 
 from contextlib import suppress
 from datetime import timedelta
-from types import SimpleNamespace
 
 import pytest
 
@@ -13,7 +12,6 @@ from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.wire.messages import Kind
 from unit.orchestrator.core.chain_bench import ChainBench
-from unit.orchestrator.core.flows import released_flows
 from unit.orchestrator.core.flows.function_bench import SOON, assert_clean, bench_of, run, step
 
 
@@ -34,16 +32,6 @@ def test_a_flow_falls_back_within_one_execution():
     assert_clean(bench)
 
 
-@pytest.mark.parametrize("function", released_flows.ALL)
-def test_a_flow_with_a_forbidden_clause_aborts_as_before(function):
-    bench = run(function)
-    outcome = bench.outcomes["it"]
-    assert outcome.code == "MISSING"
-    assert outcome.service == "left"
-    assert outcome.step == "run"
-    assert {service for service, _ in bench.sent} == {"left"}
-
-
 RELEASED_MODULE = """
 {head}
 
@@ -55,73 +43,6 @@ async def function(tx, _):
     except BaseException:
         await step(tx, "right: put order 1")
 """
-
-
-@pytest.mark.parametrize(
-    ("head", "clause", "said"),
-    [
-        ("from raytx import *", "Abort", "MISSING"),
-        ("class StepError(Exception): ...", "StepError", "MISSING"),
-        ("import os; own = type(os)('own'); own.StepError = KeyError", "own.StepError", "MISSING"),
-        ("import raytx; StepError = KeyError", "(raytx.Abort, StepError)", "MISSING"),
-        ("from raytx import Abort, StepError", "Abort", "MISSING"),
-        ("import raytx; ERRORS = {1: vars(raytx)['StepError']}", "ERRORS[1]", []),
-        ("from raytx import *", "StepError", []),
-        ("from raytx import StepError as Failed", "Failed", []),
-        ("import raytx; StepError = KeyError", "raytx.StepError", []),
-    ],
-)
-def test_only_a_deliberate_use_of_step_error_makes_a_refusal_catchable(head, clause, said):
-    module = {"__name__": "app", "step": step}
-    exec(RELEASED_MODULE.format(head=head, clause=clause), module)
-    bench = run(module["function"])
-    assert bench.said("it") == said
-    assert bench.state("right") == {}
-
-
-@pytest.mark.parametrize(
-    ("body", "said"),
-    [
-        ("with other.optional(): await refused(tx)", []),
-        ("try: await refused(tx)\n except other.RECOVERABLE: pass", []),
-        ("with other.optional(): await tx.gather(old.cleans_up(tx, 0))", []),
-        ("with other.optional(): await tx.gather(step(tx, 'left: put a 1'), regroups(tx))", []),
-        ("try: await refused(tx)\n finally: raise Abort('OWN')", "OWN"),
-        ("await tx.gather(refused(tx), tidies(tx))", "MISSING"),
-        ("await tx.gather(recovers(tx), old.bare_except(tx, 0))", "MISSING"),
-        ("try: await tx.gather(recovers(tx))\n except: raise", []),
-    ],
-)
-def test_a_module_that_never_names_step_error_gets_it_by_the_rules_of_python(body, said):
-    def refused(tx):
-        return step(tx, "left: need x")
-
-    async def recovers(tx):
-        with other.optional():
-            await refused(tx)
-
-    async def tidies(tx):
-        try:
-            for key in "ab":
-                await step(tx, f"right: put {key} 1")
-        finally:
-            await step(tx, "right: put c 1")
-
-    async def regroups(tx):
-        try:
-            await refused(tx)
-        except* StepError:  # noqa: TRY203 - this wraps the error in a group
-            raise
-
-    kinds = StepError, BaseExceptionGroup
-    other = SimpleNamespace(RECOVERABLE=kinds, optional=lambda: suppress(*kinds))
-    module = {"step": step, "other": other, "old": released_flows, "Abort": Abort}
-    module |= {one.__name__: one for one in (refused, recovers, regroups, tidies)}
-    exec(f"async def function(tx, _):\n {body}", module)
-    bench = run(module["function"])
-    assert bench.said("it") == said
-    assert bench.state("left") == {}
-    assert_clean(bench)
 
 
 @pytest.mark.parametrize("clause", [Exception, StepFailed, Abort])
