@@ -6,10 +6,7 @@ grpc.aio. Other clients, such as aiohttp, require a running loop. Code that fail
 running loop is run a second time, with the app loop marked as running.
 
 The app loop is current only during that import and in the constructors of services. The program
-must never get it from asyncio as a loop of its own, because raytx runs it in another thread. If a
-program that runs in process has bound a client to its own loop at import, raytx takes that loop
-over for the service, and gives the program a new one. All asyncio clients of one service must
-belong to the same loop.
+must never get it from asyncio as a loop of its own, because raytx runs it in another thread.
 
 Code that needs the second run cannot also call `asyncio.run`, which fails while a loop is running.
 A synchronous handler must not run the app loop itself.
@@ -61,12 +58,8 @@ def with_app_loop(constructor: Callable[..., None]) -> Callable[..., None]:
     return construct
 
 
-def run_on_app_loop(
-    work: Coroutine[Any, Any, T], instead: asyncio.AbstractEventLoop | None = None
-) -> T:
+def run_on_app_loop(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion. Like `asyncio.run`, this cannot be used in a running loop."""
-    if instead is not None and not instead.is_running():
-        return instead.run_until_complete(work)
     with _lock:
         if not _lent:
             return _app_loop().run_until_complete(work)
@@ -93,16 +86,6 @@ def lend_app_loop() -> asyncio.AbstractEventLoop:
 def return_app_loop() -> None:
     with _lock:
         _lent.clear()
-
-
-def is_app_loop(loop: asyncio.AbstractEventLoop) -> bool:
-    return loop in _loops or loop in _lent
-
-
-def leave_loop(loop: asyncio.AbstractEventLoop) -> None:
-    """Stop using a loop as this thread's current one, because another thread will run it."""
-    if _current_loop() is loop:
-        _unset_current_loop()
 
 
 def _unset_current_loop() -> None:

@@ -1,10 +1,9 @@
 """Test benches, which drive one service in memory without Ray, a database or the orchestrator."""
 
 import logging
-from asyncio import AbstractEventLoop
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import cached_property, partial
+from functools import partial
 from math import inf
 from typing import Any, Self
 
@@ -29,7 +28,6 @@ from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.application.app_loop import run_on_app_loop
 from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit, refuse_in_memory
-from raytx.orchestrator.compatibility.client_loops import loop_of_clients
 from raytx.orchestrator.definitions.saga import decode_plain, describe
 from raytx.orchestrator.errors import DefiniteError, config_error, invalid_input
 from raytx.orchestrator.extras import from_extra
@@ -218,15 +216,11 @@ class ServiceBench:
                 cause if isinstance(cause, AmountError) else DefiniteError(*error.args)
             ) from None
 
-    @cached_property
-    def _client_loop(self) -> AbstractEventLoop | None:
-        return loop_of_clients(self.service)
-
     def _start(self, operation: Operation, command: Command, state: str) -> Any:
         request = _read_request(operation, command.request)
         answer = None
         if operation.asks:
-            answer = run_on_app_loop(call_outside(operation, command, None), self._client_loop)
+            answer = run_on_app_loop(call_outside(operation, command, None))
         result, encoded, _ = run_handler(operation, command, self._new_state(), request, answer)
         if not isinstance(result, NotYet):
             self._add_row(command, state, result, encoded or b"")
@@ -353,7 +347,7 @@ class ServiceBench:
         sent, returned = self._payloads[transaction, name]
         if operation.is_async:
             call = call_outside(operation, replace(command, request=sent), returned)
-            refused: Refused | None = fresh_context().run(run_on_app_loop, call, self._client_loop)
+            refused: Refused | None = fresh_context().run(run_on_app_loop, call)
             if refused is not None:
                 return refused
         else:

@@ -1,8 +1,7 @@
 """The threads that run the external calls of all services in this process.
 
 An app's asyncio clients are bound to the app loop, and outlive any actor or deployment. Every
-service of every in-process deployment must therefore make its calls on that same loop. Only a
-service whose clients are bound to another loop gets that loop, with a thread for it.
+service of every in-process deployment must therefore make its calls on that same loop.
 """
 
 import asyncio
@@ -13,8 +12,7 @@ from contextlib import suppress
 from raytx.actors.runtime.providers.async_calls import CLOSE_S_MAX, CallThread, stop_after_cleanup
 from raytx.actors.runtime.providers.thread_jobs import track_jobs
 from raytx.orchestrator.app_code.threads import interrupt_thread
-from raytx.orchestrator.application.app_loop import leave_loop, lend_app_loop, return_app_loop
-from raytx.orchestrator.compatibility.client_loops import loop_of_clients
+from raytx.orchestrator.application.app_loop import lend_app_loop, return_app_loop
 from raytx.orchestrator.rpc.service_pools import ServiceExecutor
 from raytx.orchestrator.telemetry.watchdog import LoopProbe
 
@@ -22,9 +20,8 @@ from raytx.orchestrator.telemetry.watchdog import LoopProbe
 class AppLoopThread(CallThread):
     """Runs the app loop or another from the first call until the last deployment has stopped."""
 
-    def __init__(self, adopted: asyncio.AbstractEventLoop | None = None) -> None:
+    def __init__(self) -> None:
         super().__init__("raytx-calls")
-        self._adopted = adopted
         self._lock = threading.Lock()
         self._users: set[object] = set()
 
@@ -45,13 +42,12 @@ class AppLoopThread(CallThread):
             self._loop = None
             self._thread = None
             self._probe = None
-            if self._adopted is None:
-                return_app_loop()
+            return_app_loop()
 
     def _start(self) -> asyncio.AbstractEventLoop:
         with self._lock:
             if self._loop is None:
-                loop = self._adopted or lend_app_loop()
+                loop = lend_app_loop()
                 if not _has_executor_of_app(loop):
                     loop.set_default_executor(ServiceExecutor(self._name))
                 track_jobs(loop)
@@ -62,15 +58,6 @@ class AppLoopThread(CallThread):
                 self._probe = LoopProbe(loop)
                 self._loop = loop
             return self._loop
-
-
-def calls_of(service: object) -> AppLoopThread:
-    """Return the thread for a service's calls; call this in the thread that connects."""
-    loop = loop_of_clients(service)
-    if loop is None or (loop.is_running() and loop not in _ADOPTED):
-        return CALLS
-    leave_loop(loop)
-    return _ADOPTED.setdefault(loop, AppLoopThread(loop))
 
 
 def _has_executor_of_app(loop: asyncio.AbstractEventLoop) -> bool:
@@ -88,7 +75,5 @@ def _run(loop: asyncio.AbstractEventLoop) -> None:
 
 
 CALLS = AppLoopThread()
-_ADOPTED: dict[asyncio.AbstractEventLoop, AppLoopThread] = {}
 # Threads do not survive a fork.
 os.register_at_fork(after_in_child=CALLS.__init__)  # type: ignore[misc]
-os.register_at_fork(after_in_child=_ADOPTED.clear)
