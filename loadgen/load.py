@@ -16,7 +16,8 @@ from rich.progress import Progress as ProgressBar
 
 from raytx.admin.audit.auditor import AuditReport, audit
 from raytx.admin.health.bottleneck import find_bottleneck
-from raytx.client.client import Client, connect
+from raytx.client.client import Client
+from raytx.client.connecting import connect
 from raytx.loadgen.capacity_search import find_capacity
 from raytx.loadgen.chaos.during_load import ChaosSummary, inject_during_load
 from raytx.loadgen.checker.check import RECOVERED, Limits, check

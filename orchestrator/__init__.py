@@ -85,17 +85,8 @@ __all__ = [
 
 def __getattr__(name: str) -> object:
     """Import the client on first use, so that commands such as `raytx list` start quickly."""
-    if name in ("admin", "client", "deploy"):
-        return import_module(f"raytx.{name}")
     if name in __all__:
         for module in ("handle", "changes", "client", "connecting"):
             if found := getattr(import_module(f"raytx.client.{module}"), name, None):
                 return found
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-
-
-# If imported under the first release's name, share the modules of the package in `raytx`.
-if __name__ == "orchestrator":
-    from raytx.old_names import alias
-
-    alias(__name__)

@@ -2,8 +2,6 @@
 
 from typing import TYPE_CHECKING
 
-from raytx import old_names
-
 if TYPE_CHECKING:
     from raytx.actors.database_service import DatabaseService, DjangoService
     from raytx.actors.http_service import HttpService
@@ -128,8 +126,6 @@ __all__ = [
     "backward_compatible",
     "connect",
 ]
-
-old_names.install()
 
 # Names are imported on first use, because pytest imports this package for its plugin in every
 # project. The public names that are not listed here come from `raytx.orchestrator`.

@@ -38,9 +38,9 @@ class SlimFiles(BuildHookInterface):
         if self.target_name == "sdist":
             names = {source: f"{ARCHIVED}/{source}" for source in [*sources, "pyproject.toml"]}
         elif version == "editable":
-            names = build["targets"]["wheel"]["force-include"]
+            names = {}
         else:
-            names = sources | build["targets"]["wheel"]["force-include"]
+            names = sources
         for source, name in names.items():
             build_data["force_include"][str(repository / source)] = name
 

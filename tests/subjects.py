@@ -40,7 +40,6 @@ TESTS = {
         "system/deploy/processes/",
         "system/deploy/supervisor/",
         "system/deploy/test_",
-        "system/test_old_names_running_release.py",
     ),
     "chaos": (
         "integration/load_generator/test_chaos.py",
@@ -128,7 +127,6 @@ TESTS = {
         "system/docs/test_stripe_guide.py",
         "system/orchestrator/app_code/",
         "system/serve/",
-        "system/test_old_names.py",
         "system/testing/",
     ),
     # `pytest tests` does not collect these files.

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from pydantic import BaseModel
 
-from raytx.old_names import current_name
+from raytx.orchestrator.values.moved_modules import current_name
 
 MAIN: Final = "__main__"
 # multiprocessing runs the script under the second name in the processes that it spawns.

@@ -24,7 +24,6 @@ import tempfile
 import zipfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from importlib.machinery import PathFinder
 from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple
@@ -34,7 +33,6 @@ import msgspec
 from raytx.deploy.databases.own_databases import password_warnings
 from raytx.deploy.processes.child_process import Reporter, read_result, start_importer
 from raytx.deploy.unwatched import DRAFT, remove_folder, workshop_for
-from raytx.old_names import is_only_alias
 from raytx.orchestrator.app_code.django_setup import PYPROJECT, settings_named_in
 from raytx.orchestrator.app_code.import_path import (
     CODE_FOLDER,
@@ -181,14 +179,11 @@ def add_deployed_code(directory: Place, app_path: str) -> str:
     the copy's digest, or "" if the copy was not added.
     """
     module = app_path.partition(":")[0].partition(".")[0]
-    is_alias = is_only_alias(module)
-    record = directory.record() if is_alias or (module and not _is_found(module)) else None
+    record = directory.record() if module and not _is_found(module) else None
     code = fetch_code(directory, record.code) if record else None
     if code is None:
         return ""
     entries = entries_of(directory.path, code)
-    if is_alias and PathFinder.find_spec(module, entries) is None:
-        return ""
     sys.path.extend(entries)
     return code.digest
 

@@ -34,10 +34,6 @@ class Hold:
     transaction: str
 
 
-# Stored values name their class's module, and release 0.7.0 must be able to read them.
-Hold.__module__ = "raytx.actors.runtime.stored_state.quantities"
-
-
 class TooLittle(Exception):  # noqa: N818 - `except TooLittle` reads as the reason that it is
     """`State.take` found less than it needs, and has changed nothing.
 

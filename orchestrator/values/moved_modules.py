@@ -1,24 +1,4 @@
-"""The import names of earlier releases, which programs and data directories still use.
-
-The first release had the top-level packages `orchestrator`, `actors` and `loadgen`, and some
-modules have moved since. Importing a module by its old name returns the same module object as the
-current name does. Classes and errors are therefore identical under both names.
-"""
-
-from __future__ import annotations
-
-import sys
-from functools import cache, partial
-from importlib import import_module
-from importlib.abc import Loader, MetaPathFinder
-from importlib.machinery import ModuleSpec, PathFinder
-from importlib.util import find_spec, module_from_spec
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from types import CodeType, ModuleType
+"""Reads the names of raytx's own modules in stored data, which names its app and its classes."""
 
 OLD_NAMES = frozenset({"actors", "loadgen", "orchestrator"})
 # The modules that earlier releases had directly in `actors/runtime/`, by their folder.
@@ -57,7 +37,6 @@ MOVED = {
     "actors.shipping": "actors.shop.shipping",
     "actors.store": "actors.runtime.stored_state.store",
     "loadgen.result": "loadgen.results.schema",
-    "orchestrator.app": "orchestrator.compatibility.old_app",
     "orchestrator.audit": "admin.audit.auditor",
     "orchestrator.config": "orchestrator.definitions.settings",
     "orchestrator.deployment": "orchestrator.storage.data_directory",
@@ -108,8 +87,6 @@ MOVED = {
     "actors.runtime.serializable": "actors.runtime.locking.runner",
     "orchestrator.core.flows.stages": "orchestrator.core.flows.driver",
     # These modules moved after commit 2847c9d.
-    "orchestrator.app_code.clauses": "orchestrator.compatibility.clauses",
-    "orchestrator.runtime.client_loops": "orchestrator.compatibility.client_loops",
     # These modules moved after commit f4e22ed.
     "actors.runtime.databases.constraints": "lending.savepoints.constraints",
     "actors.runtime.databases.engine_links": "lending.engine_links",
@@ -131,8 +108,8 @@ MOVED = {
     "actors.runtime.databases.actor": "actors.runtime.database_actor",
     "actors.runtime.databases.worker_actor": "actors.runtime.worker_actor",
     # These modules moved after commit 407b5b58.
-    "actors.accounting": "actors.example_support.accounting",
     "actors.models": "actors.example_support.models",
+    "actors.accounting": "actors.example_support.accounting",
     # These modules moved after commit 417db3c4.
     **{
         f"actors.runtime.databases.{name}": f"actors.runtime.databases.postgres.{name}"
@@ -159,104 +136,6 @@ _MOVED_IN_RAYTX = {
     "testing.simulation.exploration.situations": "testing.simulation.observers.situations",
     "testing.simulation.outside": "testing.outside",
 }
-# The packages of the user's project that have one of the old names; see `alias`.
-_SHARED: dict[str, ModuleType] = {}
-
-
-def install() -> None:
-    """Make the old module names within `raytx` importable."""
-    if not any(isinstance(finder, _OldNames) for finder in sys.meta_path):
-        # Insert this finder ahead of Python's path finder, which would load a second copy of a
-        # module from the package's folder.
-        sys.meta_path.insert(0, _OldNames())
-
-
-def alias(name: str) -> None:
-    """Make an old top-level name refer to its package in raytx, unless the project uses that name.
-
-    Python prefers raytx's module to a project's folder without `__init__.py`, and to any package
-    that comes later on the import path. Such a package is imported here instead. Names that it
-    lacks still come from raytx, since an old program may have a folder of scripts with this name.
-
-    Args:
-        name: one of `OLD_NAMES`. The module of that name calls this function while it is being
-            imported.
-    """
-    spec = _project_spec(name)
-    if spec is None:
-        sys.modules[name] = import_module(f"raytx.{name}")
-        return
-    sys.modules[name] = module = _SHARED[name] = module_from_spec(spec)
-    vars(module)["__getattr__"] = partial(_old_attribute, name)
-    assert spec.loader is not None
-    spec.loader.exec_module(module)
-    vars(module).setdefault("__path__", [])
-
-
-def is_only_alias(name: str) -> bool:
-    """Whether a top-level name is an old name that no project on the import path uses."""
-    return name in OLD_NAMES and _project_spec(name) is None
-
-
-def _project_spec(name: str) -> ModuleSpec | None:
-    """Find the code that has this name outside of any installation or checkout of raytx."""
-    entries = [entry for entry in sys.path if not Path(entry, "raytx", "old_names.py").exists()]
-    # An editable installation has only the aliases in site-packages.
-    entries = [entry for entry in entries if not any(Path(entry).glob("raytx-*.dist-info"))]
-    spec = PathFinder.find_spec(name, entries)
-    if spec is None or spec.origin is not None:
-        return spec
-    folders = map(Path, spec.submodule_search_locations or ())
-    return spec if any(any(folder.rglob("*.py")) for folder in folders) else None
-
-
-def _old_attribute(package: str, name: str) -> object:
-    # A bare folder has no names of its own for `import *`.
-    is_special = name.startswith("__") and (name != "__all__" or _SHARED[package].__file__)
-    if is_special or _is_projects(package, name):
-        raise AttributeError(f"module {package!r} has no attribute {name!r}")
-    return getattr(import_module(f"raytx.{package}"), name)
-
-
-def _is_projects(package: str, module: str) -> bool:
-    folders = getattr(_SHARED[package], "__path__", ())
-    return PathFinder.find_spec(f"{package}.{module}", folders) is not None
-
-
-class _OldNames(MetaPathFinder):
-    """Finds moved modules and, after `alias`, old top-level names such as `actors.service`."""
-
-    def find_spec(
-        self, fullname: str, _path: Sequence[str] | None, _target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        package, _, rest = fullname.partition(".")
-        if not rest or (package != "raytx" and not _is_ours(package, rest)):
-            return None
-        current = current_name(_old_name(fullname))
-        found = None if current == fullname else find_spec(current)
-        if found is None:
-            return None
-        is_package = found.submodule_search_locations is not None
-        return ModuleSpec(fullname, _SameModule(), origin=found.origin, is_package=is_package)
-
-
-class _SameModule(Loader):
-    """A loader that returns the existing raytx module instead of creating a new one."""
-
-    def create_module(self, spec: ModuleSpec) -> ModuleType:
-        module = import_module(current_name(_old_name(spec.name)))
-        self._own_spec = module.__spec__
-        return module
-
-    def exec_module(self, module: ModuleType) -> None:
-        """Restore the module's own spec, which the import system has replaced."""
-        module.__spec__ = self._own_spec
-
-    def get_code(self, fullname: str) -> CodeType | None:
-        """Return the code for `python -m` with an old name."""
-        name = current_name(_old_name(fullname))
-        loader: Any = getattr(find_spec(name), "loader", None)
-        return None if loader is None else loader.get_code(name)
 
 
 def current_name(name: str) -> str:
@@ -272,25 +151,3 @@ def current_name(name: str) -> str:
         parent, _, last = parent.rpartition(".")
         rest = f".{last}{rest}"
     return current_name(moved[parent] + rest) if parent else f"raytx{rest}"
-
-
-def _old_name(name: str) -> str:
-    """Return the old module name that an import refers to.
-
-    `from actors import inventory` asks for `raytx.actors.inventory`, since Python appends the
-    submodule's name to the package's real name.
-    """
-    return _in_current_packages().get(name, name)
-
-
-@cache
-def _in_current_packages() -> dict[str, str]:
-    parts = (old.rpartition(".") for old in MOVED)
-    return {f"{current_name(package)}.{last}": f"{package}.{last}" for package, _, last in parts}
-
-
-def _is_ours(package: str, rest: str) -> bool:
-    module = sys.modules.get(package) if package in OLD_NAMES else None
-    if module is not None and module is _SHARED.get(package):
-        return not _is_projects(package, rest.partition(".")[0])
-    return module is not None and module is sys.modules.get(f"raytx.{package}")

@@ -1,9 +1,0 @@
-"""Runs `raytx/deploy/supervisor/guardian.py` for an earlier release, which has this path."""
-
-import runpy
-from pathlib import Path
-
-if __name__ == "__main__":
-    # In a checkout, `raytx/orchestrator` is a link, so the path must not be resolved.
-    script = Path(__file__).parents[3] / "deploy" / "supervisor" / "guardian.py"
-    runpy.run_path(str(script), run_name="__main__")

@@ -1,5 +1,0 @@
-"""Stands for `raytx.deploy.supervisor.ray_head` in a running process of an earlier release."""
-
-from raytx.orchestrator.compatibility.running_release import forward
-
-forward(__name__)
