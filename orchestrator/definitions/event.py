@@ -21,7 +21,6 @@ from raytx.orchestrator.limits import (
 )
 from raytx.orchestrator.values.boxes import model_for, unboxed
 from raytx.orchestrator.values.codec import codec_of
-from raytx.orchestrator.values.older_pickles import loads_older_pickles
 from raytx.orchestrator.values.readers import encoded_reader, misfit
 from raytx.orchestrator.values.schemas import why_unreadable
 
@@ -29,7 +28,6 @@ BodyT = TypeVar("BodyT")
 BodyT_co = TypeVar("BodyT_co", covariant=True)
 
 
-@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Event(Generic[BodyT]):
     """A kind of message that a flow can wait for, such as an approval or a provider's webhook.

@@ -39,7 +39,6 @@ from raytx.orchestrator.values.annotations import signature_of
 from raytx.orchestrator.values.codec import Codec, codec_of, encode_request
 from raytx.orchestrator.values.labels import Labels, LabelValue, checked_labels
 from raytx.orchestrator.values.lost_fields import lost_fields
-from raytx.orchestrator.values.older_pickles import loads_older_pickles
 from raytx.orchestrator.values.plain import as_text, decode_plain, encode_plain
 from raytx.orchestrator.values.readers import describe, input_reader, misfit
 from raytx.orchestrator.values.schemas import why_unreadable
@@ -136,7 +135,6 @@ class BuilderError(Exception):
 RequestBuilder = Callable[[Context], Any]
 
 
-@loads_older_pickles
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
     """One step of a saga.

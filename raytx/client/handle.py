@@ -35,7 +35,6 @@ from raytx.orchestrator.telemetry.event_log import tell_program
 from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.notes import decode_with_types
-from raytx.orchestrator.values.older_pickles import loads_older_pickles
 from raytx.orchestrator.values.plain import decode_for_caller
 from raytx.orchestrator.values.readers import describe
 from raytx.orchestrator.values.redaction import redact
@@ -62,7 +61,6 @@ class OutcomeKind(StrEnum):
     OPEN = "OPEN"
 
 
-@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Outcome(Generic[ValueT]):
     """How a transaction ended. An outcome is durable before it is returned.
@@ -179,7 +177,6 @@ class Outcome(Generic[ValueT]):
         return value
 
 
-@loads_older_pickles
 @dataclass(frozen=True, slots=True, repr=False)
 class Waiting:
     """What a sleeping flow waits for.

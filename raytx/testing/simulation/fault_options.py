@@ -7,7 +7,6 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 
 from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.values.older_pickles import loads_older_pickles
 from raytx.testing.simulation.seeded_random import SeededRandom
 
 OPEN_MAX = 4_096
@@ -17,7 +16,6 @@ EXAMPLES = 1_000
 OVERTIME_MS = 60_000
 
 
-@loads_older_pickles
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
     """The load and the faults of one simulated run.
