@@ -79,10 +79,6 @@ class ChaosCommand(ChaosOptions):
 def demo(
     data: KeptData = None,
     seed: Annotated[int, typer.Option(help="Seed of the orders and declined payments.")] = 1,
-    # Earlier releases needed this option for what is now the only variant.
-    _serializable: Annotated[  # noqa: FBT002
-        bool, typer.Option("--serializable", hidden=True, help="Has no effect.")
-    ] = False,
     in_process: InProcess = False,  # noqa: FBT002
 ) -> None:
     """Place a shop's orders, kill a shard midway, recover and audit; exit 0 if all checks pass.
