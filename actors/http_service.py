@@ -244,7 +244,7 @@ class _Participant:
             found = answer.json_object()
         except ValueError as error:
             raise self._error(message, f"answered {answer.status} {error}") from None
-        if found.get("key") != call.key:
+        if found.get("key") != call.reference:
             problem = "for another step" if "key" in found else "without the step's key"
             raise self._error(message, f"answered {answer.status} {problem}")
         return found
@@ -253,11 +253,11 @@ class _Participant:
         headers = {
             "Accept": "application/json",
             "Content-Type": "application/json",
-            "Idempotency-Key": call.request_key,
+            "Idempotency-Key": call.idempotency_key,
             "Raytx-Attempt": str(call.attempt),
         }
         if self._signer is not None:
-            headers |= self._signer.headers(call.request_key, int(time.time()), body)
+            headers |= self._signer.headers(call.idempotency_key, int(time.time()), body)
         return await self._connections.send(headers, body, name=message)
 
     def _describe(self, status: int) -> str:
@@ -342,7 +342,7 @@ def _encode(message: str, call: Call, **models: BaseModel | None) -> bytes:
     """
     content = {name: _to_json(model) for name, model in models.items()}
     return json.dumps(
-        {"type": message, "key": call.key, **content},
+        {"type": message, "key": call.reference, **content},
         ensure_ascii=False,
         allow_nan=False,
         separators=(",", ":"),

@@ -62,13 +62,13 @@ class Till(Service):
     call_ms_max = 2_000
 
     async def prepare_hold(self, call: Call, cents: int) -> None:
-        provider_books().hold(call.key, call.request_key)
+        provider_books().hold(call.reference, call.idempotency_key)
 
     async def commit_hold(self, call: Call, cents: int, result: None) -> None:
-        provider_books().capture(call.key, call.request_key)
+        provider_books().capture(call.reference, call.idempotency_key)
 
     async def rollback_hold(self, call: Call, cents: int, result: None) -> None:
-        provider_books().release(call.key, call.request_key)
+        provider_books().release(call.reference, call.idempotency_key)
 
 
 async def open_ticket(tx: Tx, meal: Meal) -> Ticket:

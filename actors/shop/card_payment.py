@@ -112,7 +112,7 @@ class CardPayment(Service):
         if not request.amount_minor:
             return Authorized(authorization=FREE, amount_minor=0, currency=request.currency)
         found = await self.provider.authorize(
-            call.key, request.amount_minor, request.currency, request.card_token
+            call.reference, request.amount_minor, request.currency, request.card_token
         )
         if isinstance(found, Refused):
             return found
@@ -140,7 +140,7 @@ class CardPayment(Service):
             await self.provider.cancel(result.authorization)
         else:
             await self.provider.cancel_unknown(
-                call.key, request.amount_minor, request.currency, is_old=_is_old(call)
+                call.reference, request.amount_minor, request.currency, is_old=_is_old(call)
             )
 
     def prepare_record(self, state: State, request: RecordRequest) -> Recorded | Refused:
@@ -185,7 +185,7 @@ class CardPayment(Service):
     ) -> PaidBack | Refused | NotYet:
         if request.amount_minor:
             refusal_or_not_yet = await self.provider.refund(
-                call.key, request.authorization, request.amount_minor, is_old=_is_old(call)
+                call.reference, request.authorization, request.amount_minor, is_old=_is_old(call)
             )
             if refusal_or_not_yet is not None:
                 return refusal_or_not_yet
@@ -232,4 +232,4 @@ def _payment(request: RecordRequest, phase: str) -> dict[str, Any]:
 
 
 def _is_old(call: Call) -> bool:
-    return time.time_ns() // 1_000_000 - began_ms_of(call.key) > KEYS_KEPT_MS
+    return time.time_ns() // 1_000_000 - began_ms_of(call.reference) > KEYS_KEPT_MS

@@ -53,17 +53,17 @@ class Acquirer(Service):
 
     async def prepare_charge(self, call: Call, order_id: int) -> str:
         insert = "INSERT INTO payments VALUES (%s, %s, 'open') ON CONFLICT DO NOTHING"
-        provider().execute(insert, [call.key, order_id])
+        provider().execute(insert, [call.reference, order_id])
         if order_id >= float(os.environ["KILL_AT"]):
             os.kill(os.getpid(), signal.SIGKILL)
-        return call.key
+        return call.reference
 
     async def commit_charge(self, call: Call, order_id: int, result: str) -> None:
         update = "UPDATE payments SET state = 'captured' WHERE key = %s AND state = 'open'"
-        provider().execute(update, [call.key])
+        provider().execute(update, [call.reference])
 
     async def rollback_charge(self, call: Call, order_id: int, result: str | None) -> None:
-        provider().execute("UPDATE payments SET state = 'void' WHERE key = %s", [call.key])
+        provider().execute("UPDATE payments SET state = 'void' WHERE key = %s", [call.reference])
 
 
 async def check_out(tx: Tx, order: Checkout) -> None:

@@ -78,14 +78,18 @@ class Acquirer(Service):
     async def prepare_charge(self, call: Call, order: Order) -> Refused | None:
         if order.is_declined:
             return Refused("DECLINED")
-        at_provider("INSERT OR IGNORE INTO payments VALUES (?, ?, 'open')", call.key, order.number)
+        at_provider(
+            "INSERT OR IGNORE INTO payments VALUES (?, ?, 'open')", call.reference, order.number
+        )
         return None
 
     async def commit_charge(self, call: Call, order: Order, result: None) -> None:
-        at_provider("UPDATE payments SET state = 'paid' WHERE key = ? AND state = 'open'", call.key)
+        at_provider(
+            "UPDATE payments SET state = 'paid' WHERE key = ? AND state = 'open'", call.reference
+        )
 
     async def rollback_charge(self, call: Call, order: Order, result: None) -> None:
-        at_provider("UPDATE payments SET state = 'void' WHERE key = ?", call.key)
+        at_provider("UPDATE payments SET state = 'void' WHERE key = ?", call.reference)
 
 
 async def place(tx: Tx, order: Order) -> None:

@@ -53,13 +53,13 @@ class Courier(Service):
     call_ms_max = 1_000
 
     async def prepare_book(self, call: Call, text: str) -> None:
-        provider_books().hold(call.key, call.request_key)
+        provider_books().hold(call.reference, call.idempotency_key)
 
     async def commit_book(self, call: Call, text: str, result: None) -> None:
-        provider_books().capture(call.key, call.request_key)
+        provider_books().capture(call.reference, call.idempotency_key)
 
     async def rollback_book(self, call: Call, text: str, result: None) -> None:
-        provider_books().release(call.key, call.request_key)
+        provider_books().release(call.reference, call.idempotency_key)
 
 
 def errands_app(*, depot=Depot, allow=(), invariants=(), **examples):

@@ -59,8 +59,8 @@ class Cards(Service):
         return ray.get_actor("bank", namespace=NAMESPACE)
 
     async def prepare_charge(self, call: Call, request: Charge) -> Authorization | Refused:
-        if await self.bank.authorize.remote(call.key, request.amount):
-            return Authorization(id=call.key)
+        if await self.bank.authorize.remote(call.reference, request.amount):
+            return Authorization(id=call.reference)
         return Refused("DECLINED")
 
     async def commit_charge(self, call: Call, request: Charge, result: Authorization) -> None:
@@ -69,7 +69,7 @@ class Cards(Service):
     async def rollback_charge(
         self, call: Call, request: Charge, result: Authorization | None
     ) -> None:
-        await self.bank.void.remote(call.key)
+        await self.bank.void.remote(call.reference)
 
 
 charge = Saga(

@@ -23,7 +23,7 @@ class Cards(Service):
     name = "cards"
 
     async def prepare_charge(self, call: Call, request: Bill) -> Bill:
-        charged[call.request_key] = f"{request.what}/{request.period}"
+        charged[call.idempotency_key] = f"{request.what}/{request.period}"
         return request
 
     async def commit_charge(self, call: Call, request: Bill, result: Bill) -> None: ...

@@ -54,10 +54,10 @@ class Cards(Service):
         books = self.books
         what = f"{request.who}/{request.period}"
         now_s = time.time_ns() / 1e9
-        known = books.by_key.get(call.key)
+        known = books.by_key.get(call.reference)
         if known is None or now_s - known.at_s > books.keys_kept_s:
             books.payments.append(Payment(what, now_s))
-            books.by_key[call.key] = books.payments[-1]
+            books.by_key[call.reference] = books.payments[-1]
         elif known.what != what:
             books.shared_keys.append(what)
         while books.is_stalled:
@@ -65,12 +65,12 @@ class Cards(Service):
         return request
 
     async def commit_charge(self, call: Call, request: Fee, result: Fee) -> None:
-        payment = self.books.by_key[call.key]
+        payment = self.books.by_key[call.reference]
         if payment.state == "held":
             payment.state = "captured"
 
     async def rollback_charge(self, call: Call, request: Fee, result: Fee | None) -> None:
-        payment = self.books.by_key.get(call.key)
+        payment = self.books.by_key.get(call.reference)
         if payment and "void" not in payment.state:
             payment.state += ", void"
 

@@ -79,7 +79,7 @@ class CardFiles(raytx.Service):
 
 
 def _note(call: Call, name: str, what: str) -> None:
-    Path(os.environ["CHARGES"], f"{name} {call.key} {what}").touch()
+    Path(os.environ["CHARGES"], f"{name} {call.reference} {what}").touch()
 
 
 stock = DecidingStock()

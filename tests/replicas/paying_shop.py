@@ -49,7 +49,7 @@ class CardLedger(Service):
 
 
 def _note(call: Call, order: str, what: str) -> None:
-    Path(os.environ["CHARGES"], f"{order} {call.key} {what}").touch()
+    Path(os.environ["CHARGES"], f"{order} {call.reference} {what}").touch()
 
 
 store = OrderRows()

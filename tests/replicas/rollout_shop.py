@@ -52,7 +52,7 @@ class FiledCards(raytx.Service):
 
 
 def _note(call: Call, name: str, what: str) -> None:
-    Path(os.environ["CHARGES"], f"{name} {call.key}.{what}").touch()
+    Path(os.environ["CHARGES"], f"{name} {call.reference}.{what}").touch()
 
 
 async def reserve(tx: Tx, order: Purchase) -> Purchase:

@@ -42,7 +42,7 @@ class Cards(Service):
 
 
 def _note(call: Call, number: int, what: str) -> None:
-    Path(os.environ["CHARGES"], f"{number} {call.key}.{what}").touch()
+    Path(os.environ["CHARGES"], f"{number} {call.reference}.{what}").touch()
 
 
 async def checkout(tx: Tx, order: Order) -> None:

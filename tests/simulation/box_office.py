@@ -116,7 +116,7 @@ class Bank(Service):
     rate_limit = None
 
     async def prepare_call(self, call: Call, what: tuple[str, str, int]) -> NotYet | Refused | None:
-        World.keys[what[:2]].add(call.key)
+        World.keys[what[:2]].add(call.reference)
         trouble = "" if World.is_healed else what[1]
         if trouble == "raise":
             raise KeyError("broken")

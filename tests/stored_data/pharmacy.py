@@ -44,11 +44,11 @@ class Insurer(Service):
     letters = []
 
     async def prepare_claim(self, call: Call, refill: Refill) -> Refused | None:
-        is_accepted = self.answers.setdefault(call.key, refill.packs >= Insurer.minimum)
+        is_accepted = self.answers.setdefault(call.reference, refill.packs >= Insurer.minimum)
         return None if is_accepted else Refused("BELOW_MINIMUM")
 
     async def commit_claim(self, call: Call, refill: Refill, result: None) -> None:
-        self.paid[call.key] = refill.patient
+        self.paid[call.reference] = refill.patient
 
     async def rollback_claim(self, call: Call, refill: Refill, result: None) -> None: ...
 

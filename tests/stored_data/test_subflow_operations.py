@@ -47,7 +47,7 @@ class Post(Service):
     call_ms_max = 1_000
 
     async def perform_send(self, call: Call, text: str) -> None:
-        LETTERS[call.request_key] = text
+        LETTERS[call.idempotency_key] = text
 
 
 post = Post()

@@ -31,14 +31,14 @@ class CardProvider(Service):
     _db: psycopg.Connection | None = None
 
     async def prepare_charge(self, call: Call, number: int) -> Refused | None:
-        is_declined = self._run(_AUTHORIZE, call.key, number) == ("declined",)
+        is_declined = self._run(_AUTHORIZE, call.reference, number) == ("declined",)
         return Refused("BELOW_MINIMUM") if is_declined else None
 
     async def commit_charge(self, call: Call, number: int, result: None) -> None:
-        self._run(_FINISH, "captured", call.key)
+        self._run(_FINISH, "captured", call.reference)
 
     async def rollback_charge(self, call: Call, number: int, result: None) -> None:
-        self._run(_FINISH, "voided", call.key)
+        self._run(_FINISH, "voided", call.reference)
 
     def _run(self, statement: str, *values: object):
         self._db = self._db or psycopg.connect(os.environ["CARDS_URL"], autocommit=True)

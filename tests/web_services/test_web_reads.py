@@ -23,7 +23,7 @@ class SlowCards(Service):
         self.is_up = False
 
     async def prepare_charge(self, call: Call, request: str) -> str | NotYet:
-        self.charges.add(call.key)
+        self.charges.add(call.reference)
         return request if self.is_up else NotYet("slow", retry_after_ms=100)
 
     async def commit_charge(self, call: Call, request: str, result: str) -> None: ...

@@ -41,7 +41,7 @@ class Mail(Service):
     is_careless = False
 
     async def perform_send(self, call: Call, title: str) -> None:
-        provider_books().release(title, "" if self.is_careless else call.request_key)
+        provider_books().release(title, "" if self.is_careless else call.idempotency_key)
 
 
 class CarelessMail(Mail):

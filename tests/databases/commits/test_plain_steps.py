@@ -163,7 +163,7 @@ def test_a_hanging_query_is_sent_again_although_its_provider_has_nothing_else(ri
         name = "cards"
 
         async def query_score(self, call: Call, card: str) -> int:
-            keys.append(call.request_key)
+            keys.append(call.idempotency_key)
             if len(keys) == 1:
                 await asyncio.Event().wait()
             return len(card)

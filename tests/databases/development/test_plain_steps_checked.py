@@ -62,17 +62,17 @@ class Acquirer(Service):
     commit_hold = commit_capture = None
 
     async def prepare_hold(self, call: Call, cents: int) -> str:
-        provider_books().hold(call.key, call.request_key)
-        return call.key
+        provider_books().hold(call.reference, call.idempotency_key)
+        return call.reference
 
     async def rollback_hold(self, call: Call, cents: int, result: str | None) -> None:
-        provider_books().release(call.key, call.request_key)
+        provider_books().release(call.reference, call.idempotency_key)
 
     async def prepare_capture(self, call: Call, hold: str) -> None:
-        provider_books().capture(hold, call.request_key)
+        provider_books().capture(hold, call.idempotency_key)
 
     async def rollback_capture(self, call: Call, hold: str, result: None) -> None:
-        provider_books().release(hold, call.request_key)
+        provider_books().release(hold, call.idempotency_key)
 
 
 box = Box(pytest.fail)

@@ -64,13 +64,13 @@ class Deposits(Service):
 
     async def prepare_take(self, call: Call, cents: int) -> None:
         await asyncio.sleep(0)
-        provider_books().hold(call.key, call.request_key, amount=cents)
+        provider_books().hold(call.reference, call.idempotency_key, amount=cents)
 
     async def commit_take(self, call: Call, cents: int, result: None) -> None:
-        provider_books().capture(call.key, call.request_key)
+        provider_books().capture(call.reference, call.idempotency_key)
 
     async def rollback_take(self, call: Call, cents: int, result: None) -> None:
-        provider_books().release(call.key, call.request_key)
+        provider_books().release(call.reference, call.idempotency_key)
 
 
 class Harbour(DatabaseService):

@@ -36,7 +36,7 @@ class Captures(Cards):
         self.captured = {}
 
     async def commit_charge(self, call: Call, request: str, result: str) -> None:
-        self.captured[call.key] = request
+        self.captured[call.reference] = request
 
 
 class Story:

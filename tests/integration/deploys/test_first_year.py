@@ -33,13 +33,13 @@ class Cards(Service):
     name = "cards"
 
     async def prepare_charge(self, call: Call, request: Bill) -> Bill:
-        (BOOKS / call.request_key).write_text(f"{{request.customer}} {{request.cents}}")
+        (BOOKS / call.idempotency_key).write_text(f"{{request.customer}} {{request.cents}}")
         return request
 
     async def commit_charge(self, call: Call, request: Bill, result: Bill) -> None: ...
 
     async def rollback_charge(self, call: Call, request: Bill, result: Bill | None) -> None:
-        (BOOKS / f"{{call.key}}-prepare").unlink(missing_ok=True)
+        (BOOKS / f"{{call.reference}}-prepare").unlink(missing_ok=True)
 
 
 async def collect(tx: Tx, bill: Bill) -> None:

@@ -65,13 +65,13 @@ class Card(Service):
         if way == "later" and call.attempt == 1:
             raise NotYet("later")
         if way in RAISED:
-            provider_books().hold(call.key, call.request_key)
+            provider_books().hold(call.reference, call.idempotency_key)
             raise RAISED[way]("NO")
 
     async def commit_pay(self, call: Call, way: str, result: None) -> None: ...
 
     async def rollback_pay(self, call: Call, way: str, result: None) -> None:
-        provider_books().release(call.key, call.request_key)
+        provider_books().release(call.reference, call.idempotency_key)
 
 
 async def strict(tx: Tx, plan: Plan) -> None:

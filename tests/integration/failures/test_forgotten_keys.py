@@ -66,11 +66,11 @@ class ForgetfulWallet(Service):
     def serve(self, kind, call, sale):
         self.calls += 1
         now_ms = self.sent_ms.pop(kind, time.time_ns() // 1_000_000)
-        at_ms, has_failed = self.answers.get(call.request_key, (0, False))
+        at_ms, has_failed = self.answers.get(call.idempotency_key, (0, False))
         is_replay = now_ms - at_ms < 6 * HOUR_MS
         if not is_replay:
             has_failed = sale.failing == kind and not at_ms
-            self.answers[call.request_key] = now_ms, has_failed
+            self.answers[call.idempotency_key] = now_ms, has_failed
             if sale.has_effect or not has_failed:
                 self.effects.append(kind)
         if has_failed:

@@ -19,13 +19,13 @@ class ForgetfulDeposits(Service):
     keys_kept_ms = 6 * 3_600_000
 
     def prepare_take(self, call: Call, rental: Rental) -> None:
-        provider_books().hold(call.key, call.request_key)
+        provider_books().hold(call.reference, call.idempotency_key)
 
     def commit_take(self, call: Call, rental: Rental, result: None) -> None:
-        provider_books().capture(call.key, call.request_key)
+        provider_books().capture(call.reference, call.idempotency_key)
 
     def rollback_take(self, call: Call, rental: Rental, result: None) -> None:
-        provider_books().release(call.key, call.request_key)
+        provider_books().release(call.reference, call.idempotency_key)
 
     def perform_thank(self, call: Call, rental: Rental) -> None:
         if rental.is_provider_down:

@@ -44,16 +44,16 @@ class Gateway(Service):
     async def prepare_charge(self, call: Call, number: int) -> str:
         self.calls["prepare"] += 1
         await asyncio.sleep(0)
-        provider_books().hold(call.key, call.request_key)
-        return call.key
+        provider_books().hold(call.reference, call.idempotency_key)
+        return call.reference
 
     async def commit_charge(self, call: Call, number: int, result: str) -> None:
         self.calls["commit"] += 1
-        provider_books().capture(result, call.request_key)
+        provider_books().capture(result, call.idempotency_key)
 
     async def rollback_charge(self, call: Call, number: int, result: str | None) -> None:
         self.calls["rollback"] += 1
-        for name in (call.key, f"{call.key}/again"):
+        for name in (call.reference, f"{call.reference}/again"):
             provider_books().release(name)
 
 
@@ -62,10 +62,12 @@ class CarelessGateway(Gateway):
 
     async def prepare_charge(self, call: Call, number: int) -> str:
         books = provider_books()
-        if call.key not in books.holds:
+        if call.reference not in books.holds:
             await asyncio.sleep(0)
-            books.hold(f"{call.key}/again" if call.key in books.holds else call.key)
-        return call.key
+            books.hold(
+                f"{call.reference}/again" if call.reference in books.holds else call.reference
+            )
+        return call.reference
 
 
 class Numbers(SerializableService):

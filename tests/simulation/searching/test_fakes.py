@@ -110,14 +110,14 @@ class Card(Service):
 
     async def prepare_pay(self, call: Call, how: str) -> NotYet | None:
         if not how:
-            provider_books().hold(call.key, call.request_key)
+            provider_books().hold(call.reference, call.idempotency_key)
         return act(how)
 
     async def commit_pay(self, call: Call, how: str, result: None) -> None:
-        provider_books().capture(call.key, call.request_key)
+        provider_books().capture(call.reference, call.idempotency_key)
 
     async def rollback_pay(self, call: Call, how: str, result: None) -> None:
-        provider_books().release(call.key, call.request_key)
+        provider_books().release(call.reference, call.idempotency_key)
 
 
 async def follow(tx: Tx, script: Script) -> None:

@@ -45,7 +45,7 @@ class Cards(Service):
             raise ConnectionRefusedError
 
     async def commit_charge(self, call: Call, order: Order, result: None) -> None:
-        Cards.charges.append(call.key)
+        Cards.charges.append(call.reference)
 
     async def rollback_charge(self, call: Call, order: Order, result: None) -> None: ...
 

@@ -21,24 +21,24 @@ class Deposits(Service):
     call_ms_max = 2_000
 
     async def prepare_hold(self, call: Call, then: str) -> str:
-        provider_books().hold(call.key, call.request_key)
-        return call.key
+        provider_books().hold(call.reference, call.idempotency_key)
+        return call.reference
 
     async def commit_hold(self, call: Call, then: str, result: str) -> None:
         if then == "release_itself":
-            provider_books().release(result, call.request_key)
+            provider_books().release(result, call.idempotency_key)
 
     async def rollback_hold(self, call: Call, then: str, result: str | None) -> None:
-        provider_books().release(call.key, call.request_key)
+        provider_books().release(call.reference, call.idempotency_key)
 
     async def perform_capture(self, call: Call, hold: str) -> None:
-        provider_books().capture(hold, call.request_key)
+        provider_books().capture(hold, call.idempotency_key)
 
     async def perform_release(self, call: Call, hold: str) -> None:
-        provider_books().release(hold, call.request_key)
+        provider_books().release(hold, call.idempotency_key)
 
     async def prepare_void(self, call: Call, hold: str) -> None:
-        provider_books().release(hold, call.request_key)
+        provider_books().release(hold, call.idempotency_key)
 
     async def commit_void(self, call: Call, hold: str, result: None) -> None: ...
 

@@ -70,12 +70,12 @@ class Payments:
         self._prepares_before = [request for request in before_restore if request.body]
         self._voided_before = set(self._voided)
         self._old_keys_ms = {
-            request.call.request_key: request.wall_ms for request in reversed(before_restore)
+            request.call.idempotency_key: request.wall_ms for request in reversed(before_restore)
         }
 
     def served_steps(self, key_prefix: str) -> list[str]:
         calls = (request.call for request in self._served.values())
-        return [call.step for call in calls if call.request_key.startswith(key_prefix)]
+        return [call.step for call in calls if call.idempotency_key.startswith(key_prefix)]
 
     def has_served(self, lineage: str) -> bool:
         """Whether a search by customer finds anything that the lost run has got for an order."""
@@ -88,7 +88,9 @@ class Payments:
 
     def confirmations(self, key_prefix: str) -> set[str]:
         """Return the findings that an operator may give after comparing the served requests."""
-        prepares = (one for one in self._prepares_before if one.call.key.startswith(key_prefix))
+        prepares = (
+            one for one in self._prepares_before if one.call.reference.startswith(key_prefix)
+        )
         return {confirmation(one.call.step, one.body) for one in prepares}
 
     def has_voided(self, key_prefix: str) -> bool:
@@ -96,7 +98,7 @@ class Payments:
 
     def recognizes(self, request: ProviderRequest) -> bool:
         """Whether the request repeats one from before the restore, whose key is still known."""
-        seen_ms = self._old_keys_ms.get(request.call.request_key)
+        seen_ms = self._old_keys_ms.get(request.call.idempotency_key)
         return seen_ms is not None and request.wall_ms - seen_ms < KEYS_KEPT_MS
 
     def apply(self, request: ProviderRequest) -> str:
@@ -104,26 +106,26 @@ class Payments:
         kind = request.kind
         call = request.call
         work = request.work
-        is_repeat = call.request_key in self._keys or self.recognizes(request)
-        self._keys.add(call.request_key)
+        is_repeat = call.idempotency_key in self._keys or self.recognizes(request)
+        self._keys.add(call.idempotency_key)
         if is_repeat:
-            is_same = request.body == self._bodies[call.request_key]
-            is_paid = self._is_captured.get(call.key)
+            is_same = request.body == self._bodies[call.idempotency_key]
+            is_paid = self._is_captured.get(call.reference)
             return "" if is_same or not is_paid else f"{work} is booked with another request"
-        self._bodies[call.request_key] = request.body
+        self._bodies[call.idempotency_key] = request.body
         if kind is Kind.ROLLBACK:
-            self._voided.update({call.key} & self._is_captured.keys())
-            is_captured = self._is_captured.pop(call.key, False)
+            self._voided.update({call.reference} & self._is_captured.keys())
+            is_captured = self._is_captured.pop(call.reference, False)
             return f"the captured payment for {work} is voided" if is_captured else ""
         if kind is Kind.PREPARE:
-            self._is_captured[call.key] = False
+            self._is_captured[call.reference] = False
             self.charges[work] += 1
             return ""
         if kind is Kind.COMMIT:
-            if self._is_captured.get(call.key) is not False:
-                is_held = call.key in self._is_captured
+            if self._is_captured.get(call.reference) is not False:
+                is_held = call.reference in self._is_captured
                 return "" if is_held else f"{work} is committed, but its authorization is void"
-            self._is_captured[call.key] = True
+            self._is_captured[call.reference] = True
         if work in self._served:
             return f"{work} is {'charged' if kind is Kind.COMMIT else 'performed'} twice"
         self._served[work] = request

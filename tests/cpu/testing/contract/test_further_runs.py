@@ -62,7 +62,7 @@ class Cards(Service):
         holds = provider_books().holds
         own = (name for name, hold in holds.items() if hold.transaction == call.transaction)
         payment = next(own, f"pay_{len(holds)}")
-        provider_books().hold(payment, call.request_key)
+        provider_books().hold(payment, call.idempotency_key)
         provider_books().state[payment] = order
         return payment
 
@@ -71,7 +71,7 @@ class Cards(Service):
     async def rollback_hold(self, call: Call, order: str, result: str | None) -> None:
         for name, hold in provider_books().holds.items():
             if hold.transaction == call.transaction:
-                provider_books().release(name, call.request_key)
+                provider_books().release(name, call.idempotency_key)
 
     async def perform_void(self, call: Call, payment: str) -> None:
         await self.release("void", call, payment)
@@ -84,7 +84,7 @@ class Cards(Service):
         assert payment in provider_books().holds
         assert payment in provider_books().state
         try:
-            provider_books().release(payment, call.request_key)
+            provider_books().release(payment, call.idempotency_key)
         except ConnectionError:
             if handler != self.careless:
                 raise

@@ -27,7 +27,7 @@ class Stay(BaseModel):
 
 async def provider(verb, call, key=None):
     await asyncio.sleep(0)
-    getattr(provider_books(), verb)(call.key, call.request_key if key is None else key)
+    getattr(provider_books(), verb)(call.reference, call.idempotency_key if key is None else key)
 
 
 def sending(key_of):
@@ -99,11 +99,11 @@ def hazards_of(*reports):
     ("verb", "send", "hazard"),
     [
         ("hold", provider, ""),
-        ("hold", sending(lambda call: call.request_key[::-1]), ""),
-        ("hold", retrying(lambda call, _: call.request_key), ""),
+        ("hold", sending(lambda call: call.idempotency_key[::-1]), ""),
+        ("hold", retrying(lambda call, _: call.idempotency_key), ""),
         ("hold", catching(KeyError, Refused("DECLINED")), ""),
         ("hold", catching(Exception, NotYet("later")), ""),
-        ("capture", retrying(lambda call, _: call.request_key), ""),
+        ("capture", retrying(lambda call, _: call.idempotency_key), ""),
         ("capture", unrecorded, "uncaptured_hold"),
         ("release", unrecorded, "unreleased_hold"),
         ("hold", sending(lambda _: "card and amount"), "unstable_key"),
@@ -111,9 +111,9 @@ def hazards_of(*reports):
         ("hold", sending(lambda _: ""), "unstable_key"),
         ("hold", sending(lambda _: uuid.uuid4().hex), "unstable_key"),
         ("hold", sending(lambda call: call.transaction), "unstable_key"),
-        ("hold", sending(lambda call: f"{call.key}{int(time.time())}"), "unstable_key"),
-        ("hold", retrying(lambda call, number: f"{call.key}{number}"), "unstable_key"),
-        ("capture", sending(lambda call: f"{call.key}{call.attempt}"), "unstable_key"),
+        ("hold", sending(lambda call: f"{call.reference}{int(time.time())}"), "unstable_key"),
+        ("hold", retrying(lambda call, number: f"{call.reference}{number}"), "unstable_key"),
+        ("capture", sending(lambda call: f"{call.reference}{call.attempt}"), "unstable_key"),
         ("release", sending(lambda _: ""), "unstable_key"),
         ("hold", catching(Exception, Refused("DECLINED")), "swallowed_error"),
         ("hold", catching(TimeoutError, Refused("DECLINED")), "swallowed_error"),
@@ -130,7 +130,9 @@ def test_a_handlers_mistake_with_its_provider_is_named(verb, send, hazard):
 
 def test_a_handler_may_use_threads_that_the_app_has_already_started():
     async def send(verb, call):
-        await asyncio.get_running_loop().run_in_executor(threads, provider_books().hold, call.key)
+        await asyncio.get_running_loop().run_in_executor(
+            threads, provider_books().hold, call.reference
+        )
 
     with ThreadPoolExecutor(1) as threads:
         report = check_service(deposits(hold=send), {"take": [Stay(guest="a")]}, cases=0)

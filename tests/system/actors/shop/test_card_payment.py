@@ -67,7 +67,7 @@ def call(number: int = 1, age_ms: int = 0) -> Call:
     transaction = make_id(NOW_MS - age_ms, partition=9, epoch=1, counter=number)
     return Call(
         f"{transaction}-authorize",
-        request_key="",
+        idempotency_key="",
         attempt=1,
         transaction=transaction,
         step="authorize",

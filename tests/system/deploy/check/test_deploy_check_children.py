@@ -26,7 +26,7 @@ class Bureau(Service):
     name = "bureau"
 
     async def prepare_score(self, call: Call, trouble: str) -> NotYet | None:
-        asked.add(call.key)
+        asked.add(call.reference)
         return NotYet("checking") if trouble == "wait" else None
 
     async def commit_score(self, call: Call, trouble: str, result: None) -> None: ...

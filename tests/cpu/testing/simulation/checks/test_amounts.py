@@ -49,14 +49,14 @@ class Purse(Service):
 
     async def prepare_take(self, call: Call, cents: int) -> str:
         await asyncio.sleep(0)
-        provider_books().hold(call.key, call.request_key, amount=cents)
-        return call.key
+        provider_books().hold(call.reference, call.idempotency_key, amount=cents)
+        return call.reference
 
     async def commit_take(self, call: Call, cents: int, result: str) -> None:
-        provider_books().capture(call.key, call.request_key)
+        provider_books().capture(call.reference, call.idempotency_key)
 
     async def rollback_take(self, call: Call, cents: int, result: str | None) -> None:
-        provider_books().release(call.key, call.request_key)
+        provider_books().release(call.reference, call.idempotency_key)
 
 
 class Box(SerializableService):

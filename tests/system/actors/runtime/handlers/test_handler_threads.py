@@ -72,18 +72,18 @@ class BlockingCards(Service):
         self.block(call)
         if sale.card == "declined":
             return Refused("DECLINED")
-        provider_books().hold(call.key, call.request_key, amount=40)
-        return call.key
+        provider_books().hold(call.reference, call.idempotency_key, amount=40)
+        return call.reference
 
     async def commit_pay(self, call: Call, sale: Sale, result: str) -> None:
         self.ran.append("commit")
-        provider_books().capture(result, call.request_key)
+        provider_books().capture(result, call.idempotency_key)
 
     def rollback_pay(
         self, call: "Call", sale: Sale, result: str | None, reason: AbortReason
     ) -> None:
         self.note(f"rollback {reason.code}")
-        provider_books().release(call.key, call.request_key)
+        provider_books().release(call.reference, call.idempotency_key)
 
     def perform_mail(self, call: Call, text: str) -> None:
         self.note(text)

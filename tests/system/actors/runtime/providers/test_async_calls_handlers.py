@@ -68,11 +68,11 @@ class Cards(Service):
         self.gate: asyncio.Event | None = None
 
     async def _called(self, part: str, call: Call) -> object:
-        key = call.request_key.removeprefix(call.key)
+        key = call.idempotency_key.removeprefix(call.reference)
         if part == "rollback unknown":
             # A real provider would ignore a key that it has already seen.
-            assert call.request_key not in self.keys
-            self.keys.add(call.request_key)
+            assert call.idempotency_key not in self.keys
+            self.keys.add(call.idempotency_key)
             key = key[: len("-rollback")]
         self.calls.append((part, key, call.attempt))
         if self.gate is not None:
@@ -83,10 +83,10 @@ class Cards(Service):
         return odd
 
     async def prepare_charge(self, call: Call, request: Charge) -> Authorization | Refused | NotYet:
-        self.open.add(call.key)
+        self.open.add(call.reference)
         odd = await self._called("prepare", call)
         if isinstance(odd, Refused | NotYet):
-            self.open.discard(call.key)
+            self.open.discard(call.reference)
             return odd
         return odd or Authorization(code=f"A{request.amount}")
 
@@ -96,15 +96,15 @@ class Cards(Service):
         assert result.code == f"A{request.amount}"
         odd = await self._called("commit", call)
         if odd is None:
-            self.open.discard(call.key)
-            self.captured.add(call.key)
+            self.open.discard(call.reference)
+            self.captured.add(call.reference)
         return odd
 
     async def rollback_charge(
         self, call: Call, request: Charge, result: Authorization | None
     ) -> None:
         await self._called("rollback" if result else "rollback unknown", call)
-        self.open.discard(call.key)
+        self.open.discard(call.reference)
 
 
 class OwnCards(Service):

@@ -35,7 +35,7 @@ class Slow(Service):
         self.began_s: dict[str, list[float]] = {}
 
     async def prepare_hold(self, call: Call, request: Nothing) -> Nothing:
-        self.began_s.setdefault(call.key, []).append(asyncio.get_running_loop().time())
+        self.began_s.setdefault(call.reference, []).append(asyncio.get_running_loop().time())
         return await asyncio.sleep(1, request)
 
     async def commit_hold(self, call: Call, request: Nothing, result: Nothing) -> None:
