@@ -114,7 +114,7 @@ class StartInput:
 
     def _is_disputable(self) -> bool:
         """Return whether the deployment can be asked about the input; prepare that question."""
-        if not self._question and self._deployment.record.checks_inputs:
+        if not self._question:
             with suppress(Exception):
                 plain = encoded_data(self.name, self._data, INPUT_BYTES_MAX)
                 # The plain form may lack the flaw, such as an object of the wrong class.
@@ -139,7 +139,7 @@ class StartInput:
             return
         if answer and msgspec.msgpack.decode(answer):
             raise code_differs(error) from None
-        if answer or not self._deployment.record.checks_inputs:
+        if answer:
             raise error
 
 

@@ -37,8 +37,7 @@ def after_commit(function: Callable[[], object]) -> None:
     if loan := _current_loan():
         loan.current()
         context = _without_loan()
-        # The loan may belong to raytx 0.5.0, which keeps no objects.
-        if hasattr(loan.orm, "keep_objects"):
+        if loan.orm:
             context.run(loan.orm.keep_objects)
         loop = loan.line[0].get_loop() if loan.line else running_loop()
         loan.callbacks.append(partial(_call_in, context, loop, function))

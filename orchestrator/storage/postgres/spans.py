@@ -16,7 +16,6 @@ from typing import Final, NamedTuple
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection
 from raytx.orchestrator.storage.postgres.days import attach, create_partitions, day_suffix
 from raytx.orchestrator.storage.postgres.schema import StoreEntry
-from raytx.orchestrator.storage.postgres.span_splits import install_splits
 from raytx.orchestrator.storage.tables import Rows, SqlQuery
 
 _SPAN_SUFFIX: Final = re.compile(r"_d(\d+)_(\d+)$")
@@ -81,7 +80,6 @@ def read_layout(connection: PostgresConnection, store: StoreEntry) -> Layout:
 
 def create_span(connection: PostgresConnection, store: StoreEntry, span: Partition) -> None:
     """Create an empty span, in the caller's transaction."""
-    install_splits(connection)
     create_partitions(connection, store.by_day, span.suffix, span.first, span.end)
 
 
@@ -98,7 +96,6 @@ def merge(
     """
     span = span_of(neighbours[0].first, neighbours[-1].end)
     others = [partition for partition in neighbours if partition != largest]
-    install_splits(connection)
     connection.script(f"LOCK TABLE {', '.join(store.by_day)}")
     for table in store.by_day:
         merged = table + span.suffix

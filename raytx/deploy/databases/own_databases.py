@@ -21,7 +21,6 @@ from raytx.actors.runtime.databases.protocol.barriers import owner_of
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, invalid_input
 from raytx.orchestrator.extras import from_extra
-from raytx.orchestrator.storage.formats import data_version
 from raytx.orchestrator.storage.place import Place, lost_period
 from raytx.orchestrator.storage.restores import DEPLOYMENT_ID, RECEIPT_MARK
 from raytx.orchestrator.transaction_log.lost_work import is_unstarted_backup
@@ -34,9 +33,6 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-UPGRADED: Final = "this data was upgraded from raytx 0.3.0 or older"
-# The first data format of 0.4.0, since which a service's `engine` joins its steps.
-_FORMAT_WITH_ENGINES: Final = 18
 
 # A connected service is idle most of the time, so a few looks find it. The sessions of one that has
 # just stopped get a little longer to disappear.
@@ -215,33 +211,6 @@ def deployed_databases(place: Place) -> dict[str, str]:
     """Return the address of each `DatabaseService` of the last run, without importing the app."""
     record = place.record()
     return record.definitions.databases if record and record.definitions else {}
-
-
-def engine_warnings(place: Place, app: App) -> list[str]:
-    """Name the services whose `engine` may begin to join their steps with this start."""
-    if not (app.databases and _predates_engines(place)):
-        return []
-    from raytx.actors.runtime.databases.attributes import has_engine
-    from raytx.actors.runtime.databases.connector import has_url
-
-    return [
-        f"{UPGRADED}, and service {name!r} has both a URL and an `engine`. If `engine` is a class "
-        "attribute with the URL's database and role, the steps now run on it: a refusal or an "
-        "abort undoes its writes, and its settings, such as the search path, also apply to `db`. "
-        "To keep it separate as before, rename the attribute and deploy again"
-        for name, service in app.databases.items()
-        if has_url(service) and has_engine(service)
-    ]
-
-
-def _predates_engines(place: Place) -> bool:
-    # The start itself reports data that cannot be read.
-    with suppress(RaytxError):
-        if place.exists():
-            found = data_version(place)
-            # A failed start may have converted the data, but leaves its version.
-            return found.data_format < _FORMAT_WITH_ENGINES or found.raytx in ("0.2.0", "0.3.0")
-    return False
 
 
 def password_warnings(app: App, files: Mapping[str, bytes]) -> list[str]:

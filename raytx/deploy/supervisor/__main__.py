@@ -282,9 +282,6 @@ def _retry_start(
     error: RaytxError,
 ) -> None:
     """Retry a failed start if the deployment has served before and may be able to recover."""
-    # A supervisor of an earlier release reloads by restarting.
-    if options.code_before:
-        _restart(options, lock.pass_on(), options.code_before, reload_error=error.message)
     # The start failed because the database is unavailable.
     if place.is_shared and options.lock_fd and isinstance(error, IndefiniteError):
         why = options.reload_error
@@ -383,9 +380,6 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument(
         "--code", default="", help="the copy of the code to run; by default a new copy is made"
-    )
-    parser.add_argument(
-        "--code-before", default="", help="the copy to run if --code fails to start"
     )
     parser.add_argument("--reload-error", default="", help="why the last `raytx reload` failed")
     parser.add_argument(

@@ -26,7 +26,6 @@ from raytx.deploy.in_process.actor_group import ActorGroup
 from raytx.deploy.in_process.host import Host
 from raytx.deploy.launch import announce_conversion, launches_of
 from raytx.deploy.processes.own_command import OwnCommand
-from raytx.deploy.reloads.reload_requests import RELOAD_SIGNAL
 from raytx.deploy.replicas.folder import ReplicaFolder
 from raytx.deploy.start_stop import Listening, end_restarts
 from raytx.deploy.supervisor.endings import EXIT_FAILED, Stopped, report_failure, stop_on_signals
@@ -121,8 +120,6 @@ def _load_code(
     # The import may have replaced the handlers of the stop signals, and those of loguru.
     _hear_signals(command)
     configure_logging(SUPERVISOR, place.path, settings.log_level, link=command.output)
-    # `raytx reload` of an earlier release takes this process for a supervisor that can reload.
-    signal.signal(RELOAD_SIGNAL, signal.SIG_IGN)
     guard_process(settings.stuck_after_ms, command.stderr)
     collect_garbage_rarely()
     return code

@@ -5,9 +5,9 @@ from unittest.mock import patch
 
 import pytest
 
-from raytx.orchestrator.compatibility.old_messages import reason_in
 from raytx.orchestrator.core.locks.held_keys import HeldKeys
 from raytx.orchestrator.core.policy import holds
+from raytx.orchestrator.wire.old_messages import reason_in
 from raytx.orchestrator.wire.records import Begun, Decided, Decision
 from raytx.testing import Options
 from raytx.testing.simulation.checks.bystanders import lost_work

@@ -95,12 +95,6 @@ def test_a_parking_keeps_its_facts_through_the_previous_release(record):
     assert through_previous_release(record) == record
 
 
-def test_an_error_keeps_its_reason_through_the_previous_release():
-    outage = error(f"OSError{PROVIDER_IS_DOWN}", Reason.PASSING_ERROR)
-    assert through_previous_release(outage).is_passing_error
-    assert not through_previous_release(error("KeyError: 'sku'", Reason.OTHER)).is_passing_error
-
-
 @pytest.mark.parametrize(
     ("code", "reason", "sequel"),
     [

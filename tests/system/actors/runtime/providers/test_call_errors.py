@@ -17,7 +17,6 @@ from raytx.actors.runtime.providers.call_errors import (
 )
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.orchestrator.app_code.user_code import describe_failure
-from raytx.orchestrator.compatibility.old_messages import is_passing_error
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.wire.reasons import Reason
 
@@ -88,7 +87,6 @@ def kind_of(error):
     assert bool(provider.report()) == is_unreachable(error)
     message, reason = diagnose_call(describe_failure(error), error)
     # A shard of release 0.8.0 has only the message.
-    assert is_passing_error(message) == (reason is Reason.PASSING_ERROR)
     if reason is Reason.OTHER:
         return "bug"
     return "outage" if is_unreachable(error) else "busy"

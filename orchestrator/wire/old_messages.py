@@ -17,15 +17,6 @@ _BY_BEGINNING: Final = {
     "resolved by an operator: a provider had served it before a failover": Reason.RESOLVED,
     "cancelled before it was submitted": Reason.UNKNOWN_KEY,
 }
-_PASSING: Final = re.compile(
-    r"; the provider is unavailable|; a retry may succeed"
-    r"|^(Connection\w*Error|TimeoutError)\b|^a simulated "
-    r"|^\w+ had not returned after | answered (408|409|425|429|50[2-4])\b"
-    r"|^OperationalError: (\(\S+\) )?(connection |database is locked)"
-    r"|^(HTTP\w*Error|ClientResponseError): (Client error '|HTTP Error )?(408|409|425)\b"
-    r"|\b(DeadlockDetected|LockNotAvailable|SerializationFailure|QueryCanceled)"
-    r"|^OperationalError: (canceling statement|\((1317|3024),)"
-)
 _HELD_KEY: Final = re.compile(r"key .(.*). is held by transaction ([0-9a-f]{32})\b")
 _CONFIRMATION: Final = re.compile(r"--served ([\w.]+@[0-9a-f]+)")
 _FAILED_STEP: Final = re.compile(r"step .(.*?). failed at ")
@@ -35,11 +26,6 @@ def reason_in(message: str) -> Reason:
     """Return the reason of an abort, a parking or a wait."""
     found = (reason for words, reason in _BY_BEGINNING.items() if message.startswith(words))
     return next(found, Reason.OTHER)
-
-
-def is_passing_error(message: str) -> bool:
-    """Whether the message of an E_SERVICE_ERROR describes an outage or a conflict, and no bug."""
-    return _PASSING.search(message) is not None
 
 
 def held_key_in(message: str) -> tuple[str, str] | None:
