@@ -27,8 +27,6 @@ SPELLINGS: Final = {
     r"\bPending\b": "Awaitable",
     r"lambda _[^:]*:": "lambda *args:",
 }
-# The earlier names of parameters, mapped to their present names.
-RENAMED: Final = {"saga": "flow", "sagas": "flows"}
 
 
 class PublicSignatures(griffe.Extension):
@@ -42,7 +40,6 @@ class PublicSignatures(griffe.Extension):
 
     def on_package(self, *, pkg: griffe.Module, **_: Any) -> None:
         for function in _public_functions(pkg):
-            _use_present_names(function)
             function.returns = _rewrite(function.returns, function)
             for parameter in function.parameters:
                 parameter.annotation = _rewrite(parameter.annotation, function)
@@ -57,18 +54,6 @@ def _public_functions(package: griffe.Module) -> Iterator[griffe.Function]:
             for member in (public, *public.members.values()):
                 if member.is_function:
                     yield member.final_target if member.is_alias else member
-
-
-def _use_present_names(function: griffe.Function) -> None:
-    """Merge two names of one parameter, and show those as required that only pretend a default."""
-    parameters = function.parameters
-    for earlier, present in RENAMED.items():
-        if earlier in parameters and present in parameters:
-            del parameters[present]
-            parameters[earlier].name = present
-    for parameter in parameters:
-        if str(parameter.default) == "OMITTED":
-            parameter.default = None
 
 
 def _rewrite(expression: Any, function: griffe.Function) -> Any:

@@ -31,7 +31,7 @@ async def place(tx: Tx, order: Order) -> None:
         tx.after_commit(handler, order.id)
 
 services = [cards, *(handler.__self__ for handler in handlers)]
-app = App(services=services, sagas=[Flow(name="order", input=Order, run=place, services=services)])
+app = App(services=services, flows=[Flow(name="order", input=Order, run=place, services=services)])
 """
 DECLINED_MINOR = 100_000
 BAD_MESSAGES = [b"", b"\xff{", b"[]", b"{}", b'{"id": "no charge"}', b"[" * 5_000]

@@ -78,7 +78,7 @@ class DevTerminal:
 
     def submit(self, flow, key, route="transactions?wait=0", **data):
         headers = {"Idempotency-Key": key}
-        answer = self.http("POST", f"/v1/sagas/{flow}/{route}", json=data, headers=headers)
+        answer = self.http("POST", f"/v1/flows/{flow}/{route}", json=data, headers=headers)
         assert answer.is_success, answer.text
 
     def run_example(self, options=""):

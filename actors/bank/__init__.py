@@ -138,6 +138,6 @@ _OPENING_LINES = [
 
 app = App(
     services=[Accounts(NORTH), Accounts(SOUTH)],
-    sagas=[transfer, transfer_back, open_accounts],
+    flows=[transfer, transfer_back, open_accounts],
     opening=[("open_accounts", {"north": _OPENING_LINES, "south": _OPENING_LINES})],
 )

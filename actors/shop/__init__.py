@@ -309,7 +309,7 @@ _return_items_1 = _first_version(return_items, "restock", "order_id", "return_id
 app = as_example(
     App(
         services=[Inventory(), Payment(), Shipping(), Notification()],
-        sagas=[place_order, return_items, open_books, _place_order_1, _return_items_1],
+        flows=[place_order, return_items, open_books, _place_order_1, _return_items_1],
         opening=OPENING,
         edition=2027,
     )

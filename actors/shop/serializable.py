@@ -226,7 +226,7 @@ services = [Inventory(), Payment(), Shipping(), Notification()]
 app = as_example(
     App(
         services=services,
-        sagas=[place_order, shop.return_items, shop.open_books],
+        flows=[place_order, shop.return_items, shop.open_books],
         opening=OPENING,
         edition=2027,
     )

@@ -95,7 +95,7 @@ def make_app(payment: CardPayment, notification: EmailNotification) -> App:
     return as_example(
         App(
             services=[Inventory(), payment, Shipping(), notification],
-            sagas=[place_order, return_items, open_books],
+            flows=[place_order, return_items, open_books],
             opening=OPENING,
             edition=2027,
         )

@@ -39,7 +39,7 @@ def _app(workers: int) -> App:
     services = [SqlLists(side, workers) for side in list_append.SIDES]
     flow = list_append.app.saga(list_append.FLOW)
     assert isinstance(flow, Flow)
-    return App(services=services, sagas=[replace(flow, services=services)])
+    return App(services=services, flows=[replace(flow, services=services)])
 
 
 app = _app(workers=1)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
 from functools import cached_property
-from typing import Any, Literal, overload
+from typing import Any, Literal
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
@@ -16,13 +16,12 @@ from raytx.orchestrator.application.cron import Cron, CronError, tick_text
 from raytx.orchestrator.definitions.saga import NAME, Saga, check_function
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.wire.flow_keyword import OMITTED, SagaAlias, required, required_flow
 
 _POLICIES = ("all", "last", "none")
 _OVERLAPS = ("allow", "skip", "queue")
 
 
-@dataclass(frozen=True, eq=False, init=False)
+@dataclass(frozen=True, eq=False)
 class Schedule:
     """Starts a transaction at each time (tick) that matches `cron`, with the key `NAME/UTC-TIME`.
 
@@ -35,7 +34,6 @@ class Schedule:
     Args:
         name: lower-case letters, digits and _.
         flow: a `Flow` of the app, or its name. The newest or the pinned version runs.
-        saga: the earlier name of `flow`.
         cron: five fields: minute, hour, day of month, month and day of week.
         input: a function that builds the flow's input from the tick's time, which is a `datetime`
             in `zone`.
@@ -50,7 +48,7 @@ class Schedule:
     """
 
     name: str
-    saga: Saga | str
+    flow: Saga | str
     _: KW_ONLY
     cron: str
     input: Callable[[datetime], Any]
@@ -58,63 +56,14 @@ class Schedule:
     missed: Literal["all", "last", "none"] = "all"
     overlap: Literal["allow", "skip", "queue"] = "allow"
 
-    flow = SagaAlias[Saga | str]()
-
-    @overload
-    def __init__(
-        self,
-        name: str,
-        saga: Saga | str,
-        *,
-        cron: str,
-        input: Callable[[datetime], Any],
-        zone: str = "UTC",
-        missed: Literal["all", "last", "none"] = "all",
-        overlap: Literal["allow", "skip", "queue"] = "allow",
-    ) -> None: ...
-
-    @overload
-    def __init__(
-        self,
-        name: str,
-        *,
-        flow: Saga | str,
-        cron: str,
-        input: Callable[[datetime], Any],
-        zone: str = "UTC",
-        missed: Literal["all", "last", "none"] = "all",
-        overlap: Literal["allow", "skip", "queue"] = "allow",
-    ) -> None: ...
-
-    def __init__(
-        self,
-        name: str,
-        saga: Saga | str = OMITTED,
-        *,
-        flow: Saga | str = OMITTED,
-        cron: str,
-        input: Callable[[datetime], Any],  # noqa: A002 - the field's name
-        zone: str = "UTC",
-        missed: Literal["all", "last", "none"] = "all",
-        overlap: Literal["allow", "skip", "queue"] = "allow",
-    ) -> None:
-        object.__setattr__(self, "name", name)
-        object.__setattr__(self, "saga", required_flow(saga, flow))
-        object.__setattr__(self, "cron", cron)
-        object.__setattr__(self, "input", input)
-        object.__setattr__(self, "zone", zone)
-        object.__setattr__(self, "missed", missed)
-        object.__setattr__(self, "overlap", overlap)
-        self.__post_init__()
-
     def __post_init__(self) -> None:
         if not isinstance(self.name, str) or not NAME.fullmatch(self.name):
             raise self._error(
                 "`name` must be 1 to 64 lower-case letters, digits and _, and begin with a letter"
             )
-        if not isinstance(self.saga, Saga | str):
+        if not isinstance(self.flow, Saga | str):
             raise self._error(
-                f"`saga` must be a Flow, a Saga or the name of one; got {self.saga!r}"
+                f"`flow` must be a Flow, a Saga or the name of one; got {self.flow!r}"
             )
         if self.missed not in _POLICIES:
             raise self._error(f'`missed` must be "all", "last" or "none"; got {self.missed!r}')
@@ -126,7 +75,7 @@ class Schedule:
 
     @property
     def saga_name(self) -> str:
-        return self.saga if isinstance(self.saga, str) else self.saga.name
+        return self.flow if isinstance(self.flow, str) else self.flow.name
 
     @property
     def rule(self) -> str:
@@ -140,19 +89,15 @@ class Schedule:
     def key_of(self, tick_ms: int) -> str:
         return f"{self.name}/{tick_text(tick_ms)}"
 
-    def encode_input(
-        self, saga: Saga = OMITTED, tick_ms: int = OMITTED, *, flow: Saga = OMITTED
-    ) -> bytes:
+    def encode_input(self, flow: Saga, tick_ms: int) -> bytes:
         """Build and encode the input of a tick.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the line of the `input` function.
         """
-        saga = required_flow(saga, flow)
-        tick_ms = required("tick_ms", tick_ms)
 
         def build() -> bytes:
-            return saga.encode_input(self.input(self._cron.local_time(tick_ms)))
+            return flow.encode_input(self.input(self._cron.local_time(tick_ms)))
 
         try:
             payload: bytes = thread_limit().call(CALL_S_MAX, fresh_context().run, build)

@@ -41,20 +41,20 @@ def correct_names(
     unknown saga or service.
     """
     found = {}
-    for kind in ("saga", "service", "code"):
-        typed = getattr(query, kind)
+    for name, kind in (("flow", "saga"), ("service", "service"), ("code", "code")):
+        typed = getattr(query, name)
         if not typed:
             continue
         seen = log.names(kind)
         if typed in seen:
             continue
         known = None if kind == "code" else getattr(names(), kind)
-        same = {name.casefold(): name for name in (*(known or ()), *seen)}.get(
+        same = {one.casefold(): one for one in (*(known or ()), *seen)}.get(
             typed.strip().casefold()
         )
         if same is None and known is not None:
             raise unknown_name(kind, typed, {*known, *seen})
-        found[kind] = same or typed
+        found[name] = same or typed
     return msgspec.structs.replace(query, **found)
 
 

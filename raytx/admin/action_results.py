@@ -4,7 +4,7 @@ from enum import StrEnum
 
 import msgspec
 
-from raytx.orchestrator.wire.flow_keyword import SagaAlias
+from raytx.orchestrator.wire.flow_keyword import FLOW
 
 
 class ActionStatus(StrEnum):
@@ -32,7 +32,7 @@ class ActionResult(msgspec.Struct, frozen=True):
     code: str = ""
     message: str = ""
 
-    flow = SagaAlias[str]()
+    flow = FLOW
 
 
 class Selected(msgspec.Struct, frozen=True):
@@ -42,7 +42,7 @@ class Selected(msgspec.Struct, frozen=True):
     # Whether the transaction is a flow that waits for an event or a timer.
     sleeping: bool = False
 
-    flow = SagaAlias[str]()
+    flow = FLOW
 
     def result(self, done: ActionStatus, code: str = "", message: str = "") -> ActionResult:
         return ActionResult(self.transaction, self.saga, self.state, done, str(code), message)

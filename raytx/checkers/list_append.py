@@ -219,7 +219,7 @@ def _make_app(services: Sequence[Service]) -> App:
         events=[GO],
         example=_flow_example,
     )
-    return App(services=services, sagas=[saga, flow])
+    return App(services=services, flows=[saga, flow])
 
 
 app = _make_app([Lists(side) for side in SIDES])

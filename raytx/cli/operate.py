@@ -373,7 +373,7 @@ def _set_paused(
 ) -> None:
     with acting.operator() as operator:
         change = operator.pause if paused else operator.resume
-        changed = change(saga=saga, service=service, who=acting.name, reason=reason)
+        changed = change(flow=saga, service=service, who=acting.name, reason=reason)
     result = {"saga": saga, "service": service, "paused": paused, "changed": changed}
     new, old = ("is paused", "was already paused") if paused else ("is resumed", "was not paused")
     print_result(result, f"{_target(saga, service)} {new if changed else old}", as_json=as_json)

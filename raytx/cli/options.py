@@ -117,8 +117,8 @@ def option(metavar: str, about: str) -> Any:
 
 
 def flow_option(about: str) -> Any:
-    """Declare `--flow NAME`, which earlier releases call `--saga`."""
-    return typer.Option("--flow", "--saga", metavar="NAME", help=about)
+    """Declare `--flow NAME`."""
+    return typer.Option("--flow", metavar="NAME", help=about)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -183,10 +183,12 @@ class Filters:
             )
         print_note(utc_remark("--since", self.since) or utc_remark("--until", self.until))
         since_ms = parse_time("--since", self.since)
-        names = ("saga", "code", "service", "parked", "sleeping", "key")
+        names = ("code", "service", "parked", "sleeping", "key")
         same = {name: getattr(self, name) for name in names}
         same["labels"] = parse_labels(self.label, "--label") if self.label else None
-        query = TransactionQuery(state=state, since_ms=since_ms, until_ms=until_ms, **same, **more)
+        query = TransactionQuery(
+            state=state, flow=self.saga, since_ms=since_ms, until_ms=until_ms, **same, **more
+        )
         return check_query(query)
 
 

@@ -56,7 +56,7 @@ class ConsoleAction(NamedTuple):
         if self.name == "resolve":
             return {"transaction": self.transactions[0], "step": self.step, **recorded}
         if self.name in _PAUSES:
-            return {"saga": self.saga or None, "service": self.service or None, **recorded}
+            return {"flow": self.saga or None, "service": self.service or None, **recorded}
         finding = {} if self.served is None else {"served": self.served}
         return {"transactions": list(self.transactions), **recorded, **finding}
 

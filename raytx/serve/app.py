@@ -243,8 +243,6 @@ class HttpApi:
             routes=[
                 self._route("POST", "/v1/flows/{saga}/transactions", self._submit),
                 self._route("POST", "/v1/flows/{saga}/starts", self._start),
-                self._route("POST", "/v1/sagas/{saga}/transactions", self._submit),
-                self._route("POST", "/v1/sagas/{saga}/starts", self._start),
                 self._route("GET", "/v1/transactions", self._look_up),
                 self._route("GET", "/v1/transactions/search", self._search),
                 self._route("POST", "/v1/transactions/events/{event}", self._signal),
@@ -372,7 +370,7 @@ class HttpApi:
     async def _search(self, request: Request, caller: Caller) -> Response:
         caller.require_any("search")
         query = requests.search_of(request)
-        caller.require("search", query.saga or "", "" if query.saga else "all flows: give ?flow=")
+        caller.require("search", query.flow or "", "" if query.flow else "all flows: give ?flow=")
         found = await self._client.transactions(replace(query, limit=query.limit + 1))
         visible = [one for one in found[: query.limit] if caller.has("look_up", one.saga)]
         values = await self._read_log(partial(self._values_of, visible)) if visible else {}

@@ -128,9 +128,7 @@ def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
     _, own = msgspec.json.schema_components(kinds, ref_template=f"{_SCHEMAS}{_OWN}{{name}}")
     schemas |= {f"{_OWN}{name}": schema for name, schema in own.items()}
     paths = {
-        f"/v1/{word}/{name}/{path}": {"post": describe(saga, models[saga.input, _IN])}
-        # Clients that were generated from an earlier release's document use the second word.
-        for word in ("flows", "sagas")
+        f"/v1/flows/{name}/{path}": {"post": describe(saga, models[saga.input, _IN])}
         for name, saga in sagas.items()
         for path, describe in (("transactions", _submit), ("starts", _start))
     }
@@ -248,7 +246,6 @@ def _search() -> Json:
         "description": "The list includes sleeping flows.",
         "parameters": [
             _parameter("label", "query", about, type="array", items={"type": "string"}),
-            _parameter("saga", "query", "The earlier name of `flow`."),
             _parameter("state", "query", "The state.", enum=[*STATES, "open"]),
             _parameter("after", "query", "The `next` of the previous page."),
             _integer(

@@ -22,7 +22,6 @@ from raytx.orchestrator.values.codec import field_name
 from raytx.orchestrator.values.json_documents import read_document
 from raytx.orchestrator.values.labels import parse_labels
 from raytx.orchestrator.values.text_files import compression_of
-from raytx.orchestrator.wire.flow_keyword import BOTH_NAMES
 from raytx.serve.documents import ENCODING_HEADER, KEY_HEADER, RequestError
 
 # The limit is twice that of an input, because JSON takes more space than the stored encoding.
@@ -44,7 +43,7 @@ EVENT_PARAMETERS: Final = ("key", "item", "wait")
 SEARCH_LIMIT: Final = 50
 CHANGES_LIMIT: Final = 100
 SEARCH_LIMIT_MAX: Final = 1_000
-_SEARCH_TEXTS: Final = ("saga", "state", "after")
+_SEARCH_TEXTS: Final = ("flow", "state", "after")
 _UTF_8: Final = re.compile(r'charset\s*=\s*"?utf-?8"?\s*(;|$)', re.IGNORECASE)
 
 
@@ -150,12 +149,9 @@ def search_of(request: Request) -> TransactionQuery:
 
     Misspelt parameters are rejected, because ignoring a filter would list other customers' data.
     """
-    refuse_parameters_except(request, "label", "limit", "flow", *_SEARCH_TEXTS)
+    refuse_parameters_except(request, "label", "limit", *_SEARCH_TEXTS)
     limit = _limit_of(request, SEARCH_LIMIT)
     texts: dict[str, Any] = {name: _single_text(request, name) or None for name in _SEARCH_TEXTS}
-    texts["flow"] = _single_text(request, "flow") or None
-    if texts["flow"] and texts["saga"]:
-        raise RequestError(HTTPStatus.BAD_REQUEST, f"flow: {BOTH_NAMES}", "flow")
     labels = parse_labels(_texts(request, "label"), "label")
     return TransactionQuery(labels=labels, limit=limit, **texts)
 

@@ -201,8 +201,8 @@ def act(raytx: Raytx) -> None:
     (parked, *_) = json.loads(raytx("list", "--parked", "--limit", "1", "--json"))["transactions"]
     raytx("retry", parked["transaction"], "--yes", "--reason", reason, may=(0, 1))
     raytx("cancel", parked["transaction"], "--yes", "--reason", reason, may=(0, 1, 2))
-    raytx("pause", "--saga", "pay", "--reason", reason)
-    raytx("resume", "--saga", "pay", "--reason", reason)
+    raytx("pause", "--flow", "pay", "--reason", reason)
+    raytx("resume", "--flow", "pay", "--reason", reason)
 
 
 def look(raytx: Raytx, shown: int) -> list[str]:

@@ -18,6 +18,6 @@ place_order = replace(shop.place_order, steps=[redeem, *shop.place_order.steps])
 
 app = App(
     services=[*shop.app.services, loyalty],
-    sagas=[place_order, shop.return_items, shop.open_books],
+    flows=[place_order, shop.return_items, shop.open_books],
     opening=shop.app.opening,
 )

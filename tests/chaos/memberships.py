@@ -74,7 +74,7 @@ async def enrol(tx: Tx, _: Everyone) -> None:
 fees = Fees()
 app = App(
     services=[*shop.app.services, fees],
-    sagas=[
+    flows=[
         *shop.app.sagas,
         Flow(name="renewal", input=Month, run=renew, services=[fees]),
         Flow(name="enrol", input=Everyone, run=enrol, services=[]),

@@ -503,7 +503,7 @@ def _check_reader(reader, expected: list) -> None:
         wanted = [one for one in expected if sleeping is None or one not in sleepers]
         ids = [id_of(one) for one in wanted if not one.ended_ms]
         same("open", [one.transaction for one in reversed(found)], ids)
-    found = reader.find(TransactionQuery(saga=SAGAS[1], limit=10_000))
+    found = reader.find(TransactionQuery(flow=SAGAS[1], limit=10_000))
     same(
         "found",
         [one.transaction for one in reversed(found)],

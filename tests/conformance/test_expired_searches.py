@@ -21,11 +21,11 @@ LATER = NOW + 3 * DAY
 FRUITLESS = [
     TransactionQuery(code="E_TIMEOUT"),
     TransactionQuery(service="stock"),
-    TransactionQuery(saga="refund"),
+    TransactionQuery(flow="refund"),
     TransactionQuery(state="aborted"),
-    TransactionQuery(state="committed", saga="order"),
-    TransactionQuery(state="committing", saga="order"),
-    TransactionQuery(saga="order", sleeping=False),
+    TransactionQuery(state="committed", flow="order"),
+    TransactionQuery(state="committing", flow="order"),
+    TransactionQuery(flow="order", sleeping=False),
 ]
 
 
@@ -73,4 +73,4 @@ def test_searches_status_and_the_console_send_no_statements_for_each_sleeper(
             assert statements_of(lambda: log.find(query)) <= 8, query  # noqa: B023 - called at once
         assert statements_of(lambda: failure_groups(log)) <= 12
         assert statements_of(lambda: abort_jumps(log, releases, LATER)) <= 30
-        assert len(log.find(TransactionQuery(saga="order", limit=1_000))) == SLEEPERS
+        assert len(log.find(TransactionQuery(flow="order", limit=1_000))) == SLEEPERS

@@ -146,7 +146,7 @@ class BanksRig(ExitStack):
             events=self.events,
             **self.flow_options,
         )
-        return App(services=services, sagas=[flow], **self.app_options)
+        return App(services=services, flows=[flow], **self.app_options)
 
     @property
     def client(self):

@@ -79,4 +79,4 @@ charge = Saga(
         Step(name="charge", service="cards", request=lambda given: given.input, compensation="void")
     ],
 )
-app = App(services=[Cards()], sagas=[charge])
+app = App(services=[Cards()], flows=[charge])

@@ -75,13 +75,13 @@ nothing = Flow(name="nothing", input=Bill, run=run_nothing, services=[])
 charge = Step(name="charge", service="cards", request=lambda c: c.input, compensation="void")
 fee = Saga(name="fee", input=Bill, steps=[charge], labels=lambda bill: {"what": bill.what})
 SAGAS = [collect, renew, later, announce, nothing, fee]
-app = App(services=[cards, mail], sagas=SAGAS)
+app = App(services=[cards, mail], flows=SAGAS)
 
 # A daily tick, about half a day from now.
 CRON = f"0 {(datetime.fromtimestamp(time.time(), UTC).hour + 12) % 24} * * *"
 scheduled = App(
     services=[cards, mail],
-    sagas=SAGAS,
+    flows=SAGAS,
     schedules=[
         Schedule("nightly", fee, cron=CRON, input=lambda at: Bill(what=str(at.date()))),
         Schedule("harmless", nothing, cron=CRON, input=lambda at: Bill(what="")),

@@ -126,4 +126,4 @@ flows = [
     for run in (collect, series, timer, delayed, instalments, authorised)
 ]
 ticks = Schedule("ticks", flows[0], cron="0 */12 * * *", input=lambda at: Fee(who=str(at)))
-app = App(services=[cards], sagas=flows, schedules=[ticks])
+app = App(services=[cards], flows=flows, schedules=[ticks])

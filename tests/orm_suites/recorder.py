@@ -67,7 +67,7 @@ class Recorder:
             # The service itself would report each warning only once.
             self._stack.enter_context(patch.object(Shared, "warn", self._warnings.append))
             self._flow = Flow(name="test", input=Turn, run=run, services=[service])
-            app = App(services=[service], sagas=[self._flow])
+            app = App(services=[service], flows=[self._flow])
             data = RESULTS.with_name("data")
             self._client = self._stack.enter_context(connect(data, app=app, in_process=True))
 

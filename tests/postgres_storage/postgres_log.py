@@ -26,4 +26,4 @@ class PostgresLog(Log):
     def keys(self):
         with closing(LogReader(self.path.read_log())) as reader:
             assert reader.verify() == []
-            return {one.key for one in reader.find(TransactionQuery(saga="order"))}
+            return {one.key for one in reader.find(TransactionQuery(flow="order"))}

@@ -114,7 +114,7 @@ def roll_out_and_freeze(replicas, folder, hooks):
             replicas.add(2 - len(replicas.members))
             with replicas.lose_active(kind):
                 key = {"Idempotency-Key": kind.value}
-                api.post("/v1/sagas/add/transactions", json={}, headers=key)
+                api.post("/v1/flows/add/transactions", json={}, headers=key)
                 assert client.submit("add", {}, key=kind.value).outcome(WAIT_S).value == total
         until(lambda: len(set(hooks.transactions())), 2)
         assert [change.key for change in client.changes(follow=False)] == ["rollout", "freeze"]

@@ -67,7 +67,7 @@ def _purchase(context: Context) -> Any:
 
 app = App(
     services=[Stock(), Cards(), Letters()],
-    sagas=[
+    flows=[
         Saga(
             name="buy",
             input=Purchase,

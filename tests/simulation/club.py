@@ -189,5 +189,5 @@ schedules = [
     ),
 ]
 app = App(
-    services=[ledger, seats], sagas=[enrolment, renewal, party, rsvp, booking], schedules=schedules
+    services=[ledger, seats], flows=[enrolment, renewal, party, rsvp, booking], schedules=schedules
 )

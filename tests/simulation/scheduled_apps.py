@@ -20,7 +20,7 @@ def schedule_of(cron: str = "0 2 * * *", name: str = "nightly", **more) -> Sched
 
 
 def app_of(*schedules: Schedule) -> App:
-    return App(services=[ledger, seats], sagas=[booking], schedules=schedules)
+    return App(services=[ledger, seats], flows=[booking], schedules=schedules)
 
 
 def move(cluster: Driven, **fields) -> None:

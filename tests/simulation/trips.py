@@ -244,4 +244,4 @@ book_in_order = Saga(
     steps=_steps(),
     rollback_order=RollbackOrder.REVERSED,
 )
-app = App(services=[Flights(), Hotels(), Cars(), Purse()], sagas=[book_trip, book_in_order])
+app = App(services=[Flights(), Hotels(), Cars(), Purse()], flows=[book_trip, book_in_order])

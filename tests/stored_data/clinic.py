@@ -127,7 +127,7 @@ booking = Flow(
 walk_in = saga("walk_in", "rooms.take", "till.pay")
 SAGAS = [walk_in, booking, saga("register", "till.register"), saga("remove", "till.remove")]
 SAGAS.append(Flow(name="refer", input=Visit, run=refer, services=[], **SEARCHABLE))
-app = App(services=[rooms, till, post], sagas=SAGAS)
+app = App(services=[rooms, till, post], flows=SAGAS)
 
 
 def visit(client, email: str, name: str = "walk_in", key: str | None = None, **more):

@@ -17,7 +17,7 @@ async def recall(tx: Tx, visit: Visit) -> None:
 
 
 recalling = Flow(name="recall", input=Visit, run=recall, services=[], **clinic.SEARCHABLE)
-app = App(services=clinic.app.services, sagas=[*clinic.SAGAS, recalling])
+app = App(services=clinic.app.services, flows=[*clinic.SAGAS, recalling])
 
 
 def test_forget_finds_the_child_by_its_label_and_erases_its_logged_results(data) -> None:

@@ -29,7 +29,7 @@ consultation = Flow(
     events=[clinic.answer, symptom],
     **clinic.SEARCHABLE,
 )
-app = App(services=[clinic.rooms], sagas=[consultation])
+app = App(services=[clinic.rooms], flows=[consultation])
 
 
 def test_received_events_are_erased_and_not_reported_as_never_taken(data) -> None:

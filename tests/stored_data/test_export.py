@@ -85,7 +85,7 @@ class Cards(Service):
     async def rollback_charge(self, call: Call, request: Visit, result: Note | None) -> None: ...
 
 
-with_cards = App(services=[*clinic.app.services, Cards()], sagas=clinic.SAGAS)
+with_cards = App(services=[*clinic.app.services, Cards()], flows=clinic.SAGAS)
 
 
 def test_the_command_names_the_services_that_cannot_take_part(tmp_path) -> None:
@@ -115,7 +115,7 @@ def test_a_failing_rollback_names_its_line_and_leaves_no_files(client, tmp_path)
             state["missing"] += 1
 
     asleep(client, ANN)
-    broken = App(services=[Broken(), clinic.till], sagas=[clinic.walk_in])
+    broken = App(services=[Broken(), clinic.till], flows=[clinic.walk_in])
     with pytest.raises(DefiniteError, match=r"rollback_take failed.*KeyError.*test_export.py"):
         export(client.deployment.place, broken, tmp_path / "out")
     assert not list(tmp_path.glob("out*"))

@@ -259,7 +259,7 @@ def test_the_ledger_of_a_service_that_was_removed_is_erased_too(data) -> None:
     with connect(data, app=clinic.app, in_process=True) as client:
         answered(client, asleep(client, ANN), ANN)
         settle(client)
-    smaller = App(services=[clinic.rooms, clinic.till], sagas=[clinic.walk_in])
+    smaller = App(services=[clinic.rooms, clinic.till], flows=[clinic.walk_in])
     with connect(data, app=smaller, in_process=True) as client:
         assert forget(client) == [("done", "")]
         assert places_of(ANN, data) == []
@@ -287,7 +287,7 @@ def test_a_dangerous_request_is_refused(client, selection, reason, problem) -> N
     ("empty", "field"),
     [
         (["--key", ""], "key"),
-        (["--saga", ""], "saga"),
+        (["--flow", ""], "saga"),
         (["--state", ""], "state"),
         (["--label", "patient="], "labels: patient"),
     ],
@@ -350,7 +350,7 @@ def test_a_label_that_the_app_no_longer_sets_is_still_known(data) -> None:
     with connect(data, app=clinic.app, in_process=True) as client:
         visit(client, BOB)
     unlabelled = dataclasses.replace(clinic.walk_in, labels=None)
-    app = App(services=[clinic.rooms, clinic.till], sagas=[unlabelled])
+    app = App(services=[clinic.rooms, clinic.till], flows=[unlabelled])
     with connect(data, app=app, in_process=True) as client:
         assert forget(client) == []
 
@@ -358,7 +358,7 @@ def test_a_label_that_the_app_no_longer_sets_is_still_known(data) -> None:
 @on_sqlite
 def test_only_stored_labels_count_if_the_app_cannot_be_imported(data) -> None:
     command = ["forget", "--data", data, "--yes", "--label"]
-    app = App(services=[clinic.rooms, clinic.till], sagas=[clinic.walk_in])
+    app = App(services=[clinic.rooms, clinic.till], flows=[clinic.walk_in])
     with connect(data, app=app, in_process=True) as client:
         visit(client, ANN)
         settle(client)

@@ -135,9 +135,9 @@ def test_a_service_stays_serializable_until_it_has_applied_its_commits(data, mon
     async def idle(tx, order): ...
 
     others = [theatre.Flow(name="idle", input=theatre.Order, run=idle, services=[])]
-    plain = App(services=[PlainHall(), theatre.cards], sagas=others)
+    plain = App(services=[PlainHall(), theatre.cards], flows=others)
     transaction = theatre.commit_without_applying(data, monkeypatch, "book")
-    for app in (plain, App(services=[theatre.cards], sagas=others)):
+    for app in (plain, App(services=[theatre.cards], flows=others)):
         with pytest.raises(
             DefiniteError, match=f"yet to apply the commit of transaction {transaction}"
         ):

@@ -227,7 +227,7 @@ def test_a_redrive_never_runs_before_the_original_start_time(client) -> None:
 @on_sqlite
 def test_a_pause_refuses_the_redrive_and_its_dry_run(client) -> None:
     refuse(client, "ann")
-    Operator(client).pause(saga="fill", who="bob", reason="still broken")
+    Operator(client).pause(flow="fill", who="bob", reason="still broken")
     assert refusal(client, "ann") == "flow 'fill' is paused by bob: still broken"
 
 
@@ -365,7 +365,7 @@ def test_an_interrupted_redrive_can_be_repeated(client, monkeypatch) -> None:
     with pytest.raises(KeyboardInterrupt):
         redrive(client, progress=interrupt)
     assert seen == [(0, 5), (2, 5), (4, 5)]
-    assert len(redrive(client, TransactionQuery(saga="fill", limit=1))) == 1
+    assert len(redrive(client, TransactionQuery(flow="fill", limit=1))) == 1
     assert all(outcome_of(client, key).committed for key in "abcde")
 
 
@@ -396,7 +396,7 @@ def test_the_command_asks_first_and_sums_up_a_large_redrive(client, data) -> Non
     ("selection", "options", "field"),
     [
         (TransactionQuery(), {}, "selection"),
-        (TransactionQuery(saga="fill", code=""), {}, "code"),
+        (TransactionQuery(flow="fill", code=""), {}, "code"),
         ("ann", {}, "selection"),
         (REFUSED, {"include": "cancelled"}, "include"),
         (REFUSED, {"include": ["all"]}, "include"),

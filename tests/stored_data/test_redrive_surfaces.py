@@ -86,11 +86,11 @@ def test_http_refusals_say_what_to_do(client, call) -> None:
         assert wrong.json()["field"] == field
     assert call("desk", "POST", f"/v1/transactions/{'0' * 32}/redrive").status_code == 404
     assert call("desk", "POST", "/v1/transactions/ann/redrive").status_code == 404
-    Operator(client).pause(saga="fill", who="bob", reason="still broken")
+    Operator(client).pause(flow="fill", who="bob", reason="still broken")
     paused = call("desk", "POST", f"{path}?include=cancelled")
     assert paused.status_code == 503
     assert paused.headers["retry-after"] == "1"
-    Operator(client).resume(saga="fill", who="bob")
+    Operator(client).resume(flow="fill", who="bob")
     assert call("desk", "POST", f"{path}?include=cancelled").status_code == 202
     described = call("desk", "GET", "/openapi.json").json()["paths"]
     assert "202" in described["/v1/transactions/{transaction}/redrive"]["post"]["responses"]

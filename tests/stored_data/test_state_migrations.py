@@ -59,7 +59,7 @@ class SwappedRooms(clinic.Rooms):
 
 def app_with(*services) -> App:
     by_name = clinic.app.by_service | {one.name: one for one in services}
-    return App(services=list(by_name.values()), sagas=clinic.SAGAS)
+    return App(services=list(by_name.values()), flows=clinic.SAGAS)
 
 
 def till_with(*migrations):

@@ -117,7 +117,7 @@ def app_with(service=hall, **functions) -> App:
         Flow(name=name, input=Order, run=run, services=[hall, cards], events=[paid])
         for name, run in runs.items()
     ]
-    return App(services=[service, cards], sagas=flows)
+    return App(services=[service, cards], flows=flows)
 
 
 app = app_with()

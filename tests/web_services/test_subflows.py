@@ -153,11 +153,11 @@ def test_a_redriven_order_runs_do_again_and_a_child_cannot_be_redriven(rig, ops)
     rig.waiting()
     assert rig.decide(accepts=False) == "REJECTED"
     assert rig.client.submit("order", {"cents": 999}).applied().answer(WAIT_S).code == "NO_FUNDS"
-    (child,) = ops.operator.select(TransactionQuery(saga="deposit", code="NO_FUNDS"))
+    (child,) = ops.operator.select(TransactionQuery(flow="deposit", code="NO_FUNDS"))
     (refused,) = ops.operator.redrive([child.transaction], who="me", include=include)
     assert refused.done == "refused"
     assert "is a subflow of" in refused.message
-    assert ops.operator.redrive(TransactionQuery(saga="deposit"), who="me", include=include) == []
+    assert ops.operator.redrive(TransactionQuery(flow="deposit"), who="me", include=include) == []
     assert ops.operator.redrive([KEY], who="me", include=include)[0].done == "done"
     until(rig.balances, [90, 110])
     assert rig.decide(accepts=False) == "REJECTED"

@@ -195,7 +195,7 @@ def _has_orders_left(log: LogReader, jump: AbortJump) -> bool:
     """Whether some aborts are neither redriven nor withdrawn. A redrive takes the newest last."""
     saga, code = jump.orders
     query = TransactionQuery(
-        saga=saga,
+        flow=saga,
         code=code,
         since_ms=jump.since_ms,
         until_ms=jump.until_ms or None,

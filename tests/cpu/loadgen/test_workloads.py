@@ -143,7 +143,7 @@ def test_a_saga_without_an_example_is_refused(tmp_path, monkeypatch):
         "from raytx.orchestrator import App, Saga, Step\n"
         "trip = Saga(name='trip', input=Transfer, "
         "steps=[Step(name='withdraw', service=NORTH, request=lambda c: {},"
-        " compensation='x')])\napp = App(services=[Accounts(NORTH)], sagas=[trip])\n"
+        " compensation='x')])\napp = App(services=[Accounts(NORTH)], flows=[trip])\n"
     )
     monkeypatch.syspath_prepend(str(tmp_path))
     with pytest.raises(DefiniteError, match="no example"):
@@ -181,7 +181,7 @@ def test_an_app_is_a_workload_if_one_of_its_sagas_has_an_example(
         "from actors.bank import NORTH, SOUTH, transfer, transfer_back\n"
         "from raytx.actors.bank.accounts import Accounts\nfrom orchestrator import App\n"
         "bare = replace(transfer, name='bare', example=None)\n"
-        f"app = App(services=[Accounts(NORTH), Accounts(SOUTH)], sagas=[bare, {examples}])\n"
+        f"app = App(services=[Accounts(NORTH), Accounts(SOUTH)], flows=[bare, {examples}])\n"
     )
     monkeypatch.syspath_prepend(str(tmp_path))
     if message is None:

@@ -196,7 +196,7 @@ def test_a_user_who_cannot_read_the_statements_gets_no_name(url, steps_of):
 
 
 def test_an_allowed_hazard_passes_without_a_warning(url, steps_of):
-    steps = steps_of(Journal(url), HazardRules.of(None, ["swallowed_refusal"]))
+    steps = steps_of(Journal(url), HazardRules.of(["swallowed_refusal"]))
     steps.run(send("CALL only_commits()"))
     assert steps.commit() == ["note"]
     assert steps.shared.warnings == []

@@ -214,7 +214,7 @@ def test_a_routine_that_catches_a_refusal_of_xa_fails_only_its_step(url, steps_o
         assert '"swallowed_refusal"' in failure.message
         steps.run(rows("DO 1"))
         assert steps.commit() == []
-    lenient = steps_of(Notebook(url), HazardRules.of(2027, ["swallowed_refusal"]))
+    lenient = steps_of(Notebook(url), HazardRules.of(["swallowed_refusal"]))
     assert isinstance(lenient.attempt(work), jobs.Answer)
 
 

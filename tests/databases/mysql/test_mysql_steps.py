@@ -362,7 +362,7 @@ def test_the_hazards_are_errors_without_an_edition(steps, elsewhere):
 
 
 def test_a_hazard_can_be_allowed(url, steps_of, elsewhere):
-    steps = steps_of(PlainMysql(url), HazardRules.of(None, ["outside_write"]))
+    steps = steps_of(PlainMysql(url), HazardRules.of(["outside_write"]))
     steps.run(elsewhere(add("escaped")))
     assert steps.abort() == ["escaped"]
     assert steps.shared.warnings == []

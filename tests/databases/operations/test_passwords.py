@@ -67,11 +67,11 @@ def test_a_url_in_the_environment_reaches_the_ray_actors_and_nothing_else(server
     (tmp_path / "order.json").write_text('{"amount": 1}')
     try:
         raytx("up", "--app", "till:app", "--no-dashboard")
-        raytx("submit", "order.json", "--saga", "pay")
+        raytx("submit", "order.json", "--flow", "pay")
         (tmp_path / "till.py").write_text(APP.replace("+ %s", "+ 10 * %s"))
         raytx("reload")
         (tmp_path / "order.json").write_text('{"amount": 2}')
-        raytx("submit", "order.json", "--saga", "pay")
+        raytx("submit", "order.json", "--flow", "pay")
         raytx("status", "--json")
         raytx("backup", "backup")
     finally:

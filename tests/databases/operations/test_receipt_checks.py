@@ -106,7 +106,7 @@ def test_a_lost_key_that_is_submitted_again_gets_its_first_results(rig, ops):
 
 
 def test_a_backup_from_before_the_services_existed_finds_their_receipts_and_votes(rig, ops):
-    with connect(rig.data, app=App(services=[rig.points], sagas=[]), in_process=True):
+    with connect(rig.data, app=App(services=[rig.points], flows=[]), in_process=True):
         ops.back_up()
     rig.run(transfer, 5, 1, key="earlier")
     with ops.stalled("west"):

@@ -86,7 +86,7 @@ def test_a_data_directory_on_a_joined_cluster_is_reloaded(site: Site, tmp_path: 
     entries.write_text("{}\n")
     releases.write(2)
     assert releases.raytx("reload")["reloaded"]
-    (outcome,) = releases.raytx("submit", str(entries), "--saga", "both")["outcomes"]
+    (outcome,) = releases.raytx("submit", str(entries), "--flow", "both")["outcomes"]
     assert outcome["value"] == [2, 2, 2]
     releases.raytx("down")
     head = site.cluster.machines[site.head]

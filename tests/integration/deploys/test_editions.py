@@ -196,7 +196,7 @@ def test_a_released_program_that_extends_the_example_shop_has_not_opted_in():
         return Refused("NO")
 
     flow = Flow(name="own", input=Errand, run=refuse, services=[])
-    extended = replace(shop.app, sagas=[*shop.app.sagas, flow])
+    extended = replace(shop.app, flows=[*shop.app.sagas, flow])
     given(extended).submitted("own", Errand(way="")).expect("COMMITTED")
     assert replace(extended, edition=2027).edition == 2027
 

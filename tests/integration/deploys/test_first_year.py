@@ -56,7 +56,7 @@ sagas = [
     Flow(name="renew", input=Bill, run=renew, services=[]),
 ]
 {release}
-app = App(services=[cards], sagas=sagas)
+app = App(services=[cards], flows=sagas)
 """
 WRONG_FEE = """
 async def collect_more(tx: Tx, bill: Bill) -> None:
@@ -111,12 +111,12 @@ def test_the_provider_charges_nobody_twice(tmp_path: Path) -> None:
         assert charges() == before
 
         # The pause keeps two renewals pending in the backup. Only one of them runs afterwards.
-        raytx(data, "pause", "--saga", "collect", "--reason", "maintenance")
+        raytx(data, "pause", "--flow", "collect", "--reason", "maintenance")
         submit(data, "renew", "di")
         submit(data, "renew", "ed")
         raytx(data, "backup", str(backup))
         cancel_key(data, "collect/ed")
-        raytx(data, "resume", "--saga", "collect")
+        raytx(data, "resume", "--flow", "collect")
         submit(data, "collect", "flo")
         lost = [*before, "di 500", "flo 500"]
         until(charges, lost)
@@ -124,7 +124,7 @@ def test_the_provider_charges_nobody_twice(tmp_path: Path) -> None:
 
         shutil.copytree(backup, restored, symlinks=True)
         raytx(restored, "up", "--no-dashboard")
-        raytx(restored, "resume", "--saga", "collect")
+        raytx(restored, "resume", "--flow", "collect")
         until(lambda: len(raytx(restored, "reconcile")["parked"]), 2)
         assert (raytx(restored, "status")["healthy"], charges()) == (False, lost)
         for work in raytx(restored, "reconcile")["parked"]:

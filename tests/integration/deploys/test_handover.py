@@ -134,7 +134,7 @@ def test_a_service_that_migrates_pauses_alone(releases: Releases) -> None:
             asked = client.query("left", "count", {"key": "probe"}, timeout_s=WAIT_S)
             assert client.submit("alone", {}).outcome(WAIT_S).value == 2
             # The submit has not begun, so its deadline is not running.
-            assert releases.raytx("list", "--saga", "both", "--state", "open")["transactions"] == []
+            assert releases.raytx("list", "--flow", "both", "--state", "open")["transactions"] == []
         assert finish(reload)["reloaded"]
         assert held.outcome(WAIT_S).value == [2, 2, 2]
         assert asked.answer() == {"release": 2, "count": 1}

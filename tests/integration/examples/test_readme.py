@@ -138,7 +138,7 @@ def test_the_recipes_for_a_new_flow_version_and_an_operator_script_run(tmp_path:
             assert client.lookup(key="frozen").outcome(WAIT_S).code == "E_CANCELLED"
             with pytest.raises(RefusedForNowError, match="fraud alert"):
                 client.submit("rent", ann).outcome(WAIT_S)
-            assert Operator(client).resume(saga="rent", who="ann")
+            assert Operator(client).resume(flow="rent", who="ann")
             rent("resumed")
     finally:
         run(tmp_path, *RAYTX, "down", "--data", "orders")

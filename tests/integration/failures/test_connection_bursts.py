@@ -51,7 +51,7 @@ def test_a_burst_waits_while_other_sagas_run(tmp_path, monkeypatch):
     monkeypatch.setattr("raytx.orchestrator.core.load.service_limits.STALLED_MS", 600_000)
     working = create_autospec(ServiceLimits.on_working, side_effect=ServiceLimits.on_working)
     monkeypatch.setattr(ServiceLimits, "on_working", working)
-    app = App(services=[provider], sagas=flows)
+    app = App(services=[provider], flows=flows)
     settings = Settings(open_transactions_max=64)
     with connect(tmp_path, app=app, in_process=True, settings=settings) as client:
         handles = []

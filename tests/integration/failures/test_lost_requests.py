@@ -50,7 +50,7 @@ async def delegate(tx: Tx, bill: Bill) -> None:
     tx.start(billing_app.collect, bill, key=f"collect/{bill.what}")
 
 
-app = App(services=[billing_app.cards], sagas=[invoice, deposit, delegate, billing_app.collect])
+app = App(services=[billing_app.cards], flows=[invoice, deposit, delegate, billing_app.collect])
 
 
 def restore_overdue(billing: Billing, **flows: Flow) -> None:
@@ -165,7 +165,7 @@ def test_a_planned_move_is_refused_if_lost_commits_were_counted(billing, monkeyp
 def test_a_surviving_client_charges_no_card_twice(billing, way, flow, parked) -> None:
     def send(key: str) -> None:
         if way == "http":
-            path = f"/v1/sagas/{flow}/transactions?wait=0"
+            path = f"/v1/flows/{flow}/transactions?wait=0"
             answer = http.post(path, json={"what": key}, headers={"Idempotency-Key": key})
             assert answer.is_success, answer.text
         elif way == "start":

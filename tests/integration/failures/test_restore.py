@@ -33,7 +33,7 @@ def parked(client: Client) -> list[str]:
 
 def app_with(run, *services) -> App:
     flow = Flow(name="run", input=Bill, run=run, services=services)
-    return App(services=[billing_app.cards], sagas=[flow, billing_app.fee])
+    return App(services=[billing_app.cards], flows=[flow, billing_app.fee])
 
 
 @ON_SQLITE

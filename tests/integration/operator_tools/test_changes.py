@@ -236,7 +236,7 @@ class Scanner(SerializableService):
 def test_the_results_count_towards_the_size_of_a_page(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(commits, "PAGE_BYTES_MAX", 1_000_000)
     step = Step(name="scan", service="scanner", request=lambda context: context.input)
-    app = App(services=[Scanner()], sagas=[Saga(name="scan", input=Scan, steps=[step])])
+    app = App(services=[Scanner()], flows=[Saga(name="scan", input=Scan, steps=[step])])
     with connect(tmp_path / "data", app=app, in_process=True) as client:
         for key in "abcde":
             client.submit("scan", {}, key=key).outcome(WAIT_S)

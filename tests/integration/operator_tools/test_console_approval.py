@@ -67,7 +67,7 @@ def test_a_flow_is_approved_in_the_console_and_another_is_cancelled(head, tmp_pa
         (event,) = command("show", approved)["flow"]["events"]
         assert (event["sender"], event["body"]["approved"]) == ("console", True)
 
-        assert command("cancel", "--saga", "checkout", "--yes")["transactions"] == []
+        assert command("cancel", "--flow", "checkout", "--yes")["transactions"] == []
         assert command("cancel", "--sleeping", "--yes")["counts"] == {"done": 1}
         assert second.outcome(WAIT_S).status is OutcomeKind.ABORTED
         command_line = run("watch", cancelled, "--data", data, "--for", WAIT_S)

@@ -37,7 +37,7 @@ def test_no_command_imports_undeployed_files(releases: Releases) -> None:
     releases.write(2, "os._exit(9)")
     assert releases.raytx("export", "out")["services"]["left"]["keys"] == 1
     assert releases.raytx("audit", "--app", "counters:app")["ok"]
-    assert releases.raytx("list", "--saga", "ALONE")["transactions"] == []
+    assert releases.raytx("list", "--flow", "ALONE")["transactions"] == []
 
 
 def test_the_console_follows_a_deploy_and_keeps_its_sessions(releases: Releases) -> None:

@@ -21,7 +21,7 @@ def entry_of(at: datetime) -> Entry:
 
 
 daily = Schedule("daily", booking, cron=f"0 {(NOW.hour + 12) % 24} * * *", input=entry_of)
-app = App(services=[ledger, seats], sagas=[booking], schedules=[daily])
+app = App(services=[ledger, seats], flows=[booking], schedules=[daily])
 
 
 def test_the_advised_command_drops_one_tick_once_and_status_reports_it(tmp_path, monkeypatch):

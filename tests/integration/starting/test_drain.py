@@ -27,7 +27,7 @@ def await_open(shop: Shop, count: int) -> None:
     end_s = time.monotonic() + WAIT_S
     while True:
         with closing(LogReader(DataDirectory(shop.deployment.data_dir).read_log())) as log:
-            if len(log.find(TransactionQuery(state="open", saga="place_order"))) == count:
+            if len(log.find(TransactionQuery(state="open", flow="place_order"))) == count:
                 return
         assert time.monotonic() < end_s
         # Poll, because no event signals a change to the log file.

@@ -34,7 +34,7 @@ class Door(Service):
     def rollback_open(self, state, request: Visit, result: Visit) -> None: ...
 
 step = Step(name="open", service="door", request=lambda c: c.input, compensation="shut")
-app = App(services=[Door()], sagas=[Saga(name="visit", input=Visit, steps=[step])])
+app = App(services=[Door()], flows=[Saga(name="visit", input=Visit, steps=[step])])
 """
 PROGRAM = '''
 import asyncio, code, contextlib, io, json, logging, os, signal, sys, threading

@@ -32,7 +32,7 @@ async def greet(tx: Tx, guest: Guest) -> None:
     await tx.step(services[0].transact_greet, guest.name)
 
 services = [Greeter()]
-app = App(services=services, sagas=[Flow(name="greet", input=Guest, run=greet, services=services)])
+app = App(services=services, flows=[Flow(name="greet", input=Guest, run=greet, services=services)])
 """
 # The monitoring agent never finishes its start, and the first raylets get a store of 0 bytes.
 SITECUSTOMIZE = """

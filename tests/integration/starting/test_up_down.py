@@ -85,7 +85,7 @@ def record(raytx):
     """The record of the running deployment."""
     if raytx.directory.running() is None:
         raytx.up()
-        raytx("submit", "-", "--saga", "open_books", given=json.dumps(BOOKS))
+        raytx("submit", "-", "--flow", "open_books", given=json.dumps(BOOKS))
     return raytx.directory.running()
 
 
@@ -118,7 +118,7 @@ def test_up_status_submit_and_cancel_work_together(raytx):
         ("shard-0", "orchestrator", "serving", 0),
     ]
     assert (
-        raytx.json("submit", "-", "--saga", "open_books", given=json.dumps(BOOKS))["committed"] == 1
+        raytx.json("submit", "-", "--flow", "open_books", given=json.dumps(BOOKS))["committed"] == 1
     )
     outcomes = raytx.json(
         "submit",

@@ -103,7 +103,7 @@ async def test_an_http_flow_ends_with_a_webhook(client: Client, receiver: Any) -
             while notes.read_note(WEBHOOKS) is None:
                 await asyncio.sleep(0.01)
         headers = {"Idempotency-Key": "http"}
-        response = await http.post("/v1/sagas/place/transactions", json={}, headers=headers)
+        response = await http.post("/v1/flows/place/transactions", json={}, headers=headers)
         assert response.status_code == 202
         assert response.json()["waiting"]["event"] == "approval"
         location = response.headers["location"]

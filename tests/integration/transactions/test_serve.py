@@ -25,7 +25,7 @@ from polling import WAIT_S
 from raytx import FaultSettings, Settings
 from raytx.serve import ray_serve_app
 
-ORDERS = "/v1/sagas/place_order/transactions"
+ORDERS = "/v1/flows/place_order/transactions"
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 # The latency is long enough for the server to stop while an order is open.
 SETTINGS = Settings(faults={"shipping": FaultSettings(latency_ms=1_000)})

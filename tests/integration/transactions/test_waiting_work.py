@@ -18,7 +18,7 @@ from unit.serve.api import caller
 # ruff: noqa: F811 - the tests take the fixture
 
 ANN = Bill(what="ann")
-ONLY_SAGAS = App(services=[billing_app.cards], sagas=[billing_app.fee])
+ONLY_SAGAS = App(services=[billing_app.cards], flows=[billing_app.fee])
 
 
 def now() -> datetime:
@@ -68,10 +68,10 @@ async def test_a_file_and_a_request_can_delay_a_submit(tmp_path, monkeypatch) ->
         ]
         assert outcome["waiting"]["until"] == at
         request = {"json": {"what": "b"}, "headers": {"Idempotency-Key": "b"}}
-        answer = await caller(client).post(f"/v1/sagas/fee/transactions?at={at}", **request)
+        answer = await caller(client).post(f"/v1/flows/fee/transactions?at={at}", **request)
         assert answer.status_code == 202
         assert answer.json()["waiting"]["until"] == at
-        answer = await caller(client).post(f"/v1/sagas/fee/transactions?at={at[:-1]}", **request)
+        answer = await caller(client).post(f"/v1/flows/fee/transactions?at={at[:-1]}", **request)
         assert answer.status_code == 400
         assert answer.json()["field"] == "at"
     assert charges() == []

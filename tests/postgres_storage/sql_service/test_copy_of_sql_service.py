@@ -23,7 +23,7 @@ from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, Tak
 from raytx.orchestrator.wire.records import Begun
 
 step = Step(name="x", service="scripted", request=lambda given: given.input, compensation="undo")
-app = App(services=[Scripted()], sagas=[Saga(name="job", input=Job, steps=[step])])
+app = App(services=[Scripted()], flows=[Saga(name="job", input=Job, steps=[step])])
 LEFT_OUT = "the tables of SqlService 'scripted'"
 
 

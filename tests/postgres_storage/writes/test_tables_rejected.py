@@ -75,7 +75,7 @@ async def receive(tx, item: Item) -> None:
 
 
 stock = Stock()
-app = App(services=[stock], sagas=[Flow(name="receive", input=Item, run=receive, services=[stock])])
+app = App(services=[stock], flows=[Flow(name="receive", input=Item, run=receive, services=[stock])])
 
 
 @pytest.mark.slow

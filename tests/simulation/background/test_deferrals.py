@@ -53,9 +53,9 @@ STEPS = [
 APPS = {
     "flow": App(
         services=[ledger, seats, feed],
-        sagas=[Flow(name="report", input=Entry, run=report, services=[ledger, seats, feed])],
+        flows=[Flow(name="report", input=Entry, run=report, services=[ledger, seats, feed])],
     ),
-    "saga": App(services=[seats, feed], sagas=[Saga(name="report", input=Entry, steps=STEPS)]),
+    "saga": App(services=[seats, feed], flows=[Saga(name="report", input=Entry, steps=STEPS)]),
 }
 
 

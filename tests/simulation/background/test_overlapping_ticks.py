@@ -27,7 +27,7 @@ async def take_long(tx: Tx, _entry: Entry) -> None:
 def test_a_tick_can_give_way_to_the_previous_one_across_crashes(overlap, missed, minutes) -> None:
     slow = Flow(name="slow", input=Entry, run=take_long, services=[])
     schedule = schedule_of("* * * * *", saga=slow, overlap=overlap, missed=missed)
-    app = App(services=[ledger], sagas=[slow], schedules=[schedule])
+    app = App(services=[ledger], flows=[slow], schedules=[schedule])
     with driven(app, NOON + timedelta(seconds=1), NOON + HOUR) as cluster:
         for role in ("shard-0", "log", "shard-1"):
             cluster.run_for(130_000)
@@ -41,7 +41,7 @@ def test_a_tick_can_give_way_to_the_previous_one_across_crashes(overlap, missed,
 def test_missed_ticks_run_in_turn_and_only_those_that_overlap_them_are_skipped() -> None:
     slow = Flow(name="slow", input=Entry, run=take_long, services=[])
     schedule = schedule_of("* * * * *", saga=slow, overlap="skip")
-    app = App(services=[ledger], sagas=[slow], schedules=[schedule])
+    app = App(services=[ledger], flows=[slow], schedules=[schedule])
     with driven(app, NOON + timedelta(seconds=1), NOON + HOUR) as cluster:
         cluster.run_for()
         cluster.restart(after=timedelta(minutes=2))

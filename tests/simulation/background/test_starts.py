@@ -44,7 +44,7 @@ def test_the_checks_of_raytx_test_try_every_order_of_the_events(order: tuple[str
     flow = Flow(
         name="parent", input=Entry, run=run, services=[], events=events, example=club.example
     )
-    workload = Workload(App(services=[seats], sagas=[flow]), "parent")
+    workload = Workload(App(services=[seats], flows=[flow]), "parent")
     found = sweep(workload, Simulator(workload).books, pairs_max=0).violation
     assert "an unexpected order" in found.violation.text
     (report,) = (one for one in check_app(workload.app, cases=3) if one.is_flow)

@@ -53,7 +53,7 @@ def gauge(cluster, name: str) -> int:
 @pytest.mark.parametrize("on_disk", [False, True])
 def test_failures_without_a_caller_are_reported_for_a_week_despite_restarts(on_disk) -> None:
     once = schedule_of("30 12 1 1 *", saga=question)
-    app = App(services=[], sagas=[question, survey], schedules=[once])
+    app = App(services=[], flows=[question, survey], schedules=[once])
     with driven(app, NOON, NOON + DAY, on_disk=on_disk) as cluster:
         cluster.submit("survey", Entry(name="all"), "survey")
         cluster.submit("question", Entry(name="with a caller"), "with a caller")

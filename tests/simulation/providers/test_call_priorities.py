@@ -71,7 +71,7 @@ def shop(cards: Acquirer):
     flows = [Flow(name=run.__name__, run=run, input=Input, services=[cards]) for run in runs]
     brief = {"input": Input, "services": [cards], "deadline_ms": 500}
     flows.append(Flow(name="subscribed", run=subscribed, **brief))
-    return given(App(services=[cards], sagas=flows))
+    return given(App(services=[cards], flows=flows))
 
 
 @pytest.mark.parametrize("backlog", ["started", "delayed", "slept", "subscribed", "notifies"])

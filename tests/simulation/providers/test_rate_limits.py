@@ -111,7 +111,7 @@ def app_of(cards: Gateway) -> App:
     common = {"input": Ticket, "services": services, "example": lambda number: {"number": number}}
     runs = (buy, once, parent, woken, locking, contending, woken_contending)
     flows = [Flow(name=run.__name__, run=run, **common) for run in runs]
-    return App(services=services, sagas=flows)
+    return App(services=services, flows=flows)
 
 
 def burst(cards: Gateway, flow: str, count: int, **options):

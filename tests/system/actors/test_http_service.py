@@ -327,7 +327,7 @@ def saga(service: Service) -> App:
     step = Step(name="award", service="loyalty", request=lambda _: {"points": 5}, compensation="-")
     return App(
         services=[service],
-        sagas=[Saga(name="pay", input=JsonObject, steps=[step], example=lambda n: {"number": n})],
+        flows=[Saga(name="pay", input=JsonObject, steps=[step], example=lambda n: {"number": n})],
     )
 
 

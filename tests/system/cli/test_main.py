@@ -133,7 +133,7 @@ def test_list_shows_the_newest_first_without_secrets(run, with_transactions):
         (["--older-than", "1m"], [NEWER, OLDER]),
         (["--older-than", "9999d"], []),
         (["--parked"], []),
-        (["--saga", "place_order"], []),
+        (["--flow", "place_order"], []),
         (["--since", "2025-11-22T18:41:00"], [NEWER]),
         (["--until", "2025-11-22T18:40:59+00:00"], [OLDER]),
         (["--limit", "1"], [NEWER]),

@@ -119,7 +119,7 @@ def test_usage_errors_are_reported_before_anything_is_sent(
         ["retry", "--parked"],
         ["cancel", PARKED],
         ["resolve", PARKED, "pay", "--reason", "by hand"],
-        ["pause", "--saga", "place_order", "--reason", "repairs"],
+        ["pause", "--flow", "place_order", "--reason", "repairs"],
         ["resume", "--service", "payment"],
     ],
 )
@@ -131,7 +131,7 @@ def test_operator_actions_need_a_running_deployment(data: Path, arguments: list[
 
 def test_resolve_and_pause_ask_for_a_reason(data: Path) -> None:
     assert run("resolve", PARKED, "pay", "--data", data).exit_code == 2
-    assert run("pause", "--saga", "place_order", "--data", data).exit_code == 2
+    assert run("pause", "--flow", "place_order", "--data", data).exit_code == 2
 
 
 def test_operator_actions_are_listed_with_the_deployment_down(data: Path) -> None:
@@ -228,7 +228,7 @@ def test_a_cancel_that_came_too_late_is_refused(data: Path) -> None:
             "specify either a flow or a service",
         ),
         (
-            lambda operator: operator.pause(saga="zoo", who="ann", reason="why"),
+            lambda operator: operator.pause(flow="zoo", who="ann", reason="why"),
             "saga: there is no 'zoo'",
         ),
         (

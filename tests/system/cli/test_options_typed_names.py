@@ -30,7 +30,7 @@ WITH_FILTERS = ["list", "watch --for 0.1", "retry --dry-run", "cancel", "cancel 
 @pytest.mark.parametrize(
     ("option", "exit_code", "told"),
     [
-        ("--saga=place_orders", 2, "no 'place_orders' in this app; did you mean place_order?"),
+        ("--flow=place_orders", 2, "no 'place_orders' in this app; did you mean place_order?"),
         ("--service=mailroom", 2, "no 'mailroom' in this app; there are inventory"),
         ("--code=OUT_OF_STOK", 0, "has the code 'OUT_OF_STOK'; did you mean OUT_OF_STOCK?"),
     ],
@@ -45,7 +45,7 @@ def test_every_command_with_filters_reports_an_unknown_name(
 
 @pytest.mark.parametrize("command", WITH_FILTERS)
 def test_a_known_name_without_matches_causes_no_warning(running: Path, command: str) -> None:
-    filters = ["--saga", "Return_Items", "--service", "PAYMENT", "--code", "out_of_stock"]
+    filters = ["--flow", "Return_Items", "--service", "PAYMENT", "--code", "out_of_stock"]
     result = run(*command.split(), *filters, "--data", running)
     assert result.exit_code == 0
     assert result.stderr == ""

@@ -39,7 +39,7 @@ async def run(tx: Tx, word: Word) -> None:
 
 echo = Echo()
 say = Flow(name="say", input=Word, run=run, services=[echo], example=lambda n: {"text": "a"})
-app = App(services=[echo], sagas=[say])
+app = App(services=[echo], flows=[say])
 """
 
 

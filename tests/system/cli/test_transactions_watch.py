@@ -86,7 +86,7 @@ def test_only_matching_transactions_are_followed(log: Log) -> None:
             Parked(parked, "notify", "E_X", "no", NOW, "mail"),
         )
         for query, expected in (
-            (TransactionQuery(saga="refund"), {bad}),
+            (TransactionQuery(flow="refund"), {bad}),
             (TransactionQuery(state="open"), {good, bad, parked}),
             (TransactionQuery(code="E_X"), {bad, parked}),
             (TransactionQuery(service="mail", parked=False), {bad}),

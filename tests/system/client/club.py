@@ -53,4 +53,4 @@ flows = [
     Flow(name=run.__name__, input=Member, run=run, services=[], events=[paid])
     for run in (join, pay, renew)
 ]
-app = App(services=[Desk()], sagas=flows)
+app = App(services=[Desk()], flows=flows)

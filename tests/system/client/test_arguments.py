@@ -36,7 +36,7 @@ def test_subclasses_and_numpy_numbers_count_as_what_they_are(host, text):
     assert host.snapshot({text("a"): echo}, timeout_s=long).answer()["a"]["name"] == "ann"
     author = {"who": text("ann"), "reason": text("a test")}
     assert operator.cancel([transaction], **author)[0].code == "E_TOO_LATE"
-    assert operator.pause(saga=text("pay"), **author)
+    assert operator.pause(flow=text("pay"), **author)
 
 
 def test_the_answer_of_a_query_takes_a_time_limit(host):

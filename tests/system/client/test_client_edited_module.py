@@ -48,7 +48,7 @@ class Desk(Service):
     def rollback_note(self, state, request: Guest, result: Guest) -> None: ...
 
 step = Step(name="note", service="desk", request=lambda _: {}, compensation="strike")
-app = App(services=[Desk()], sagas=[Saga(name="stay", input=Stay, steps=[step])])
+app = App(services=[Desk()], flows=[Saga(name="stay", input=Stay, steps=[step])])
 """
 ONLY_DEPLOYED = "is a field of the input in the deployment but not in this process.*importlib"
 ONLY_HERE = "is a field of the input in this process but not in the deployment.*deploy it"

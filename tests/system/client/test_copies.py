@@ -43,7 +43,7 @@ def test_copies_share_a_connection_and_survive_their_blocks(host):
 def test_a_copy_reports_only_its_own_failures(host):
     first = copy_of(host)
     second = copy_of(host)
-    Operator(host).pause(saga="pay", who="ann", reason="stocktaking")
+    Operator(host).pause(flow="pay", who="ann", reason="stocktaking")
     with second:
         until(first.submit("pay", {}, key="paused").done)
     with pytest.raises(IndefiniteError, match=r"\(paused\)"), first:
@@ -111,7 +111,7 @@ def test_the_copy_module_still_makes_real_copies():
 
 
 def test_a_task_can_use_an_app_without_an_import_path(tmp_path, monkeypatch):
-    app = App(services=[], sagas=club.flows)
+    app = App(services=[], flows=club.flows)
     with connect(tmp_path, app=app, in_process=True) as client:
         assert copy_of(client).submit(club.flows[0], {}).outcome(WAIT_S).committed
         monkeypatch.setattr(connecting, "is_hosted", lambda _: False)

@@ -21,7 +21,7 @@ class Nothing(BaseModel): ...
 async def fee(tx, nothing: Nothing) -> int:
     return edited_rates.FEE
 
-app = App(services=[], sagas=[Flow(name="fee", input=Nothing, run=fee, services=[])])
+app = App(services=[], flows=[Flow(name="fee", input=Nothing, run=fee, services=[])])
 """
 
 

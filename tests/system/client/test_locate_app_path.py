@@ -19,7 +19,7 @@ from raytx import DefiniteError
 from raytx.actors.bank import app as bank
 from raytx.orchestrator.application.app import App
 from raytx.client.locate import named_app
-app = App(services=bank.services, sagas=bank.sagas)
+app = App(services=bank.services, flows=bank.sagas)
 """
 TELL = """
 try:
@@ -50,7 +50,7 @@ def told(where: Path, *arguments: str, given: str | None = None) -> str:
         ("app", "app"),
         ("'shop:app'", "app"),
         ("'__main__:app'", "app"),
-        ("App(services=[], sagas=[])", ""),
+        ("App(services=[], flows=[])", ""),
     ],
 )
 def test_an_app_is_found_in_the_running_script(tmp_path: Path, app: str, attribute: str) -> None:

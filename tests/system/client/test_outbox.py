@@ -53,12 +53,12 @@ def test_submits_that_wait_for_room_are_handed_over(tmp_path, monkeypatch):
 def test_only_a_refusal_that_the_program_has_missed_is_raised(host, tmp_path):
     client = connect(tmp_path)
     operator = Operator(host)
-    operator.pause(saga="join", who="ann", reason="stocktaking")
+    operator.pause(flow="join", who="ann", reason="stocktaking")
     handles = {key: client.submit("join", {}, key=key) for key in ("read", "retried", "missed")}
     until(lambda: all(handle.done() for handle in handles.values()))
     with pytest.raises(DefiniteError):
         handles["read"].outcome()
-    operator.resume(saga="join", who="ann")
+    operator.resume(flow="join", who="ann")
     with pytest.raises(IndefiniteError, match=r": 1 of .*\(missed\).*E_PAUSED"), client:
         client.submit("join", {}, key="retried")
     with pytest.raises(IndefiniteError, match="closed"):
@@ -93,7 +93,7 @@ def test_permanent_refusals_are_logged_but_not_raised(host, tmp_path, caplog, is
 
 def test_a_mixed_batch_raises_only_for_requests_that_can_be_sent_again(host, tmp_path, caplog):
     assert host.submit("join", {}, key="conflict").outcome(WAIT_S).committed
-    Operator(host).pause(saga="pay", who="ann", reason="stocktaking")
+    Operator(host).pause(flow="pay", who="ann", reason="stocktaking")
     client = connect(tmp_path)
     client.submit("join", {"number": 1}, key="conflict")
     with pytest.raises(IndefiniteError, match=r": 1 of .*\(paused\).*E_PAUSED"), client:

@@ -59,7 +59,7 @@ async def buy(tx: Tx, order: Order) -> None:
 cards = Cards()
 flow = Flow(name="buy", input=Order, run=buy, services=[cards], deadline_ms=200)
 charge = Step(name="charge", service="cards", compensation="void", request=lambda c: c.input)
-app = App(services=[cards], sagas=[flow, Saga(name="pay", input=Order, steps=[charge])])
+app = App(services=[cards], flows=[flow, Saga(name="pay", input=Order, steps=[charge])])
 
 
 @pytest.fixture
@@ -132,12 +132,12 @@ def test_a_wrong_request_gets_a_definite_error(client):
 def test_a_pause_delays_a_start_and_its_timeout_says_to_try_again(client, monkeypatch):
     monkeypatch.setattr("raytx.orchestrator.core.load.admission.PAUSED_RETRY_MS", 100)
     operator = Operator(client)
-    operator.pause(saga="buy", who="ann", reason="stocktaking")
+    operator.pause(flow="buy", who="ann", reason="stocktaking")
     patient = client.start(flow, Order(), key="patient")
     with pytest.raises(IndefiniteError, match=r"E_PAUSED.*stocktaking.*try again"):
         client.start(flow, Order(), key="hurried", timeout_s=1).answer(WAIT_S)
     assert not patient.done()
-    operator.resume(saga="buy", who="ann", reason="done")
+    operator.resume(flow="buy", who="ann", reason="done")
     assert patient.answer(WAIT_S)
     assert [found.key for found in client.transactions().answer()] == ["patient"]
 
@@ -150,7 +150,7 @@ def test_a_burst_beyond_the_capacity_is_stored_by_the_time_the_client_closes(cli
 
 
 def test_starts_that_have_to_wait_leave_room_for_the_clients_other_work(client):
-    Operator(client).pause(saga="buy", who="ann", reason="stocktaking")
+    Operator(client).pause(flow="buy", who="ann", reason="stocktaking")
     waiting = [client.start(flow, Order(), key=str(number)) for number in range(200)]
     assert client._connection.waiting <= 8
     assert client.start("pay", {}, key="other").answer(WAIT_S)
@@ -177,7 +177,7 @@ def test_a_delayed_start_can_be_cancelled(client):
 async def test_over_http(client, monkeypatch):
     async def start(key, body, query=""):
         headers = {"Idempotency-Key": key}
-        return await caller(client).post(f"/v1/sagas/buy/starts{query}", json=body, headers=headers)
+        return await caller(client).post(f"/v1/flows/buy/starts{query}", json=body, headers=headers)
 
     first = await start("one", {})
     again = await start("one", {})
@@ -193,7 +193,7 @@ async def test_over_http(client, monkeypatch):
     assert (await start("two", {"amount": "x"})).status_code == 422
     assert (await start("two", {}, "?deadline_ms=5")).status_code == 400
     monkeypatch.setattr("raytx.serve.app.ANSWER_S_MAX", 0.2)
-    Operator(client).pause(saga="buy", who="ann", reason="stocktaking")
+    Operator(client).pause(flow="buy", who="ann", reason="stocktaking")
     paused = await start("two", {})
     assert paused.status_code == 503
     assert paused.headers["retry-after"] == "1"
@@ -217,5 +217,5 @@ def test_on_the_command_line(client, tmp_path):
     assert conflict.exit_code == 2
     assert failure["key"] == "one"
     assert failure["code"] == "E_KEY_CONFLICT"
-    Operator(client).pause(saga="buy", who="ann", reason="stocktaking")
+    Operator(client).pause(flow="buy", who="ann", reason="stocktaking")
     assert start({"key": "three", "input": {}}, options=["--timeout", "0.2"]).exit_code == 3

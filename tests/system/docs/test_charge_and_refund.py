@@ -83,7 +83,7 @@ def order(provider, *, card="visa", aborts=False, **options):
             raise Abort("SOLD_OUT")
 
     flow = Flow(name="pay", input=page.Charge, run=pay_twice, services=[cards])
-    app = App(services=[cards], sagas=[flow])
+    app = App(services=[cards], flows=[flow])
     return given(app).submitted("pay", {"card": card, "amount_minor": 500}, **options)
 
 

@@ -61,4 +61,4 @@ waiting, broken, broken_late, broken_handler = flows = [
     )
     for run in (waits, raises, raises_late, handler_raises)
 ]
-app = App(services=[desk], sagas=flows)
+app = App(services=[desk], flows=flows)

@@ -61,7 +61,7 @@ async def stay(tx: Tx, booking: Booking) -> None:
 
 
 flow = Flow(name="stay", input=Booking, run=stay, services=[], events=[changed])
-app = App(services=[Hotel()], sagas=[flow])
+app = App(services=[Hotel()], flows=[flow])
 MISTAKES = [
     ({"first_day": "soon"}, "first_day"),
     ({"No. of Beds": "two"}, "No. of Beds"),
@@ -100,7 +100,7 @@ def response_to(error: RaytxError):
 @pytest.mark.parametrize(("body", "field"), MISTAKES)
 def test_every_route_names_the_field(http, body, field) -> None:
     for path in (
-        "/v1/sagas/stay/transactions",
+        "/v1/flows/stay/transactions",
         "/v1/services/hotel/queries/rate",
         "/v1/transactions/events/changed?key=open",
     ):

@@ -48,7 +48,7 @@ def test_the_client_pages_through_the_transactions_of_a_label(client) -> None:
     assert first[0].labels == dict(LABELS)
     assert len(client.transactions().answer()) == 5
     with pytest.raises(DefiniteError, match="did you mean place_order"):
-        client.transactions(TransactionQuery(saga="place_ordr")).answer()
+        client.transactions(TransactionQuery(flow="place_ordr")).answer()
 
 
 @pytest.mark.parametrize(

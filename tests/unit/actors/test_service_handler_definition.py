@@ -281,13 +281,13 @@ class ReturnsEarly(Part):
 
 @pytest.mark.parametrize("kind", [Lazy, AfterMixin, BelowLazy, WithoutCall, ReturnsEarly])
 def test_a_service_that_does_not_call_super_init_is_refused(kind):
-    error = refusal(lambda: App(services=[kind()], sagas=[]))
+    error = refusal(lambda: App(services=[kind()], flows=[]))
     assert error.code == ErrorCode.SERVICE_DEFINITION
     assert f"{kind.__name__}: __init__ must call super().__init__()" in error.message
 
 
 def test_the_error_for_a_dataclass_suggests_alternatives():
-    error = refusal(lambda: App(services=[WithFields()], sagas=[]))
+    error = refusal(lambda: App(services=[WithFields()], flows=[]))
     assert "WithFields: __post_init__ must call super().__init__()" in error.message
 
     @dataclass
@@ -303,13 +303,13 @@ def test_the_error_for_a_dataclass_suggests_alternatives():
 @pytest.mark.parametrize(
     ("make", "remedy"),
     [
-        (lambda: App(services=[Part], sagas=[]), "write Part(...)"),
-        (lambda: App(services=Part(), sagas=[]), "services=[...]"),
-        (lambda: App(services=[Part(), "part"], sagas=[]), "services has a str"),
-        (lambda: App(services=[made], sagas=[]), "function made: call it"),
-        (lambda: App(services=[Part()], sagas=saga()), "sagas=[...]"),
-        (lambda: App(services=[Part()], sagas=[saga]), "function saga: call it"),
-        (lambda: App(services=[Part()], sagas=[Saga]), "write Saga(...)"),
+        (lambda: App(services=[Part], flows=[]), "write Part(...)"),
+        (lambda: App(services=Part(), flows=[]), "services=[...]"),
+        (lambda: App(services=[Part(), "part"], flows=[]), "services has a str"),
+        (lambda: App(services=[made], flows=[]), "function made: call it"),
+        (lambda: App(services=[Part()], flows=saga()), "flows=[...]"),
+        (lambda: App(services=[Part()], flows=[saga]), "function saga: call it"),
+        (lambda: App(services=[Part()], flows=[Saga]), "write Saga(...)"),
     ],
 )
 def test_an_app_with_members_of_the_wrong_type_is_refused(make, remedy):

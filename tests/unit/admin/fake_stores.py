@@ -78,7 +78,7 @@ APP = App(
         FakeService("bank", {"charge": True}),
         FakeService("mail", {"tell": False}),
     ],
-    sagas=[BUY, GIVE],
+    flows=[BUY, GIVE],
 )
 SERVICE_OF = {"hold": "stock", "charge": "bank", "tell": "mail"}
 

@@ -62,7 +62,7 @@ STOCK = Stock()
 FLOWS = [flow(one, sleeps=sleeps) for one in ("put", "take", "add") for sleeps in (False, True)]
 FLOWS.append(Flow(name="catch", input=Count, run=catches_the_refusal, services=[STOCK]))
 FLOWS.append(Flow(name="two", input=Count, run=holds_two, services=[STOCK]))
-APP = App(services=[STOCK], sagas=FLOWS, opening=[("put", {"n": 5})])
+APP = App(services=[STOCK], flows=FLOWS, opening=[("put", {"n": 5})])
 
 
 @pytest.fixture

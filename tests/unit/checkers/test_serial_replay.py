@@ -95,7 +95,7 @@ def saga(name, *steps):
 COUNTER = Counter()
 APP = App(
     services=[COUNTER, Dice()],
-    sagas=[
+    flows=[
         saga("add", step("a")),
         saga("copy", step("a"), step("b", "put", lambda c: c.results["a"], ["a"])),
         saga("both", step("a"), step("b", request=lambda _: {"n": 10})),

@@ -76,7 +76,7 @@ def complete(shell: str, line: str) -> str:
     ("line", "offered"),
     [
         ("raytx res", {"resolve", "resume"}),
-        ("raytx list --s", {"--state", "--saga", "--service", "--since", "--sleeping"}),
+        ("raytx list --s", {"--state", "--service", "--since", "--sleeping"}),
         ("raytx cancel --data orders --dr", {"--dry-run"}),
         ("raytx up --no-", {"--no-dashboard", "--no-in-process", "--no-inherit"}),
         ("raytx chaos --zom", {"--zombies"}),

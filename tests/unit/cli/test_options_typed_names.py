@@ -84,8 +84,8 @@ def test_a_name_that_matches_no_or_several_transactions_is_reported(
 @pytest.mark.parametrize(
     ("typed", "found"),
     [
-        ({"saga": "PLACE_ORDER"}, {"saga": "place_order"}),
-        ({"saga": " Return_Items "}, {"saga": "return_items"}),
+        ({"flow": "PLACE_ORDER"}, {"flow": "place_order"}),
+        ({"flow": " Return_Items "}, {"flow": "return_items"}),
         ({"service": "Payment"}, {"service": "payment"}),
         ({"service": "inventory"}, {"service": "inventory"}),
         ({"code": "out_of_stock"}, {"code": "OUT_OF_STOCK"}),
@@ -106,10 +106,10 @@ def test_names_are_found_in_any_letter_case(
     [
         ({"service": "payments"}, "did you mean payment?"),
         ({"service": "warehouse"}, "there are inventory, notification"),
-        ({"saga": "placeorder"}, "did you mean place_order?"),
-        ({"saga": "return"}, "return_items"),
-        ({"saga": "trip"}, "there are open_books"),
-        ({"saga": "place-order"}, "did you mean place_order?"),
+        ({"flow": "placeorder"}, "did you mean place_order?"),
+        ({"flow": "return"}, "return_items"),
+        ({"flow": "trip"}, "there are open_books"),
+        ({"flow": "place-order"}, "did you mean place_order?"),
     ],
 )
 def test_unknown_names_are_refused_with_suggestions(
@@ -124,7 +124,7 @@ def test_unknown_names_are_refused_with_suggestions(
 
 def test_without_the_app_any_name_is_accepted(log: LogReader) -> None:
     assert (
-        correct_names(TransactionQuery(saga="trip"), log, lambda: Names(None, None)).saga == "trip"
+        correct_names(TransactionQuery(flow="trip"), log, lambda: Names(None, None)).flow == "trip"
     )
 
 

@@ -126,7 +126,7 @@ transfer = Saga(
         for service, sign in (("north", -1), ("south", 1))
     ],
 )
-app = App(services=[north, south], sagas=[transfer, place_order])
+app = App(services=[north, south], flows=[transfer, place_order])
 YES = Verdict(isApproved=True)
 NO = Verdict(isApproved=False)
 

@@ -129,7 +129,7 @@ checkout = Flow(
     events=[approval, Event("quote", Quote), Event("packed", Packed)],
     business_key=lambda order: order.order_id,
 )
-app = App(services=[post, van, wallet], sagas=[checkout])
+app = App(services=[post, van, wallet], flows=[checkout])
 SLEEPING, TIMER, WITH_ITEM, COMMITTED, PARKED, CANCELLED, AWAKE = map(transaction_id, range(7))
 ITEM = f"tok_item {HOSTILE}"
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import time
 from base64 import b64encode
-from importlib import import_module
 
 import pytest
 
@@ -332,7 +331,3 @@ def test_user_names_are_validated():
     assert checked_name("  Ann Özil ") == "Ann Özil"
     with pytest.raises(DefiniteError, match="name: "):
         checked_name("\x1b[31m")
-
-
-def test_the_shared_code_keeps_its_earlier_import_path():
-    assert import_module("raytx.web.pages").HEADERS is HEADERS

@@ -25,6 +25,5 @@ def test_the_manual_lists_every_route() -> None:
     assert named == {
         (method.upper(), variable.sub("{}", path))
         for path, methods in paths.items()
-        if not path.startswith("/v1/sagas/")
         for method in methods
     }

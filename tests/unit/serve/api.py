@@ -20,7 +20,7 @@ from raytx.serve.app import create_app
 from unit.console.site import begun
 
 URL = "http://127.0.0.1:8400"
-ORDERS = "/v1/sagas/place_order/transactions"
+ORDERS = "/v1/flows/place_order/transactions"
 ID = "0" * 31 + "1"
 # A transaction that is undecided in the log
 OPEN_INPUT = order("open-1")

@@ -9,8 +9,8 @@ import pytest
 
 from unit.client.market import Market, open_market
 
-PLACE = "/v1/sagas/place/transactions"
-TRANSFER = "/v1/sagas/transfer/transactions"
+PLACE = "/v1/flows/place/transactions"
+TRANSFER = "/v1/flows/transfer/transactions"
 BY_KEY = "/v1/transactions/events/approval?key=k"
 BALANCE = "/v1/services/north/queries/balance"
 YES = {"isApproved": True}

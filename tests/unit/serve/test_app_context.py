@@ -35,7 +35,7 @@ class Leaky(BaseModel):
 SAGA = Saga(
     name="pay", input=Leaky, steps=till.saga("pay", "pay").steps, example=lambda _: {"amount": 1}
 )
-APP = App(services=[till.Till()], sagas=[SAGA])
+APP = App(services=[till.Till()], flows=[SAGA])
 
 
 @pytest.fixture(autouse=True)
@@ -50,7 +50,7 @@ async def test_a_request_is_validated_in_the_apps_context(body, monkeypatch):
     monkeypatch.setattr(till, "APP", APP)
     headers = {"Idempotency-Key": "k", "Content-Type": "application/json"}
     answer = await caller(till.Client()).post(
-        "/v1/sagas/pay/transactions", content=body, headers=headers
+        "/v1/flows/pay/transactions", content=body, headers=headers
     )
     assert (answer.json()["field"], LEAKED.get()) == ("count", False)
 
@@ -69,6 +69,6 @@ def test_a_query_is_validated_in_the_apps_context():
 
 
 def test_the_openapi_example_is_built_in_the_apps_context():
-    operation = openapi_document({"pay": SAGA})["paths"]["/v1/sagas/pay/transactions"]["post"]
+    operation = openapi_document({"pay": SAGA})["paths"]["/v1/flows/pay/transactions"]["post"]
     assert operation["requestBody"]["content"]["application/json"]["example"]["amount"] == 1
     assert not LEAKED.get()

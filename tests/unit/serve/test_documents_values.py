@@ -24,7 +24,7 @@ HEADERS = {"Idempotency-Key": "k", "Content-Type": "application/json"}
 
 
 async def pay(client, body):
-    return await caller(client).post("/v1/sagas/pay/transactions", content=body, headers=HEADERS)
+    return await caller(client).post("/v1/flows/pay/transactions", content=body, headers=HEADERS)
 
 
 @pytest.mark.parametrize("padding", [0, INLINE_BYTES_MAX])

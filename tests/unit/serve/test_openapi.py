@@ -26,7 +26,7 @@ def test_every_reference_leads_to_a_schema():
 def test_every_saga_has_an_input_schema():
     document = openapi_document(newest(shop.sagas))
     for saga in shop.sagas:
-        operation = document["paths"][f"/v1/sagas/{saga.name}/transactions"]["post"]
+        operation = document["paths"][f"/v1/flows/{saga.name}/transactions"]["post"]
         (content,) = operation["requestBody"]["content"].values()
         assert content["schema"]
         if saga.example is not None:

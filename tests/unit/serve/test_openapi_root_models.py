@@ -98,7 +98,7 @@ async def test_a_query_accepts_a_root_model_and_its_answer_matches_the_openapi_d
 
 
 async def test_an_event_accepts_a_root_model_but_not_an_ambiguously_encoded_item(http):
-    await http.post("/v1/sagas/ship/transactions", json={}, headers={"Idempotency-Key": "k"})
+    await http.post("/v1/flows/ship/transactions", json={}, headers={"Idempotency-Key": "k"})
     for item in ("ann+%C3%A9%20@shop", "ann%2B%E9%20@shop", "100%"):
         refused = await http.post(SIGNAL + item, json=["a"])
         assert refused.status_code == 400

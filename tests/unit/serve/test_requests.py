@@ -119,7 +119,7 @@ async def test_the_error_for_an_invalid_input_names_the_field(client, data, fiel
 @pytest.mark.parametrize(
     ("method", "path", "status", "code", "field"),
     [
-        ("POST", "/v1/sagas/nothing/transactions", 404, "E_UNKNOWN_SAGA", "saga"),
+        ("POST", "/v1/flows/nothing/transactions", 404, "E_UNKNOWN_SAGA", "saga"),
         ("POST", f"{ORDERS}?wait=soon", 400, "E_INVALID_INPUT", "wait"),
         ("POST", f"{ORDERS}?wait=-1", 400, "E_INVALID_INPUT", "wait"),
         ("POST", f"{ORDERS}?deadline_ms=1.5", 400, "E_INVALID_INPUT", "deadline_ms"),

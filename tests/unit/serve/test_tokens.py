@@ -48,11 +48,8 @@ async def test_a_token_that_may_only_submit_gets_403_on_every_other_route(as_tok
             statuses[path] = answer.status_code, answer.json()["code"]
     assert statuses.pop(PLACE) == (202, "")
     # A start needs the same right, and gets as far as refusing the unknown parameter.
-    assert statuses.pop("/v1/sagas/place/starts") == (400, "E_INVALID_INPUT")
-    assert statuses.pop("/v1/flows/place/transactions") == (202, "")
     assert statuses.pop("/v1/flows/place/starts") == (400, "E_INVALID_INPUT")
-    # The app's other flow has two routes under each of the two words.
-    assert len(statuses) == 18
+    assert len(statuses) == 16
     assert set(statuses.values()) == {(403, "E_FORBIDDEN")}
 
 
@@ -89,7 +86,7 @@ async def test_a_snapshot_needs_the_right_to_each_of_its_queries(as_token) -> No
 
 async def test_a_search_must_name_a_saga_that_the_token_may_list(as_token) -> None:
     http = as_token(search=["transfer"], look_up=["*"])
-    for parameters in ("", "saga=place", "saga=", "saga=*", "flow=place", "flow=", "flow=*"):
+    for parameters in ("", "flow=place", "flow=", "flow=*"):
         assert (await http.get(f"/v1/transactions/search?{parameters}")).status_code == 403
 
 

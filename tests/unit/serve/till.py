@@ -64,7 +64,7 @@ def saga(name: str, operation: str) -> Saga:
     return Saga(name=name, input=Payment, steps=[step])
 
 
-APP = App(services=[Till()], sagas=[saga("pay", "pay"), saga("place_order", "refund")])
+APP = App(services=[Till()], flows=[saga("pay", "pay"), saga("place_order", "refund")])
 
 
 class Client:

@@ -41,7 +41,7 @@ def test_an_aborted_capture_may_refund_a_hold_that_may_stay_open(opened_by, refu
         checkout: Decided(checkout, Decision.COMMIT, 2),
         later: Decided(later, Decision.ABORT, 3),
     }
-    rules = HazardRules.of(2027, [opened_by], "cards")
+    rules = HazardRules.of([opened_by], "cards")
     found = list(outside.wrong_holds(decisions, (), lambda _: rules))
     assert (found == []) is (opened_by != "nothing" and refunded_by == "capture")
 

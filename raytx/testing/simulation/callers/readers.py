@@ -192,7 +192,7 @@ class Follower:
         """Compare the changes with what was submitted, and with the callers' outcomes."""
         for record in (stored.record for stored in self._cluster.stores.whole_log()):
             if isinstance(record, Begun) and (change := changes.get(record.transaction)):
-                shown = change.saga, change.key, change.input
+                shown = change.flow, change.key, change.input
                 self._compare(
                     change, shown, (record.saga, record.key, decode_for_caller(record.input))
                 )

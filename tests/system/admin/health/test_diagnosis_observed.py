@@ -45,7 +45,7 @@ flow = Flow(name="join", input=Member, run=join, services=[broker, bank])
 steps = [
     Step(name="charge", service="cards", compensation="void", request=lambda given: given.input)
 ]
-app = App(services=[broker, cards, bank], sagas=[flow, Saga(name="pay", input=Member, steps=steps)])
+app = App(services=[broker, cards, bank], flows=[flow, Saga(name="pay", input=Member, steps=steps)])
 
 
 @pytest.fixture(scope="module")

@@ -59,7 +59,7 @@ def leave_open(data, *troubles: str) -> None:
         for trouble in troubles:
             client.start("lend", Loan(trouble=trouble), key=trouble).answer(WAIT_S)
         until(lambda: len(asked) == len(troubles))
-        parked = TransactionQuery(saga="assess", parked=True)
+        parked = TransactionQuery(flow="assess", parked=True)
         until(lambda: client.transactions(parked).answer(WAIT_S))
 
 

@@ -77,7 +77,7 @@ async def reserve(tx: Tx, stay: Stay) -> str:
 rooms = Rooms()
 mail = Mail()
 flow = Flow(name="stay", input=Stay, run=reserve, services=[rooms, mail], events=[approval])
-app = App(services=[rooms, mail], sagas=[flow])
+app = App(services=[rooms, mail], flows=[flow])
 
 
 def book(client, room: str, **options):

@@ -30,7 +30,7 @@ class Cards(Service):
 
 
 step = Step(name="charge", service="cards", request=lambda c: c.input, compensation="void")
-app = App(services=[Cards()], sagas=[Saga(name="pay", input=Charge, steps=[step])])
+app = App(services=[Cards()], flows=[Saga(name="pay", input=Charge, steps=[step])])
 
 
 def test_status_reports_the_open_breaker_of_a_provider_until_it_closes(tmp_path):

@@ -131,7 +131,7 @@ def test_commands_work_beside_the_program(tmp_path: Path, deployed) -> None:
         handle = client.submit("stay", Stay(room="R1", needs_approval=True), key="R1")
         handle.waiting().answer()
         assert {one["state"] for one in raytx("status")["actors"]} == {"serving"}
-        raytx("pause", "--saga", "stay", "--reason", "a test")
+        raytx("pause", "--flow", "stay", "--reason", "a test")
         raytx("signal", "R1", "approval", "{}")
         shown = raytx("show", handle.outcome(WAIT_S).transaction)
         assert [step["service"] for step in shown["steps"]] == ["mail", "rooms"]

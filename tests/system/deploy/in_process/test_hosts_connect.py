@@ -169,7 +169,7 @@ def app_of_function(first_room: str) -> App:
         return stay.room
 
     flow = Flow(name="stay", input=Stay, run=reserve, services=[inn.mail], events=[inn.approval])
-    return App(services=[inn.mail], sagas=[flow])
+    return App(services=[inn.mail], flows=[flow])
 
 
 def test_the_deploy_check_notices_a_change_that_no_file_shows(tmp_path: Path) -> None:
@@ -206,7 +206,7 @@ steps = [
     Step(name="book", service="rooms", operation="book", after=["draft"],
          request=lambda context: Stay(room=ROOM)),
 ]
-app = App(services=[mail, rooms], sagas=[Saga(name="stay", input=Stay, steps=steps)])
+app = App(services=[mail, rooms], flows=[Saga(name="stay", input=Stay, steps=steps)])
 """
 
 

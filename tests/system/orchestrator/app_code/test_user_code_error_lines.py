@@ -152,7 +152,7 @@ class Audited(Shop):
     ],
 )
 def test_raytx_test_names_the_line(monkeypatch, service, definition, place):
-    told = error_of_test(monkeypatch, app=App(services=[service()], sagas=[definition()]))
+    told = error_of_test(monkeypatch, app=App(services=[service()], flows=[definition()]))
     message, _, traceback = told.partition(RAISED)
     assert re.search(place_of(place), message)
     assert functions_in(traceback) == [place.__name__]
@@ -249,7 +249,7 @@ def app_of(purse, builder=buys, **more):
     saga = Saga(
         name="sample", input=Order, steps=steps, example=lambda number: {"sku": f"s{number}"}
     )
-    return App(services=[purse], sagas=[saga], **more)
+    return App(services=[purse], flows=[saga], **more)
 
 
 RAISED = "\nthe app's code raised:\n"
@@ -423,7 +423,7 @@ def test_the_json_of_raytx_test_has_the_traceback(monkeypatch):
     assert functions_in(traceback) == ["rollback_hold", *TO_RATE]
 
 
-audited = App(services=[Audited()], sagas=[saga_of(buys)])
+audited = App(services=[Audited()], flows=[saga_of(buys)])
 
 
 def test_a_traceback_comes_back_from_a_worker():
@@ -499,7 +499,7 @@ def test_an_external_call_is_blocked_in_simulated_time(monkeypatch, call, port):
         def prepare_hold(self, state: State, request: Order, answer: str) -> Order | Refused:
             return request
 
-    told = error_of_test(monkeypatch, app=App(services=[Asking()], sagas=[saga_of(buys)]))
+    told = error_of_test(monkeypatch, app=App(services=[Asking()], flows=[saga_of(buys)]))
     assert "time is simulated here and external calls are blocked: create a test app" in told
     assert f"in {call.__name__}" in told
     assert RAISED not in told

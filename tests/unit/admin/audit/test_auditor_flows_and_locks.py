@@ -76,7 +76,7 @@ TRANSFER = Saga(
 BOOK = Step(name="book", service="post", request=dict, compensation="cancel")
 SEND = Saga(name="send", input=Nothing, steps=[BOOK, SORRY])
 SHIP = Flow(name="ship", input=Nothing, run=never_run, services=SERVICES, steps=[SORRY])
-APP = App(services=SERVICES, sagas=[TRANSFER, SEND, SHIP])
+APP = App(services=SERVICES, flows=[TRANSFER, SEND, SHIP])
 OPERATIONS = {"take": "add", "give": "add", "sorry": "tell"}
 
 # The post refuses, the van accepts, and the flow sleeps
@@ -307,7 +307,7 @@ def test_a_sleeper_that_was_purged_while_the_audit_started_is_not_a_violation() 
 
 def test_a_flow_is_audited_even_if_its_version_is_not_deployed() -> None:
     case = Case("ship", "committed", "van:book.2=COMMITTED north:add=COMMITTED")
-    case.app = App(services=SERVICES, sagas=[SEND])
+    case.app = App(services=SERVICES, flows=[SEND])
     report = case.audit()
     assert found(report) == {"atomicity": 1}
     assert report.left_out == []
@@ -317,5 +317,5 @@ def test_a_flow_is_audited_even_if_its_version_is_not_deployed() -> None:
 def test_an_after_abort_step_that_was_removed_while_the_flow_slept_is_optional(rows: str) -> None:
     case = Case("ship", "aborted", f"van:book.2=ROLLED_BACK {rows}")
     flow = Flow(name="ship", input=Nothing, run=never_run, services=SERVICES)
-    case.app = App(services=SERVICES, sagas=[flow])
+    case.app = App(services=SERVICES, flows=[flow])
     assert case.audit().ok

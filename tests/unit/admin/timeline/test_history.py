@@ -136,7 +136,7 @@ APP = App(
         Shop("bank", {"charge": True}),
         Shop("mail", {"tell": False}),
     ],
-    sagas=[BUY],
+    flows=[BUY],
 )
 BEGUN = Begun(
     ID,

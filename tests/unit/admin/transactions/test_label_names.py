@@ -29,7 +29,7 @@ async def nothing(tx, _) -> None: ...
     ],
 )
 def test_a_name_is_judged_by_the_log_and_the_examples(options, stored, name, is_refused) -> None:
-    app = App(services=[stock, post, wallet], sagas=[flow_of(nothing, **options)])
+    app = App(services=[stock, post, wallet], flows=[flow_of(nothing, **options)])
     log = SimpleNamespace(label_names=lambda: stored)
     query = TransactionQuery(labels={name: "x"})
     assert bool(unknown_label(query, log, lambda: app)) is is_refused

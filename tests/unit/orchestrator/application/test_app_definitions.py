@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -66,13 +65,3 @@ def test_a_wrong_definition_is_refused_with_a_remedy(make: Any, says: str) -> No
         make()
     assert caught.value.code == "E_SAGA_DEFINITION"
     assert says in caught.value.message
-
-
-def test_an_app_takes_its_flows_under_either_name() -> None:
-    definitions = app_of(locking("add")).sagas
-    app = App(services=[wallet], flows=definitions)
-    assert app.sagas == App(services=[wallet], sagas=definitions).sagas == definitions
-    assert replace(app, sagas=[]).by_saga == {}
-    for wrong in ({}, {"flows": definitions, "sagas": definitions}):
-        with pytest.raises(DefiniteError, match="flows: give the app one list"):
-            App(services=[wallet], **wrong)

@@ -119,7 +119,7 @@ def fits(one: TransactionSummary, parked: dict[str, list[Parked]], query: Transa
             for code, service in marks
         )
         and query.state in (None, one.state, "open" if is_open else None)
-        and query.saga in (None, one.saga)
+        and query.flow in (None, one.saga)
         and query.parked in (None, one.parked)
         and query.key in (None, one.key, one.business_key)
         and (query.since_ms is None or one.began_ms >= query.since_ms)
@@ -159,7 +159,7 @@ def test_indexed_queries_agree_with_a_full_scan(path: Path) -> None:
         )
         for saga, code, service, state, mark, limit, when in random.Random(1).sample(asked, 400):
             query = TransactionQuery(
-                state=state, saga=saga, code=code, parked=mark, service=service, limit=limit, **when
+                state=state, flow=saga, code=code, parked=mark, service=service, limit=limit, **when
             )
             expected = [one.transaction for one in every if fits(one, parked, query)][:limit]
             assert [one.transaction for one in reader.find(query)] == expected, query
@@ -181,13 +181,13 @@ def test_transactions_are_found_by_key(path: Path, key: str) -> None:
 @pytest.mark.parametrize(
     "query",
     [
-        TransactionQuery(saga="audit"),
+        TransactionQuery(flow="audit"),
         TransactionQuery(state="committed", limit=5),
         TransactionQuery(state="aborted", limit=5),
         TransactionQuery(code="RARE"),
         TransactionQuery(service="nobody"),
-        TransactionQuery(saga="audit", code="RARE"),
-        TransactionQuery(saga="nothing", service="stock", state="aborted"),
+        TransactionQuery(flow="audit", code="RARE"),
+        TransactionQuery(flow="nothing", service="stock", state="aborted"),
     ],
 )
 def test_no_list_query_reads_the_whole_table(path: Path, query: TransactionQuery) -> None:
@@ -288,7 +288,7 @@ def test_index_entries_of_a_failed_commit_are_written_again(tmp_path: Path) -> N
         store.tables.database.commit = commit
         store.append([request], NOW)
     with closing(LogReader(SqliteLogSnapshot(log))) as reader:
-        assert [one.transaction for one in reader.find(TransactionQuery(saga="order"))] == [txn]
+        assert [one.transaction for one in reader.find(TransactionQuery(flow="order"))] == [txn]
 
 
 def _fails(**_) -> None:
@@ -376,12 +376,12 @@ def id_apart(number: int) -> str:
 @pytest.mark.parametrize(
     ("query", "expected"),
     [
-        (TransactionQuery(saga="audit", after=id_apart(1_900)), [RARE_AT]),
-        (TransactionQuery(saga="audit", until_ms=NOW + 1_900 * 300), [RARE_AT]),
-        (TransactionQuery(saga="audit", since_ms=NOW), [RARE_AT]),
+        (TransactionQuery(flow="audit", after=id_apart(1_900)), [RARE_AT]),
+        (TransactionQuery(flow="audit", until_ms=NOW + 1_900 * 300), [RARE_AT]),
+        (TransactionQuery(flow="audit", since_ms=NOW), [RARE_AT]),
         (
             TransactionQuery(
-                saga="audit", since_ms=NOW, until_ms=NOW + 1_950 * 300, after=id_apart(1_900)
+                flow="audit", since_ms=NOW, until_ms=NOW + 1_950 * 300, after=id_apart(1_900)
             ),
             [RARE_AT],
         ),

@@ -75,11 +75,11 @@ class Trip:
     def _saga(self, desk, request):
         step = Step(name="take", service="desk", request=lambda _: request, compensation="drop")
         saga = Saga(name="trip", input=Nothing, steps=[step])
-        self._commit(App(services=[desk], sagas=[saga]), saga)
+        self._commit(App(services=[desk], flows=[saga]), saga)
 
     def _flow(self, run, desk, model=Nothing, events=()):
         flow = Flow(name="trip", input=model, run=run, services=[desk], events=events)
-        return App(services=[desk], sagas=[flow]), flow
+        return App(services=[desk], flows=[flow]), flow
 
     def _commit(self, app, saga, data=None):
         return given(app).submitted(saga, {} if data is None else data).expect("COMMITTED")

@@ -52,7 +52,7 @@ def test_a_type_alias_is_resolved_to_its_value(returns):
     airline = Airline()
     assert airline.bound_queries["seats"].answer is Page[Item]
     flow = Flow(name="book", input=Item, run=run, services=[airline])
-    ended = given(App(services=[airline], sagas=[flow])).submitted(flow, {"id": "1A"}).run()
+    ended = given(App(services=[airline], flows=[flow])).submitted(flow, {"id": "1A"}).run()
     assert ended.value() == Item(id="1A")
 
 

@@ -361,7 +361,7 @@ GO = Event("go", Entry)
 
 def scenario(run, data=None, **options):
     flow = Flow(name="post", input=Entry, run=run, services=[BOOKS], events=[GO], **options)
-    app = App(services=[BOOKS], sagas=[flow])
+    app = App(services=[BOOKS], flows=[flow])
     return given(app).submitted(flow, data or {"what": {"amount": 1}}, key="k")
 
 
@@ -438,7 +438,7 @@ def test_a_serial_replay_accepts_a_result_with_a_decimal_and_an_untyped_field():
         return await tx.step(till.transact_sell, charge)
 
     till = Till()
-    app = App(services=[till], sagas=[Flow(name="sell", input=Charge, run=run, services=[till])])
+    app = App(services=[till], flows=[Flow(name="sell", input=Charge, run=run, services=[till])])
     ended = given(app).submitted("sell", {"amount": 1}).expect("COMMITTED")
     assert ended.value() == Sold(price=Decimal("1.50"), details={"tags": {"a", "b"}})
 

@@ -34,7 +34,7 @@ def flow_of(event, **more):
 )
 def test_a_scenario_accepts_an_unvalidated_event(model, body):
     event = Event("paid", model)
-    scenario = given(App(services=[], sagas=[flow_of(event)])).submitted("tip", {})
+    scenario = given(App(services=[], flows=[flow_of(event)])).submitted("tip", {})
     scenario.signalled(event, body).expect("COMMITTED")
 
 

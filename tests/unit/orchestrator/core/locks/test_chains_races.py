@@ -129,7 +129,7 @@ def test_the_deploy_check_accepts_a_saga_that_was_stopped_before_its_replay() ->
         (name, lock.row) for name in ("left", "right") for lock in bench.runners[name].locks.rows()
     ]
     txn = bench.core._open.by_id[bench.ids["second"]]
-    app = App(services=[Left(), Right()], sagas=[saga])
+    app = App(services=[Left(), Right()], flows=[saga])
     definition = definitions_of(app, "app", "").sagas[version_key(saga.name, saga.version)]
     replay = Replay(app, saga, StoredTransaction(txn.begun, txn.state), rows, definition)
     assert [row.step for _, row in rows] == ["s0", "s1"]
