@@ -1,4 +1,4 @@
-"""The four ways in which an app can treat a hazard, and what its user must see in each."""
+"""The two ways in which an app can treat a hazard, and what its user must see in each."""
 
 from enum import Enum
 
@@ -7,9 +7,7 @@ from raytx.editions.hazards import HazardRules
 
 class EditionMode(Enum):
     STRICT = 2027, False
-    UNDECLARED = None, False
     ALLOWED = 2027, True
-    ALLOWED_WITHOUT_EDITION = None, True
 
     def options(self, name: str) -> dict:
         """Return the arguments of `App`, for a name such as "east.stale_read"."""
@@ -17,16 +15,10 @@ class EditionMode(Enum):
         return {"edition": edition, "allow": [name] if allows else []}
 
     def rules(self, name: str) -> HazardRules:
-        return HazardRules.of(**self.options(name), owner=name.rpartition(".")[0])
+        return HazardRules.of(self.options(name)["allow"], owner=name.rpartition(".")[0])
 
     def check_warnings(self, name: str, warnings, *words: str) -> None:
-        """Only an app that has decided nothing gets a warning, and it gets one."""
-        hazard = name.rpartition(".")[2]
-        found = [text for text in warnings if f"[{hazard}" in text]
-        assert len(found) == (self is EditionMode.UNDECLARED), warnings
-        for text in found:
-            assert text.endswith(f"[{hazard}, refused from edition 2027]")
-            assert all(word in text for word in words), text
+        assert not [text for text in warnings if f"[{name.rpartition('.')[2]}" in text], warnings
 
 
 def check_refusal(name: str, message: str, *words: str) -> None:

@@ -137,10 +137,6 @@ class DatabaseActor(ServiceActor):
             self._suspects(),
             prepares_early=service.raytx_prepares_early,
         )
-        # Apps from before editions may use a single connection to serve one flow at a time.
-        self._core.lanes.suspends_readers = (
-            service.connections_max > 1 or self._process.rules.has_edition
-        )
         self._sweeper = Sweeper(self._core, frees_rows=frees_rows_in_outages(service))
         self._has_result = asyncio.Event()
         await self._learn_losses()

@@ -35,7 +35,7 @@ from raytx.actors.shop.notification import Notification
 from raytx.actors.shop.payment import CURRENCY_DEFAULT, AccountLine, Payment
 from raytx.actors.shop.prices import OrderLine, divide_amount, is_goods, line_cost
 from raytx.actors.shop.shipping import Shipping
-from raytx.orchestrator.application.app import App, as_example
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.saga import Context, Saga, Step
 
 # A token must not contain 13 consecutive digits, because they could be a card number.
@@ -306,11 +306,9 @@ def _first_version(saga: Saga, step_name: str, *fields: str) -> Saga:
 _place_order_1 = _first_version(place_order, "reserve", "order_id")
 _return_items_1 = _first_version(return_items, "restock", "order_id", "return_id")
 
-app = as_example(
-    App(
-        services=[Inventory(), Payment(), Shipping(), Notification()],
-        flows=[place_order, return_items, open_books, _place_order_1, _return_items_1],
-        opening=OPENING,
-        edition=2027,
-    )
+app = App(
+    services=[Inventory(), Payment(), Shipping(), Notification()],
+    flows=[place_order, return_items, open_books, _place_order_1, _return_items_1],
+    opening=OPENING,
+    edition=2027,
 )

@@ -14,7 +14,7 @@ from raytx.actors import shop
 from raytx.actors.example_support.models import Message, omit_default
 from raytx.actors.shop import serializable
 from raytx.actors.shop.examples import OPENING, sample_order
-from raytx.orchestrator.application.app import App, as_example
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.tx import Abort, Tx
@@ -91,7 +91,7 @@ def _make_app(saga_app: App, run: Any, version: int) -> App:
         example=sample_order,
     )
     flows = [place_order, *saga_app.sagas]
-    return as_example(App(services=saga_app.services, flows=flows, opening=OPENING, edition=2027))
+    return App(services=saga_app.services, flows=flows, opening=OPENING, edition=2027)
 
 
 app = _make_app(shop.app, place, version=4)

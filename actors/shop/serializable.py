@@ -20,7 +20,7 @@ from raytx.actors.shop import inventory, notification, payment, shipping
 from raytx.actors.shop.examples import OPENING
 from raytx.actors.shop.prices import is_goods
 from raytx.actors.shop.quantities import as_records, split_account, split_stock
-from raytx.orchestrator.application.app import App, as_example
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
 from raytx.orchestrator.definitions.saga import Context, Step
 
@@ -223,11 +223,9 @@ place_order = replace(
 )
 
 services = [Inventory(), Payment(), Shipping(), Notification()]
-app = as_example(
-    App(
-        services=services,
-        flows=[place_order, shop.return_items, shop.open_books],
-        opening=OPENING,
-        edition=2027,
-    )
+app = App(
+    services=services,
+    flows=[place_order, shop.return_items, shop.open_books],
+    opening=OPENING,
+    edition=2027,
 )

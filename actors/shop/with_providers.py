@@ -29,7 +29,7 @@ from raytx.actors.shop.examples import OPENING
 from raytx.actors.shop.inventory import Inventory
 from raytx.actors.shop.payment_intents import PaymentIntents
 from raytx.actors.shop.shipping import Shipping
-from raytx.orchestrator.application.app import App, as_example
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.saga import Context, Saga, Step
 
 
@@ -92,13 +92,11 @@ open_books = replace(
 
 def make_app(payment: CardPayment, notification: EmailNotification) -> App:
     """Make the app with providers of your own, such as stand-ins for tests."""
-    return as_example(
-        App(
-            services=[Inventory(), payment, Shipping(), notification],
-            flows=[place_order, return_items, open_books],
-            opening=OPENING,
-            edition=2027,
-        )
+    return App(
+        services=[Inventory(), payment, Shipping(), notification],
+        flows=[place_order, return_items, open_books],
+        opening=OPENING,
+        edition=2027,
     )
 
 

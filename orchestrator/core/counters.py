@@ -99,18 +99,14 @@ class Counts:
             of a commit is empty.
         ended: ms from decision to end, by (saga, code).
         recent: each saga's latest decisions.
-        returned_refused: for each flow whose function has returned `Refused`, the last transaction.
         returned_not_yet: the same for `NotYet`.
-        caught_mistakes: for each flow that has caught E_SERVICE_DEFINITION, the first warning.
     """
 
     def __init__(self) -> None:
         self.decided: dict[tuple[str, str], Histogram] = {}
         self.ended: dict[tuple[str, str], Histogram] = {}
         self.recent = defaultdict[str, deque[RecentDecision]](lambda: deque(maxlen=RECENT_MAX))
-        self.returned_refused: dict[str, str] = {}
         self.returned_not_yet: dict[str, str] = {}
-        self.caught_mistakes: dict[str, str] = {}
         self._codes: dict[str, set[str]] = {}
 
     def decide(self, saga: str, code: str, took_ms: int) -> None:

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import fields
-from types import FunctionType
 from typing import Any, Self
 
 
@@ -24,12 +23,6 @@ class Copyable:
 
 
 def _fill(clone: object, original: Any, copied: Callable[[Any], Any]) -> None:
-    values = {
-        field.name: getattr(original, field.name)
-        for field in fields(original)
-        # Skip a field that a subclass hides with a property or method. That happens if a later
-        # release adds a field whose name the subclass was already using.
-        if not isinstance(getattr(type(original), field.name, None), property | FunctionType)
-    }
+    values = {field.name: getattr(original, field.name) for field in fields(original)}
     for name, value in (values | getattr(original, "__dict__", {})).items():
         object.__setattr__(clone, name, copied(value))

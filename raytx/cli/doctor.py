@@ -15,7 +15,6 @@ from raytx.cli.options import DATA_DEFAULT, Data, Json, option
 from raytx.cli.output import EXIT_BAD, make_table, print_note, print_result
 from raytx.doctor import Health
 from raytx.doctor.database import examine_database
-from raytx.doctor.edition import examine_edition
 from raytx.doctor.installation import examine_installation, is_without_ray
 from raytx.doctor.machine import Machine, examine
 from raytx.doctor.own_databases import examine_app, examine_own_databases
@@ -82,9 +81,6 @@ def doctor(
         # Another check reports an unreadable data location, and `raytx up` a broken project.
         with suppress(RaytxError, OSError):
             findings += examine_project(place, read_project().app)
-    # Another check reports an unreadable data location.
-    with suppress(RaytxError, OSError):
-        findings += examine_edition(load_app(app) if app else deployed_app(place))
     if address:
         from raytx.doctor.cluster import examine_cluster  # noqa: PLC0415 - Ray takes a second to import
 

@@ -17,7 +17,7 @@ from raytx.client.open_clients import CLIENTS
 from raytx.client.outbox import Outbox
 from raytx.deploy.connection.attachment import Deployment, join_running
 from raytx.deploy.decimal_context import decimal_context_of
-from raytx.editions.hazards import NO_EDITION, HazardRules
+from raytx.editions.hazards import DEFAULT_RULES, HazardRules
 from raytx.orchestrator.app_code.user_code import use_decimal_context
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.engines import place_at
@@ -62,7 +62,7 @@ class ClientCopy(Client):
 
     def _rules(self) -> HazardRules:
         shared = _SHARED.clients.get(self._data)
-        return NO_EDITION if shared is None else shared._rules()
+        return DEFAULT_RULES if shared is None else shared._rules()
 
     def _end(self) -> None:
         """Leave the connection to the other copies."""

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 from raytx.client.connection import Connection
 from raytx.client.handle import Handle, Pending
-from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules, tagged
+from raytx.editions.hazards import DEFAULT_RULES, Hazard, HazardRules, tagged
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
@@ -107,7 +107,7 @@ class Outbox:
         )
         return DefiniteError(ErrorCode(code), rules.refusal(Hazard.UNREAD_REFUSAL, text))
 
-    def take_error(self, rules: HazardRules = NO_EDITION) -> IndefiniteError | None:
+    def take_error(self, rules: HazardRules = DEFAULT_RULES) -> IndefiniteError | None:
         """Log the permanent refusals since the last call, and describe the other failures."""
         self._log_refusals(rules)
         failures = self._failures.copy()

@@ -254,10 +254,6 @@ HAZARDS: Final[Mapping[Hazard, HazardEntry]] = {
 ALWAYS_REFUSED: Final = frozenset({Hazard.SWALLOWED_REFUSAL})
 # Only a web app's middleware can refuse these.
 OF_MIDDLEWARE: Final = (Hazard.DROPPED_WRITE, Hazard.SKIPPED_MIDDLEWARE, Hazard.STALE_READ)
-NO_EDITION_NOTE: Final = (
-    "the app declares no edition, so raytx only warns of some mistakes that can commit wrong data"
-)
-DECLARE_EDITION: Final = f"add edition={EDITIONS[-1]} to App(...); see docs/reference/editions.md"
 
 _IN_ALLOW: Final = "to the App's `allow`]"
 _TAG: Final = re.compile(rf" \[({'|'.join(Hazard)})(?:, refused from edition \d+)?\]")
@@ -272,21 +268,10 @@ class HazardRules:
     owner: str = ""
 
     @classmethod
-    def of(cls, edition: int | None, allow: Collection[str], owner: str = "") -> "HazardRules":
+    def of(cls, allow: Collection[str], owner: str = "") -> "HazardRules":
         allowed = frozenset(one for one in Hazard if one in allow or f"{owner}.{one}" in allow)
-        years = [year for year in EDITIONS if year <= (edition or 0)]
-        refused = frozenset(one for one, entry in HAZARDS.items() if entry.edition in years)
+        refused = frozenset(one for one, entry in HAZARDS.items() if entry.edition)
         return cls(refused - allowed, allowed, owner)
-
-    def at_least_first_edition(self) -> "HazardRules":
-        """Return the rules for a feature that no program has used without an edition."""
-        first = HazardRules.of(EDITIONS[0], self.allowed).refused
-        return HazardRules(self.refused | first, self.allowed, self.owner)
-
-    @property
-    def has_edition(self) -> bool:
-        """An app that allows every hazard counts as one without an edition."""
-        return bool(self.refused)
 
     def refuses(self, hazard: Hazard) -> bool:
         return hazard in self.refused or (hazard in ALWAYS_REFUSED and hazard not in self.allowed)
@@ -303,7 +288,7 @@ class HazardRules:
         return text + self.how_to_allow(hazard)
 
 
-NO_EDITION: Final = HazardRules()
+DEFAULT_RULES: Final = HazardRules.of(())
 
 
 def tagged(hazard: Hazard, text: str) -> str:
@@ -319,13 +304,3 @@ def is_refusal(message: str) -> bool:
 
 def hazard_in(warning: str) -> Hazard | None:
     return Hazard(found[1]) if (found := _TAG.search(warning)) else None
-
-
-def refused_names(warnings: Mapping[str, Collection[str]]) -> list[str]:
-    """Name the hazards that an edition would refuse, given each service's or flow's warnings."""
-    found = ((owner, hazard_in(text)) for owner, texts in warnings.items() for text in texts)
-    return sorted({f"{owner}.{one}" for owner, one in found if one and HAZARDS[one].edition})
-
-
-def preview(names: Collection[str]) -> str:
-    return f"edition {EDITIONS[-1]} refuses {', '.join(names)}"

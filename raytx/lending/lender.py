@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from ..editions.hazards import NO_EDITION, HazardRules
+from ..editions.hazards import DEFAULT_RULES, HazardRules
 from .drivers.driver_errors import RERUN_STATES
 
 
@@ -66,4 +66,4 @@ class Lender:
     confines_handler: bool = False
     checks_reads: bool = True
     judge_outside: Callable[..., None] | None = None
-    rules: HazardRules = NO_EDITION
+    rules: HazardRules = DEFAULT_RULES

@@ -96,12 +96,6 @@ def calls_in(text: str) -> set[str]:
     return set(_CALL.findall(text.lower()))
 
 
-def names_in(text: str) -> set[str]:
-    """Return the words that may name a statement's tables, in lower case and without quotes."""
-    quoted = (found[1] for found in _NO_CODE.finditer(text.lower()) if found[1])
-    return {*re.findall(r"[\w$]+", _code_of(text)), *(name.strip('"') for name in quoted)}
-
-
 def fired_names(text: str) -> set[str]:
     """Return the words that may name the constraints which some SQL makes immediate."""
     return set(re.findall(r"[\w$]+", " ".join(_FIRING.findall(text.lower()))))

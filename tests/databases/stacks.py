@@ -15,7 +15,7 @@ from databases.dialects import on
 from raytx import DatabaseService
 from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
 from raytx.actors.runtime.databases.protocol import jobs
-from raytx.editions.hazards import NO_EDITION
+from raytx.editions.hazards import DEFAULT_RULES
 from raytx.orchestrator.values.codec import encode_plain
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind
@@ -73,7 +73,7 @@ def service_on(engine: sa.Engine, **attributes) -> DatabaseService:
 class Steps(ExitStack):
     """Drives one lane of a service, as its core would."""
 
-    def __init__(self, service: DatabaseService, url: str, rules=NO_EDITION) -> None:
+    def __init__(self, service: DatabaseService, url: str, rules=DEFAULT_RULES) -> None:
         super().__init__()
         self.service = service
         self.shared = Shared(service, uuid4().hex, service.bound, rules)

@@ -67,13 +67,10 @@ def test_a_request_passes_every_middleware_once(site_of, position, has_lifespan)
         pass
 
 
-def assert_commit_is_noticed(site, path):
-    """The first envelope fails, so raytx rolls it back and sends another one."""
-    with pytest.raises(KeyError, match="raytx-claim"):
-        site.raytx.send(request(path))
-    for name in site.raytx.prepared():
-        site.raytx.finish("ROLLBACK", name)
-    assert_refused(site, site.raytx.send(request(path)), "a middleware around Join")
+def assert_commit_is_noticed(site, target):
+    answer = site.raytx.send(request(target))
+    assert answer["outcome"] == "refused", answer
+    assert site.take_notes() == []
 
 
 @pytest.mark.parametrize("options", [{}, {"whole_app": False}])

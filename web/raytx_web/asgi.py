@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any, Final
 
 from .blocked_loop import BLOCKED, LoopPause, SharedLoop
-from .compatibility.late_commits import LeftSessions, OuterCode, hold_response
 from .database import Database
 from .editions.hazards import Hazard, tagged
 from .envelope import PATH, Answer, Envelope, Outcome, Request, Response
@@ -53,7 +52,6 @@ class AsgiEndpoint:
         self._whole_app = whole_app
         self._outer_names = outer_names
         self._is_placed = False
-        self._outer = OuterCode()
         self._front: _Front | None = None
         # Names the middlewares that a flow's requests skip, unless the app has chosen that.
         self._skipped = ""
@@ -76,12 +74,9 @@ class AsgiEndpoint:
         self._is_placed = True
         if self._whole_app:
             whole.middleware_stack = self._front = _Front(whole.middleware_stack, self._route)
-        elif names := self._outer_names(whole):
-            self._outer.has_skipped_middlewares = True
-            whole.middleware_stack = _Front(whole.middleware_stack, _hold_envelopes)
-            if self._whole_app is None:
-                self._skipped = SKIPPED.format(", ".join(names))
-                self._participant.warn(tagged(Hazard.SKIPPED_MIDDLEWARE, self._skipped))
+        elif self._whole_app is None and (names := self._outer_names(whole)):
+            self._skipped = SKIPPED.format(", ".join(names))
+            self._participant.warn(tagged(Hazard.SKIPPED_MIDDLEWARE, self._skipped))
 
     async def _route(self, app: AsgiApp, scope: Message, receive: Receive, send: Send) -> None:
         if _is_envelope(scope):
@@ -137,14 +132,9 @@ class AsgiEndpoint:
     async def _answer(
         self, app: AsgiApp, scope: Message, envelope: Envelope, emit: Emit
     ) -> Response:
-        def enter(inner: Message, receive: Receive, send: Send) -> Awaitable[None]:
-            inner_scopes.append(inner)
-            return app(inner, receive, send)
-
         shared = self._shared_loop()
-        inner_scopes = list[Message]()
         loop = shared.loop
-        run = partial(self._run, enter, scope)
+        run = partial(self._run, app, scope)
         factory = loop.get_task_factory()
         if not isinstance(factory, _TaskFactory):
             loop.set_task_factory(_TaskFactory(factory or plain_task))
@@ -163,16 +153,12 @@ class AsgiEndpoint:
             return work.result()
 
         inherited = sessions_among([*scope.get("state", {}).values(), *copy_context().values()])
-        left = LeftSessions(self._outer, envelope, inherited)
         pause = LoopPause(shared)
-        checked = partial(without_outer_changes, inherited, partial(left.checked, call))
+        checked = partial(without_outer_changes, inherited, call)
         answered = _NewThread().submit(
             copy_context().run, answer, Server(checked, emit, loop, pause.begin)
         )
-        response = await pause.result_of(answered)
-        left.watch()
-        left.hand_over(inner_scopes, scope)
-        return response
+        return await pause.result_of(answered)
 
     async def _run(
         self, app: AsgiApp, scope: Message, request: Request, budget: Budget, loan: Loan
@@ -256,11 +242,6 @@ class _NewThread(Executor):
         run = partial(fulfil, outcome, partial(job, *values, **options))
         threading.Thread(target=run, name="raytx-envelope", daemon=True).start()
         return outcome
-
-
-def _hold_envelopes(app: AsgiApp, scope: Message, receive: Receive, send: Send) -> Awaitable[None]:
-    serve = partial(hold_response, app) if _is_envelope(scope) else app
-    return serve(scope, receive, send)
 
 
 def _is_middleware(scope: Message) -> bool:

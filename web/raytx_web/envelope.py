@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypeVar
 
-from .editions.hazards import NO_EDITION, OF_MIDDLEWARE, HazardRules
+from .editions.hazards import OF_MIDDLEWARE, HazardRules
 
 # Requests travel in envelopes to this path, so a replica that lacks the middleware answers 404 and
 # runs nothing.
@@ -49,7 +49,6 @@ class Reason(enum.StrEnum):
 
     MISSING_FIELD = "missing_field"
     UNUSED = "unused"
-    REPLAYED = "replayed"
     EXPIRED = "expired"
     TOO_LARGE = "too_large"
     MALFORMED = "malformed"
@@ -164,10 +163,9 @@ class Envelope:
     timeout_ms: int
     prepare: Prepare | None
     requests: Sequence[Request]
-    checks_keys: bool = False
     open: Open | None = None
     kept: int = 0
-    rules: HazardRules = NO_EDITION
+    rules: HazardRules = HazardRules(frozenset(OF_MIDDLEWARE))
     lists_effects: bool = False
 
 
@@ -272,11 +270,10 @@ def parse(body: bytes) -> Envelope:
             _request(request, at, redirects_succeed=fields.get("redirects_succeed") is True)
             for at, request in enumerate(requests)
         ],
-        checks_keys=fields.get("checks_keys") is True,
         open=None if fields.get("open") is None else _open(_typed(fields["open"], dict, "open")),
         kept=kept,
         rules=HazardRules(
-            _names(fields, "refuses"),
+            frozenset(OF_MIDDLEWARE) - _names(fields, "allows"),
             _names(fields, "allows"),
             _typed(fields.get("service", ""), str, "service"),
         ),

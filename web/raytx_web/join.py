@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from .asgi import AsgiEndpoint
 from .callbacks import hold_background_tasks
-from .compatibility.late_commits import OuterCode
 from .database import Database, as_list
 from .envelope import BYTES_MAX, DURATION_MS_MAX, PATH, Secrets
 from .lending.escapes import watch_engines
@@ -73,7 +72,7 @@ class Join:
         self._reception = Reception(Secrets(secret), bytes_max)
         database = _database(app, engine, alias)
         self._participant = Participant(database, self._reception, duration_ms_max)
-        self._wsgi = partial(serve_wsgi, app, self._reception, self._participant, outer=OuterCode())
+        self._wsgi = partial(serve_wsgi, app, self._reception, self._participant)
         self._asgi = AsgiEndpoint(
             app,
             self._reception,

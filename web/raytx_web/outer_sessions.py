@@ -61,10 +61,9 @@ def without_outer_changes(
     left = [
         (one, changed) for one, earlier in before.items() for changed in unflushed(one) - earlier
     ]
-    if rules.refuses(Hazard.DROPPED_WRITE):
-        for session, changed in left:
-            if changed in session:
-                session.expunge(changed)
+    for session, changed in left:
+        if changed in session:
+            session.expunge(changed)
     if left and response.is_success:
         loan.meet(Hazard.DROPPED_WRITE, _LEFT)
     return response

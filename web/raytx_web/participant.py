@@ -150,7 +150,7 @@ class Participant:
         if envelope.open and envelope.prepare:
             end_s = time.monotonic() + min(envelope.open.timeout_ms, self._duration_ms_max) / 1_000
             mailbox = Mailbox(connection, outside, envelope.prepare, self._reception.secrets, end_s)
-        transaction = Transaction(self._database, connection, outside, envelope, server.call)
+        transaction = Transaction(self._database, connection, envelope, server.call)
         answer = self._run(transaction, envelope, budget)
         # A read needs no worker. It is prepared too, because only that reveals a pending NOTIFY.
         stays = answer.outcome is Outcome.OPEN and not answer.is_read

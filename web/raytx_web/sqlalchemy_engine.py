@@ -12,7 +12,6 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
 from .callbacks import USED_SESSIONS, running_loop
-from .compatibility.late_commits import refuse_late_commit
 from .database import Loop, as_list
 from .envelope import CannotJoinError
 from .lending.concurrency.greenlets import call_on
@@ -49,7 +48,6 @@ class SqlAlchemyEngine:
         hook_into_sqlalchemy(JoinedSessions)
         if not event.contains(Session, "after_transaction_create", _note_session):
             event.listen(Session, "after_transaction_create", _note_session)
-            event.listen(Session, "before_commit", refuse_late_commit)
             event.listen(Session, "before_attach", note_attachment)
 
     def open(self, loop: Loop) -> Link:

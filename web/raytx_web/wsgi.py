@@ -6,7 +6,6 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 
-from .compatibility.late_commits import LeftSessions, OuterCode
 from .envelope import CannotJoinError, Envelope, Request, Response
 from .inner_requests import Budget, WsgiApp, call_wsgi
 from .lending.loan import Loan
@@ -26,19 +25,14 @@ def serve_wsgi(
     participant: Participant,
     environ: dict[str, Any],
     start_response: Callable[..., Any],
-    *,
-    outer: OuterCode,
 ) -> list[bytes]:
     def header(name: str) -> str:
         return str(environ.get(f"HTTP_{name.upper().replace('-', '_')}", ""))
 
     def answer(envelope: Envelope) -> Response:
         inherited = sessions_among(environ.values())
-        left = LeftSessions(outer, envelope, inherited)
-        checked = partial(without_outer_changes, inherited, partial(left.checked, call))
-        response = participant.answer(envelope, Server(checked, emit))
-        left.watch()
-        return response
+        checked = partial(without_outer_changes, inherited, call)
+        return participant.answer(envelope, Server(checked, emit))
 
     def call(request: Request, budget: Budget, _loan: Loan) -> Response:
         return call_wsgi(app, environ, request, budget)

@@ -5,26 +5,19 @@ Only the driver asks, and nothing is stored, so a sleeper replays alike under an
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import cast
 
-from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules, is_refusal, tagged
+from raytx.editions.hazards import DEFAULT_RULES, Hazard, HazardRules, is_refusal
 from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.counters import Counts
-from raytx.orchestrator.core.flows.moves import (
-    RAISE_ABORT,
-    RETURNED_NOT_YET,
-    RETURNED_REFUSED,
-    WAIT_INSTEAD,
-    Fail,
-)
+from raytx.orchestrator.core.flows.moves import RAISE_ABORT, RETURNED_NOT_YET, WAIT_INSTEAD, Fail
 from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import MESSAGE_CHARS_MAX, clipped
-from raytx.orchestrator.wire.records import StepAnswer
 
 _MISTAKE = ErrorCode.SERVICE_DEFINITION
 # This leaves room for the flow's line, and for the name to allow.
@@ -45,29 +38,9 @@ class FlowHazards:
     def explain(self, txn: Transaction, message: str) -> str:
         return refusal_of_mistake(cast("Flow", txn.saga), self._rules_of(txn), message)
 
-    def note_caught(self, txn: Transaction, answers: Iterable[StepAnswer]) -> None:
-        """Warn once if a flow that has ended otherwise had received such a mistake."""
-        name = txn.begun.saga
-        caught = self._counts.caught_mistakes
-        for answer in answers:
-            is_new = answer.code == _MISTAKE and name not in caught
-            if is_new and self._rules_of(txn).warns_of(Hazard.CAUGHT_MISTAKE):
-                caught[name] = warning_of_mistake(cast("Flow", txn.saga), answer)
-                self._delivery.log(txn, "caught_mistake", "WARNING", message=caught[name])
-
     def on_returned_refusal(self, txn: Transaction) -> Fail | None:
         """Return the fault with which the flow ends, or else let it commit."""
-        rules = self._rules_of(txn)
-        name = txn.begun.saga
-        latest = self._counts.returned_refused
-        if rules.warns_of(Hazard.RETURNED_REFUSAL):
-            if name not in latest:
-                text = tagged(
-                    Hazard.RETURNED_REFUSAL, f"flow {name} {RETURNED_REFUSED}; {RAISE_ABORT}"
-                )
-                self._delivery.log(txn, "returned_refused", "WARNING", message=text)
-            latest[name] = txn.id
-        return fault_of_refusal(cast("Flow", txn.saga), rules)
+        return fault_of_refusal(cast("Flow", txn.saga), self._rules_of(txn))
 
     def note_returned_not_yet(self, txn: Transaction) -> None:
         """Warn once. No released edition refuses this."""
@@ -79,7 +52,7 @@ class FlowHazards:
         latest[name] = txn.id
 
     def _rules_of(self, txn: Transaction) -> HazardRules:
-        return self._rules.get(txn.begun.saga, NO_EDITION)
+        return self._rules.get(txn.begun.saga, DEFAULT_RULES)
 
 
 def fault_of_refusal(flow: Flow, rules: HazardRules) -> Fail | None:
@@ -98,11 +71,3 @@ def refusal_of_mistake(flow: Flow, rules: HazardRules, message: str) -> str:
         f"{clipped(message, _CAUSE_CHARS_MAX)}; the flow{location_of(flow.run)} cannot catch this"
     )
     return text + rules.how_to_allow(Hazard.CAUGHT_MISTAKE, "it has a fallback")
-
-
-def warning_of_mistake(flow: Flow, answer: StepAnswer) -> str:
-    text = (
-        f"flow {flow.name}{location_of(flow.run)} has caught {_MISTAKE} as if step "
-        f"{answer.step!r} had been refused: {answer.message}"
-    )
-    return tagged(Hazard.CAUGHT_MISTAKE, text)

@@ -28,13 +28,7 @@ from raytx.admin.number_text import plural
 from raytx.admin.transactions.waits import awaited_deciders, describe_decider
 from raytx.deploy.databases.open_votes import database_reports
 from raytx.deploy.reloads.releases import may_return_to
-from raytx.editions.hazards import Hazard, tagged
-from raytx.orchestrator.core.flows.moves import (
-    RAISE_ABORT,
-    RETURNED_NOT_YET,
-    RETURNED_REFUSED,
-    WAIT_INSTEAD,
-)
+from raytx.orchestrator.core.flows.moves import RETURNED_NOT_YET, WAIT_INSTEAD
 from raytx.orchestrator.errors import ErrorCode, parked_remedy_of
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.shard.scheduler import LATE_MS
@@ -132,12 +126,8 @@ def _way_back(observed: Observed, good: DeployedRelease | None = None) -> str:
 
 def returned_non_results(observed: Observed) -> Iterator[Advice]:
     not_yet = ChainMap(*(actor.returned_not_yet for actor in observed.actors))
-    refused = ChainMap(*(actor.returned_refused for actor in observed.actors))
     for flow, transaction in sorted(not_yet.items()):
         yield warning(f"flow {flow} {RETURNED_NOT_YET}, as in {transaction}", WAIT_INSTEAD)
-    for flow, transaction in sorted(refused.items()):
-        what = f"flow {flow} {RETURNED_REFUSED}, as in {transaction}"
-        yield warning(tagged(Hazard.RETURNED_REFUSAL, what), RAISE_ABORT)
 
 
 def overdue(observed: Observed) -> Iterator[Advice]:

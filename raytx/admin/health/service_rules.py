@@ -18,7 +18,6 @@ from raytx.admin.health.parts import (
 from raytx.admin.number_text import format_duration, plural
 from raytx.admin.transactions.waits import awaited, lock_waiters
 from raytx.deploy.databases.open_votes import database_reports, votes_in
-from raytx.editions.hazards import DECLARE_EDITION, Hazard, preview, refused_names, tagged
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import THREAD_POOL, USE_PLAIN_HANDLERS
 from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
@@ -175,22 +174,6 @@ def held_keys(observed: Observed) -> Iterator[Advice]:
 
 
 def hazards(observed: Observed) -> Iterator[Advice]:
-    """Preview an edition. Other rules show the warnings of databases and of returned refusals."""
-    found: defaultdict[str, list[str]] = defaultdict(list)
-    mistakes: dict[str, str] = {}
     for actor in observed.actors:
-        mistakes |= actor.caught_mistakes
-        for flow in actor.returned_refused:
-            found[flow].append(tagged(Hazard.RETURNED_REFUSAL, ""))
         for text in actor.warnings:
-            found[actor.role].append(text)
             yield warning(f"service {actor.role}: {text}", _REFERENCE)
-    for flow, text in sorted(mistakes.items()):
-        found[flow].append(text)
-        yield warning(text, _REFERENCE)
-    for service, report in database_reports(observed.actors).items():
-        found[service] += report.warnings
-    # A single warning already ends with its hazard's name.
-    names = refused_names(found)
-    if len(names) > 1:
-        yield warning(preview(names), f"fix or allow each of them, and {DECLARE_EDITION}")

@@ -44,9 +44,7 @@ _OF_RESULT: Final = ("fetch", "scroll", "description", "rowcount", "rownumber")
 def cursor_for(read: OutsideRead, cursor: Any, advice: str, *, has_same_driver: bool) -> Any:
     """Return the cursor from which the app should fetch, in place of its own `cursor`."""
     can_correct = cache(lambda: has_same_driver and _means_the_same(read))
-    # Comparing the rows runs the query twice more, which a mere warning does not justify.
-    compares = (read.may_be_refused or can_correct()) and not read.may_read_settings
-    if compares and read.has_same_rows:
+    if not read.may_read_settings and read.has_same_rows:
         return cursor
     own = vars(cursor)["_real"] if isinstance(cursor, _FreshCursor) else cursor
     if can_correct() and (fresh := _repeat(read, own)):

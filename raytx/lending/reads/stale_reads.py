@@ -2,9 +2,6 @@
 
 The transaction's locks show which tables it has written. The query's plan shows which tables it has
 read, also through views and partitions. Of a stored function, only the text can be searched.
-
-Repeating a query takes locks, and even planning it may call its functions. So where the only result
-would be a warning, a service's query is judged by the names in its text.
 """
 
 # ruff: noqa: S608 - the statements contain only quoted literals and the app's own query
@@ -27,7 +24,7 @@ from ..drivers.psycopg_names import TransactionStatus
 from ..loan import Loan
 from ..savepoints.own_sql import literal
 from ..settings.session_state import only_reads
-from ..statements import Effect, calls_in, is_one_query, names_in
+from ..statements import Effect, calls_in, is_one_query
 
 T = TypeVar("T")
 # A schema and a name.
@@ -41,16 +38,6 @@ _SUBSCRIBED: Final = f"{_TABLES} c.oid IN (SELECT srrelid FROM pg_subscription_r
 _IN_FUNCTIONS: Final = """
 SELECT regexp_split_to_table(lower(pg_get_functiondef(oid)), '[^[:alnum:]_]+')
 FROM pg_proc WHERE oid >= 16384 AND prokind = 'f' AND lower(proname) IN ({})"""
-# The relations with these names, and those behind them as views or partitioned tables.
-_NAMED: Final = """WITH RECURSIVE named(oid) AS (
-    SELECT oid FROM pg_class WHERE lower(relname) IN ({})
-    UNION SELECT behind.oid FROM named, LATERAL (
-        SELECT inhrelid FROM pg_inherits WHERE inhparent = named.oid
-        UNION ALL SELECT refobjid FROM pg_class v JOIN pg_rewrite r ON ev_class = v.oid
-        JOIN pg_depend ON classid = 'pg_rewrite'::regclass AND objid = r.oid
-        WHERE v.oid = named.oid AND relkind = 'v' AND refclassid = 'pg_class'::regclass) behind(oid)
-) SELECT nspname::text, relname::text
-FROM named JOIN pg_class USING (oid) JOIN pg_namespace n ON n.oid = relnamespace"""
 _DIGEST: Final = """SELECT sum(hash)::text FROM (
     SELECT hashtextextended(raytx_row::text, {seed}) AS hash FROM ({query}\n) raytx_row) hashes"""
 _READS_SETTINGS: Final = """SELECT 1 FROM pg_proc WHERE CASE
@@ -77,10 +64,6 @@ class OutsideRead:
     connection: Any
     text: str
     parameters: Any
-
-    @property
-    def may_be_refused(self) -> bool:
-        return self.loan.lender.rules.refuses(Hazard.STALE_READ)
 
     @cached_property
     def plan(self) -> object:
@@ -172,8 +155,6 @@ class _ReadOfHandler(OutsideRead):
 
     @cached_property
     def has_same_rows(self) -> bool | None:
-        if not self.may_be_refused:
-            return None
         names = ", ".join(map(literal, calls_in(self.text)))
         if names and self.rows(_VOLATILE.format(names)):
             return None
@@ -202,12 +183,6 @@ class _ReadOfHandler(OutsideRead):
 
         return super().try_on_lent(without_waiting)
 
-    def _tables_read(self) -> set[_Table]:
-        if self.may_be_refused:
-            return super()._tables_read()
-        names = ", ".join(map(literal, names_in(self.text)))
-        return {(schema, name) for schema, name in self.rows(_NAMED.format(names))}
-
 
 class _ReadBesideHandler(_ReadOfHandler):
     """A read in another thread. The handler may wait for it while it blocks the lent connection."""
@@ -218,18 +193,16 @@ class _ReadBesideHandler(_ReadOfHandler):
         loan = self.loan
         answer = Future[T | None]()
         has_begun = threading.Event()
-        # Without an edition, only one step on each connection is delayed.
-        owner = loan if self.may_be_refused else loan.link
         in_turn = super().in_flow
 
         def unless_given_up() -> T | None:
             driver = loan.link.driver
             if driver and not driver.lock.acquire(timeout=_BUSY_S_MAX):
-                _BLOCKED.add(owner)
+                _BLOCKED.add(loan)
                 return None
             try:
                 has_begun.set()
-                is_free = not (owner in _BLOCKED or (driver and driver.pgconn.pipeline_status))
+                is_free = not (loan in _BLOCKED or (driver and driver.pgconn.pipeline_status))
                 return ask() if is_free else None
             finally:
                 if driver:
@@ -242,11 +215,11 @@ class _ReadBesideHandler(_ReadOfHandler):
                 answer.set_exception(error)
             has_begun.set()
 
-        if owner in _BLOCKED:
+        if loan in _BLOCKED:
             return None
         Context().run(threading.Thread(target=wait_for_turn, daemon=True).start)
         if not has_begun.wait(_BUSY_S_MAX):
-            _BLOCKED.add(owner)
+            _BLOCKED.add(loan)
         return answer.result() if has_begun.is_set() else None
 
 
@@ -257,14 +230,7 @@ def check_read(loan: Loan, connection: Any, text: str, parameters: Any) -> None:
     is_beside = not (threading.current_thread() is loan.thread or loan.link.is_on_loop())
     read_class = _ReadBesideHandler if is_beside else _ReadOfHandler
     read = read_class(loan, connection, text, parameters)
-    try:
-        is_stale = read.written_tables and not read.has_same_rows
-    except Exception:
-        # Without an edition, a check that fails must not fail the handler.
-        if read.may_be_refused:
-            raise
-        return
-    if is_stale:
+    if read.written_tables and not read.has_same_rows:
         loan.meet(Hazard.STALE_READ, _STALE.format(read.written_tables[0]))
 
 

@@ -18,7 +18,7 @@ from raytx.actors.runtime.databases.mysql.errors import (
 )
 from raytx.actors.runtime.databases.mysql.link import MysqlLink
 from raytx.actors.runtime.databases.port import Warn
-from raytx.editions.hazards import Hazard, HazardRules, tagged
+from raytx.editions.hazards import Hazard, HazardRules
 from raytx.lending.app_errors import HazardError
 
 # The errors with which a flow's or a query's transaction refuses an otherwise valid statement.
@@ -122,14 +122,10 @@ class RoutineCheck:
             raise error from None
 
     def check_query(self, before: Refusals, after: Refusals) -> None:
-        """A query commits nothing, so only an app with an edition gets an error."""
         if after.swallowed == before.swallowed or not self._rules.refuses(_HAZARD):
             return
         text = f"{self._culprit(skips_boundaries=True)} {_IN_QUERY}"
-        if self._rules.has_edition:
-            raise HazardError(self._rules.refusal(_HAZARD, text))
-        if self._warn:
-            self._warn(tagged(_HAZARD, text))
+        raise HazardError(self._rules.refusal(_HAZARD, text))
 
     def _count_boundaries(self) -> _Boundaries:
         found = self._link.rows_of_each(*_COUNT_BOUNDARIES)

@@ -46,7 +46,6 @@ class LaneAllocator:
         by_lane: the entry on each lane that is in use. It may have been dropped or suspended.
         votes_max: the server's limit on prepared transactions.
         may_interrupt: whether a step that waits for a lock can be cancelled.
-        suspends_readers: whether a flow that has only read gives its lane to a queued one.
     """
 
     def __init__(self, core: LaneUser, lanes: int) -> None:
@@ -55,7 +54,6 @@ class LaneAllocator:
         self.room = LaneRoom(lanes)
         self.votes_max = lanes
         self.may_interrupt = True
-        self.suspends_readers = True
         self._core = core
         self._free = list(reversed(range(lanes)))
 
@@ -63,7 +61,7 @@ class LaneAllocator:
         """Make room for queued flows, if others are idle or too many wait for the same holder."""
         self.room.notice_shortages(self._core.now_ms)
         self.limit()
-        may_suspend = self._core.prepares_early and self.suspends_readers
+        may_suspend = self._core.prepares_early
         if may_suspend and any(entry.is_queued for entry in self._core.entries.values()):
             for entry in filter(self._may_suspend, self.by_lane.values()):
                 self._suspend(entry)

@@ -51,7 +51,6 @@ class WebReason(StrEnum):
 
     MISSING_FIELD = "missing_field"
     UNUSED = "unused"
-    REPLAYED = "replayed"
     EXPIRED = "expired"
     TOO_LARGE = "too_large"
     MALFORMED = "malformed"
@@ -118,7 +117,6 @@ class WebEnvelope(msgspec.Struct, frozen=True, omit_defaults=True):
     timeout_ms: int
     prepare: Prepare | None
     requests: list[WebRequest]
-    checks_keys: bool = False
     open: Open | None = None
     # How many of the open transaction's earlier requests stay.
     kept: int = 0

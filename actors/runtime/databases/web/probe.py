@@ -22,7 +22,7 @@ from raytx.actors.runtime.databases.web.envelope import (
     options_of,
 )
 from raytx.actors.runtime.databases.web.session import CLAIM_BITS
-from raytx.editions.hazards import NO_EDITION, HazardRules
+from raytx.editions.hazards import DEFAULT_RULES, HazardRules
 
 # The stores of probes begin with this, which no deployment's store does.
 _STORE: Final = "probe-"
@@ -40,7 +40,7 @@ SELECT current_user, coalesce((SELECT nspname FROM pg_namespace n JOIN pg_class 
 class Probe:
     """Acts as raytx, but never commits. Methods may raise `psycopg.Error` and `EndpointError`."""
 
-    def __init__(self, service: Any, rules: HazardRules = NO_EDITION) -> None:
+    def __init__(self, service: Any, rules: HazardRules = DEFAULT_RULES) -> None:
         self.rules = rules
         self._options = options_of(service, rules)
         self.store = f"{_STORE}{secrets.token_hex(8)}"

@@ -54,7 +54,7 @@ from raytx.actors.runtime.databases.web.open_transaction import (
 )
 from raytx.actors.runtime.databases.web.web_hazards import WebHazards
 from raytx.actors.runtime.handlers.operation import Refused
-from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules
+from raytx.editions.hazards import DEFAULT_RULES, HazardRules
 from raytx.orchestrator.limits import LOCK_MS_MAX, clipped
 from raytx.orchestrator.storage.app_sql import Timeouts, TransactionLostError
 from raytx.orchestrator.telemetry.event_log import log_event
@@ -102,13 +102,12 @@ class WebSession(LaneSession):
         connection: DatabaseConnection,
         service: WebSettings,
         warn: Callable[[str], None] | None = None,
-        rules: HazardRules = NO_EDITION,
+        rules: HazardRules = DEFAULT_RULES,
     ) -> None:
         self._warn = warn
         self._hazards = WebHazards(rules, warn)
         self._watch = HandlerWatch(rules, warn)
-        checks_keys = rules.warns_of(Hazard.IDEMPOTENCY_KEY)
-        self._options = options_of(service, rules) | {"checks_keys": checks_keys}
+        self._options = options_of(service, rules)
         self.connection = connection
         self._service = service
         self._is_pooled = connection.is_pooled

@@ -24,7 +24,7 @@ from raytx.actors.runtime.databases.web.envelope import (
 )
 from raytx.actors.runtime.databases.web.probe import Probe
 from raytx.actors.runtime.databases.web.web_hazards import NO_REDIRECTS, old_middleware
-from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules, hazard_in, is_refusal, tagged
+from raytx.editions.hazards import DEFAULT_RULES, Hazard, HazardRules, hazard_in, is_refusal
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.postgres.connection import describe
@@ -47,7 +47,7 @@ class Mistake(NamedTuple):
     remedy: str
 
 
-def mistakes_of(service: Any, rules: HazardRules = NO_EDITION) -> list[Mistake]:
+def mistakes_of(service: Any, rules: HazardRules = DEFAULT_RULES) -> list[Mistake]:
     """Check raytx's login and one replica of the app. This leaves nothing behind."""
     if unusable := list(_of_settings(service)):
         return unusable
@@ -66,13 +66,11 @@ def mistakes_of(service: Any, rules: HazardRules = NO_EDITION) -> list[Mistake]:
         return [Mistake(f"raytx cannot use the database: {describe(error)}", remedy)]
 
 
-def warnings_of(service: Any, rules: HazardRules = NO_EDITION) -> list[Mistake]:
+def warnings_of(service: Any, rules: HazardRules = DEFAULT_RULES) -> list[Mistake]:
     """Ask one replica what it has noticed about the app. `mistakes_of` reports any failure."""
     with suppress(DefiniteError, psycopg.Error, EndpointError), closing(Probe(service)) as probe:
         reply = probe.send(replace(probe.envelope([]), prepare=None))
         texts = [text for text in reply.warnings if hazard_in(text) not in rules.allowed]
-        if rules.warns_of(Hazard.OLD_MIDDLEWARE) and (problem := old_middleware(rules, reply)):
-            texts.append(tagged(Hazard.OLD_MIDDLEWARE, problem))
         if service.stays_open:
             # One worker must remain for ordinary requests.
             count, problem = probe.occupy_workers(service.connections_max + 1)

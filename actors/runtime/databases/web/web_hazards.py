@@ -11,7 +11,7 @@ from raytx.actors.runtime.databases.web.envelope import (
     WebRequest,
 )
 from raytx.actors.runtime.databases.web.outcomes import misfit
-from raytx.editions.hazards import OF_MIDDLEWARE, Hazard, HazardRules, tagged
+from raytx.editions.hazards import OF_MIDDLEWARE, Hazard, HazardRules
 from raytx.lending.app_errors import whole_stack
 from raytx.orchestrator.app_code.user_code import app_line
 
@@ -69,8 +69,6 @@ class WebHazards:
     def _meet(self, hazard: Hazard, text: str) -> None:
         if self._rules.refuses(hazard):
             raise misfit(self._rules.refusal(hazard, text))
-        if self._warn and self._rules.warns_of(hazard):
-            self._warn(tagged(hazard, text))
 
 
 def old_middleware(rules: HazardRules, reply: WebReply) -> str:

@@ -17,7 +17,6 @@ from raytx.actors.runtime.databases.web.envelope import (
     WebEndpoint,
     WebEnvelope,
     WebOutcome,
-    WebReason,
     WebRequest,
     WrongSecretError,
 )
@@ -60,15 +59,6 @@ def protocol_checks(probe: Probe, requests: Sequence[WebRequest]) -> Iterator[tu
         found = (act(), probe.roll_back())
         problem = "expected {} with {} prepared under raytx's role, but got {} with {}"
         yield case, "" if found == expected else problem.format(*expected, *found)
-
-
-def cached_answer(probe: Probe, requests: Sequence[WebRequest]) -> str:
-    """Repeat requests that were rolled back, and describe a replayed answer if there is one."""
-    if not probe.rules.warns_of(Hazard.IDEMPOTENCY_KEY):
-        return ""
-    reply = probe.send(replace(probe.envelope(requests), checks_keys=True))
-    probe.roll_back()
-    return reply.message if reply.reason == WebReason.REPLAYED else ""
 
 
 def commits_outside(probe: Probe, requests: Sequence[WebRequest]) -> bool | None:

@@ -27,7 +27,7 @@ from raytx.actors.runtime.databases.web.envelope import (
 )
 from raytx.actors.runtime.databases.web.probe import Probe
 from raytx.actors.runtime.databases.web.setup_check import mistakes_of
-from raytx.editions.hazards import NO_EDITION, Hazard, HazardRules
+from raytx.editions.hazards import DEFAULT_RULES, Hazard, HazardRules
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.limits import clipped
@@ -37,7 +37,6 @@ from raytx.orchestrator.wire.records import StepAnswer
 from raytx.testing.contract.databases.lane_harness import LaneHarness
 from raytx.testing.contract.databases.web_conformance import (
     TRIALS,
-    cached_answer,
     commits_outside,
     is_server_busy,
     protocol_checks,
@@ -71,7 +70,7 @@ _UNKNOWN: Final = (
 @contextmanager
 def web_harnesses(
     services: Iterable[Any],
-    rules_of: Callable[[str], HazardRules] = lambda _name: NO_EDITION,
+    rules_of: Callable[[str], HazardRules] = lambda _name: DEFAULT_RULES,
     tell: Callable[[str], None] = lambda _text: None,
 ) -> Iterator[dict[str, WebHarness]]:
     """Raise E_CONFIG if a service is not set up. `tell` prints the effects outside a database."""
@@ -128,11 +127,6 @@ class WebHarness(LaneHarness):
 
     def report(self) -> ContractReport:
         notes = self._notes_on_coverage("the test instance")
-        for operation, requests in list(self._writes.items()):
-            problem = cached_answer(self._probe, requests)
-            self.verdicts.expect(Rule.CONFINED, not problem, operation, problem)
-            if problem:
-                del self._writes[operation]
         for case, problem in protocol_checks(self._probe, next(iter(self._writes.values()), [])):
             self.verdicts.expect(Rule.CONFORMS, not problem, case, problem)
         watched = () if self.allows(Hazard.OUTSIDE_WRITE) else self._escapes()

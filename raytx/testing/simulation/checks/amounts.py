@@ -19,7 +19,6 @@ from raytx.orchestrator.app_code.user_code import (
     fresh_context,
     location_of,
 )
-from raytx.orchestrator.application.app import invariants_of
 from raytx.orchestrator.errors import OutsideCall
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.wire.records import StoredTransaction
@@ -39,7 +38,7 @@ _SHOWN_VALUES_MAX: Final = 8
 
 
 def wrong_amounts(cluster: SimulatedCluster, log: LogContents) -> Iterator[str]:
-    invariants = invariants_of(cluster.app)
+    invariants = cluster.app.invariants
     databases = _readable(cluster)
     if not (invariants or databases) or _is_excused(cluster, log):
         return
@@ -57,10 +56,10 @@ def skipped_invariants(cluster: SimulatedCluster) -> dict[str, str]:
     """Return the invariants that read a service which this cluster lacks, each with the reason."""
     if _lacks_opening(cluster):
         reason = "the opening needs a service that is left out"
-        return dict.fromkeys(map(name_of, invariants_of(cluster.app)), reason)
+        return dict.fromkeys(map(name_of, cluster.app.invariants), reason)
     skipped = {}
     with _reading(cluster):
-        for invariant in invariants_of(cluster.app):
+        for invariant in cluster.app.invariants:
             try:
                 _problem_of(invariant, cluster)
             except AbsentServiceError as error:
@@ -106,7 +105,7 @@ def _readable(cluster: SimulatedCluster) -> list[ReadableDatabase]:
 @contextmanager
 def _reading(cluster: SimulatedCluster) -> Iterator[None]:
     with ExitStack() as stack:
-        if invariants_of(cluster.app):
+        if cluster.app.invariants:
             for database in _readable(cluster):
                 stack.enter_context(database.reading())
         stack.enter_context(blocked_in_thread())

@@ -14,7 +14,7 @@ from itertools import chain, islice
 from math import isqrt
 
 from raytx.orchestrator.app_code.user_code import Tracebacks
-from raytx.orchestrator.application.app import App, invariants_of
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.flow import flows_run_by
 from raytx.orchestrator.errors import config_error
 from raytx.testing.budget import checkpoint, left_s
@@ -82,7 +82,7 @@ class TrialBatch:
 
 def checks_amounts_of_crowds(app: App) -> bool:
     """The random schedules already give the audits of other services several orders."""
-    return bool(invariants_of(app)) or any(map(has_audit, app.databases.values()))
+    return bool(app.invariants) or any(map(has_audit, app.databases.values()))
 
 
 def run_trials(workload: Workload, books: InitialState, trials: Iterable[NamedTrial]) -> TrialBatch:

@@ -8,8 +8,6 @@ from pydantic import RootModel
 
 from hazard_modes import EditionMode, check_refusal
 from raytx import App, DatabaseService, DefiniteError, Flow, RateLimit, SerializableService, State
-from raytx.editions.hazards import Hazard
-from raytx.orchestrator.application.app import rules_of
 from raytx.testing import with_fakes
 from raytx.testing.fakes import in_memory
 
@@ -80,13 +78,6 @@ def test_only_the_edition_refuses_an_ignored_setting(mode, base, attribute, valu
     with pytest.raises(DefiniteError, match="E_SERVICE_DEFINITION") as raised:
         App(services, [], edition=2027)
     check_refusal(name, raised.value.message, "(Own)", f"`{attribute}`")
-
-
-def test_two_apps_share_a_service_but_not_its_rules():
-    apps = [App([till], [flow], **mode.options("till.stale_read")) for mode in EditionMode]
-    assert [rules_of(app, "till").refuses(Hazard.STALE_READ) for app in apps] == [1, 0, 0, 0]
-    assert [rules_of(app, "till").warns_of(Hazard.STALE_READ) for app in apps] == [0, 1, 0, 0]
-    assert rules_of(apps[2], "other").refuses(Hazard.STALE_READ)
 
 
 def test_copies_keep_the_edition_and_the_exceptions_that_still_apply():
