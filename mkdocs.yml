@@ -102,7 +102,7 @@ nav:
       - reference/databases.md
       - reference/web-services.md
       - reference/rules.md
-      - reference/editions.md
+      - reference/hazards.md
       - reference/values.md
       - reference/cli.md
       - reference/settings.md

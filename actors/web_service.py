@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from raytx.actors.database_service import DatabaseService
 from raytx.actors.runtime.databases.web import definition
-from raytx.editions.hazards import HazardRules
+from raytx.hazards.rules import HazardRules
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.extras import install_extra
 

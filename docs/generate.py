@@ -18,7 +18,7 @@ from raytx.actors.runtime.steps.ledger import EXPIRED_TABLE, TABLE, RowState
 from raytx.admin.timeline.rule_texts import EXPLANATIONS
 from raytx.cli.main import cli
 from raytx.client import query_sender
-from raytx.editions.hazards import ALWAYS_REFUSED, HAZARDS
+from raytx.hazards.rules import ALWAYS_REFUSED, HAZARDS
 from raytx.orchestrator.core.state.states import (
     RUN_TRANSITIONS,
     STEP_TRANSITIONS,
@@ -273,7 +273,7 @@ TABLES: Final[dict[Path, dict[str, Callable[[], str]]]] = {
         "faults": lambda: fields_table(FaultSettings),
     },
     REFERENCE / "limits.md": {"limits": limits_table},
-    REFERENCE / "editions.md": {"hazards": hazards_table},
+    REFERENCE / "hazards.md": {"hazards": hazards_table},
     REFERENCE / "errors.md": {"errors": errors_table},
     REFERENCE.parent / "how-to" / "troubleshoot.md": {"parked": parked_table},
     REFERENCE / "rules.md": {

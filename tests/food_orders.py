@@ -77,4 +77,4 @@ def food_app(cards: Service) -> App:
     order = Flow(
         name="order", input=FoodOrder, run=place_order, services=services, events=[verdict]
     )
-    return App(services=services, flows=[order, do, undo], edition=2027)
+    return App(services=services, flows=[order, do, undo])

@@ -146,7 +146,7 @@ async def cancel(tx: Tx, ticket: Ticket) -> None:
             return
 
 
-app = App(flows=[book, pay, cancel], edition=2027)
+app = App(flows=[book, pay, cancel])
 """
 STORE_API = '''
 import asyncio

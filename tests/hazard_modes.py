@@ -2,7 +2,7 @@
 
 from enum import Enum
 
-from raytx.editions.hazards import HazardRules
+from raytx.hazards.rules import HazardRules
 
 
 class EditionMode(Enum):

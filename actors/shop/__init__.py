@@ -310,5 +310,4 @@ app = App(
     services=[Inventory(), Payment(), Shipping(), Notification()],
     flows=[place_order, return_items, open_books, _place_order_1, _return_items_1],
     opening=OPENING,
-    edition=2027,
 )

@@ -91,7 +91,7 @@ def _make_app(saga_app: App, run: Any, version: int) -> App:
         example=sample_order,
     )
     flows = [place_order, *saga_app.sagas]
-    return App(services=saga_app.services, flows=flows, opening=OPENING, edition=2027)
+    return App(services=saga_app.services, flows=flows, opening=OPENING)
 
 
 app = _make_app(shop.app, place, version=4)

@@ -224,8 +224,5 @@ place_order = replace(
 
 services = [Inventory(), Payment(), Shipping(), Notification()]
 app = App(
-    services=services,
-    flows=[place_order, shop.return_items, shop.open_books],
-    opening=OPENING,
-    edition=2027,
+    services=services, flows=[place_order, shop.return_items, shop.open_books], opening=OPENING
 )

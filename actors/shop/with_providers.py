@@ -96,7 +96,6 @@ def make_app(payment: CardPayment, notification: EmailNotification) -> App:
         services=[Inventory(), payment, Shipping(), notification],
         flows=[place_order, return_items, open_books],
         opening=OPENING,
-        edition=2027,
     )
 
 

@@ -69,12 +69,11 @@ async def hold(tx: Tx, order: Order) -> None:
 
 _SQL = (Stock(), Wallets())
 _OWN = (OwnStock(), OwnWallets())
-databases = App(_SQL, [Flow(name="order", input=Order, run=place, services=_SQL)], edition=2027)
+databases = App(_SQL, [Flow(name="order", input=Order, run=place, services=_SQL)])
 plain = App(
     _OWN,
     [
         Flow(name="order", input=Order, run=place, services=_OWN),
         Flow(name="hold", input=Order, run=hold, services=_OWN[:1], events=[go]),
     ],
-    edition=2027,
 )

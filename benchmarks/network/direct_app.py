@@ -33,4 +33,4 @@ class Stock(DatabaseService):
 
 
 _SQL = Stock(), Wallets()
-app = App(_SQL, [Flow(name="order", input=Order, run=place, services=_SQL)], edition=2027)
+app = App(_SQL, [Flow(name="order", input=Order, run=place, services=_SQL)])

@@ -55,7 +55,7 @@ def _app_with(*services: Service, **flows: Callable[[Tx, Order], Awaitable[None]
         Flow(name=name, input=Order, run=run, services=services, deadline_ms=DEADLINE_MS)
         for name, run in flows.items()
     ]
-    return App(services, defined, edition=2027)
+    return App(services, defined)
 
 
 databases = _app_with(LastStock(), Wallets(), order=place)

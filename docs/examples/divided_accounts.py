@@ -97,7 +97,7 @@ def flows(version: int, count: int, copies: list[Accounts]) -> list[Flow]:
 def make_app(*counts: int) -> App:
     copies = [Accounts(index) for index in range(max(counts))]
     versions = (flows(version, count, copies) for version, count in enumerate(counts, 1))
-    return App(flows=[flow for version in versions for flow in version], edition=2027)
+    return App(flows=[flow for version in versions for flow in version])
 
 
 def balance(client: Client, owner: str, count: int) -> int | None:

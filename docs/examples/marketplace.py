@@ -139,7 +139,7 @@ async def checkout(tx: Tx, order: Order) -> Label:
         return await tx.step(post.transact_book, order.address)
 
 
-app = App(flows=[checkout], edition=2027)
+app = App(flows=[checkout])
 
 
 @asynccontextmanager

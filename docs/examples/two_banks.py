@@ -38,7 +38,7 @@ async def move(tx: Tx, transfer: Transfer) -> str:
     return f"east={credited} west={debited}"
 
 
-app = App(flows=[move], edition=2027)
+app = App(flows=[move])
 
 if __name__ == "__main__":
     with (

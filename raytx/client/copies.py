@@ -17,7 +17,7 @@ from raytx.client.open_clients import CLIENTS
 from raytx.client.outbox import Outbox
 from raytx.deploy.connection.attachment import Deployment, join_running
 from raytx.deploy.decimal_context import decimal_context_of
-from raytx.editions.hazards import DEFAULT_RULES, HazardRules
+from raytx.hazards.rules import DEFAULT_RULES, HazardRules
 from raytx.orchestrator.app_code.user_code import use_decimal_context
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.engines import place_at

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 from raytx.client.connection import Connection
 from raytx.client.handle import Handle, Pending
-from raytx.editions.hazards import DEFAULT_RULES, Hazard, HazardRules, tagged
+from raytx.hazards.rules import DEFAULT_RULES, Hazard, HazardRules, tagged
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,

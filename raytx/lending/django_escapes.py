@@ -13,7 +13,7 @@ from typing import Any, Final
 from asgiref.sync import SyncToAsync
 from django.db.backends.utils import CursorWrapper
 
-from ..editions.hazards import Hazard
+from ..hazards.rules import Hazard
 from . import patches
 from .app_errors import whole_stack
 from .loan import LOAN, Loan

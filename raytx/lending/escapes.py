@@ -10,7 +10,7 @@ from functools import cache, wraps
 from typing import Any, Final
 from weakref import WeakSet
 
-from ..editions.hazards import Hazard
+from ..hazards.rules import Hazard
 from . import patches
 from .app_errors import whole_stack
 from .loan import LOAN, Loan

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from ..editions.hazards import DEFAULT_RULES, HazardRules
+from ..hazards.rules import DEFAULT_RULES, HazardRules
 from .drivers.driver_errors import RERUN_STATES
 
 

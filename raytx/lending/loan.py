@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NoReturn, TypeVar
 
-from ..editions.hazards import Hazard, tagged
+from ..hazards.rules import Hazard, tagged
 from .app_errors import HazardError, UnsupportedCodeError, quick_stack, whole_stack
 from .concurrency.app_tasks import Lineage
 from .drivers.driver_errors import IN_FAILED_TRANSACTION, database_error, is_permanent, unwrapped

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from raytx.actors.runtime.handlers.operation import Operation, Refused
 from raytx.actors.service import SerializableService
-from raytx.editions.hazards import Hazard
+from raytx.hazards.rules import Hazard
 from raytx.orchestrator.app_code.user_code import describe_failure, tracebacks_collected
 from raytx.orchestrator.application.app import App, rules_of
 from raytx.orchestrator.errors import OutsideCall

@@ -75,7 +75,7 @@ PURE_OWN = frozenset(
         "app_code.user_code",
         "values",
     )
-) | {"editions.hazards"}
+) | {"hazards.rules"}
 # The database protocol also counts crashes, with an object that its caller provides.
 PURE_IN_PROTOCOL = frozenset(
     {
@@ -139,7 +139,7 @@ TESTING_LAYERS = (
 # A folder or file imports only from itself and from the entries before it.
 LAYERS = (
     "old_names",
-    "editions",
+    "hazards",
     "lending",
     "orchestrator.version",
     "orchestrator.errors",
@@ -219,7 +219,7 @@ DRIVEN_BY_HAND = {
     )
 }
 ENGINE = frozenset(
-    {"orchestrator", "actors.runtime", "editions", "lending", "deploy", "client", "admin"}
+    {"orchestrator", "actors.runtime", "hazards", "lending", "deploy", "client", "admin"}
 )
 RAY_EDGE = PurePosixPath("raytx/deploy/supervisor/launcher.py")
 # The benchmarks compare raytx with plain Ray actors.

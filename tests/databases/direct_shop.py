@@ -101,4 +101,4 @@ async def place(tx: Tx, order: Order) -> None:
 
 
 services = Ordering(), Catalog(), Acquirer()
-app = App(services, [Flow(name="place", input=Order, run=place, services=services)], edition=2027)
+app = App(services, [Flow(name="place", input=Order, run=place, services=services)])

@@ -85,7 +85,7 @@ def errands_app(*, depot=Depot, allow=(), invariants=(), **examples):
         return Flow.define(name=name, services=[*services.values()], example=example)(run)
 
     defined = [flow(name, steps) for name, steps in examples.items()]
-    return App(flows=defined, invariants=invariants, allow=allow, edition=2027)
+    return App(flows=defined, invariants=invariants, allow=allow)
 
 
 def report_of(app, schema, url, monkeypatch, **options):

@@ -59,4 +59,4 @@ async def transfer(tx: Tx, order: Transfer) -> None:
 
 services = OnPostgres(), OnMysql()
 flow = Flow(name="transfer", input=Transfer, run=transfer, services=services)
-app = App(services, [flow], edition=2027)
+app = App(services, [flow])

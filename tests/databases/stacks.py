@@ -15,7 +15,7 @@ from databases.dialects import on
 from raytx import DatabaseService
 from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
 from raytx.actors.runtime.databases.protocol import jobs
-from raytx.editions.hazards import DEFAULT_RULES
+from raytx.hazards.rules import DEFAULT_RULES
 from raytx.orchestrator.values.codec import encode_plain
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind

@@ -117,4 +117,4 @@ async def buy(tx: Tx, basket: Basket) -> int:
     return sale
 
 
-app = App(services, [buy, sell, take_back], edition=2027)
+app = App(services, [buy, sell, take_back])

@@ -68,4 +68,4 @@ async def by_transfer(tx: Tx, order: ShopOrder) -> None:
     await tx.wait(paid, timeout=timedelta(seconds=order.pay_within_s))
 
 
-app = App(flows=[by_card, by_transfer], edition=2027)
+app = App(flows=[by_card, by_transfer])

@@ -86,7 +86,7 @@ async def hesitate(tx: Tx, stay: Stay):
     return NotYet("later")
 
 
-app = App(flows=[visit, reserve_suite, release_suite, hesitate], edition=2027)
+app = App(flows=[visit, reserve_suite, release_suite, hesitate])
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ import raytx
 
 WEB = Path(__file__).parents[2] / "web"
 PACKAGE = WEB / "raytx_web"
-LINKED = ("editions", "lending")
+LINKED = ("hazards", "lending")
 OF_THE_APP = {"asgiref", "django", "psycopg", "sqlalchemy"}
 OF_EXTRAS = {"cryptography"}
 

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from .blocked_loop import BLOCKED, LoopPause, SharedLoop
 from .database import Database
-from .editions.hazards import Hazard, tagged
 from .envelope import PATH, Answer, Envelope, Outcome, Request, Response
+from .hazards.rules import Hazard, tagged
 from .inner_requests import AsgiApp, Budget, Message, Receive, Send, call_asgi
 from .lending.concurrency.app_tasks import lineage, plain_task, task_with_threads
 from .lending.concurrency.greenlets import is_on

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, Final, Protocol, TypeVar
 
 from .blocked_loop import gevent_warning
-from .editions.hazards import HazardRules
+from .hazards.rules import HazardRules
 from .lending.app_errors import UnsupportedCodeError
 from .lending.drivers.driver_errors import RERUN_STATES
 from .lending.drivers.psycopg_names import Error, TransactionStatus

@@ -4,9 +4,9 @@ import traceback
 from collections.abc import Callable
 from typing import Any, Final
 
-from .editions.hazards import Hazard
 from .envelope import Request
 from .footprint import TableCounts, table_counts, tables_changed
+from .hazards.rules import Hazard
 from .lending.app_errors import whole_stack
 from .lending.drivers.psycopg_names import TransactionStatus
 from .lending.loan import Loan, SentStatement

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypeVar
 
-from .editions.hazards import OF_MIDDLEWARE, HazardRules
+from .hazards.rules import OF_MIDDLEWARE, HazardRules
 
 # Requests travel in envelopes to this path, so a replica that lacks the middleware answers 404 and
 # runs nothing.

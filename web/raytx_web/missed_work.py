@@ -12,9 +12,9 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from .database import Connection
-from .editions.hazards import Hazard
 from .envelope import Request
 from .footprint import table_counts, tables_changed
+from .hazards.rules import Hazard
 from .lending.drivers.psycopg_names import TransactionStatus
 from .lending.watched_threads import LISTENER
 

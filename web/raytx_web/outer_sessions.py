@@ -10,8 +10,8 @@ from contextvars import ContextVar
 from inspect import getattr_static
 from typing import Any, Final
 
-from .editions.hazards import Hazard
 from .envelope import Request, Response
+from .hazards.rules import Hazard
 from .inner_requests import Budget
 from .lending.loan import LOAN, Loan
 

@@ -7,7 +7,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
-from .editions.hazards import Hazard, tagged
+from .hazards.rules import Hazard, tagged
 
 LOGGER: Final = logging.getLogger("raytx_web")
 WARNINGS_MAX: Final = 20

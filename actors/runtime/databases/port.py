@@ -30,7 +30,7 @@ from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId, FailureCause, Receipt, Waits
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.actors.runtime.steps.ledger import Retention
-from raytx.editions.hazards import HazardRules
+from raytx.hazards.rules import HazardRules
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.storage.app_sql import Timeouts
 from raytx.orchestrator.storage.connection_limit import ConnectionLimit

@@ -26,4 +26,4 @@ async def home(tx: Tx, booking: Booking) -> None:
         await tx.step(north.transact_book, booking)
 
 
-app = App(flows=[home], edition=2027)
+app = App(flows=[home])

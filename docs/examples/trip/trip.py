@@ -3,7 +3,7 @@ from booking import book
 
 from raytx import App, connect
 
-app = App(flows=[book], edition=2027)
+app = App(flows=[book])
 
 if __name__ == "__main__":
     with connect("agency-data", app="trip:app") as client:

@@ -90,4 +90,4 @@ async def checkout(tx: Tx, order: Order) -> int:
     return shipment
 
 
-app = App(flows=[checkout], edition=2027)
+app = App(flows=[checkout])

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import cast
 
-from raytx.editions.hazards import DEFAULT_RULES, Hazard, HazardRules, is_refusal
+from raytx.hazards.rules import DEFAULT_RULES, Hazard, HazardRules, is_refusal
 from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.core.commit.delivery import Delivery
 from raytx.orchestrator.core.counters import Counts

@@ -28,7 +28,7 @@ from raytx.orchestrator.wire.statuses import BreakerReport
 LOCK_WAIT_MS_MAX = 10_000
 # A shorter wait for a rate limit is the ordinary smoothing of a burst.
 TURN_WAIT_MS_MAX = 5_000
-_REFERENCE = "see docs/reference/editions.md"
+_REFERENCE = "see docs/reference/hazards.md"
 
 
 def breakers(observed: Observed) -> Iterator[Advice]:

@@ -5,7 +5,7 @@ from typing import Final
 
 from raytx.actors.runtime.databases.attributes import has_engine
 from raytx.actors.runtime.databases.dialect import dialect_of_options
-from raytx.editions.hazards import Hazard
+from raytx.hazards.rules import Hazard
 from raytx.orchestrator.application.app import App, rules_of
 from raytx.orchestrator.errors import DefiniteError
 

@@ -9,7 +9,7 @@ from weakref import WeakSet
 from sqlalchemy import Connection, Pool, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from ...editions.hazards import Hazard
+from ...hazards.rules import Hazard
 from .. import patches
 from ..app_errors import summary_of
 from ..engine_links import EngineLink

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from functools import cache, partial
 from typing import Any, Final
 
-from ...editions.hazards import Hazard
+from ...hazards.rules import Hazard
 from ..drivers.proxies import SENDERS, CursorProxy
 from ..savepoints.own_sql import literal
 from ..settings.session_state import difference, only_reads, statement_for

@@ -18,7 +18,7 @@ from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
-from ...editions.hazards import Hazard
+from ...hazards.rules import Hazard
 from ..drivers.driver_errors import database_error, may_pass
 from ..drivers.psycopg_names import TransactionStatus
 from ..loan import Loan

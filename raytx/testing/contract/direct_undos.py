@@ -10,7 +10,7 @@ from decimal import Decimal, InvalidOperation
 from itertools import count
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raytx.editions.hazards import Hazard, HazardRules
+from raytx.hazards.rules import Hazard, HazardRules
 from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.direct_steps import is_kept

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from raytx.editions.hazards import Hazard
+from raytx.hazards.rules import Hazard
 from raytx.testing.contract.flows import Path
 from raytx.testing.contract.suspicions import Suspicion
 

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raytx.actors.runtime.service_kinds import operations_of
-from raytx.editions.hazards import Hazard
+from raytx.hazards.rules import Hazard
 from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.orchestrator.definitions.flow import Flow, flows_run_by
 from raytx.orchestrator.definitions.saga import Saga

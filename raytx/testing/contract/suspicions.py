@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
-from raytx.editions.hazards import HAZARDS, Hazard, HazardRules, HazardScope, tagged
+from raytx.hazards.rules import HAZARDS, Hazard, HazardRules, HazardScope, tagged
 from raytx.testing.contract.report import ContractReport, Finding, Rule
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from raytx.editions.hazards import Hazard
+from raytx.hazards.rules import Hazard
 from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.wire.sends import OWN_SERVICE

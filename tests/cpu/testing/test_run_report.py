@@ -68,7 +68,7 @@ def app_of(*examples, others=(), mail=Mail, invariants=()):
         return Flow(name=run.__name__, input=Loan, run=run, services=services, example=example)
 
     defined = [flow(run, lambda n: Loan(title=f"t{n}")) for run in examples]
-    return App(flows=[*defined, *map(flow, others)], invariants=invariants, edition=2027)
+    return App(flows=[*defined, *map(flow, others)], invariants=invariants)
 
 
 @pytest.fixture

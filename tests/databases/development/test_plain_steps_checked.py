@@ -21,7 +21,7 @@ from raytx import (
     StepError,
     Tx,
 )
-from raytx.editions.hazards import hazard_in
+from raytx.hazards.rules import hazard_in
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.testing import given, provider_books, with_fakes
 from raytx.testing.contract import flows
@@ -106,7 +106,7 @@ def app_of(function):
         services=[box, acquirer],
         example=lambda number: Ticket(id=number),
     )
-    return App(flows=[flow], edition=2027)
+    return App(flows=[flow])
 
 
 @pytest.mark.slow

@@ -110,7 +110,7 @@ def app_of(harbour=Harbour, deposits=Deposits, invariants=(deposits_are_booked,)
             raise Abort("LOST_AT_SEA")
         await tx.step("harbour.book", order)
 
-    return App(flows=[hire], invariants=invariants, edition=2027)
+    return App(flows=[hire], invariants=invariants)
 
 
 @pytest.fixture(scope="module")

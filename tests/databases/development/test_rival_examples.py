@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from databases.stacks import DRIVERS, new_engine
 from django_setup import set_up_django
 from raytx import App, DatabaseService, DjangoService, Flow, Refused, Subflow, Tx, Web, WebService
-from raytx.editions.hazards import hazard_in
+from raytx.hazards.rules import hazard_in
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.values.codec import encode_plain
 from raytx.orchestrator.wire.records import StepAnswer
@@ -94,7 +94,7 @@ def check(request, tmp_path, monkeypatch):
         if schema:
             (tmp_path / "school.sql").write_text(schema)
         monkeypatch.setitem(sys.modules, "school_app", module := ModuleType("school_app"))
-        module.app = App(flows=[flow], edition=2027)
+        module.app = App(flows=[flow])
         servers = {"postgres": postgres, "mysql": mysql, "schema": tmp_path}
         return run_all(CheckPlan("school_app:app", parts=("contract",), **servers)).contracts
 

@@ -236,7 +236,7 @@ def test_an_expiry_does_not_hide_the_race_for_the_last_one(tested, lock, passes)
             await tx.step(depot.transact_run, statement)
         tx.start(expire, errand, key=tx.transaction, at=tx.now + timedelta(days=1))
 
-    app = App(flows=[buy, expire], invariants=[is_not_oversold], edition=2027)
+    app = App(flows=[buy, expire], invariants=[is_not_oversold])
     told = tested(app, examples=6, strict=False, parts=("contract", "sweep"))
     assert told["ok"] is passes
     assert passes or "and checked then" in told["violations"][0]

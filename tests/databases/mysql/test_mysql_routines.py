@@ -10,7 +10,7 @@ from databases.banks import BanksRig
 from databases.dialects import OnMysql, new_database, sql
 from raytx import DatabaseService, RaytxError, Refused
 from raytx.actors.runtime.databases.protocol import jobs
-from raytx.editions.hazards import HazardRules
+from raytx.hazards.rules import HazardRules
 
 IGNORE = "DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END"
 ADD = "INSERT INTO notes VALUES ('note')"

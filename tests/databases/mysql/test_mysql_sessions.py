@@ -23,7 +23,7 @@ from raytx.actors.runtime.databases.mysql.options import IGNORED, driver_options
 from raytx.actors.runtime.databases.mysql.statements import statements_in
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.deploy.databases.setting_warnings import setting_warnings
-from raytx.editions.hazards import HazardRules
+from raytx.hazards.rules import HazardRules
 from raytx_web import after_commit
 
 MYSQL = OnMysql()
@@ -51,7 +51,7 @@ def notebook(url, **attributes):
 
 
 def warnings_of(service, **options):
-    return "".join(setting_warnings(App([service], [], edition=2027, **options)))
+    return "".join(setting_warnings(App([service], [], **options)))
 
 
 def rows(statement):

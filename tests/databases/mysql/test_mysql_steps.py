@@ -18,7 +18,7 @@ from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.protocol import jobs
 from raytx.actors.runtime.databases.protocol.jobs import ExecutionId, FailureCause, Receipt
 from raytx.actors.runtime.steps.ledger import Retention
-from raytx.editions.hazards import HazardRules
+from raytx.hazards.rules import HazardRules
 from raytx.orchestrator.storage.app_sql import Timeouts
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.receipt_names import ChildName

@@ -159,7 +159,7 @@ def test_a_mistake_that_a_sleeper_has_caught_earlier_replays_under_the_edition(t
     flow = Flow(name="early", input=Errand, run=early, services=[Gateway()], events=[go])
     with connect(tmp_path, app=App(flow.services, [flow]), in_process=True) as client:
         assert client.submit(flow, Errand(), key="k").waiting().answer()
-    with connect(tmp_path, app=App(flow.services, [flow], edition=2027), in_process=True) as client:
+    with connect(tmp_path, app=App(flow.services, [flow]), in_process=True) as client:
         client.signal(go, True, key="k").answer()
         assert client.submit(flow, Errand(), key="k").outcome().committed
 
@@ -198,7 +198,7 @@ def test_a_released_program_that_extends_the_example_shop_has_not_opted_in():
     flow = Flow(name="own", input=Errand, run=refuse, services=[])
     extended = replace(shop.app, flows=[*shop.app.sagas, flow])
     given(extended).submitted("own", Errand(way="")).expect("COMMITTED")
-    assert replace(extended, edition=2027).edition == 2027
+    assert replace(extended).edition == 2027
 
 
 @modes

@@ -166,7 +166,7 @@ async def thank(tx: Tx, sale: Sale) -> None:
     tx.after_commit(mail.perform_send, sale)
 
 
-app = App(flows=[buy, buy_later, pay_on_delivery, reward, renew, transfer, thank], edition=2027)
+app = App(flows=[buy, buy_later, pay_on_delivery, reward, renew, transfer, thank])
 
 
 class WalletShop:

@@ -42,7 +42,7 @@ async def rent(tx: Tx, rental: Rental) -> None:
     tx.after_commit(deposits.perform_thank, rental)
 
 
-app = App(flows=[rent], edition=2027)
+app = App(flows=[rent])
 
 
 def test_random_schedules_pass():

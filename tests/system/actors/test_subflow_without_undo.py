@@ -33,7 +33,7 @@ async def dine(tx: Tx, meal: Meal) -> tuple[None, int]:
     return values
 
 
-app = App(flows=[dine], edition=2027)
+app = App(flows=[dine])
 MEAL = given(app).submitted("dine", {}, key="meal")
 
 

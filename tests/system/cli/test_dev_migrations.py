@@ -44,7 +44,7 @@ service = Notes()
 async def add(tx: Tx, note: Note) -> None:
     await tx.step(service.transact_add, note)
 
-app = App(flows=[add], edition=2027)
+app = App(flows=[add])
 """
 TESTS = """
 import pytest

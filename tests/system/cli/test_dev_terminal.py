@@ -20,7 +20,7 @@ async def doze(tx: Tx, nap: Nap) -> None:
     await tx.sleep(timedelta(days=nap.days))
 
 
-app = App(flows=[doze], edition=2027)
+app = App(flows=[doze])
 
 
 def test_the_time_before_a_start_is_no_timer(tmp_path, capsys):

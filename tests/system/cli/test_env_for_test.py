@@ -41,7 +41,7 @@ cards = Cards()
 async def buy(tx: Tx, order: Order) -> None:
     await tx.step(cards.prepare_charge, order)
 
-app = App(flows=[buy], edition=2027)
+app = App(flows=[buy])
 {on_import}
 """
 
@@ -231,7 +231,7 @@ async def buy(tx: Tx, order: Order) -> None:
     await tx.step(books.transact_book, order)
     tx.after_commit(mail.perform_send, order)
 
-app = App(flows=[buy], edition=2027)
+app = App(flows=[buy])
 """
 
 

@@ -26,7 +26,7 @@ seats = Seats()
 async def invite(tx: Tx, party: Party) -> None:
     await tx.step(seats.transact_seat, "".join(set(party.names)))
 
-app = App(flows=[invite], edition=2027)
+app = App(flows=[invite])
 """
 
 

@@ -75,7 +75,7 @@ cards = Cards()
 async def buy(tx: Tx, order: Order) -> str:
     return await tx.step(cards.prepare_charge, order)
 
-app = App(flows=[buy], opening=[], edition=2027)
+app = App(flows=[buy], opening=[])
 """
 IMPORT = "from till_flows import Cards, app, cards, gateway\n"
 

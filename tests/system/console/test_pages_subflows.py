@@ -59,7 +59,7 @@ async def dine(tx: Tx, meal: Meal) -> None:
         await tx.wait(verdict, timeout=timedelta(days=1))
 
 
-app = App(flows=[dine], edition=2027)
+app = App(flows=[dine])
 
 
 @pytest.fixture(scope="module")

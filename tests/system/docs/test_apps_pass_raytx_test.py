@@ -28,7 +28,7 @@ class FakeRabbit(Service):
 
 
 def faked(flow, example, *fakes):
-    return with_fakes(App(flows=[replace(flow, example=example)], edition=2027), *fakes)
+    return with_fakes(App(flows=[replace(flow, example=example)]), *fakes)
 
 
 def order(n):

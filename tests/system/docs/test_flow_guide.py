@@ -18,7 +18,7 @@ import checkout, kits, selling, substitutes
 from raytx import App
 
 flows = [selling.sell, substitutes.pack, kits.pack_kit, checkout.checkout]
-app = App(flows=flows, edition=2027)
+app = App(flows=flows)
 """
 
 

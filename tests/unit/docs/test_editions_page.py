@@ -5,7 +5,7 @@ import re
 from manual import ROOT
 from raytx.actors import shop
 from raytx.actors.shop import flow, serializable
-from raytx.editions.hazards import EDITIONS
+from raytx.hazards.rules import EDITIONS
 
 # A call with its arguments, which may contain one further level of parentheses.
 APP = re.compile(r"(?:= |return )App\(((?:[^()]|\([^()]*\))*)\)")
@@ -18,7 +18,7 @@ def undeclared(text: str) -> list[str]:
 
 def test_every_app_in_the_manual_declares_the_newest_edition():
     pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("docs/examples/**/*.py")]
-    text = "".join(page.read_text() for page in pages if page.name != "editions.md")
+    text = "".join(page.read_text() for page in pages if page.name != "hazards.md")
     assert len(APP.findall(text)) > 25
     assert undeclared(text) == []
     assert undeclared("app = App([a()], [])") == ["[a()], []"]

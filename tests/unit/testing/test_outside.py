@@ -3,7 +3,7 @@ from types import SimpleNamespace
 import pytest
 
 from raytx import DefiniteError
-from raytx.editions.hazards import HazardRules
+from raytx.hazards.rules import HazardRules
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.records import Decided, Decision
 from raytx.testing.outside import Effect, Outside, ProviderBooks, keeping_books, provider_books

@@ -7,7 +7,7 @@ from typing import Any
 
 from raytx.actors.runtime.databases.adapters.lender import SQL_SERVICE, watch_connections
 from raytx.actors.runtime.handlers.invocation import RefusedRequest
-from raytx.editions.hazards import HazardRules
+from raytx.hazards.rules import HazardRules
 from raytx.lending.app_errors import HazardError
 from raytx.lending.link import Link, PsycopgLink
 from raytx.lending.loan import Loan

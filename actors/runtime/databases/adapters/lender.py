@@ -6,7 +6,7 @@ from functools import cache
 from typing import Final
 
 from raytx.actors.runtime.databases.attributes import settings_outlast_commits_of
-from raytx.editions.hazards import HazardRules
+from raytx.hazards.rules import HazardRules
 from raytx.lending.escapes import watch_engines
 from raytx.lending.lender import KeyChecks, Lender
 from raytx.lending.watched_threads import watch_threads

@@ -21,7 +21,7 @@ from raytx.actors.runtime.databases.mysql.requirements import setting_warnings a
 from raytx.actors.runtime.databases.mysql.row_counts import with_row_counts
 from raytx.actors.runtime.databases.mysql.session import MysqlSession
 from raytx.actors.runtime.databases.port import Handler, Warn
-from raytx.editions.hazards import HazardRules
+from raytx.hazards.rules import HazardRules
 from raytx.orchestrator.errors import config_error
 
 

@@ -13,7 +13,7 @@ from pymysql.constants import CR, ER
 from raytx.actors.runtime.databases.dialect import MYSQL
 from raytx.actors.runtime.databases.mysql import errors
 from raytx.actors.runtime.databases.mysql.statements import NOT_CODE, statements_in
-from raytx.editions.hazards import Hazard
+from raytx.hazards.rules import Hazard
 from raytx.lending.loan import HAS_RETURNED, Loan
 from raytx.lending.silence.activity import Activity
 from raytx.lending.silence.login_limit import LoginLimit

@@ -18,7 +18,7 @@ from raytx.actors.runtime.databases.mysql.errors import (
 )
 from raytx.actors.runtime.databases.mysql.link import MysqlLink
 from raytx.actors.runtime.databases.port import Warn
-from raytx.editions.hazards import Hazard, HazardRules
+from raytx.hazards.rules import Hazard, HazardRules
 from raytx.lending.app_errors import HazardError
 
 # The errors with which a flow's or a query's transaction refuses an otherwise valid statement.

@@ -21,7 +21,7 @@ from raytx.actors.runtime.databases.postgres.engines import link_opener
 from raytx.actors.runtime.databases.postgres.errors import diagnose as diagnose
 from raytx.actors.runtime.databases.postgres.requirements import check_database as check_database
 from raytx.actors.runtime.databases.postgres.session import AppSession
-from raytx.editions.hazards import HazardRules
+from raytx.hazards.rules import HazardRules
 from raytx.lending.link import Link
 from raytx.orchestrator.storage.postgres import full_server
 from raytx.orchestrator.storage.postgres.reader_pool import session_at

@@ -26,7 +26,7 @@ from raytx.actors.runtime.databases.adapters.handler_loop import with_time_limit
 from raytx.actors.runtime.databases.adapters.lender import SQL_SERVICE
 from raytx.actors.runtime.databases.adapters.orm_objects import load_objects, objects_in
 from raytx.actors.runtime.handlers.operation import NotYet, Refused
-from raytx.editions.hazards import Hazard
+from raytx.hazards.rules import Hazard
 from raytx.lending import patches
 from raytx.lending.app_errors import whole_stack
 from raytx.lending.drivers.driver_errors import unwrapped

@@ -15,7 +15,7 @@ from typing import Any, Final
 import httpx2
 import msgspec
 
-from raytx.editions.hazards import OF_MIDDLEWARE, HazardRules
+from raytx.hazards.rules import OF_MIDDLEWARE, HazardRules
 from raytx.orchestrator.rpc.http_connections import CONNECT_S_MAX, HttpAnswer, Signer, proxy_for
 
 PATH: Final = "/_raytx/v1"

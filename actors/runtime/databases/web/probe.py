@@ -22,7 +22,7 @@ from raytx.actors.runtime.databases.web.envelope import (
     options_of,
 )
 from raytx.actors.runtime.databases.web.session import CLAIM_BITS
-from raytx.editions.hazards import DEFAULT_RULES, HazardRules
+from raytx.hazards.rules import DEFAULT_RULES, HazardRules
 
 # The stores of probes begin with this, which no deployment's store does.
 _STORE: Final = "probe-"

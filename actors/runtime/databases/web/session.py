@@ -54,7 +54,7 @@ from raytx.actors.runtime.databases.web.open_transaction import (
 )
 from raytx.actors.runtime.databases.web.web_hazards import WebHazards
 from raytx.actors.runtime.handlers.operation import Refused
-from raytx.editions.hazards import DEFAULT_RULES, HazardRules
+from raytx.hazards.rules import DEFAULT_RULES, HazardRules
 from raytx.orchestrator.limits import LOCK_MS_MAX, clipped
 from raytx.orchestrator.storage.app_sql import Timeouts, TransactionLostError
 from raytx.orchestrator.telemetry.event_log import log_event

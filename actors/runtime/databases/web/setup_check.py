@@ -24,7 +24,7 @@ from raytx.actors.runtime.databases.web.envelope import (
 )
 from raytx.actors.runtime.databases.web.probe import Probe
 from raytx.actors.runtime.databases.web.web_hazards import NO_REDIRECTS, old_middleware
-from raytx.editions.hazards import DEFAULT_RULES, Hazard, HazardRules, hazard_in, is_refusal
+from raytx.hazards.rules import DEFAULT_RULES, Hazard, HazardRules, hazard_in, is_refusal
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.postgres.connection import describe

@@ -11,7 +11,7 @@ from raytx.actors.runtime.databases.web.envelope import (
     WebRequest,
 )
 from raytx.actors.runtime.databases.web.outcomes import misfit
-from raytx.editions.hazards import OF_MIDDLEWARE, Hazard, HazardRules
+from raytx.hazards.rules import OF_MIDDLEWARE, Hazard, HazardRules
 from raytx.lending.app_errors import whole_stack
 from raytx.orchestrator.app_code.user_code import app_line
 

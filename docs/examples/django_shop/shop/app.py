@@ -70,4 +70,4 @@ def books_balance(ended: FinalState) -> None:
     assert ended.captured("cards") == earned
 
 
-app = App(flows=[place, capture, cancel, refund, expire], invariants=[books_balance], edition=2027)
+app = App(flows=[place, capture, cancel, refund, expire], invariants=[books_balance])

@@ -72,4 +72,4 @@ def books_balance(ended: FinalState) -> None:
     assert ended.captured("cards") == earned
 
 
-app = App(flows=[place, capture, cancel, refund, expire], invariants=[books_balance], edition=2027)
+app = App(flows=[place, capture, cancel, refund, expire], invariants=[books_balance])

@@ -14,7 +14,7 @@ from raytx.actors.runtime.databases.adapters.errors import diagnosis_in
 from raytx.actors.runtime.databases.lanes.lane import DatabaseLane, Shared
 from raytx.actors.runtime.databases.port import SpecialCase
 from raytx.actors.runtime.databases.protocol import jobs
-from raytx.editions.hazards import Hazard, HazardRules, tagged
+from raytx.hazards.rules import Hazard, HazardRules, tagged
 from raytx.orchestrator.wire.messages import Command, Kind
 from raytx.orchestrator.wire.query_steps import is_query, query_method
 from raytx.testing.contract.databases.joined_steps import joined_name

@@ -21,7 +21,7 @@ from raytx.actors.runtime.databases.web.envelope import (
     WrongSecretError,
 )
 from raytx.actors.runtime.databases.web.probe import Probe
-from raytx.editions.hazards import Hazard
+from raytx.hazards.rules import Hazard
 from raytx.orchestrator.rpc.http_connections import Signer
 
 # How long a write may follow its request, and still be noticed.

@@ -27,7 +27,7 @@ from raytx.actors.runtime.databases.web.envelope import (
 )
 from raytx.actors.runtime.databases.web.probe import Probe
 from raytx.actors.runtime.databases.web.setup_check import mistakes_of
-from raytx.editions.hazards import DEFAULT_RULES, Hazard, HazardRules
+from raytx.hazards.rules import DEFAULT_RULES, Hazard, HazardRules
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.limits import clipped

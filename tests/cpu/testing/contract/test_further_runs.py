@@ -137,7 +137,7 @@ def reports_of(*examples, careless="", events=(), options=None, **started):
 
     defined = [flow(run.__name__, run, lambda n: Sale(id=f"o{n}")) for run in examples]
     defined += [flow(name, run) for name, run in started.items()]
-    app = App(flows=defined, edition=2027)
+    app = App(flows=defined)
     reports = check_app(app, examples=2, cases=3, **(options or {}))
     return {report.service: report for report in reports}
 
@@ -261,7 +261,7 @@ def test_an_empty_undo_in_a_started_flow_gets_a_note_and_a_partial_one_a_warning
         await tx.step(paying.prepare, sale)
 
     parent = flow(place_and_start, example=lambda n: Sale(id=f"o{n}"))
-    reports = check_app(App(flows=[parent, flow(child, paying)], edition=2027), examples=2, cases=0)
+    reports = check_app(App(flows=[parent, flow(child, paying)]), examples=2, cases=0)
     assert any("changes nothing at orders" in note for one in reports for note in one.notes)
     assert any(report.warnings for report in reports) is not is_empty
 

@@ -71,7 +71,7 @@ def notes_on(script):
 
     services = [Box(), Annex(), Refunds()]
     flow = Flow(name="cancel", input=Ticket, run=run, services=services, example=lambda _: {})
-    app = with_fakes(App(flows=[flow, repay], edition=2027), FakeBox(), FakeAnnex())
+    app = with_fakes(App(flows=[flow, repay]), FakeBox(), FakeAnnex())
     reports = check_app(app, services=["cards"], examples=2, cases=0, strict=True)
     (report,) = (one for one in reports if one.is_flow)
     assert report.ok, report

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from raytx import App, Call, Flow, NotYet, Refused, SerializableService, Service, State, Subflow, Tx
 from raytx.cli.main import cli
-from raytx.editions.hazards import hazard_in
+from raytx.hazards.rules import hazard_in
 from raytx.testing import check_app, check_service, given, provider_books
 from raytx.testing.contract import flows, forked
 
@@ -83,7 +83,7 @@ def app_of(service, step="deposits.take", **options):
     async def book(tx: Tx, stay: Stay) -> None:
         await tx.step(step, stay)
 
-    return App(flows=[book], edition=2027, **options)
+    return App(flows=[book], **options)
 
 
 def hazards_of(*reports):

@@ -97,4 +97,4 @@ async def report(tx: Tx, order: Order) -> None:
     await tx.step(reports.prepare_total, order)
 
 
-app = App(flows=[ship, report], edition=2027)
+app = App(flows=[ship, report])

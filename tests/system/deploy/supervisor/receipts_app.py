@@ -45,4 +45,4 @@ async def buy(tx: Tx, number: RootModel[int]) -> None:
     await tx.step(site.transact_save, number.root)
 
 
-app = App(flows=[buy], edition=2027)
+app = App(flows=[buy])

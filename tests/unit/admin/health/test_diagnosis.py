@@ -275,7 +275,7 @@ def test_without_problems_there_is_no_advice() -> None:
         ),
         ({"actors": [actor(database=DATABASE)]}, "bad", "prepared for 10 s in shop", "settle"),
         ({"actors": [actor(returned_not_yet={"pay": "t1"})]}, "warn", "flow pay", "NotYet"),
-        ({"actors": [actor(warnings=["pay hides"])]}, "warn", "hides", "editions.md"),
+        ({"actors": [actor(warnings=["pay hides"])]}, "warn", "hides", "hazards.md"),
         ({"paused": ["service payment"]}, "warn", "paused: service payment", "raytx resume"),
         (
             {"pins": [Pin("pay", version=1, who="ann", reason="a bug", at_ms=0)]},

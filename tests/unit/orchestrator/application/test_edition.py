@@ -76,12 +76,12 @@ def test_only_the_edition_refuses_an_ignored_setting(mode, base, attribute, valu
         assert App(services, [], **mode.options(name)).services == services
         return
     with pytest.raises(DefiniteError, match="E_SERVICE_DEFINITION") as raised:
-        App(services, [], edition=2027)
+        App(services, [])
     check_refusal(name, raised.value.message, "(Own)", f"`{attribute}`")
 
 
 def test_copies_keep_the_edition_and_the_exceptions_that_still_apply():
-    app = App([till], [flow], edition=2027, allow=["till.unstored_change", "sell.caught_mistake"])
+    app = App([till], [flow], allow=["till.unstored_change", "sell.caught_mistake"])
     for one in (copy(app), replace(app, opening=[]), with_fakes(app, FakeTill())):
         assert one.edition == 2027
         assert list(one.allow) == app.allow

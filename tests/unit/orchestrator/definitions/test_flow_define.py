@@ -217,7 +217,7 @@ def test_an_app_collects_each_service_and_subflow_once():
     app = App(flows=[lecture, write, newer], extra_services=[spare, board])
     assert app.flows == [lecture, write, newer, wipe]
     assert sorted(one.name for one in app.services) == ["archive", "board", "spare", "write"]
-    assert replace(app, edition=2027).services == app.services
+    assert replace(app).services == app.services
 
 
 def test_the_services_of_a_saga_are_not_collected():

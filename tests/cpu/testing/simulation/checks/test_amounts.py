@@ -84,7 +84,7 @@ def gifts_arrive(ended: FinalState) -> None:
 
 def app_with(*invariants, box=None):
     opening = [("donate", Gift(cents=5))] * 2
-    app = App(flows=[donate], opening=opening, invariants=invariants, edition=2027)
+    app = App(flows=[donate], opening=opening, invariants=invariants)
     return with_fakes(app, box) if box else app
 
 

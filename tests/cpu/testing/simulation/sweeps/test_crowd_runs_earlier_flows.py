@@ -43,7 +43,7 @@ def shop(needed_status, *invariants):
     async def lapse(tx: Tx, ticket: Ticket) -> None:
         await tx.step("tickets.move", (ticket.number, "BOOKED", "LAPSED"))
 
-    return App(flows=[book, use, lapse], invariants=invariants, edition=2027)
+    return App(flows=[book, use, lapse], invariants=invariants)
 
 
 @pytest.fixture

@@ -99,7 +99,7 @@ def app_of(cards):
         tx.after_commit(cards.perform_mail, "mail")
         return cents
 
-    return App(flows=[buy], edition=2027)
+    return App(flows=[buy])
 
 
 @pytest.mark.parametrize("is_simulated", [False, True])

@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Collection, Iterable, Mapping
 from difflib import get_close_matches
 
-from raytx.editions.hazards import EDITIONS, HAZARDS, Hazard, HazardRules, HazardScope
+from raytx.hazards.rules import EDITIONS, HAZARDS, Hazard, HazardRules, HazardScope
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 
