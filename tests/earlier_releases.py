@@ -19,7 +19,8 @@ from raytx.loadgen.chaos.ray_cluster import free_port
 from tests.signals import send_signal
 
 # The commits of the previous release, and of the last one with an older data format.
-PREVIOUS: Final = "7271c9d7"
+PREVIOUS: Final = "a74f8558"
+PREVIOUS_VERSION: Final = "0.11.0"
 OLDER_FORMAT: Final = "417db3c4"
 # Stands for the working tree.
 CURRENT: Final = "current"

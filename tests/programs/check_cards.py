@@ -1,11 +1,12 @@
-"""The examples that have had a card provider and their own database since release 0.10.0."""
+"""The released manual's examples with a card provider or their own database."""
 
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 from psycopg import Connection
 
-from programs.releases import uses
+from raytx import Abort, App, Flow, connect
 from raytx.testing import given
 
 CHARGE = {"card": "tok_1", "amount_minor": 5}
@@ -21,7 +22,6 @@ def stock(ended):
     return dict(ended.database("sales", Connection).execute("SELECT sku, count FROM stock"))
 
 
-@uses("selling")
 def test_a_sale_commits_all_steps_or_none(with_sales):
     lamp = {"customer": "ann", "sku": "lamp"}
     ended = with_sales("selling").submitted("sell", lamp).expect("COMMITTED", send="DONE")
@@ -30,45 +30,28 @@ def test_a_sale_commits_all_steps_or_none(with_sales):
     bulb.expect("ABORTED", "OUT_OF_STOCK", charge="ROLLED_BACK")
 
 
-@uses("substitutes")
 def test_a_missing_item_gets_a_substitute(with_sales):
     basket = {"skus": ["bulb", "lamp"], "substitute": "candle"}
     ended = with_sales("substitutes").submitted("pack", basket).expect("COMMITTED")
     assert stock(ended) == STOCK | {"lamp": 1, "candle": 49}
 
 
-@uses("kits")
 def test_the_parts_of_an_incomplete_kit_go_back(with_sales):
     choice = {"kits": [["lamp", "bulb"], ["candle"]]}
     ended = with_sales("kits").submitted("pack_kit", choice).expect("COMMITTED")
     assert stock(ended) == STOCK | {"candle": 49}
 
 
-@uses("tickets")
-def test_a_ticket_is_captured_by_a_later_flow_and_refunded_by_its_cancel(
-    postgres_installed, load, examples
-):
-    scenario = given(load("tickets").app, schema=examples / "box.sql")
-    for days, (flow, cents) in enumerate([("book", 0), ("pay", 2_500), ("cancel", 0)]):
-        scenario = scenario.submitted(flow, {"id": "t1"}, key=flow, after=timedelta(days=days))
-        ended = scenario.run()
-        ended.expect(flow, "COMMITTED")
-        assert ended.captured("acquirer") == cents
-
-
-@uses("pledges")
 def test_each_pledge_is_collected(load):
     campaign = {"name": "gala", "pledges": {"ann": CHARGE, "bob": CHARGE}}
     ended = given(load("pledges").app).submitted("collect", campaign).expect("COMMITTED")
     assert ended.captured("cards") == 10
 
 
-@uses("nightly", based_on="cards")
 def test_a_card_is_charged_each_night(load):
     assert given(load("nightly").app).lasting(timedelta(days=7)).run().captured("cards") == 800
 
 
-@uses("parties", based_on="cards")
 def test_a_withdrawn_party_releases_its_charge(load):
     scenario = given(load("parties").app).submitted("party", CHARGE)
     for hours, name in enumerate("abc"):
@@ -77,3 +60,27 @@ def test_a_withdrawn_party_releases_its_charge(load):
     assert scenario.expect("COMMITTED").value() == ["a", "b", "c"]
     withdrawn = scenario.signalled("withdrawn", {"approved": False}, after=timedelta(minutes=90))
     withdrawn.expect("ABORTED", "WITHDRAWN", charge="ROLLED_BACK")
+
+
+def test_every_member_pays_the_dues_once(load):
+    dues = load("dues")
+    flow = Flow(name="dues", input=dues.Club, run=dues.right, services=[dues.cards])
+    app = App(flows=[flow], edition=2027)
+    ended = given(app).submitted(flow, {"members": ["ann", "ann"]}).expect("COMMITTED")
+    assert ended.captured("cards") in {10, 12}
+
+
+@pytest.mark.parametrize(("code", "ending"), [("", "capture"), ("SOLD_OUT", "void")])
+def test_a_blocking_sdk_captures_or_voids_its_authorization(load, code, ending):
+    async def pay(tx, charge):
+        await tx.step(cards.prepare_charge, charge)
+        if code:
+            raise Abort(code)
+
+    sdk = Mock(**{"authorize.return_value": {"approved": True, "id": "a1"}})
+    cards = load("blocking_cards").BlockingCards(sdk)
+    flow = Flow(name="pay", input=load("cards").Charge, run=pay, services=[cards])
+    with connect("data", app=App(flows=[flow], edition=2027), in_process=True) as client:
+        assert client.submit(flow, CHARGE).applied().answer().code == code
+    assert [name for name, _, _ in sdk.method_calls] == ["authorize", ending]
+    assert len({options["idempotency_key"] for _, _, options in sdk.method_calls}) == 2

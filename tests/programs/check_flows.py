@@ -1,4 +1,4 @@
-"""The flows and services of the released manuals have the results that their pages state."""
+"""The flows and services of the released manual have the results that its pages state."""
 
 from datetime import timedelta
 from itertools import product
@@ -6,54 +6,22 @@ from itertools import product
 import pytest
 
 from marketplace_example import order
-from programs.releases import uses
 from raytx import Abort, App, Flow, connect
 from raytx.testing import ServiceBench, given
 
 YES = {"approved": True}
-NO = {"approved": False}
 
 
 def payment(owner, amount_minor):
     return {"owner": owner, "amount_minor": amount_minor}
 
 
-@uses("transfers")
-def test_a_transfer_commits_both_steps_or_neither(load):
-    transfer = {"payer": "ann", "payee": "bob", "amount_minor": 30}
-    scenario = given(load("transfers").app).submitted("transfer", transfer)
-    ended = scenario.expect("COMMITTED")
-    assert ended.stored("wallets") == {"ann": 970, "bob": 30}
-    assert ended.stored("receipts") == {"ann": [30]}
-    assert scenario.refused_at("credit").expect("ABORTED").stored("wallets") == {"ann": 1_000}
-
-
-@uses("payments")
 def test_the_saga_pays_and_sends_its_receipt(load):
     ended = given(load("payments").app).submitted("pay", payment("ann", 30)).expect("COMMITTED")
     assert ended.stored("wallets") == {"ann": 970}
     assert ended.stored("receipts") == {"ann": [30]}
 
 
-@uses("bills")
-def test_the_host_covers_the_share_that_a_guest_cannot_pay(load):
-    bill = {"shares": [payment("ann", 30), payment("bob", 20)], "host": "ann"}
-    ended = given(load("bills").app).submitted("bill", bill).expect("COMMITTED")
-    assert ended.value() == ["ann", "ann"]
-    assert ended.stored("wallets") == {"ann": 950}
-
-
-@uses("sponsors")
-def test_only_the_sponsor_who_consents_pays(load):
-    appeal = {"candidates": [payment("bob", 5), payment("ann", 7)]}
-    scenario = given(load("sponsors").app).submitted("appeal", appeal)
-    ended = scenario.signalled("consent", True, item="ann").expect("COMMITTED")
-    assert ended.value() == "ann"
-    assert ended.stored("wallets") == {"ann": 993}
-    scenario.expect("ABORTED", "NO_SPONSOR")
-
-
-@uses("flexible")
 def test_a_refused_booking_falls_back_to_the_other_airline(load):
     scenario = given(load("flexible").app).refused_at("book", "E_TOO_LITTLE")
     ended = scenario.submitted("home", {"flight": "7", "traveller": "ada"}).expect("COMMITTED")
@@ -61,39 +29,6 @@ def test_a_refused_booking_falls_back_to_the_other_airline(load):
     assert ended.stored("north") == {"7": ["ada"]}
 
 
-@uses("approvals", based_on="wallets")
-def test_a_query_does_not_offer_the_money_that_a_sleeper_holds(load):
-    with connect("data", app="approvals:app", in_process=True) as client:
-        client.submit("top_up", payment("ann", 100)).applied().answer()
-        client.submit("withdraw", payment("ann", 30)).waiting().answer()
-        balance = client.query("wallets", "balance", {"owner": "ann"}).answer()
-    assert balance == {"available_minor": 70}
-
-
-@uses("parties", based_on="wallets")
-def test_a_party_needs_three_friends(load):
-    scenario = given(load("parties").app).submitted("party", payment("ann", 5))
-    for hours, name in enumerate("abcd"):
-        answer = NO if name == "b" else YES
-        scenario = scenario.signalled("answer", answer, item=name, after=timedelta(hours=hours))
-    assert scenario.expect("COMMITTED").value() == ["a", "c", "d"]
-    scenario.signalled("withdrawn", NO, after=timedelta(minutes=90)).expect("ABORTED", "WITHDRAWN")
-
-
-@uses("refunds")
-def test_each_buyer_is_refunded(load):
-    show = {"show": "gala", "tickets": {name: payment(name, 3) for name in ("eve", "ida")}}
-    ended = given(load("refunds").app).submitted("refunds", show).expect("COMMITTED")
-    assert ended.stored("wallets") == {"eve": 3, "ida": 3}
-
-
-@uses("nightly", based_on="wallets")
-def test_a_schedule_runs_each_night(load):
-    ended = given(load("nightly").app).lasting(timedelta(days=7)).run()
-    assert ended.stored("wallets") == {"ann": 800}
-
-
-@uses("statements")
 def test_a_statement_has_pages_of_ten_entries(load):
     bench = ServiceBench(load("statements").Statements())
     texts = [f"entry {number}" for number in range(12)]
@@ -104,16 +39,6 @@ def test_a_statement_has_pages_of_ten_entries(load):
     assert bench.query("page", {"owner": "ann", "after": first.last}).texts == texts[10:]
 
 
-@uses("dues", based_on="wallets")
-def test_every_member_pays_the_dues_once(load):
-    dues = load("dues")
-    flow = Flow(name="dues", input=dues.Club, run=dues.right, services=[dues.wallets])
-    app = App(flows=[flow, load("wallets").top_up], opening=load("wallets").opening)
-    ended = given(app).submitted(flow, {"members": ["ann", "ann"]}).expect("COMMITTED")
-    assert ended.stored("wallets") in ({"ann": 990}, {"ann": 988})
-
-
-@uses("instant_cards")
 def test_an_instant_charge_is_refunded_if_its_order_aborts(load):
     calls = []
 
@@ -140,7 +65,6 @@ def test_an_instant_charge_is_refunded_if_its_order_aborts(load):
     assert calls == [("paid", reference), ("refunded", reference)]
 
 
-@uses("theatre_app")
 def test_a_basket_holds_what_is_added(load):
     with connect("data", app="theatre_app:app", in_process=True) as client:
         client.submit("add_seats", {"show": "gala", "seats": 1, "reason": ""}).outcome()
@@ -154,7 +78,6 @@ def test_a_basket_holds_what_is_added(load):
         assert basket.outcome().value == ["gala"]
 
 
-@uses("theatre_app")
 def test_the_waiting_list_offers_a_seat_to_each_customer_in_turn(load):
     seat = {"show": "gala", "seats": 1, "reason": ""}
     scenario = given(load("theatre_app").app).submitted("add_seats", seat)
@@ -168,7 +91,6 @@ def test_the_waiting_list_offers_a_seat_to_each_customer_in_turn(load):
     assert scenario.run().stored("theatre")["tickets/eve/gala"] == 1
 
 
-@uses("marketplace")
 @pytest.mark.parametrize(("country", "tracking"), [("GB", "courier-GB"), ("IE", "post-IE")])
 def test_the_marketplace_delivers_a_reviewed_order(load, country, tracking):
     market = load("marketplace")
@@ -180,7 +102,6 @@ def test_the_marketplace_delivers_a_reviewed_order(load, country, tracking):
     assert scenario.expect("ABORTED", "E_WAIT_TIMEOUT").stored("stock") == {}
 
 
-@uses("divided_accounts")
 def test_accounts_keep_their_balances_when_they_are_divided(load):
     recipe = load("divided_accounts")
     owners = [f"owner {number}" for number in range(4)]

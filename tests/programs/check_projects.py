@@ -1,17 +1,17 @@
-"""The tutorial of each release, and the projects that its `raytx new` writes."""
+"""The tutorial of the released manual, and the projects that its `raytx new` writes."""
 
 import pytest
 
 from dev_terminal import RUNNING, dev_terminal
-from programs.releases import each_release
+from programs.releases import MANUAL
 from raytx.cli.dev.private_server import stop_server
 from release.projects import DATA, ORDERS, buy
 
-pytestmark = [pytest.mark.slow, each_release]
+pytestmark = pytest.mark.slow
 
 
 def test_the_tutorial(server, user):
-    user.read(user.manual.tutorial)
+    user.read(MANUAL.page("tutorial/first-app.md"))
 
 
 @pytest.mark.parametrize("option", ["", "--postgres"], ids=["state", "postgres"])

@@ -20,7 +20,7 @@ import pytest
 from child_processes import ChildProcess
 from manual_shell import Shell
 from polling import WAIT_S, until
-from programs.releases import MANUALS
+from programs.releases import MANUAL
 from programs.shop_books import CENTS, LAMPS, Customers, WatchedProvider, mistakes
 from raytx import __version__
 from raytx.orchestrator.storage.engines import place_at
@@ -32,7 +32,7 @@ from tests.steady_load import repeating
 from tests.story_output import say
 
 pytestmark = pytest.mark.slow
-OLD = MANUALS[-1].version
+OLD = MANUAL.version
 NEW = __version__
 ROLLS = [(NEW, signal.SIGTERM), (OLD, signal.SIGTERM), (NEW, signal.SIGKILL)]
 CUSTOMERS = 4
@@ -79,7 +79,7 @@ class Site:
 
     def use(self, release, name):
         self.shell.environment |= {
-            "PYTHONPATH": str(MANUALS[-1].root) if release == OLD else "",
+            "PYTHONPATH": str(MANUAL.root) if release == OLD else "",
             "PROVIDER_URL": f"{self.provider.url}/{name}",
         }
 
@@ -125,7 +125,7 @@ class Site:
 
 @pytest.fixture
 def site(postgres_installed, tmp_path):
-    shutil.copytree(MANUALS[-1].root / "docs/examples/shop", tmp_path / "shop")
+    shutil.copytree(MANUAL.root / "docs/examples/shop", tmp_path / "shop")
     with Shell(tmp_path / "shop", has_examples=False) as shell:
         yield Site(shell)
 

@@ -1,4 +1,4 @@
-"""The examples of the released manuals that work with databases, web apps and other programs."""
+"""The examples of the released manual that work with databases, web apps and other programs."""
 
 import os
 import re
@@ -14,26 +14,12 @@ from brokers import BAD_MESSAGES, DECLINED_MINOR, message, outcomes, redis_serve
 from databases.banks import sql
 from integration.user_programs import run
 from polling import until
-from programs.releases import uses
+from programs.releases import MANUAL
 from raytx import App, Flow, connect
 from tests import kitchen_app
 from tests.served_apps import served
 
 pytestmark = pytest.mark.slow
-PROMOTE_TWICE = """
-from django.core.management import call_command
-from django_staff import Staff
-from pydantic import RootModel
-from raytx import App, Flow, connect
-
-async def promote(tx, name):
-    return await tx.step("staff.promote", name.root)
-
-call_command("migrate", verbosity=0)
-flow = Flow(name="promote", input=RootModel[str], run=promote, services=[Staff()])
-with connect("data", app=App(flows=[flow]), in_process=True) as client:
-    print([client.submit(flow, flow.input("ann")).outcome().code for _ in range(2)])
-"""
 
 
 def codes_of_two_orders(service, step, request):
@@ -45,22 +31,27 @@ def codes_of_two_orders(service, step, request):
         return [client.submit(flow, flow.input(number)).outcome().code for number in range(2)]
 
 
-@uses("trips", "my_trips", "web", "place", "report", "index_trips")
-def test_the_clients_of_the_airlines(load, examples):
+def test_the_clients_of_the_airlines(load):
     trip = {"traveller": "ada", "there": "N7", "back": "S3"}
+    place = load("place").place
     with connect("trip-data", app="my_trips:app", in_process=True) as client:
-        with TestClient(load("web").api) as web:
-            assert web.put("/trips/first", json=trip).json() == {"booked": True, "code": ""}
-        assert load("place").place(client, "trip", trip | {"traveller": "bob"}, "k").code == "FULL"
+        assert place(client, "trip", trip, "first").committed
+        assert place(client, "trip", trip | {"traveller": "bob"}, "second").code == "FULL"
         assert load("report").free_seats(client) == 8
         assert [one.key for one in load("my_trips").trips_of(client, "ada")] == ["first"]
-        with closing(sqlite3.connect("index.sqlite")) as index, script("index_trips", examples):
+
+
+def test_a_charge_from_the_web_reaches_the_index(load, examples):
+    charge = {"card": "tok_1", "amount_minor": 5}
+    with connect("pay-data", app="cards:app", in_process=True):
+        with TestClient(load("web").api) as web:
+            assert web.put("/charges/first", json=charge).json() == {"paid": True, "code": ""}
+        with closing(sqlite3.connect("index.sqlite")) as index, script("index_charges", examples):
             until(lambda: index.execute("SELECT name FROM sqlite_master").fetchall())
-            rows = "SELECT key, traveller FROM trips"
-            until(lambda: index.execute(rows).fetchall(), [("first", "ada")])
+            rows = "SELECT key, card FROM charges"
+            until(lambda: index.execute(rows).fetchall(), [("first", "tok_1")])
 
 
-@uses("order", "shop_server")
 def test_the_http_api_serves_an_outcome(load):
     with connect("shop-data", app="raytx.actors.shop:app", in_process=True):
         load("order")
@@ -68,27 +59,8 @@ def test_the_http_api_serves_an_outcome(load):
             assert web.get("/v1/transactions?key=order-2").json()["code"] == "OUT_OF_STOCK"
 
 
-@uses("store_api")
-def test_the_endpoints_of_a_long_lived_order(server, load, examples, monkeypatch):
-    sql(server.url, (examples / "store.sql").read_text())
-    monkeypatch.setenv("RAYTX_STORE_URL", server.url)
-    with (
-        connect("store-data", app="purchase:app", in_process=True),
-        TestClient(load("store_api").api) as web,
-    ):
-        for key in ("o1", "o2"):
-            assert web.post("/orders", json={"id": key, "sku": "lamp", "card": "tok_1"}).is_success
-            until(lambda key=key: web.get(f"/orders/{key}").json().get("status"), "IN_REVIEW")
-        accepted = web.post("/orders/o1/verdict?accepted=true")
-        assert accepted.json() == {"status": "ACCEPTED", "reason": None}
-        cancelled = web.post("/orders/o2/cancel")
-        assert cancelled.json() == {"status": "CANCELLED", "reason": "E_CANCELLED"}
-    assert server.sql("SELECT count FROM products") == 99
-
-
-@uses("lunch")
-def test_the_food_order_is_accepted(server, manual, examples, monkeypatch):
-    server.sql(re.search(r"CREATE TABLE orders \(id text PRIMARY KEY, cents.*", manual.text)[0])
+def test_the_food_order_is_accepted(server, examples, monkeypatch):
+    server.sql(re.search(r"CREATE TABLE orders \(id text PRIMARY KEY, cents.*", MANUAL.text)[0])
     monkeypatch.setenv("RAYTX_ORDERS_URL", server.url)
     for name in ("URL", "BASE_URL", "SECRET"):
         # `served` sets these, and they are removed again after the test.
@@ -100,7 +72,6 @@ def test_the_food_order_is_accepted(server, manual, examples, monkeypatch):
     assert server.sql("SELECT state FROM orders") == "ACCEPTED"
 
 
-@uses("members_service")
 def test_a_service_uses_the_engine_of_an_existing_app(server, load, monkeypatch):
     server.sql("CREATE TABLE members (name text PRIMARY KEY)")
     monkeypatch.setenv("DATABASE_URL", server.url.replace("postgresql:", "postgresql+psycopg:"))
@@ -109,13 +80,6 @@ def test_a_service_uses_the_engine_of_an_existing_app(server, load, monkeypatch)
     members.engine.dispose()
 
 
-@uses("django_staff", "site_settings")
-def test_a_service_uses_django(server, examples):
-    server.sql("CREATE DATABASE site")
-    assert run(examples, "-c", PROMOTE_TWICE) == ["['', 'ALREADY_STAFF']"]
-
-
-@uses("wallet")
 def test_a_service_uses_mysql(mysql, load, monkeypatch):
     purses = "purses (owner char(3), balance int); INSERT INTO purses VALUES ('ann', 100)"
     sql(mysql.url, "DROP DATABASE IF EXISTS wallet; CREATE DATABASE wallet")
@@ -125,7 +89,6 @@ def test_a_service_uses_mysql(mysql, load, monkeypatch):
     assert codes_of_two_orders(wallet, "wallet.debit", ("ann", 60)) == ["", "NO_FUNDS"]
 
 
-@uses("orm_warehouse")
 def test_an_sql_service_uses_sqlalchemy(server, load, examples):
     sql(server.url, (examples / "stock.sql").read_text())
     with connect(server.url, app="orm_warehouse:app", in_process=True) as client:
@@ -133,13 +96,12 @@ def test_an_sql_service_uses_sqlalchemy(server, load, examples):
     assert [sale.code for sale in sales] == ["", "OUT_OF_STOCK"]
 
 
-@uses("points")
-def test_points_are_redeemed_at_the_node_participant(manual, load, user, examples, monkeypatch):
+def test_points_are_redeemed_at_the_node_participant(load, user, examples, monkeypatch):
     secret = "whsec_" + "A" * 32
     monkeypatch.setenv("RAYTX_LOYALTY_SECRET", secret)
     port = user.shell.new_port()
-    (examples / "points.py").write_text(manual.examples["points"].replace("8700", port))
-    participant = manual.root / "docs/examples/loyalty.mjs"
+    (examples / "points.py").write_text(MANUAL.examples["points"].replace("8700", port))
+    participant = MANUAL.root / "docs/examples/loyalty.mjs"
     user.shell.run(f"LOYALTY_SECRETS={secret} node {participant} {port} points.ledger &")
     with connect("points", app="points:app", in_process=True) as client:
         handle = client.submit("redeem", {"customer": "ann", "amount": 300})
@@ -147,11 +109,10 @@ def test_points_are_redeemed_at_the_node_participant(manual, load, user, example
     assert "ann" in (examples / "points.ledger").read_text()
 
 
-@uses("queued_orders", "from_redis", "feed_to_redis")
-def test_orders_come_from_a_stream_and_go_to_another(manual, tmp_path, monkeypatch):
+def test_orders_come_from_a_stream_and_go_to_another(tmp_path, monkeypatch):
     with (
         redis_server(tmp_path, monkeypatch),
-        shop(tmp_path, monkeypatch, manual=manual) as client,
+        shop(tmp_path, monkeypatch, manual=MANUAL) as client,
         Redis.from_url(os.environ["REDIS_URL"]) as redis,
     ):
         redis.xgroup_create("orders", "shop", id="0", mkstream=True)

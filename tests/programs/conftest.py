@@ -4,24 +4,25 @@ import sys
 import pytest
 
 from manual_shell import Shell
+from programs.releases import MANUAL
 from programs.user import User
 from raytx.testing.postgres_server import PostgresServer
 
 
 @pytest.fixture
-def examples(manual, tmp_path, monkeypatch):
+def examples(tmp_path, monkeypatch):
     """The current directory, which has the examples of the release."""
-    manual.write_examples(tmp_path)
+    MANUAL.write_examples(tmp_path)
     monkeypatch.chdir(tmp_path)
     return tmp_path
 
 
 @pytest.fixture
-def load(manual, examples, monkeypatch):
+def load(examples, monkeypatch):
     """A function that imports an example into this process."""
     monkeypatch.syspath_prepend(examples)
     yield importlib.import_module
-    for name in manual.examples:
+    for name in MANUAL.examples:
         sys.modules.pop(name, None)
 
 
@@ -35,8 +36,8 @@ def server(postgres_installed, monkeypatch):
 
 
 @pytest.fixture
-def user(manual, tmp_path):
+def user(tmp_path):
     with Shell(tmp_path, has_examples=False) as shell:
-        reader = User(manual, shell, tmp_path)
+        reader = User(shell, tmp_path)
         shell.callback(reader.close)
         yield reader

@@ -1,19 +1,25 @@
 """What can be typed behind `raytx`, as plain data.
 
-With a Python that has a release installed, `python -m release.command_line COMMIT` stores it in the folder of that release.
+With a Python that has a release installed, this stores the commands, flags and command lines that its manual shows in
+the folder of that release:
+
+    python -m release.command_line COMMIT PATH_OF_ITS_CHECKOUT
 """
 
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import sys
+from pathlib import Path
 from typing import Any
 
 import typer
 
-from loadgen.cli import cli
+from raytx.cli.main import cli
 from release.folders import FOLDERS
+from release.shown import code_of, pages_of
 
 ROOT: Any = typer.main.get_command(cli)
 
@@ -47,6 +53,32 @@ def parse(line: str) -> dict[str, Any]:
     return dict(command.make_context(line, words).params)
 
 
+def shown_commands(checkout: Path) -> dict[str, dict[str, Any]]:
+    """Every command with its arguments, and with those options that the manual shows."""
+    flags = set(re.findall(r"(?<![\w-])--?[a-z][\w-]*", code_of(checkout)))
+    found: dict[str, dict[str, Any]] = {}
+    for command, parameters in commands().items():
+        found[command] = {}
+        for name, one in parameters.items():
+            typed = sorted(flags.intersection(one["typed"]))
+            if typed or one["required"] or one["kind"] == "argument":
+                found[command][name] = one | {"typed": typed or one["typed"]}
+    return found
+
+
+def shown_lines(checkout: Path) -> list[str]:
+    """The `raytx` commands in the manual's console blocks, without the shell's syntax around them."""
+    typed = re.findall(r"(?m)^\$ (.*)", re.sub(r" \\\n +", " ", pages_of(checkout)))
+    parts = (part for line in typed for part in re.split(r" +(?:&&?|\||#|2?>|<)(?: +|$)", line))
+    found = (re.fullmatch(r"(?:\w+=\S+ )*(raytx .*)", part) for part in parts)
+    return sorted({one[1] for one in found if one})
+
+
+def store(release: str, checkout: Path) -> None:
+    lines = [f"{json.dumps(name)}: {json.dumps(parameters)}" for name, parameters in shown_commands(checkout).items()]
+    (FOLDERS[release] / "commands.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    (FOLDERS[release] / "command_lines.txt").write_text("\n".join(shown_lines(checkout)) + "\n")
+
+
 if __name__ == "__main__":
-    lines = [f"{json.dumps(name)}: {json.dumps(parameters)}" for name, parameters in commands().items()]
-    (FOLDERS[sys.argv[1]] / "commands.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    store(sys.argv[1], Path(sys.argv[2]))

@@ -1,5 +1,7 @@
-"""Each release has a folder named VERSION-COMMIT. Four releases had the version 0.1.0."""
+"""The data of a release is in a folder named VERSION-COMMIT. Several releases had the version 0.1.0."""
 
 from pathlib import Path
 
 FOLDERS = {path.name.partition("-")[2]: path for path in sorted(Path(__file__).parent.glob("*.*.*-*"))}
+# The release whose names, commands, routes and envelopes are pinned.
+PINNED = "a74f8558"

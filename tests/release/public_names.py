@@ -1,6 +1,6 @@
 """The public Python names of the installed raytx, with their arguments and members, as plain data.
 
-With a Python that has a release installed, this stores the names in the folder of that release:
+With a Python that has a release installed, this stores the names that its manual shows in the folder of that release:
 
     python -m release.public_names COMMIT PATH_OF_ITS_CHECKOUT
 """
@@ -13,7 +13,6 @@ import inspect
 import json
 import re
 import sys
-from collections.abc import Container
 from enum import Enum
 from functools import partial
 from importlib import import_module
@@ -22,62 +21,46 @@ from types import ModuleType
 from typing import Any
 
 from release.folders import FOLDERS
+from release.shown import code_of
 
-# Modules whose names a release documents: all that they export, or those listed
-DOCUMENTED: dict[str, dict[str, list[str] | None]] = {
-    "f2b2a6e": {
-        "orchestrator": None, "orchestrator.testing": None, "actors.service": ["NotYet", "Refused", "Service", "State"],
-        "actors.testing": ["ServiceBench"], "orchestrator.operate.acts": ["Operator"],
-        "orchestrator.log.finding": ["TransactionQuery"], "orchestrator.drain": ["drain"],
-        "orchestrator.testing.disk.storage": ["SimulatedDisk"], "loadgen.result": ["LoadResult"], "loadgen.cli": ["main"],
-        # The example apps
-        "actors.orders": None, "actors.samples": None, "actors.fields": None, "actors.payment": None, "actors.shipping": None,
-        "actors.notification": None, "actors.bank": None, "actors.bank_accounts": None,
-        "actors.inventory": [
-            "Inventory", "ReceiveRequest", "Received", "ReserveRequest", "Reserved", "RestockRequest", "Restocked", "StockLine"]},
-    "bc56c65": {
-        "raytx": None, "raytx.testing": None, "raytx.serve": None,
-        "raytx.actors.shop": None, "raytx.actors.shop.with_providers": ["app"], "raytx.actors.bank": ["app"],
-        "raytx.orchestrator.deploy.drain": ["drain"], "raytx.loadgen.cli": ["main"]},
-    "2762885": {
-        "raytx": None, "raytx.testing": None, "raytx.serve": None,
-        "raytx.actors.shop": None, "raytx.actors.shop.with_providers": ["app"], "raytx.actors.bank": ["app"],
-        "raytx.actors.shop.flow": ["app"], "raytx.actors.shop.serializable": ["app"],
-        "raytx.orchestrator.deploy.drain": ["drain"], "raytx.loadgen.cli": ["main"]},
-}
-DOCUMENTED["f4e22ed"] = DOCUMENTED["2847c9d"] = DOCUMENTED["315714b"] = DOCUMENTED["9ee530c"] = DOCUMENTED["2762885"]
-DOCUMENTED["407b5b58"] = DOCUMENTED["ed59cc13"] = DOCUMENTED["417db3c4"] = DOCUMENTED["24ec799"] = DOCUMENTED["f4e22ed"] | {"raytx_web": None}
-DOCUMENTED["7271c9d7"] = DOCUMENTED["a4d8fbca"] = DOCUMENTED["407b5b58"]
-# Users get instances of these classes from raytx and never call them
-MADE_BY_RAYTX = frozenset({"Change", "Changes", "Client", "Handle", "QueryHandle", "State", "Ended", "Scenario", "Tx", "AnswerHandle", "Waiting", "Web"})
+# The modules that the manual names, each with the names that it offers there, or None for all that the module exports.
+MODULES: dict[str, list[str] | None] = {
+    "raytx": None, "raytx.testing": None, "raytx.serve": None, "raytx_web": None, "raytx.django_orm": ["django_on"],
+    "raytx.actors.models": None, "raytx.actors.shop": ["app"], "raytx.actors.shop.with_providers": ["app"],
+    "raytx.actors.shop.flow": ["serializable_app"]}
+# The manual's table "Earlier names". Its words also occur elsewhere, for example as the field `saga` in JSON.
+EARLIER_PARAMETERS = {"saga": "flow", "sagas": "flows"}
+EARLIER_MEMBERS = frozenset({"saga", "sagas", "Call.key", "Call.request_key"})
 # Internal members; the manual uses these words for something else
-INTERNAL = frozenset({"create", "mishaps", "traffic"})
+INTERNAL = frozenset({"create", "mishaps", "of", "traffic"})
+# Other pages than the Python reference list the members of these classes.
+_WITH_OWN_PAGES = ("Settings", "Service")
+_SECTION = re.compile(r"(?ms)^### [\w.]+\.(\w+)\n(.*?)(?=^##? |^### |\Z)")
 _VARIADIC = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
 
 
-def describe(value: Any, documented: Container[str] | None = None) -> dict[str, Any]:
-    """What a program may rely on in a function, a class or another value; of methods, only the `documented` ones."""
+def describe(value: Any) -> dict[str, Any]:
+    """What a program may rely on in a function, a class or another value."""
     if inspect.isclass(value):
-        return _describe_class(value, documented)
+        return _describe_class(value)
     if inspect.isfunction(value) or inspect.ismethod(value):
         return {"async": inspect.iscoroutinefunction(value), "parameters": _parameters(value)}
     # A value with spaces is a description for people
     return {"value": value.value} if isinstance(value, Enum) and " " not in str(value.value) else {}
 
 
-def _describe_class(cls: type, documented: Container[str] | None) -> dict[str, Any]:
+def _describe_class(cls: type) -> dict[str, Any]:
     own = [base for base in cls.__mro__ if not base.__module__.startswith(("builtins", "enum", "msgspec", "pydantic"))]
     fields = {name for base in own for name in inspect.get_annotations(base)} | set(getattr(cls, "__members__", ()))
     others = {name for base in own for name in (*vars(base), *_assigned_by_init(base))}
-    names = fields | {name for name in others if documented is None or name in documented}
-    members = {name: getattr(cls, name, None) for name in sorted(names - INTERNAL) if not name.startswith("_")}
+    members = {name: getattr(cls, name, None) for name in sorted((fields | others) - INTERNAL) if not name.startswith("_")}
     protocols = [name for name in ("__await__", "__enter__", "__getitem__", "__iter__", "__setitem__") if any(
         name in vars(base) for base in own)]
     found = {
         "bases": [base.__name__ for base in cls.__mro__[1:] if issubclass(base, BaseException) or base.__name__ == "str"],
         "members": {name: describe(one) for name, one in members.items() if not inspect.isclass(one)}
         | {name: {} for name in protocols}}
-    if cls.__name__ not in MADE_BY_RAYTX and not issubclass(cls, Enum):
+    if not issubclass(cls, Enum):
         found["parameters"] = _parameters(cls)
     return found
 
@@ -94,10 +77,16 @@ def _parameters(function: Any) -> list[dict[str, Any]]:
         parameters = inspect.signature(partial(function.__init__, None) if is_join else function).parameters.values()
     except ValueError:  # an exception without an __init__ of its own
         return []
-    return [
+    return _with_present_names([
         {"name": _VARIADIC.get(one.kind, one.name), "positional": one.kind <= one.POSITIONAL_OR_KEYWORD,
-         "keyword": one.kind != one.POSITIONAL_ONLY, "required": one.default is one.empty and one.kind not in _VARIADIC}
-        for one in parameters]
+         "keyword": one.kind != one.POSITIONAL_ONLY, "required": _is_required(one)}
+        for one in parameters])
+
+
+def _is_required(parameter: inspect.Parameter) -> bool:
+    # A parameter with two names only pretends to have a default.
+    has_default = parameter.default is not parameter.empty and repr(parameter.default) != "<required>"
+    return not has_default and parameter.kind not in _VARIADIC
 
 
 def broken(then: dict[str, Any], now: dict[str, Any], name: str) -> list[str]:
@@ -138,18 +127,66 @@ def stored(release: str) -> Path:
     return FOLDERS[release] / "names.json"
 
 
+class Shown:
+    """Reduces a description to the parts that a manual shows."""
+
+    def __init__(self, checkout: Path) -> None:
+        code = code_of(checkout)
+        self.words = {*re.findall(r"\w+", code), *_VARIADIC.values()}
+        self._called = set(re.findall(r"(\w+)\(", code))
+        self._members = set(re.findall(r"(?<=\.)\w+|\w+(?=[(:]| = )", code))
+        self._quoted = set(re.findall(r"`(\w+)`", code))
+        reference = (checkout / "docs/reference/python.md").read_text()
+        self._sections = {name: set(re.findall(r"`(\w+)", text)) for name, text in _SECTION.findall(reference)}
+
+    def part_of(self, described: dict[str, Any], name: str) -> dict[str, Any]:
+        found = dict(described)
+        if "members" in found:
+            found["members"] = {
+                member: self.part_of(one, member) for member, one in found["members"].items() if self._has_member(name, member)}
+            if name not in self._called:
+                # Users get instances of this class from raytx.
+                found.pop("parameters", None)
+        if "parameters" in found:
+            found["parameters"] = self._parameters(found["parameters"])
+        return found
+
+    def _has_member(self, owner: str, member: str) -> bool:
+        if member in EARLIER_MEMBERS or f"{owner}.{member}" in EARLIER_MEMBERS:
+            return False
+        if owner == "ErrorCode":
+            return f"E_{member}" in self.words
+        if owner.endswith(_WITH_OWN_PAGES) and member in self._quoted:
+            return True
+        return member.startswith("__") or member in self._members or member in self._sections.get(owner, ())
+
+    def _parameters(self, parameters: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Behind a parameter that the manual leaves out, a program can only use keywords."""
+        found = []
+        for at, one in enumerate(parameters):
+            if one["required"] or one["name"] in self.words:
+                found.append(one | {"positional": one["positional"] and at == len(found)})
+        return found
+
+
+def _with_present_names(parameters: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Merge the two names of a parameter, as the manual's reference does."""
+    merged: dict[str, dict[str, Any]] = {}
+    for one in parameters:
+        name = EARLIER_PARAMETERS.get(one["name"], one["name"])
+        merged.setdefault(name, one | {"name": name})
+    return list(merged.values())
+
+
 def store(release: str, checkout: Path) -> None:
-    manual = "".join(page.read_text() for page in (checkout / "README.md", *checkout.glob("docs/**/*.md")))
-    documented = {word for code in re.findall(r"```.*?```|`[^`]+`", manual, re.DOTALL) for word in re.findall(r"\w+", code)}
+    shown = Shown(checkout)
     found: dict[str, Any] = {}
-    for path, names in DOCUMENTED[release].items():
+    for path, names in MODULES.items():
         module = import_module(path)
         for name in names or exported(module):
-            value = getattr(module, name)
-            found[f"{path}:{name}"] = describe(value, documented)
-            # The first release's examples, and an editor's automatic imports, name the defining module
-            if release == "f2b2a6e" and getattr(value, "__name__", "") == name:
-                found.setdefault(f"{value.__module__}:{name}", {})
+            # The manual refers to the example shop's models as a whole.
+            if name in shown.words or path == "raytx.actors.models":
+                found[f"{path}:{name}"] = shown.part_of(describe(getattr(module, name)), name)
     lines = [f'"{path}":{json.dumps(one, separators=(",", ":"))}' for path, one in found.items()]
     stored(release).write_text("{\n" + ",\n".join(lines) + "\n}\n")
 

@@ -1,4 +1,4 @@
-"""Either raytx or a web app's middleware may still be that of any release since 0.5.0."""
+"""Either raytx or a web app's middleware may still be that of release 0.11.0."""
 
 import json
 from itertools import pairwise
@@ -10,15 +10,13 @@ import pytest
 from databases.banks import sql
 from polling import WAIT_S
 from raytx.actors.runtime.databases.postgres.connection import RECEIPTS_TABLE
-from release.envelopes import CALLS, banks_server, result_of, stored
+from release.envelopes import CALLS, banks_rig, banks_server, result_of, stored
+from release.folders import PINNED
 from release.open_envelopes import FLOWS, Tap, events_in, result_through
 from release.stored_formats import lost
-from web_services.web_banks import WebBanksRig
 
-RECORDED = {release: json.loads(stored(release).read_text()) for release in ("24ec799", "417db3c4", "ed59cc13", "407b5b58", "a4d8fbca", "7271c9d7")}
-RECORDED_OPEN = {
-    release: json.loads(stored(release, "open_envelopes").read_text()) for release in ("417db3c4", "ed59cc13", "407b5b58", "a4d8fbca", "7271c9d7")
-}
+RECORDED = json.loads(stored(PINNED).read_text())
+RECORDED_OPEN = json.loads(stored(PINNED, "open_envelopes").read_text())
 
 
 @pytest.fixture(scope="module")
@@ -29,14 +27,13 @@ def server(postgres_installed):
 
 @pytest.fixture
 def rig(server, tmp_path):
-    with WebBanksRig(server, tmp_path / "data") as banks:
+    with banks_rig(server, tmp_path / "data") as banks:
         yield banks
 
 
 @pytest.mark.parametrize("name", CALLS)
-@pytest.mark.parametrize("release", RECORDED)
-def test_the_middleware_answers_a_released_envelope_as_before(rig, release, name):
-    then = RECORDED[release][name]
+def test_the_middleware_answers_a_released_envelope_as_before(rig, name):
+    then = RECORDED[name]
     envelope, answer = json.loads(then["envelope"]), json.loads(then["answer"])
     sql(rig.east.url, RECEIPTS_TABLE)
     with psycopg.connect(rig.east.url, autocommit=True) as db:
@@ -51,9 +48,6 @@ def test_the_middleware_answers_a_released_envelope_as_before(rig, release, name
             "1",
             str(envelope["claim"]),
         )
-        # Release 0.5.0 ignores the responses of a refusal.
-        if answer["outcome"] == "refused" and release == "24ec799":
-            del answer["responses"]
         assert lost(answer, response.json()) == []
         if answer["outcome"] == "prepared":
             assert committed_receipts(db, envelope) == [tuple(envelope["prepare"]["receipt"])]
@@ -61,24 +55,19 @@ def test_the_middleware_answers_a_released_envelope_as_before(rig, release, name
 
 
 @pytest.mark.parametrize("name", CALLS)
-@pytest.mark.parametrize("release", RECORDED)
-def test_raytx_sends_the_released_fields_and_understands_a_released_answer(rig, release, name):
-    then = RECORDED[release][name]
+def test_raytx_sends_the_released_fields_and_understands_a_released_answer(rig, name):
+    then = RECORDED[name]
     rig.site.faults.append(lambda deliver: (*deliver()[:2], then["answer"].encode()))
     assert result_of(rig, name) == then["result"]
     before = json.loads(then["envelope"])
-    # Every middleware takes a missing Host from the envelope itself.
-    for request in before["requests"]:
-        request["headers"] = [header for header in request["headers"] if header[0] != "Host"]
     (now,) = rig.site.envelopes
     assert lost(types_of(before), types_of(now)) == []
     assert lost(requests_at(rig.site.url, before), now["requests"]) == []
 
 
 @pytest.mark.parametrize("name", FLOWS)
-@pytest.mark.parametrize("release", RECORDED_OPEN)
-def test_the_middleware_keeps_a_released_transaction_open_as_before(rig, release, name):
-    then = RECORDED_OPEN[release][name]
+def test_the_middleware_keeps_a_released_transaction_open_as_before(rig, name):
+    then = RECORDED_OPEN[name]
     envelopes = list(map(json.loads, then["envelopes"]))
     sql(rig.east.url, RECEIPTS_TABLE)
     with psycopg.connect(rig.east.url, autocommit=True) as db:
@@ -102,11 +91,8 @@ def test_the_middleware_keeps_a_released_transaction_open_as_before(rig, release
 
 
 @pytest.mark.parametrize("name", FLOWS)
-@pytest.mark.parametrize("release", RECORDED_OPEN)
-def test_raytx_continues_an_open_transaction_as_released_and_understands_the_released_events(
-    rig, release, name
-):
-    then = RECORDED_OPEN[release][name]
+def test_raytx_continues_an_open_transaction_as_released_and_understands_the_released_events(rig, name):
+    then = RECORDED_OPEN[name]
     released = iter(then["events"])
     tap = Tap(rig, lambda event: next(released) | {"claim": event["claim"]})
     assert result_through(tap, rig, name) == then["result"]

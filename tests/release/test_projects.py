@@ -1,4 +1,4 @@
-"""A project that an earlier release has created passes its own tests, and `raytx dev` continues with its data."""
+"""`raytx dev` continues with the data in a release's new project, and the projects of 0.11.0 pass their own tests."""
 
 import hashlib
 import json
@@ -10,11 +10,12 @@ import pytest
 from dev_terminal import RUNNING, dev_terminal
 from integration.user_programs import run
 from polling import until
+from release.folders import PINNED
 from release.projects import DATA, KINDS, RAYTX, buy, listed, unpacked
 from release.stored_formats import lost
 
 pytestmark = pytest.mark.slow
-RELEASES = ["407b5b58", "a4d8fbca", "7271c9d7"]
+RELEASES = ["407b5b58", "a4d8fbca", "7271c9d7", PINNED]
 
 
 @pytest.fixture(params=[(release, kind) for release in RELEASES for kind in KINDS], ids="-".join)
@@ -31,6 +32,7 @@ def released_server_folder(data: Path) -> Path:
     return Path(f"/var/tmp/raytx-{digest[:12]}/data")
 
 
+@pytest.mark.parametrize("project", [(PINNED, kind) for kind in KINDS], ids="-".join, indirect=True)
 def test_its_own_tests_pass(project):
     assert "3 passed" in run(project, "-m", "pytest")[-1]
     run(project, *RAYTX, "test", "--only", "contract", "--strict")

@@ -11,7 +11,7 @@ from polling import until
 
 PATIENCE_S = 300
 # The version of `tests.earlier_releases.PREVIOUS`.
-PREVIOUS_VERSION = "0.10.0"
+PREVIOUS_VERSION = "0.11.0"
 
 
 def say(text):

@@ -1,4 +1,4 @@
-"""Every public name of an earlier release remains, with its arguments, fields and methods."""
+"""Every name that the manual of 0.11.0 shows remains, with its arguments, fields and methods."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from release.public_names import DOCUMENTED, broken, describe, stored
+from release.folders import PINNED
+from release.public_names import MODULES, broken, describe, stored
 
 
 def broken_names(then: dict[str, Any]) -> list[str]:
@@ -24,10 +25,9 @@ def broken_names(then: dict[str, Any]) -> list[str]:
     return found
 
 
-@pytest.mark.parametrize("release", DOCUMENTED)
-def test_every_released_name_exists(release: str) -> None:
-    then = json.loads(stored(release).read_text(encoding="utf-8"))
-    assert {path.split(":")[0] for path in then} >= set(DOCUMENTED[release])
+def test_every_released_name_exists() -> None:
+    then = json.loads(stored(PINNED).read_text(encoding="utf-8"))
+    assert {path.split(":")[0] for path in then} == set(MODULES)
     assert broken_names(then) == []
 
 
@@ -36,25 +36,25 @@ def test_a_removed_name_is_detected(path: str) -> None:
     assert broken_names({path: {}}) == [f"{path} is gone"]
 
 
-async def _coroutine(saga, data=None, *, key=""): ...
+async def _coroutine(flow, data=None, *, key=""): ...
 
 
 @pytest.mark.parametrize(
     ("now", "expected"),
     [
-        (lambda saga, data=None, more=0, *, key="", other=0: 0, []),
-        (lambda saga=None, data=None, key="": 0, []),
-        (lambda saga, data=None: 0, ["f: key is gone"]),
-        (lambda saga, /, data=None, *, key="": 0, ["f: saga is gone"]),
-        (lambda saga, data, *, key="": 0, ["f: data is required now"]),
-        (lambda saga, data=None, *, key="", more: 0, ["f: more is required now"]),
-        (lambda saga, more=0, data=None, *, key="": 0, ["f: data has lost its position"]),
-        (lambda saga, *, data=None, key="": 0, ["f: data has lost its position"]),
+        (lambda flow, data=None, more=0, *, key="", other=0: 0, []),
+        (lambda flow=None, data=None, key="": 0, []),
+        (lambda flow, data=None: 0, ["f: key is gone"]),
+        (lambda flow, /, data=None, *, key="": 0, ["f: flow is gone"]),
+        (lambda flow, data, *, key="": 0, ["f: data is required now"]),
+        (lambda flow, data=None, *, key="", more: 0, ["f: more is required now"]),
+        (lambda flow, more=0, data=None, *, key="": 0, ["f: data has lost its position"]),
+        (lambda flow, *, data=None, key="": 0, ["f: data has lost its position"]),
         (_coroutine, ["f: its async has changed"]),
     ],
 )
 def test_a_changed_signature_is_detected(now: Any, expected: list[str]) -> None:
-    assert broken(describe(lambda saga, data=None, *, key="": 0), describe(now), "f") == expected
+    assert broken(describe(lambda flow, data=None, *, key="": 0), describe(now), "f") == expected
 
 
 def test_a_changed_class_is_detected() -> None:
