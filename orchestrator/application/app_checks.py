@@ -1,10 +1,10 @@
-"""Checks an app's `edition`, `allow` and `invariants`, and its services under that edition."""
+"""Checks an app's `allow` and `invariants`, and the attributes of its services."""
 
 import inspect
 from collections.abc import Collection, Iterable, Mapping
 from difflib import get_close_matches
 
-from raytx.hazards.rules import EDITIONS, HAZARDS, Hazard, HazardRules, HazardScope
+from raytx.hazards.rules import HAZARDS, Hazard, HazardRules, HazardScope
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 
@@ -12,14 +12,8 @@ from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 OwnerNames = Mapping[HazardScope, Collection[str]]
 
 
-def check_edition(edition: object, allow: object, names: OwnerNames) -> None:
-    """Raise E_CONFIG for an unknown year, hazard, service or flow."""
-    if edition is not None and (type(edition) is not int or edition not in EDITIONS):
-        raise config_error(
-            f"edition: this release of raytx does not know {_shown(edition)}: write "
-            f"edition={EDITIONS[-1]}, or upgrade raytx for a later one",
-            "edition",
-        )
+def check_allow(allow: object, names: OwnerNames) -> None:
+    """Raise E_CONFIG for an unknown hazard, service or flow."""
     if isinstance(allow, str | bytes) or not isinstance(allow, Collection):
         raise config_error('allow: must be a list, as in allow=["shop.outside_write"]', "allow")
     for entry in allow:
@@ -41,7 +35,7 @@ def check_invariants(invariants: object) -> None:
 
 
 def check_attributes(service: object, rules: HazardRules) -> None:
-    """Raise E_SERVICE_DEFINITION if the edition refuses a setting that raytx would ignore."""
+    """Raise E_SERVICE_DEFINITION for a setting that raytx would ignore, unless that is allowed."""
     if rules.refuses(Hazard.IGNORED_SETTING):
         for text in ignored_settings(service):
             where = f"service {rules.owner!r} ({type(service).__qualname__}): {text}"

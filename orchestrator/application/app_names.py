@@ -29,10 +29,10 @@ def portable_path(app: Any) -> str:
 
 def importing_module() -> str:
     """Return the module whose top-level code has led to this call, perhaps through functions."""
-    frames = (frame for frame, _ in traceback.walk_stack(None))
-    return next(
-        (f.f_globals.get("__name__", "") for f in frames if f.f_code.co_name == "<module>"), ""
-    )
+    for frame, _ in traceback.walk_stack(None):
+        if frame.f_code.co_name == "<module>":
+            return str(frame.f_globals.get("__name__", ""))
+    return ""
 
 
 def path_of(app: Any) -> str:
@@ -40,8 +40,9 @@ def path_of(app: Any) -> str:
     candidates = _variables_with(app)
     if not candidates:
         raise config_error(
-            "app: actors import the app by name, but this app has no name: assign it to a "
-            "variable at the top level of a module"
+            "app: this App has no import path, which actors on Ray and other programs need: assign "
+            'it to a variable at the top level of a module, and pass app="MODULE:APP"; or pass '
+            "in_process=True"
         )
     parts = [
         *(type(service).__module__ for service in app.services),
@@ -53,7 +54,7 @@ def path_of(app: Any) -> str:
         name = candidates[index][0].__name__
         # The other criteria matter if a function has created the app for another module.
         return (
-            name == app._raytx_module,
+            name == app._raytx_module,  # noqa: SLF001 - `app.py` imports this module
             name not in SCRIPT_NAMES,
             name.partition(".")[0] in packages,
             index,
@@ -64,10 +65,18 @@ def path_of(app: Any) -> str:
 
 
 def holders_of(app: Any) -> list[str]:
-    """Name the modules, apart from the script, that have the app or a service in a variable."""
-    parts = set(map(id, [app, *app.services]))
-    names = {module.__name__ for module, _, value in module_variables() if id(value) in parts}
-    return sorted(names - set(SCRIPT_NAMES))
+    """Name the modules, apart from the script, that have the app or a service in a variable.
+
+    A module with the app is named by the app's import path in that module.
+    """
+    services = set(map(id, app.services))
+    paths = dict[str, str]()
+    for module, name, value in module_variables():
+        if value is app:
+            paths[module.__name__] = f"{module.__name__}:{name}"
+        elif id(value) in services:
+            paths.setdefault(module.__name__, module.__name__)
+    return [path for module, path in sorted(paths.items()) if module not in SCRIPT_NAMES]
 
 
 def _variables_with(app: Any) -> list[tuple[ModuleType, str]]:

@@ -22,7 +22,15 @@ from raytx.admin.data.backup import (
 from raytx.admin.deployed import existing, import_app
 from raytx.admin.number_text import plural, size
 from raytx.cli import output
-from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Json, parse_data, parse_directory
+from raytx.cli.options import (
+    DATA_DEFAULT,
+    AppPath,
+    Data,
+    Json,
+    app_to_run,
+    parse_data,
+    parse_directory,
+)
 from raytx.cli.output import Typed, print_note, print_result
 from raytx.deploy.connection.attachment import app_path_at
 from raytx.orchestrator.errors import DefiniteError, config_error
@@ -137,7 +145,7 @@ def copy(
         Typed.data = place.data
         if app is None and place.record() is None:
             raise config_error(f"--app: {place.data} does not name an app; the audit needs one")
-        deployed = import_app(place, app_path_at(place, app, ""))
+        deployed = import_app(place, app_path_at(place, app_to_run(source, app), ""))
         made = copy_deployment(
             place, place_at(target), deployed, print_note, tables_match=tables_match, is_move=move
         )

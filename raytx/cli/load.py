@@ -15,7 +15,7 @@ import typer
 from rich.console import Console
 from typer import Option
 
-from raytx.cli.options import DATA_DEFAULT, Data, Json
+from raytx.cli.options import DATA_DEFAULT, Data, Json, app_to_run
 from raytx.cli.output import EXIT_BAD, EXIT_WRONG_USE, report_errors, reserve_stdout
 from raytx.loadgen.chaos.options import Serializable
 from raytx.loadgen.clients.arrival_file import COUNT, TIME
@@ -249,7 +249,7 @@ class LoadCommand:
         variant = {"serializable": self.serializable, "flow": self.flow}
         return LoadPlan(
             **{name: getattr(self, name) for name in _UNPARSED},
-            app=app_for(self.workload, self.data, self.app, **variant),
+            app=app_for(self.workload, self.data, app_to_run(self.data, self.app), **variant),
             arrivals=schedule,
             warm_up_s=warm_up_s,
             duration_s=None if schedule else self.duration,

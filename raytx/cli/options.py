@@ -17,6 +17,7 @@ from raytx.admin.typed_times import parse_age, parse_time, utc_remark
 from raytx.cli.dev.folder import DevFolder
 from raytx.cli.output import Typed, print_note, report_errors, reserve_stdout
 from raytx.client.client import Client
+from raytx.deploy.connection.app_choice import needs_named_app, unnamed_app_error
 from raytx.deploy.connection.attachment import attach
 from raytx.orchestrator.app_code.import_path import named_path
 from raytx.orchestrator.errors import RaytxError, invalid_input
@@ -27,6 +28,7 @@ from raytx.orchestrator.storage.postgres.url import find_url, has_password, is_u
 from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery, check_query
 from raytx.orchestrator.values.labels import parse_labels
 from raytx.orchestrator.wire.statuses import ActorStatus, SentStatus, read_statuses
+from raytx.project.settings import read_project
 
 DATA_DEFAULT = Path("raytx-data")
 SECONDS_MAX = 86_400.0
@@ -232,9 +234,23 @@ def cluster_folder(working_dir: Path | None, *, on_cluster: bool) -> str:
     return named_path(str(working_dir)) if working_dir else ""
 
 
-def open_client(data: Path) -> Client:
+def app_to_run(data: Path, chosen: str | None, folder: Path = Path()) -> str | None:
+    """Return the app for a command that runs steps, submits orders or changes a database.
+
+    None stands for the app that was last deployed, which the user has named then.
+    """
+    place = place_at(data)
+    record = None if chosen or not place.path.is_dir() else place.record()
+    if record is None or not needs_named_app(record):
+        return chosen
+    if path := read_project(folder).app:
+        return path
+    raise unnamed_app_error(record, "--app {}")
+
+
+def open_client(data: Path, app_path: str | None = None) -> Client:
     """Connect to the running deployment; unlike `connect`, this never starts one."""
-    return Client(attach(data))
+    return Client(attach(data, app_path))
 
 
 def actor_statuses(data: Path, timeout_s: float | None) -> list[SentStatus]:

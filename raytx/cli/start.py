@@ -8,7 +8,15 @@ import typer
 
 from raytx.admin.number_text import plural
 from raytx.cli import output
-from raytx.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json, open_client
+from raytx.cli.options import (
+    DATA_DEFAULT,
+    SECONDS_MAX,
+    AppPath,
+    Data,
+    Json,
+    app_to_run,
+    open_client,
+)
 from raytx.cli.output import EXIT_UNREACHABLE, EXIT_WRONG_USE
 from raytx.cli.submit import (
     IN_FLIGHT_MAX,
@@ -35,6 +43,7 @@ def start(
     file: File,
     *,
     data: Data = DATA_DEFAULT,
+    app: AppPath = None,
     saga: SagaName = None,
     timeout: Timeout = None,
     as_json: Json = False,
@@ -50,7 +59,7 @@ def start(
     """
     counts = dict.fromkeys(_EXIT_CODES, 0)
     failures = list[dict[str, Any]]()
-    with open_twice(file) as stream, open_client(data) as client:
+    with open_twice(file) as stream, open_client(data, app_to_run(data, app)) as client:
         _, submissions = check_file(stream, file, client, saga, _check)
         for submission, error in _start_all(client, submissions, timeout):
             status = "rejected" if isinstance(error, DefiniteError) else "unknown"

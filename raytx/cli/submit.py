@@ -28,7 +28,16 @@ from rich.text import Text
 from raytx.admin.deployed import open_log
 from raytx.admin.number_text import plural
 from raytx.cli import output
-from raytx.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json, flow_option, open_client
+from raytx.cli.options import (
+    DATA_DEFAULT,
+    SECONDS_MAX,
+    AppPath,
+    Data,
+    Json,
+    app_to_run,
+    flow_option,
+    open_client,
+)
 from raytx.cli.output import EXIT_BAD, EXIT_UNREACHABLE, EXIT_WRONG_USE
 from raytx.client import spelling
 from raytx.client.client import Client
@@ -102,6 +111,7 @@ def submit(
     file: File,
     *,
     data: Data = DATA_DEFAULT,
+    app: AppPath = None,
     saga: SagaName = None,
     key: Annotated[
         str | None, typer.Option(help="Idempotency key, if the file has only one transaction.")
@@ -128,7 +138,7 @@ def submit(
     """
     with (
         open_twice(file) as stream,
-        open_client(data) as client,
+        open_client(data, app_to_run(data, app)) as client,
         Outcomes(keep_all=as_json) as outcomes,
     ):
         count, checked = check_file(stream, file, client, saga)

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 
 from raytx.admin.deployed import existing
-from raytx.cli.options import DATA_DEFAULT, AppPath, Data, option
+from raytx.cli.options import DATA_DEFAULT, AppPath, Data, app_to_run, option
 from raytx.deploy.code_copy import prefer_deployed_code
 from raytx.deploy.connection.attachment import app_path_at
 from raytx.deploy.loopback import is_loopback
@@ -297,9 +297,9 @@ def serve(
 
     place = place_at(data)
     limited = None if tokens is None else read_tokens(tokens)
+    path = app_path_at(place, app_to_run(data, app), str(context.obj))
     if place.running():
-        prefer_deployed_code(place)
-    path = _app_to_serve(place, app, str(context.obj))
+        prefer_deployed_code(place, path)
     with (
         listen(host, port) as listener,
         connect(place.path, app=path, address=address, start=start) as client,
@@ -523,11 +523,3 @@ def _bounded_protocol(sockets_max: int) -> Any:
                 transport.abort()
 
     return BoundedProtocol
-
-
-def _app_to_serve(place: Place, chosen: str | None, default: str) -> str | None:
-    """None lets `connect` join a program's deployment, but not start one from a guessed name."""
-    record = None if chosen or not place.path.is_dir() else place.record()
-    if record is not None and record.app_is_object:
-        return None
-    return app_path_at(place, chosen, default)

@@ -4,8 +4,8 @@ import copyreg
 
 from raytx.client.client import Client
 from raytx.client.connecting import connect
-from raytx.client.copies import ClientCopy
+from raytx.client.copies import reduce_client
 
 __all__ = ["Client", "connect"]
 
-copyreg.pickle(Client, lambda client: (ClientCopy, (client.deployment.place.data,)))
+copyreg.pickle(Client, reduce_client)

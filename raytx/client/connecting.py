@@ -65,7 +65,9 @@ def connect(
 
     Args:
         data: the data directory, or a PostgreSQL URL.
-        app: the app, or its import path (`package.module:attribute`); required on the first start.
+        app: the app's import path (`package.module:attribute`), or the `App` itself, which cannot
+            start a deployment on Ray. It is required on the first start. If the data last ran from
+            an `App`, it is also required for the next start, and to submit orders.
         settings: the `Settings` to use if this call starts the deployment. The default is the
             settings of the last start.
         address: the Ray cluster on which to start the deployment; by default, a private local
@@ -158,11 +160,9 @@ def _join(directory: Path, app: str | App | None, *, is_lazy: bool) -> Client:
         if not is_lazy:
             raise
         found = found or (load_app(path) if path else None)
-        deployment = AwaitedDeployment(place, path or "", found, is_object=given is not None)
+        deployment = AwaitedDeployment(place, path or "", found, given or path)
         if found is None:
             return Client(deployment, only_joins=True, hands_over=True, is_lazy=True)
-    if isinstance(app, App) and not deployment.app_path:
-        deployment.app = app
     use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
     return Client(deployment, only_joins=True, hands_over=True, is_lazy=is_lazy)
 
@@ -188,7 +188,7 @@ def _connect(
     if not _runs_here(directory, address, in_process=in_process):
         return _connect_to_other_process(directory, app, settings, address)
     place = place_at(directory)
-    # An attempt to start would import the recorded module, which a client may not need.
+    # A start may need the app's name, which a client that only reads does not.
     joins_first = app is None and not in_process and not is_hosted(place) and place.running()
     if joins_first and (client := _join_as_standby(directory, app, settings)) is not None:
         return client
@@ -231,7 +231,7 @@ def _join_as_standby(
         deployment = join_running(place_at(directory), named_app(app)[0], _as_object(app))
         use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
         # An app without an import path exists only in the program that runs it.
-        standby = Standby(deployment, settings, app) if deployment.app_path else None
+        standby = Standby(deployment, settings) if deployment.app_path else None
         if standby is not None:
             standby.warn_if_unfit()
         return Client(deployment, standby=standby, hands_over=True)

@@ -26,11 +26,8 @@ class Standby:
     itself, which may differ from the version that ran before.
     """
 
-    def __init__(
-        self, joined: Deployment, settings: Settings | None, given: str | App | None
-    ) -> None:
+    def __init__(self, joined: Deployment, settings: Settings | None) -> None:
         self._joined = joined
-        self._given = given
         self._settings = settings
         self._thread: threading.Thread | None = None
         self._share: Deployment | None = None
@@ -39,7 +36,7 @@ class Standby:
     def warn_if_unfit(self) -> None:
         """Tell the program now if it could not take over, while the other one still serves."""
         joined = self._joined
-        if why := why_unfit(joined.place, joined.app, joined.app_path, self._settings):
+        if why := why_unfit(joined, self._settings):
             tell_program(
                 logging.WARNING,
                 "this program cannot take over the deployment on %s, so orders will fail once "
@@ -68,7 +65,7 @@ class Standby:
             self._share.detach()
 
     def for_child_process(self) -> "Standby":
-        return Standby(self._joined, self._settings, self._given)
+        return Standby(self._joined, self._settings)
 
     def _start(self, fail: Callable[[str], None]) -> None:
         try:
@@ -84,10 +81,11 @@ class Standby:
 
     def _share_or_start(self) -> Deployment:
         joined = self._joined
-        path = None if self._given is None else joined.app_path
-        is_object = isinstance(self._given, App)
+        if joined.given is None:
+            return share_or_start(joined.place, None, None, self._settings)
+        is_object = isinstance(joined.given, App)
         return share_or_start(
-            joined.place, path, joined.app if path else None, self._settings, is_object=is_object
+            joined.place, joined.app_path, joined.app, self._settings, is_object=is_object
         )
 
     def _has_other_host(self) -> bool:

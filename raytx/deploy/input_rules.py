@@ -1,7 +1,7 @@
-"""Lets a client that does without a set-up module encode inputs as the deployment would.
+"""Makes a client with an `App` of its own encode inputs as the deployment would.
 
-A client validates an input and fills in its defaults. The set-up module may have chosen the
-rounding, or may have loaded the settings from which a model takes a default.
+A client validates an input and fills in its defaults. A module that only the deployment imports may
+have chosen the rounding, or may have loaded the settings from which a model takes a default.
 """
 
 import hashlib
@@ -10,45 +10,60 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from raytx.deploy.decimal_context import decimal_context_of
-from raytx.orchestrator.application.app import App, decimals_of
+from raytx.orchestrator.application.app import App, decimals_of, imported_app
 from raytx.orchestrator.application.app_decimals import context_with, settings_of
-from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.storage.place import DeploymentRecord, InputRules
 
 
 def input_rules_of(app: App, app_path: str) -> InputRules:
     decimals = settings_of(decimal_context_of(app, app_path))
-    return InputRules(decimals, _digest_of_defaults(app))
+    texts = sorted(_text_of(*default) for flow in app.flows for default in _defaults_of(flow))
+    return InputRules(decimals, _digest(repr(texts)) if texts else "", _digests_by_field(app))
 
 
 def adopt_decimals(record: DeploymentRecord, app: App, app_path: str) -> None:
     """Give an app the deployment's decimal context, unless it comes from the same module."""
-    if app_path != record.app and record.input_rules:
+    is_same = app_path == record.app and imported_app(app_path) is app
+    if record.input_rules and not is_same:
         decimals_of(app).known = context_with(record.input_rules.decimals)
 
 
-def check_defaults(record: DeploymentRecord, app: App) -> None:
-    if record.input_rules and record.input_rules.defaults != _digest_of_defaults(app):
-        raise config_error(
-            "app: this program's inputs have other defaults than the deployment's: load the same "
-            'settings, or start the deployment and its clients with the same app="MODULE:APP"',
-            "app",
+def fields_with_other_defaults(record: DeploymentRecord, app: App) -> list[str]:
+    """A field that only one side has does not count, because a deploy may have added it."""
+    deployed = record.input_rules.by_field if record.input_rules else {}
+    own = _digests_by_field(app)
+    return sorted(field for field in own.keys() & deployed.keys() if own[field] != deployed[field])
+
+
+def _digests_by_field(app: App) -> dict[str, str]:
+    return {
+        f"{path.replace('.properties', '').replace('.$defs', '')} (version {flow.version})": (
+            _digest(_text_of(path, default))
         )
+        for flow in app.flows
+        for path, default in _defaults_of(flow)
+    }
 
 
-def _digest_of_defaults(app: App) -> str:
-    """Return "" if no input has a default."""
-    defaults: list[str] = []
-    for saga in app.sagas:
-        # A type of the user's may have no schema.
-        with suppress(Exception):
-            defaults += _defaults_in(saga.input.model_json_schema(), saga.name)
-    return hashlib.sha256(repr(sorted(defaults)).encode()).hexdigest() if defaults else ""
+def _defaults_of(flow: Saga) -> list[tuple[str, object]]:
+    # A type of the user's may have no schema.
+    with suppress(Exception):
+        return list(_defaults_in(flow.input.model_json_schema(), flow.name))
+    return []
 
 
-def _defaults_in(schema: object, path: str) -> Iterator[str]:
+def _defaults_in(schema: object, path: str) -> Iterator[tuple[str, object]]:
     if isinstance(schema, dict):
         if "default" in schema:
-            yield json.dumps([path, schema["default"]], sort_keys=True)
+            yield path, schema["default"]
         for name, part in schema.items():
             yield from _defaults_in(part, f"{path}.{name}")
+
+
+def _text_of(path: str, default: object) -> str:
+    return json.dumps([path, default], sort_keys=True)
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()

@@ -20,10 +20,17 @@ from typing import Any
 import msgspec
 
 from raytx.deploy.code_copy import add_deployed_code, fetch_code, prefer_deployed_code
+from raytx.deploy.connection.app_choice import (
+    needs_named_app,
+    object_on_ray_error,
+    other_app,
+    other_defaults,
+    unnamed_app_error,
+)
 from raytx.deploy.connection.app_outline import AppOutline
 from raytx.deploy.connection.gateway_client import RECORD_S_MAX, ask, describe_silence
 from raytx.deploy.connection.wait_reason import WaitReason
-from raytx.deploy.input_rules import adopt_decimals, check_defaults
+from raytx.deploy.input_rules import adopt_decimals
 from raytx.deploy.record import (
     START_S_MAX,
     STATUS_S,
@@ -38,8 +45,7 @@ from raytx.deploy.record import (
 from raytx.deploy.remedies import RunMode
 from raytx.deploy.start_stop import bring_up
 from raytx.deploy.successor import check_successor
-from raytx.orchestrator.application.app import App, imported_app, load_app, not_importable, same_app
-from raytx.orchestrator.application.app_names import holders_of
+from raytx.orchestrator.application.app import App, load_app, not_importable
 from raytx.orchestrator.application.input_shape import Shape
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings, make_settings
 from raytx.orchestrator.errors import (
@@ -77,8 +83,8 @@ class Deployment:
     """A deployment that runs in a process of its own.
 
     Attributes:
-        app_path: the import path of `app`. It differs from the record's if this program does
-            without a module that sets the app up.
+        app_path: the import path of `app`, which may differ from the record's.
+        given: the app as the user has named it, if at all.
         owned: whether this program started the deployment. Only then does `stop` stop it.
         used: whether this program keeps an embedded deployment alive. This is false for programs
             that only inspect the deployment, and for the deployment's own actors.
@@ -100,10 +106,12 @@ class Deployment:
         owned: bool = False,
         used: bool = False,
         app_path: str = "",
+        given: str | App | None = None,
     ) -> None:
         self.data_dir = place.path
         self.app = app
         self.app_path = app_path or record.app
+        self.given = given
         self.owned = owned
         self.place = place
         self.used = used or owned
@@ -151,7 +159,22 @@ class Deployment:
         return ""
 
     def for_child_process(self) -> Deployment:
-        return Deployment(self.place, self.record, self.app, used=self.used, app_path=self.app_path)
+        return Deployment(
+            self.place,
+            self.record,
+            self.app,
+            used=self.used,
+            app_path=self.app_path,
+            given=self.given,
+        )
+
+    def check_may_submit(self) -> None:
+        """Raise E_CONFIG if this program may fill in an input otherwise than the deployment."""
+        record = self.record
+        if self.given is None and needs_named_app(record):
+            raise unnamed_app_error(record)
+        if isinstance(self.given, App) and (why := other_defaults(record, self.given)):
+            raise config_error(why, "app")
 
     @property
     def actor_names(self) -> list[str]:
@@ -246,21 +269,21 @@ class Deployment:
         return ask(self.record.gateway, requests, timeout_s)
 
 
-def attach(data_dir: Path | str) -> Deployment:
+def attach(data_dir: Path | str, app_path: str | None = None) -> Deployment:
     """Find the deployment on a data directory. If it is still starting, wait for it.
 
     Attaching does not keep an embedded deployment alive. The app comes from the deployed copy,
-    unless this process has already imported it.
+    unless this process has already imported it, or `app_path` names another module.
 
     Raises:
-        DefiniteError: E_DATA_DIR; E_CONFIG if another version of raytx runs on the directory.
+        DefiniteError: E_DATA_DIR; E_CONFIG if another version of raytx, or another app, runs on
+            the directory.
         IndefiniteError: E_UNREACHABLE if no deployment runs on the directory.
     """
     place = place_at(data_dir)
     wait_for_deployment(place)
-    prefer_deployed_code(place)
-    record = _reachable(place)
-    return Deployment(place, record, _import(place, record, record.app))
+    prefer_deployed_code(place, app_path or "")
+    return _joined(place, _reachable(place), app_path, None, used=False)
 
 
 def attach_or_start(
@@ -277,7 +300,7 @@ def attach_or_start(
     If several processes try at once, one of them starts the deployment and the others attach to it.
     Without `app_path`, the app that runs or last ran on the directory is used. `settings` and
     `address` apply only if this call starts the deployment. `is_object` says that the user has
-    passed `app` itself, so that `app_path` is raytx's choice.
+    passed `app` itself, which can only join.
 
     Raises:
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
@@ -317,8 +340,8 @@ def app_to_start(place: Place, app_path: str | None, app: App | None) -> tuple[s
     By default, the app that ran last is started again.
     """
     last = place.record()
-    if app_path is None:
-        refuse_unnamed(last)
+    if app_path is None and last and needs_named_app(last):
+        raise unnamed_app_error(last)
     app_path = app_path or (last.app if last else None)
     if app_path is None:
         raise config_error(
@@ -329,18 +352,6 @@ def app_to_start(place: Place, app_path: str | None, app: App | None) -> tuple[s
         return app_path, app, ""
     code = add_deployed_code(place, app_path)
     return app_path, load_app(app_path), code
-
-
-def other_app(place: Place, record: DeploymentRecord, app_path: str, app: App | None) -> str:
-    """Say that a deployment runs another app than this one, or return ""."""
-    if app is None or imported_app(record.app):
-        is_same = same_app(app_path, record.app)
-    else:
-        # A program with an app of its own imports nothing, because it may lack the secrets.
-        is_same = app_path == record.app or not app.saga_names.isdisjoint(record.input_shapes)
-    if is_same:
-        return ""
-    return f"app: the deployment on {place.data} runs {record.app!r}, not {app_path!r}"
 
 
 def out_of_reach(place: Place, record: DeploymentRecord) -> str:
@@ -362,44 +373,13 @@ def out_of_reach(place: Place, record: DeploymentRecord) -> str:
     )
 
 
-def app_for_client(place: Place, record: DeploymentRecord) -> App:
-    app = _import(place, record, record.app)
-    if record.app and record.app_is_object:
-        check_defaults(record, app)
-    return app
-
-
-def refuse_unnamed(last: DeploymentRecord | None) -> None:
-    """Raise E_CONFIG unless the user has named the app that ran last."""
-    if last and last.app and last.app_is_object:
-        raise config_error(
-            f"app: a program last ran this data with its own App, which it may have set up. Name "
-            f"the module to run, with app= or --app: {last.app}, or one that sets that app up",
-            "app",
-        )
-
-
-def path_to_record(app: App, path: str, last: DeploymentRecord | None) -> str:
-    """Return the name of an app object. Raises E_CONFIG if it lacks the module that ran last."""
-    if not (path and last and last.app):
-        return path
-    lacking = [name for name in last.app_holders if name not in sys.modules]
-    if not lacking and (last.app == path or imported_app(last.app) is app):
-        return last.app
-    raise config_error(
-        f"app: this data has run with {', '.join(lacking) or last.app}, which this program has not "
-        'imported, and which may set the app up. To choose, pass app="MODULE:APP"',
-        "app",
-    )
-
-
 def app_path_at(place: Place, chosen: str | None, default: str) -> str:
     """Return the import path of the chosen app, or else of the last deployed or default app."""
     record = None if chosen or not place.path.is_dir() else place.record()
     return chosen or (record.app if record else default)
 
 
-def _import(place: Place, record: DeploymentRecord, path: str) -> App:
+def import_deployed(place: Place, record: DeploymentRecord, path: str) -> App:
     """Import a deployment's app, from this program's files or else from the deployed copy."""
     if not path:
         return AppOutline(record)
@@ -450,27 +430,31 @@ def _name_clash(place: Place, record: DeploymentRecord) -> str:
 
 
 def _find(place: Place, app_path: str | None, app: App | None) -> Deployment | None:
-    record = place.running()
-    if record is None:
+    if place.running() is None:
         return None
-    if app_path and not record.app:
-        raise not_importable()
-    if app_path is not None and (why := other_app(place, record, app_path, app)):
-        raise config_error(why)
     try:
         record = _reachable(place)
-        path = app_path or ""
-        if app is None:
-            path = record.app
-            app = app_for_client(place, record)
-        elif path != record.app:
-            check_defaults(record, app)
-        return Deployment(place, record, app, used=not is_actor_of(record.namespace), app_path=path)
+        return _joined(place, record, app_path, app, used=not is_actor_of(record.namespace))
     except IndefiniteError:
         if place.running() is not None:
             raise
         # The deployment has just stopped.
         return None
+
+
+def _joined(
+    place: Place, record: DeploymentRecord, app_path: str | None, app: App | None, *, used: bool
+) -> Deployment:
+    """`app` is given if the user has passed the object. Its `app_path` may then be None."""
+    if app_path and not record.app:
+        raise not_importable()
+    if why := other_app(place, record, app_path or "", app):
+        raise config_error(why)
+    if app is not None:
+        return Deployment(place, record, app, used=used, app_path=app_path or "", given=app)
+    path = app_path if app_path and record.app_is_object else record.app
+    found = import_deployed(place, record, path)
+    return Deployment(place, record, found, used=used, app_path=path, given=app_path)
 
 
 def _start(
@@ -485,12 +469,7 @@ def _start(
     app_path, app, code = app_to_start(place, app_path, app)
     require_ray_support()
     if is_object:
-        raise config_error(
-            'app: actors on Ray import the app by name: pass app="MODULE:APP", with a module whose '
-            f"import sets everything up (the app or a service is in {', '.join(holders_of(app))}), "
-            "or pass in_process=True to run this very object",
-            "app",
-        )
+        raise object_on_ray_error(app)
     settings = settings or make_settings(**place.settings())
     if notice := conversion_notice(place):
         tell_program(logging.WARNING, "%s", notice)
@@ -514,7 +493,7 @@ def _start(
     )
     # Reap the guardian when it exits, so that it does not remain a zombie.
     threading.Thread(target=guardian.wait, name="raytx-supervisor", daemon=True).start()
-    return Deployment(place, record, app, owned=True)
+    return Deployment(place, record, app, owned=True, given=app_path)
 
 
 def _announce(text: str) -> None:

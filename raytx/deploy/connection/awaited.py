@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from raytx.deploy.connection.attachment import Deployment, app_for_client, other_app, out_of_reach
+from raytx.deploy.connection.app_choice import other_app, other_defaults
+from raytx.deploy.connection.attachment import Deployment, import_deployed, out_of_reach
 from raytx.deploy.decimal_context import decimal_context_of
+from raytx.deploy.input_rules import adopt_decimals
 from raytx.orchestrator.app_code.user_code import use_decimal_context
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
@@ -20,44 +22,47 @@ from raytx.orchestrator.storage.processes import this_process
 class AwaitedDeployment(Deployment):
     """Has a record that names no run, so the client follows the first real one as a restart.
 
-    Without `app`, the program has no models until it has reached the deployment. `is_object` says
-    that the user has passed `app` itself instead of `app_path`.
+    Without `app`, the program has no models until it has reached the deployment.
     """
 
-    def __init__(self, place: Place, app_path: str, app: App | None, *, is_object: bool) -> None:
-        self._given = app
-        self._is_object = is_object
-        super().__init__(place, _record_without_run(app_path), app, used=True)  # type: ignore[arg-type]
+    def __init__(
+        self, place: Place, app_path: str, app: App | None, given: str | App | None
+    ) -> None:
+        self._app = app
+        super().__init__(place, _record_without_run(app_path), app, used=True, given=given)  # type: ignore[arg-type]
 
     @property
     def app(self) -> App:
         """The app. It is imported in the thread that first needs it, and not on the event loop."""
-        if self._given is None:
+        if self._app is None:
             if not self.run:
                 raise unreachable_error(
                     f"nothing was sent, because {self.wait_reason.text}. To have requests wait "
                     "instead, pass app= to connect"
                 )
             self.app_path = self.record.app
-            app = app_for_client(self.place, self.record)
+            app = import_deployed(self.place, self.record, self.app_path)
             use_decimal_context(decimal_context_of(app, self.app_path))
-            self._given = app
-        return self._given
+            self._app = app
+        return self._app
 
     @app.setter
     def app(self, app: App) -> None:
-        self._given = app
+        self._app = app
 
     def objection(self, record: DeploymentRecord) -> str:
         """Make the checks that `connect` could not, before the first request is sent."""
         if self.run:
             return ""
-        app = self._given if self._is_object else None
-        mismatch = self.app_path and other_app(self.place, record, self.app_path, app)
-        return mismatch or out_of_reach(self.place, record)
+        app = self.given if isinstance(self.given, App) else None
+        if why := other_app(self.place, record, self.app_path, app):
+            return why
+        if self._app is not None:
+            adopt_decimals(record, self._app, self.app_path)
+        return out_of_reach(self.place, record) or (other_defaults(record, app) if app else "")
 
     def for_child_process(self) -> Deployment:
-        child = AwaitedDeployment(self.place, self.app_path, self._given, is_object=self._is_object)
+        child = AwaitedDeployment(self.place, self.app_path, self._app, self.given)
         child.update(self.record)
         return child
 

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from raytx.deploy.check.check_process import obstacles_of_loaded
 from raytx.deploy.check.obstacles import refuse
 from raytx.deploy.code_copy import DeployedCode, copy_code, remove_other_code
-from raytx.deploy.connection.attachment import path_to_record
+from raytx.deploy.connection.app_choice import path_to_record, refuse_unclear_decimals
 from raytx.deploy.databases.open_votes import finish_votes
 from raytx.deploy.databases.own_databases import refuse_connected_original
 from raytx.deploy.decimal_context import decimal_context_of
@@ -71,7 +71,7 @@ class Host:
         app_path: the app's import path, or "" if other processes cannot import the app.
         failure: why the deployment cannot continue, or "".
 
-    `is_object` says that the user has passed the app itself, so that `app_path` is raytx's choice.
+    `is_object` says that the user has passed the app itself, and has not named `app_path`.
     """
 
     def __init__(self, place: Place, app: App, app_path: str, *, is_object: bool = False) -> None:
@@ -187,6 +187,7 @@ class Host:
         last = place.record()
         if self._is_object:
             self.app_path = path_to_record(app, self.app_path, last)
+            refuse_unclear_decimals(app, self.app_path)
         code = self._copy_code() if copies_code else None
         warnings += code.warnings if code else []
         definitions = self._checked_definitions(code)
@@ -194,19 +195,12 @@ class Host:
         manifest = place.create_stores(app.by_service)
         refuse_connected_original(place, app, is_takeover=is_takeover)
         settings = settings or make_settings(**inherited_settings(last))
-        holders = holders_of(app) if self._is_object else []
         record = new_record(
             place, manifest.log, app, self.app_path, settings, supervision=Supervision(code=code)
         )
-        self.record = self._with_owner(
-            replace(
-                record,
-                workers={},
-                warnings=warnings,
-                app_is_object=self._is_object,
-                app_holders=holders,
-            )
-        )
+        if self._is_object:
+            record = replace(record, app_is_object=True, app_holders=holders_of(app))
+        self.record = self._with_owner(replace(record, workers={}, warnings=warnings))
         self._announce_conversion()
         place.begin_run(record.run)
         place.write_record(self.record)

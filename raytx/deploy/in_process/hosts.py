@@ -21,7 +21,7 @@ class InProcessDeployment(Deployment):
     """One client's share of a deployment in this process, which stops with the last share."""
 
     def __init__(self, host: Host, *, owned: bool) -> None:
-        super().__init__(host.place, host.record, host.app, owned=owned, used=True)
+        super().__init__(host.place, host.record, host.app, owned=owned, used=True, given=host.app)
         self._host = host
         self._listeners: list[Callable[[str], None]] = []
         _HOSTS.shares.setdefault(host, set()).add(self)
@@ -78,7 +78,7 @@ def share_or_start(
     path = place.path.resolve()
     if LIFETIME.get() is not None and (own := _HOSTS.by_path.get(path)) is not None:
         # A handler's client must not keep the deployment alive.
-        return Deployment(own.place, own.record, own.app)
+        return Deployment(own.place, own.record, own.app, given=own.app)
     with _HOSTS.lock:
         host = _HOSTS.by_path.get(path)
         if host is not None:
