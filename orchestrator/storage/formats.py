@@ -1,6 +1,5 @@
 """Names the data format of a deployment's stores, and the version of raytx that last ran them."""
 
-from collections.abc import Collection
 from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
@@ -12,7 +11,6 @@ from raytx.orchestrator.version import VERSION
 
 # The releases that stored no version all had this one.
 UNSTORED_VERSION: Final = "0.1.0"
-NO_WAY_BACK: Final = "this deploy ends the way back to raytx 0.8.0"
 
 
 class StoreSchemas(NamedTuple):
@@ -109,28 +107,6 @@ def conversion_notice(place: Place, subject: str = "this start") -> str:
                 "can use only a backup from before the conversion"
             )
     return ""
-
-
-def decider_notices(place: Place, deciders: Collection[tuple[str, str]]) -> list[str]:
-    """Announce that an app's first decider converts existing data. The pairs are `App.deciders`."""
-    # The start itself reports data that cannot be read.
-    with suppress(RaytxError, StoreError):
-        if deciders and place.exists() and _has_run_without_deciders(place):
-            service = min(service for _, service in deciders)
-            notice = (
-                f"{NO_WAY_BACK}: service {service!r} has commits_last = True, which converts "
-                f"{place.data} to data format {_format_of(SCHEMAS_WITH_DECIDERS, place)}. Even if "
-                "you remove the attribute, 0.8.0 and older can then use only an earlier backup"
-            )
-            return [notice]
-    return []
-
-
-def _has_run_without_deciders(place: Place) -> bool:
-    """A failed start, or a replica that is still starting, has only created empty stores."""
-    with closing(place.read_log_of_any_release()) as log:
-        is_older = schemas_of(log) < SCHEMAS_WITH_DECIDERS
-        return is_older and bool(log.value("SELECT count(*) FROM partitions"))
 
 
 def _format_of(schemas: StoreSchemas, place: Place) -> int:

@@ -38,7 +38,6 @@ from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, config_error
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import NO_WAY_BACK
 from raytx.orchestrator.storage.owner_lock import is_in_development
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import tell_program
@@ -139,7 +138,7 @@ def _check_deployment(deployment: Deployment, *, may_deploy: bool) -> None:
     is_unheard = deployment.owned and not deployment.record.in_process
     if is_unheard:
         for warning in deployment.warnings:
-            if warning.startswith((COPIED, LEFT_OUT, CHECK_SETTINGS, NO_WAY_BACK)):
+            if warning.startswith((COPIED, LEFT_OUT, CHECK_SETTINGS)):
                 tell_program(logging.WARNING, "%s: %s", deployment.place.data, warning)
     # Every task would repeat its driver's warning.
     if not is_ray_worker():

@@ -56,7 +56,6 @@ from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, RaytxError, config_error
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import decider_notices
 from raytx.orchestrator.storage.log_rows import PINS, decode_pins
 from raytx.orchestrator.storage.place import Definitions, InputRules, Place, directory_errors
 from raytx.orchestrator.telemetry.event_log import log_event
@@ -411,7 +410,6 @@ class _Worker:
                     *one_way_warnings(place, app),
                     *left_out_warnings(place, app),
                     *setting_warnings(app),
-                    *decider_notices(place, app.deciders),
                 ]
             case _Job.CALLER_SCHEMAS:
                 return caller_schemas(app)

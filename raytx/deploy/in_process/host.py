@@ -41,7 +41,7 @@ from raytx.orchestrator.application.app_names import holders_of
 from raytx.orchestrator.definitions.settings import Settings, make_settings
 from raytx.orchestrator.errors import RaytxError, unreachable_error
 from raytx.orchestrator.rpc.gateway import Gateway
-from raytx.orchestrator.storage.formats import conversion_notice, decider_notices
+from raytx.orchestrator.storage.formats import conversion_notice
 from raytx.orchestrator.storage.place import (
     Definitions,
     DeploymentRecord,
@@ -178,7 +178,7 @@ class Host:
         place = self.place
         app = self.app
         check_settings(app, settings)
-        warnings = [*prepare_place(place, app), *decider_notices(place, app.deciders)]
+        warnings = prepare_place(place, app)
         self._lock = place.lock()
         self._resources.callback(self._lock.release)
         refuse_surviving_actors(place)

@@ -237,8 +237,7 @@ def start_deployment(
     """
     place = place_at(data_dir)
     code = supervision.code
-    app, definitions, warnings, notices = check_opening(place, app_path, settings, code)
-    warnings += notices
+    app, definitions, warnings = check_opening(place, app_path, settings, code)
     check = partial(
         check_deploy, place, app_path, code, import_path(), progress, definitions=definitions
     )

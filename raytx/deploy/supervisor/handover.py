@@ -28,7 +28,6 @@ from raytx.deploy.supervisor.ray_head import find_actor, kill_other_runs
 from raytx.orchestrator.app_code.import_path import leave_deleted_folder
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error, unreachable_error
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, shard_actor
-from raytx.orchestrator.storage.formats import NO_WAY_BACK
 from raytx.orchestrator.storage.place import Definitions, DeploymentRecord
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.version import VERSION
@@ -137,7 +136,7 @@ class _HandoverOnRay(Handover[Checker]):
             warning
             for warning in old.warnings
             if (before is None or warning not in before.warnings)
-            and not warning.startswith((LEFT_OUT, CHECK_SETTINGS, NO_WAY_BACK, FEW_CONNECTIONS))
+            and not warning.startswith((LEFT_OUT, CHECK_SETTINGS, FEW_CONNECTIONS))
         ]
         return replace(
             old,

@@ -1,4 +1,4 @@
-"""The first service with `commits_last` converts the data to format 26 or 27, and says so."""
+"""The first service with `commits_last` converts the data to format 26 or 27."""
 
 from contextlib import closing
 
@@ -12,7 +12,7 @@ from databases.incidents import purchase
 from polling import WAIT_S
 from raytx.cli.main import cli
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.formats import NO_WAY_BACK, data_version, decider_notices
+from raytx.orchestrator.storage.formats import data_version
 from raytx.orchestrator.transaction_log.reader import LogReader
 
 
@@ -32,7 +32,7 @@ def deciders_in(data):
         return log.deciders()
 
 
-def test_existing_data_is_converted_before_the_first_commit_and_for_good(rig, plain_format, caplog):
+def test_existing_data_is_converted_before_the_first_commit_and_for_good(rig, plain_format):
     def note_format(_lane, commit):
         at_commit.append(format_of(rig.data))
         return commit()
@@ -44,21 +44,19 @@ def test_existing_data_is_converted_before_the_first_commit_and_for_good(rig, pl
             rig.east.commits_last = commits_last
             assert rig.run(transfer, 1).committed
             rig.stop()
-            after_runs.append((format_of(rig.data) - plain_format, caplog.text.count(NO_WAY_BACK)))
+            after_runs.append(format_of(rig.data) - plain_format)
     assert at_commit == [plain_format + 2]
-    assert after_runs == [(0, 0), (2, 1), (2, 1), (2, 1)]
+    assert after_runs == [0, 2, 2, 2]
 
 
-def test_data_that_has_never_run_gets_no_notice(rig, plain_format, caplog):
+def test_data_that_has_never_run_is_converted_too(rig, plain_format):
     """A failed start leaves such data, and so does a replica that is still starting."""
     rig.east.commits_last = True
     place = place_at(rig.data)
-    assert decider_notices(place, rig.app.deciders) == []
     place.prepare()
     place.create_stores(())
     assert rig.run(transfer, 1).committed
     assert format_of(rig.data) == plain_format + 2
-    assert caplog.text.count(NO_WAY_BACK) == 0
 
 
 @pytest.mark.slow
