@@ -7,7 +7,6 @@ data directory.
 
 import hashlib
 import os
-import pwd
 import shutil
 import signal
 import stat
@@ -136,7 +135,7 @@ def stop_server(data: Path, *, deletes: bool = False) -> None:
     if deletes or not (folder / "data").exists():
         shutil.rmtree(folder)
     else:
-        # No group needs access until the next start, and earlier releases insist on that.
+        # No group needs access until the next start.
         folder.chmod(0o700)
 
 
@@ -149,14 +148,10 @@ def _is_own(folder: Path) -> bool:
         found = folder.lstat()
     except OSError:
         return False
-    if not stat.S_ISDIR(found.st_mode):
+    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid():
         return False
-    if found.st_uid == os.getuid():
-        forbidden = stat.S_IRWXO if _is_root() else _GROUP_AND_OTHERS
-        return not found.st_mode & forbidden
-    # Earlier releases gave root's folder to the server's user.
-    is_from_earlier_release = _is_root() and found.st_uid == pwd.getpwnam("nobody").pw_uid
-    return is_from_earlier_release and not found.st_mode & _GROUP_AND_OTHERS
+    forbidden = stat.S_IRWXO if _is_root() else _GROUP_AND_OTHERS
+    return not found.st_mode & forbidden
 
 
 def _is_root() -> bool:

@@ -158,15 +158,13 @@ class Reach:
 def _is_expected(
     active: DeploymentRecord, report: DatabaseReport | None, name: str, own: _Unreached
 ) -> bool | None:
-    """Return None if the active replica cannot say. One of release 0.6.0 has only the report."""
+    """Return None if the active replica cannot say."""
     if report is None:
         return None
     if own.is_database and not report.problem:
         return True
     (answer,) = ask(active.gateway, [(EXPECTS, name.encode())], stretched(_ANSWER_S_MAX))
-    if answer is None:
-        return False if report.problem else None
-    return bool(msgspec.msgpack.decode(answer))
+    return None if answer is None else bool(msgspec.msgpack.decode(answer))
 
 
 def _database_problem(place: PostgresPlace, service: Any) -> str:
