@@ -64,7 +64,6 @@ from raytx.orchestrator.values.json_documents import (
 )
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.values.text_files import compression_of
-from raytx.orchestrator.wire.flow_keyword import BOTH_NAMES
 
 # The limit is a quarter of one shard's capacity. It also bounds how many transactions of a long
 # file are held in memory.
@@ -128,7 +127,7 @@ def submit(
 ) -> None:
     """Submit the transactions of a file and print their outcomes; exit 1 if any aborted.
 
-    Each object in the file is either {saga, input, key?, deadline_ms?, at?} or the input alone. The
+    Each object in the file is either {flow, input, key?, deadline_ms?, at?} or the input alone. The
     whole file is checked first, and nothing is submitted if the file has an error.
 
     A flow that waits for an event or a distant timer is reported as sleeping (exit 3), and goes
@@ -348,11 +347,11 @@ class Submission(NamedTuple):
 
 
 class _Envelope(BaseModel):
-    """An object with an `input` member and an optional saga, key, deadline and start time."""
+    """An object with an `input` member and an optional flow, key, deadline and start time."""
 
     model_config = ConfigDict(extra="forbid")
 
-    saga: str
+    flow: str
     input: dict[str, Any]
     key: str | None = None
     deadline_ms: int | None = Field(default=None, ge=1, le=DEADLINE_MS_MAX)
@@ -360,7 +359,7 @@ class _Envelope(BaseModel):
 
 
 MEMBERS = tuple(_Envelope.model_fields)
-# Inputs that were accepted before envelopes had "at" may have such a member, or a similar one.
+# Records often have a time "at" that their model ignores, so that member suggests no envelope.
 _TELLING_MEMBERS = tuple(name for name in MEMBERS if name != "at")
 
 
@@ -391,20 +390,12 @@ def read_submissions(
 def _submission(line: int, value: Any, app: App, default: str) -> Submission:
     if not isinstance(value, dict):
         raise invalid_input(f"expected an object, not {_kind(value)}")
-    if "flow" in value and _is_envelope_with_flow(value, app.saga(default).input):
-        if "saga" in value:
-            raise invalid_input(f"flow: {BOTH_NAMES}")
-        value = {"saga" if name == "flow" else name: member for name, member in value.items()}
-    if "input" not in value or not value.keys() <= set(MEMBERS):
-        saga = app.saga(default)
-        _check_bare_input(value, saga.input)
-        found = Submission(line, default, value)
+    if _is_envelope(value):
+        found = _from_envelope(line, value, default)
     else:
-        try:
-            found = Submission(line, **dict(_Envelope.model_validate({"saga": default} | value)))
-        except ValidationError as error:
-            raise invalid_input(describe(error)) from None
-        saga = app.saga(found.saga)
+        _check_bare_input(value, app.saga(default).input)
+        found = Submission(line, default, value)
+    saga = app.saga(found.saga)
     spelling.check_names(saga.name, saga.input, found.input)
     try:
         found = found._replace(input=fresh_context().run(exact_input, saga.input, found.input))
@@ -420,11 +411,25 @@ def _submission(line: int, value: Any, app: App, default: str) -> Submission:
     return found
 
 
-def _is_envelope_with_flow(value: dict[str, Any], model: type[BaseModel]) -> bool:
-    """An object that can be a bare input stays one, as it was before envelopes had "flow"."""
-    if "input" not in value or not value.keys() <= {"flow", *MEMBERS}:
-        return False
-    return bool(_envelope_members(value, model))
+def _is_envelope(value: dict[str, Any]) -> bool:
+    """Decide by the members alone, so that an object means the same under every `--flow`.
+
+    JSON output calls the flow "saga". An object that copies this name is a faulty envelope, because
+    a model that allows extra fields would accept it as an input, and lose its flow and key.
+    """
+    return "input" in value and value.keys() <= {*MEMBERS, "saga"}
+
+
+def _from_envelope(line: int, value: dict[str, Any], default: str) -> Submission:
+    if "saga" in value:
+        raise invalid_input(spelling.correction([], "saga", "flow").text)
+    try:
+        envelope = _Envelope.model_validate({"flow": default} | value)
+    except ValidationError as error:
+        raise invalid_input(describe(error)) from None
+    return Submission(
+        line, envelope.flow, envelope.input, envelope.key, envelope.deadline_ms, envelope.at
+    )
 
 
 def _envelope_members(value: dict[str, Any], model: type[BaseModel]) -> dict[str, str]:
@@ -445,20 +450,19 @@ def _check_input(saga: Saga, data: dict[str, Any]) -> None:
 
 
 def _check_bare_input(value: dict[str, Any], model: type[BaseModel]) -> None:
-    """Reject a bare input that has a saga, key or deadline, which its model might ignore."""
+    """Reject a bare input that has a flow, key or deadline, which its model might ignore."""
     meant = _envelope_members(value, model)
     for name, near in meant.items():
         if name != near:
             raise invalid_input(spelling.correction([], name, near).text)
     if meant:
-        other = next((name for name in value if name not in ("flow", *MEMBERS)), "")
+        other = next((name for name in value if name not in MEMBERS), "")
         problem = (
             f'"{field_name([other])}" cannot be used together with "{next(iter(meant))}"'
             if other
             else 'the member "input" is missing'
         )
-        word = "saga" if "saga" in value else "flow"
-        raise invalid_input(f'{problem}: write {{"{word}": ..., "key": ..., "input": {{...}}}}')
+        raise invalid_input(f'{problem}: write {{"flow": ..., "key": ..., "input": {{...}}}}')
 
 
 def _check_key(key: str | None, is_known: Callable[[str], bool]) -> None:

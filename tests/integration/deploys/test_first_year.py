@@ -71,7 +71,7 @@ raytx.connect(sys.argv[1], start=False).cancel(key=sys.argv[2]).outcome(60)
 
 
 def submit(data: Path, saga: str, customer: str, *, expect: int = 0) -> None:
-    order = {"saga": saga, "key": f"{saga}/{customer}", "input": {"customer": customer}}
+    order = {"flow": saga, "key": f"{saga}/{customer}", "input": {"customer": customer}}
     path = data.with_name("order.json")
     path.write_text(json.dumps(order))
     raytx(data, "submit", str(path), expect=expect)

@@ -39,7 +39,7 @@ def raytx(client: Client, *arguments: str, stdin: Any = None) -> Any:
 
 
 def test_a_flow_can_be_run_from_the_command_line(client: Client) -> None:
-    order = {"saga": "place", "key": "cli", "input": {}}
+    order = {"flow": "place", "key": "cli", "input": {}}
     result = raytx(client, "submit", "-", stdin=order)
     assert result.exit_code == 3, result.output
     assert "waits for the event approval until 2" in result.stdout

@@ -61,7 +61,7 @@ def test_a_start_time_is_checked(tmp_path, at) -> None:
 async def test_a_file_and_a_request_can_delay_a_submit(tmp_path, monkeypatch) -> None:
     billing = Billing(tmp_path, "", monkeypatch)
     at = f"{now() + DAY:%Y-%m-%dT%H:%M:%S}.000Z"
-    (tmp_path / "in.json").write_text(json.dumps({"saga": "fee", "input": {"what": "a"}, "at": at}))
+    (tmp_path / "in.json").write_text(json.dumps({"flow": "fee", "input": {"what": "a"}, "at": at}))
     with billing.start() as client:
         (outcome,) = json.loads(billing.run("submit", tmp_path / "in.json", "--json").stdout)[
             "outcomes"

@@ -34,7 +34,7 @@ def deploy(tmp_path: Path) -> Iterator[Callable[..., SmallDeployment]]:
 
 
 def submit_file(deployment: SmallDeployment, keys: list[str]) -> Any:
-    lines = (json.dumps({"saga": "open_books", "key": key, "input": BOOKS}) for key in keys)
+    lines = (json.dumps({"flow": "open_books", "key": key, "input": BOOKS}) for key in keys)
     arguments = ["submit", "-", "--json", "--data", str(deployment.directory.path)]
     return CliRunner().invoke(COMMANDS, arguments, input="\n".join(lines))
 

@@ -41,6 +41,10 @@ class Letter(BaseModel):
     input: dict[str, Any] = {}
 
 
+class Memo(BaseModel):
+    model_config = ConfigDict(extra="allow")
+
+
 class Bill(BaseModel):
     cents: StrictInt
 
@@ -68,7 +72,13 @@ def saga(name: str, model: type[BaseModel]) -> Saga:
 
 APP = App(
     [Hotel()],
-    [saga("stay", Stay), saga("visit", Visit), saga("letter", Letter), saga("bill", Bill)],
+    [
+        saga("stay", Stay),
+        saga("visit", Visit),
+        saga("letter", Letter),
+        saga("bill", Bill),
+        saga("memo", Memo),
+    ],
 )
 
 
@@ -97,7 +107,7 @@ def test_a_line_is_a_bare_input_or_an_input_with_options() -> None:
         Submission(1, "stay", stay),
         Submission(line=3, saga="stay", input=stay, key="k", deadline_ms=5),
     ]
-    assert read([visit, {"saga": "stay", "input": stay, "key": None}], "visit") == [
+    assert read([visit, {"flow": "stay", "input": stay, "key": None}], "visit") == [
         Submission(1, "visit", visit),
         Submission(1, "stay", stay),
     ]
@@ -111,24 +121,24 @@ def test_a_line_is_a_bare_input_or_an_input_with_options() -> None:
     ("written", "told"),
     [
         (
-            {"saga": "stay", "KEY": "k", "input": {"guest": "Ann"}},
+            {"flow": "stay", "KEY": "k", "input": {"guest": "Ann"}},
             'unknown member "KEY": write key',
         ),
-        ({"Saga": "stay", "input": {"guest": "Ann"}}, 'unknown member "Saga": write saga'),
+        ({"Flow": "stay", "input": {"guest": "Ann"}}, 'unknown member "Flow": write flow'),
         (
-            {"saga": "stay", "key": "k", " input": {"guest": "Ann"}},
+            {"flow": "stay", "key": "k", " input": {"guest": "Ann"}},
             'unknown member " input": write input',
         ),
         (
-            {"saga": "stay", "deadlineMs": 5, "input": {"guest": "Ann"}},
+            {"flow": "stay", "deadlineMs": 5, "input": {"guest": "Ann"}},
             'unknown member "deadlineMs": write deadline_ms',
         ),
         (
-            {"saga": "stay", "key": "k", "guest": "Ann"},
-            '"guest" cannot be used together with "saga": write {"saga"',
+            {"flow": "stay", "key": "k", "guest": "Ann"},
+            '"guest" cannot be used together with "flow": write {"flow"',
         ),
         ({"guest": "Ann", "key": "k"}, '"guest" cannot be used together with "key"'),
-        ({"saga": "stay", "key": "k"}, 'the member "input" is missing'),
+        ({"flow": "stay", "key": "k"}, 'the member "input" is missing'),
         ({"Guest": "Ann"}, 'stay: unknown member "Guest": write guest'),
         ({"guest": "Ann", "Notes": "late"}, 'stay: unknown member "Notes": write notes'),
         (
@@ -136,11 +146,11 @@ def test_a_line_is_a_bare_input_or_an_input_with_options() -> None:
             'unknown member "rooms.1.Beds": write rooms.1.beds',
         ),
         (
-            {"saga": "visit", "input": {"guest": "Ann", "arrivalday": "1"}},
+            {"flow": "visit", "input": {"guest": "Ann", "arrivalday": "1"}},
             'visit: unknown member "arrivalday": write arrival_day',
         ),
         (
-            {"saga": "visit", "input": {"guestt": "Ann"}},
+            {"flow": "visit", "input": {"guestt": "Ann"}},
             'visit: unknown member "guestt": write guest',
         ),
     ],
@@ -162,12 +172,16 @@ def test_unknown_members_that_are_not_misspelt_are_ignored() -> None:
         (3, "E_INVALID_INPUT", "expected an object, not a number"),
         ("null", "E_INVALID_INPUT", "expected an object, not null"),
         ([["guest"]], "E_INVALID_INPUT", "expected an object, not a list"),
-        ({"saga": "stays", "input": {}}, "E_UNKNOWN_SAGA", "it has bill, letter, stay, visit"),
-        ({"saga": 3, "input": {}}, "E_INVALID_INPUT", "saga: "),
+        (
+            {"flow": "stays", "input": {}},
+            "E_UNKNOWN_SAGA",
+            "it has bill, letter, memo, stay, visit",
+        ),
+        ({"flow": 3, "input": {}}, "E_INVALID_INPUT", "flow: "),
         ({"input": {"guest": "Ann"}, "deadline_ms": 0}, "E_INVALID_INPUT", "deadline_ms: "),
         ({"guest": 3}, "E_INVALID_INPUT", "stay: guest: "),
         (
-            {"saga": "bill", "input": {"cents": 450.0}},
+            {"flow": "bill", "input": {"cents": 450.0}},
             "E_INVALID_INPUT",
             "bill: cents: expected a whole number, write 450",
         ),
@@ -213,15 +227,22 @@ def test_unambiguous_keys_are_used_unchanged(key: str) -> None:
     assert read({"key": key, "input": {"guest": "Ann"}})[0][3] == key
 
 
-def test_the_long_form_names_its_flow_by_either_word() -> None:
-    long = {"key": "k", "input": {"guest": "Ann"}}
-    assert read({"flow": "visit", **long}) == [Submission(1, "visit", {"guest": "Ann"}, "k")]
-    assert (
-        "give the flow once" in refused(json.dumps({"flow": "visit", "saga": "visit", **long}))[1]
+@pytest.mark.parametrize("default", ["stay", "letter", "memo"])
+def test_the_long_form_means_the_same_under_every_default_flow(default: str) -> None:
+    written = {"flow": "visit", "key": "k", "input": {"guest": "Ann"}}
+    assert read(written, default) == [Submission(1, "visit", {"guest": "Ann"}, "k")]
+
+
+@pytest.mark.parametrize("flow", ["letter", "memo"])
+def test_an_input_that_looks_like_the_long_form_can_be_wrapped(flow: str) -> None:
+    letter = {"key": "its own", "input": {}}
+    assert read({"input": letter}, flow) == [Submission(1, flow, letter)]
+
+
+@pytest.mark.parametrize("default", ["stay", "letter", "memo"])
+def test_a_long_form_with_saga_is_never_taken_for_an_input(default: str) -> None:
+    written = {"saga": "visit", "key": "k", "input": {"guest": "Ann"}}
+    assert refused(written, default) == (
+        "E_INVALID_INPUT",
+        'line 1: unknown member "saga": write flow',
     )
-    assert '"input" is missing: write {"flow"' in refused('{"flow": "visit", "key": "k"}')[1]
-
-
-def test_an_input_with_a_member_flow_stays_an_input() -> None:
-    letter = {"flow": "visit", "key": "its own", "input": {}}
-    assert read(letter, "letter") == [Submission(1, "letter", letter)]

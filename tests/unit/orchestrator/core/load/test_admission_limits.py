@@ -253,11 +253,11 @@ def submissions(text: str, app: App) -> list[Submission]:
 def test_a_deeply_nested_file_of_transactions_is_refused() -> None:
     app = App([Till()], [saga_of(Loose)])
     for levels in (NESTING_MAX, 100_000):
-        text = f'{{"saga": "sample", "input": {{"data": {"[" * levels}1{"]" * levels}}}}}'
+        text = f'{{"flow": "sample", "input": {{"data": {"[" * levels}1{"]" * levels}}}}}'
         code, message = refused(submissions, text, app)
         assert code == "E_INVALID_INPUT"
         assert "nested" in message
-    assert len(submissions(json.dumps({"saga": "sample", "input": {"data": nested(60)}}), app)) == 1
+    assert len(submissions(json.dumps({"flow": "sample", "input": {"data": nested(60)}}), app)) == 1
 
 
 def test_the_number_of_steps_of_a_saga_is_limited() -> None:
