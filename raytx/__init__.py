@@ -21,47 +21,37 @@ if TYPE_CHECKING:
     from raytx.actors.subflow import Subflow
     from raytx.actors.web_service import Web, WebService
     from raytx.admin.operator import Operator
-    from raytx.orchestrator import (
-        Abort,
-        AbortReason,
+    from raytx.client.changes import Change, Changes
+    from raytx.client.client import Client
+    from raytx.client.connecting import connect
+    from raytx.client.handle import (
         AnswerHandle,
-        App,
-        Change,
-        Changes,
-        Client,
-        Context,
-        DefiniteError,
-        ErrorCode,
-        Event,
-        FaultSettings,
-        Flow,
         Handle,
-        IndefiniteError,
-        InvariantViolation,
-        LedgerRow,
-        MissingResultsError,
         Outcome,
         OutcomeKind,
-        OverloadedError,
         QueryHandle,
-        RaytxError,
-        ReceivedEvent,
-        RefusedForNowError,
-        RetryPolicy,
-        RollbackOrder,
-        Saga,
-        Schedule,
-        ServiceAudit,
-        Settings,
         Snapshot,
-        Step,
-        StepError,
-        StepFailed,
-        Tx,
         Waiting,
-        WaitTimeout,
-        connect,
     )
+    from raytx.orchestrator.application.app import App
+    from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
+    from raytx.orchestrator.application.schedule import Schedule
+    from raytx.orchestrator.definitions.event import Event, ReceivedEvent
+    from raytx.orchestrator.definitions.flow import Flow
+    from raytx.orchestrator.definitions.saga import AbortReason, Context, RollbackOrder, Saga, Step
+    from raytx.orchestrator.definitions.settings import FaultSettings, Settings
+    from raytx.orchestrator.definitions.tx import Abort, StepError, StepFailed, Tx, WaitTimeout
+    from raytx.orchestrator.errors import (
+        DefiniteError,
+        ErrorCode,
+        IndefiniteError,
+        InvariantViolation,
+        MissingResultsError,
+        OverloadedError,
+        RaytxError,
+        RefusedForNowError,
+    )
+    from raytx.orchestrator.retry import RetryPolicy
     from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
 
 __all__ = [
@@ -128,44 +118,76 @@ __all__ = [
 ]
 
 # Names are imported on first use, because pytest imports this package for its plugin in every
-# project. The public names that are not listed here come from `raytx.orchestrator`.
-_LATER = {
-    **dict.fromkeys(
-        (
-            "Call",
-            "Hold",
-            "NotYet",
-            "Refused",
-            "SerializableService",
-            "Service",
-            "State",
-            "TooLittle",
-        ),
-        "raytx.actors.service",
+# project, and so that commands such as `raytx list` start quickly.
+_NAMES_BY_MODULE = {
+    "raytx.actors.database_service": ("DatabaseService", "DjangoService"),
+    "raytx.actors.http_service": ("HttpService",),
+    "raytx.actors.runtime.migrations.state_migrations": ("backward_compatible",),
+    "raytx.actors.runtime.providers.rate_limits": ("RateLimit", "RateLimited"),
+    "raytx.actors.service": (
+        "Call",
+        "Hold",
+        "NotYet",
+        "Refused",
+        "SerializableService",
+        "Service",
+        "State",
+        "TooLittle",
     ),
-    **dict.fromkeys(("DatabaseService", "DjangoService"), "raytx.actors.database_service"),
-    **dict.fromkeys(("RateLimit", "RateLimited"), "raytx.actors.runtime.providers.rate_limits"),
-    **dict.fromkeys(("Web", "WebService"), "raytx.actors.web_service"),
-    "HttpService": "raytx.actors.http_service",
-    "SqlService": "raytx.actors.sql_service",
-    "Subflow": "raytx.actors.subflow",
-    "backward_compatible": "raytx.actors.runtime.migrations.state_migrations",
-    "Operator": "raytx.admin.operator",
-    "TransactionQuery": "raytx.orchestrator.transaction_log.queries",
-    "TransactionSummary": "raytx.orchestrator.transaction_log.queries",
+    "raytx.actors.sql_service": ("SqlService",),
+    "raytx.actors.subflow": ("Subflow",),
+    "raytx.actors.web_service": ("Web", "WebService"),
+    "raytx.admin.operator": ("Operator",),
+    "raytx.client.changes": ("Change", "Changes"),
+    "raytx.client.client": ("Client",),
+    "raytx.client.connecting": ("connect",),
+    "raytx.client.handle": (
+        "AnswerHandle",
+        "Handle",
+        "Outcome",
+        "OutcomeKind",
+        "QueryHandle",
+        "Snapshot",
+        "Waiting",
+    ),
+    "raytx.orchestrator.application.app": ("App",),
+    "raytx.orchestrator.application.participant": ("LedgerRow", "ServiceAudit"),
+    "raytx.orchestrator.application.schedule": ("Schedule",),
+    "raytx.orchestrator.definitions.event": ("Event", "ReceivedEvent"),
+    "raytx.orchestrator.definitions.flow": ("Flow",),
+    "raytx.orchestrator.definitions.saga": (
+        "AbortReason",
+        "Context",
+        "RollbackOrder",
+        "Saga",
+        "Step",
+    ),
+    "raytx.orchestrator.definitions.settings": ("FaultSettings", "Settings"),
+    "raytx.orchestrator.definitions.tx": ("Abort", "StepError", "StepFailed", "Tx", "WaitTimeout"),
+    "raytx.orchestrator.errors": (
+        "DefiniteError",
+        "ErrorCode",
+        "IndefiniteError",
+        "InvariantViolation",
+        "MissingResultsError",
+        "OverloadedError",
+        "RaytxError",
+        "RefusedForNowError",
+    ),
+    "raytx.orchestrator.retry": ("RetryPolicy",),
+    "raytx.orchestrator.transaction_log.queries": ("TransactionQuery", "TransactionSummary"),
 }
+_MODULES = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}
 
 
 def __getattr__(name: str) -> object:
     from importlib import import_module  # noqa: PLC0415 - not a public name of this package
 
-    if name == "orchestrator":
-        return import_module("raytx.orchestrator")
     if name == "__version__":
         return import_module("raytx.orchestrator.version").VERSION
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    globals()[name] = getattr(import_module(_LATER.get(name, "raytx.orchestrator")), name)
+    globals()[name] = getattr(import_module(_MODULES[name]), name)
     return globals()[name]
 
 

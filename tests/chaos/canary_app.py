@@ -18,8 +18,8 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExporter, SpanExportResult
 from pydantic import BaseModel, SecretStr
 
+from raytx import App, Context, Saga, Step
 from raytx.actors.service import Refused, Service, State
-from raytx.orchestrator import App, Context, Saga, Step
 
 WORD = os.environ.get("RAYTX_CANARY", "unset")
 # Makes a service leak a secret on purpose, which the search must find.

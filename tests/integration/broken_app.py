@@ -6,8 +6,8 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
+from raytx import App, RetryPolicy, Saga, Step
 from raytx.actors.service import Refused, Service, State
-from raytx.orchestrator import App, RetryPolicy, Saga, Step
 
 
 class Input(BaseModel):

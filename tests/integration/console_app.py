@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from pydantic import BaseModel
 
+from raytx import App, Saga, Step
 from raytx.actors.service import Refused, Service, State
-from raytx.orchestrator import App, Saga, Step
 
 
 class Letter(BaseModel):

@@ -30,7 +30,7 @@ from rich.text import Text
 from integration.console_browser import DESK, PHONE, opened_page, running_browser, running_console
 from manual import ROOT
 from polling import WAIT_S
-from raytx.orchestrator import Settings, connect
+from raytx import Settings, connect
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from polling import WAIT_S
+from raytx import Settings, connect
 from raytx.admin.audit.auditor import audit
 from raytx.client.client import Client
-from raytx.orchestrator import Settings, connect
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 from signals import send_signal

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
+from raytx import App, Saga, Step
 from raytx.actors.service import Service, State
-from raytx.orchestrator import App, Saga, Step
 from raytx.orchestrator.definitions.saga import Context
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
+from raytx import App, Context, Saga, Step
 from raytx.actors.service import Service, State
-from raytx.orchestrator import App, Context, Saga, Step
 
 # Poll, because no event signals that a file has appeared.
 POLL_S = 0.02

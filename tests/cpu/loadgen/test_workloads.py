@@ -139,8 +139,8 @@ def test_an_unknown_saga_is_refused(workload, tmp_path):
 
 def test_a_saga_without_an_example_is_refused(tmp_path, monkeypatch):
     (tmp_path / "plain_trip.py").write_text(
-        "from raytx.actors.bank import NORTH, Transfer\nfrom actors.bank.accounts import Accounts\n"
-        "from raytx.orchestrator import App, Saga, Step\n"
+        "from raytx.actors.bank import NORTH, Transfer\nfrom raytx.actors.bank.accounts import Accounts\n"
+        "from raytx import App, Saga, Step\n"
         "trip = Saga(name='trip', input=Transfer, "
         "steps=[Step(name='withdraw', service=NORTH, request=lambda c: {},"
         " compensation='x')])\napp = App(services=[Accounts(NORTH)], flows=[trip])\n"
@@ -178,8 +178,8 @@ def test_an_app_is_a_workload_if_one_of_its_sagas_has_an_example(
     name = f"own_{len(examples)}"
     (tmp_path / f"{name}.py").write_text(
         "from dataclasses import replace\n"
-        "from actors.bank import NORTH, SOUTH, transfer, transfer_back\n"
-        "from raytx.actors.bank.accounts import Accounts\nfrom orchestrator import App\n"
+        "from raytx.actors.bank import NORTH, SOUTH, transfer, transfer_back\n"
+        "from raytx.actors.bank.accounts import Accounts\nfrom raytx import App\n"
         "bare = replace(transfer, name='bare', example=None)\n"
         f"app = App(services=[Accounts(NORTH), Accounts(SOUTH)], flows=[bare, {examples}])\n"
     )

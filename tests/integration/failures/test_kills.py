@@ -12,7 +12,7 @@ import pytest
 
 from integration.shop import POOR, Shop, order
 from polling import WAIT_S
-from raytx.orchestrator import Settings
+from raytx import Settings
 from signals import send_signal
 
 pytestmark = pytest.mark.slow

@@ -11,10 +11,10 @@ import pytest
 
 from integration.shop import Shop, order
 from polling import WAIT_S, until
+from raytx import Outcome, Settings
 from raytx.admin.health.advice import Severity
 from raytx.admin.health.diagnosis import advise
 from raytx.admin.health.observation import observe
-from raytx.orchestrator import Outcome, Settings
 from raytx.orchestrator.errors import RefusedForNowError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.wire.statuses import read_statuses

@@ -9,7 +9,7 @@ import pytest
 
 from integration.shop import running
 from polling import WAIT_S
-from raytx.orchestrator import Settings
+from raytx import Settings
 
 STUCK_MS = 5_000
 

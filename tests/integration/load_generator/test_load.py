@@ -10,9 +10,9 @@ from collections import Counter
 import pytest
 
 from integration.shop import running
+from raytx import Settings
 from raytx.loadgen.clients.history import read_history
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator import Settings
 
 COMMAND = [sys.executable, "-m", "raytx.cli.main"]
 HEADER = "InvoiceNo,StockCode,Description,Quantity,InvoiceDate,UnitPrice,CustomerID,Country\n"

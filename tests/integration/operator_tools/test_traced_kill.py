@@ -14,8 +14,8 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags
 from integration.shop import Shop, order
 from integration.span_tree import Span, parent, problems, spans_of, transactions_spans
 from polling import WAIT_S
+from raytx import DefiniteError, FaultSettings, Settings
 from raytx.admin.timeline.history import timeline
-from raytx.orchestrator import DefiniteError, FaultSettings, Settings
 from signals import send_signal
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"

@@ -225,7 +225,7 @@ def test_every_order_gets_its_outcome_after_the_supervisor_is_killed(raytx, reco
 
 DRIVER = """
 import itertools, json, os, sys, threading
-from raytx.orchestrator import connect
+from raytx import connect
 data, acknowledged, order = sys.argv[1], open(sys.argv[2], "w"), json.loads(sys.argv[3])
 room = threading.Semaphore(500)
 def told(handle):

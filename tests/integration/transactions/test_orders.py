@@ -14,10 +14,10 @@ import pytest
 
 from integration.shop import POOR, Shop, open_shop, order
 from polling import WAIT_S
+from raytx import DefiniteError, FaultSettings, IndefiniteError, OutcomeKind, Settings
 from raytx.actors.shop import place_order
 from raytx.admin.audit.auditor import audit
 from raytx.admin.data.backup import back_up
-from raytx.orchestrator import DefiniteError, FaultSettings, IndefiniteError, OutcomeKind, Settings
 from raytx.orchestrator.storage.data_directory import DataDirectory
 
 

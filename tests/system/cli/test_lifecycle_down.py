@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from built_commands import build_cli
-from raytx.orchestrator import connect
+from raytx import connect
 from system.deploy.small_deployment import in_a_process
 
 

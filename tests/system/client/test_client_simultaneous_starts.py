@@ -21,9 +21,9 @@ import pytest
 
 from child_processes import ChildProcess
 from polling import WAIT_S
+from raytx import DefiniteError, connect
 from raytx.client.client import Client
 from raytx.deploy.connection import attachment
-from raytx.orchestrator import DefiniteError, connect
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import DeploymentRecord, Place, starting_again
 from raytx.orchestrator.storage.processes import identify

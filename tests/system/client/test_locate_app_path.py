@@ -10,9 +10,9 @@ import pytest
 
 from integration.user_programs import run as run_program
 from polling import WAIT_S
+from raytx import DefiniteError, connect
 from raytx.actors.bank import app as bank
 from raytx.client.locate import named_app
-from raytx.orchestrator import DefiniteError, connect
 
 SHOP = """
 from raytx import DefiniteError

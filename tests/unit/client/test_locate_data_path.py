@@ -15,8 +15,8 @@ import pytest
 import ray
 from ray.job_config import JobConfig
 
+from raytx import DefiniteError, connect
 from raytx.client.locate import named_directory
-from raytx.orchestrator import DefiniteError, connect
 
 URL = "postgresql://shop@127.0.0.1/orders"
 UPLOADED = {"working_dir": "gcs://_ray_pkg_0123456789abcdef.zip"}

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from pydantic import BaseModel
 
+from raytx import App, Saga, Step
 from raytx.actors.service import Refused, Service, State
 from raytx.loadgen.checker.replay import NO_STATES, check_replay, read_state_before
 from raytx.loadgen.checker.report import CheckReport
 from raytx.loadgen.checker.stores import open_stores
-from raytx.orchestrator import App, Saga, Step
 from unit.actors.shop.shop_in_process import Shop
 
 

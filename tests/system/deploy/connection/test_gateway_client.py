@@ -18,13 +18,13 @@ import pytest
 
 from child_processes import ChildProcess
 from polling import WAIT_S
+from raytx import IndefiniteError, connect
 from raytx.client import connecting
 from raytx.client.client import Client
 from raytx.deploy.connection import gateway_client
 from raytx.deploy.connection.attachment import Deployment, attach, attach_or_start
 from raytx.deploy.connection.gateway_client import GatewayTransport
 from raytx.deploy.start_stop import refuse_embedded
-from raytx.orchestrator import IndefiniteError, connect
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.rpc.gateway import Gateway
