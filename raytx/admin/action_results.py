@@ -4,8 +4,6 @@ from enum import StrEnum
 
 import msgspec
 
-from raytx.orchestrator.wire.flow_keyword import FLOW
-
 
 class ActionStatus(StrEnum):
     """The outcome of an operator action on one transaction."""
@@ -32,7 +30,10 @@ class ActionResult(msgspec.Struct, frozen=True):
     code: str = ""
     message: str = ""
 
-    flow = FLOW
+    @property
+    def flow(self) -> str:
+        """The name of the transaction's flow."""
+        return self.saga
 
 
 class Selected(msgspec.Struct, frozen=True):
@@ -42,7 +43,10 @@ class Selected(msgspec.Struct, frozen=True):
     # Whether the transaction is a flow that waits for an event or a timer.
     sleeping: bool = False
 
-    flow = FLOW
+    @property
+    def flow(self) -> str:
+        """The name of the transaction's flow."""
+        return self.saga
 
     def result(self, done: ActionStatus, code: str = "", message: str = "") -> ActionResult:
         return ActionResult(self.transaction, self.saga, self.state, done, str(code), message)
