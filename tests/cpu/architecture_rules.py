@@ -65,8 +65,6 @@ PURE_OWN = frozenset(
     f"orchestrator.{name}"
     for name in (
         *PURE,
-        "compatibility.clauses",
-        "compatibility.old_messages",
         "app_code.coroutines",
         "errors",
         "app_code.flow_log",
@@ -138,7 +136,6 @@ TESTING_LAYERS = (
 )
 # A folder or file imports only from itself and from the entries before it.
 LAYERS = (
-    "old_names",
     "hazards",
     "lending",
     "orchestrator.version",
@@ -154,12 +151,11 @@ LAYERS = (
     "orchestrator.app_code.interruption",
     "orchestrator.app_code.cpu_limit",
     "orchestrator.app_code.coroutines",
-    "orchestrator.wire.clauses",
     "orchestrator.app_code.flow_log",
     "orchestrator.app_code",
     "orchestrator.retry",
     "orchestrator.wire.reasons",
-    "orchestrator.wire.old_messages",
+    "orchestrator.wire.stored_messages",
     "orchestrator.wire",
     "orchestrator.definitions",
     "orchestrator.core",
@@ -244,12 +240,12 @@ ENFORCING_STEPS = {
     "end_at_limit": {"driver"},
 }
 VERDICTS = frozenset(verdict.__name__ for verdict in AnyVerdict.__subclasses__())
-MESSAGE_DECODER = PurePosixPath("orchestrator/compatibility/old_messages.py")
+MESSAGE_DECODER = PurePosixPath("orchestrator/wire/stored_messages.py")
 MESSAGE_USERS = frozenset({"orchestrator", "actors.runtime", "client", "admin", "console"})
 # Reports for operators quote and group failures, but no order depends on them.
 REPORT_READER = PurePosixPath("raytx/admin/message_details.py")
-# The first two fill in the fields that an earlier release has not sent or stored.
-OLD_MESSAGE_USERS = frozenset(
+# The first two fill in the fields that a stored record lacks.
+STORED_MESSAGE_USERS = frozenset(
     f"orchestrator.{name}" for name in ("wire.messages", "wire.records", "core.locks.held_keys")
 )
 # This module explains exceptions, whose messages have not been stored yet.
@@ -545,11 +541,11 @@ def message_readers(source: Source) -> list[str]:
     ]
 
 
-def old_message_readers(source: Source) -> list[str]:
-    """Return the imports by which new code could decide from the English of earlier releases."""
+def stored_message_readers(source: Source) -> list[str]:
+    """Return the imports by which new code could decide from the English of stored messages."""
     path, tree, _ = source
     decoder = frozenset({module_of(MESSAGE_DECODER)})
-    names = [] if module_of(path) in OLD_MESSAGE_USERS else imported(tree)
+    names = [] if module_of(path) in STORED_MESSAGE_USERS else imported(tree)
     return [f"{path} imports {name}" for name in names if is_part_of(name, decoder)]
 
 

@@ -67,4 +67,4 @@ def test_loading_the_plugin_imports_no_library_and_no_other_part_of_raytx() -> N
         "if one.partition('.')[0] not in sys.stdlib_module_names))"
     )
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
-    assert loaded == ["raytx", "raytx.old_names", "raytx.pytest_plugin"]
+    assert loaded == ["raytx", "raytx.pytest_plugin"]

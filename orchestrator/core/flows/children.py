@@ -114,7 +114,7 @@ class Children:
             has_called=txn.driver.subflows.has_called(txn),
             other_version=self._other_version(txn.begun) if txn.trouble.fault else 0,
             hold=hold.facts if hold else None,
-            hold_message=hold.refusal.message if hold else "",
+            hstored_message=hold.refusal.message if hold else "",
             turned_away=_turned_away(txn),
         )
         if abort := subflows.on_question(facts, terms):

@@ -7,8 +7,8 @@ import pytest
 
 from raytx.orchestrator.core.locks.held_keys import HeldKeys
 from raytx.orchestrator.core.policy import holds
-from raytx.orchestrator.wire.old_messages import reason_in
 from raytx.orchestrator.wire.records import Begun, Decided, Decision
+from raytx.orchestrator.wire.stored_messages import reason_in
 from raytx.testing import Options
 from raytx.testing.simulation.checks.bystanders import lost_work
 from raytx.testing.simulation.observers.guarantees import Guarantee

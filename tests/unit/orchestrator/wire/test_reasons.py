@@ -1,4 +1,4 @@
-"""Release 0.8.0 skips the reason codes, and this release recovers them from the texts of 0.8.0."""
+"""Records that 0.8.0 has stored lack reason codes, which are recovered from their texts."""
 
 import msgspec
 import pytest
@@ -27,7 +27,6 @@ from raytx.orchestrator.wire.records import Decided, Decision, Parked, ParkedKin
 LAST_FIELDS = {
     Decided: (14, "is_resolved"),
     Parked: (7, "deferral"),
-    Reply: (22, "held"),
     OutcomeMessage: (19, "has_no_caller"),
 }
 ABORTS = {
@@ -51,8 +50,8 @@ PARKINGS = [
 ]
 
 
-def through_previous_release(value):
-    """Return a value as release 0.8.0 would pass it on."""
+def without_later_fields(value):
+    """Return a value with only the fields of release 0.8.0."""
     kind = type(value)
     place, last = LAST_FIELDS[kind]
     fields = [(field.name, field.type) for field in msgspec.structs.fields(kind)[: place + 1]]
@@ -80,19 +79,19 @@ def error(message, reason):
 
 
 @pytest.mark.parametrize(("reason", "message"), ABORTS.items())
-def test_an_abort_keeps_its_reason_through_the_previous_release(reason, message):
+def test_a_stored_abort_without_a_code_has_its_reason(reason, message):
     decided = Decided(
         "t", Decision.ABORT, at_ms=1, code=ErrorCode.TIMEOUT, message=message, reason_code=reason
     )
-    assert through_previous_release(decided) == replace(decided, reason_code=None)
-    passed_on = through_previous_release(abort(decided.code, message, reason))
+    assert without_later_fields(decided) == replace(decided, reason_code=None)
+    passed_on = without_later_fields(abort(decided.code, message, reason))
     assert passed_on.reason_code is None
     assert passed_on.abort_reason == reason
 
 
 @pytest.mark.parametrize("record", PARKINGS)
-def test_a_parking_keeps_its_facts_through_the_previous_release(record):
-    assert through_previous_release(record) == record
+def test_a_stored_parking_without_a_code_has_its_facts(record):
+    assert without_later_fields(record) == record
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
-"""Recovers the facts that releases up to 0.8.0 stated only in the English of a message.
+"""Reads the facts that some stored rows state only in the English of their message.
 
-The words here are those that these releases wrote, so they never change.
+Those are the `Parked` and `Decided` records of releases up to 0.8.0, and the refusals in lock rows.
+The words here are the stored ones, so they never change.
 """
 
 import re
