@@ -8,7 +8,7 @@ from typing import Any, Self
 from pydantic import Field, model_validator
 
 from raytx.actors.bank.accounts import Accounts, OpeningLine, TransferAmount
-from raytx.actors.example_support.models import LINES_MAX, Identifier, Message
+from raytx.actors.models import LINES_MAX, Identifier, Message
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.saga import Context, Saga, Step
 

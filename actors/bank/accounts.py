@@ -1,7 +1,7 @@
 """The accounts of one bank: debits are held at prepare, and credits are applied at commit.
 
 State: `account/<id>` stores the balance, holds, announced transfers and totals, in minor units of
-one currency (see `raytx.actors.example_support.accounting`). Nothing else is stored, so the state
+one currency (see `raytx.actors.accounting`). Nothing else is stored, so the state
 does not grow with the number of transfers.
 """
 
@@ -10,14 +10,14 @@ from typing import Annotated, Any
 
 from pydantic import Field, StrictBool
 
-from raytx.actors.example_support.accounting import (
+from raytx.actors.accounting import (
     AuditChecks,
     LedgerSums,
     StoredAccounts,
     deposited_money,
     moved_money,
 )
-from raytx.actors.example_support.models import (
+from raytx.actors.models import (
     AMOUNT_MINOR_MAX,
     LINES_MAX,
     AmountMinor,

@@ -18,7 +18,7 @@ from typing import Annotated, Any, Self
 
 from pydantic import Field, StrictBool, field_validator, model_validator
 
-from raytx.actors.example_support.models import (
+from raytx.actors.models import (
     LINES_MAX,
     Address,
     AmountMinor,

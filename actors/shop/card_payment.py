@@ -14,8 +14,8 @@ from typing import Any
 
 from pydantic import SecretStr
 
-from raytx.actors.example_support.accounting import AuditChecks, LedgerSums, moved_money
-from raytx.actors.example_support.models import (
+from raytx.actors.accounting import AuditChecks, LedgerSums, moved_money
+from raytx.actors.models import (
     AmountMinor,
     Currency,
     Identifier,

@@ -23,7 +23,7 @@ from urllib.parse import SplitResult, parse_qs, quote, unquote, urlsplit
 import idna
 from pydantic import SecretStr
 
-from raytx.actors.example_support.models import Identifier, RefusalCode
+from raytx.actors.models import Identifier, RefusalCode
 from raytx.actors.service import Refused, State
 from raytx.actors.shop.notification import SMS, Notification, SendRequest, Sent, confirmation
 from raytx.orchestrator.errors import config_error

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 from pydantic import Field, StrictBool
 
 from raytx.actors import shop
-from raytx.actors.example_support.models import Message, omit_default
+from raytx.actors.models import Message, omit_default
 from raytx.actors.shop import serializable
 from raytx.actors.shop.examples import OPENING, sample_order
 from raytx.orchestrator.application.app import App

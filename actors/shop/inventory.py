@@ -18,14 +18,8 @@ from typing import Annotated, Any
 
 from pydantic import Field, StrictBool
 
-from raytx.actors.example_support.accounting import (
-    COMMITTED,
-    PREPARED,
-    AuditChecks,
-    LedgerSums,
-    Sums,
-)
-from raytx.actors.example_support.models import (
+from raytx.actors.accounting import COMMITTED, PREPARED, AuditChecks, LedgerSums, Sums
+from raytx.actors.models import (
     LINES_MAX,
     AmountMinor,
     Identifier,

@@ -7,8 +7,8 @@ A program that delivers these messages uses the entry's key as its idempotency k
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from raytx.actors.example_support.accounting import COMMITTED, DONE, AuditChecks
-from raytx.actors.example_support.models import (
+from raytx.actors.accounting import COMMITTED, DONE, AuditChecks
+from raytx.actors.models import (
     AmountMinor,
     Currency,
     Email,

@@ -1,7 +1,7 @@
 """The payment service: money is held at prepare, captured at commit, and given back by refunds.
 
 State: `account/<id>` stores the balance, holds and totals in minor units (see
-`raytx.actors.example_support.accounting`). `payment/<order id>` stores the amount claimed by
+`raytx.actors.accounting`). `payment/<order id>` stores the amount claimed by
 refunds, and is first HELD and then CAPTURED. Requests carry a digest of the card token, never the
 token itself.
 """
@@ -14,7 +14,7 @@ from typing import Annotated, Any, Protocol
 
 from pydantic import Field, StrictBool
 
-from raytx.actors.example_support.accounting import (
+from raytx.actors.accounting import (
     AuditChecks,
     LedgerSums,
     StoredAccounts,
@@ -24,7 +24,7 @@ from raytx.actors.example_support.accounting import (
     refuse_currency,
     refuse_unknown,
 )
-from raytx.actors.example_support.models import (
+from raytx.actors.models import (
     LINES_MAX,
     AmountMinor,
     Currency,

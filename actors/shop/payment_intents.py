@@ -26,7 +26,7 @@ from urllib.parse import urlencode, urlsplit
 
 from pydantic import SecretStr
 
-from raytx.actors.example_support.models import RefusalCode
+from raytx.actors.models import RefusalCode
 from raytx.actors.service import NotYet, Refused
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.extras import install_extra

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from decimal import ROUND_HALF_UP, Decimal
 from typing import NamedTuple
 
-from raytx.actors.example_support.models import Message, Quantity, Sku, UnitPrice
+from raytx.actors.models import Message, Quantity, Sku, UnitPrice
 
 # These SKUs are fees: they are charged for, but not taken from stock.
 FEES = frozenset({"SHIPPING", "POSTAGE", "DELIVERY"})

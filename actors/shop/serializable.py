@@ -13,8 +13,8 @@ from dataclasses import replace
 from typing import Any
 
 from raytx.actors import shop
-from raytx.actors.example_support.accounting import check_account, refuse_currency, refuse_unknown
-from raytx.actors.example_support.models import RefusalCode
+from raytx.actors.accounting import check_account, refuse_currency, refuse_unknown
+from raytx.actors.models import RefusalCode
 from raytx.actors.service import NotYet, Refused, SerializableService, State, TooLittle
 from raytx.actors.shop import inventory, notification, payment, shipping
 from raytx.actors.shop.examples import OPENING

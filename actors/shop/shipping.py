@@ -9,8 +9,8 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
-from raytx.actors.example_support.accounting import AuditChecks, LedgerSums
-from raytx.actors.example_support.models import (
+from raytx.actors.accounting import AuditChecks, LedgerSums
+from raytx.actors.models import (
     LINES_MAX,
     Address,
     Allocated,

@@ -19,7 +19,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple, NoReturn
 
-from raytx.actors.example_support.models import AMOUNT_MINOR_MAX, QUANTITY_MAX
+from raytx.actors.models import AMOUNT_MINOR_MAX, QUANTITY_MAX
 from raytx.loadgen.tables.numbers import COMMA, AmbiguousError
 from raytx.loadgen.tables.table import (
     READ_ERRORS,

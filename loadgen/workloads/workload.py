@@ -11,7 +11,7 @@ from decimal import Decimal
 from enum import IntEnum
 from typing import Any, NamedTuple
 
-from raytx.actors.example_support.models import AMOUNT_MINOR_MAX, STOCK_QUANTITY_MAX
+from raytx.actors.models import AMOUNT_MINOR_MAX, STOCK_QUANTITY_MAX
 from raytx.loadgen.workloads.baskets import Baskets, Line, demand_of
 from raytx.loadgen.workloads.online_retail_csv import Return
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input

@@ -25,14 +25,14 @@ _APPLICATION = (
 # Old module names without `raytx.`, and where each has moved; submodules move with their package.
 MOVED = {
     "actors.bank_accounts": "actors.bank.accounts",
-    "actors.fields": "actors.example_support.models",
+    "actors.fields": "actors.models",
     "actors.inventory": "actors.shop.inventory",
     "actors.ledger": "actors.runtime.steps.ledger",
     "actors.notification": "actors.shop.notification",
     "actors.operation": "actors.runtime.handlers.operation",
     "actors.orders": "actors.shop",
     "actors.payment": "actors.shop.payment",
-    "actors.refusals": "actors.example_support.models",
+    "actors.refusals": "actors.models",
     "actors.samples": "actors.shop.examples",
     "actors.shipping": "actors.shop.shipping",
     "actors.store": "actors.runtime.stored_state.store",
@@ -108,8 +108,7 @@ MOVED = {
     "actors.runtime.databases.actor": "actors.runtime.database_actor",
     "actors.runtime.databases.worker_actor": "actors.runtime.worker_actor",
     # These modules moved after commit 407b5b58.
-    "actors.models": "actors.example_support.models",
-    "actors.accounting": "actors.example_support.accounting",
+    "actors.example_support": "actors",
     # These modules moved after commit 417db3c4.
     **{
         f"actors.runtime.databases.{name}": f"actors.runtime.databases.postgres.{name}"

@@ -9,7 +9,7 @@ from types import ModuleType
 
 import pytest
 
-from raytx.actors.example_support.models import REFUSALS, RefusalCode
+from raytx.actors.models import REFUSALS, RefusalCode
 from raytx.actors.runtime.steps.ledger import TABLE, RowState
 from raytx.loadgen.chaos.fault_plan import ON_ACTORS, PLANNED
 from raytx.orchestrator.core.state.transaction import TRANSITIONS

@@ -7,7 +7,7 @@ import pytest
 
 from raytx.actors.bank import NORTH, SOUTH, app, sample_transfer, transfer
 from raytx.actors.bank.accounts import Accounts, Promised
-from raytx.actors.example_support.models import RefusalCode
+from raytx.actors.models import RefusalCode
 from raytx.actors.service import Refused
 from raytx.loadgen.checker.balances import Expected, check_states
 from raytx.loadgen.checker.report import CheckReport, Invariant

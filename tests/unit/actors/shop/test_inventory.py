@@ -2,7 +2,7 @@
 
 import pytest
 
-from raytx.actors.example_support.models import RefusalCode
+from raytx.actors.models import RefusalCode
 from raytx.actors.service import NotYet, Refused
 from raytx.actors.shop.inventory import Inventory, Reserved, SoldOrder, Stock
 from raytx.orchestrator.errors import DefiniteError

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raytx.actors.example_support.models import amount_text
+from raytx.actors.models import amount_text
 from raytx.actors.shop import OrderLine
 from raytx.actors.shop.prices import divide_amount, highest_cost, line_cost
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raytx.actors.example_support.models import RefusalCode
+from raytx.actors.models import RefusalCode
 from raytx.actors.service import Refused
 from raytx.actors.shop.shipping import Shipment, Shipping
 from raytx.orchestrator.errors import DefiniteError

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from raytx.actors.example_support.models import REFUSALS, RefusalCode
+from raytx.actors.models import REFUSALS, RefusalCode
 from raytx.actors.shop import app, card_fingerprint, open_books, place_order, return_items
 from raytx.actors.shop.inventory import ReceiveRequest, ReserveRequest, RestockRequest
 from raytx.actors.shop.notification import SendRequest

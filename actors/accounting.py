@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from raytx.actors.example_support.models import RefusalCode
+from raytx.actors.models import RefusalCode
 from raytx.actors.service import Refused, State
 from raytx.orchestrator.application.participant import LedgerRow
 

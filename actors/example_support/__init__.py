@@ -1,1 +1,0 @@
-"""The models and the accounting that both example apps, the shop and the bank, build on."""
