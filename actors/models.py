@@ -1,4 +1,4 @@
-"""Field types, base models and refusal codes that the example apps share."""
+"""The requests and refusal codes of the example apps, with their field types and base models."""
 
 from dataclasses import dataclass
 from enum import StrEnum
