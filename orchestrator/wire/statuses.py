@@ -214,9 +214,7 @@ class ActorStatus(msgspec.Struct, frozen=True, kw_only=True):
     # The flows that wait for each service with `commits_last`.
     awaited_deciders: dict[str, list[str]] = {}
     # See `Counts`.
-    returned_refused: dict[str, str] = {}
     returned_not_yet: dict[str, str] = {}
-    caught_mistakes: dict[str, str] = {}
     schedules: list[RunningSchedule] = []
 
     # From the log.
