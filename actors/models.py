@@ -28,8 +28,8 @@ _DECIMALS: Final = {
 def omit_default(default: Any) -> Any:
     """Declare a field that was added later. The field is not encoded if it has its default value.
 
-    An input without the field is therefore stored exactly as earlier versions stored it, and an
-    idempotency key from before the upgrade still identifies the same transaction.
+    An input without the field is therefore stored exactly as it was before the field existed, and
+    an idempotency key from that time still identifies the same transaction.
     """
     return Field(default=default, exclude_if=lambda value: value == default)
 

@@ -22,10 +22,10 @@ REMIND_MS = 10_000
 CALL_MS_MAX = 60_000
 # The longest retry delay that a `NotYet` may request.
 RETRY_AFTER_MS_MAX = 3_600_000
-# Why a step waits while a rate limit holds back its call. Releases up to 0.8.0 recognise this
-# text and the next two; see `wire.reasons`.
+# Why a step waits while a rate limit holds back its call.
 AWAITS_TURN = "waiting for its turn under the provider's rate limit"
-# Ends the message of a call that failed through no fault of the app.
+# Ends the message of a call that failed through no fault of the app. Reports look for this text and
+# the next in stored messages.
 PROVIDER_IS_DOWN = "; the provider is unavailable"
 # Ends the message of a call whose answer the provider has marked as a replay.
 PROVIDER_REPLAYS = "; the provider replays a stored error"

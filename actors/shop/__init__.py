@@ -1,8 +1,7 @@
 """The shop app, `raytx.actors.shop:app`: orders and returns over four services.
 
 An order reserves stock (inventory), holds money (payment) and creates a shipment (shipping); after
-the commit the customer is notified (notification). Data directories of the first release name the
-app `actors.orders:app`.
+the commit the customer is notified (notification).
 
 The transaction log stores an order's input, including the card processor's token. Only this
 merchant can use the token, and only at that processor. Log lines and `raytx show` redact the token,

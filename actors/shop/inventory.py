@@ -8,7 +8,7 @@ running totals that never decrease. `order/<order id>` is RESERVED at first, and
 - `costs`: [quantity, minor units] of each line, by SKU; fees are under "";
 - `refunded`: minor units that were refunded, by SKU; fees are under "".
 
-Orders of the first release have neither `costs` nor `refunded`.
+Orders that the shop's version 1 has stored have neither `costs` nor `refunded`.
 """
 
 from collections import defaultdict

@@ -5,7 +5,7 @@
   only the account's currency and its `blocked` flag.
 
 The units sold and the money captured follow from these counts. All other keys are those of the
-ordinary shop, whose records the serializable shop also used in its first releases.
+ordinary shop, whose records may also be found in the serializable shop's stored data.
 """
 
 from collections import defaultdict

@@ -1,4 +1,4 @@
-"""The order of `app.py` with direct steps. Earlier releases could not import these services."""
+"""The order of `app.py` with direct steps."""
 
 from typing import Any
 

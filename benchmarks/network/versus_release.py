@@ -38,7 +38,7 @@ def main() -> None:
     parser.add_argument(
         "--against",
         default=PREVIOUS,
-        help=f"a commit since 0.7.0, a checkout's absolute path, or `{CURRENT}` as a control",
+        help=f"a commit since {PREVIOUS}, a checkout's absolute path, or `{CURRENT}` as a control",
     )
     parser.add_argument("--delay-ms", type=float, default=2, help="per round trip")
     parser.add_argument("--flows", type=int, default=5_000, help="in each run of `wakes`")

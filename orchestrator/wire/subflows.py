@@ -11,8 +11,8 @@ from raytx.orchestrator.wire.records import Begun
 SUBFLOW_PREFIX: Final = "subflow-"
 # The log gives each child this label, whose value is the parent's id. No app's label has a colon.
 PARENT_LABEL: Final = "raytx:parent"
-# These are labels and not fields, so that release 0.7.0 can open the data. Its own children lack
-# them, and run as submitted orders with their own deadlines.
+# These are labels and not fields, so they need no data format. Children that release 0.7.0 stored
+# lack them, and run as submitted orders with their own deadlines.
 RUNS_AS_LABEL = "raytx:runs_as"
 KEYS_LABEL = "raytx:earlier_keys"
 _CHILD_KEY: Final = re.compile(r"[0-9a-f]{32}-.+/(un)?do\.\d+")

@@ -19,7 +19,7 @@ _PASSING = (ErrorCode.PAUSED, ErrorCode.DRAINING, ErrorCode.UNAVAILABLE, ErrorCo
 
 
 def operator_of(caller: Caller) -> str:
-    """Return the token's name. An upgrade must not give callers with every right a new power."""
+    """Return the token's name. A caller without one has every other right, but not this one."""
     if caller.token is None:
         problem = "a redrive needs a named token with the right `redrive`"
         raise RequestError(HTTPStatus.FORBIDDEN, problem, "Authorization", ErrorCode.FORBIDDEN)

@@ -137,7 +137,7 @@ def test_every_link_has_a_target(path: Path) -> None:
     assert links(path) == []
 
 
-def test_every_link_in_the_source_and_in_released_messages_has_a_target(tmp_path: Path) -> None:
+def test_every_link_in_the_source_has_a_target(tmp_path: Path) -> None:
     files = [*SOURCES, *ROOT.glob("orchestrator/**/*.yaml"), *ROOT.glob("web/raytx_web/**/*.py")]
     named = {link for path in files for link in PAGE_LINK.findall(path.read_text())}
     assert "how-to/recover.md" in named

@@ -89,7 +89,7 @@ def with_lock(error: TooLittle, lock: Callable[[], None]) -> TooLittle:
 
 
 def show_value(error: TooLittle) -> None:
-    """Give an error the `str` and `repr` of release 0.2.0. This reads its key."""
+    """Give an error the text that a step stored under release 0.2.0 had. This reads its key."""
     Exception.__init__(error, *error.args)
     error._shows_value = True  # noqa: SLF001 - hidden from the app, not from this module
 

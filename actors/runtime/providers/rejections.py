@@ -75,7 +75,7 @@ class Rejections:
         """Whether a step that was never rejected would now call during another step's delay.
 
         That delay may apply to all calls, so a rejection of this call is not the step's failure.
-        Release 0.4.0 held such a call back, and flows with few attempts rely on that.
+        Otherwise, a flow with few attempts would abort because of other flows' calls.
         """
         is_delayed = asyncio.get_running_loop().time() < self._delayed_until_s
         return is_delayed and not self.was_rejected(key)

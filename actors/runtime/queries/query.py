@@ -23,7 +23,7 @@ from raytx.orchestrator.values.readers import misfit
 from raytx.orchestrator.values.redaction import redact
 
 
-# Up to 0.5.0, such a method could only be a helper, so tokens and checks must ask for it by name.
+# Such a method may be only a helper, so tokens and checks must ask for it by name.
 class NoRequest(BaseModel, extra="forbid"):
     """This query takes no request."""
 

@@ -42,8 +42,7 @@ SLOW_HOLDER_MS: Final = 500
 RUNNING_HOLDER_MS: Final = FALLBACK_MS_MAX - 1_000
 # A victim keeps its locks for this long at most, because its heir's shard may be down.
 HEIR_MS_MAX: Final = 2_000
-# A victim then pauses. If its heir is late, or its service cannot prefer the heir because it runs
-# an earlier release, the victim could otherwise take the keys again first.
+# A victim then pauses. If its heir is late, the victim could otherwise take the keys again first.
 VICTIM_PAUSE_MS = 200
 _KEEPS_LOSING: Final = (
     "it keeps losing deadlocks with other flows, and has given up its holds and calls until its "

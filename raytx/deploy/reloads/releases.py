@@ -17,7 +17,7 @@ def following(
         return [latest]
     history = before.releases
     if not history:
-        # Up to 0.6.0, raytx has stored no history.
+        # A record that a release up to 0.6.0 stored has no history.
         is_return = bool(previous_code) and new.code == previous_code and new.code != before.code
         source = new.source if before.source is None else before.source
         history = [DeployedRelease(new.code, new.source, deployed_ms=0)] if is_return else []

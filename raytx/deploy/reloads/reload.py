@@ -3,7 +3,7 @@
 This process copies and checks the code, and then asks the supervisor to hand the deployment over to
 the copy; see `supervisor.handover`. From then on, the reload does not depend on this process.
 
-Only one previous release is kept, so a second `--previous` undoes the first.
+Only one previous copy of the app is kept, so a second `--previous` undoes the first.
 """
 
 import os

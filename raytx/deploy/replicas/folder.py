@@ -39,7 +39,7 @@ class ReplicaFolder:
     def code_of_others(self) -> set[str] | None:
         """Clean up the unused folders, and return the digests of the other replicas' code.
 
-        Returns None if a replica has named no code: it is starting, or is of an earlier release.
+        Returns None if a replica is still starting, and so has named no code.
         """
         digests = set()
         with directory_errors(self._directory):

@@ -8,12 +8,8 @@ of an embedded deployment (`connect`) exits when the last program that uses the 
 For PostgreSQL on a joined cluster, see `cluster`, and for `--listen`, see `replica`.
 `raytx up --in-process` needs no such process; see `one_process`.
 
-A supervisor of an earlier release re-executes this module, so the module's name and options must
-not change.
-
-If its data directory is deleted, the supervisor stops the deployment within seconds. Releases up to
-0.3.0 and `connect(in_process=True)` do not, so their processes must be ended by hand before a
-restore.
+If its data directory is deleted, the supervisor stops the deployment within seconds. A program
+with `connect(in_process=True)` does not, so it must be ended by hand before a restore.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ Until the supervisor has served, the guardian only forwards stop signals and the
   survives when Ray kills the children of a worker.
 
 This file imports only the standard library, so the process is small and unlikely to be killed when
-memory runs out. A running guardian may start the supervisor of a later release.
+memory runs out.
 """
 
 import os

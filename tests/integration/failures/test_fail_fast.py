@@ -163,11 +163,10 @@ def test_the_next_start_does_not_inherit_the_setting(raytx_connect):
     SCRIPT["state"] = [NameError("typo")]
     client = raytx_connect(app)
     assert client.submit("plain", Order()).outcome(WAIT_S).value == "done"
-    # Earlier releases refuse a setting that they do not know.
     assert "fail_fast" not in client.deployment.record.all_settings
 
 
-def test_clients_of_earlier_releases_do_not_see_the_setting(raytx_connect):
+def test_the_record_keeps_the_setting_apart(raytx_connect):
     record = raytx_connect(app, FAST).deployment.place.record()
     assert "fail_fast" not in record.settings | record.later_settings
     assert record.all_settings["fail_fast"]

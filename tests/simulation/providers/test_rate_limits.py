@@ -191,7 +191,7 @@ class BusyGateway(Gateway):
 def test_a_call_during_another_steps_retry_after_costs_no_attempt(
     status: int, later_s: int, rejections: int, outcome: str, calls: int
 ) -> None:
-    """Release 0.4.0 held such a call back, so a flow with a single attempt committed."""
+    """Otherwise, a flow with a single attempt would abort because of other flows' calls."""
     cards = BusyGateway(status, rejections)
     later = {"key": "1", "after": timedelta(seconds=later_s)}
     ended = burst(cards, "once", 1).submitted("once", {"number": 1}, **later).run()

@@ -1,4 +1,4 @@
-"""The shard's handling of sleeping flows: their spans, and replies to clients of older releases."""
+"""The shard's handling of sleeping flows: their spans, and the replies to clients."""
 
 from __future__ import annotations
 

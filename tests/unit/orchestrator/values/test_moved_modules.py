@@ -16,8 +16,7 @@ from raytx.orchestrator.values.moved_modules import current_name
 STORED = (
     b"\xc9\x00\x00\x00\xf1\x11\x00\x00\x00:\x81\xa8anything\x92\x83\xa3key\xa5seats\xa6amount\x02"
     b"\xabtransaction\xa2t1\xacOUT_OF_STOCK\x96\x80\x81\xa8anything\x82\x00\x91\xc7Y"
-    b"\x12\x94\xd9"
-    b",raytx.actors.runtime.stored_state.quantities"
+    b"\x12\x94\xd9,raytx.actors.runtime.stored_state.quantities"
     b'\xa4Hold\xc4"\x83\xa3key\xa5seats\xa6amount\x02\xabtransaction\xa2t1\xc3\x01\x91\xc7'
     b"?\x0f\x93\xd9#raytx.actors.example_support.models"
     b"\xabRefusalCode\xacOUT_OF_STOCK\xc0\xc2\xc2\x80"

@@ -1,4 +1,4 @@
-"""A status can be read whichever release has sent it, and is sent in the form that 0.8.0 reads."""
+"""A status can be read whichever release has sent it, and is sent as a map."""
 
 from msgspec.msgpack import decode, encode
 

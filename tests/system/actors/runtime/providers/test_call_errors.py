@@ -85,8 +85,7 @@ def kind_of(error):
     for number in range(10):
         provider.failed(f"t{number}", error, "failed")
     assert bool(provider.report()) == is_unreachable(error)
-    message, reason = diagnose_call(describe_failure(error), error)
-    # A shard of release 0.8.0 has only the message.
+    _, reason = diagnose_call(describe_failure(error), error)
     if reason is Reason.OTHER:
         return "bug"
     return "outage" if is_unreachable(error) else "busy"
