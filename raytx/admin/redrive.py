@@ -16,7 +16,6 @@ from raytx.client.handle import Handle
 from raytx.orchestrator.core.policy.redrive_rules import has_cancel, obstacle, successor
 from raytx.orchestrator.core.recovery.redrives import ALREADY_REDRIVEN
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, invalid_input
-from raytx.orchestrator.storage.formats import data_version
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
@@ -24,7 +23,6 @@ from raytx.orchestrator.wire.messages import ActKind
 from raytx.orchestrator.wire.records import StoredTransaction, TransactionState
 from raytx.orchestrator.wire.subflows import PARENT_LABEL
 
-FIRST_FORMAT: Final = 24
 BATCH: Final = 500
 # Only a few flows are loaded at once, because the records of one flow can take 16 MiB.
 _LOADED_AT_ONCE: Final = 32
@@ -59,17 +57,6 @@ def grouped(results: Iterable[RedriveResult]) -> list[ResultGroup]:
         size, example = groups.get(kind, (0, one))
         groups[kind] = ResultGroup(size + 1, example)
     return sorted(groups.values(), key=lambda group: -group.size)
-
-
-def refuse_older_deployment(place: Place) -> None:
-    """Raise E_NOT_REDRIVABLE if the running release would not understand the request."""
-    running = data_version(place)
-    if running.data_format < FIRST_FORMAT:
-        raise DefiniteError(
-            ErrorCode.NOT_REDRIVABLE,
-            f"the deployment runs {running.describe()}, which cannot redrive: upgrade the "
-            "deployment to this release first",
-        )
 
 
 def refuse_missing_filter(query: TransactionQuery) -> None:

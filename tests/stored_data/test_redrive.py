@@ -21,7 +21,6 @@ from raytx.admin.timeline.history import timeline
 from raytx.cli.main import cli
 from raytx.orchestrator.core.flows.signals import Signals
 from raytx.orchestrator.core.recovery.redrives import Redrives
-from raytx.orchestrator.storage.formats import DataVersion
 from stored_data import pharmacy
 from stored_data.clinic import assert_audit_passes, settle
 from stored_data.erasing import on_sqlite
@@ -407,15 +406,6 @@ def test_bad_input_changes_nothing(client, selection, options, field) -> None:
     refuse(client, "ann")
     with pytest.raises(DefiniteError, match=f"E_INVALID_INPUT.*{field}"):
         redrive(client, selection, **options)
-    assert Operator(client).acts() == []
-
-
-@on_sqlite
-def test_a_deployment_of_an_older_release_is_not_asked(client, monkeypatch) -> None:
-    refuse(client, "ann")
-    monkeypatch.setattr(redrive_module, "data_version", lambda _: DataVersion("0.6.0", 23))
-    with pytest.raises(DefiniteError, match=r"runs raytx 0\.6\.0.*upgrade"):
-        redrive(client)
     assert Operator(client).acts() == []
 
 
