@@ -37,7 +37,7 @@ class ConsoleAction(NamedTuple):
     name: str
     transactions: tuple[str, ...] = ()
     step: str = ""
-    saga: str = ""
+    flow: str = ""
     service: str = ""
     # See `Operator.retry`.
     served: tuple[str, ...] | None = None
@@ -47,7 +47,7 @@ class ConsoleAction(NamedTuple):
         if self.name == "resolve":
             return f"step {self.step} of {self.transactions[0]}"
         if self.name in _PAUSES:
-            return f"flow {self.saga}" if self.saga else f"service {self.service}"
+            return f"flow {self.flow}" if self.flow else f"service {self.service}"
         count = len(self.transactions)
         return self.transactions[0] if count == 1 else f"{count} transactions"
 
@@ -56,7 +56,7 @@ class ConsoleAction(NamedTuple):
         if self.name == "resolve":
             return {"transaction": self.transactions[0], "step": self.step, **recorded}
         if self.name in _PAUSES:
-            return {"flow": self.saga or None, "service": self.service or None, **recorded}
+            return {"flow": self.flow or None, "service": self.service or None, **recorded}
         finding = {} if self.served is None else {"served": self.served}
         return {"transactions": list(self.transactions), **recorded, **finding}
 
@@ -205,16 +205,16 @@ class ActionPages:
 
 def _action_of(fields: QueryParams, ids: Sequence[str]) -> ConsoleAction:
     name = fields.get("act", "")
-    texts = {field: fields.get(field, "") for field in ("step", "saga", "service")}
+    texts = {field: fields.get(field, "") for field in ("step", "flow", "service")}
     for field, text in texts.items():
         if len(text) > NAME_LENGTH_MAX or not text.isprintable():
             raise invalid_input(f"{field}: enter at most {NAME_LENGTH_MAX} printable characters")
     if name not in NAMES:
         raise invalid_input(f"act: choose one of {', '.join(NAMES)}")
     if name in _PAUSES:
-        if bool(texts["saga"]) == bool(texts["service"]):
+        if bool(texts["flow"]) == bool(texts["service"]):
             raise invalid_input(f"{name}: name either a flow or a service")
-        return ConsoleAction(name, saga=texts["saga"], service=texts["service"])
+        return ConsoleAction(name, flow=texts["flow"], service=texts["service"])
     transactions = tuple(dict.fromkeys(ids))
     most = 1 if name == "resolve" else TRANSACTIONS_MAX
     if not transactions:

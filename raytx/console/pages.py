@@ -197,7 +197,7 @@ def transactions(site: Site, request: Request) -> Response:
     filters = filters_of(request.query_params)
     query = site.queries.with_known_names(filters.query(limit=filters.limit + 1))
     filters = filters._replace(
-        saga=query.flow or "", service=query.service or "", code=query.code or ""
+        flow=query.flow or "", service=query.service or "", code=query.code or ""
     )
     found = site.queries.orders(query)
     with open_log(site.queries.place) as log:

@@ -164,7 +164,7 @@ def test_the_bulk_action_covers_what_was_shown_and_what_was_included(client, bro
     client.cancel(key="bob").outcome(WAIT_S)
     assert 'value="redrive"' in browser.get("/transactions?code=BELOW_MINIMUM").text
     assert 'value="redrive"' not in browser.get("/transactions?state=open").text
-    address = "/acts/new?act=redrive&matching=yes&saga=fill&code=BELOW_MINIMUM"
+    address = "/acts/new?act=redrive&matching=yes&flow=fill&code=BELOW_MINIMUM"
     page = browser.get(address).text
     assert "Redrive 2 transactions?" in page
     assert "omebody has cancelled it" in page
@@ -173,7 +173,7 @@ def test_the_bulk_action_covers_what_was_shown_and_what_was_included(client, bro
     assert [outcome_of(client, key).committed for key in ("ann", "bob", "dan")] == [1, 0, 0]
     assert "2 of 2" in confirm(browser, browser.get(f"{address}&include=cancelled").text).text
     assert "all have been redriven" in browser.get(address).text
-    for wrong in ("", "&code=", "&id=ann", "&saga=fill&include=all"):
+    for wrong in ("", "&code=", "&id=ann", "&flow=fill&include=all"):
         assert browser.get(f"/acts/new?act=redrive{wrong}").status_code == 400
 
 

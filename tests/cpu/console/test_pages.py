@@ -48,7 +48,7 @@ PAGES = [
     "/login",
     f"/acts/new?act=retry&id={transaction_id(2)}",
     f"/acts/new?act=resolve&id={transaction_id(2)}&step=receive",
-    "/acts/new?act=pause&saga=place_order",
+    "/acts/new?act=pause&flow=place_order",
     "/acts/new?act=cancel&state=open&matching=yes",
 ]
 
@@ -100,7 +100,7 @@ def rows(answer):
         ("state=OPEN", [3, 2]),
         ("parked=yes", [2]),
         ("parked=no", [3, 1, 0]),
-        ("saga=open_books", [3, 2, 1, 0]),
+        ("flow=open_books", [3, 2, 1, 0]),
         ("code=OUT_OF_STOCK", [0]),
         ("code=E_VIOLATION", [2]),
         ("service=inventory", [0]),
@@ -132,7 +132,7 @@ def test_filters_select_the_matching_transactions(site, query, expected):
         ("since=tomorrow", "from"),
         ("until=1y", "to"),
         (f"key={'x' * 300}", "key"),
-        ("saga=other", "saga"),
+        ("flow=other", "flow"),
         ("service=payments", "service"),
         ("since=01/02/2026", "from"),
     ],
@@ -146,7 +146,7 @@ def test_an_invalid_filter_is_named_in_the_error(site, query, field):
 
 def test_the_next_page_starts_after_the_last_id_and_keeps_the_filter(site):
     browser = site.browser()
-    path = "/transactions?limit=1&saga=open_books"
+    path = "/transactions?limit=1&flow=open_books"
     found = []
     while path:
         answer = browser.get(path)
@@ -208,7 +208,7 @@ def offered(site, path):
         (f"/transactions/{transaction_id(2)}", {"retry", "resolve"}),
         (f"/transactions/{transaction_id(3)}", {"retry", "cancel"}),
         ("/transactions", set()),
-        ("/transactions?saga=open_books", {"retry", "cancel", "redrive"}),
+        ("/transactions?flow=open_books", {"retry", "cancel", "redrive"}),
         ("/transactions?state=open", {"retry", "cancel"}),
         ("/transactions?state=aborting", {"retry"}),
         ("/transactions?state=aborted", {"redrive"}),
@@ -348,11 +348,11 @@ def test_a_failed_handler_is_shown_with_its_traceback(tmp_path):
         ("/acts/new?act=retry&matching=yes&state=x", 400, "state"),
         ("/acts/new?act=cancel&matching=yes", 400, "choose a filter"),
         ("/acts/new?act=cancel&matching=yes&state=open&key=", 400, "key: enter a value"),
-        ("/acts/new?act=cancel&matching=yes&state=open&saga=%20", 400, "saga: enter a value"),
+        ("/acts/new?act=cancel&matching=yes&state=open&flow=%20", 400, "flow: enter a value"),
         ("/acts/new?act=cancel&matching=yes&label=customer%3D", 400, "must not be empty"),
         ("/transactions?until=6M", 400, "months or minutes"),
         ("/transactions?since=2026-12-18%2B01:00", 400, "no time of day"),
-        (f"/acts/new?act=pause&saga={'x' * 200}", 400, "saga: "),
+        (f"/acts/new?act=pause&flow={'x' * 200}", 400, "flow: "),
         ("/acts/results/1", 404, "has expired"),
         ("/acts/results/x", 404, "has expired"),
     ],
@@ -366,7 +366,7 @@ def test_errors_have_a_page_with_the_reason(site, path, status, expected):
 
 def test_lists_work_without_the_app(directory):
     site = ConsoleSite(directory, Access(), app="no.such.module:app")
-    assert rows(site.browser().get("/transactions?saga=open_books"))
+    assert rows(site.browser().get("/transactions?flow=open_books"))
     assert site.browser().get("/services").status_code == 200
     answer = site.browser().get(f"/transactions/{transaction_id(0)}")
     assert answer.status_code == 400
@@ -410,7 +410,7 @@ def acted(number, done="done", **more):
 def test_a_bulk_action_applies_only_to_the_transactions_that_were_shown(site):
     site.link.attach()
     site.link.answers["retry"] = [acted(3), acted(2, "refused", code="E_TOO_LATE", message="<b>")]
-    browser, answer = send(site, "/acts/new?act=retry&matching=yes&saga=open_books")
+    browser, answer = send(site, "/acts/new?act=retry&matching=yes&flow=open_books")
     assert site.link.requested == [
         (
             "retry",
@@ -443,11 +443,11 @@ def test_a_bulk_action_applies_only_to_the_transactions_that_were_shown(site):
             "resolve",
             {"transaction": transaction_id(2), "step": "receive"},
         ),
-        ("/acts/new?act=pause&service=payment", "pause", {"saga": None, "service": "payment"}),
+        ("/acts/new?act=pause&service=payment", "pause", {"flow": None, "service": "payment"}),
         (
-            "/acts/new?act=resume&saga=place_order",
+            "/acts/new?act=resume&flow=place_order",
             "resume",
-            {"saga": "place_order", "service": None},
+            {"flow": "place_order", "service": None},
         ),
     ],
 )

@@ -137,10 +137,10 @@ def test_a_transaction_page_shows_lock_waits_in_both_directions(site):
 @pytest.mark.parametrize(
     ("query", "chosen"),
     [
-        ("act=cancel&saga=checkout", {PARKED, AWAKE}),
+        ("act=cancel&flow=checkout", {PARKED, AWAKE}),
         ("act=cancel&sleeping=yes", {SLEEPING, TIMER, WITH_ITEM}),
         ("act=cancel&key=order-0", {SLEEPING}),
-        ("act=retry&saga=checkout", {PARKED, AWAKE}),
+        ("act=retry&flow=checkout", {PARKED, AWAKE}),
     ],
 )
 def test_bulk_actions_include_sleepers_only_on_request(site, query, chosen):

@@ -15,7 +15,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from system.deploy.small_deployment import SmallDeployment
 
-PAUSE = {"saga": "added_later", "who": "ann", "reason": "a test"}
+PAUSE = {"flow": "added_later", "who": "ann", "reason": "a test"}
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ def test_a_saga_that_was_deployed_after_the_app_was_imported_can_be_paused(link,
     try:
         reaches(link, ConnectionState.ATTACHED)
         with pytest.raises(DefiniteError, match="never_added"):
-            link.request("pause", PAUSE | {"saga": "never_added"})
+            link.request("pause", PAUSE | {"flow": "never_added"})
         # The name is accepted, and the call fails only because this deployment has no log.
         with pytest.raises(IndefiniteError, match="log did not answer"):
             link.request("pause", PAUSE)

@@ -53,7 +53,7 @@ class Payments:
     """
 
     def __init__(self, before_restore: list[ProviderRequest]) -> None:
-        # Whether the latest authorization of each `Call.key` is captured.
+        # Whether the latest authorization of each `Call.reference` is captured.
         self._is_captured: dict[str, bool] = {}
         # The request for each piece of work that is paid or performed.
         self._served: dict[str, ProviderRequest] = {}
