@@ -131,8 +131,6 @@ EVIDENT: Final = re.compile(
     r"|the (app|service) to (test|check|deploy)\.|the (services|handler's request)\."
     r"|the (flow's input|event's body|input), as a model or (as )?plain data.*"
 )
-# The description of a parameter or attribute that the page shows under its present name.
-EARLIER_NAME: Final = re.compile(r"the earlier name of `flow`\.")
 # The entries of "Raises:" that only report an invalid argument.
 INVALID_ARGUMENT: Final = re.compile(
     r"(TypeError, )?ValueError`|DefiniteError`: E_(INVALID_|UNKNOWN_|SERVICE_DEFINITION)"
@@ -263,7 +261,6 @@ def _description(documented: Any) -> Iterator[str]:
 
 
 def _described_names(kind: str, described: list[Any]) -> Iterator[str]:
-    described = [one for one in described if not EARLIER_NAME.fullmatch(one.description)]
     if kind == "attributes":
         yield "**Attributes:**"
     else:
