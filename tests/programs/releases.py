@@ -6,6 +6,7 @@ import tempfile
 from pathlib import Path
 
 from manual import Manual
+from release.upgrade_steps import upgraded_examples
 from tests.earlier_releases import PREVIOUS, PREVIOUS_VERSION, source_of
 
 
@@ -15,6 +16,7 @@ class ReleasedManual(Manual):
         self.version = PREVIOUS_VERSION
         files = self.root.glob("docs/examples/*.py")
         self.examples |= {file.stem: file.read_text() for file in files}
+        self.examples = upgraded_examples(self.examples)
 
     def page(self, path: str) -> str:
         return (self.root / "docs" / path).read_text()

@@ -25,9 +25,10 @@ ROOT: Any = typer.main.get_command(cli)
 
 
 def commands(command: Any = None, name: str = "raytx") -> dict[str, dict[str, Any]]:
-    """Every command by what is typed, with its options and arguments."""
+    """Every command by what is typed, with the options and arguments that its help lists."""
     command = command or ROOT
-    found = {name: {parameter.name: _described(parameter) for parameter in command.params}}
+    offered = [parameter for parameter in command.params if not getattr(parameter, "hidden", False)]
+    found = {name: {parameter.name: _described(parameter) for parameter in offered}}
     for word, inner in getattr(command, "commands", {}).items():
         found |= commands(inner, f"{name} {word}")
     return found

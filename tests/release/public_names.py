@@ -28,9 +28,6 @@ MODULES: dict[str, list[str] | None] = {
     "raytx": None, "raytx.testing": None, "raytx.serve": None, "raytx_web": None, "raytx.django_orm": ["django_on"],
     "raytx.actors.models": None, "raytx.actors.shop": ["app"], "raytx.actors.shop.with_providers": ["app"],
     "raytx.actors.shop.flow": ["serializable_app"]}
-# The manual's table "Earlier names". Its words also occur elsewhere, for example as the field `saga` in JSON.
-EARLIER_PARAMETERS = {"saga": "flow", "sagas": "flows"}
-EARLIER_MEMBERS = frozenset({"saga", "sagas", "Call.key", "Call.request_key"})
 # Internal members; the manual uses these words for something else
 INTERNAL = frozenset({"create", "mishaps", "of", "traffic"})
 # Other pages than the Python reference list the members of these classes.
@@ -77,16 +74,10 @@ def _parameters(function: Any) -> list[dict[str, Any]]:
         parameters = inspect.signature(partial(function.__init__, None) if is_join else function).parameters.values()
     except ValueError:  # an exception without an __init__ of its own
         return []
-    return _with_present_names([
+    return [
         {"name": _VARIADIC.get(one.kind, one.name), "positional": one.kind <= one.POSITIONAL_OR_KEYWORD,
-         "keyword": one.kind != one.POSITIONAL_ONLY, "required": _is_required(one)}
-        for one in parameters])
-
-
-def _is_required(parameter: inspect.Parameter) -> bool:
-    # A parameter with two names only pretends to have a default.
-    has_default = parameter.default is not parameter.empty and repr(parameter.default) != "<required>"
-    return not has_default and parameter.kind not in _VARIADIC
+         "keyword": one.kind != one.POSITIONAL_ONLY, "required": one.default is one.empty and one.kind not in _VARIADIC}
+        for one in parameters]
 
 
 def broken(then: dict[str, Any], now: dict[str, Any], name: str) -> list[str]:
@@ -152,8 +143,6 @@ class Shown:
         return found
 
     def _has_member(self, owner: str, member: str) -> bool:
-        if member in EARLIER_MEMBERS or f"{owner}.{member}" in EARLIER_MEMBERS:
-            return False
         if owner == "ErrorCode":
             return f"E_{member}" in self.words
         if owner.endswith(_WITH_OWN_PAGES) and member in self._quoted:
@@ -167,15 +156,6 @@ class Shown:
             if one["required"] or one["name"] in self.words:
                 found.append(one | {"positional": one["positional"] and at == len(found)})
         return found
-
-
-def _with_present_names(parameters: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Merge the two names of a parameter, as the manual's reference does."""
-    merged: dict[str, dict[str, Any]] = {}
-    for one in parameters:
-        name = EARLIER_PARAMETERS.get(one["name"], one["name"])
-        merged.setdefault(name, one | {"name": name})
-    return list(merged.values())
 
 
 def store(release: str, checkout: Path) -> None:

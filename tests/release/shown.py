@@ -3,15 +3,11 @@
 import re
 from pathlib import Path
 
-# The section of the manual whose names a later release may drop.
-_EARLIER_NAMES = re.compile(r"(?ms)^## Earlier names\n.*?(?=^## )")
-
 
 def pages_of(checkout: Path) -> str:
     """The text of the pages for users."""
     pages = [checkout / "README.md", *sorted(checkout.glob("docs/**/*.md"))]
-    text = "\n".join(page.read_text() for page in pages if page.parent.name != "contributing")
-    return _EARLIER_NAMES.sub("", text)
+    return "\n".join(page.read_text() for page in pages if page.parent.name != "contributing")
 
 
 def code_of(checkout: Path) -> str:

@@ -13,6 +13,7 @@ from polling import until
 from release.folders import PINNED
 from release.projects import DATA, KINDS, RAYTX, buy, listed, unpacked
 from release.stored_formats import lost
+from release.upgrade_steps import upgrade_older_project
 
 pytestmark = pytest.mark.slow
 RELEASES = ["407b5b58", "a4d8fbca", "7271c9d7", PINNED]
@@ -20,7 +21,10 @@ RELEASES = ["407b5b58", "a4d8fbca", "7271c9d7", PINNED]
 
 @pytest.fixture(params=[(release, kind) for release in RELEASES for kind in KINDS], ids="-".join)
 def project(request, tmp_path, postgres_installed):
-    with unpacked(*request.param, tmp_path) as folder:
+    release, kind = request.param
+    with unpacked(release, kind, tmp_path) as folder:
+        if release != PINNED:
+            upgrade_older_project(folder)
         yield folder
 
 

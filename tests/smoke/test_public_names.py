@@ -12,6 +12,7 @@ import pytest
 
 from release.folders import PINNED
 from release.public_names import MODULES, broken, describe, stored
+from release.upgrade_steps import upgraded_names
 
 
 def broken_names(then: dict[str, Any]) -> list[str]:
@@ -28,7 +29,7 @@ def broken_names(then: dict[str, Any]) -> list[str]:
 def test_every_released_name_exists() -> None:
     then = json.loads(stored(PINNED).read_text(encoding="utf-8"))
     assert {path.split(":")[0] for path in then} == set(MODULES)
-    assert broken_names(then) == []
+    assert broken_names(upgraded_names(then)) == []
 
 
 @pytest.mark.parametrize("path", ["raytx:Sage", "raytx.sagas:Saga"])
