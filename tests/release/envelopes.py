@@ -41,13 +41,6 @@ def banks_server():
         yield server
 
 
-@contextmanager
-def banks_rig(server: PostgresServer, data: Path):
-    with WebBanksRig(server, data) as rig:
-        rig.app_options = {"edition": 2027}
-        yield rig
-
-
 def result_of(rig: WebBanksRig, name: str) -> list:
     return summary(rig, rig.call(CALLS[name]))
 
@@ -82,7 +75,7 @@ def store(path: Path, names: Iterable[str], record: Callable[[WebBanksRig, str],
     exchanges = {}
     with banks_server() as server, tempfile.TemporaryDirectory() as scratch:
         for name in names:
-            with banks_rig(server, Path(scratch, name)) as rig:
+            with WebBanksRig(server, Path(scratch, name)) as rig:
                 exchanges[name] = record(rig, name)
     path.write_text(json.dumps(exchanges, indent=1) + "\n")
 

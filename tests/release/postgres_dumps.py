@@ -1,21 +1,16 @@
-"""Data format 3, a schema in PostgreSQL: dumps with the content of two stored directories.
-
-`PYTHONPATH=tests python -m release.postgres_dumps` made them; a later format gets dumps of its own.
-"""
+"""Stores and restores the samples of data on PostgreSQL, which are dumps of a schema."""
 
 import lzma
 import re
 import subprocess
-import tempfile
 from pathlib import Path
 
 import psycopg
 
-from raytx.loadgen.cli import cli
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.testing.postgres_server import PostgresServer, find_programs
-from release.reading import folder, unpack
+from raytx.testing.postgres_server import PostgresServer, find_programs
+from release.reading import folder
 
+# The samples of data format 3, which have the contents of the directories with the same names.
 DUMPS = ("shop_killed", "library")
 FOLDER = Path(__file__).parent / "format_3"
 # How commit bc56c65 identifies the server that it runs on
@@ -50,16 +45,6 @@ def url_with_tables(name: str, server: PostgresServer) -> str:
     return f"{server.url}&options=-csearch_path%3D{name}_tables&schema={name}"
 
 
-def make(name: str, server: PostgresServer, scratch: Path, to: Path = FOLDER) -> None:
-    place = place_at(f"{server.url}&schema={name}")
-    assert not cli(["copy", str(unpack(name, scratch)), place.data], standalone_mode=False)
-    # So that it has what owners leave too
-    place.open_log("first").close()
-    for service in place.manifest().services:
-        place.open_service(service, "first").close()
-    dump(name, server, to)
-
-
 def dump(name: str, server: PostgresServer, to: Path) -> None:
     """Dump the schemas of a deployment and of its app."""
     server.sql(f"UPDATE {name}.deployment SET url = ''")
@@ -71,10 +56,3 @@ def dump_schemas(name: str, server: PostgresServer, to: Path) -> None:
         [find_programs() / "pg_dump", "--no-owner", "--rows-per-insert=500", "-n", f"{name}*", server.url])
     # Without commands of psql
     (to / f"{name}.sql.xz").write_bytes(lzma.compress(re.sub(rb"(?m)^\\.*\n", b"", script)))
-
-
-if __name__ == "__main__":
-    FOLDER.mkdir(exist_ok=True)
-    with PostgresServer() as running, tempfile.TemporaryDirectory() as directory:
-        for one in DUMPS:
-            make(one, running, Path(directory))

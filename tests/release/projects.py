@@ -25,7 +25,7 @@ from raytx.cli.dev.private_server import PrivateServer, socket_folder, stop_serv
 from raytx.cli.new import installed_from
 from raytx.testing.postgres_server import find_programs
 from release.folders import FOLDERS
-from release.make_format import NOBODY
+from release.packing import NOBODY
 from signals import send_signal
 
 KINDS = {"state": [], "postgres": ["--postgres"]}

@@ -1,4 +1,4 @@
-"""What a data directory says, by the commands that the first release had; the same code reads it with every version."""
+"""Finds and unpacks the samples of stored data, and reads them with raytx's commands."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from typing import Any
 
 from typer.testing import CliRunner
 
-from loadgen.cli import cli
 from polling import until
+from raytx.cli.main import cli
 from release.folders import FOLDERS
 
 DIRECTORIES = {"shop_finished": 1, "shop_killed": 1, "bank": 1, "library": 1, "hotel": 2}  # stored ones, with their data format

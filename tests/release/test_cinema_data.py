@@ -21,7 +21,7 @@ from raytx.orchestrator.storage.formats import data_version
 from raytx.orchestrator.transaction_log import lost_work
 from raytx.testing.postgres_server import PostgresServer
 from release.arena import till_site
-from release.make_format import KEPT_MS
+from release.packing import KEPT_MS
 from release.postgres_dumps import restore
 from release.reading import OF_24EC799, OF_417DB3C4, OF_2847C9D, OF_F4E22ED, changes, contents, corrected, expected, folder, raytx, unpack, wait_until_ended
 from release.stadium import BACKLOG
@@ -146,7 +146,7 @@ def finish_started(client: Client) -> None:
     assert client.lookup(key="season").outcome(WAIT_S).value == [1, 2]
     outcome = client.lookup(key="started").outcome(WAIT_S)
     assert outcome.results == {"next": 3}
-    again = asyncio.run(caller(client).post("/v1/sagas/sell/starts", json={"name": "jo"}, headers={"Idempotency-Key": "started"}))
+    again = asyncio.run(caller(client).post("/v1/flows/sell/starts", json={"name": "jo"}, headers={"Idempotency-Key": "started"}))
     assert (again.status_code, again.json()["transaction"]) == (202, outcome.transaction)
 
 

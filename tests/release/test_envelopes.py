@@ -10,10 +10,11 @@ import pytest
 from databases.banks import sql
 from polling import WAIT_S
 from raytx.actors.runtime.databases.postgres.connection import RECEIPTS_TABLE
-from release.envelopes import CALLS, banks_rig, banks_server, result_of, stored
+from release.envelopes import CALLS, banks_server, result_of, stored
 from release.folders import PINNED
 from release.open_envelopes import FLOWS, Tap, events_in, result_through
 from release.stored_formats import lost
+from web_services.web_banks import WebBanksRig
 
 RECORDED = json.loads(stored(PINNED).read_text())
 RECORDED_OPEN = json.loads(stored(PINNED, "open_envelopes").read_text())
@@ -27,7 +28,7 @@ def server(postgres_installed):
 
 @pytest.fixture
 def rig(server, tmp_path):
-    with banks_rig(server, tmp_path / "data") as banks:
+    with WebBanksRig(server, tmp_path / "data") as banks:
         yield banks
 
 

@@ -9,19 +9,15 @@ from typing import Any
 
 import msgspec
 import pytest
-from actors.samples import sample_order, sample_return
-from orchestrator.operate.acts import Operator
 
-from actors.bank import sample_transfer
 from polling import WAIT_S
-from raytx import connect
-from orchestrator import Client, DefiniteError
+from raytx import Client, DefiniteError, Operator, connect
+from raytx.actors.bank import sample_transfer
+from raytx.actors.shop.examples import sample_order, sample_return
 from raytx.orchestrator.storage.engines import place_at
 from release.postgres_dumps import DUMPS, restore
 from release.reading import DIRECTORIES, contents, expected, raytx, unpack, wait_until_ended
-from release.stored_formats import lost
-from release.stored_formats import lasting
-from release.stored_formats import APPS
+from release.stored_formats import APPS, lasting, lost
 
 # The msgpack extension codes for types that msgpack does not support natively.
 EXTENSIONS = set(range(3, 16))
@@ -68,7 +64,7 @@ def go_on_in_paused_shop(client: Client) -> None:
     go_on_in_shop(client)
     with pytest.raises(DefiniteError, match="stocktaking"):
         client.submit("return_items", sample_return(1_000), key="back").outcome(WAIT_S)
-    assert Operator(client).resume(saga="return_items", who="ann")
+    assert Operator(client).resume(flow="return_items", who="ann")
     assert client.submit("return_items", sample_return(1_000), key="back").outcome(WAIT_S).committed
 
 

@@ -14,7 +14,7 @@ from raytx.cli.example_projects import EXAMPLES
 from raytx.orchestrator.extras import LEFT_OUT_OF_SLIM
 from release.distributions import ROOT, build, checkout
 
-PACKAGES = {".": ("raytx", {"actors.py", "loadgen.py", "orchestrator.py"}), "web": ("raytx_web", set())}
+PACKAGES = {".": "raytx", "web": "raytx_web"}
 
 
 def files_in(folder: Path, prefix: str) -> list[str]:
@@ -28,13 +28,13 @@ def files_in(folder: Path, prefix: str) -> list[str]:
 @pytest.mark.parametrize("has_links", [True, False])
 @pytest.mark.parametrize("through_sdist", [True, False])
 def test_a_wheel_has_every_file_once(project, has_links, through_sdist, tmp_path):
-    source, (package, aliases) = checkout(tmp_path / "source", has_links=has_links) / project, PACKAGES[project]
+    source, package = checkout(tmp_path / "source", has_links=has_links) / project, PACKAGES[project]
     if through_sdist:
         subprocess.run(["tar", "xf", build(source, "sdist")], cwd=tmp_path, check=True)
         (source,) = tmp_path.glob("raytx*")
     with zipfile.ZipFile(build(source, "wheel")) as wheel:
         found = [name for name in wheel.namelist() if ".dist-info/" not in name and "/templates/examples/" not in name]
-    assert sorted(found) == sorted([*files_in(ROOT / project / package, package), *aliases])
+    assert sorted(found) == sorted(files_in(ROOT / project / package, package))
 
 
 def contents_of(path: Path):
@@ -89,7 +89,7 @@ def test_the_slim_folder_alone_says_what_to_do(tmp_path):
 
 @pytest.mark.parametrize("project", PACKAGES)
 def test_an_editable_installation_restores_the_links(project, tmp_path):
-    source, (package, _) = checkout(tmp_path, has_links=False) / project, PACKAGES[project]
+    source, package = checkout(tmp_path, has_links=False) / project, PACKAGES[project]
     build(source, "editable")
     assert sorted(files_in(source / package, "")) == sorted(files_in(ROOT / project / package, ""))
 

@@ -1,6 +1,6 @@
 """The app of an art gallery, written against commit 2762885.
 
-It stays as it is: the data in the folder `0.1.0-2762885` was made with it, and every later version runs it. An order's `story` chooses
+Its steps and models must stay as they are: the data in the folder `0.1.0-2762885` was made with it, and every later version runs it. An order's `story` chooses
 what the flow does before it falls asleep. Each story then reserves one more print and returns what it has seen.
 """
 
@@ -283,7 +283,7 @@ async def run(tx: Tx, order: Order) -> Receipt:
 
 
 sell = Flow(name="sell", input=Order, run=run, services=[prints, originals, framer], events=[approval, payment])
-app = App(services=[prints, originals, framer], sagas=[sell])
+app = App(services=[prints, originals, framer], flows=[sell])
 
 DETAILS = Details(
     buyerName="Zoë", price=Decimal("12.50"), reference=UUID(int=7), finish=Finish.GLOSS, tags={"oil", "blue", "small"},

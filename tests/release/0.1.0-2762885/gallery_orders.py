@@ -62,7 +62,7 @@ def finish(client: Client, data: Path) -> dict[str, Any]:
         ids = {key: submit(client, key).accepted().answer(WAIT_S) for key in KEYS}
         send(client, STORED_EVENTS)
         order = {"story": "values", "details": DETAILS.model_dump(mode="json", by_alias=True, exclude_unset=True)}
-        ask("sleeper", "POST", "/v1/sagas/sell/transactions", json=order, headers={"Idempotency-Key": "values"})
+        ask("sleeper", "POST", "/v1/flows/sell/transactions", json=order, headers={"Idempotency-Key": "values"})
         ask("same event", "POST", f"/v1/transactions/{ids['items']}/events/approval?item=a%2Bb&wait=1", json={"by": "second"})
         ask("other event", "POST", "/v1/transactions/events/payment?key=early_event", json={"by": "another"})
         ask("new event", "POST", "/v1/transactions/events/approval?key=refusal", json={"by": "ann"})

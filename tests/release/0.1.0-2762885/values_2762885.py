@@ -1,10 +1,8 @@
 """Values whose encoding has changed since commit 2762885.
 
-With that release installed, run `PYTHONPATH=. python -m release.values_2762885` in `tests` to
-store what it makes of them.
+`values.json` has what that commit made of them.
 """
 
-import json
 from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from decimal import Decimal
@@ -94,9 +92,3 @@ def stored_forms(value: BaseModel) -> dict[str, str]:
     with suppress(DefiniteError):
         found["event"] = Event("sent", type(value)).encode(value)
     return {name: payload.hex() for name, payload in found.items()}
-
-
-if __name__ == "__main__":
-    STORED.write_text(
-        json.dumps({name: stored_forms(value) for name, value in VALUES.items()}, indent=1) + "\n"
-    )

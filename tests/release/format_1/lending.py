@@ -1,6 +1,6 @@
 """The app of somebody who uses raytx: a library that lends books. It was written against the first release.
 
-It stays as it is: data directories in `format_1` were made with it, and every later version runs it.
+Its steps and models must stay as they are: data directories in `format_1` were made with it, and every later version runs it.
 """
 
 from __future__ import annotations
@@ -15,8 +15,7 @@ from uuid import UUID
 
 from pydantic import BaseModel, Field, PositiveInt
 
-from actors.service import NotYet, Refused, Service, State
-from orchestrator import App, Context, LedgerRow, RetryPolicy, Saga, ServiceAudit, Step
+from raytx import App, Context, LedgerRow, NotYet, Refused, RetryPolicy, Saga, Service, ServiceAudit, State, Step
 
 SILENT = "silent"  # the registry never answers for this reader
 NO_PRINTER = "no-printer"  # the desk cannot print for this reader, so that its step is parked
@@ -165,5 +164,5 @@ lend_2 = Saga(
 stock = Saga(name="stock", input=Copies, steps=[
     Step(name="stock", service="shelves", request=lambda context: context.input, compensation="nothing was shelved")])
 
-app_of_version_1 = App(services=[Shelves(), Desk()], sagas=[lend_1, stock])
-app = App(services=[Shelves(), Desk()], sagas=[lend_2, lend_1, stock], opening=[("stock", {"title": "Emma", "count": 100_000})])
+app_of_version_1 = App(services=[Shelves(), Desk()], flows=[lend_1, stock])
+app = App(services=[Shelves(), Desk()], flows=[lend_2, lend_1, stock], opening=[("stock", {"title": "Emma", "count": 100_000})])

@@ -1,6 +1,6 @@
 """The app of a regatta: unnamed migrations, and work without a caller that was aborted, parked or skipped.
 
-It stays as it is: the data in `format_10` and `format_11` was made with it, and every later version runs it.
+Its steps and models must stay as they are: the data in `format_10` and `format_11` was made with it, and every later version runs it.
 """
 
 from __future__ import annotations
@@ -36,4 +36,4 @@ async def open_regatta(tx: Tx, member: Member) -> None:
 entry = Saga(name="entry", input=Member, steps=[Step(name="count", service="entries", request=_request)])
 call = Flow(name="call", input=Member, run=await_rower, services=[], events=[rower])
 heat = Schedule("heat", entry, cron="* * * * *", input=lambda _: {})
-app = App(services=[Entries("entries")], sagas=[entry, call, Flow(name="open", input=Member, run=open_regatta, services=[])], schedules=[heat])
+app = App(services=[Entries("entries")], flows=[entry, call, Flow(name="open", input=Member, run=open_regatta, services=[])], schedules=[heat])

@@ -1,6 +1,6 @@
 """The app of an orchard: quantities, a hold, and a commit whose vote is only in the log.
 
-It stays as it is: the data in `format_12` and `format_13` was made with it, and every later version runs it.
+Its steps and models must stay as they are: the data in `format_12` and `format_13` was made with it, and every later version runs it.
 """
 
 from __future__ import annotations
@@ -62,5 +62,5 @@ async def deliver(tx: Tx, basket: Basket) -> None:
 services = [apples, pears]
 app = App(
     services=services,
-    sagas=[Flow(name=run.__name__, input=Basket, run=run, services=services, events=[paid]) for run in (pick, sell, deliver)],
+    flows=[Flow(name=run.__name__, input=Basket, run=run, services=services, events=[paid]) for run in (pick, sell, deliver)],
 )

@@ -22,10 +22,10 @@ class Cards(Service):
     name = "cards"
 
     async def prepare_charge(self, call: Call, request: Issue) -> Authorization:
-        return Authorization(key=call.key)
+        return Authorization(key=call.reference)
 
     async def commit_charge(self, call: Call, request: Issue, result: Authorization) -> None:
-        captured[request.number] = call.key
+        captured[request.number] = call.reference
 
     async def rollback_charge(self, call: Call, request: Issue, result: Authorization | None) -> None: ...
 
@@ -39,4 +39,4 @@ async def run_deliver(tx: Tx, issue: Issue) -> None:
 
 
 cards, printed = Cards(), Event("printed", Issue)
-app = App(services=[cards], sagas=[Flow(name="deliver", input=Issue, run=run_deliver, services=[cards], events=[printed])])
+app = App(services=[cards], flows=[Flow(name="deliver", input=Issue, run=run_deliver, services=[cards], events=[printed])])

@@ -37,4 +37,4 @@ async def run_basket(tx: Tx, tents: Tents) -> None:
 
 
 rentals, fewer = Rentals(), Event("fewer", Tents)
-app = App(services=[rentals], sagas=[Flow(name="basket", input=Tents, run=run_basket, services=[rentals], events=[fewer])])
+app = App(services=[rentals], flows=[Flow(name="basket", input=Tents, run=run_basket, services=[rentals], events=[fewer])])

@@ -1,6 +1,6 @@
 """The app of a hotel: rooms described with every type that a service's state can hold, and cards that a bank checks.
 
-It stays as it is: data directories in `format_2` were made with it, and every later version runs it.
+Its steps and models must stay as they are: data directories in `format_2` were made with it, and every later version runs it.
 """
 
 from __future__ import annotations
@@ -99,5 +99,5 @@ furnish = Saga(name="furnish", input=Room, steps=[
 book = Saga(name="book", input=Stay, steps=[
     Step(name="book", service="rooms", request=lambda context: context.input, compensation="return the approval")])
 
-app = App(services=[Rooms(bank_answers=True)], sagas=[furnish, book])
-app_of_silent_bank = App(services=[Rooms(bank_answers=False)], sagas=[furnish, book])
+app = App(services=[Rooms(bank_answers=True)], flows=[furnish, book])
+app_of_silent_bank = App(services=[Rooms(bank_answers=False)], flows=[furnish, book])

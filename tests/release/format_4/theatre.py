@@ -1,6 +1,6 @@
 """The app of a theatre: a flow that may wait for an approval, locks a seat and charges a card.
 
-It stays as it is: the data in `format_4` and `format_5` was made with it, and every later version runs it.
+Its steps and models must stay as they are: the data in `format_4` and `format_5` was made with it, and every later version runs it.
 """
 
 from __future__ import annotations
@@ -75,4 +75,4 @@ async def run(tx: Tx, booking: Booking) -> Ticket:
 
 
 book = Flow(name="book", input=Booking, run=run, services=[seats, cards], events=[approval])
-app = App(services=[seats, cards], sagas=[book])
+app = App(services=[seats, cards], flows=[book])

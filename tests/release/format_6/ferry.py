@@ -1,6 +1,6 @@
 """The app of a ferry: a flow that gives up a berth before it waits, and values that plain data cannot express.
 
-It stays as it is: the data in `format_6` and `format_7` was made with it, and every later version runs it.
+Its steps and models must stay as they are: the data in `format_6` and `format_7` was made with it, and every later version runs it.
 """
 
 from __future__ import annotations
@@ -57,4 +57,4 @@ async def run(tx: Tx, crossing: Crossing) -> list[str]:
 
 
 cross = Flow(name="cross", input=Crossing, run=run, services=[berths], events=[boarding])
-app = App(services=[berths], sagas=[cross])
+app = App(services=[berths], flows=[cross])

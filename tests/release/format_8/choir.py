@@ -1,6 +1,6 @@
 """The app of a choir: labels, starts, a schedule, received events, a migration and chained lock rows.
 
-It stays as it is: the data in `format_8` and `format_9` was made with it, and every later version runs it.
+Its steps and models must stay as they are: the data in `format_8` and `format_9` was made with it, and every later version runs it.
 """
 
 from __future__ import annotations
@@ -64,4 +64,4 @@ payment = Flow(name="pay", input=Singer, run=pay, services=[fees, seats], labels
 joining = Flow(name="join", input=Singer, run=join, services=[])
 duet = Flow(name="duet", input=Singer, run=gather_duet, services=[], events=[answer])
 leap_day = Schedule("leap_day", duet, cron="0 0 29 2 *", zone="UTC", input=lambda _: Singer(name="all"), missed="none")
-app = App(services=[fees, seats], sagas=[payment, joining, duet], schedules=[leap_day])
+app = App(services=[fees, seats], flows=[payment, joining, duet], schedules=[leap_day])
