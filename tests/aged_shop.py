@@ -1,7 +1,7 @@
 """Runs the shop of `ageing_app.py` in this process, on a clock that skips from day to day.
 
-This file also works with the previous release. As a program, it runs a `raytx` command on a shop's
-clock: `python -P tests/aged_shop.py AHEAD_NS status`.
+As a program, this file runs a `raytx` command on a shop's clock:
+`python -P tests/aged_shop.py AHEAD_NS status`.
 """
 
 import importlib

@@ -1,4 +1,4 @@
-"""Runs commands and replicas of earlier releases beside this one. It needs the git history."""
+"""Runs commands and replicas of a release beside the present source. It needs the git history."""
 
 import http.client
 import os
@@ -12,16 +12,13 @@ from itertools import count
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import psutil
-
 from raytx.deploy.record import poll
 from raytx.loadgen.chaos.ray_cluster import free_port
 from tests.signals import send_signal
 
-# The commits of the previous release, and of the last one with an older data format.
+# The commit and the version of the previous release.
 PREVIOUS: Final = "a74f8558"
 PREVIOUS_VERSION: Final = "0.11.0"
-OLDER_FORMAT: Final = "417db3c4"
 # Stands for the working tree.
 CURRENT: Final = "current"
 PATIENCE_S: Final = 120.0
@@ -117,16 +114,6 @@ def source_of(release: str, folder: Path) -> Path:
         packed = subprocess.check_output(["git", "archive", release], cwd=_ROOT)
         subprocess.run(["tar", "-x"], cwd=tree, input=packed, check=True)
     return tree
-
-
-def hand_over(active: ReleaseReplica, successor: ReleaseReplica, rival: ReleaseReplica) -> None:
-    """Stop the active replica. The rival standby is held back only until it has lost the race."""
-    with ExitStack() as stack:
-        for supervisor in psutil.Process(rival.process.pid).children():
-            send_signal(supervisor, signal.SIGSTOP)
-            stack.callback(send_signal, supervisor, signal.SIGCONT)
-        send_signal(active.process, signal.SIGTERM)
-        successor.await_role("active")
 
 
 def _stop(process: subprocess.Popen[bytes]) -> int:

@@ -15,10 +15,8 @@ START_S_MAX = 120
 
 def shop():
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s %(message)s")
-    # Release 0.6.0 has no lazy clients.
-    options = {} if raytx.__version__ == "0.6.0" else {"lazy": True}
     app = flask.Flask("shop")
-    client = raytx.connect(os.environ["DESK_URL"], start=False, **options)
+    client = raytx.connect(os.environ["DESK_URL"], start=False, lazy=True)
 
     @app.post("/orders/<int:number>")
     def order(number):

@@ -25,10 +25,10 @@ from raytx import __version__
 from raytx.loadgen.chaos.ray_cluster import free_port
 from raytx.testing.postgres_server import PostgresServer
 from replicas import rollout_shop
-from replicas.programs import PATIENCE_S, PREVIOUS_VERSION, Program, WebTier, path_of, say
+from replicas.programs import PATIENCE_S, Program, WebTier, path_of, say
 from replicas.rollout_orders import RolloutShop
 from signals import send_signal
-from tests.earlier_releases import PREVIOUS, source_of
+from tests.earlier_releases import PREVIOUS, PREVIOUS_VERSION, source_of
 
 MEGABYTES_MAX = 200
 IN_PROCESS = "--in-process"
@@ -183,7 +183,6 @@ def shop(postgres_installed, tmp_path, monkeypatch):
     with PostgresServer(fsync="off", max_prepared_transactions="64") as server:
         server.sql(rollout_shop.SCHEMA)
         monkeypatch.setenv("CHARGES", str(charges))
-        monkeypatch.setenv("HAS_SUBFLOW", "1")
         monkeypatch.setenv("RAYTX_ENTRIES_URL", server.url)
         with SmallSite() as site:
             yield WebShop(site.start(tmp_path, server), server, charges)
@@ -265,7 +264,7 @@ def test_each_order_commits_once_and_the_replicas_stay_small(shop):
         site.check_pages()
         shop.wake(sleepers)
     shop.wake(oldest)
-    shop.check_books(has_subflow=True)
+    shop.check_books()
     site.raytx("down", "--drain")
     assert [one.process.wait(PATIENCE_S) for one in site.replicas] == [0, 0]
     say(site.raytx("audit"))

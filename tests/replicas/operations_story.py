@@ -21,8 +21,8 @@ from raytx import __version__
 from raytx.loadgen.chaos.ray_cluster import free_port
 from raytx.testing.postgres_server import PostgresServer
 from release.envelopes import banks_server
-from replicas.programs import PATIENCE_S, PREVIOUS_VERSION, Program, WebTier, path_of, say
-from tests.earlier_releases import PREVIOUS, source_of
+from replicas.programs import PATIENCE_S, Program, WebTier, path_of, say
+from tests.earlier_releases import PREVIOUS, PREVIOUS_VERSION, source_of
 from web_services.web_banks import SECRET
 
 PAUSE_S_MIN = 1.0
@@ -72,9 +72,7 @@ class Operations(ExitStack):
     def start_replica(self, version=__version__, **variables):
         port = free_port("127.0.0.1")
         command = ["raytx.cli.main", "up", "--foreground", "--app", "ledgered_shop:app"]
-        command += ["--listen", f"127.0.0.1:{port}"]
-        if version == __version__:
-            command.append("--no-inherit")
+        command += ["--listen", f"127.0.0.1:{port}", "--no-inherit"]
         replica = Program(self, "replica", command, self.paths[version] | variables)
         replica.port = port
         return replica

@@ -10,8 +10,6 @@ from pathlib import Path
 from polling import until
 
 PATIENCE_S = 300
-# The version of `tests.earlier_releases.PREVIOUS`.
-PREVIOUS_VERSION = "0.11.0"
 
 
 def say(text):

@@ -63,14 +63,13 @@ class RolloutShop:
         pause_s = longest_gap(orders_s)
         say(f"{step}: {len(orders_s)} orders, longest pause {pause_s:.1f} s; {found}")
 
-    def check_books(self, *, has_subflow=False, other_entries=()):
+    def check_books(self, *, other_entries=()):
         ended = {name: self.client.lookup(key=name).applied() for name in self.commits}
         assert {name: one.answer(WAIT_S).committed for name, one in ended.items()} == self.commits
         sold = [name for name, commits in self.commits.items() if commits]
         due = [*other_entries, *((name, "sold") for name in sold)]
-        if has_subflow:
-            due += [(name, "reserved") for name in self.commits]
-            due += [(name, "released") for name in self.commits.keys() - sold]
+        due += [(name, "reserved") for name in self.commits]
+        due += [(name, "released") for name in self.commits.keys() - sold]
         until(self._entries, Counter(due))
         until(lambda: self._calls("captured"), Counter(sold))
         until(lambda: self._calls("voided"), Counter(self.commits.keys() - sold))

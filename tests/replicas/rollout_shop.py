@@ -1,4 +1,4 @@
-"""An app that several releases can run: a database, a provider, state, and orders that sleep."""
+"""An app for rolling upgrades: a database, a provider, state, and orders that sleep."""
 
 import os
 from datetime import timedelta
@@ -65,8 +65,7 @@ async def release(tx: Tx, order: Purchase) -> None:
 
 
 async def buy(tx: Tx, order: Purchase) -> None:
-    if subflows:
-        await tx.step("reserve.prepare", order)
+    await tx.step("reserve.prepare", order)
     await tx.step("cards.charge", order.name)
     await tx.step("sales.count", order.name)
     if order.name.startswith("sleeper") and not await tx.wait(verdict, timeout=timedelta(days=1)):
@@ -88,9 +87,7 @@ def _flow(run, services, **options):
 entries = Entries()
 do = _flow(reserve, [entries])
 undo = _flow(release, [entries])
-# Release 0.6.0 has no subflows.
-subflows = [raytx.Subflow(do=do, undo=undo)] if os.environ.get("HAS_SUBFLOW") else []
-services = [entries, Sales(), FiledCards(), *subflows]
+services = [entries, Sales(), FiledCards(), raytx.Subflow(do=do, undo=undo)]
 app = App(services, [_flow(buy, services, events=[verdict]), do, undo])
 # This app cannot finish the open orders.
 unfit_app = App(services, [do, undo])

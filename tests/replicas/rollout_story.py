@@ -1,4 +1,4 @@
-"""Real replicas of earlier releases and of this one take over from each other, under load.
+"""Real replicas of the previous release and of this one take over from each other, under load.
 
 Run it by name, with -s to see each step. It needs the repository's history.
 """
@@ -13,14 +13,14 @@ from typer.testing import CliRunner
 from polling import WAIT_S, until
 from raytx import __version__
 from raytx.cli.main import cli
-from raytx.orchestrator.storage.formats import data_version, is_outdated
+from raytx.orchestrator.storage.formats import data_version
 from raytx.testing.postgres_server import PostgresServer
 from replicas import rollout_shop
 from replicas.rollout_orders import RolloutShop
-from tests.earlier_releases import CURRENT, OLDER_FORMAT, PREVIOUS, ReleaseSite, hand_over
+from tests.earlier_releases import CURRENT, PREVIOUS, ReleaseSite
 from tests.story_output import say
 
-# Each command, with its exit code on a running and on a stopped deployment of the older format.
+# Each command, with its exit code on a running and on a stopped deployment of that release.
 COMMANDS = {
     "doctor --no-ray": (0, 0),
     "status": (0, 3),
@@ -77,8 +77,7 @@ def shop(postgres_installed, request, tmp_path, monkeypatch):
     sys.modules.pop("rollout_shop", None)
 
 
-def test_replicas_roll_forward_from_the_previous_release_and_back(shop, monkeypatch):
-    monkeypatch.setenv("HAS_SUBFLOW", "1")
+def test_replicas_roll_forward_from_the_previous_release_and_back(shop):
     (old,) = shop.site.add(PREVIOUS)
     shop.connect()
     of_old = shop.sleepers()
@@ -95,12 +94,12 @@ def test_replicas_roll_forward_from_the_previous_release_and_back(shop, monkeypa
         assert new.stop() == 0
     assert data_version(shop.place) == before
     shop.wake(of_old[2:] + of_new)
-    shop.check_books(has_subflow=True, other_entries=[("x", "reserved")])
+    shop.check_books(other_entries=[("x", "reserved")])
     say(shop.site.raytx(PREVIOUS, "audit"))
 
 
-def test_only_a_fit_replica_converts_older_data_and_the_old_standby_exits(shop):
-    (first,) = shop.site.add(OLDER_FORMAT)
+def test_the_previous_release_returns_after_an_unfit_replica_has_freed_the_rows(shop):
+    (first,) = shop.site.add(PREVIOUS)
     shop.connect()
     sleepers = shop.sleepers()
     unfit = shop.site.start(CURRENT, "--app", "rollout_shop:unfit_app")
@@ -109,32 +108,21 @@ def test_only_a_fit_replica_converts_older_data_and_the_old_standby_exits(shop):
         first.process.kill()
         until(lambda: shop.server.sql("SELECT run FROM raytx.deployment").endswith("_fence"))
         until(shop.prepared, 0)
-        (active,) = shop.site.add(OLDER_FORMAT)
+        shop.site.add(PREVIOUS)
     assert unfit.stop() == 0
-
-    standby, new = shop.site.add(OLDER_FORMAT, CURRENT)
-    assert is_outdated(shop.place)
-    assert "once it is active, this instance converts" in new.log.read_text()
-    with shop.under_load("forward"):
-        hand_over(active, new, standby)
-    assert (active.process.wait(WAIT_S), is_outdated(shop.place)) == (0, False)
-    assert standby.process.wait(WAIT_S) in (2, 3)
-    assert "upgrade raytx" in standby.log.read_text()
-    with pytest.raises(ChildProcessError, match="upgrade raytx"):
-        shop.site.raytx(OLDER_FORMAT, "submit", shop.order_file, "--flow", "buy")
     shop.wake(sleepers)
     shop.check_books()
     say(shop.site.raytx(CURRENT, "audit"))
 
 
 @pytest.mark.parametrize("shop", ["directory", "postgres"], indirect=True)
-def test_the_older_release_starts_after_every_command(shop, tmp_path, monkeypatch):
+def test_the_previous_release_starts_after_every_command(shop, tmp_path, monkeypatch):
     assert {line.split()[0] for line in COMMANDS} == get_command(cli).commands.keys() - LEFT_OUT
     site = shop.site
     copy = f"{shop.server.url}&schema=copied"
     monkeypatch.setenv("RAYTX_DATA", site.data)
     site.callback(site.raytx, CURRENT, "down")
-    site.raytx(OLDER_FORMAT, "up", "--no-dashboard", "--app", site.app_path)
+    site.raytx(PREVIOUS, "up", "--no-dashboard", "--app", site.app_path)
     shop.connect()
     sleepers = shop.sleepers()
     before = data_version(shop.place)
@@ -154,9 +142,9 @@ def test_the_older_release_starts_after_every_command(shop, tmp_path, monkeypatc
             assert data_version(shop.place) == before, line
     assert not unexpected, "\n".join(unexpected)
     for other in (copy, str(tmp_path / "running/backup")):
-        site.raytx(OLDER_FORMAT, "audit", "--data", other)
-    site.raytx(OLDER_FORMAT, "up", "--no-dashboard")
+        site.raytx(PREVIOUS, "audit", "--data", other)
+    site.raytx(PREVIOUS, "up", "--no-dashboard")
     shop.connect()
     shop.wake(sleepers)
     shop.check_books(other_entries=[("x", "reserved"), ("y", "released")])
-    site.raytx(OLDER_FORMAT, "audit")
+    site.raytx(PREVIOUS, "audit")
