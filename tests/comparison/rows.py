@@ -27,7 +27,7 @@ _COSTLY = {
 }
 QUICK = [row for row in ROWS if row not in _COSTLY]
 
-# The figures of each release, by the name of the workload.
+# The recorded figures of each release, by the name of the workload.
 Releases = Mapping[str, Mapping[str, Figures]]
 
 
@@ -38,9 +38,14 @@ def present_figures(name: str) -> Figures:
 
 def verdict_of(row: str, releases: Releases) -> Verdict:
     names = ROWS[row]
+    recorded = {
+        release: [figures[name] for name in names]
+        for release, figures in releases.items()
+        if figures.keys() >= set(names)
+    }
     return judge(
         [present_figures(name) for name in names],
-        {release: [figures[name] for name in names] for release, figures in releases.items()},
+        recorded,
         [entry for entry in read_accepted() if entry.workload == row],
         EVERY_WORKLOAD[names[0]].charges_max,
     )

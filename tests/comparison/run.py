@@ -1,4 +1,4 @@
-"""Compares how the present source and earlier releases treat orders, in simulated time.
+"""Compares how the present source treats orders with the best figures so far, in simulated time.
 
 A cell has the commits, the charges, and the seconds until the last commit or intended abort.
 """
@@ -10,14 +10,9 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 
 from tests.comparison.figures import Figures
-from tests.comparison.releases import (
-    COMMITS,
-    read_recording,
-    recording_of,
-    run_release,
-    write_recording,
-)
+from tests.comparison.releases import read_recording, run_previous_release, write_recording
 from tests.comparison.rows import MIXES, QUICK, ROWS, Releases, present_figures, verdict_of
+from tests.earlier_releases import PREVIOUS_VERSION
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -28,20 +23,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if not rows:
         parser.error(f"no workload matches; choose from: {'; '.join(offered)}")
     names = list(dict.fromkeys(name for row in rows for name in ROWS[row]))
-    releases = {}
+    releases = read_recording()
+    recorded = releases[PREVIOUS_VERSION]
+    wanted = [name for name in names if options.rerun or name not in recorded]
+    fresh = run_previous_release(wanted) if wanted else {}
+    releases[PREVIOUS_VERSION] = recorded | fresh
     problems = []
-    for release in COMMITS:
-        recorded = read_recording(recording_of(release))
-        wanted = [name for name in names if options.rerun or name not in recorded]
-        fresh = run_release(release, wanted) if wanted else {}
-        releases[release] = recorded | fresh
-        if options.record:
-            write_recording(recording_of(release), releases[release])
-        elif outdated := [name for name in fresh if fresh[name] != recorded.get(name)]:
-            problems.append(
-                f"use --record to renew the figures of {release}: {'; '.join(outdated)}"
-            )
-    print(_line("workload", [*releases, "present"]))
+    if options.record:
+        write_recording(releases)
+    elif outdated := "; ".join(name for name in fresh if fresh[name] != recorded.get(name)):
+        problems.append(f"use --record to renew the figures of {PREVIOUS_VERSION}: {outdated}")
+    print(_line("workload", [PREVIOUS_VERSION, "present"]))
     for row in rows:
         problems += _print_row(row, releases)
     if options.each:
@@ -56,8 +48,8 @@ def _parser() -> argparse.ArgumentParser:
     flags = {
         "--quick": "run only the gate's selection",
         "--each": "also print each random mix",
-        "--rerun": "run the releases even if their figures are recorded",
-        "--record": "save the figures of the releases that had to run",
+        "--rerun": "run the previous release even if its figures are recorded",
+        "--record": "save the figures for which that release had to run",
     }
     parser.add_argument(
         "text", nargs="*", help="run the workloads whose names contain one of these"
@@ -78,8 +70,7 @@ def _print_row(row: str, releases: Releases) -> list[str]:
 
 
 def _cells(names: Sequence[str], releases: Releases) -> Iterator[str]:
-    for figures in releases.values():
-        yield _cell([figures[name] for name in names])
+    yield _cell([releases[PREVIOUS_VERSION][name] for name in names])
     yield _cell([present_figures(name) for name in names])
 
 

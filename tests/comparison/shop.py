@@ -1,4 +1,4 @@
-"""Runs a workload in simulated time. Every compared release must have the names used here."""
+"""Runs a workload in simulated time. The previous release must also have the names used here."""
 
 import inspect
 from collections import Counter, defaultdict
@@ -127,7 +127,7 @@ class Provider(Service):
         if action.verb is Verb.PAY_BROKEN and not outside.is_repaired:
             raise ConnectionError("down")
         if action.verb in (Verb.PAY, Verb.PAY_BROKEN, Verb.PAY_LIMITED, Verb.DECLINE):
-            outside.charges[request.order].add(call.key)
+            outside.charges[request.order].add(call.reference)
         if action.ms and call.attempt == 1:
             # A handler's own sleep would take no simulated time.
             return NotYet("slow", retry_after_ms=action.ms)
@@ -175,8 +175,6 @@ def _reject(retry_after_s: int) -> None:
 
 
 def simulate(workload: Workload) -> Figures:
-    if _uses(workload, Verb.SUBFLOW) and not hasattr(raytx, "Subflow"):
-        return Figures(failure="the release has no subflows")
     outside = Outside(workload.mails_per_s)
     try:
         with _breakers_for(workload):
@@ -327,8 +325,7 @@ def _scenario(workload: Workload, outside: Outside) -> Scenario:
             scenario = scenario.submitted(
                 "follow", script, key=key, after=after, deadline_ms=deadline_ms
             )
-        # Release 0.5.0 lacks this method.
-        if order.goal is not Goal.NONE and hasattr(scenario, "cancelled"):
+        if order.goal is not Goal.NONE:
             scenario = scenario.cancelled(key, after=GIVE_UP)
     for at_s, scripts in started.items():
         starts = Starts(scripts=scripts, is_delayed=workload.delays_starts)

@@ -1,14 +1,14 @@
-"""The present source treats orders no worse than the recorded releases, beyond accepted.toml."""
+"""The present source treats orders no worse than the recording, beyond accepted.toml."""
 
 import pytest
 
-from tests.comparison.releases import COMMITS, read_recording, recording_of
+from tests.comparison.releases import read_recording
 from tests.comparison.rows import QUICK, verdict_of
 
 
 @pytest.fixture(scope="module")
 def releases():
-    return {release: read_recording(recording_of(release)) for release in COMMITS}
+    return read_recording()
 
 
 @pytest.mark.parametrize("row", QUICK)

@@ -18,6 +18,7 @@ from tests.comparison.orders import (
 )
 from tests.comparison.rows import present_figures
 from tests.comparison.shop import simulate
+from tests.earlier_releases import PREVIOUS_VERSION
 
 ROW = "sell-out, paid first"
 
@@ -40,15 +41,17 @@ def test_a_run_that_the_simulator_rejects_has_no_figures():
 @pytest.mark.parametrize(("further_commits", "status"), [((), 0), ((9,), 1)])
 def test_the_command_fails_if_a_release_did_better(monkeypatch, capsys, further_commits, status):
     now = present_figures(ROW)
-    recorded = {ROW: now._replace(commits_s=now.commits_s + further_commits)}
-    monkeypatch.setattr(run, "read_recording", lambda _: recorded)
+    best = now._replace(commits_s=now.commits_s + further_commits)
+    recorded = {"older": {ROW: best}, PREVIOUS_VERSION: {ROW: now}}
+    monkeypatch.setattr(run, "read_recording", lambda: recorded)
     assert run.main([ROW]) == status
-    assert ("commits: 5, but 6 in 0.5.0" in capsys.readouterr().out) == bool(status)
+    assert ("commits: 5, but 6 in older" in capsys.readouterr().out) == bool(status)
 
 
 def test_the_command_fails_if_a_recording_differs_from_its_release(monkeypatch, capsys):
     now = present_figures(ROW)
-    monkeypatch.setattr(run, "read_recording", lambda _: {ROW: now._replace(charges=99)})
-    monkeypatch.setattr(run, "run_release", lambda *_: {ROW: now})
+    recorded = {PREVIOUS_VERSION: {ROW: now._replace(charges=99)}}
+    monkeypatch.setattr(run, "read_recording", lambda: recorded)
+    monkeypatch.setattr(run, "run_previous_release", lambda _: {ROW: now})
     assert run.main([ROW, "--rerun"]) == 1
     assert "use --record" in capsys.readouterr().out

@@ -4,7 +4,7 @@ import pytest
 
 from tests.comparison.figures import Figures
 from tests.comparison.losses import Accepted, Measure, judge, read_accepted
-from tests.comparison.releases import COMMITS
+from tests.comparison.releases import read_recording
 from tests.comparison.rows import ROWS
 
 GOOD = Figures(commits_s=(1, 2, 3, 10), charges=8, order_charges_max=5, aborts_s=10)
@@ -93,8 +93,8 @@ def test_an_entry_for_another_loss_accepts_nothing_and_is_stale(other):
 
 def test_each_accepted_loss_names_a_row_and_a_release_and_has_a_reason():
     entries = read_accepted()
+    recorded = read_recording()
     assert entries
     for one in entries:
-        assert one.workload in ROWS
-        assert one.against in COMMITS
+        assert recorded[one.against].keys() >= set(ROWS[one.workload])
         assert one.reason.strip()
